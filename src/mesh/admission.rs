@@ -1,8 +1,8 @@
-//! Join requests. A machine with a ticket's key makes a handshake with it, sends one request and gets one
-//! answer. The key allows nothing else.
+//! Join requests. A joining machine performs a handshake with the key of its ticket, sends one request and gets
+//! one response. The ticket's key allows nothing else.
 //!
-//! Request and answer are sent in parts, in order. The receiver confirms how much it has, and the sender
-//! repeats everything after that (go-back-n).
+//! Request and response are sent in chunks, in order. The receiver acknowledges how many bytes it has, and the
+//! sender repeats everything after that (go-back-n).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use ring::hmac;
 
 use crate::cookie::write_initiation;
 use crate::core::{Mesh, SessionIndexOwner, canonical};
-use crate::dial::{DialAttempt, DialState, DialStep, in_turn};
+use crate::dial::{DialAttempt, DialState, DialStep, one_per_wave};
 use crate::handshake::{HandshakePurpose, Handshaker, LINK_PROLOGUE, mac_key};
 use crate::output::{Endpoint, JoinRequestId, MeshOutput};
 use crate::session::Session;
@@ -24,7 +24,7 @@ use crate::wire::{Frame, JOIN_CHUNK_LENGTH, PingPayload};
 
 const PENDING_JOINS_MAX: usize = 64;
 
-/// The session of a join request, on either side.
+/// The encrypted session that carries a join request and its response. Both sides use this type.
 pub(super) struct JoinSession {
     pub(super) session: Session,
     pub(super) endpoint: Endpoint,
@@ -46,16 +46,19 @@ impl JoinSession {
 
     fn send(&mut self, frame: &Frame<'_>, outputs: &mut Vec<MeshOutput>) {
         let destination = self.endpoint;
-        let datagram = self.session.seal(frame);
-        outputs.extend(datagram.map(|datagram| MeshOutput::Transmit { destination, datagram }));
+        if let Some(datagram) = self.session.seal(frame) {
+            outputs.push(MeshOutput::Transmit { destination, datagram });
+        }
     }
 
-    fn push(&mut self, now: Moment, outputs: &mut Vec<MeshOutput>) {
+    /// Sends the chunks of the outgoing message that are due.
+    fn send_due_chunks(&mut self, now: Moment, outputs: &mut Vec<MeshOutput>) {
         let Some(outgoing) = &mut self.outgoing else { return };
         for frame in outgoing.frames(now) {
             let destination = self.endpoint;
-            let datagram = self.session.seal(&frame);
-            outputs.extend(datagram.map(|datagram| MeshOutput::Transmit { destination, datagram }));
+            if let Some(datagram) = self.session.seal(&frame) {
+                outputs.push(MeshOutput::Transmit { destination, datagram });
+            }
         }
     }
 
@@ -72,16 +75,16 @@ impl JoinSession {
                 self.send(&Frame::Pong(PingPayload { observed, ..*probe }), outputs);
             }
             Frame::JoinChunk { total, offset, bytes } => {
-                if let Some(held) = self.incoming.take(*total, *offset, bytes) {
-                    self.send(&Frame::JoinHeld(held), outputs);
+                if let Some(acknowledged) = self.incoming.add_chunk(*total, *offset, bytes) {
+                    self.send(&Frame::JoinAck(acknowledged), outputs);
                 }
                 return self.incoming.complete();
             }
-            Frame::JoinHeld(held) => {
+            Frame::JoinAck(acknowledged) => {
                 if let Some(outgoing) = &mut self.outgoing {
-                    outgoing.confirm(now, *held);
+                    outgoing.confirm(now, *acknowledged);
                 }
-                self.push(now, outputs);
+                self.send_due_chunks(now, outputs);
             }
             _ => {}
         }
@@ -89,36 +92,40 @@ impl JoinSession {
     }
 }
 
+/// Another machine's join request that this member is serving.
 pub(super) struct PendingJoin {
     join_session: JoinSession,
     invitation: NodeId,
     opened_at: Moment,
-    /// Whether it has used its session. Until then it may be a copy of an old handshake.
+    /// Whether the joining machine has used its session. Until then, the handshake may be a replay.
     confirmed: bool,
 }
 
 impl PendingJoin {
-    fn ends_at(&self, settings: &MeshSettings) -> Moment {
+    fn expires_at(&self, settings: &MeshSettings) -> Moment {
         let grace = settings.link_timeout * if self.confirmed { 2 } else { 1 };
         (self.join_session.received_at + grace).min(self.opened_at + settings.join_timeout)
     }
 }
 
+/// The state of a member that accepts join requests.
 #[derive(Default)]
 pub(super) struct JoinServer {
+    /// The public keys of the valid tickets, keyed by their X25519 form.
     invitations: BTreeMap<[u8; 32], NodeId>,
-    /// The machines that request to join, by session index.
+    /// The join requests in progress, keyed by session index.
     pending: BTreeMap<u32, PendingJoin>,
 }
 
 impl JoinServer {
-    /// The ticket key that a handshake was made with.
+    /// Returns the ticket key whose X25519 form is `static_key`, or `None` if there is no such ticket.
     pub(super) fn invitation(&self, static_key: &[u8; 32]) -> Option<NodeId> {
         self.invitations.get(static_key).copied()
     }
 
-    /// Makes room for one more. Returns the index that was freed, or `Err` if there is no room.
-    fn make_room(&mut self) -> Result<Option<u32>, ()> {
+    /// Evicts the oldest unconfirmed request if the table is full, and returns its session index. Returns `Err` if
+    /// the table is full of confirmed requests.
+    fn evict_if_full(&mut self) -> Result<Option<u32>, ()> {
         if self.pending.len() < PENDING_JOINS_MAX {
             return Ok(None);
         }
@@ -131,6 +138,7 @@ impl JoinServer {
     }
 }
 
+/// The state of this machine's own join request.
 pub(super) struct JoinClient {
     handshaker: Handshaker,
     pub(super) host: NodeId,
@@ -144,9 +152,9 @@ pub(super) struct JoinClient {
 }
 
 impl Mesh {
-    /// Sends a join request to `host` with a ticket's key. Repeats it until the host answers
-    /// ([`MeshOutput::JoinAnswered`]) or the request is cancelled with [`Mesh::stop_join`]. Only one can be
-    /// active. Requests over 64 KiB are never accepted.
+    /// Sends a join request to `host` with a ticket's key, and repeats it until the host responds
+    /// ([`MeshOutput::JoinAnswered`]). A new request cancels the previous request. Requests over 64 KiB are never
+    /// accepted.
     pub fn request_join(
         &mut self,
         now: Moment,
@@ -175,12 +183,14 @@ impl Mesh {
         self.schedule.set(Timer::Join, Some(now));
     }
 
-    pub fn stop_join(&mut self) {
+    /// Cancels this machine's join request, if there is one.
+    pub(crate) fn stop_join(&mut self) {
         self.join_client = None;
         self.schedule.set(Timer::Join, None);
         self.indices.release_all(SessionIndexOwner::Joining);
     }
 
+    /// Sets the ticket keys that may request to join, and drops the pending requests of all other keys.
     pub fn set_invitations(&mut self, keys: BTreeSet<NodeId>) {
         let JoinServer { invitations, pending } = &mut self.join_server;
         let uninvited = pending.extract_if(.., |_, pending| !keys.contains(&pending.invitation));
@@ -188,8 +198,8 @@ impl Mesh {
         *invitations = keys.into_iter().map(|id| (id.to_x25519(), id)).collect();
     }
 
-    /// Answers a join request. Answers over 64 KiB are never accepted. If the other machine is gone, the
-    /// answer is dropped and the machine will ask again.
+    /// Sends the response to a join request. Responses over 64 KiB are never accepted. If the joining machine's
+    /// session has expired, the response is dropped, and that machine will repeat its request.
     pub fn answer_join(&mut self, now: Moment, join_request: JoinRequestId, response: Vec<u8>) {
         let Some(pending) = self.join_server.pending.get_mut(&join_request.0) else { return };
         pending.join_session.outgoing = Some(OutgoingTransfer::new(response, now));
@@ -204,8 +214,9 @@ impl Mesh {
         session: Session,
         source: Endpoint,
     ) {
-        let Ok(given_up) = self.join_server.make_room() else { return };
-        self.indices.release(given_up);
+        let Ok(evicted_index) = self.join_server.evict_if_full() else { return };
+        self.indices.release(evicted_index);
+
         let index = session.local_index;
         let join_session = JoinSession::new(session, source, now);
         self.join_server.pending.insert(
@@ -213,7 +224,7 @@ impl Mesh {
             PendingJoin { join_session, invitation, opened_at: now, confirmed: false },
         );
         self.indices.insert(index, SessionIndexOwner::PendingJoin);
-        self.schedule.set_by(Timer::PendingJoins, now + self.settings.link_timeout);
+        self.schedule.set_if_earlier(Timer::PendingJoins, now + self.settings.link_timeout);
     }
 
     pub(super) fn receive_from_joiner(
@@ -226,15 +237,18 @@ impl Mesh {
     ) {
         let Some(pending) = self.join_server.pending.get_mut(&index) else { return };
         let Some(opened) = pending.join_session.session.open(counter, datagram) else { return };
+
         pending.confirmed = true;
         pending.join_session.received_at = now;
         pending.join_session.endpoint = source;
         let Some(frame) = Frame::read(opened.frame) else { return };
+
         let mut outputs = Vec::new();
         let request = pending.join_session.receive(now, &frame, &mut outputs);
         let answered =
             pending.join_session.outgoing.as_ref().is_some_and(OutgoingTransfer::is_done);
         self.outputs.extend(outputs);
+
         if let Some(request) = request {
             self.outputs.push_back(MeshOutput::JoinRequested {
                 join_request: JoinRequestId(index),
@@ -243,27 +257,32 @@ impl Mesh {
                 request: request.into(),
             });
         }
+
         if answered || frame == Frame::Close {
             self.join_server.pending.remove(&index);
             self.indices.release([index]);
         }
     }
 
+    /// Sends the response chunks that are due, and removes expired join requests.
     pub(super) fn continue_pending_joins(&mut self, now: Moment) {
         let mut outputs = Vec::new();
-        let (settings, indices) = (&self.settings, &mut self.indices);
+        let settings = &self.settings;
+        let indices = &mut self.indices;
         self.join_server.pending.retain(|index, pending| {
-            pending.join_session.push(now, &mut outputs);
-            let stays = now < pending.ends_at(settings);
-            if !stays {
+            pending.join_session.send_due_chunks(now, &mut outputs);
+            let is_alive = now < pending.expires_at(settings);
+            if !is_alive {
                 indices.release([*index]);
             }
-            stays
+            is_alive
         });
         self.outputs.extend(outputs);
+
         let times = self.join_server.pending.values().flat_map(|pending| {
-            let part = pending.join_session.outgoing.as_ref().and_then(OutgoingTransfer::due);
-            [Some(pending.ends_at(&self.settings)), part]
+            let next_chunk_at =
+                pending.join_session.outgoing.as_ref().and_then(OutgoingTransfer::due);
+            [Some(pending.expires_at(&self.settings)), next_chunk_at]
         });
         let next = times.flatten().min();
         self.schedule.set(Timer::PendingJoins, next);
@@ -291,27 +310,31 @@ impl Mesh {
     ) {
         let join_session =
             self.join_client.as_mut().and_then(|join_client| join_client.join_session.as_mut());
-        let Some(join_session) =
-            join_session.filter(|join_session| join_session.session.local_index == index)
-        else {
+        let Some(join_session) = join_session else { return };
+        if join_session.session.local_index != index {
             return;
-        };
+        }
         let Some(opened) = join_session.session.open(counter, datagram) else { return };
+
         join_session.received_at = now;
         join_session.endpoint = source;
         let Some(frame) = Frame::read(opened.frame) else { return };
+
         let mut outputs = Vec::new();
         let response = join_session.receive(now, &frame, &mut outputs);
         if response.is_some() {
             join_session.send(&Frame::Close, &mut outputs);
         }
         self.outputs.extend(outputs);
+
         if let Some(response) = response {
             self.outputs.push_back(MeshOutput::JoinAnswered { response: response.into() });
             self.stop_join();
         }
     }
 
+    /// Advances this machine's own join request: dials the host, sends the chunks that are due, and pings the
+    /// host.
     pub(super) fn continue_join(&mut self, now: Moment) {
         let Some(join_client) = &mut self.join_client else { return };
         let settings = &self.settings;
@@ -321,27 +344,30 @@ impl Mesh {
                 self.indices.release([join_session.session.local_index]);
                 join_client.join_session = None;
             } else {
-                join_session.push(now, &mut outputs);
+                join_session.send_due_chunks(now, &mut outputs);
                 if now.since(join_client.pinged_at) >= settings.ping_interval {
                     join_client.pinged_at = now;
-                    let (token, observed) = (self.random.next_u32(), join_session.endpoint.remote);
+                    let token = self.random.next_u32();
+                    let observed = join_session.endpoint.remote;
                     let probe = PingPayload { token, wanted: true, observed, padded: 0, clock: 0 };
                     join_session.send(&Frame::Ping(probe), &mut outputs);
                 }
             }
         }
         self.outputs.extend(outputs);
+
         if join_client.join_session.is_none() {
             self.dial_host(now);
         }
+
         let Some(join_client) = &self.join_client else { return };
         let next = match &join_client.join_session {
             None => Some(join_client.dial.due()),
             Some(join_session) => {
-                let part = join_session.outgoing.as_ref().and_then(OutgoingTransfer::due);
-                let silence = join_session.received_at + self.settings.link_timeout;
+                let next_chunk_at = join_session.outgoing.as_ref().and_then(OutgoingTransfer::due);
+                let expires_at = join_session.received_at + self.settings.link_timeout;
                 let ping = join_client.pinged_at + self.settings.ping_interval;
-                [part, Some(silence), Some(ping)].into_iter().flatten().min()
+                [next_chunk_at, Some(expires_at), Some(ping)].into_iter().flatten().min()
             }
         };
         self.schedule.set(Timer::Join, next);
@@ -362,8 +388,11 @@ impl Mesh {
             }
             DialStep::Begin => {}
         }
-        let (index, seed) = (self.indices.unused(&mut self.random), self.seed());
-        let (timestamp, boot) = (self.clock.next(now), self.boot);
+
+        let index = self.indices.unused(&mut self.random);
+        let seed = self.seed();
+        let timestamp = self.clock.next(now);
+        let boot = self.boot;
         let Some(join_client) = &mut self.join_client else { return };
         let begun = join_client.handshaker.initiate(
             &join_client.static_key,
@@ -376,10 +405,12 @@ impl Mesh {
             join_client.dial.postpone(now + self.settings.backoff_max);
             return;
         };
+
         let datagram = write_initiation(index, &message, &join_client.mac_key);
         let attempt = DialAttempt::new(index, initiated, datagram.clone());
-        let waves = in_turn(join_client.endpoints.clone());
+        let waves = one_per_wave(join_client.endpoints.clone());
         let failures = join_client.dial.failures();
+
         let (first, before) = join_client.dial.begin(now, attempt, waves, &self.settings);
         self.indices.release(before);
         self.indices.insert(index, SessionIndexOwner::Joining);
@@ -387,81 +418,94 @@ impl Mesh {
     }
 }
 
-/// Longest join request or answer, in bytes.
+/// The maximum length of a join request or response, in bytes.
 pub const TRANSFER_LENGTH_MAX: usize = 64 * 1024;
+/// The number of chunks that are sent before waiting for an acknowledgement.
 const TRANSFER_WINDOW: usize = 16;
-/// Unconfirmed parts are sent again after this time.
+/// The time after which unacknowledged chunks are sent again.
 const TRANSFER_RETRY: Duration = Duration::from_millis(300);
 
+/// The sending side of a message that is transferred in chunks.
 #[derive(Debug)]
 pub struct OutgoingTransfer {
     bytes: Vec<u8>,
-    held: Option<usize>,
+    /// The number of bytes that the receiver has acknowledged, or `None` before the first acknowledgement.
+    acknowledged: Option<usize>,
     due: Moment,
 }
 
 impl OutgoingTransfer {
-    /// Starts to send `bytes`. Anything over [`TRANSFER_LENGTH_MAX`] never arrives.
+    /// Starts to send `bytes`. The receiver rejects a message longer than [`TRANSFER_LENGTH_MAX`].
     pub fn new(bytes: Vec<u8>, now: Moment) -> Self {
-        Self { bytes, held: None, due: now }
+        Self { bytes, acknowledged: None, due: now }
     }
 
     pub fn is_done(&self) -> bool {
-        self.held == Some(self.bytes.len())
+        self.acknowledged == Some(self.bytes.len())
     }
 
+    /// Returns when to call [`Self::frames`] next, or `None` if the transfer is complete.
     pub fn due(&self) -> Option<Moment> {
-        (!self.is_done()).then_some(self.due)
+        if self.is_done() { None } else { Some(self.due) }
     }
 
+    /// Returns the next window of unacknowledged chunks, or nothing if no transmission is due.
     pub fn frames(&mut self, now: Moment) -> Vec<Frame<'_>> {
         if self.is_done() || now < self.due {
             return Vec::new();
         }
         self.due = now + TRANSFER_RETRY;
-        let start = self.held.unwrap_or(0);
+
+        let start = self.acknowledged.unwrap_or(0);
         let total = u32::try_from(self.bytes.len()).unwrap_or(u32::MAX);
         let mut frames = Vec::new();
         let mut offset = start;
         for chunk in self.bytes[start..].chunks(JOIN_CHUNK_LENGTH).take(TRANSFER_WINDOW) {
-            let place = u32::try_from(offset).unwrap_or(u32::MAX);
-            frames.push(Frame::JoinChunk { total, offset: place, bytes: chunk });
+            let chunk_offset = u32::try_from(offset).unwrap_or(u32::MAX);
+            frames.push(Frame::JoinChunk { total, offset: chunk_offset, bytes: chunk });
             offset += chunk.len();
         }
+
         if self.bytes.is_empty() {
             frames.push(Frame::JoinChunk { total: 0, offset: 0, bytes: &[] });
         }
         frames
     }
 
-    pub fn confirm(&mut self, now: Moment, held: u32) {
-        let held = usize::try_from(held).unwrap_or(usize::MAX);
-        if held > self.bytes.len() || self.held.is_some_and(|before| held <= before) {
+    /// Records that the receiver has the first `acknowledged` bytes.
+    pub fn confirm(&mut self, now: Moment, acknowledged: u32) {
+        let acknowledged = usize::try_from(acknowledged).unwrap_or(usize::MAX);
+        if acknowledged > self.bytes.len()
+            || self.acknowledged.is_some_and(|before| acknowledged <= before)
+        {
             return;
         }
-        let window_end = self.held.unwrap_or(0) + TRANSFER_WINDOW * JOIN_CHUNK_LENGTH;
-        self.held = Some(held);
+
+        let window_end = self.acknowledged.unwrap_or(0) + TRANSFER_WINDOW * JOIN_CHUNK_LENGTH;
+        self.acknowledged = Some(acknowledged);
         // The whole window has arrived, so send the next one at once. Otherwise the rest is still on its way.
-        if held >= window_end {
+        if acknowledged >= window_end {
             self.due = now;
         }
     }
 }
 
+/// The receiving side of a message that is transferred in chunks.
 #[derive(Debug, Default)]
 pub struct IncomingTransfer {
     total: Option<usize>,
     bytes: Vec<u8>,
-    taken: bool,
+    is_delivered: bool,
 }
 
 impl IncomingTransfer {
-    /// Adds a part. Returns how many bytes to confirm, or None if the part is invalid.
-    pub fn take(&mut self, total: u32, offset: u32, chunk: &[u8]) -> Option<u32> {
+    /// Adds a chunk. Returns how many bytes to acknowledge, or `None` if the chunk is invalid.
+    pub fn add_chunk(&mut self, total: u32, offset: u32, chunk: &[u8]) -> Option<u32> {
         let total = usize::try_from(total).ok().filter(|total| *total <= TRANSFER_LENGTH_MAX)?;
         if *self.total.get_or_insert(total) != total {
             return None;
         }
+
         let in_order = usize::try_from(offset).ok()? == self.bytes.len();
         if in_order && self.bytes.len() + chunk.len() <= total {
             self.bytes.extend_from_slice(chunk);
@@ -469,12 +513,12 @@ impl IncomingTransfer {
         u32::try_from(self.bytes.len()).ok()
     }
 
-    /// Returns the whole content once, when it is complete.
+    /// Returns the message if it is complete and was not returned before.
     pub fn complete(&mut self) -> Option<Vec<u8>> {
-        if self.taken || self.total != Some(self.bytes.len()) {
+        if self.is_delivered || self.total != Some(self.bytes.len()) {
             return None;
         }
-        self.taken = true;
+        self.is_delivered = true;
         Some(self.bytes.clone())
     }
 }
@@ -504,12 +548,12 @@ mod tests {
                 for frame in outgoing.frames(now) {
                     let Frame::JoinChunk { total, offset, bytes } = frame else { panic!() };
                     if random.next_u32() % 100 >= loss_percent {
-                        confirmations.extend(incoming.take(total, offset, bytes));
+                        confirmations.extend(incoming.add_chunk(total, offset, bytes));
                         complete = complete.or_else(|| incoming.complete());
                     }
                 }
-                for held in confirmations {
-                    outgoing.confirm(now, held);
+                for acknowledged in confirmations {
+                    outgoing.confirm(now, acknowledged);
                 }
             }
             prop_assert!(outgoing.is_done());
@@ -521,12 +565,12 @@ mod tests {
     #[test]
     fn invalid_transfer_chunks_and_confirmations_are_ignored() {
         let mut incoming = IncomingTransfer::default();
-        assert_eq!(incoming.take(u32::MAX, 0, b"x"), None);
-        assert_eq!(incoming.take(2, 0, b"xyz"), Some(0));
-        assert_eq!(incoming.take(3, 0, b"xyz"), None);
-        assert_eq!(incoming.take(2, 0, b"x"), Some(1));
+        assert_eq!(incoming.add_chunk(u32::MAX, 0, b"x"), None);
+        assert_eq!(incoming.add_chunk(2, 0, b"xyz"), Some(0));
+        assert_eq!(incoming.add_chunk(3, 0, b"xyz"), None);
+        assert_eq!(incoming.add_chunk(2, 0, b"x"), Some(1));
         assert_eq!(incoming.complete(), None);
-        assert_eq!(incoming.take(2, 1, b"y"), Some(2));
+        assert_eq!(incoming.add_chunk(2, 1, b"y"), Some(2));
         assert_eq!(incoming.complete(), Some(b"xy".to_vec()));
         let mut outgoing = OutgoingTransfer::new(vec![1; 5], Moment::START);
         outgoing.confirm(Moment::START, 6);

@@ -1,8 +1,8 @@
-//! Protects against floods of initiations: under load a sender has to prove its address before this machine
-//! does any curve arithmetic.
+//! Protects against floods of handshake initiations. Under load, a sender has to prove its address before this
+//! machine does any curve arithmetic.
 //!
-//! Works as in `WireGuard` (section 5.4.7 of its paper). Under load an initiation is answered with an
-//! encrypted cookie, which is shorter than the initiation. The sender repeats the initiation with a mac keyed
+//! The mechanism is that of `WireGuard` (section 5.4.7 of its paper). Under load, the response to an initiation is
+//! an encrypted cookie, which is shorter than the initiation. The sender repeats the initiation with a MAC keyed
 //! by the cookie. A sender with a forged address never receives its cookie.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -25,30 +25,34 @@ use crate::wire::{
     write_challenge, write_endpoint,
 };
 
-/// Initiations processed without a cookie. Each costs two scalar multiplications, and two more when answered.
-const UNPROVEN: Rate = Rate { burst: 128, per_second: 64 };
-/// Initiations processed with a valid cookie.
-const PROVEN: Rate = Rate { burst: 512, per_second: 256 };
-/// Initiations with a valid cookie processed from one IPv4 address or IPv6 /64.
+/// The rate limit for initiations without a cookie. Each costs two scalar multiplications, and its response two
+/// more.
+const RATE_WITHOUT_COOKIE: Rate = Rate { burst: 128, per_second: 64 };
+/// The rate limit for all initiations with a valid cookie.
+const RATE_WITH_COOKIE: Rate = Rate { burst: 512, per_second: 256 };
+/// The rate limit for initiations with a valid cookie from one IPv4 address or IPv6 /64.
 const FROM_SOURCE: Rate = Rate { burst: 16, per_second: 8 };
-/// Lifetime of the secret behind the cookies. The previous secret stays valid.
+/// How often the secret from which cookies are derived is rotated. The previous secret stays valid.
 const SECRET_LIFETIME: Duration = Duration::from_secs(120);
 
-/// A cookie proves that its holder receives datagrams at an address.
+/// A value with which the sender of an initiation proves that it receives datagrams at its source address.
 pub type Cookie = [u8; COOKIE_LENGTH];
 
+/// The decision about an incoming handshake initiation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitiationVerdict {
+    /// Process the initiation.
     Read,
-    /// Answer with this cookie.
+    /// Respond with this cookie, so that the sender can prove its address.
     Challenge(Cookie),
     Drop,
 }
 
-/// The responder's side: its secrets and its rate limits.
+/// Issues and verifies cookies, and rate-limits incoming handshake initiations.
 pub struct CookieChecker {
+    /// The current and the previous secret.
     secrets: [Zeroizing<[u8; 32]>; 2],
-    changed_at: Moment,
+    rotated_at: Moment,
     allow_unverified: TokenBucket,
     proven: TokenBucket,
     sources: SourceBuckets,
@@ -57,15 +61,15 @@ pub struct CookieChecker {
 impl CookieChecker {
     pub fn new(random: &mut StdRng, now: Moment) -> Self {
         Self {
-            secrets: [draw(random), draw(random)],
-            changed_at: now,
-            allow_unverified: TokenBucket::new(UNPROVEN, now),
-            proven: TokenBucket::new(PROVEN, now),
+            secrets: [random_secret(random), random_secret(random)],
+            rotated_at: now,
+            allow_unverified: TokenBucket::new(RATE_WITHOUT_COOKIE, now),
+            proven: TokenBucket::new(RATE_WITH_COOKIE, now),
             sources: SourceBuckets::new(FROM_SOURCE),
         }
     }
 
-    /// Decides what to do with an initiation from `source`. `proof` is its second mac, over `covered`.
+    /// Decides what to do with an initiation from `source`. `proof` is its second MAC, over `covered`.
     pub fn admit(
         &mut self,
         now: Moment,
@@ -74,15 +78,17 @@ impl CookieChecker {
         covered: &[u8],
         proof: &[u8],
     ) -> InitiationVerdict {
-        self.change_secret(now, random);
+        self.rotate_secret(now, random);
+
         let is_proven = self
             .secrets
             .iter()
-            .any(|secret| proof_of(&cookie(secret, source), covered).as_slice() == proof);
+            .any(|secret| cookie_mac(&cookie(secret, source), covered).as_slice() == proof);
         if is_proven {
-            let may = self.take_from_source(now, source) && self.proven.take(now);
-            return if may { InitiationVerdict::Read } else { InitiationVerdict::Drop };
+            let is_allowed = self.take_from_source(now, source) && self.proven.take(now);
+            return if is_allowed { InitiationVerdict::Read } else { InitiationVerdict::Drop };
         }
+
         if self.allow_unverified.take(now) {
             return InitiationVerdict::Read;
         }
@@ -93,30 +99,32 @@ impl CookieChecker {
         self.sources.take(now, network(source.ip()))
     }
 
-    fn change_secret(&mut self, now: Moment, random: &mut StdRng) {
-        let age = now.since(self.changed_at);
+    fn rotate_secret(&mut self, now: Moment, random: &mut StdRng) {
+        let age = now.since(self.rotated_at);
         if age < SECRET_LIFETIME {
             return;
         }
-        let before = std::mem::replace(&mut self.secrets[0], draw(random));
-        self.secrets[1] = if age < SECRET_LIFETIME * 2 { before } else { draw(random) };
-        self.changed_at = now;
+
+        let before = std::mem::replace(&mut self.secrets[0], random_secret(random));
+        self.secrets[1] = if age < SECRET_LIFETIME * 2 { before } else { random_secret(random) };
+        self.rotated_at = now;
     }
 }
 
-fn draw(random: &mut StdRng) -> Zeroizing<[u8; 32]> {
+fn random_secret(random: &mut StdRng) -> Zeroizing<[u8; 32]> {
     let mut secret = Zeroizing::new([0u8; 32]);
     random.fill_bytes(secret.as_mut_slice());
     secret
 }
 
-/// The cookie for an address and port: HMAC-SHA-256 under the secret, truncated.
+/// Returns the cookie for an address and port: HMAC-SHA-256 under the secret, truncated.
 fn cookie(secret: &[u8; 32], source: SocketAddr) -> Cookie {
     let mut bytes = Vec::with_capacity(18);
     write_endpoint(&mut bytes, source);
     mac(&hmac::Key::new(hmac::HMAC_SHA256, secret), &bytes)
 }
 
+/// Returns the key by which a source is rate-limited: the IPv4 address, or the IPv6 /64.
 fn network(address: IpAddr) -> Ipv6Addr {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -124,12 +132,12 @@ fn network(address: IpAddr) -> Ipv6Addr {
     }
 }
 
-/// The second mac of an initiation: HMAC-SHA-256 under the cookie over all bytes before it, truncated.
-pub fn proof_of(cookie: &Cookie, covered: &[u8]) -> [u8; MAC_LENGTH] {
+/// Returns the second MAC of an initiation: HMAC-SHA-256 under the cookie over all bytes before it, truncated.
+pub fn cookie_mac(cookie: &Cookie, covered: &[u8]) -> [u8; MAC_LENGTH] {
     mac(&hmac::Key::new(hmac::HMAC_SHA256, cookie), covered)
 }
 
-/// Encrypts a cookie from `responder` for the sender of the initiation with this first mac. Never use a
+/// Encrypts a cookie from `responder` for the sender of the initiation with this first MAC. Never use a
 /// `salt` twice.
 pub fn seal(
     responder: &NodeId,
@@ -141,9 +149,10 @@ pub fn seal(
     let mut sealed = [0u8; SEALED_COOKIE_LENGTH];
     let (text, tag) = sealed.split_at_mut(COOKIE_LENGTH);
     text.copy_from_slice(&cookie);
+
     let key = key(responder, cluster, salt, first_mac)?;
-    let made = key.seal_in_place_separate_tag(nonce(0), aead::Aad::empty(), text).ok()?;
-    tag.copy_from_slice(made.as_ref());
+    let computed_tag = key.seal_in_place_separate_tag(nonce(0), aead::Aad::empty(), text).ok()?;
+    tag.copy_from_slice(computed_tag.as_ref());
     Some(sealed)
 }
 
@@ -161,8 +170,8 @@ pub fn open(
     Cookie::try_from(&*opened).ok()
 }
 
-/// The key for one cookie: HMAC-SHA-256 over salt and first mac, under a hash of cluster and responder.
-/// Without knowing both, nobody can make a member send anything.
+/// Derives the key that encrypts one cookie: HMAC-SHA-256 over the salt and the first MAC, under a hash of the
+/// cluster ID and the responder's key. Without knowing both, nobody can make a member send anything.
 fn key(
     responder: &NodeId,
     cluster: ClusterId,
@@ -173,6 +182,7 @@ fn key(
     hash.update(b"raptor/1 cookie\0");
     hash.update(cluster.as_bytes());
     hash.update(responder.as_bytes());
+
     let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &hash.finalize()));
     context.update(salt);
     context.update(first_mac);
@@ -181,10 +191,10 @@ fn key(
     Some(aead::LessSafeKey::new(key))
 }
 
-/// Cookies accepted during one attempt: each makes this machine send one datagram.
+/// The maximum number of cookies accepted during one dial attempt. Each makes this machine send one datagram.
 const CHALLENGES_MAX: u8 = 4;
 
-/// Writes an initiation with its first mac. The proof stays zero until the responder asks for one.
+/// Encodes an initiation with its first MAC. The second MAC stays zero until the responder sends a cookie.
 pub(super) fn write_initiation(index: u32, noise: &[u8], mac_key: &hmac::Key) -> Vec<u8> {
     let mut datagram = wire::write_initiation(index, noise);
     let mac = mac(mac_key, &datagram);
@@ -193,10 +203,11 @@ pub(super) fn write_initiation(index: u32, noise: &[u8], mac_key: &hmac::Key) ->
     datagram
 }
 
+/// The checks that an initiation must pass before this machine does curve arithmetic for it.
 pub(super) struct InitiationFilter {
     own_mac_key: hmac::Key,
     cookie_checker: CookieChecker,
-    /// Initiations that were processed with curve arithmetic.
+    /// The number of initiations that passed the filter.
     processed: u64,
 }
 
@@ -212,16 +223,23 @@ impl InitiationFilter {
 }
 
 impl Mesh {
-    /// Whether to process an initiation. Sends a cookie if the sender has to prove its address first.
-    pub(super) fn admits(&mut self, now: Moment, source: Endpoint, packet: &Packet<'_>) -> bool {
+    /// Returns whether to process an initiation. Sends a cookie if the sender has to prove its address first.
+    pub(super) fn admit_initiation(
+        &mut self,
+        now: Moment,
+        source: Endpoint,
+        packet: &Packet<'_>,
+    ) -> bool {
         let Packet::Initiation { sender, covered, mac: claimed, provable, proof, .. } = *packet
         else {
             return false;
         };
-        // A comparison in constant time is not needed: this mac only keeps scanners out.
+
+        // A comparison in constant time is not needed: this MAC only keeps scanners out.
         if mac(&self.initiations.own_mac_key, covered) != *claimed {
             return false;
         }
+
         let checker = &mut self.initiations.cookie_checker;
         match checker.admit(now, &mut self.random, source.remote, provable, proof) {
             InitiationVerdict::Read => {
@@ -229,7 +247,7 @@ impl Mesh {
                 return true;
             }
             InitiationVerdict::Drop => return false,
-            // An answer must not be longer than the request, or it could amplify an attack.
+            // A response must not be longer than the request, or it could amplify an attack.
             InitiationVerdict::Challenge(_) if provable.len() + MAC_LENGTH < CHALLENGE_LENGTH => {}
             InitiationVerdict::Challenge(cookie) => {
                 let mut salt = [0u8; 16];
@@ -265,18 +283,21 @@ impl Mesh {
             }
             _ => return,
         };
+
         let attempt = dial.attempt_mut().filter(|attempt| attempt.index == index);
         let Some(attempt) = attempt else { return };
         if attempt.challenges >= CHALLENGES_MAX || !candidates.contains(&source.remote) {
             return;
         }
+
         let Some((provable, proof)) = attempt.datagram.split_last_chunk_mut::<MAC_LENGTH>() else {
             return;
         };
         let Some(first_mac) = provable.last_chunk::<MAC_LENGTH>() else { return };
         let cookie = open(&responder, self.cluster, salt, first_mac, sealed);
         let Some(cookie) = cookie else { return };
-        *proof = proof_of(&cookie, provable);
+
+        *proof = cookie_mac(&cookie, provable);
         attempt.challenges += 1;
         let datagram = attempt.datagram.clone();
         self.outputs.push_back(MeshOutput::Transmit { destination: source, datagram });

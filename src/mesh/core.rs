@@ -1,5 +1,5 @@
-//! The state of one machine's mesh, its peers, and how it sends: a payload is encrypted and sent, or queued
-//! until there is a session. Keys and endpoints go from here to the data plane, and events come back.
+//! The state of one machine's mesh, and its send path. A payload is encrypted and sent, or queued until there is a
+//! session. This module also publishes keys and endpoints to the data plane, and handles the data plane's events.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -30,27 +30,35 @@ use crate::settings::MeshSettings;
 use crate::timers::{Timer, TimerQueue};
 use crate::wire::{DATAGRAM_LENGTH_MAX, Frame, RoutedPayload};
 
-/// Longest payload for [`Mesh::send`], in bytes.
+/// The maximum length of a payload for [`Mesh::send`], in bytes.
 pub const SEND_LENGTH_MAX: usize = DATAGRAM_LENGTH_MAX - OVERHEAD;
 
-/// Most packets queued for one destination, and most destinations with a queue.
-const WAITING_MAX: usize = 8;
-const WAITING_DESTINATIONS_MAX: usize = 256;
+/// The maximum number of packets queued for one destination.
+const QUEUE_LENGTH_MAX: usize = 8;
+/// The maximum number of destinations with queued packets.
+const QUEUED_DESTINATIONS_MAX: usize = 256;
 
-/// One machine's part of the mesh. Each part owns its state: only its file changes it. `Mesh` connects them.
+/// The state machine for one machine's links, routes and end-to-end sessions. It does no I/O.
+///
+/// Pass it datagrams with [`Mesh::handle_datagram`] and payloads with [`Mesh::send`]. After every call, drain
+/// [`Mesh::poll_output`] and set a timer for [`Mesh::poll_timeout`].
 pub struct Mesh {
+    // The state of each sub-protocol is changed only by the file that defines its type.
     pub(super) key: SecretKey,
+    /// This machine's mesh address.
     pub(super) own: Ipv6Addr,
     pub(super) cluster: ClusterId,
-    /// The settings in force. See [`Mesh::set_slowdown`].
+    /// The current settings: `base_settings` with the timeouts scaled by [`Mesh::set_slowdown`].
     pub(super) settings: MeshSettings,
     base_settings: MeshSettings,
     pub(super) random: StdRng,
-    /// See [`Mesh::with_entropy`].
+    /// The source of fresh random bytes for handshake keys. See [`Mesh::with_entropy`].
     entropy: fn() -> Option<[u8; 32]>,
+    /// A random number that identifies this run of the agent, so that peers notice a restart.
     pub(super) boot: u64,
     pub(super) clock: HandshakeClock,
-    /// None only if the crypto library does not support the Noise pattern. Then there are no links.
+    /// Performs link handshakes. `None` only if the crypto library lacks the Noise pattern, which rules out all
+    /// links.
     pub(super) handshaker: Option<Handshaker>,
     pub(super) initiations: InitiationFilter,
     pub(super) links: Links,
@@ -65,6 +73,7 @@ pub struct Mesh {
     pub(super) queue: SendQueue,
     pub(super) join_server: JoinServer,
     pub(super) join_client: Option<JoinClient>,
+    /// The notice that each evicted machine gets when it dials this machine.
     pub(super) eviction_notices: BTreeMap<NodeId, Vec<u8>>,
     pub(super) peer_sessions: PeerSessions,
     pub(super) plane: Arc<DataPlane>,
@@ -73,16 +82,20 @@ pub struct Mesh {
     pub(super) outputs: VecDeque<MeshOutput>,
 }
 
+/// The user of a session index. Incoming packets with that index are dispatched to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SessionIndexOwner {
+    /// The link to the neighbour with this mesh address.
     Link(Ipv6Addr),
+    /// Another machine's join request.
     PendingJoin,
+    /// This machine's own join request.
     Joining,
 }
 
 impl Mesh {
-    /// The mesh of the machine with `key` in `cluster`. All randomness comes from `seed`: never use one
-    /// twice. `wall` is the wall clock time at `now`.
+    /// Creates the mesh of the machine with `key` in `cluster`. All randomness comes from `seed`, so never use a
+    /// seed twice. `wall` is the wall clock time at `now`.
     pub fn new(
         key: SecretKey,
         cluster: ClusterId,
@@ -130,8 +143,8 @@ impl Mesh {
         }
     }
 
-    /// Mixes new bytes from `entropy` into the keys of each handshake. Otherwise a copy of the memory
-    /// predicts them, and a machine that resumes from a snapshot repeats them.
+    /// Mixes fresh bytes from `entropy` into the keys of each handshake. Without them, a copy of the process's
+    /// memory would predict future keys, and a machine that resumes from a snapshot would repeat keys.
     pub fn with_entropy(self, entropy: fn() -> Option<[u8; 32]>) -> Self {
         Self { entropy, ..self }
     }
@@ -144,39 +157,44 @@ impl Mesh {
     /// Sets the machines that the document names. If a machine is missing from the list, its link is closed
     /// at once and its link state is deleted.
     pub fn set_peers(&mut self, now: Moment, peers: Vec<Peer>) {
-        let mut gone: BTreeSet<Ipv6Addr> = self.links.keys().copied().collect();
+        let mut removed: BTreeSet<Ipv6Addr> = self.links.keys().copied().collect();
         let mut added = Vec::new();
         for peer in peers {
             let address = peer.id.address();
             if address == self.own {
-                self.discovery.set_past(peer.endpoints);
+                self.discovery.set_former_endpoints(peer.endpoints);
                 continue;
             }
-            gone.remove(&address);
+
+            removed.remove(&address);
             if !self.links.contains_key(&address) {
                 self.links.add(Neighbour::new(peer.id, mac_key(&peer.id, self.cluster)));
                 added.push(address);
             }
+
             let Some(link) = self.links.get_mut(&address) else { continue };
             let endpoints: Vec<_> = peer.endpoints.into_iter().map(canonical).collect();
             if link.endpoints != endpoints || (peer.alive && !link.alive) {
                 link.endpoints = endpoints;
                 link.dial.reset();
-                self.schedule.set_by(Timer::Link(address), now);
+                self.schedule.set_if_earlier(Timer::Link(address), now);
             }
             link.alive = peer.alive;
             link.mode = peer.link_mode;
         }
-        for address in gone {
+
+        for address in removed {
             self.evict(now, address);
         }
+
         self.selection.set_members(&self.links);
-        self.choose(now);
-        self.ask_for_states(now, &added);
+        self.reselect_neighbours(now);
+        self.request_advertisements(now, &added);
         self.refresh_routes(now);
     }
 
-    /// Sets what each evicted machine is told when it dials. It arrives there as [`MeshOutput::Evicted`].
+    /// Sets the notice that each evicted machine gets when it dials this machine. The notice arrives there as
+    /// [`MeshOutput::Evicted`].
     ///
     /// Keep a notice below 110 bytes, so that the response is shorter than the initiation.
     pub fn set_eviction_notices(&mut self, notices: BTreeMap<NodeId, Vec<u8>>) {
@@ -190,6 +208,7 @@ impl Mesh {
         if let Some(mut link) = self.links.remove(address) {
             self.indices.release(link.sessions.clear().into_iter().chain(link.dial.stop()));
         }
+
         self.publish_link(address);
         self.schedule.set(Timer::Link(address), None);
         self.link_state.forget(address);
@@ -198,15 +217,17 @@ impl Mesh {
         self.routes.invalidate();
     }
 
+    /// Returns the data plane, through which other threads can encrypt, decrypt and forward packets.
     pub fn plane(&self) -> Arc<DataPlane> {
         Arc::clone(&self.plane)
     }
 
+    /// Returns when to call [`Mesh::handle_timeout`] next, or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Moment> {
         self.schedule.next()
     }
 
-    /// The next output. After every other call, poll until this returns None.
+    /// Returns the next output. After every other call, poll until this returns `None`.
     pub fn poll_output(&mut self) -> Option<MeshOutput> {
         self.outputs.pop_front()
     }
@@ -216,15 +237,16 @@ impl Mesh {
         self.links.active(node.address()).map(|live| live.endpoint.remote)
     }
 
-    /// Closes all links and sessions, and takes new randomness from `seed`. For a machine whose memory went
-    /// back in time: it would use the same keys and counters twice. Call [`Mesh::set_peers`] afterwards.
+    /// Closes all links and sessions, and reseeds the random number generator. Call this after the machine has
+    /// resumed from a memory snapshot, because it would otherwise use the same keys and counters twice. Call
+    /// [`Mesh::set_peers`] afterwards.
     pub fn renew_keys(&mut self, now: Moment, seed: [u8; 32]) {
         self.random = StdRng::from_seed(seed);
         self.boot = self.random.next_u64();
         self.set_peers(now, Vec::new());
     }
 
-    /// Tells the neighbours that this machine closes its links.
+    /// Notifies the neighbours, closes all links and cancels all timers.
     pub fn shutdown(&mut self, now: Moment) {
         for peer in self.links.live().clone() {
             self.transmit(peer, &Frame::Close);
@@ -233,6 +255,7 @@ impl Mesh {
         self.schedule = TimerQueue::default();
     }
 
+    /// Returns a random seed for the ephemeral key of one handshake.
     pub(super) fn seed(&mut self) -> [u8; 32] {
         let mut seed = [0u8; 32];
         self.random.fill_bytes(&mut seed);
@@ -242,13 +265,17 @@ impl Mesh {
         seed
     }
 
-    /// A random number in 0.0..1.0.
+    /// Returns a random number in 0.0..1.0.
     pub(super) fn jitter(&mut self) -> f64 {
         f64::from(self.random.next_u32()) / f64::from(u32::MAX)
     }
 
-    /// Sends a payload to a member, encrypted end to end and forwarded hop by hop. It can be lost, as any
-    /// datagram.
+    /// Sends a payload to a member, encrypted end to end and forwarded hop by hop. Like any datagram, the payload
+    /// can be lost.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `destination` is this machine, and in the same cases as [`Mesh::carry`].
     pub fn send(
         &mut self,
         now: Moment,
@@ -266,7 +293,12 @@ impl Mesh {
         self.carry(now, destination, protocol.into(), payload)
     }
 
-    /// Sends a payload of any kind. Without a session the payload is queued, within limits.
+    /// Sends a payload of any type to a member. If there is no session yet, the payload is queued briefly.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the payload is longer than [`SEND_LENGTH_MAX`], if `destination` is not a member or is
+    /// unreachable, or if the queue is full.
     pub fn carry(
         &mut self,
         now: Moment,
@@ -278,34 +310,40 @@ impl Mesh {
         if payload.len() > limit {
             return Err(SendError::TooLong { length: payload.len(), limit });
         }
+
         let address = destination.address();
         let link = self.links.get(&address).ok_or(SendError::Unknown(destination))?;
         let is_connecting = link.is_connecting();
+
         let sender = self.plane.sender(now, address);
         self.handle_plane_events(now);
         if let Some(sender) = sender
-            && self.carry_with(&sender, protocol, payload).is_some()
+            && self.encrypt_and_send(&sender, protocol, payload).is_some()
         {
             return Ok(());
         }
+
         if !is_connecting && !self.routes.contains_key(&address) {
             return Err(SendError::NoRoute(destination));
         }
+
         let full = SendError::QueueFull(destination);
-        if !self.queue.0.contains_key(&address) && self.queue.0.len() >= WAITING_DESTINATIONS_MAX {
+        if !self.queue.0.contains_key(&address) && self.queue.0.len() >= QUEUED_DESTINATIONS_MAX {
             return Err(full);
         }
         let queue = self.queue.0.entry(address).or_default();
-        if queue.len() >= WAITING_MAX {
+        if queue.len() >= QUEUE_LENGTH_MAX {
             return Err(full);
         }
-        let until = now + self.settings.queue_timeout;
-        queue.push_back(QueuedPacket { until, protocol, payload: payload.to_vec() });
-        self.schedule.set_by(Timer::Queue, until);
+
+        let expires_at = now + self.settings.queue_timeout;
+        queue.push_back(QueuedPacket { expires_at, protocol, payload: payload.to_vec() });
+        self.schedule.set_if_earlier(Timer::Queue, expires_at);
         Ok(())
     }
 
-    pub(super) fn carry_with(
+    /// Encrypts and sends a payload. Returns `None` if a key is used up.
+    pub(super) fn encrypt_and_send(
         &mut self,
         sender: &PacketEncryptor,
         protocol: PayloadType,
@@ -316,13 +354,14 @@ impl Mesh {
             .get_mut(PacketEncryptor::HEADROOM..)?
             .get_mut(..payload.len())?
             .copy_from_slice(payload);
+
         sender.seal(protocol, &mut datagram)?;
         let fragments = sender.fragment(&datagram);
         transmit(&mut self.outputs, sender.endpoint(), datagram, fragments);
         Some(())
     }
 
-    /// Forwards a routed frame to the next neighbour. Returns false if there is none.
+    /// Forwards a routed frame to the next neighbour. Returns `false` if there is none.
     pub(super) fn forward(
         &mut self,
         now: Moment,
@@ -332,14 +371,16 @@ impl Mesh {
         let Some(hop) = self.routes.get(&routed.destination).map(|route| route.first_hop) else {
             return false;
         };
-        // A route leads back only while members disagree about the links.
+        // A route leads back to the previous hop only while members disagree about the links.
         if Some(hop) == came_from {
             return false;
         }
-        self.expect_proof(now, hop);
+
+        self.record_link_use(now, hop);
         self.transmit(hop, &Frame::Routed(*routed))
     }
 
+    /// Encrypts a frame and sends it to a neighbour. Returns `false` if there is no usable link.
     pub(super) fn transmit(&mut self, peer: Ipv6Addr, frame: &Frame<'_>) -> bool {
         let Some(link) = self.links.get_mut(&peer) else { return false };
         let Some((destination, datagram)) = link.seal(frame) else { return false };
@@ -350,29 +391,32 @@ impl Mesh {
 
     /// Sends the queued packets whose destination has a session, requests sessions for the others, and drops
     /// packets that are too old.
-    pub(super) fn release_waiting(&mut self, now: Moment) {
+    pub(super) fn flush_queue(&mut self, now: Moment) {
         let mut waiting = std::mem::take(&mut self.queue.0);
         for (destination, queue) in &mut waiting {
             let is_unreachable = !self.routes.contains_key(destination)
                 && !self.links.get(destination).is_some_and(Neighbour::is_connecting);
-            while queue.front().is_some_and(|packet| packet.until <= now)
+            while queue.front().is_some_and(|packet| packet.expires_at <= now)
                 && let Some(packet) = queue.pop_front()
             {
-                // While a link is being made, the program's next attempt can succeed.
-                if is_unreachable && packet.protocol.is_of_programs() {
+                // While a link is being established, the sending process's next attempt can succeed.
+                if is_unreachable && packet.protocol.is_ip_packet() {
                     self.outputs.push_back(MeshOutput::Unreachable { packet: packet.payload });
                 }
             }
+
             if queue.is_empty() {
                 continue;
             }
             let Some(sender) = self.plane.sender(now, *destination) else { continue };
             for packet in queue.drain(..) {
-                self.carry_with(&sender, packet.protocol, &packet.payload);
+                self.encrypt_and_send(&sender, packet.protocol, &packet.payload);
             }
         }
+
         waiting.retain(|_, queue| !queue.is_empty());
-        let next = waiting.values().filter_map(|queue| queue.front()).map(|packet| packet.until);
+        let next =
+            waiting.values().filter_map(|queue| queue.front()).map(|packet| packet.expires_at);
         self.schedule.set(Timer::Queue, next.min());
         self.queue.0 = waiting;
         self.handle_plane_events(now);
@@ -385,6 +429,7 @@ impl Mesh {
             self.plane.set_link(peer, None, []);
             return;
         };
+
         let outbound = link.live.as_ref().zip(link.sessions.current.as_ref());
         let outbound = outbound.map(|(live, session)| OutboundLink {
             keys: Arc::clone(&session.hop.sender),
@@ -392,12 +437,12 @@ impl Mesh {
             datagram_max: live.mtu.datagram_max(live.endpoint.remote),
             traffic: Arc::clone(&live.traffic),
         });
+
         let inbound = link.sessions.iter().map(|session| Arc::clone(&session.hop.receiver));
         self.plane.set_link(peer, outbound, inbound);
     }
 
-    /// Handles the data plane's events. The threads that move packets must have this called when
-    /// [`DataPlane::has_events`](crate::data_plane::DataPlane::has_events) is true.
+    /// Handles the data plane's pending events. Call this whenever [`DataPlane::has_events`] returns `true`.
     pub fn handle_plane_events(&mut self, now: Moment) {
         for event in self.plane.take_events() {
             match event {
@@ -412,30 +457,35 @@ impl Mesh {
                 PlaneEvent::LinkMoved { peer, index, source } => {
                     self.link_moved(now, peer, index, source);
                 }
-                PlaneEvent::LinkLoaded(peer) => self.expect_proof(now, peer),
-                PlaneEvent::LinkRekeyDue(peer) => self.schedule.set_by(Timer::Link(peer), now),
+                PlaneEvent::LinkInUse(peer) => self.record_link_use(now, peer),
+                PlaneEvent::LinkRekeyDue(peer) => {
+                    self.schedule.set_if_earlier(Timer::Link(peer), now)
+                }
             }
         }
     }
 
-    /// Records that packets use the link to `peer`, so that it is pinged soon unless it has just answered.
-    pub(super) fn expect_proof(&mut self, now: Moment, peer: Ipv6Addr) {
+    /// Records that packets use the link to `peer`, so that the link is pinged soon unless a pong has just
+    /// arrived.
+    pub(super) fn record_link_use(&mut self, now: Moment, peer: Ipv6Addr) {
         let live = self.links.active_mut(peer);
         if let Some(live) = live
-            && live.quality.used(now)
+            && live.quality.record_use(now)
         {
-            self.schedule.set_by(Timer::Link(peer), live.ping_due(&self.settings));
+            self.schedule.set_if_earlier(Timer::Link(peer), live.ping_due(&self.settings));
         }
     }
 
+    /// Activates the link session `index` if the neighbour has just used it for the first time.
     fn link_used(&mut self, now: Moment, peer: Ipv6Addr, index: u32, source: Endpoint) {
         if self.links.get(&peer).is_some_and(|link| link.sessions.is_next(index)) {
-            self.promote(now, peer, source);
+            self.activate_next_session(now, peer, source);
             self.ping(now, peer);
             self.reschedule(now, peer);
         }
     }
 
+    /// Updates the endpoint of the link to `peer`, whose newest packet came from `source`.
     fn link_moved(&mut self, now: Moment, peer: Ipv6Addr, index: u32, source: Endpoint) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let current = link.sessions.current.as_ref();
@@ -455,11 +505,12 @@ pub(super) fn canonical(endpoint: SocketAddr) -> SocketAddr {
 }
 
 struct QueuedPacket {
-    until: Moment,
+    expires_at: Moment,
     protocol: PayloadType,
     payload: Vec<u8>,
 }
 
+/// The packets that wait for a session or a route, keyed by destination.
 #[derive(Default)]
 pub(super) struct SendQueue(BTreeMap<Ipv6Addr, VecDeque<QueuedPacket>>);
 

@@ -1,4 +1,5 @@
-//! When and where to send the next initiation to one machine: each endpoint in turn, then a growing pause.
+//! Schedules handshake initiations to one machine. An attempt tries each endpoint in turn, and failed attempts
+//! back off exponentially.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -10,40 +11,48 @@ use raptor_model::time::{backoff, with_jitter};
 use crate::handshake::InitiatorState;
 use crate::settings::MeshSettings;
 
+/// The maximum number of endpoints, and of waves, in one dial attempt.
 pub const ENDPOINTS_MAX: usize = 16;
 
+/// One handshake initiation, which is sent to one wave of endpoints after another until a response arrives.
 pub struct DialAttempt {
-    /// The index that the response will carry.
+    /// The session index that the response will carry.
     pub index: u32,
     /// The handshake state that reads the response.
     pub initiated: InitiatorState,
+    /// The encoded initiation.
     pub datagram: Vec<u8>,
-    /// Cookies accepted during this attempt.
+    /// The number of cookies accepted during this attempt.
     pub challenges: u8,
-    /// Endpoints still to try, grouped by step.
+    /// The endpoints still to try, in waves. The endpoints of a wave are tried at the same time.
     remaining: VecDeque<Vec<SocketAddr>>,
 }
 
+/// The progress of dialling one machine: the current attempt and the backoff.
 #[derive(Default)]
 pub struct DialState {
     attempt: Option<DialAttempt>,
     /// Whether the attempt has timed out. A late response is accepted until the next attempt begins.
-    over: bool,
+    has_timed_out: bool,
     failures: u32,
     next_at: Option<Moment>,
 }
 
+/// The action that [`DialState::step`] requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DialStep {
+    /// Nothing is due yet.
     Wait,
+    /// Start a new attempt with [`DialState::begin`].
     Begin,
     /// Send the initiation to these endpoints too.
     Try(Vec<SocketAddr>),
+    /// The current attempt has timed out.
     Failed,
 }
 
 impl DialState {
-    /// When to call [`DialState::step`] next. Before the first call this is the start of time.
+    /// Returns when to call [`DialState::step`] next. Before the first step this is [`Moment::START`].
     pub fn due(&self) -> Moment {
         self.next_at.unwrap_or(Moment::START)
     }
@@ -52,37 +61,38 @@ impl DialState {
         self.failures
     }
 
-    pub fn is_under_way(&self) -> bool {
-        self.attempt.is_some() && !self.over
+    pub fn is_in_progress(&self) -> bool {
+        self.attempt.is_some() && !self.has_timed_out
     }
 
     pub fn attempt_mut(&mut self) -> Option<&mut DialAttempt> {
         self.attempt.as_mut()
     }
 
-    /// Forgets all failures: the next attempt begins at once.
+    /// Resets the backoff, so that the next attempt begins at once.
     pub fn reset(&mut self) {
         self.failures = 0;
-        if !self.is_under_way() {
+        if !self.is_in_progress() {
             self.next_at = None;
         }
     }
 
-    /// Begins the next attempt at once without forgetting the failures.
-    pub fn hurry(&mut self) {
-        if !self.is_under_way() {
+    /// Skips the current backoff delay, but keeps the count of failures.
+    pub fn skip_backoff(&mut self) {
+        if !self.is_in_progress() {
             self.next_at = None;
         }
     }
 
-    /// Tries `waves` at once: in the current attempt, replacing its endpoints, or else in a new one.
-    pub fn burst(&mut self, now: Moment, waves: Vec<Vec<SocketAddr>>) {
-        match self.attempt.as_mut().filter(|_| !self.over) {
-            Some(attempt) => {
+    /// Tries `waves` at once. They replace the remaining endpoints of a running attempt. If no attempt is running,
+    /// the next attempt becomes due.
+    pub fn try_at_once(&mut self, now: Moment, waves: Vec<Vec<SocketAddr>>) {
+        match &mut self.attempt {
+            Some(attempt) if !self.has_timed_out => {
                 attempt.remaining = waves.into();
                 self.next_at = Some(now);
             }
-            None => self.next_at = None,
+            _ => self.next_at = None,
         }
     }
 
@@ -90,7 +100,7 @@ impl DialState {
         self.next_at = Some(time);
     }
 
-    /// Stops dialling. Returns the index that is free again.
+    /// Stops dialling. Returns the session index of the cancelled attempt, for the caller to release.
     pub fn stop(&mut self) -> Option<u32> {
         let index = self.attempt.take().map(|attempt| attempt.index);
         *self = Self::default();
@@ -102,23 +112,25 @@ impl DialState {
         if now < self.due() {
             return DialStep::Wait;
         }
-        if !self.is_under_way() {
+        if !self.is_in_progress() {
             return DialStep::Begin;
         }
+
         let wave = self.attempt.as_mut().and_then(|attempt| attempt.remaining.pop_front());
         if let Some(wave) = wave {
-            self.next_at = Some(now + self.answer_time(settings));
+            self.next_at = Some(now + self.wave_timeout(settings));
             return DialStep::Try(wave);
         }
+
         let pause = backoff(settings.backoff_min, settings.backoff_max, self.failures);
         self.failures = self.failures.saturating_add(1);
-        self.over = true;
+        self.has_timed_out = true;
         self.next_at = Some(now + with_jitter(pause, jitter));
         DialStep::Failed
     }
 
-    /// Begins an attempt that tries `waves` one after the other. Returns the endpoints of the first wave, and
-    /// the index of the previous attempt, which is free again.
+    /// Begins an attempt that tries `waves` one after the other. Returns the endpoints of the first wave, and the
+    /// session index of the previous attempt, for the caller to release.
     pub fn begin(
         &mut self,
         now: Moment,
@@ -129,12 +141,13 @@ impl DialState {
         attempt.remaining = waves.into_iter().take(ENDPOINTS_MAX).collect();
         let first = attempt.remaining.pop_front().unwrap_or_default();
         let before = self.attempt.replace(attempt).map(|attempt| attempt.index);
-        self.over = false;
-        self.next_at = Some(now + self.answer_time(settings));
+        self.has_timed_out = false;
+        self.next_at = Some(now + self.wave_timeout(settings));
         (first, before)
     }
 
-    fn answer_time(&self, settings: &MeshSettings) -> Duration {
+    /// Returns how long to wait for a response to the wave that was just sent.
+    fn wave_timeout(&self, settings: &MeshSettings) -> Duration {
         let last = self.attempt.as_ref().is_none_or(|attempt| attempt.remaining.is_empty());
         if last { settings.answer_timeout } else { settings.candidate_interval }
     }
@@ -147,7 +160,7 @@ impl DialAttempt {
 }
 
 /// Puts each endpoint in a wave of its own.
-pub fn in_turn(endpoints: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
+pub fn one_per_wave(endpoints: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
     endpoints.into_iter().map(|endpoint| vec![endpoint]).collect()
 }
 
@@ -176,7 +189,7 @@ mod tests {
         for round in 0..12 {
             assert_eq!(dial.step(now, &settings, 0.5), DialStep::Begin);
             let (first, before) =
-                dial.begin(now, attempt(round), in_turn(vec![one, two]), &settings);
+                dial.begin(now, attempt(round), one_per_wave(vec![one, two]), &settings);
             assert_eq!((first, before), (vec![one], round.checked_sub(1)));
             assert_eq!(dial.step(now, &settings, 0.5), DialStep::Wait);
             now = dial.due();
@@ -200,15 +213,15 @@ mod tests {
             ["192.0.2.1:1", "192.0.2.2:2"].map(|text| text.parse().unwrap()).to_vec();
         let mut dial = DialState::default();
         let now = Moment::START;
-        dial.begin(now, attempt(1), in_turn(all.clone()), &settings);
+        dial.begin(now, attempt(1), one_per_wave(all.clone()), &settings);
         assert_eq!(dial.step(now, &settings, 0.5), DialStep::Wait);
-        dial.burst(now, vec![all.clone(), all.clone()]);
+        dial.try_at_once(now, vec![all.clone(), all.clone()]);
         assert_eq!(dial.step(now, &settings, 0.5), DialStep::Try(all.clone()));
         assert_eq!(dial.step(dial.due(), &settings, 0.5), DialStep::Try(all.clone()));
         let later = dial.due();
         assert_eq!(dial.step(later, &settings, 0.5), DialStep::Failed);
         assert_eq!(dial.step(later, &settings, 0.5), DialStep::Wait);
-        dial.burst(later, vec![all]);
+        dial.try_at_once(later, vec![all]);
         assert_eq!(dial.step(later, &settings, 0.5), DialStep::Begin);
     }
 }

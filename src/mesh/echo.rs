@@ -1,8 +1,8 @@
-//! Echo requests, as ICMP has them. The destination answers, or the member on the path where the request's
-//! time to live ends. `raptor net ping` and `raptor net trace` use them to measure a path and to name its
-//! hops.
+//! Echo requests, like those of ICMP. The response comes from the destination, or from the member on the path
+//! where the request's time to live expires. `raptor net ping` and `raptor net trace` use echoes to measure a path
+//! and to list its hops.
 //!
-//! Each answer carries a mac under a key that only the asker and the answerer can compute. `docs/mesh.md`
+//! Each response carries a MAC under a key that only the requester and the responder can compute. `docs/mesh.md`
 //! describes the message.
 
 use std::collections::BTreeMap;
@@ -23,69 +23,80 @@ use crate::wire::{Reader, RoutedPayload};
 
 /// Protocol number of routed payloads that are echoes.
 pub(crate) const PROTOCOL_ECHO: u8 = 4;
-/// Time to live of a request that only its destination should answer.
+/// The time to live for an echo request that should reach its destination on any path.
 pub const ECHO_TTL_MAX: u8 = 32;
-/// Rate limit for answers to all members together. An answer costs two hashes, plus a scalar multiplication
-/// if the member has not asked recently.
-const ANSWERS: Rate = Rate { burst: 200, per_second: 200 };
+/// The rate limit for responses to all members together. A response costs two hashes, plus a scalar multiplication
+/// if the key shared with the requester is not cached.
+const RESPONSE_RATE: Rate = Rate { burst: 200, per_second: 200 };
 const PENDING_MAX: usize = 1_024;
-/// Later answers are ignored.
+/// The age at which an echo request without a response is forgotten.
 const PENDING_TIME: Duration = Duration::from_secs(30);
-/// Members whose shared key is cached.
+/// The maximum number of cached shared keys.
 const KEYS_MAX: usize = 64;
 const MAC_LENGTH: usize = 16;
 
-const KIND_QUESTION: u8 = 1;
-const KIND_ANSWER: u8 = 2;
+const KIND_REQUEST: u8 = 1;
+const KIND_RESPONSE: u8 = 2;
 const KIND_EXPIRED: u8 = 3;
 
+/// Identifies an echo request, so that the caller can match a [`MeshOutput::Echoed`] to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EchoToken(u64);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct EchoMessage {
     kind: u8,
-    /// The time to live of the request: as it was sent, or in an answer, as it arrived.
+    /// The request's time to live: the initial value in a request, or the value on arrival in a response.
     ttl: u8,
     token: EchoToken,
     mac: [u8; MAC_LENGTH],
 }
 
+/// The mesh addresses that the MAC of an echo message covers.
 #[derive(Debug, Clone, Copy)]
 struct EchoEndpoints {
-    asker: Ipv6Addr,
-    asked: Ipv6Addr,
-    answerer: Ipv6Addr,
+    requester: Ipv6Addr,
+    target: Ipv6Addr,
+    responder: Ipv6Addr,
 }
 
 struct PendingEcho {
-    asked: Ipv6Addr,
+    target: Ipv6Addr,
     ttl: u8,
     sent_at: Moment,
 }
 
 pub(super) struct Echoes {
+    /// The cached key shared with each member, keyed by mesh address.
     keys: BTreeMap<Ipv6Addr, hmac::Key>,
     pending: BTreeMap<EchoToken, PendingEcho>,
-    answers: TokenBucket,
+    response_limit: TokenBucket,
 }
 
 impl Echoes {
     pub(super) fn new(now: Moment) -> Self {
-        let (keys, pending) = (BTreeMap::new(), BTreeMap::new());
-        Self { keys, pending, answers: TokenBucket::new(ANSWERS, now) }
+        let keys = BTreeMap::new();
+        let pending = BTreeMap::new();
+        Self { keys, pending, response_limit: TokenBucket::new(RESPONSE_RATE, now) }
     }
 
-    fn make_room(&mut self, now: Moment) -> bool {
+    /// Removes expired requests. Returns whether another request may be sent.
+    fn prune_pending(&mut self, now: Moment) -> bool {
         self.pending.retain(|_, pending| now.since(pending.sent_at) < PENDING_TIME);
         self.pending.len() < PENDING_MAX
     }
 }
 
 impl EchoMessage {
-    fn sealed(key: &hmac::Key, kind: u8, ttl: u8, token: EchoToken, ends: EchoEndpoints) -> Self {
+    fn sealed(
+        key: &hmac::Key,
+        kind: u8,
+        ttl: u8,
+        token: EchoToken,
+        endpoints: EchoEndpoints,
+    ) -> Self {
         let mut message = Self { kind, ttl, token, mac: [0; MAC_LENGTH] };
-        message.mac = message.expected_mac(key, ends);
+        message.mac = message.expected_mac(key, endpoints);
         message
     }
 
@@ -103,27 +114,33 @@ impl EchoMessage {
         [&[self.kind, self.ttl][..], &self.token.0.to_be_bytes(), &self.mac].concat()
     }
 
-    fn expected_mac(&self, key: &hmac::Key, ends: EchoEndpoints) -> [u8; MAC_LENGTH] {
+    fn expected_mac(&self, key: &hmac::Key, endpoints: EchoEndpoints) -> [u8; MAC_LENGTH] {
         let mut context = hmac::Context::with_key(key);
         context.update(&[self.kind, self.ttl]);
         context.update(&self.token.0.to_be_bytes());
-        for address in [ends.asker, ends.asked, ends.answerer] {
+        for address in [endpoints.requester, endpoints.target, endpoints.responder] {
             context.update(&address.octets());
         }
         let tag = context.sign();
         let mut mac = [0; MAC_LENGTH];
-        mac.iter_mut().zip(tag.as_ref()).for_each(|(byte, from)| *byte = *from);
+        for (byte, tag_byte) in mac.iter_mut().zip(tag.as_ref()) {
+            *byte = *tag_byte;
+        }
         mac
     }
 
-    /// Checks the mac in constant time.
-    fn is_authentic(&self, key: &hmac::Key, ends: EchoEndpoints) -> bool {
-        let expected = self.expected_mac(key, ends);
-        expected.iter().zip(&self.mac).fold(0, |differs, (one, other)| differs | (one ^ other)) == 0
+    /// Checks the MAC in constant time.
+    fn is_authentic(&self, key: &hmac::Key, endpoints: EchoEndpoints) -> bool {
+        let expected = self.expected_mac(key, endpoints);
+        expected
+            .iter()
+            .zip(&self.mac)
+            .fold(0, |difference, (left, right)| difference | (left ^ right))
+            == 0
     }
 }
 
-/// The key that only `own` and `other` can compute, derived from the X25519 product of their keys.
+/// Returns the key that only `own` and `other` can compute, derived from the X25519 product of their keys.
 fn shared_key(own: &SecretKey, other: &NodeId, cluster: ClusterId) -> hmac::Key {
     let mut shared = MontgomeryPoint(other.to_x25519()).mul_clamped(*own.to_x25519());
     let mut digest = Sha256::new();
@@ -135,40 +152,48 @@ fn shared_key(own: &SecretKey, other: &NodeId, cluster: ClusterId) -> hmac::Key 
 }
 
 impl Mesh {
-    /// Sends an echo request to `destination`. The member that it reaches after `ttl` hops answers instead.
-    /// The answer arrives as a [`MeshOutput::Echoed`]. Request and answer can be lost, as any datagram.
+    /// Sends an echo request to `destination`. If the path is longer than `ttl` hops, the member at that distance
+    /// responds instead. The response arrives as a [`MeshOutput::Echoed`], unless a datagram is lost.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `destination` is this machine, is not a member or has no route, or if too many requests are
+    /// pending.
     pub fn echo(
         &mut self,
         now: Moment,
         destination: NodeId,
         ttl: u8,
     ) -> Result<EchoToken, SendError> {
-        let asked = destination.address();
-        if asked == self.own {
+        let target = destination.address();
+        if target == self.own {
             return Err(SendError::ToItself);
         }
-        let key = self.echo_key(asked).ok_or(SendError::Unknown(destination))?;
-        if !self.echoes.make_room(now) {
+
+        let key = self.echo_key(target).ok_or(SendError::Unknown(destination))?;
+        if !self.echoes.prune_pending(now) {
             return Err(SendError::QueueFull(destination));
         }
+
         let token = EchoToken(self.random.next_u64());
-        let ends = EchoEndpoints { asker: self.own, asked, answerer: asked };
-        let question = EchoMessage::sealed(&key, KIND_QUESTION, ttl, token, ends).write();
+        let endpoints = EchoEndpoints { requester: self.own, target, responder: target };
+        let request = EchoMessage::sealed(&key, KIND_REQUEST, ttl, token, endpoints).write();
         let routed = RoutedPayload {
             ttl,
-            destination: asked,
+            destination: target,
             source: self.own,
             protocol: PROTOCOL_ECHO,
-            payload: &question,
+            payload: &request,
         };
+
         if !self.forward(now, &routed, None) {
             return Err(SendError::NoRoute(destination));
         }
-        self.echoes.pending.insert(token, PendingEcho { asked, ttl, sent_at: now });
+        self.echoes.pending.insert(token, PendingEcho { target, ttl, sent_at: now });
         Ok(token)
     }
 
-    /// The key shared with the member at `address`; None if it is not a member.
+    /// Returns the key shared with the member at `address`, or `None` if there is no such member.
     fn echo_key(&mut self, address: Ipv6Addr) -> Option<hmac::Key> {
         let id = self.links.get(&address)?.id;
         if let Some(key) = self.echoes.keys.get(&address) {
@@ -177,66 +202,76 @@ impl Mesh {
         if self.echoes.keys.len() >= KEYS_MAX {
             self.echoes.keys.clear();
         }
+
         let key = shared_key(&self.key, &id, self.cluster);
         self.echoes.keys.insert(address, key.clone());
         Some(key)
     }
 
-    /// Handles an echo that is for this machine, or whose time to live ends here.
+    /// Handles an echo message that is addressed to this machine, or whose time to live expires here.
     pub(super) fn receive_echo(&mut self, now: Moment, routed: &RoutedPayload<'_>) {
         let Some(message) = EchoMessage::read(routed.payload) else { return };
         match message.kind {
-            KIND_QUESTION => self.answer_echo(now, routed, message),
-            KIND_ANSWER | KIND_EXPIRED if routed.destination == self.own => {
-                self.echo_answered(now, routed.source, message);
+            KIND_REQUEST => self.respond_to_echo(now, routed, message),
+            KIND_RESPONSE | KIND_EXPIRED if routed.destination == self.own => {
+                self.receive_echo_response(now, routed.source, message);
             }
             _ => {}
         }
     }
 
-    fn answer_echo(&mut self, now: Moment, routed: &RoutedPayload<'_>, question: EchoMessage) {
-        let (source, asked) = (routed.source, routed.destination);
-        if !self.links.contains_key(&source) || !self.echoes.answers.take(now) {
+    fn respond_to_echo(&mut self, now: Moment, routed: &RoutedPayload<'_>, request: EchoMessage) {
+        let source = routed.source;
+        let target = routed.destination;
+        if !self.links.contains_key(&source) || !self.echoes.response_limit.take(now) {
             return;
         }
+
         let Some(key) = self.echo_key(source) else { return };
-        let ends = EchoEndpoints { asker: source, asked, answerer: self.own };
-        let kind = if asked == self.own {
-            if !question.is_authentic(&key, ends) {
+        let endpoints = EchoEndpoints { requester: source, target, responder: self.own };
+        let kind = if target == self.own {
+            if !request.is_authentic(&key, endpoints) {
                 return;
             }
-            KIND_ANSWER
+            KIND_RESPONSE
         } else {
-            // The mac is only valid for the destination. The neighbours know who asked.
+            // Only the destination can verify the request's MAC. The neighbours know who sent the request.
             KIND_EXPIRED
         };
-        let answer = EchoMessage::sealed(&key, kind, routed.ttl, question.token, ends).write();
+
+        let response =
+            EchoMessage::sealed(&key, kind, routed.ttl, request.token, endpoints).write();
         let routed = RoutedPayload {
             ttl: ECHO_TTL_MAX,
             destination: source,
             source: self.own,
             protocol: PROTOCOL_ECHO,
-            payload: &answer,
+            payload: &response,
         };
         self.forward(now, &routed, None);
     }
 
-    fn echo_answered(&mut self, now: Moment, answerer: Ipv6Addr, answer: EchoMessage) {
-        let token = answer.token;
+    fn receive_echo_response(&mut self, now: Moment, responder: Ipv6Addr, response: EchoMessage) {
+        let token = response.token;
         let Some(pending) = self.echoes.pending.get(&token) else { return };
-        let (asked, sent_at) = (pending.asked, pending.sent_at);
-        let is_end = answerer == asked;
-        let Some(passed) = pending.ttl.checked_sub(answer.ttl) else { return };
-        if is_end != (answer.kind == KIND_ANSWER) {
+
+        let target = pending.target;
+        let sent_at = pending.sent_at;
+        let is_end = responder == target;
+        let Some(hops_passed) = pending.ttl.checked_sub(response.ttl) else { return };
+        if is_end != (response.kind == KIND_RESPONSE) {
             return;
         }
-        let Some(key) = self.echo_key(answerer) else { return };
-        if !answer.is_authentic(&key, EchoEndpoints { asker: self.own, asked, answerer }) {
+
+        let Some(key) = self.echo_key(responder) else { return };
+        if !response.is_authentic(&key, EchoEndpoints { requester: self.own, target, responder }) {
             return;
         }
-        let Some(by) = self.links.get(&answerer).map(|link| link.id) else { return };
+
+        let Some(by) = self.links.get(&responder).map(|link| link.id) else { return };
         self.echoes.pending.remove(&token);
-        let (hops, rtt) = (passed.saturating_add(1), now.since(sent_at));
+        let hops = hops_passed.saturating_add(1);
+        let rtt = now.since(sent_at);
         self.outputs.push_back(MeshOutput::Echoed { token, by, is_end, hops, rtt });
     }
 }

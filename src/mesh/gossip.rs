@@ -1,9 +1,9 @@
-//! Cluster membership and the members' facts, without I/O.
+//! Cluster membership, failure detection and the distribution of the members' facts, without I/O.
 //!
-//! [`Gossip`] is the entry point: packets, exchanges and the time go in, packets and changes come out. The
-//! SWIM protocol is implemented by foca (`swim.rs`). This module adds the members in the document
-//! (`member_list.rs`), other broadcasts (`broadcast.rs`), and push-pull exchanges that repair what lost
-//! packets have caused (`push_pull.rs`).
+//! [`Gossip`] is the entry point: packets, exchanges and the time go in, packets and changes come out. The foca
+//! crate implements the SWIM protocol (`swim.rs`). This module adds the member list from the document
+//! (`member_list.rs`), other broadcasts (`broadcast.rs`), and push-pull exchanges that recover updates from lost
+//! packets (`push_pull.rs`).
 
 mod broadcast;
 mod core;
@@ -24,26 +24,28 @@ use crate::gossip::packet::SWIM_SIZE_MAX;
 
 pub use self::core::{Gossip, GossipOutput};
 
-/// Members asked for an indirect probe (the `k` of the SWIM paper, section 4.1).
+/// The number of members that are asked for an indirect probe (the `k` of the SWIM paper, section 4.1).
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 
+/// The intervals and timeouts of failure detection and gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipSettings {
-    /// How often one member is probed. If it has not answered by the end of the period, neither directly nor
-    /// through others, it is suspected.
+    /// How often this member probes another member. The target is suspected if it has not responded, directly or
+    /// through others, by the end of the period.
     pub probe_period: Duration,
-    /// How long to wait for a direct answer before other members are asked to probe.
+    /// How long to wait for a direct response before other members are asked to probe the target.
     pub probe_timeout: Duration,
     /// How long a suspected member has to refute the suspicion, in a cluster of up to about thirty members.
     /// Larger clusters wait longer.
     pub suspicion: Duration,
-    /// How often updates are sent while there are any.
+    /// How often pending updates are sent.
     pub gossip_interval: Duration,
-    /// Number of members that get them each time.
+    /// The number of members that receive the pending updates in each interval.
     pub gossip_fanout: usize,
-    /// How often the state is compared with another member while differences are found.
+    /// How often the state is compared with another member's state while the comparisons find differences.
     pub exchange_interval: Duration,
-    /// How often it is compared when no differences are found.
+    /// The longest interval between state comparisons. The interval grows to this value while no differences are
+    /// found.
     pub exchange_interval_max: Duration,
 }
 
@@ -62,6 +64,7 @@ impl Default for GossipSettings {
 }
 
 impl GossipSettings {
+    /// Returns the settings with every value limited to a range in which the protocol works.
     fn clamped(mut self) -> Self {
         self.probe_period = self.probe_period.max(Duration::from_millis(50));
         self.probe_timeout =
@@ -74,18 +77,18 @@ impl GossipSettings {
         self
     }
 
-    /// Foca's configuration for a cluster of `members`.
+    /// Returns foca's configuration for a cluster of `members`.
     ///
-    /// Foca's own periodic announcements are off. They stop when no member is alive, which is when they are
-    /// needed, so [`Gossip`](crate::gossip::core::Gossip) sends them. Dead members are remembered for as long
-    /// as the document names them.
+    /// Foca's own periodic announcements are disabled. They stop when no member is alive, which is when they are
+    /// needed, so [`Gossip`] sends them instead. Dead members are remembered for as long as the document lists
+    /// them.
     fn foca(&self, members: usize) -> Config {
         Config {
             probe_period: self.probe_period,
             probe_rtt: self.probe_timeout,
             num_indirect_probes: INDIRECT_PROBES,
             max_transmissions: transmissions(members),
-            suspect_to_down_after: self.suspicion.mul_f64((digits(members) / 1.5).max(1.0)),
+            suspect_to_down_after: self.suspicion.mul_f64((log_size(members) / 1.5).max(1.0)),
             remove_down_after: None,
             max_packet_size: SWIM_SIZE_MAX,
             notify_down_members: true,
@@ -99,15 +102,16 @@ impl GossipSettings {
     }
 }
 
-/// How often each member forwards an update: 4 log10(n + 1), as memberlist does, and at least 6, so that
-/// updates also reach every member of a small cluster on a lossy network.
+/// Returns how many times each member forwards an update: 4 log10(n + 1), as in memberlist. The minimum is 6, so
+/// that updates also reach every member of a small cluster on a lossy network.
 fn transmissions(members: usize) -> NonZeroU8 {
-    let wanted = (1..=u8::MAX).take_while(|count| f64::from(*count) < 4.0 * digits(members)).last();
+    let wanted =
+        (1..=u8::MAX).take_while(|count| f64::from(*count) < 4.0 * log_size(members)).last();
     NonZeroU8::new(wanted.unwrap_or(1).max(6)).unwrap_or(NonZeroU8::MIN)
 }
 
-/// log10(n + 1).
-fn digits(members: usize) -> f64 {
+/// Returns log10(`members` + 1).
+fn log_size(members: usize) -> f64 {
     f64::from(u32::try_from(members).unwrap_or(u32::MAX)).ln_1p() / std::f64::consts::LN_10
 }
 

@@ -1,9 +1,9 @@
-//! The Noise IK handshake: one message in each direction, then both sides have two keys.
+//! The Noise IK handshake. After one message in each direction, both sides have a key for each direction.
 //!
-//! The first message carries a timestamp, so that copies can be refused. If a machine restarts with its clock
-//! set back, its initiations look like copies of old ones. To tell the two apart, the receiver starts a
-//! handshake of its own towards the sender's address. Only the holder of the key can answer it, and a router
-//! that let the initiation out also lets this handshake in.
+//! The first message carries a timestamp, so that replays can be rejected. If a machine restarts with its clock
+//! set back, its initiations look like replays. To tell the two apart, the receiver starts a handshake of its own
+//! towards the sender's address. Only the owner of the key can respond to that handshake, and a router that let
+//! the initiation out also lets the handshake in.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Mutex;
@@ -27,26 +27,30 @@ use crate::wire::{MAC_LENGTH, Reader, write_endpoint};
 
 const PATTERN: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
 
-/// Begins a second message that carries an eviction notice: zeros in place of the boot number and the cipher.
+/// The start of a handshake response that carries an eviction notice: zeros instead of the boot number and cipher.
 const EVICTION_PREFIX: [u8; 9] = [0; 9];
 
 pub(crate) const LINK_PROLOGUE: &[u8] = b"raptor/1 link";
 pub(crate) const SESSION_PROLOGUE: &[u8] = b"raptor/1 session";
 
+/// The kind of session that a handshake sets up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandshakePurpose {
+    /// A link between two neighbours.
     Link = 1,
     /// A join request with a ticket's key.
     Join = 2,
+    /// An end-to-end session between two members.
     Session = 3,
 }
 
+/// The payload of a handshake initiation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
     pub purpose: HandshakePurpose,
     /// The initiator's Ed25519 key; its X25519 form must be the static key of the handshake.
     pub id: [u8; 32],
-    /// In milliseconds since 1970 by the initiator's clock, and higher in every handshake.
+    /// The initiator's clock in milliseconds since 1970. The value increases with every handshake.
     pub timestamp: u64,
     /// Random number, drawn whenever the initiator's process starts.
     pub boot: u64,
@@ -54,25 +58,25 @@ pub struct Hello {
     pub suites: Suites,
 }
 
-/// The content of the second message.
+/// The payload of a handshake response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Welcome {
     /// Random number, drawn whenever the responder's process starts.
     pub boot: u64,
     pub suite: Suite,
-    /// The address at which the responder sees the initiator. None for end-to-end sessions.
+    /// The address at which the responder sees the initiator. `None` for end-to-end sessions.
     pub observed: Option<SocketAddr>,
-    /// The responder's clock, in milliseconds since 1970. None for end-to-end sessions.
+    /// The responder's clock, in milliseconds since 1970. `None` for end-to-end sessions.
     pub clock: Option<u64>,
 }
 
-/// An authenticated second message.
+/// An authenticated handshake response.
 pub enum HandshakeResponse {
     Accepted { keys: DirectionKeys, welcome: Welcome },
     Evicted { notice: Vec<u8> },
 }
 
-/// One side's secret key and the constant parts of its handshakes.
+/// Starts and accepts handshakes with one secret key.
 pub struct Handshaker {
     secret: Zeroizing<[u8; 32]>,
     id: NodeId,
@@ -81,23 +85,24 @@ pub struct Handshaker {
     suites: Suites,
 }
 
+/// A handshake that this machine has initiated, and that waits for the response.
 pub struct InitiatorState {
     state: Box<HandshakeState>,
     offered: Suites,
 }
 
-/// A first message that was authenticated and not answered yet.
+/// A handshake whose initiation this machine has authenticated, but not yet responded to.
 pub struct ResponderState {
     state: Box<HandshakeState>,
     pub hello: Hello,
-    /// The static key that it proves.
+    /// The X25519 key that the initiator has proved to own.
     pub remote_static: [u8; 32],
     suite: Suite,
 }
 
 impl Handshaker {
-    /// For the holder of `key` in `cluster`, whose machine supports `suites`. Returns None if the crypto
-    /// library does not support the Noise pattern.
+    /// Creates a handshaker for `key` in `cluster` that offers the ciphers in `suites`. Returns `None` if the
+    /// crypto library does not support the Noise pattern.
     pub fn new(
         key: &SecretKey,
         cluster: ClusterId,
@@ -113,7 +118,7 @@ impl Handshaker {
         })
     }
 
-    /// Writes the first message to the holder of `remote`, an X25519 key.
+    /// Starts a handshake with the owner of the X25519 key `remote`. Returns the state and the message to send.
     pub(crate) fn initiate(
         &self,
         remote: &[u8; 32],
@@ -124,20 +129,24 @@ impl Handshaker {
     ) -> Option<(InitiatorState, Vec<u8>)> {
         let mut state =
             self.builder(seed)?.remote_public_key(remote).ok()?.build_initiator().ok()?;
+
         let mut payload = vec![purpose as u8];
         payload.extend_from_slice(self.id.as_bytes());
         payload.extend_from_slice(&timestamp.to_be_bytes());
         payload.extend_from_slice(&boot.to_be_bytes());
         payload.push(self.suites.to_byte());
+
         let message = write(&mut state, &payload)?;
         Some((InitiatorState { state: Box::new(state), offered: self.suites }, message))
     }
 
-    /// Authenticates a first message. The caller decides whether its sender is allowed to connect.
+    /// Authenticates an initiation, or returns `None` if it is invalid. The caller decides whether the initiator
+    /// may connect.
     pub fn accept(&self, message: &[u8], seed: [u8; 32]) -> Option<ResponderState> {
         let mut state = self.builder(seed)?.build_responder().ok()?;
         let payload = read(&mut state, message)?;
         let remote_static = state.get_remote_static()?.try_into().ok()?;
+
         let mut reader = Reader::new(&payload);
         let purpose = match reader.u8()? {
             1 => HandshakePurpose::Link,
@@ -152,6 +161,7 @@ impl Handshaker {
             boot: reader.u64()?,
             suites: Suites::from_byte(reader.u8()?),
         };
+
         let suite = self.suites.choose(hello.suites)?;
         Some(ResponderState { state: Box::new(state), hello, remote_static, suite })
     }
@@ -169,14 +179,14 @@ impl Handshaker {
 }
 
 impl ResponderState {
-    /// Writes a second message that carries only an eviction notice, and derives no keys.
+    /// Returns a handshake response that carries only an eviction notice. No keys are derived.
     pub fn reject(mut self, notice: &[u8]) -> Option<Vec<u8>> {
         write(&mut self.state, &[&EVICTION_PREFIX, notice].concat())
     }
 
-    /// Writes the second message and derives the keys. `boot` is the responder's boot number. `seen` is the
-    /// address at which it sees the initiator, and its clock.
-    pub fn answer(
+    /// Completes the handshake, and returns the keys and the response to send. `boot` is the responder's boot
+    /// number. `seen` is the address at which the responder sees the initiator, and the responder's clock.
+    pub fn respond(
         mut self,
         boot: u64,
         seen: Option<(SocketAddr, u64)>,
@@ -187,16 +197,18 @@ impl ResponderState {
             write_endpoint(&mut payload, observed);
             payload.extend_from_slice(&clock.to_be_bytes());
         }
+
         let message = write(&mut self.state, &payload)?;
         let (first, second) = self.state.dangerously_get_raw_split();
-        let (sending, receiving) = (Zeroizing::new(second), Zeroizing::new(first));
+        let sending = Zeroizing::new(second);
+        let receiving = Zeroizing::new(first);
         Some((DirectionKeys { sending, receiving, suite: self.suite }, message))
     }
 }
 
 impl InitiatorState {
-    /// Reads the second message. A forged message does not change the handshake. A cipher that was not
-    /// offered is refused.
+    /// Reads the handshake response and returns the keys. Returns `None` for an eviction notice, for a cipher that
+    /// was not offered, and for a forged message. A forged message leaves the handshake's state unchanged.
     pub fn finish(&mut self, message: &[u8]) -> Option<(DirectionKeys, Welcome)> {
         match self.read_response(message)? {
             HandshakeResponse::Accepted { keys, welcome } => Some((keys, welcome)),
@@ -204,7 +216,7 @@ impl InitiatorState {
         }
     }
 
-    /// Like [`Self::finish`], but also reads an eviction notice.
+    /// Reads the handshake response like [`Self::finish`], but also returns an eviction notice.
     pub fn read_response(&mut self, message: &[u8]) -> Option<HandshakeResponse> {
         let payload = read(&mut self.state, message)?;
         if let Some(notice) = payload.strip_prefix(&EVICTION_PREFIX) {
@@ -215,8 +227,10 @@ impl InitiatorState {
         let boot = reader.u64()?;
         let suite = Suite::from_byte(reader.u8()?).filter(|suite| self.offered.contains(*suite))?;
         let welcome = Welcome { boot, suite, observed: reader.endpoint(), clock: reader.u64() };
+
         let (first, second) = self.state.dangerously_get_raw_split();
-        let (sending, receiving) = (Zeroizing::new(first), Zeroizing::new(second));
+        let sending = Zeroizing::new(first);
+        let receiving = Zeroizing::new(second);
         Some(HandshakeResponse::Accepted {
             keys: DirectionKeys { sending, receiving, suite },
             welcome,
@@ -238,8 +252,8 @@ fn read(state: &mut HandshakeState, message: &[u8]) -> Option<Vec<u8>> {
     Some(payload)
 }
 
-/// The key of the mac over initiations to `responder`: SHA-256("raptor/1 mac" 0 cluster id key). A scanner
-/// that does not know cluster and key costs one hash and gets no answer.
+/// Returns the key for the MAC of initiations to `responder`: SHA-256("raptor/1 mac" 0 cluster id key). A scanner
+/// that does not know the cluster ID and the key costs one hash and gets no response.
 pub(crate) fn mac_key(responder: &NodeId, cluster: ClusterId) -> hmac::Key {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 mac\0");
@@ -248,7 +262,7 @@ pub(crate) fn mac_key(responder: &NodeId, cluster: ClusterId) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &hash.finalize())
 }
 
-/// HMAC-SHA-256, truncated to 16 bytes.
+/// Returns the HMAC-SHA-256 of `covered`, truncated to 16 bytes.
 pub fn mac(key: &hmac::Key, covered: &[u8]) -> [u8; MAC_LENGTH] {
     let tag = hmac::sign(key, covered);
     let mut mac = [0u8; MAC_LENGTH];
@@ -269,7 +283,8 @@ impl Random for SeededRandom {
 }
 
 impl CryptoResolver for SeededCryptoResolver {
-    /// Works only once: a second generator from the same seed would repeat the keys.
+    /// Returns a generator on the first call only, because a second generator from the same seed would repeat the
+    /// keys.
     fn resolve_rng(&self) -> Option<Box<dyn Random>> {
         let seed = self.0.lock().ok()?.take()?;
         Some(Box::new(SeededRandom(StdRng::from_seed(seed))))
@@ -288,11 +303,11 @@ impl CryptoResolver for SeededCryptoResolver {
     }
 }
 
-/// Shortest time between two handshakes started because of old timestamps from one machine. Each sends a
-/// datagram to an address that is not proven.
-const CALL_BACK_INTERVAL: Duration = Duration::from_millis(500);
+/// The shortest time between two handshakes that old timestamps from one machine can trigger. Each handshake sends
+/// a datagram to an unverified address.
+const DIAL_BACK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Timestamps for handshakes: the last reading of the wall clock plus the time since. Each is unique.
+/// The source of handshake timestamps: the last reading of the wall clock plus the time since then.
 pub(super) struct HandshakeClock {
     wall: Timestamp,
     read_at: Moment,
@@ -304,40 +319,44 @@ impl HandshakeClock {
         Self { wall, read_at: now, last: 0 }
     }
 
+    /// Returns a timestamp in milliseconds since 1970 that is higher than all earlier timestamps.
     pub(super) fn next(&mut self, now: Moment) -> u64 {
-        self.last = self.shows(now).max(self.last.saturating_add(1));
+        self.last = self.wall_millis(now).max(self.last.saturating_add(1));
         self.last
     }
 
-    /// The current wall clock time in milliseconds.
-    pub(super) fn shows(&self, now: Moment) -> u64 {
+    /// Returns the current wall clock time in milliseconds.
+    pub(super) fn wall_millis(&self, now: Moment) -> u64 {
         self.wall.after(now.since(self.read_at)).as_millis()
     }
 }
 
 impl Mesh {
+    /// Records that the wall clock reads `wall` at `now`. Handshake timestamps keep increasing even if the clock
+    /// was set back.
     pub fn set_clock(&mut self, now: Moment, wall: Timestamp) {
         let last = self.clock.last;
         self.clock = HandshakeClock { last, ..HandshakeClock::new(wall, now) };
     }
 
-    /// The current clock times of those neighbours that have reported one, and that `counts` accepts.
+    /// Returns the current wall clock time of each neighbour that has reported its clock and that `include`
+    /// accepts.
     pub fn neighbours_clocks(
         &self,
         now: Moment,
-        counts: impl Fn(Ipv6Addr) -> bool,
+        include: impl Fn(Ipv6Addr) -> bool,
     ) -> Vec<Timestamp> {
         let clock = |peer| {
             let (millis, at) = self.links.get(peer)?.clock?;
             Some(Timestamp::from_millis(millis).after(now.since(at)))
         };
-        self.links.live().iter().filter(|peer| counts(**peer)).filter_map(clock).collect()
+        self.links.live().iter().filter(|peer| include(**peer)).filter_map(clock).collect()
     }
 
-    /// Handles an initiation from `source` whose `timestamp` is older than the newest one of `peer`: a copy,
-    /// or the clock of `peer` was set back. Starts one handshake in the other direction, with a datagram that
-    /// is not longer than the received one.
-    pub(super) fn call_back(
+    /// Handles an initiation from `source` whose `timestamp` is not newer than the last one from `peer`. Either
+    /// the initiation is a replay, or the clock of `peer` was set back. Starts one handshake in the other
+    /// direction, with a datagram that is no longer than the received datagram.
+    pub(super) fn dial_back(
         &mut self,
         now: Moment,
         peer: Ipv6Addr,
@@ -348,15 +367,17 @@ impl Mesh {
             return;
         }
         let Some(link) = self.links.get_mut(&peer) else { return };
+
         // A machine with several addresses sends the same message over several paths.
         let is_same = link.timestamp == Some(timestamp);
-        let is_too_soon = link.called_from.is_some_and(|(_, at)| now < at + CALL_BACK_INTERVAL);
+        let is_too_soon = link.dial_back_source.is_some_and(|(_, at)| now < at + DIAL_BACK_INTERVAL);
         if is_same || is_too_soon || link.live.is_some() {
             return;
         }
-        link.called_from = Some((source, now));
-        link.dial.burst(now, vec![vec![source]]);
-        self.schedule.set_by(Timer::Link(peer), now);
+
+        link.dial_back_source = Some((source, now));
+        link.dial.try_at_once(now, vec![vec![source]]);
+        self.schedule.set_if_earlier(Timer::Link(peer), now);
     }
 }
 
@@ -375,7 +396,8 @@ mod tests {
 
     #[test]
     fn handshake_identifies_both_sides_and_derives_shared_keys() {
-        let (one, two) = (side(0, 0), side(1, 0));
+        let one = side(0, 0);
+        let two = side(1, 0);
         let remote = key(1).node_id().to_x25519();
         let (mut initiated, first) =
             one.initiate(&remote, HandshakePurpose::Link, 5, 6, [1; 32]).unwrap();
@@ -384,7 +406,7 @@ mod tests {
         assert_eq!(accepted.hello.id, *key(0).node_id().as_bytes());
         assert_eq!((accepted.hello.timestamp, accepted.hello.boot), (5, 6));
         let observed = Some("[2001:db8::1]:7".parse().unwrap());
-        let (keys_two, second) = accepted.answer(8, observed.map(|seen| (seen, 9))).unwrap();
+        let (keys_two, second) = accepted.respond(8, observed.map(|seen| (seen, 9))).unwrap();
         let mut forged = second.clone();
         forged[40] ^= 1;
         assert!(initiated.finish(&forged).is_none());
@@ -408,20 +430,21 @@ mod tests {
     /// A downgrade needs a changed offer or a changed choice, so no bit of either may be changeable.
     #[test]
     fn altered_handshake_messages_are_rejected() {
-        let (one, two) = (side(0, 0), side(1, 0));
+        let one = side(0, 0);
+        let two = side(1, 0);
         let remote = key(1).node_id().to_x25519();
         let (mut initiated, first) =
             one.initiate(&remote, HandshakePurpose::Link, 5, 6, [1; 32]).unwrap();
-        for place in 0..first.len() {
-            let mut bent = first.clone();
-            bent[place] ^= 1 << (place % 8);
-            assert!(two.accept(&bent, [2; 32]).is_none(), "byte {place} of the first message");
+        for index in 0..first.len() {
+            let mut altered = first.clone();
+            altered[index] ^= 1 << (index % 8);
+            assert!(two.accept(&altered, [2; 32]).is_none(), "byte {index} of the first message");
         }
-        let (_, second) = two.accept(&first, [2; 32]).unwrap().answer(8, None).unwrap();
-        for place in 0..second.len() {
-            let mut bent = second.clone();
-            bent[place] ^= 1 << (place % 8);
-            assert!(initiated.finish(&bent).is_none(), "byte {place} of the second message");
+        let (_, second) = two.accept(&first, [2; 32]).unwrap().respond(8, None).unwrap();
+        for index in 0..second.len() {
+            let mut altered = second.clone();
+            altered[index] ^= 1 << (index % 8);
+            assert!(initiated.finish(&altered).is_none(), "byte {index} of the second message");
         }
         assert_eq!(initiated.finish(&second).unwrap().1.suite, Suite::Aes256Gcm);
     }
@@ -435,7 +458,7 @@ mod tests {
         let mut accepted = side(1, 0).accept(&first, [2; 32]).unwrap();
         assert_eq!(accepted.suite, Suite::ChaCha20Poly1305);
         accepted.suite = Suite::Aes256Gcm;
-        let (_, second) = accepted.answer(8, None).unwrap();
+        let (_, second) = accepted.respond(8, None).unwrap();
         assert!(initiated.finish(&second).is_none());
         let none = handshaker(0, 0, Suites::from_byte(0));
         let (_, first) = none.initiate(&remote, HandshakePurpose::Link, 5, 6, [1; 32]).unwrap();

@@ -1,7 +1,9 @@
-//! Hole punching: connects two machines that are both behind routers. If a machine does not answer but is
-//! reachable through others, each side sends the other its possible addresses, signed, and both send to all
-//! of them several times. An outgoing datagram opens the router for incoming ones (RFC 5128, section 3.3).
-//! Until this works, traffic goes through other members.
+//! Hole punching, which connects two machines that are both behind NAT routers.
+//!
+//! If a machine cannot be dialled but is reachable through other members, each side sends the other a signed list
+//! of its possible addresses. Both sides then send to all of those addresses several times. An outgoing datagram
+//! opens the router for incoming datagrams (RFC 5128, section 3.3). Until the link is up, traffic goes through
+//! other members.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -16,20 +18,22 @@ use crate::wire::{PROTOCOL_RENDEZVOUS, Reader, RoutedPayload, write_endpoint};
 
 /// How long both sides dial each other after a request.
 const PUNCH_DURATION: Duration = Duration::from_secs(5);
-/// How often one attempt sends to every address.
+/// How many times one dial attempt sends to every address.
 const WAVES: usize = 4;
-/// Pause before the second request. It doubles up to [`REQUEST_PAUSE_MAX`].
+/// The delay before the second hole-punch request. The delay doubles up to [`REQUEST_PAUSE_MAX`].
 const REQUEST_PAUSE_MIN: Duration = Duration::from_secs(2);
-/// Longest pause between two requests, and the pause if no request is likely to help.
+/// The longest delay between two hole-punch requests. It also applies if no request is likely to help.
 const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(300);
-/// Shortest time between two requests accepted from one machine: each causes datagrams to the addresses it
-/// names.
+/// The shortest time between two requests accepted from one machine. Each request causes datagrams to the
+/// addresses that it lists.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(500);
-/// The same for requests with old timestamps. They may be copies, or the sender's clock was set back.
+/// Replaces [`ACCEPT_INTERVAL`] for requests with old timestamps, which may be replays or come from a clock that
+/// was set back.
 const ACCEPT_OLD_INTERVAL: Duration = Duration::from_secs(20);
 
 const VERSION: u8 = 1;
-/// Most addresses in one message. It also limits how many datagrams one message can cause at once.
+/// The maximum number of addresses in one message. This also limits how many datagrams a message can cause at
+/// once.
 pub const CANDIDATES_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,13 +44,15 @@ pub enum HolePunchKind {
     Reply,
 }
 
+/// A signed list of the addresses at which a machine wants to be dialled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HolePunchMessage {
     pub purpose: HolePunchKind,
+    /// The kind of NAT that the sender is behind.
     pub kind: NatKind,
-    /// Higher in every message of one sender; copies are refused.
+    /// A timestamp that increases with every message of one sender, so that replays can be rejected.
     pub timestamp: u64,
-    /// Addresses at which its sender may be reachable.
+    /// The addresses at which the sender may be reachable.
     pub candidates: Vec<SocketAddr>,
 }
 
@@ -64,13 +70,14 @@ impl HolePunchMessage {
         for candidate in candidates {
             write_endpoint(&mut bytes, *candidate);
         }
+
         let signed = signed(cluster, key.node_id().address(), destination, &bytes);
         let signature = key.sign(SigningDomain::Rendezvous, &signed);
         bytes.extend_from_slice(&signature.to_bytes());
         bytes
     }
 
-    /// Reads a message from `source` to `destination`. Returns None unless `source` has signed it for exactly
+    /// Reads a message from `source` to `destination`. Returns `None` unless `source` has signed it for exactly
     /// this destination; the signature is checked first.
     pub fn read(
         bytes: &[u8],
@@ -84,6 +91,7 @@ impl HolePunchMessage {
         if !source.verify(SigningDomain::Rendezvous, &signed, &signature) {
             return None;
         }
+
         let mut reader = Reader::new(body);
         if reader.u8()? != VERSION {
             return None;
@@ -97,35 +105,41 @@ impl HolePunchMessage {
         let timestamp = reader.u64()?;
         let count = usize::from(reader.u8()?);
         let candidates: Option<Vec<_>> = (0..count).map(|_| reader.endpoint()).collect();
+
         let mut candidates = candidates?;
         candidates.truncate(CANDIDATES_MAX);
         Some(Self { purpose, kind, timestamp, candidates })
     }
 }
 
-/// The signed bytes. They include both addresses, so that the message is invalid between other machines.
+/// Returns the bytes to sign. They include both addresses, so that the message is invalid between other machines.
 fn signed(cluster: ClusterId, source: Ipv6Addr, destination: Ipv6Addr, body: &[u8]) -> Vec<u8> {
     [cluster.as_bytes().as_slice(), &source.octets(), &destination.octets(), body].concat()
 }
 
+/// The state of hole punching with one peer.
 #[derive(Debug, Default)]
 pub struct HolePunch {
     offered: Vec<SocketAddr>,
+    /// The kind of NAT that the peer is behind.
     kind: NatKind,
-    heard: u64,
-    heard_at: Option<Moment>,
+    /// The timestamp of the last accepted message from the peer.
+    last_timestamp: u64,
+    received_at: Option<Moment>,
+    /// When both sides stop dialling each other.
     until: Option<Moment>,
+    /// The number of requests sent without success.
     requests: u32,
     next_request_at: Option<Moment>,
 }
 
 impl HolePunch {
-    /// Whether both sides are dialling each other.
+    /// Returns whether both sides are dialling each other.
     pub fn is_active(&self, now: Moment) -> bool {
         self.until.is_some_and(|until| now < until)
     }
 
-    /// The addresses that the other side has named.
+    /// Returns the addresses that the peer listed in its last message.
     pub fn offered(&self) -> &[SocketAddr] {
         &self.offered
     }
@@ -136,18 +150,19 @@ impl HolePunch {
         self.next_request_at = None;
     }
 
-    /// Lets the next request be sent at once, because something has changed.
+    /// Resets the backoff, so that the next request can be sent at once.
     pub(crate) fn forget_failures(&mut self) {
         self.requests = 0;
         self.next_request_at = None;
     }
 
-    /// Whether to send a request. If so, the pause before the next one begins; `jitter` in 0.0..1.0 varies it
-    /// by up to a quarter.
-    fn call(&mut self, now: Moment, own: NatKind, jitter: f64) -> bool {
+    /// Returns whether a request may be sent now. If so, starts the delay before the next request, which `jitter`
+    /// in 0.0..1.0 varies by up to a quarter.
+    fn try_begin_request(&mut self, now: Moment, own: NatKind, jitter: f64) -> bool {
         if self.next_request_at.is_some_and(|at| now < at) {
             return false;
         }
+
         // With symmetric NAT on both sides, neither can name a port for the other. Only a shared network
         // could help, and only after a change.
         let both_symmetric = own == NatKind::Symmetric && self.kind == NatKind::Symmetric;
@@ -158,18 +173,20 @@ impl HolePunch {
         true
     }
 
-    /// Handles a message. Returns whether to act on it.
+    /// Records a message from the peer. Returns `false` if the message came too soon after the previous one and
+    /// must be ignored.
     pub(super) fn on_request(&mut self, now: Moment, message: &HolePunchMessage) -> bool {
-        let is_old = message.timestamp <= self.heard;
+        let is_old = message.timestamp <= self.last_timestamp;
         let interval = if is_old { ACCEPT_OLD_INTERVAL } else { ACCEPT_INTERVAL };
-        if self.heard_at.is_some_and(|at| now < at + interval) {
+        if self.received_at.is_some_and(|at| now < at + interval) {
             return false;
         }
-        self.heard = message.timestamp;
-        self.heard_at = Some(now);
+
+        self.last_timestamp = message.timestamp;
+        self.received_at = Some(now);
         self.kind = message.kind;
         let offered = message.candidates.iter().copied().map(canonical);
-        self.offered = offered.filter(|one| one.port() != 0).collect();
+        self.offered = offered.filter(|endpoint| endpoint.port() != 0).collect();
         self.until = Some(now + PUNCH_DURATION);
         true
     }
@@ -182,19 +199,21 @@ pub(crate) fn waves(candidates: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
 }
 
 impl Mesh {
-    /// Sends a hole-punch request to a machine that has not answered at once, if other members can reach it
-    /// and the pause is over.
-    pub(super) fn call(&mut self, now: Moment, peer: Ipv6Addr) {
+    /// Sends a hole-punch request to a machine that has not responded to dialling, if other members can reach it
+    /// and the backoff has expired.
+    pub(super) fn request_hole_punch(&mut self, now: Moment, peer: Ipv6Addr) {
         if !self.routes.contains_key(&peer) {
             return;
         }
-        let (own, jitter) = (self.addresses.nat_kind(), self.jitter());
+        let own = self.addresses.nat_kind();
+        let jitter = self.jitter();
         let Some(link) = self.links.get_mut(&peer) else { return };
-        if link.live.is_none() && link.punch.call(now, own, jitter) {
+        if link.live.is_none() && link.punch.try_begin_request(now, own, jitter) {
             self.send_rendezvous(now, peer, HolePunchKind::Request);
         }
     }
 
+    /// Sends this machine's addresses to `peer` through other members.
     fn send_rendezvous(&mut self, now: Moment, peer: Ipv6Addr, purpose: HolePunchKind) {
         let report = self.nat();
         let mut candidates = report.external;
@@ -203,18 +222,21 @@ impl Mesh {
                 candidates.push(*endpoint);
             }
         }
+
         // There can be many local addresses, and the external ones must be included.
         candidates.truncate(CANDIDATES_MAX);
+
         let timestamp = self.clock.next(now);
         let message = HolePunchMessage { purpose, kind: report.kind, timestamp, candidates };
         let payload = message.write(&self.key, self.cluster, peer);
-        let (source, protocol) = (self.own, PROTOCOL_RENDEZVOUS);
+        let source = self.own;
+        let protocol = PROTOCOL_RENDEZVOUS;
         let routed =
             RoutedPayload { ttl: TTL, destination: peer, source, protocol, payload: &payload };
         self.forward(now, &routed, None);
     }
 
-    /// Handles a message that `neighbour` delivered and that claims to be from `source`.
+    /// Handles a hole-punch message that `neighbour` delivered and that claims to be from `source`.
     pub(super) fn receive_rendezvous(
         &mut self,
         now: Moment,
@@ -226,6 +248,7 @@ impl Mesh {
         if !self.accepts_punch_request(source) {
             return;
         }
+
         // Checking a signature costs as much as a handshake.
         if !self.punch_rate_limit.take(now, neighbour, source) {
             return;
@@ -233,22 +256,24 @@ impl Mesh {
         let Some(message) = HolePunchMessage::read(payload, self.cluster, id, self.own) else {
             return;
         };
-        let settled = self.settings.ping_interval * 2;
+
+        let recent = self.settings.ping_interval * 2;
         let Some(link) = self.links.get_mut(&source) else { return };
-        let heard_at = link.live.as_mut().map(|live| {
+        let received_at = link.live.as_mut().map(|live| {
             live.update_from_traffic();
             live.received_at
         });
         // The link came up while the message was on its way.
-        let works = heard_at.is_some_and(|at| now.since(at) < settled);
-        if works || !link.punch.on_request(now, &message) {
+        let is_link_working = received_at.is_some_and(|at| now.since(at) < recent);
+        if is_link_working || !link.punch.on_request(now, &message) {
             return;
         }
-        link.dial.burst(now, waves(link.candidates(now)));
+
+        link.dial.try_at_once(now, waves(link.candidates(now)));
         if message.purpose == HolePunchKind::Request {
             self.send_rendezvous(now, source, HolePunchKind::Reply);
         }
-        self.schedule.set_by(Timer::Link(source), now);
+        self.schedule.set_if_earlier(Timer::Link(source), now);
     }
 
     /// Allows new requests after this machine's address has changed: members that were unreachable may be
@@ -256,12 +281,12 @@ impl Mesh {
     pub(super) fn restart_hole_punching(&mut self, now: Moment) {
         let peers: Vec<Ipv6Addr> = self.links.keys().copied().collect();
         for peer in peers {
-            let keeps = self.keeps(peer);
+            let is_wanted = self.wants_link(peer);
             let Some(link) = self.links.get_mut(&peer) else { continue };
             link.punch.forget_failures();
-            if keeps && link.live.is_none() {
-                link.dial.hurry();
-                self.schedule.set_by(Timer::Link(peer), now);
+            if is_wanted && link.live.is_none() {
+                link.dial.skip_backoff();
+                self.schedule.set_if_earlier(Timer::Link(peer), now);
             }
         }
     }
@@ -285,7 +310,7 @@ mod tests {
     fn calls_in_an_hour(own: NatKind, theirs: NatKind) -> usize {
         let mut punch = HolePunch::default();
         punch.on_request(at(0), &message(1, theirs));
-        (0..3_600).filter(|second| punch.call(at(1_000 * second), own, 0.5)).count()
+        (0..3_600).filter(|second| punch.try_begin_request(at(1_000 * second), own, 0.5)).count()
     }
 
     #[test]
@@ -327,11 +352,11 @@ mod tests {
         assert_eq!(read(&bytes, 1, from, to), None);
         assert_eq!(read(&bytes, 0, other, to), None);
         assert_eq!(read(&bytes, 0, from, other), None);
-        for place in 0..bytes.len() {
+        for index in 0..bytes.len() {
             let mut changed = bytes.clone();
-            changed[place] ^= 1;
-            assert_eq!(read(&changed, 0, from, to), None, "byte {place}");
-            assert_eq!(read(&bytes[..place], 0, from, to), None, "cut at {place}");
+            changed[index] ^= 1;
+            assert_eq!(read(&changed, 0, from, to), None, "byte {index}");
+            assert_eq!(read(&bytes[..index], 0, from, to), None, "cut at {index}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! This machine's addresses at which others can dial it, and the kernel's notifications of their changes
+//! Finds the addresses at which other members can dial this machine, and watches for changes to them
 //! (rtnetlink(7)).
 
 use std::collections::BTreeSet;
@@ -11,6 +11,7 @@ use tokio::net::UnixDatagram;
 use crate::socket::without_mapping;
 use crate::tun::address_protection;
 
+/// The operating system could not list the network interfaces.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot list the network addresses of this machine")]
 pub struct InterfacesError {
@@ -21,59 +22,74 @@ pub struct InterfacesError {
 /// UDP addresses at which others can dial this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LocalEndpoints {
-    /// Addresses that others can reach, the best first.
+    /// The addresses that other machines can reach, the best first.
     pub main: Vec<SocketAddr>,
-    /// Addresses in networks for the machine's own containers and virtual machines. Other machines often have
-    /// the same ones.
+    /// The addresses in networks for this machine's own containers and virtual machines. Other machines often have
+    /// the same addresses.
     pub inner: Vec<SocketAddr>,
 }
 
 impl LocalEndpoints {
+    /// Returns the main addresses, followed by the inner addresses.
     pub fn all(&self) -> Vec<SocketAddr> {
         self.main.iter().chain(&self.inner).copied().collect()
     }
 }
 
-/// The UDP addresses at which others can dial a socket bound to `bound`. Addresses that share a network with
-/// one of the `members` come first, together with those of the default routes.
+/// Returns the UDP addresses at which others can dial a socket bound to `bound`. Addresses that share a network
+/// with one of the `members` come first, together with the source addresses of the default routes.
+///
+/// # Errors
+///
+/// Fails if the operating system cannot list the network interfaces.
 pub fn local_endpoints(
     bound: SocketAddr,
     members: &[IpAddr],
 ) -> Result<LocalEndpoints, InterfacesError> {
     let interfaces = if_addrs::get_if_addrs().map_err(|source| InterfacesError { source })?;
     let default_sources = default_sources();
-    // A link to a mesh address would run inside itself.
+    // A link to a mesh address would be tunnelled through itself.
     let in_mesh = address_protection::protected().unwrap_or_default();
-    let outer = interfaces.iter().filter(|one| one.is_oper_up() && !in_mesh.contains(&one.ip()));
-    let own = outer.map(|one| InterfaceAddress {
-        interface: one.name.clone(),
-        address: one.ip(),
-        prefix: prefix(one),
+
+    let outer = interfaces
+        .iter()
+        .filter(|interface| interface.is_oper_up() && !in_mesh.contains(&interface.ip()));
+    let own = outer.map(|interface| InterfaceAddress {
+        interface: interface.name.clone(),
+        address: interface.ip(),
+        prefix: prefix(interface),
     });
     Ok(sorted(&own.collect::<Vec<_>>(), &default_sources, members, bound))
 }
 
-/// Each address of this machine, and the whole networks of its containers and virtual machines.
+/// Returns each address of this machine, and the whole networks of its containers and virtual machines.
+///
+/// # Errors
+///
+/// Fails if the operating system cannot list the network interfaces.
 pub fn own_networks() -> Result<Vec<RangeInclusive<IpAddr>>, InterfacesError> {
     let interfaces = if_addrs::get_if_addrs().map_err(|source| InterfacesError { source })?;
-    let network = |one: &if_addrs::Interface| -> RangeInclusive<IpAddr> {
-        match &one.addr {
-            _ if !INNER.iter().any(|name| one.name.starts_with(name)) => one.ip()..=one.ip(),
-            if_addrs::IfAddr::V4(own) => {
-                (own.ip & own.netmask).into()..=(own.ip | !own.netmask).into()
-            }
-            if_addrs::IfAddr::V6(own) => {
-                (own.ip & own.netmask).into()..=(own.ip | !own.netmask).into()
-            }
-        }
-    };
-    Ok(interfaces.iter().map(network).collect())
+    Ok(interfaces.iter().map(own_network).collect())
 }
 
-/// The bridges that Docker has created. Their whole name counts: `br-lan` is a router's network.
+/// Returns the whole network of a container or VM interface, or only the address of any other interface.
+fn own_network(interface: &if_addrs::Interface) -> RangeInclusive<IpAddr> {
+    if !INNER_INTERFACE_PREFIXES.iter().any(|name| interface.name.starts_with(name)) {
+        return interface.ip()..=interface.ip();
+    }
+
+    match &interface.addr {
+        if_addrs::IfAddr::V4(own) => (own.ip & own.netmask).into()..=(own.ip | !own.netmask).into(),
+        if_addrs::IfAddr::V6(own) => (own.ip & own.netmask).into()..=(own.ip | !own.netmask).into(),
+    }
+}
+
+/// Returns the names of the bridges that Docker has created. The prefix `br-` is not enough to recognise them:
+/// `br-lan` is a router's network.
 pub fn docker_bridges() -> BTreeSet<String> {
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let names = if_addrs::get_if_addrs().unwrap_or_default().into_iter().map(|one| one.name);
+    let names =
+        if_addrs::get_if_addrs().unwrap_or_default().into_iter().map(|interface| interface.name);
     names.filter(|name| name == "docker0" || name.strip_prefix("br-").is_some_and(is_id)).collect()
 }
 
@@ -84,20 +100,20 @@ struct InterfaceAddress {
 }
 
 /// Prefixes of the interface names that container and virtual machine software uses.
-const INNER: [&str; 14] = [
+const INNER_INTERFACE_PREFIXES: [&str; 14] = [
     "docker", "br-", "veth", "virbr", "vnet", "cni", "lxc", "lxd", "incus", "podman", "cali",
     "flannel", "kube", "vmnet",
 ];
 
 impl InterfaceAddress {
     fn shares_network(&self, members: &[IpAddr]) -> bool {
-        let network = (self.address, self.prefix);
-        let is_there = |other: &IpAddr| *other != self.address && is_within(*other, network);
-        self.prefix > 0 && members.iter().any(is_there)
+        let is_in_network =
+            |other: &IpAddr| *other != self.address && is_within(*other, self.address, self.prefix);
+        self.prefix > 0 && members.iter().any(is_in_network)
     }
 
-    /// Whether this machine created the network: the interface has such a name, or the machine has the
-    /// network's first address, as a gateway does.
+    /// Returns whether this machine created the network: the interface is named like a container or VM interface,
+    /// or the machine has the network's first address, as a router does.
     fn is_inner(&self) -> bool {
         let is_gateway = match self.address {
             IpAddr::V4(address) if address.is_private() && self.prefix < 31 => {
@@ -105,52 +121,70 @@ impl InterfaceAddress {
             }
             _ => false,
         };
-        is_gateway || INNER.iter().any(|beginning| self.interface.starts_with(beginning))
+        is_gateway
+            || INNER_INTERFACE_PREFIXES.iter().any(|prefix| self.interface.starts_with(prefix))
     }
 }
 
+/// An address with the properties that rank it. The fields are compared in order, and lower is better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RankedAddress {
+    is_inner: bool,
+    /// Whether the address is neither the source of a default route nor in the network of a member.
+    is_uncertain: bool,
+    scope_rank: u8,
+    address: IpAddr,
+}
+
+/// Orders the addresses in `own` by how likely others can reach them, and separates the inner addresses.
 fn sorted(
     own: &[InterfaceAddress],
     default_sources: &[IpAddr],
     members: &[IpAddr],
     bound: SocketAddr,
 ) -> LocalEndpoints {
-    let rank = |one: &InterfaceAddress| {
-        let is_sure = default_sources.contains(&one.address) || one.shares_network(members);
-        (!is_sure && one.is_inner(), !is_sure, reach(one.address), one.address)
+    let rank = |local: &InterfaceAddress| {
+        let is_certain = default_sources.contains(&local.address) || local.shares_network(members);
+        RankedAddress {
+            is_inner: !is_certain && local.is_inner(),
+            is_uncertain: !is_certain,
+            scope_rank: scope_rank(local.address),
+            address: local.address,
+        }
     };
     let mut ranked: Vec<_> = own.iter().map(rank).collect();
     ranked.sort_unstable();
-    let of = |wanted: bool| {
-        let some = ranked.iter().filter(|(is_inner, ..)| *is_inner == wanted);
-        some.map(|(.., address)| *address).collect::<Vec<_>>()
+
+    let addresses = |is_inner: bool| {
+        let matching = ranked.iter().filter(|entry| entry.is_inner == is_inner);
+        matching.map(|entry| entry.address).collect::<Vec<_>>()
     };
-    let main = dialable(&of(false), bound);
-    let mut inner = dialable(&of(true), bound);
+    let main = dialable(&addresses(false), bound);
+    let mut inner = dialable(&addresses(true), bound);
     inner.retain(|endpoint| !main.contains(endpoint));
     LocalEndpoints { main, inner }
 }
 
-/// Ranks an address by how widely it can be reached: public ones before private ones.
-fn reach(address: IpAddr) -> u8 {
+/// Returns 0 for a public address and 1 for a private address.
+fn scope_rank(address: IpAddr) -> u8 {
     match address {
         IpAddr::V4(address) => u8::from(address.is_private()),
         IpAddr::V6(address) => u8::from(address.is_unique_local()),
     }
 }
 
-/// The local addresses of the default routes. Asks the kernel for routes to documentation addresses (RFC
+/// Returns the local addresses of the default routes. Asks the kernel for routes to documentation addresses (RFC
 /// 5737, RFC 3849) and sends nothing.
 fn default_sources() -> Vec<IpAddr> {
-    let way = |from: IpAddr, to: IpAddr| {
+    let source_towards = |from: IpAddr, to: IpAddr| {
         let socket = UdpSocket::bind((from, 0)).ok()?;
         socket.connect((to, 9)).ok()?;
         socket.local_addr().ok().map(|own| own.ip())
     };
-    let nobody = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+    let documentation_ipv6 = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
     [
-        way(Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(192, 0, 2, 1).into()),
-        way(Ipv6Addr::UNSPECIFIED.into(), nobody.into()),
+        source_towards(Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(192, 0, 2, 1).into()),
+        source_towards(Ipv6Addr::UNSPECIFIED.into(), documentation_ipv6.into()),
     ]
     .into_iter()
     .flatten()
@@ -164,67 +198,78 @@ fn prefix(interface: &if_addrs::Interface) -> u32 {
     }
 }
 
+/// The maximum number of networks that an announcement is broadcast to.
 const ANNOUNCED_MAX: usize = 16;
 
-/// The destinations of an announcement: the broadcast address of each IPv4 network, and all nodes (`ff02::1`)
-/// on each interface with IPv6.
+/// Returns the destinations of an announcement: the broadcast address of each IPv4 network, and all nodes
+/// (`ff02::1`) on each interface with IPv6.
 pub fn everybody(ports: &[u16]) -> Vec<SocketAddr> {
     const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
-    let outer =
-        interfaces.iter().filter(|one| one.is_oper_up() && !one.is_loopback() && !one.is_p2p());
+    let outer = interfaces.iter().filter(|interface| {
+        interface.is_oper_up() && !interface.is_loopback() && !interface.is_p2p()
+    });
     let networks: BTreeSet<(IpAddr, u32)> = outer
-        .filter_map(|one| match &one.addr {
+        .filter_map(|interface| match &interface.addr {
             if_addrs::IfAddr::V4(own) if own.prefixlen < 31 => {
                 let hosts = u32::MAX.checked_shr(own.prefixlen.into()).unwrap_or_default();
                 Some((Ipv4Addr::from_bits(own.ip.to_bits() | hosts).into(), 0))
             }
             if_addrs::IfAddr::V6(own) if own.is_link_local() => {
-                Some((ALL_NODES.into(), one.index?))
+                Some((ALL_NODES.into(), interface.index?))
             }
             _ => None,
         })
         .take(ANNOUNCED_MAX)
         .collect();
+
     let endpoint = |(address, scope): &(IpAddr, u32), port: u16| match address {
         IpAddr::V4(address) => SocketAddr::from((*address, port)),
         IpAddr::V6(address) => SocketAddrV6::new(*address, port, 0, *scope).into(),
     };
-    networks.iter().flat_map(|one| ports.iter().map(move |port| endpoint(one, *port))).collect()
+    networks
+        .iter()
+        .flat_map(|network| ports.iter().map(move |port| endpoint(network, *port)))
+        .collect()
 }
 
-/// The `addresses` at which others can dial a socket bound to `bound`, in their order.
+/// Returns the endpoints among `addresses` at which others can dial a socket bound to `bound`, in the same order.
 ///
-/// A socket bound to one address can only be reached there, even if it is loopback. A socket bound to all
-/// addresses can be reached at every address of its family, and IPv6 includes IPv4. The exceptions are
-/// addresses that mean something else on other machines: loopback, link-local, and the mesh's own `fc00::/8`,
-/// which would run links inside themselves.
+/// A socket bound to one address can only be reached there, even if that address is loopback. A socket bound to
+/// all addresses can be reached at every address of its family, and IPv6 includes IPv4. The exceptions are
+/// addresses that mean something else on other machines (loopback and link-local), and the mesh's own `fc00::/8`,
+/// which would tunnel links through themselves.
 pub fn dialable(addresses: &[IpAddr], bound: SocketAddr) -> Vec<SocketAddr> {
     let bound = without_mapping(bound);
     if !bound.ip().is_unspecified() {
         return vec![bound];
     }
+
     let mut seen = BTreeSet::new();
     addresses
         .iter()
         .map(IpAddr::to_canonical)
-        .filter(|address| means_one_machine(address) && (bound.is_ipv6() || address.is_ipv4()))
+        .filter(|address| is_routable_unicast(address) && (bound.is_ipv6() || address.is_ipv4()))
         .filter(|address| seen.insert(*address))
         .map(|address| SocketAddr::new(address, bound.port()))
         .collect()
 }
 
-/// This machine's address in an existing network: the first address of the interface named `network`, or the
-/// first within that range (such as `200::/7`).
+/// Returns this machine's first address on the interface named `network`, or within the range `network` (such as
+/// `200::/7`). Link-local addresses are ignored.
+///
+/// # Errors
+///
+/// Fails if the operating system cannot list the network interfaces.
 pub fn address_in(network: &str) -> io::Result<Option<IpAddr>> {
     let range = parse_range(network);
     let mut found: Vec<IpAddr> = if_addrs::get_if_addrs()?
         .into_iter()
-        .filter(|one| match range {
-            Some(range) => is_within(one.ip(), range),
-            None => one.name == network,
+        .filter(|interface| match range {
+            Some((base, prefix)) => is_within(interface.ip(), base, prefix),
+            None => interface.name == network,
         })
-        .map(|one| one.ip())
+        .map(|interface| interface.ip())
         .filter(|address| match address {
             IpAddr::V4(address) => !address.is_link_local(),
             IpAddr::V6(address) => !address.is_unicast_link_local(),
@@ -234,30 +279,38 @@ pub fn address_in(network: &str) -> io::Result<Option<IpAddr>> {
     Ok(found.first().copied())
 }
 
-/// Parses a range of addresses, `ADDRESS/LENGTH`.
+/// Parses a range in CIDR notation into its address and prefix length.
 pub(crate) fn parse_range(text: &str) -> Option<(IpAddr, u32)> {
     let (address, length) = text.split_once('/')?;
-    let (address, length): (IpAddr, u32) = (address.parse().ok()?, length.parse().ok()?);
+    let address: IpAddr = address.parse().ok()?;
+let length: u32 = length.parse().ok()?;
+
     let longest = if address.is_ipv4() { 32 } else { 128 };
-    (length <= longest).then_some((address, length))
+    if length > longest {
+        return None;
+    }
+    Some((address, length))
 }
 
-fn is_within(address: IpAddr, (base, length): (IpAddr, u32)) -> bool {
-    let (one, other, bits) = match (address, base) {
-        (IpAddr::V4(one), IpAddr::V4(other)) => {
-            (u128::from(one.to_bits()), u128::from(other.to_bits()), 32)
+/// Returns whether `address` is in the network `base`/`prefix`.
+fn is_within(address: IpAddr, base: IpAddr, prefix: u32) -> bool {
+    let (difference, bits) = match (address, base) {
+        (IpAddr::V4(address), IpAddr::V4(base)) => {
+            (u128::from(address.to_bits() ^ base.to_bits()), 32)
         }
-        (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits(), other.to_bits(), 128),
+        (IpAddr::V6(address), IpAddr::V6(base)) => (address.to_bits() ^ base.to_bits(), 128),
         _ => return false,
     };
-    (one ^ other).checked_shr(bits - length).unwrap_or_default() == 0
+    difference.checked_shr(bits - prefix).unwrap_or_default() == 0
 }
 
+/// Returns whether another machine could dial `endpoint`: it has a port, and a unicast address that is not
+/// loopback, link-local or inside the mesh.
 pub fn is_dialable(endpoint: &SocketAddr) -> bool {
-    endpoint.port() != 0 && means_one_machine(&endpoint.ip().to_canonical())
+    endpoint.port() != 0 && is_routable_unicast(&endpoint.ip().to_canonical())
 }
 
-fn means_one_machine(address: &IpAddr) -> bool {
+fn is_routable_unicast(address: &IpAddr) -> bool {
     if address.is_loopback() || address.is_unspecified() || address.is_multicast() {
         return false;
     }
@@ -272,8 +325,8 @@ fn means_one_machine(address: &IpAddr) -> bool {
 /// First byte of every mesh address (`NodeId::address`).
 const MESH_PREFIX: u8 = 0xfc;
 
-/// Notifies when an interface or an address appears or disappears. If the kernel provides no notifications,
-/// it never fires, and callers see changes only when they poll.
+/// Notifies when a network interface or an address appears or disappears. If the kernel provides no notifications,
+/// the watch never fires, and callers must poll for changes.
 #[derive(Debug)]
 pub struct AddressWatch(Option<UnixDatagram>);
 
@@ -283,20 +336,22 @@ impl AddressWatch {
         Self(open().ok())
     }
 
+    /// Returns `false` if the kernel provides no notifications.
     pub fn is_open(&self) -> bool {
         self.0.is_some()
     }
 
+    /// Waits until an interface or an address changes. Never completes if notifications are unavailable.
     pub async fn changed(&self) {
         let Some(socket) = &self.0 else { return std::future::pending().await };
         loop {
             let Ok(()) = socket.readable().await else { return std::future::pending().await };
-            match take(socket) {
+            match read_notification(socket) {
                 Ok(0) => return std::future::pending().await,
                 Ok(_) => return,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 // The kernel's queue has overflowed, so something has changed.
-                Err(error) if error.raw_os_error() == Some(overrun()) => return,
+                Err(error) if error.raw_os_error() == Some(overflow_errno()) => return,
                 Err(_) => return std::future::pending().await,
             }
         }
@@ -304,12 +359,12 @@ impl AddressWatch {
 }
 
 /// Reads one notification. Its content does not matter: the caller lists the addresses again.
-fn take(socket: &UnixDatagram) -> io::Result<usize> {
+fn read_notification(socket: &UnixDatagram) -> io::Result<usize> {
     let mut buffer = [0u8; 4096];
     socket.try_recv(&mut buffer)
 }
 
-fn overrun() -> i32 {
+fn overflow_errno() -> i32 {
     rustix::io::Errno::NOBUFS.raw_os_error()
 }
 
@@ -371,7 +426,8 @@ mod tests {
     #[test]
     fn address_ranges_and_interface_names_select_their_addresses() {
         let within = |range: &str, address: &str| {
-            is_within(address.parse().unwrap(), parse_range(range).unwrap())
+            let (base, prefix) = parse_range(range).unwrap();
+            is_within(address.parse().unwrap(), base, prefix)
         };
         assert!(within("200::/7", "201:abcd::1") && !within("200::/7", "400::1"));
         assert!(within("10.1.0.0/16", "10.1.255.7") && !within("10.1.0.0/16", "10.2.0.1"));
@@ -408,11 +464,12 @@ mod tests {
         };
         let bound = "[::]:9".parse().unwrap();
         let endpoints_for = |members: &[&str]| {
-            let members: Vec<IpAddr> = members.iter().map(|one| one.parse().unwrap()).collect();
+            let members: Vec<IpAddr> = members.iter().map(|text| text.parse().unwrap()).collect();
             sorted(&all(), &["10.78.0.186".parse().unwrap()], &members, bound)
         };
-        let texts =
-            |found: &[SocketAddr]| found.iter().map(|one| one.ip().to_string()).collect::<Vec<_>>();
+        let texts = |found: &[SocketAddr]| {
+            found.iter().map(|endpoint| endpoint.ip().to_string()).collect::<Vec<_>>()
+        };
         assert_eq!(texts(&endpoints_for(&[]).main), ["10.78.0.186", "10.9.0.7", "172.31.0.2"]);
         let found = endpoints_for(&["172.31.0.3", "172.17.0.1", "203.0.113.5"]);
         assert_eq!(texts(&found.main), ["10.78.0.186", "172.31.0.2", "10.9.0.7"]);
@@ -422,6 +479,6 @@ mod tests {
     #[test]
     fn local_endpoints_are_read_from_the_operating_system() {
         let endpoints = local_endpoints("[::]:4863".parse().unwrap(), &[]).unwrap().all();
-        assert!(endpoints.iter().all(|one| is_dialable(one) && one.port() == 4863));
+        assert!(endpoints.iter().all(|endpoint| is_dialable(endpoint) && endpoint.port() == 4863));
     }
 }

@@ -14,12 +14,12 @@ use crate::metric::SUSPECT_COST_US;
 pub enum LinkHealth {
     /// The member has no route, or at least half of its links are closed.
     Closed,
-    /// Most of its links are open, but its route or at least half of its links are suspect. The member is slow, or has
+    /// Most of the member's links are open, but its route or at least half of its links are suspect. It is slow, or has
     /// died in the last few seconds.
     Suspect,
-    /// Most of its links work, and packets to it take one hop.
+    /// Most of the member's links work, and packets to the member take one hop.
     Direct,
-    /// Most of its links work, and packets to it take several hops.
+    /// Most of the member's links work, and packets to the member take several hops.
     Routed,
 }
 

@@ -1,8 +1,8 @@
-//! The link state that members advertise: signed and numbered. Only the newest advertisement of each known
-//! member is kept.
+//! The link state: each member's signed and numbered list of its links. Only the newest advertisement of each
+//! known member is kept.
 //!
-//! Changes are flooded: batched, sent to every neighbour that may not have them, and repeated until the
-//! neighbour confirms them.
+//! Changes are flooded: batched, sent to every neighbour that may not have them, and repeated until the neighbour
+//! acknowledges them.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -17,28 +17,30 @@ use crate::rate_limit::{Rate, TokenBucket};
 use crate::report::AdvertisementReport;
 use crate::settings::MeshSettings;
 use crate::timers::Timer;
-use crate::wire::{FRAME_LENGTH_MAX, Frame, HELD_MAX, Reader};
+use crate::wire::{ACK_ENTRIES_MAX, FRAME_LENGTH_MAX, Frame, Reader};
 
 pub const NEIGHBOURS_MAX: usize = 64;
 
-/// Highest sequence that is accepted. After signing it, a key cannot advertise anything new.
+/// The highest sequence number that is accepted. A key that has signed it cannot advertise anything new.
 pub(crate) const SEQUENCE_MAX: u64 = u64::MAX - 1;
 
 const VERSION: u8 = 1;
 
+/// A member's signed list of its links, which is flooded to all members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advertisement {
+    /// The mesh address of the member that signed the advertisement.
     pub origin: Ipv6Addr,
-    /// Higher in every new advertisement of the same origin.
+    /// A number that increases with every advertisement of the same origin.
     pub sequence: u64,
-    /// Neighbours by address, with the metric of each link.
+    /// The metric of each link, keyed by the neighbour's mesh address.
     pub neighbours: BTreeMap<Ipv6Addr, Metric>,
     /// The signed message, forwarded without changes.
     pub bytes: Vec<u8>,
 }
 
 impl Advertisement {
-    /// Signs a list of links. Neighbours beyond [`NEIGHBOURS_MAX`] are left out.
+    /// Signs a list of links. Only the first 64 neighbours are included.
     pub fn sign(
         key: &SecretKey,
         cluster: ClusterId,
@@ -48,6 +50,7 @@ impl Advertisement {
         let origin = key.node_id().address();
         let neighbours: BTreeMap<_, _> =
             neighbours.iter().take(NEIGHBOURS_MAX).map(|(peer, link)| (*peer, *link)).collect();
+
         let mut bytes = vec![VERSION];
         bytes.extend_from_slice(&origin.octets());
         bytes.extend_from_slice(&sequence.to_be_bytes());
@@ -56,45 +59,61 @@ impl Advertisement {
             bytes.extend_from_slice(&peer.octets());
             bytes.extend_from_slice(&link.to_bits().to_be_bytes());
         }
-        let signature = key.sign(SigningDomain::LinkState, &signed_form(cluster, &bytes));
+
+        let signature = key.sign(SigningDomain::LinkState, &signed_bytes(cluster, &bytes));
         bytes.extend_from_slice(&signature.to_bytes());
         Self { origin, sequence, neighbours, bytes }
     }
 
-    /// Reads only origin and sequence, which show whether the rest needs checking.
+    /// Returns the origin and the sequence number without verifying the signature, so that known advertisements
+    /// can be skipped cheaply.
     pub fn peek(bytes: &[u8]) -> Option<(Ipv6Addr, u64)> {
         let mut reader = Reader::new(bytes);
-        (reader.u8()? == VERSION).then_some(())?;
-        let (origin, sequence) = (reader.address()?, reader.u64()?);
-        (sequence <= SEQUENCE_MAX).then_some((origin, sequence))
+        if reader.u8()? != VERSION {
+            return None;
+        }
+
+        let origin = reader.address()?;
+        let sequence = reader.u64()?;
+        if sequence > SEQUENCE_MAX {
+            return None;
+        }
+        Some((origin, sequence))
     }
 
-    /// Checks the signature of `origin` and reads the list. Returns None if anything is invalid.
+    /// Verifies the signature of `origin` and decodes the advertisement. Returns `None` if anything is invalid.
     pub fn open(bytes: &[u8], origin: NodeId, cluster: ClusterId) -> Option<Self> {
         let (body, signature) = bytes.split_last_chunk::<{ Signature::LENGTH }>()?;
         let mut reader = Reader::new(body);
-        (reader.u8()? == VERSION && reader.address()? == origin.address()).then_some(())?;
+        if reader.u8()? != VERSION || reader.address()? != origin.address() {
+            return None;
+        }
+
         let signature = Signature::from_bytes(*signature);
-        origin
-            .verify(SigningDomain::LinkState, &signed_form(cluster, body), &signature)
-            .then_some(())?;
+        if !origin.verify(SigningDomain::LinkState, &signed_bytes(cluster, body), &signature) {
+            return None;
+        }
+
         let sequence = reader.u64()?;
         let count = usize::from(reader.u8()?);
-        (count <= NEIGHBOURS_MAX).then_some(())?;
+        if count > NEIGHBOURS_MAX {
+            return None;
+        }
+
         let mut neighbours = BTreeMap::new();
         for _ in 0..count {
-            let (peer, link) = (reader.address()?, Metric::from_bits(reader.u32()?));
-            neighbours.insert(peer, link);
+            let peer = reader.address()?;
+            let metric = Metric::from_bits(reader.u32()?);
+            neighbours.insert(peer, metric);
         }
-        (reader.rest().is_empty() && neighbours.len() == count).then(|| Self {
-            origin: origin.address(),
-            sequence,
-            neighbours,
-            bytes: bytes.to_vec(),
-        })
+        if !reader.rest().is_empty() || neighbours.len() != count {
+            return None;
+        }
+
+        Some(Self { origin: origin.address(), sequence, neighbours, bytes: bytes.to_vec() })
     }
 
-    fn change_to(&self, new: &Self) -> LinkStateChange {
+    fn classify_change(&self, new: &Self) -> LinkStateChange {
         if self.neighbours == new.neighbours {
             return LinkStateChange::None;
         }
@@ -105,8 +124,10 @@ impl Advertisement {
     }
 }
 
+/// How a new advertisement differs from the previous advertisement of the same member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkStateChange {
+    /// The links and their metrics are the same.
     None,
     /// There is a new link, or a cost has changed a little.
     Better,
@@ -114,62 +135,69 @@ pub enum LinkStateChange {
     Worse,
 }
 
-fn signed_form(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
+fn signed_bytes(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
     [cluster.as_bytes().as_slice(), body].concat()
 }
 
+/// The newest advertisement of each member.
 #[derive(Debug, Default)]
 pub struct LinkStateDb {
     entries: BTreeMap<Ipv6Addr, Advertisement>,
 }
 
 impl LinkStateDb {
+    /// Returns the sequence number of the stored advertisement of `origin`.
     pub fn sequence(&self, origin: Ipv6Addr) -> Option<u64> {
         self.entries.get(&origin).map(|entry| entry.sequence)
     }
 
+    /// Returns the stored advertisement of the member with the mesh address `origin`.
     pub fn get(&self, origin: Ipv6Addr) -> Option<&Advertisement> {
         self.entries.get(&origin)
     }
 
-    /// Stores an advertisement. Returns what it changes.
+    /// Stores an advertisement, and returns how it differs from the advertisement that it replaces.
     pub fn insert(&mut self, advertisement: Advertisement) -> LinkStateChange {
         let change = match self.entries.get(&advertisement.origin) {
             None => LinkStateChange::Better,
-            Some(before) => before.change_to(&advertisement),
+            Some(before) => before.classify_change(&advertisement),
         };
         self.entries.insert(advertisement.origin, advertisement);
         change
     }
 
+    /// Removes the advertisement of `origin`. Returns whether there was one.
     pub fn remove(&mut self, origin: Ipv6Addr) -> bool {
         self.entries.remove(&origin).is_some()
     }
 
+    /// Iterates over the advertisements in the order of their origins' addresses.
     pub fn iter(&self) -> impl Iterator<Item = &Advertisement> {
         self.entries.values()
     }
 }
 
-/// Most datagrams of one kind to one neighbour in one batch. The rest follows in the next batch.
-const BURST: usize = 32;
-const CONFIRMATIONS_MAX: usize = 8_192;
-/// How often this machine advertises its links. Others are allowed more, because delayed advertisements can
-/// arrive together.
-const OWN_NEWS: Rate = Rate { burst: 8, per_second: 2 };
-pub(super) const NEWS: Rate = Rate { burst: 32, per_second: 4 };
+/// The maximum number of datagrams of one kind that a neighbour gets in one batch. The rest follows in the next
+/// batch.
+const BATCH_DATAGRAMS_MAX: usize = 32;
+const PENDING_ACKS_MAX: usize = 8_192;
+/// The rate limit for this machine's own advertisements.
+const OWN_ADVERTISEMENT_RATE: Rate = Rate { burst: 8, per_second: 2 };
+/// The rate limit for accepting advertisements of one origin. It is higher than the limit for sending, because
+/// delayed advertisements can arrive together.
+pub(super) const ADVERTISEMENT_RATE: Rate = Rate { burst: 32, per_second: 4 };
 /// Rate limit for checking signatures of advertisements from one neighbour.
-pub(super) const CHECKS: Rate = Rate { burst: 2_048, per_second: 256 };
-/// A new neighbour has this long to report the advertisements it has. Then it gets all others.
+pub(super) const SIGNATURE_CHECK_RATE: Rate = Rate { burst: 2_048, per_second: 256 };
+/// How long a new neighbour has to list the advertisements that it holds, before it is sent all others.
 const EXCHANGE_DELAY: Duration = Duration::from_millis(200);
 
 /// The link state of all members, and what this machine advertises about its own links.
 pub(super) struct LinkStateFlooding {
     db: LinkStateDb,
     own_sequence: u64,
-    /// When to advertise the own links again, if that is pending.
+    /// When to advertise this machine's links next, or `None` if no advertisement is pending.
     own_due: Option<Moment>,
-    own_news: TokenBucket,
+    own_advertisement_limit: TokenBucket,
     damping: MetricDamping,
     counts: AdvertisementReport,
 }
@@ -180,7 +208,7 @@ impl LinkStateFlooding {
             db: LinkStateDb::default(),
             own_sequence: wall.as_millis(),
             own_due: None,
-            own_news: TokenBucket::new(OWN_NEWS, now),
+            own_advertisement_limit: TokenBucket::new(OWN_ADVERTISEMENT_RATE, now),
             damping: MetricDamping::new(now),
             counts: AdvertisementReport::default(),
         }
@@ -200,46 +228,49 @@ impl LinkStateFlooding {
 }
 
 impl Mesh {
-    /// Reports to a new neighbour which advertisements are here, and prepares to send it the missing ones.
-    pub(super) fn exchange_states(&mut self, now: Moment, peer: Ipv6Addr) {
+    /// Tells a new neighbour which advertisements this machine holds, and schedules sending those that the
+    /// neighbour lacks.
+    pub(super) fn sync_link_state(&mut self, now: Moment, peer: Ipv6Addr) {
         let Some(live) = self.links.active_mut(peer) else { return };
-        live.confirmations =
+        live.pending_acks =
             self.link_state.db.iter().map(|state| (state.origin, state.sequence)).collect();
         live.pending =
             self.link_state.db.iter().map(|state| (state.origin, now + EXCHANGE_DELAY)).collect();
-        self.schedule.set_by(Timer::Flood, now + self.settings.flood_delay);
+        self.schedule.set_if_earlier(Timer::Flood, now + self.settings.flood_delay);
     }
 
     /// Asks the neighbours for the link state of machines that have just become known.
-    pub(super) fn ask_for_states(&mut self, now: Moment, origins: &[Ipv6Addr]) {
+    pub(super) fn request_advertisements(&mut self, now: Moment, origins: &[Ipv6Addr]) {
         for origin in origins.iter().filter(|origin| self.link_state.db.get(**origin).is_none()) {
             self.links.for_each_active(|_, live| {
-                live.confirmations.insert(*origin, 0);
+                live.pending_acks.insert(*origin, 0);
             });
         }
         if !origins.is_empty() && !self.links.live().is_empty() {
-            self.schedule.set_by(Timer::Flood, now + self.settings.flood_delay);
+            self.schedule.set_if_earlier(Timer::Flood, now + self.settings.flood_delay);
         }
     }
 
-    pub(super) fn ask_for_missing_states(&mut self, now: Moment) {
+    pub(super) fn request_missing_advertisements(&mut self, now: Moment) {
         let lacks = |peer: &Ipv6Addr| self.link_state.db.get(*peer).is_none();
         let living = self.links.iter().filter(|(_, link)| link.alive).map(|(peer, _)| *peer);
-        let missing: Vec<_> = living.filter(lacks).take(HELD_MAX).collect();
-        self.ask_for_states(now, &missing);
+        let missing: Vec<_> = living.filter(lacks).take(ACK_ENTRIES_MAX).collect();
+        self.request_advertisements(now, &missing);
     }
 
-    pub(super) fn receive_states(&mut self, now: Moment, peer: Ipv6Addr, states: &[&[u8]]) {
+    /// Stores and acknowledges the advertisements that the neighbour `peer` has sent.
+    pub(super) fn receive_advertisements(&mut self, now: Moment, peer: Ipv6Addr, states: &[&[u8]]) {
         let mut change = LinkStateChange::None;
         for bytes in states {
             let Some((origin, sequence)) = Advertisement::peek(bytes) else { continue };
             self.link_state.counts.received += 1;
-            if self.held(origin).is_none_or(|held| held < sequence) {
-                // If there is no time to process it, it is not confirmed, and the neighbour will repeat it.
-                let Some(news) = self.receive_new_state(now, peer, origin, bytes) else { continue };
-                change = change.max(news);
+            if self.known_sequence(origin).is_none_or(|held| held < sequence) {
+                // A rate-limited advertisement is not acknowledged, so the neighbour will repeat it.
+                let Some(new_change) = self.receive_new_advertisement(now, peer, origin, bytes) else { continue };
+                change = change.max(new_change);
             }
-            let held = self.held(origin);
+
+            let held = self.known_sequence(origin);
             let Some(live) = self.links.active_mut(peer) else { return };
             if held.is_some_and(|held| held > sequence) {
                 live.pending.entry(origin).or_insert(now);
@@ -248,18 +279,20 @@ impl Mesh {
             }
             // Confirm advertisements of unknown origin too, or the neighbour would repeat them for ever. When
             // the origin becomes known, this machine asks for them.
-            if live.confirmations.len() < CONFIRMATIONS_MAX {
-                live.confirmations.insert(origin, sequence);
+            if live.pending_acks.len() < PENDING_ACKS_MAX {
+                live.pending_acks.insert(origin, sequence);
             }
         }
+
         let delay = match change {
             LinkStateChange::Worse => self.settings.alarm_delay,
             LinkStateChange::None | LinkStateChange::Better => self.settings.flood_delay,
         };
-        self.schedule.set_by(Timer::Flood, now + delay);
+        self.schedule.set_if_earlier(Timer::Flood, now + delay);
     }
 
-    fn held(&self, origin: Ipv6Addr) -> Option<u64> {
+    /// Returns the highest known sequence number of `origin`.
+    fn known_sequence(&self, origin: Ipv6Addr) -> Option<u64> {
         if origin == self.own {
             Some(self.link_state.own_sequence)
         } else {
@@ -267,9 +300,9 @@ impl Mesh {
         }
     }
 
-    /// Handles an advertisement that is newer than the stored one. Returns None if its origin or the
+    /// Handles an advertisement that is newer than the stored one. Returns `None` if its origin or the
     /// neighbour exceeds its rate limit: checking costs a signature here, and forwarding costs every member.
-    fn receive_new_state(
+    fn receive_new_advertisement(
         &mut self,
         now: Moment,
         peer: Ipv6Addr,
@@ -281,10 +314,14 @@ impl Mesh {
             None if origin == self.own => self.key.node_id(),
             None => return Some(LinkStateChange::None),
         };
-        self.links.active_mut(peer)?.checks.take(now).then_some(())?;
+        if !self.links.active_mut(peer)?.signature_check_limit.take(now) {
+            return None;
+        }
+
         let Some(advertisement) = Advertisement::open(bytes, id, self.cluster) else {
             return Some(LinkStateChange::None);
         };
+
         let Some(link) = self.links.get_mut(&origin) else {
             // The advertisement is from before this machine restarted. The next own one needs a higher
             // sequence.
@@ -292,20 +329,26 @@ impl Mesh {
             self.schedule_own_links(now + self.settings.flood_delay);
             return Some(LinkStateChange::None);
         };
-        link.news.take(now).then_some(())?;
-        if let Some(live) = &mut link.live {
-            live.was_named |= advertisement.neighbours.contains_key(&self.own);
+
+        if !link.advertisement_limit.take(now) {
+            return None;
         }
+
+        if let Some(live) = &mut link.live {
+            live.was_advertised |= advertisement.neighbours.contains_key(&self.own);
+        }
+
         self.link_state.counts.new += 1;
         let change = self.link_state.db.insert(advertisement);
         if change != LinkStateChange::None {
             self.routes.invalidate();
         }
-        self.spread(now, origin, Some(peer));
+        self.queue_for_neighbours(now, origin, Some(peer));
         Some(change)
     }
 
-    fn spread(&mut self, now: Moment, origin: Ipv6Addr, except: Option<Ipv6Addr>) {
+    /// Queues the advertisement of `origin` for all neighbours but `except`.
+    fn queue_for_neighbours(&mut self, now: Moment, origin: Ipv6Addr, except: Option<Ipv6Addr>) {
         self.links.for_each_active(|peer, live| {
             if Some(peer) != except {
                 live.pending.insert(origin, now);
@@ -313,8 +356,14 @@ impl Mesh {
         });
     }
 
-    /// Handles a neighbour's list of its advertisements: it does not need those, and it needs newer ones.
-    pub(super) fn receive_held(&mut self, now: Moment, peer: Ipv6Addr, held: &[(Ipv6Addr, u64)]) {
+    /// Handles a neighbour's list of the advertisements that it holds. Stops repeating those, and queues any newer
+    /// versions.
+    pub(super) fn receive_state_acks(
+        &mut self,
+        now: Moment,
+        peer: Ipv6Addr,
+        held: &[(Ipv6Addr, u64)],
+    ) {
         for (origin, sequence) in held {
             let Some(ours) = self.link_state.db.sequence(*origin) else { continue };
             let Some(live) = self.links.active_mut(peer) else { return };
@@ -322,94 +371,107 @@ impl Mesh {
                 live.pending.remove(origin);
             } else {
                 live.pending.entry(*origin).or_insert(now);
-                self.schedule.set_by(Timer::Flood, now + self.settings.flood_delay);
+                self.schedule.set_if_earlier(Timer::Flood, now + self.settings.flood_delay);
             }
         }
     }
 
+    /// Handles the flood timer: recomputes stale routes, and sends the advertisements and acknowledgements that
+    /// are due.
     pub(super) fn flood(&mut self, now: Moment) {
         let mut next = self.refresh_stale_routes(now);
         if let Some(due) = self.link_state.own_due {
-            if due <= now && self.link_state.own_news.take(now) {
+            if due <= now && self.link_state.own_advertisement_limit.take(now) {
                 self.advertise(now);
             } else {
-                let soon = now + Duration::from_secs(1) / OWN_NEWS.per_second;
+                let soon = now + Duration::from_secs(1) / OWN_ADVERTISEMENT_RATE.per_second;
                 let later = if due <= now { soon } else { due };
-                next = next.into_iter().chain([later]).min();
+                next = earliest(next, Some(later));
             }
         }
+
         for peer in self.links.live().clone() {
-            let confirmed_all = self.send_confirmations(peer);
-            let due = self.send_states(now, peer);
-            let soon = (!confirmed_all).then(|| now + self.settings.flood_delay);
-            next = next.into_iter().chain(due).chain(soon).min();
+            let has_confirmed_all = self.send_acks(peer);
+            next = earliest(next, self.send_advertisements(now, peer));
+            if !has_confirmed_all {
+                next = earliest(next, Some(now + self.settings.flood_delay));
+            }
         }
+
         if let Some(next) = next {
-            self.schedule.set_by(Timer::Flood, next.max(now + self.settings.flood_delay));
+            self.schedule.set_if_earlier(Timer::Flood, next.max(now + self.settings.flood_delay));
         }
     }
 
+    /// Signs a new advertisement of this machine's links, and queues it for all neighbours.
     fn advertise(&mut self, now: Moment) {
         self.link_state.own_due = None;
         self.link_state.counts.own += 1;
         self.link_state.own_sequence =
             self.link_state.own_sequence.saturating_add(1).min(SEQUENCE_MAX);
+
         let mut neighbours: Vec<(usize, Ipv6Addr, Metric)> = Vec::new();
         for peer in self.links.live() {
-            let live = self.links.active(*peer);
+            let Some(live) = self.links.active(*peer) else { continue };
             let degree = self.link_state.db.get(*peer).map_or(0, |state| state.neighbours.len());
-            neighbours.extend(live.map(|live| (degree, *peer, live.metric())));
+            neighbours.push((degree, *peer, live.metric()));
         }
-        // There are more links than fit into an advertisement. Members with few other links depend most on
-        // this one, so they come first.
+
+        // There may be more links than fit into an advertisement. Members with few other links depend most on this
+        // machine, so they come first.
         neighbours.sort_unstable_by_key(|(degree, peer, _)| (*degree, *peer));
         let neighbours = neighbours
             .into_iter()
             .take(NEIGHBOURS_MAX)
             .map(|(_, peer, link)| (peer, link))
             .collect();
-        let (cluster, sequence) = (self.cluster, self.link_state.own_sequence);
+
+        let cluster = self.cluster;
+        let sequence = self.link_state.own_sequence;
         self.link_state.db.insert(Advertisement::sign(&self.key, cluster, sequence, &neighbours));
-        self.spread(now, self.own, None);
+        self.queue_for_neighbours(now, self.own, None);
     }
 
-    fn send_confirmations(&mut self, peer: Ipv6Addr) -> bool {
-        for _ in 0..BURST {
+    /// Sends pending acknowledgements to `peer`. Returns `false` if some may be left for the next batch.
+    fn send_acks(&mut self, peer: Ipv6Addr) -> bool {
+        for _ in 0..BATCH_DATAGRAMS_MAX {
             let Some(live) = self.links.active_mut(peer) else { return true };
-            let mut held = Vec::new();
-            while held.len() < HELD_MAX
-                && let Some(entry) = live.confirmations.pop_first()
+            let mut acks = Vec::new();
+            while acks.len() < ACK_ENTRIES_MAX
+                && let Some(entry) = live.pending_acks.pop_first()
             {
-                held.push(entry);
+                acks.push(entry);
             }
-            if held.is_empty() {
+            if acks.is_empty() {
                 return true;
             }
-            self.transmit(peer, &Frame::LinkStateAck(held));
+            self.transmit(peer, &Frame::LinkStateAck(acks));
         }
         false
     }
 
     /// Sends the advertisements that are due. Returns when the next one is due.
-    fn send_states(&mut self, now: Moment, peer: Ipv6Addr) -> Option<Moment> {
+    fn send_advertisements(&mut self, now: Moment, peer: Ipv6Addr) -> Option<Moment> {
         let link = self.links.get_mut(&peer)?;
         let live = link.live.as_mut()?;
         live.pending.retain(|origin, _| self.link_state.db.get(*origin).is_some());
+
         let mut frames: Vec<Vec<&[u8]>> = Vec::new();
-        let mut room = 0;
+        let mut free_bytes = 0;
         for (origin, due) in live.pending.iter_mut().filter(|(_, due)| **due <= now) {
             let Some(state) = self.link_state.db.get(*origin) else { continue };
-            if room < state.bytes.len() + 2 {
-                if frames.len() == BURST {
+            if free_bytes < state.bytes.len() + 2 {
+                if frames.len() == BATCH_DATAGRAMS_MAX {
                     break;
                 }
                 frames.push(Vec::new());
-                room = FRAME_LENGTH_MAX - 1;
+                free_bytes = FRAME_LENGTH_MAX - 1;
             }
-            room = room.saturating_sub(state.bytes.len() + 2);
+            free_bytes = free_bytes.saturating_sub(state.bytes.len() + 2);
             frames.last_mut()?.push(&state.bytes);
             *due = now + self.settings.flood_retry;
         }
+
         let next = live.pending.values().min().copied();
         for states in frames {
             self.link_state.counts.sent += states.len() as u64;
@@ -428,7 +490,9 @@ impl Mesh {
         if !self.link_state.damping.take(now, &self.settings, self.links.len()) {
             return;
         }
-        let (settings, mut differs) = (&self.settings, false);
+
+        let settings = &self.settings;
+        let mut differs = false;
         self.links.for_each_active(|_, live| {
             differs |= live.quality.advertise_if_changed(now, settings);
         });
@@ -443,24 +507,30 @@ impl Mesh {
         self.schedule_own_links(now + self.settings.flood_delay);
     }
 
-    /// Advertises a new link together with its first measurement, if the link was not advertised yet.
+    /// Handles the first measurement of a new link. If the link has not been advertised yet, the measurement goes
+    /// out with that advertisement.
     pub(super) fn own_link_measured(&mut self, now: Moment) {
         self.routes.invalidate();
         let soon = now + self.settings.flood_delay;
-        self.schedule.set_by(Timer::Flood, soon);
+        self.schedule.set_if_earlier(Timer::Flood, soon);
         self.schedule_own_links(self.link_state.own_due.unwrap_or(soon));
     }
 
-    /// Schedules the next advertisement of the own links for `time` or earlier.
+    /// Schedules the next advertisement of this machine's links for `time` or earlier.
     pub(super) fn schedule_own_links(&mut self, time: Moment) {
         self.link_state.own_due =
             Some(self.link_state.own_due.map_or(time, |before| before.min(time)));
-        self.schedule.set_by(Timer::Flood, time);
+        self.schedule.set_if_earlier(Timer::Flood, time);
     }
 }
 
-/// While all costs keep changing, all members together advertise about once in this time.
-const TOGETHER: Duration = Duration::from_secs(1);
+/// Returns the earlier of two optional times.
+fn earliest(first: Option<Moment>, second: Option<Moment>) -> Option<Moment> {
+    [first, second].into_iter().flatten().min()
+}
+
+/// The target interval between cost advertisements in the whole cluster, while all costs keep changing.
+const CLUSTER_COST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits how often a member advertises new costs when nothing else about its links has changed.
 ///
@@ -479,20 +549,25 @@ impl MetricDamping {
         Self { advertised_at: now, doublings: 0 }
     }
 
-    /// Whether costs may be advertised to this many members. If so, the next pause is twice as long, or the
-    /// shortest again if four pauses passed without a change.
+    /// Returns whether costs may be advertised now in a cluster of this many members. If so, doubles the next
+    /// delay, or resets it if four delays have passed without a change.
     pub fn take(&mut self, now: Moment, settings: &MeshSettings, members: usize) -> bool {
-        let least = settings.ping_interval * METRIC_INTERVALS;
+        let min_pause = settings.ping_interval * METRIC_INTERVALS;
         let members = u32::try_from(members).unwrap_or(u32::MAX);
-        let most = TOGETHER.saturating_mul(members).min(settings.advertise_interval).max(least);
-        let pause = least.saturating_mul(1 << self.doublings).min(most);
-        let passed = now.since(self.advertised_at);
-        if passed < pause {
+        let max_pause = CLUSTER_COST_INTERVAL
+            .saturating_mul(members)
+            .min(settings.advertise_interval)
+            .max(min_pause);
+        let pause = min_pause.saturating_mul(1 << self.doublings).min(max_pause);
+
+        let elapsed = now.since(self.advertised_at);
+        if elapsed < pause {
             return false;
         }
-        if passed >= pause * 4 {
+
+        if elapsed >= pause * 4 {
             self.doublings = 0;
-        } else if pause < most {
+        } else if pause < max_pause {
             self.doublings += 1;
         }
         self.advertised_at = now;
@@ -516,9 +591,9 @@ mod tests {
         assert_eq!(Advertisement::open(bytes, origin, cluster(1)), None);
         assert_eq!(Advertisement::open(bytes, key(1).node_id(), cluster(0)), None);
         for index in 0..bytes.len() {
-            let mut bent = bytes.clone();
-            bent[index] ^= 1;
-            assert_eq!(Advertisement::open(&bent, origin, cluster(0)), None, "byte {index}");
+            let mut altered = bytes.clone();
+            altered[index] ^= 1;
+            assert_eq!(Advertisement::open(&altered, origin, cluster(0)), None, "byte {index}");
             assert_eq!(Advertisement::open(&bytes[..index], origin, cluster(0)), None);
         }
     }
@@ -533,10 +608,10 @@ mod tests {
     }
 
     fn updates_sent(members: usize, seconds: u64) -> usize {
-        let mut news = MetricDamping::new(Moment::START);
+        let mut damping = MetricDamping::new(Moment::START);
         let settings = MeshSettings::default();
         let at = |second| Moment::at(Duration::from_secs(second));
-        (0..seconds).filter(|second| news.take(at(*second), &settings, members)).count()
+        (0..seconds).filter(|second| damping.take(at(*second), &settings, members)).count()
     }
 
     #[test]
@@ -550,11 +625,11 @@ mod tests {
     fn cost_change_after_a_long_quiet_time_is_advertised_at_once() {
         let settings = MeshSettings::default();
         let at = |second| Moment::at(Duration::from_secs(second));
-        let mut news = MetricDamping::new(at(0));
+        let mut damping = MetricDamping::new(at(0));
         let times: Vec<u64> =
-            (0..300).filter(|time| news.take(at(*time), &settings, 1_000)).collect();
+            (0..300).filter(|time| damping.take(at(*time), &settings, 1_000)).collect();
         assert_eq!(times, [4, 12, 28, 60, 124, 252]);
-        assert!(news.take(at(252 + 1_024), &settings, 1_000));
-        assert!(news.take(at(252 + 1_028), &settings, 1_000));
+        assert!(damping.take(at(252 + 1_024), &settings, 1_000));
+        assert!(damping.take(at(252 + 1_028), &settings, 1_000));
     }
 }

@@ -1,19 +1,18 @@
 //! The metric of a link, in four bytes, and the cost that routes compute from it.
 
-/// Cost of every hop besides its round-trip time, in microseconds. Of two equally fast paths the one with
-/// fewer hops wins, and differences of a few hundred microseconds change nothing. No member can advertise a
-/// link for less.
+/// The fixed cost of every hop, in microseconds. Of two equally fast paths the one with fewer hops wins, and
+/// differences of a few hundred microseconds change nothing. No member can advertise a link for less.
 pub const HOP_COST_US: u32 = 1_000;
 
-/// Extra cost of a suspect link, so that routes use it only if there is no other.
+/// The extra cost of a suspect link in microseconds, so that routes use the link only if there is no other.
 pub const SUSPECT_COST_US: u32 = 10_000_000;
 
 /// Cost of one lost packet: the minimum retransmission timeout of TCP on Linux.
 const RETRANSMISSION_US: u32 = 200_000;
 
-/// This loss value marks a suspect link.
+/// The loss value that marks a link as suspect.
 const LOSS_SUSPECT: u8 = u8::MAX;
-/// Higher losses count as this one, far below the cost of a suspect link.
+/// The highest loss in 256ths. Its cost is far below the cost of a suspect link.
 const LOSS_MAX: u8 = 230;
 const RTT_UNIT_US: u32 = 10;
 const RTT_MAX: u32 = (1 << 24) - 1;
@@ -21,19 +20,20 @@ const RTT_MAX: u32 = (1 << 24) - 1;
 /// Round-trip time and loss of a link, measured at one end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metric {
-    /// In units of 10 microseconds, below 2^24.
+    /// The round-trip time in units of 10 microseconds, below 2^24.
     rtt: u32,
-    /// In 256ths; [`LOSS_SUSPECT`] marks suspicion instead of loss.
+    /// The packet loss in 256ths, or [`LOSS_SUSPECT`] for a suspect link.
     loss: u8,
 }
 
 impl Metric {
-    /// A link with this round-trip time that loses `loss` of 65,536 packets.
+    /// Creates the metric of a link with this round-trip time that loses `loss` of every 65,536 packets.
     pub fn new(rtt_us: u32, loss: u32) -> Self {
         let loss = u8::try_from((loss + 128) / 256).unwrap_or(LOSS_MAX).min(LOSS_MAX);
         Self { rtt: (rtt_us / RTT_UNIT_US).min(RTT_MAX), loss }
     }
 
+    /// Returns this metric marked as suspect, so that routes avoid the link.
     pub fn suspected(self) -> Self {
         Self { loss: LOSS_SUSPECT, ..self }
     }
@@ -45,26 +45,29 @@ impl Metric {
         Self { rtt: bits >> 8, loss }
     }
 
+    /// Encodes the metric: the round-trip time in the upper 24 bits, and the loss in the lower 8.
     pub fn to_bits(self) -> u32 {
         (self.rtt << 8) | u32::from(self.loss)
     }
 
+    /// Returns the round-trip time in microseconds, rounded down to a multiple of 10.
     pub fn rtt_us(self) -> u32 {
         self.rtt * RTT_UNIT_US
     }
 
-    /// Lost packets, 0.0 to 1.0; 0.0 for a suspect link, whose loss is unknown.
+    /// Returns the fraction of packets lost, from 0.0 to 1.0. Returns 0.0 for a suspect link, whose loss is
+    /// unknown.
     pub fn loss(self) -> f64 {
         if self.is_suspect() { 0.0 } else { f64::from(self.loss) / 256.0 }
     }
 
-    /// Whether the link is suspect, that is, probably dead.
+    /// Returns whether the link is suspect, that is, probably dead.
     pub fn is_suspect(self) -> bool {
         self.loss == LOSS_SUSPECT
     }
 
-    /// The cost of loss in microseconds: the expected number of retransmissions times the cost of each (after
-    /// De Couto and others, "A high-throughput path metric for multi-hop wireless routing", 2003).
+    /// Returns the cost of loss in microseconds: the expected number of retransmissions times the cost of each
+    /// (after De Couto and others, "A high-throughput path metric for multi-hop wireless routing", 2003).
     pub fn loss_cost_us(self) -> u32 {
         match self.loss {
             LOSS_SUSPECT => SUSPECT_COST_US,
@@ -72,11 +75,13 @@ impl Metric {
         }
     }
 
+    /// Returns the routing cost in microseconds: a fixed cost per hop, plus the round-trip time and the cost of
+    /// loss.
     pub fn cost_us(self) -> u32 {
         HOP_COST_US + self.rtt_us() + self.loss_cost_us()
     }
 
-    /// The metric that costs more: a link counts as its worse end measures it.
+    /// Returns whichever metric costs more. Routing rates a link by the end that measures it as worse.
     pub fn worse(self, other: Self) -> Self {
         if other.cost_us() > self.cost_us() { other } else { self }
     }
@@ -101,11 +106,12 @@ mod tests {
         fn higher_packet_loss_raises_the_link_cost(
             rtt_us in 0u32..10_000_000, loss in 0u32..=65_536, more in 0u32..=65_536,
         ) {
-            let (one, other) = (Metric::new(rtt_us, loss.min(more)), Metric::new(rtt_us, loss.max(more)));
-            prop_assert!(one.cost_us() <= other.cost_us());
-            prop_assert_eq!(one.worse(other).cost_us(), other.cost_us());
-            prop_assert!(other.cost_us() < other.suspected().cost_us());
-            prop_assert!(one.rtt_us().abs_diff(rtt_us) < RTT_UNIT_US);
+            let lower = Metric::new(rtt_us, loss.min(more));
+            let higher = Metric::new(rtt_us, loss.max(more));
+            prop_assert!(lower.cost_us() <= higher.cost_us());
+            prop_assert_eq!(lower.worse(higher).cost_us(), higher.cost_us());
+            prop_assert!(higher.cost_us() < higher.suspected().cost_us());
+            prop_assert!(lower.rtt_us().abs_diff(rtt_us) < RTT_UNIT_US);
         }
     }
 

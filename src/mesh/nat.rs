@@ -10,19 +10,21 @@ use crate::core::Mesh;
 use crate::output::MeshOutput;
 
 const EXTERNAL_MAX: usize = 4;
-/// Most local addresses considered; a machine with many bridges has more.
+/// The maximum number of local addresses that are considered. A machine with many bridges has more.
 const LOCAL_MAX: usize = 64;
 
 /// The address at which one neighbour sees this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressObservation {
-    /// The neighbour's own address. Neighbours that share an address count as one.
+    /// The neighbour's own address. Neighbours that share an address count as one observer.
     pub observer: IpAddr,
     pub seen: SocketAddr,
 }
 
+/// The kind of NAT in front of this machine, and the external addresses at which its neighbours see it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NatReport {
+    /// How the NAT maps ports, as far as the observations show.
     pub kind: NatKind,
     /// External addresses at which others can try to dial this machine, those with the most observers first.
     pub external: Vec<SocketAddr>,
@@ -37,16 +39,21 @@ pub struct NatReport {
 /// own) has another address between them. If more than half of at least two observers in a group see the same
 /// port, that is the router's mapping. Otherwise every observer has its own mapping. So a single observer
 /// that lies or is outdated changes nothing.
-pub fn decide(local: &[SocketAddr], observations: &[AddressObservation]) -> NatReport {
+pub fn classify_nat(local: &[SocketAddr], observations: &[AddressObservation]) -> NatReport {
     let usable = |seen: &SocketAddr| {
         let ip = seen.ip();
         seen.port() != 0 && !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast()
     };
-    // IPv4 decides if there is any: IPv6 is rarely translated and says nothing about IPv4.
-    let has_ipv4 = observations.iter().any(|one| one.seen.is_ipv4() && usable(&one.seen));
+    // IPv4 observations take precedence: IPv6 is rarely translated, and says nothing about IPv4.
+    let has_ipv4 = observations
+        .iter()
+        .any(|observation| observation.seen.is_ipv4() && usable(&observation.seen));
+
     let mut direct = false;
+    // The observers of each external address and port.
     let mut groups: BTreeMap<IpAddr, BTreeMap<u16, BTreeSet<IpAddr>>> = BTreeMap::new();
-    for AddressObservation { observer, seen } in observations.iter().filter(|one| usable(&one.seen))
+    for AddressObservation { observer, seen } in
+        observations.iter().filter(|observation| usable(&observation.seen))
     {
         if local.contains(seen) {
             direct |= seen.is_ipv4() || !has_ipv4;
@@ -55,33 +62,44 @@ pub fn decide(local: &[SocketAddr], observations: &[AddressObservation]) -> NatR
         let ports = groups.entry(seen.ip()).or_default();
         ports.entry(seen.port()).or_default().insert(*observer);
     }
+
     let mut report = NatReport::default();
     let mut ranked: Vec<(usize, SocketAddr)> = Vec::new();
     let mut kinds = BTreeSet::new();
     for (ip, ports) in &groups {
         let votes: usize = ports.values().map(BTreeSet::len).sum();
-        let Some((port, best)) =
-            ports.iter().map(|(port, by)| (*port, by.len())).max_by_key(|(_, count)| *count)
+        let Some((port, best)) = ports
+            .iter()
+            .map(|(port, observers)| (*port, observers.len()))
+            .max_by_key(|(_, count)| *count)
         else {
             continue;
         };
+
         let address = SocketAddr::new(*ip, port);
-        let counts = ip.is_ipv4() || !has_ipv4;
+        let is_decisive = ip.is_ipv4() || !has_ipv4;
         if votes == 1 || best * 2 > votes {
             ranked.push((best, address));
         } else {
             report.shifting.push(address);
         }
-        if counts && votes > 1 {
-            kinds.insert(if best * 2 > votes { NatKind::Easy } else { NatKind::Symmetric });
-        } else if counts {
-            kinds.insert(NatKind::Unknown);
+        if is_decisive {
+            let kind = if votes <= 1 {
+                NatKind::Unknown
+            } else if best * 2 > votes {
+                NatKind::Easy
+            } else {
+                NatKind::Symmetric
+            };
+            kinds.insert(kind);
         }
     }
+
     report.kind = [NatKind::Symmetric, NatKind::Easy, NatKind::Unknown]
         .into_iter()
         .find(|kind| kinds.contains(kind))
         .unwrap_or(if direct { NatKind::None } else { NatKind::Unknown });
+
     ranked.sort_by_key(|(votes, address)| (Reverse(*votes), *address));
     report.external = ranked.into_iter().map(|(_, address)| address).collect();
     report.external.truncate(EXTERNAL_MAX);
@@ -105,14 +123,17 @@ impl OwnAddresses {
         self.nat_kind
     }
 
-    /// The local address for an attempt: every second time the system's choice, otherwise the local addresses
-    /// in turn.
-    pub(super) fn source_in_turn(&self, remote: SocketAddr, failures: u32) -> Option<IpAddr> {
-        let is_like = |own: &&SocketAddr| own.is_ipv4() == remote.is_ipv4();
-        let own = self.local.iter().filter(is_like);
+    /// Returns the source address for a dial attempt after this many `failures`. Every second attempt uses the
+    /// local addresses in turn. The other attempts get `None`, which lets the operating system choose.
+    pub(super) fn source_for_attempt(&self, remote: SocketAddr, failures: u32) -> Option<IpAddr> {
+        if failures.is_multiple_of(2) {
+            return None;
+        }
+
+        let same_family = self.local.iter().filter(|local| local.is_ipv4() == remote.is_ipv4());
         let turn = usize::try_from(failures / 2).unwrap_or(0);
-        let turn = turn.checked_rem(own.clone().count()).filter(|_| failures % 2 == 1)?;
-        own.map(SocketAddr::ip).nth(turn)
+        let index = turn.checked_rem(same_family.clone().count())?;
+        same_family.map(SocketAddr::ip).nth(index)
     }
 }
 
@@ -125,13 +146,14 @@ impl Mesh {
         if local == self.addresses.local {
             return;
         }
+
         let before = std::mem::replace(&mut self.addresses.local, local);
         if !before.is_empty() {
             // A neighbour that still reports a former address would make it look like a NAT.
-            let is_past =
+            let is_former =
                 |seen: &SocketAddr| before.contains(seen) && !self.addresses.local.contains(seen);
             self.links.for_each_active(|_, live| {
-                live.observed = live.observed.filter(|seen| !is_past(seen));
+                live.observed = live.observed.filter(|seen| !is_former(seen));
             });
             self.greet(now);
             self.restart_hole_punching(now);
@@ -152,16 +174,18 @@ impl Mesh {
         }
     }
 
+    /// Returns what the neighbours' observations say about the NAT in front of this machine.
     pub fn nat(&self) -> NatReport {
         let observation = |peer: &Ipv6Addr| {
             let live = self.links.active(*peer)?;
             Some(AddressObservation { observer: live.endpoint.remote.ip(), seen: live.observed? })
         };
         let observations: Vec<_> = self.links.live().iter().filter_map(observation).collect();
-        decide(&self.addresses.local, &observations)
+        classify_nat(&self.addresses.local, &observations)
     }
 
-    pub(super) fn observe(&mut self, now: Moment, peer: Ipv6Addr, observed: SocketAddr) {
+    /// Records that the neighbour `peer` sees this machine at the address `observed`.
+    pub(super) fn record_observed_address(&mut self, now: Moment, peer: Ipv6Addr, observed: SocketAddr) {
         let live = self.links.active_mut(peer);
         if live.is_some_and(|live| live.observed.replace(observed) != Some(observed)) {
             self.outputs.push_back(MeshOutput::ObservedAddress(observed));
@@ -179,24 +203,24 @@ mod tests {
 
     use super::*;
 
-    fn words(pairs: &[(&str, &str)]) -> Vec<AddressObservation> {
-        let word = |(observer, seen): &(&str, &str)| AddressObservation {
+    fn parse_observations(pairs: &[(&str, &str)]) -> Vec<AddressObservation> {
+        let parse = |(observer, seen): &(&str, &str)| AddressObservation {
             observer: observer.parse().unwrap(),
             seen: seen.parse().unwrap(),
         };
-        pairs.iter().map(word).collect()
+        pairs.iter().map(parse).collect()
     }
 
     fn decided(pairs: &[(&str, &str)]) -> NatReport {
-        decide(&["10.0.0.5:4863".parse().unwrap()], &words(pairs))
+        classify_nat(&["10.0.0.5:4863".parse().unwrap()], &parse_observations(pairs))
     }
 
     #[test]
     fn nat_kind_is_unknown_with_fewer_than_two_observers() {
         assert_eq!(decided(&[]), NatReport::default());
-        let one = decided(&[("192.0.2.1", "203.0.113.1:4863")]);
-        assert_eq!(one.kind, NatKind::Unknown);
-        assert_eq!(one.external, ["203.0.113.1:4863".parse().unwrap()]);
+        let single = decided(&[("192.0.2.1", "203.0.113.1:4863")]);
+        assert_eq!(single.kind, NatKind::Unknown);
+        assert_eq!(single.external, ["203.0.113.1:4863".parse().unwrap()]);
         // Two members behind one address count as one observer.
         let twice = [("192.0.2.1", "203.0.113.1:1"), ("192.0.2.1", "203.0.113.1:1")];
         assert_eq!(decided(&twice).kind, NatKind::Unknown);
@@ -239,9 +263,9 @@ mod tests {
     #[test]
     fn untranslated_ipv6_does_not_hide_an_ipv4_nat() {
         let local = ["10.0.0.5:4863", "[2001:db8::5]:4863"].map(|text| text.parse().unwrap());
-        let report = decide(
+        let report = classify_nat(
             &local,
-            &words(&[
+            &parse_observations(&[
                 ("2001:db8::1", "[2001:db8::5]:4863"),
                 ("192.0.2.1", "203.0.113.1:7"),
                 ("192.0.2.2", "203.0.113.1:7"),
@@ -254,7 +278,7 @@ mod tests {
         /// One lying neighbour cannot outvote three honest ones.
         #[test]
         fn one_false_observation_does_not_change_the_nat_kind(ip in any::<[u8; 4]>(), port in any::<u16>()) {
-            let mut observations = words(&[
+            let mut observations = parse_observations(&[
                 ("192.0.2.1", "203.0.113.1:4863"),
                 ("192.0.2.2", "203.0.113.1:4863"),
                 ("192.0.2.3", "203.0.113.1:4863"),
@@ -263,7 +287,7 @@ mod tests {
                 observer: "192.0.2.4".parse().unwrap(),
                 seen: SocketAddr::new(ip.into(), port),
             });
-            let report = decide(&[], &observations);
+            let report = classify_nat(&[], &observations);
             prop_assert_eq!(report.kind, NatKind::Easy);
             prop_assert_eq!(report.external[0], "203.0.113.1:4863".parse().unwrap());
         }

@@ -1,4 +1,5 @@
-//! The other machines as possible neighbours: the sessions with each, and the link while it works.
+//! The state that this machine keeps for every other member: how to dial it, the link's sessions, and the link
+//! itself while it is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -12,7 +13,7 @@ use ring::hmac;
 use crate::data_plane::{Fragments, Traffic, TrafficCounts};
 use crate::dial::{DialState, ENDPOINTS_MAX};
 use crate::hole_punch::HolePunch;
-use crate::link_state::{CHECKS, NEWS};
+use crate::link_state::{ADVERTISEMENT_RATE, SIGNATURE_CHECK_RATE};
 use crate::metric::Metric;
 use crate::neighbour_selection::TrafficMeter;
 use crate::output::Endpoint;
@@ -25,40 +26,42 @@ use crate::wire::Frame;
 
 /// How long this machine dials the source address of an initiation with an old timestamp: the router there
 /// may soon close the port.
-const CALL_BACK_TIME: Duration = Duration::from_secs(5);
+const DIAL_BACK_DURATION: Duration = Duration::from_secs(5);
 
-/// A machine that the document names, and everything needed to connect to it.
+/// Another machine in the document, with everything needed to keep a link to it.
 pub struct Neighbour {
     pub id: NodeId,
-    /// The X25519 form of its key.
+    /// The X25519 form of the neighbour's key.
     pub static_key: [u8; 32],
-    /// The key of the mac over initiations to it.
+    /// The key for the MAC of initiations to the neighbour.
     pub mac_key: hmac::Key,
-    /// Its addresses in the document.
+    /// The neighbour's addresses according to the document.
     pub endpoints: Vec<SocketAddr>,
-    /// Whether gossip reports it as alive.
+    /// Whether gossip reports the neighbour as alive.
     pub alive: bool,
     pub mode: LinkMode,
-    /// Whether to try it once although the rings do not select it.
+    /// Whether to dial the neighbour once, although the rings do not select it.
     pub explored: bool,
-    /// Highest timestamp of a handshake that it began. Older ones are refused as copies.
+    /// The highest timestamp of a handshake that the neighbour initiated. Older timestamps are rejected as
+    /// replays.
     pub timestamp: Option<u64>,
     /// The neighbour's clock in its latest ping or response, in milliseconds since 1970, and when that arrived.
     pub clock: Option<(u64, Moment)>,
-    /// The source address and time of an initiation that may be a copy. This machine answers with an
+    /// The source address and arrival time of an initiation that may be a replay. This machine responds with an
     /// initiation of its own.
-    pub called_from: Option<(SocketAddr, Moment)>,
-    /// The source address of its last authenticated packet.
+    pub dial_back_source: Option<(SocketAddr, Moment)>,
+    /// The source address of the neighbour's last authenticated packet.
     pub last_endpoint: Option<SocketAddr>,
     pub dial: DialState,
     pub punch: HolePunch,
     pub demand: TrafficMeter,
     pub sessions: LinkSessions,
+    /// The link to the neighbour, or `None` while it is down.
     pub live: Option<ActiveLink>,
-    /// The suspicion that the last link left.
+    /// The suspicion history of the previous link, which the next link inherits.
     pub suspicion: Suspicion,
-    /// Rate limit for its advertisements.
-    pub news: TokenBucket,
+    /// The rate limit for advertisements that the neighbour has signed.
+    pub advertisement_limit: TokenBucket,
 }
 
 impl Neighbour {
@@ -73,7 +76,7 @@ impl Neighbour {
             explored: false,
             timestamp: None,
             clock: None,
-            called_from: None,
+            dial_back_source: None,
             last_endpoint: None,
             dial: DialState::default(),
             punch: HolePunch::default(),
@@ -81,21 +84,24 @@ impl Neighbour {
             sessions: LinkSessions::default(),
             live: None,
             suspicion: Suspicion::default(),
-            news: TokenBucket::new(NEWS, Moment::START),
+            advertisement_limit: TokenBucket::new(ADVERTISEMENT_RATE, Moment::START),
         }
     }
 
-    /// Whether it has recently sent an initiation with an old timestamp, which proves nothing.
-    pub fn is_called_back(&self, now: Moment) -> bool {
-        self.called_from.is_some_and(|(_, at)| now.since(at) < CALL_BACK_TIME)
+    /// Returns whether this machine is dialling the neighbour back after a recent initiation with an old
+    /// timestamp.
+    pub fn is_dialling_back(&self, now: Moment) -> bool {
+        self.dial_back_source.is_some_and(|(_, at)| now.since(at) < DIAL_BACK_DURATION)
     }
 
-    /// Endpoints to dial, in this order: the source of its last initiation, the addresses from hole punching,
-    /// the last one that worked, those in the document.
+    /// Returns the endpoints to dial, in this order: the source of a recent initiation with an old timestamp, the
+    /// addresses from hole punching, the last endpoint that worked, and the addresses in the document.
     pub fn candidates(&self, now: Moment) -> Vec<SocketAddr> {
-        let called_from = self.called_from.filter(|_| self.is_called_back(now));
-        let mut candidates: Vec<SocketAddr> =
-            called_from.into_iter().map(|(source, _)| source).collect();
+        let mut candidates = match self.dial_back_source {
+            Some((source, _)) if self.is_dialling_back(now) => vec![source],
+            _ => Vec::new(),
+        };
+
         let offered = if self.punch.is_active(now) { self.punch.offered() } else { &[] };
         for endpoint in offered.iter().chain(&self.last_endpoint).chain(&self.endpoints) {
             if !candidates.contains(endpoint) && endpoint.port() != 0 {
@@ -106,9 +112,9 @@ impl Neighbour {
         candidates
     }
 
-    /// Whether packets to it can be queued because a link is being established.
+    /// Returns whether a link to the neighbour is being established, so that packets to it can be queued.
     pub fn is_connecting(&self) -> bool {
-        self.live.is_none() && (self.dial.is_under_way() || self.sessions.next.is_some())
+        self.live.is_none() && (self.dial.is_in_progress() || self.sessions.next.is_some())
     }
 
     pub fn seal(&mut self, frame: &Frame<'_>) -> Option<(Endpoint, Vec<u8>)> {
@@ -124,15 +130,15 @@ impl Neighbour {
         Some((live.destination(), datagram))
     }
 
-    /// Splits an encrypted datagram into fragments. Returns None if it fits the path.
+    /// Splits an encrypted datagram into fragments. Returns `None` if it fits the path.
     pub fn fragment(&self, datagram: &[u8]) -> Option<Fragments> {
         let live = self.live.as_ref()?;
         let datagram_max = live.mtu.datagram_max(live.endpoint.remote);
         self.sessions.current.as_ref()?.hop.sender.fragment(datagram, datagram_max)
     }
 
-    /// When this machine should replace the current key with a new handshake. The responder of the session
-    /// waits a twelfth longer, so that usually only one side begins.
+    /// Returns when this machine should replace the current key with a new handshake. The responder of the session
+    /// waits a twelfth longer, so that usually only one side initiates.
     pub fn rekey_at(&self, settings: &MeshSettings) -> Option<Moment> {
         let session = self.sessions.current.as_ref()?;
         if session.needs_rekey() {
@@ -143,14 +149,15 @@ impl Neighbour {
     }
 }
 
+/// The sessions of one link. Up to three exist while the keys are being replaced.
 #[derive(Default)]
 pub struct LinkSessions {
-    /// Encrypts what is sent.
+    /// The session that encrypts outgoing packets.
     pub current: Option<Session>,
-    /// Decrypts what was sent before the last change of keys.
+    /// The previous session, which still decrypts packets sent before the last change of keys.
     pub previous: Option<Session>,
-    /// A session that this machine has answered and the neighbour has not used yet, with the neighbour's boot
-    /// number. A copy of an old handshake never gets further than this.
+    /// A session that this machine has accepted and the neighbour has not used yet, with the neighbour's boot
+    /// number. A replayed handshake never gets further than this.
     pub next: Option<(Session, u64)>,
     /// The neighbour's boot number in the current session.
     pub boot: Option<u64>,
@@ -169,16 +176,21 @@ impl LinkSessions {
         [self.current.as_ref(), self.previous.as_ref(), next].into_iter().flatten()
     }
 
-    /// Whether `index` belongs to the session that is not used yet.
+    /// Returns whether `index` belongs to the session that is not used yet.
     pub fn is_next(&self, index: u32) -> bool {
         self.next.as_ref().is_some_and(|next| next.0.local_index == index)
     }
 
-    /// Makes `session` the current one, or with `aside` only lets it decrypt. Returns whether the neighbour
-    /// was restarted, and the index that is free again.
-    pub fn install(&mut self, session: Session, boot: u64, aside: bool) -> (bool, Option<u32>) {
+    /// Makes `session` the current session, or with `decrypt_only` the previous session. Returns whether the
+    /// neighbour has restarted, and the index of the displaced session, for the caller to release.
+    pub fn install(
+        &mut self,
+        session: Session,
+        boot: u64,
+        decrypt_only: bool,
+    ) -> (bool, Option<u32>) {
         let restarted = self.boot.replace(boot).is_some_and(|before| before != boot);
-        let dropped = if aside && !restarted && self.current.is_some() {
+        let dropped = if decrypt_only && !restarted && self.current.is_some() {
             self.previous.replace(session)
         } else {
             let before = self.current.replace(session);
@@ -187,16 +199,16 @@ impl LinkSessions {
         (restarted, dropped.map(|session| session.local_index))
     }
 
-    /// Deletes sessions older than `reject_after`. Returns the indices that are free again.
+    /// Deletes sessions older than `reject_after`. Returns their indices, for the caller to release.
     pub fn expire(&mut self, now: Moment, settings: &MeshSettings) -> Vec<u32> {
-        let old = |session: &Session| now.since(session.created_at) >= settings.reject_after;
-        let current = self.current.take_if(|session| old(session));
-        let previous = self.previous.take_if(|session| old(session));
-        let next = self.next.take_if(|next| old(&next.0)).map(|next| next.0);
+        let is_expired = |session: &Session| now.since(session.created_at) >= settings.reject_after;
+        let current = self.current.take_if(|session| is_expired(session));
+        let previous = self.previous.take_if(|session| is_expired(session));
+        let next = self.next.take_if(|next| is_expired(&next.0)).map(|next| next.0);
         [current, previous, next].into_iter().flatten().map(|session| session.local_index).collect()
     }
 
-    /// Deletes all sessions. Returns the indices that are free again.
+    /// Deletes all sessions. Returns their indices, for the caller to release.
     pub fn clear(&mut self) -> Vec<u32> {
         let next = self.next.take().map(|next| next.0);
         self.boot = None;
@@ -208,30 +220,33 @@ impl LinkSessions {
     }
 }
 
+/// A link that is up, with its measurements and the state of flooding over it.
 #[derive(Debug)]
 pub struct ActiveLink {
     /// The source address of the neighbour's last packet, and the local address that it was sent to.
     pub endpoint: Endpoint,
     pub mtu: PathMtu,
-    /// Padded pings sent, and those that the neighbour reports to have sent.
+    /// The number of padded pings (path MTU probes) that this machine has sent.
     pub padded: u32,
-    padded_there: u32,
+    /// The number of padded pings that the neighbour reports having sent.
+    padded_by_peer: u32,
     pub since: Moment,
     pub received_at: Moment,
     pub quality: LinkQuality,
-    /// Whether the neighbour's own selection keeps the link.
-    pub wanted_there: bool,
+    /// Whether the neighbour has selected this machine, and so wants to keep the link.
+    pub wanted_by_peer: bool,
     /// Whether the neighbour has advertised the link. If it stops doing so, it considers the link dead.
-    pub was_named: bool,
-    /// Since when neither side needs the link.
+    pub was_advertised: bool,
+    /// When both sides stopped needing the link, or `None` while a side needs it.
     pub unwanted_since: Option<Moment>,
+    /// The address at which the neighbour sees this machine.
     pub observed: Option<SocketAddr>,
-    /// Advertisements that the neighbour has not confirmed, and when to send each again.
+    /// When to send each advertisement that the neighbour has not acknowledged, keyed by origin.
     pub pending: BTreeMap<Ipv6Addr, Moment>,
-    /// Sequences to confirm to the neighbour.
-    pub confirmations: BTreeMap<Ipv6Addr, u64>,
-    /// Rate limit for the advertisements that it forwards.
-    pub checks: TokenBucket,
+    /// The sequence numbers to acknowledge to the neighbour, keyed by origin.
+    pub pending_acks: BTreeMap<Ipv6Addr, u64>,
+    /// The rate limit for verifying the advertisements that the neighbour forwards.
+    pub signature_check_limit: TokenBucket,
     pub bytes_sent: u64,
     pub bytes_received: u64,
     pub packets_sent: u64,
@@ -243,23 +258,24 @@ pub struct ActiveLink {
 }
 
 impl ActiveLink {
-    /// A new link. `past` is the suspicion of the previous one. `mtu` limits the length of packets.
+    /// Creates a link that inherits the suspicion `past` from the previous link. `mtu` limits the length of IP
+    /// packets.
     pub fn new(endpoint: Endpoint, now: Moment, past: Suspicion, mtu: usize) -> Self {
         Self {
             endpoint,
             mtu: PathMtu::new(now, mtu),
             padded: 0,
-            padded_there: 0,
+            padded_by_peer: 0,
             since: now,
             received_at: now,
             quality: LinkQuality::new(now, past),
-            wanted_there: true,
-            was_named: false,
+            wanted_by_peer: true,
+            was_advertised: false,
             unwanted_since: None,
             observed: None,
             pending: BTreeMap::new(),
-            confirmations: BTreeMap::new(),
-            checks: TokenBucket::new(CHECKS, now),
+            pending_acks: BTreeMap::new(),
+            signature_check_limit: TokenBucket::new(SIGNATURE_CHECK_RATE, now),
             bytes_sent: 0,
             bytes_received: 0,
             packets_sent: 0,
@@ -275,18 +291,18 @@ impl ActiveLink {
         let counts = self.traffic.counts();
         let before = std::mem::replace(&mut self.counted, counts);
         self.received_at = self.received_at.max(counts.received_at);
-        self.quality.counted(
+        self.quality.record_received(
             counts.packets_expected.wrapping_sub(before.packets_expected),
             counts.packets_received.wrapping_sub(before.packets_received),
         );
-        let both = |counts: TrafficCounts| counts.packets_received + counts.packets_sent;
-        self.quality.carried(both(counts).saturating_sub(both(before)));
+        let total_packets = |counts: TrafficCounts| counts.packets_received + counts.packets_sent;
+        self.quality.record_traffic(total_packets(counts).saturating_sub(total_packets(before)));
     }
 
     /// Records how many padded pings the neighbour has sent. Their loss does not count as loss of the link.
     pub fn record_padded(&mut self, sent: u32) {
-        let before = std::mem::replace(&mut self.padded_there, sent);
-        self.quality.excluded(sent.saturating_sub(before).into());
+        let before = std::mem::replace(&mut self.padded_by_peer, sent);
+        self.quality.exclude_from_loss(sent.saturating_sub(before).into());
     }
 
     pub fn destination(&self) -> Endpoint {
@@ -313,19 +329,19 @@ impl ActiveLink {
         self.quality.ping_due(self.received_at, settings)
     }
 
-    /// Whether the link is dead: nothing arrives, or what is sent does not.
+    /// Returns whether the link is dead: nothing arrives, or what is sent does not.
     pub fn is_dead(&self, now: Moment, settings: &MeshSettings) -> bool {
         now.since(self.received_at) >= settings.link_timeout
             || self.quality.is_one_way(now, settings)
     }
 }
 
-/// All possible neighbours, by address.
+/// The state for every other member, keyed by mesh address.
 #[derive(Default)]
 pub(super) struct Links {
     neighbours: BTreeMap<Ipv6Addr, Neighbour>,
     by_static_key: BTreeMap<[u8; 32], Ipv6Addr>,
-    /// Those with a working link.
+    /// The addresses of the neighbours whose link is up.
     live: BTreeSet<Ipv6Addr>,
 }
 
@@ -379,7 +395,7 @@ impl Links {
         Some(neighbour)
     }
 
-    /// Sets the working link to a neighbour. Returns whether there was none.
+    /// Marks the link to a neighbour as up. Returns whether it was down before.
     pub(super) fn bring_up(&mut self, peer: Ipv6Addr, link: ActiveLink) -> bool {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else { return false };
         neighbour.last_endpoint = Some(link.endpoint.remote);
@@ -387,7 +403,7 @@ impl Links {
         self.live.insert(peer)
     }
 
-    /// Removes the working link to a neighbour. Returns the neighbour if there was one.
+    /// Marks the link to a neighbour as down. Returns the neighbour, or `None` if the link was already down.
     pub(super) fn take_down(&mut self, peer: Ipv6Addr) -> Option<&mut Neighbour> {
         let neighbour = self.neighbours.get_mut(&peer)?;
         neighbour.suspicion = neighbour.live.take()?.quality.suspicion();

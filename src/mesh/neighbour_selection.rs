@@ -1,10 +1,10 @@
 //! Selects the neighbours of this machine, and dials members that it cannot reach.
 //!
-//! Members with the link modes `outbound` and `leaf` are not dialled, and dial fewer members than others do.
-//! They are not on the rings, so the links among full members keep the mesh connected. An outbound member
-//! dials its neighbours on rings that contain itself and all full members. A leaf dials only its parent.
+//! Members with the link modes `outbound` and `leaf` are not dialled, and dial fewer members than others do. They
+//! are not on the rings, so the links among full members keep the mesh connected. An outbound member dials its
+//! neighbours on rings that contain itself and all full members. A leaf dials only its parent.
 //!
-//! A member that this machine exchanges much traffic with gets a direct link besides.
+//! In addition, this machine keeps a direct link to any member to which it sends a lot of traffic.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -18,23 +18,26 @@ use crate::neighbour::Links;
 use crate::ring_topology::RingTopology;
 use crate::timers::Timer;
 
-/// After this many failed attempts, the next member on the ring becomes a neighbour too.
-pub(super) const FAILURES_PASSED: u32 = 2;
+/// The number of failed dial attempts after which the next member on the ring is selected as well.
+pub(super) const FAILURES_BEFORE_SKIP: u32 = 2;
 
-/// Most links kept because of traffic. A thousand members that all talk to each other must not create a
-/// million links.
+/// The maximum number of links kept because of traffic. A thousand members that all talk to each other must not
+/// create a million links.
 const DEMANDED_MAX: usize = 16;
 
+/// The members to which this machine wants a link, grouped by reason.
 pub(super) struct NeighbourSelection {
     rings_alive: RingTopology,
     rings_all: RingTopology,
+    /// The ring neighbours, or only the parent of a leaf.
     wanted: BTreeSet<Ipv6Addr>,
     /// Failed members that this machine keeps dialling.
-    wards: BTreeSet<Ipv6Addr>,
+    failed_neighbours: BTreeSet<Ipv6Addr>,
     /// The only neighbour of a leaf machine, once it is known.
     parent: Option<Ipv6Addr>,
     /// Members that have a link because of their traffic.
     demanded: BTreeSet<Ipv6Addr>,
+    /// The unreachable member that was dialled last. The next search continues after it.
     explored_last: Ipv6Addr,
 }
 
@@ -44,7 +47,7 @@ impl NeighbourSelection {
             rings_alive: RingTopology::new(rings, []),
             rings_all: RingTopology::new(rings, []),
             wanted: BTreeSet::new(),
-            wards: BTreeSet::new(),
+            failed_neighbours: BTreeSet::new(),
             parent: None,
             demanded: BTreeSet::new(),
             explored_last: Ipv6Addr::UNSPECIFIED,
@@ -61,7 +64,7 @@ impl NeighbourSelection {
 
     pub(super) fn forget(&mut self, peer: Ipv6Addr) {
         self.wanted.remove(&peer);
-        self.wards.remove(&peer);
+        self.failed_neighbours.remove(&peer);
         self.demanded.remove(&peer);
     }
 
@@ -69,7 +72,7 @@ impl NeighbourSelection {
         self.parent == Some(peer)
     }
 
-    /// Sets whether the traffic to `peer` justifies a link. Returns whether that changes the selection.
+    /// Records whether the traffic to `peer` justifies a direct link. Returns whether the selection has changed.
     pub(super) fn set_demanded(&mut self, peer: Ipv6Addr, is_demanded: bool) -> bool {
         if is_demanded && self.demanded.len() < DEMANDED_MAX {
             self.demanded.insert(peer)
@@ -78,40 +81,48 @@ impl NeighbourSelection {
         }
     }
 
-    /// Ends the demand for links to members without traffic.
+    /// Deselects the members that were selected for their traffic but no longer have any.
     pub(super) fn retain_demanded(&mut self, has_traffic: impl Fn(&Ipv6Addr) -> bool) {
         self.demanded.retain(has_traffic);
     }
 
-    /// Selects in each direction of each ring the next living member that answers, and the failed ones before
-    /// it, so that this machine notices their return. Returns those whose selection has changed.
+    /// Selects the next reachable member in each direction of each ring. Also selects the failed members before
+    /// it, so that this machine notices their return. Returns the members that were added or removed.
     fn choose(&mut self, own: Ipv6Addr, links: &Links) -> Vec<Ipv6Addr> {
-        let answers = |peer: Ipv6Addr| {
+        let is_reachable = |peer: Ipv6Addr| {
             let link = links.get(&peer);
-            link.is_some_and(|link| link.live.is_some() || link.dial.failures() < FAILURES_PASSED)
+            link.is_some_and(|link| {
+                link.live.is_some() || link.dial.failures() < FAILURES_BEFORE_SKIP
+            })
         };
         let is_alive = |peer: Ipv6Addr| links.get(&peer).is_some_and(|link| link.alive);
-        let (wanted, wards) = match self.parent {
+        let (wanted, failed_neighbours) = match self.parent {
             Some(parent) => (BTreeSet::from([parent]), BTreeSet::new()),
-            None => {
-                (self.rings_alive.neighbours(own, answers), self.rings_all.wards(own, is_alive))
-            }
+            None => (
+                self.rings_alive.neighbours(own, is_reachable),
+                self.rings_all.failed_neighbours(own, is_alive),
+            ),
         };
+
         let wanted_before = std::mem::replace(&mut self.wanted, wanted);
-        let wards_before = std::mem::replace(&mut self.wards, wards);
+        let failed_before = std::mem::replace(&mut self.failed_neighbours, failed_neighbours);
         let changed = wanted_before.symmetric_difference(&self.wanted);
-        changed.chain(wards_before.symmetric_difference(&self.wards)).copied().collect()
+        changed
+            .chain(failed_before.symmetric_difference(&self.failed_neighbours))
+            .copied()
+            .collect()
     }
 }
 
-/// Packets to one member within [`DEMAND_WINDOW`] that justify a link: more than gossip and document sync
-/// send, less than a transfer that somebody waits for.
+/// The number of packets to one member within [`DEMAND_WINDOW`] that justifies a direct link. This is more than
+/// gossip and document sync send, and less than a transfer that a user waits for.
 const DEMAND_PACKETS: u64 = 64;
-/// How often the packets are counted.
+/// The interval over which the packets to each member are counted.
 pub(super) const DEMAND_WINDOW: Duration = Duration::from_secs(5);
-/// How long the link is kept after the last busy window.
+/// How long a link that was created for its traffic is kept after the last busy interval.
 const DEMAND_DURATION: Duration = Duration::from_secs(60);
 
+/// Measures whether this machine sends enough packets to one member to justify a direct link.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TrafficMeter {
     session: u32,
@@ -120,11 +131,12 @@ pub struct TrafficMeter {
 }
 
 impl TrafficMeter {
-    /// Takes the number of packets sent so far under a session; each session counts from zero. Returns
-    /// whether the traffic justifies a link.
+    /// Records the total number of packets sent in the session with the index `session`. Returns whether the
+    /// traffic justifies a direct link.
     fn count(&mut self, now: Moment, session: u32, packets: u64) -> bool {
         let before = if session == self.session { self.packets } else { 0 };
-        (self.session, self.packets) = (session, packets);
+        self.session = session;
+        self.packets = packets;
         if packets.saturating_sub(before) >= DEMAND_PACKETS {
             self.until = Some(now + DEMAND_DURATION);
         }
@@ -136,29 +148,32 @@ impl Mesh {
     /// Sets the parent of a leaf. Until the parent is known, a leaf behaves like an outbound member: it needs
     /// a link to learn who its parent is.
     pub fn set_parent(&mut self, now: Moment, parent: Option<NodeId>) {
-        let is_tree = self.settings.link_mode == LinkMode::Leaf;
-        let parent = parent.filter(|_| is_tree).map(|id| id.address());
+        let is_leaf = self.settings.link_mode == LinkMode::Leaf;
+        let parent = if is_leaf { parent.map(|id| id.address()) } else { None };
         if parent == self.selection.parent {
             return;
         }
+
         self.selection.parent = parent;
-        self.choose(now);
+        self.reselect_neighbours(now);
         self.schedule_all_links(now);
     }
 
-    /// Whether this machine's own selection keeps a link to `peer`.
-    pub(super) fn keeps(&self, peer: Ipv6Addr) -> bool {
-        let NeighbourSelection { wanted, wards, demanded, .. } = &self.selection;
-        wanted.contains(&peer) || wards.contains(&peer) || demanded.contains(&peer)
+    /// Returns whether this machine has selected `peer` as a neighbour.
+    pub(super) fn wants_link(&self, peer: Ipv6Addr) -> bool {
+        let NeighbourSelection { wanted, failed_neighbours, demanded, .. } = &self.selection;
+        wanted.contains(&peer) || failed_neighbours.contains(&peer) || demanded.contains(&peer)
     }
 
-    pub(super) fn choose(&mut self, now: Moment) {
+    /// Selects the neighbours again, and schedules a check of the links whose selection has changed.
+    pub(super) fn reselect_neighbours(&mut self, now: Moment) {
         for peer in self.selection.choose(self.own, &self.links) {
-            self.schedule.set_by(Timer::Link(peer), now);
+            self.schedule.set_if_earlier(Timer::Link(peer), now);
         }
     }
 
-    /// Whether this machine dials `peer` by itself. It can also do so when `peer` asks for it.
+    /// Returns whether the link modes allow this machine to dial `peer` unasked. It may also dial at the request
+    /// of `peer`.
     pub(super) fn may_dial(&self, peer: Ipv6Addr) -> bool {
         match self.selection.parent {
             Some(parent) => peer == parent,
@@ -166,9 +181,9 @@ impl Mesh {
         }
     }
 
-    /// Whether to answer an initiation from `peer`. An outbound or leaf member answers its neighbours, which
-    /// change keys, and members it is hole punching with. While it searches for its cluster it answers all
-    /// members.
+    /// Returns whether to respond to an initiation from `peer`. An outbound or leaf member responds only to its
+    /// neighbours, which replace keys, and to members with which it is hole punching. While it searches for its
+    /// cluster, it responds to all members.
     pub(super) fn admits_link(&self, now: Moment, peer: Ipv6Addr) -> bool {
         self.settings.link_mode == LinkMode::Full
             || self
@@ -182,8 +197,8 @@ impl Mesh {
         self.settings.link_mode == LinkMode::Full || self.may_dial(peer)
     }
 
-    /// Whether the link to `peer` can be closed because the link to the parent works.
-    pub(super) fn is_surplus(&self, peer: Ipv6Addr) -> bool {
+    /// Returns whether the link to `peer` can be closed because the link to the parent works.
+    pub(super) fn is_redundant_for_leaf(&self, peer: Ipv6Addr) -> bool {
         self.selection
             .parent
             .is_some_and(|parent| parent != peer && self.links.live().contains(&parent))
@@ -192,23 +207,24 @@ impl Mesh {
     /// Schedules a check of all links after their selection has changed.
     pub(super) fn schedule_all_links(&mut self, now: Moment) {
         for peer in self.links.keys() {
-            self.schedule.set_by(Timer::Link(*peer), now);
+            self.schedule.set_if_earlier(Timer::Link(*peer), now);
         }
     }
 
     /// Dials the next unreachable member, living ones first. A machine without any link tries all known
     /// members.
-    pub(super) fn explore(&mut self, now: Moment) {
-        let lonely = self.links.live().is_empty();
+    pub(super) fn dial_next_unreachable(&mut self, now: Moment) {
+        let is_alone = self.links.live().is_empty();
         let is_candidate = |peer: &Ipv6Addr| {
             self.links.get(peer).is_some_and(|link| {
-                (link.alive || lonely)
+                (link.alive || is_alone)
                     && link.live.is_none()
-                    && !link.dial.is_under_way()
+                    && !link.dial.is_in_progress()
                     && !self.routes.contains_key(peer)
                     && self.may_dial(*peer)
             })
         };
+
         let after = (Bound::Excluded(self.selection.explored_last), Bound::Unbounded);
         let next = self
             .links
@@ -216,16 +232,18 @@ impl Mesh {
             .chain(self.links.iter())
             .map(|(peer, _)| *peer)
             .find(is_candidate);
+
         if let Some(peer) = next {
             self.selection.explored_last = peer;
             if let Some(link) = self.links.get_mut(&peer) {
                 link.explored = true;
                 // Ignore the pause after the last failure.
-                link.dial.hurry();
+                link.dial.skip_backoff();
             }
-            self.schedule.set_by(Timer::Link(peer), now);
+            self.schedule.set_if_earlier(Timer::Link(peer), now);
         }
-        self.ask_for_missing_states(now);
+
+        self.request_missing_advertisements(now);
         self.schedule_explore(now);
     }
 
@@ -234,27 +252,30 @@ impl Mesh {
         let missing: Vec<Ipv6Addr> = self
             .links
             .iter()
-            .filter(|(peer, link)| link.live.is_none() && !self.routes.contains_key(*peer))
-            .filter_map(|(peer, _)| self.may_dial(*peer).then_some(*peer))
+            .filter(|(peer, link)| {
+                link.live.is_none() && !self.routes.contains_key(*peer) && self.may_dial(**peer)
+            })
+            .map(|(peer, _)| *peer)
             .collect();
         for peer in missing {
             if let Some(link) = self.links.get_mut(&peer) {
                 link.explored = true;
-                link.dial.hurry();
+                link.dial.skip_backoff();
             }
-            self.schedule.set_by(Timer::Link(peer), now);
+            self.schedule.set_if_earlier(Timer::Link(peer), now);
         }
     }
 
-    /// Continues while a member is unreachable.
+    /// Schedules the next [`Self::dial_next_unreachable`], or cancels it if all members are reachable.
     pub(super) fn schedule_explore(&mut self, now: Moment) {
-        let lonely = self.links.live().is_empty();
+        let is_alone = self.links.live().is_empty();
         let missing = self
             .links
             .iter()
-            .any(|(peer, link)| (link.alive || lonely) && !self.routes.contains_key(peer));
+            .any(|(peer, link)| (link.alive || is_alone) && !self.routes.contains_key(peer));
+
         if missing {
-            self.schedule.set_by(Timer::Explore, now + self.settings.explore_interval);
+            self.schedule.set_if_earlier(Timer::Explore, now + self.settings.explore_interval);
         } else {
             self.schedule.set(Timer::Explore, None);
         }
@@ -268,9 +289,10 @@ impl Mesh {
             let Some(link) = self.links.get_mut(peer) else { continue };
             let demand = link.demand.count(now, session.local_index, session.packets_sealed());
             if self.selection.set_demanded(*peer, demand) {
-                self.schedule.set_by(Timer::Link(*peer), now);
+                self.schedule.set_if_earlier(Timer::Link(*peer), now);
             }
         }
+
         let sessions = &self.peer_sessions;
         self.selection.retain_demanded(|peer| {
             sessions.get(peer).is_some_and(|session| session.current.is_some())

@@ -1,8 +1,8 @@
-//! Finds how long a packet to a neighbour can be. It sends padded pings, because many paths drop long packets
-//! without an error (RFC 8899, "Packetization Layer Path MTU Discovery").
+//! Finds the path MTU of a link. The search uses padded pings, because many paths drop long packets without an
+//! error (RFC 8899, "Packetization Layer Path MTU Discovery").
 //!
-//! A search begins at a length that works nearly everywhere, and then tries longer ones. While long datagrams
-//! are sent, the current length is checked every second. If short pings are answered and long ones are not,
+//! A search begins at a length that works nearly everywhere, and then tries longer packets. While long datagrams
+//! are being sent, the current length is checked every second. If short pings get a pong and long pings do not,
 //! the path has changed, and the search starts again at once.
 
 use std::net::{Ipv6Addr, SocketAddr};
@@ -18,37 +18,39 @@ use crate::wire::{Frame, PingPayload};
 /// Lengths of IP packets that are tried: those of common networks and of tunnels inside them.
 const LENGTHS: [usize; 13] =
     [576, 1_280, 1_340, 1_400, 1_420, 1_440, 1_460, 1_480, 1_492, 1_500, 4_000, 8_896, 9_000];
-/// Index of the length that every IPv6 path supports.
-const BASE: usize = 1;
-/// Index of the length that most paths support.
-const COMMON: usize = 9;
-/// The longest packet that is tried.
+/// The index in [`LENGTHS`] of the length that every IPv6 path supports.
+const BASE_INDEX: usize = 1;
+/// The index in [`LENGTHS`] of the length that most paths support.
+const COMMON_INDEX: usize = 9;
+/// The length of the longest IP packet that is tried, in bytes.
 pub(crate) const MTU_MAX: usize = LENGTHS[LENGTHS.len() - 1];
 /// The longest datagram that is sent or accepted.
 pub(crate) const DATAGRAM_MAX: usize = MTU_MAX - HEADERS_V4;
-/// Pings longer than this count as padded.
+/// The datagram length in bytes above which a ping counts as a padded MTU probe.
 pub(crate) const PADDED_MIN: u64 = 500;
 
-/// Headers of IPv4 and UDP, of IPv6 and UDP.
+/// The length of the IPv4 and UDP headers together.
 const HEADERS_V4: usize = 28;
+/// The length of the IPv6 and UDP headers together.
 const HEADERS_V6: usize = 48;
 
-/// Unanswered padded pings of one length after which it counts as too long.
-const TRIES: u32 = 4;
-/// While long datagrams are sent, the last proof that they arrive may be at most this old.
-const CHECK: Duration = Duration::from_secs(1);
-/// Longer packets are tried again after this long (`PMTU_RAISE_TIMER` of RFC 8899).
-const RAISE: Duration = Duration::from_secs(600);
-/// The pause between two tries on a path that delivers only short pings.
-const BLOCKED: Duration = Duration::from_secs(1);
+/// The number of lost probes after which a length counts as too long.
+const PROBE_ATTEMPTS: u32 = 4;
+/// How often the current MTU is verified while long datagrams are being sent.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which longer packets are tried again (`PMTU_RAISE_TIMER` of RFC 8899).
+const RAISE_INTERVAL: Duration = Duration::from_secs(600);
+/// The delay between two probes on a path that delivers only short pings.
+const BLOCKED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A padded ping to send, which tests whether the path delivers packets of one length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathProbe {
     pub token: u32,
-    /// Length of its IP packet.
+    /// The length of the probe's IP packet in bytes.
     pub mtu: usize,
-    /// Whether to hand two of them to the system in one piece (generic segmentation offload): some paths lose
-    /// those.
+    /// Whether to pass two probes to the kernel in one buffer. This tests generic segmentation offload, which
+    /// fails on some paths.
     pub is_pair: bool,
 }
 
@@ -61,7 +63,7 @@ struct PendingProbe {
     tries: u32,
 }
 
-/// Whether the path delivers datagrams sent in one piece.
+/// Whether the path delivers datagrams that are sent with generic segmentation offload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OffloadState {
     On,
@@ -69,27 +71,30 @@ enum OffloadState {
     Off,
 }
 
+/// The current result of the search for a path's MTU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MtuResult {
     /// The longest IP packet that the path delivers.
     pub mtu: usize,
-    /// Whether datagrams sent in one piece arrive.
+    /// Whether datagrams sent with generic segmentation offload arrive.
     pub offload: bool,
     /// Whether the path delivers only short pings.
     pub is_blocked: bool,
 }
 
+/// The search for the MTU of the path to one neighbour.
 #[derive(Debug)]
 pub struct PathMtu {
-    most: usize,
+    /// The configured upper limit for IP packets, in bytes.
+    limit: usize,
     /// The current length, as an index into [`LENGTHS`].
     index: usize,
     is_confirmed: bool,
     /// Index of the shortest length known to be too long, or the number of lengths.
     ceiling: usize,
     offload: OffloadState,
-    /// Whether to check the current length.
-    is_doubted: bool,
+    /// Whether the current length must be verified by the next probe.
+    needs_check: bool,
     is_blocked: bool,
     pending: Option<PendingProbe>,
     checked_at: Moment,
@@ -98,15 +103,15 @@ pub struct PathMtu {
 }
 
 impl PathMtu {
-    /// A search on a new path. No packet will be longer than `most`.
-    pub fn new(now: Moment, most: usize) -> Self {
+    /// Starts a search on a new path. No IP packet will be longer than `limit` bytes.
+    pub fn new(now: Moment, limit: usize) -> Self {
         Self {
-            most,
-            index: BASE,
+            limit,
+            index: BASE_INDEX,
             is_confirmed: false,
-            ceiling: BASE + 1,
+            ceiling: BASE_INDEX + 1,
             offload: OffloadState::On,
-            is_doubted: false,
+            needs_check: false,
             is_blocked: false,
             pending: None,
             checked_at: now,
@@ -120,7 +125,7 @@ impl PathMtu {
         MtuResult { mtu: self.length(self.index), offload, is_blocked: self.is_blocked }
     }
 
-    /// The longest datagram to `remote` that needs no fragments.
+    /// Returns the longest datagram to `remote` that needs no fragments.
     pub fn datagram_max(&self, remote: SocketAddr) -> usize {
         datagram_length(self.length(self.index), remote)
     }
@@ -130,22 +135,23 @@ impl PathMtu {
     }
 
     /// Records that a long datagram was sent. Schedules a check unless there was one recently.
-    pub fn used(&mut self, now: Moment) {
-        if self.pending.is_none() && now.since(self.checked_at) >= CHECK {
-            self.is_doubted = true;
+    pub fn record_use(&mut self, now: Moment) {
+        if self.pending.is_none() && now.since(self.checked_at) >= VERIFY_INTERVAL {
+            self.needs_check = true;
             self.due = now;
         }
     }
 
-    /// Starts again because the neighbour has another address, whose path may differ.
+    /// Restarts the search because the neighbour has a new address, whose path may differ.
     pub fn moved(&mut self, now: Moment) {
         self.pending = None;
-        self.is_doubted = true;
-        (self.raise_at, self.due) = (now, now);
+        self.needs_check = true;
+        self.raise_at = now;
+        self.due = now;
     }
 
-    /// Returns the ping to send next, with a new `token`. `wait` is the longest time for an answer.
-    /// `proven_at` is when the last answered ping was sent.
+    /// Returns the probe to send now, if any. A new probe uses `token`. `wait` is the timeout for a pong, and
+    /// `proven_at` is when the last ping that got a pong was sent.
     pub fn step(
         &mut self,
         now: Moment,
@@ -156,30 +162,34 @@ impl PathMtu {
         if now < self.due {
             return None;
         }
+
         if let Some(mut pending) = self.pending {
             self.due = now + wait;
-            // If short pings are not answered either, the silence says nothing about the length.
+            // If short pings are lost too, a lost probe says nothing about the length.
             if proven_at.is_none_or(|proven| proven < pending.sent_at) {
                 return None;
             }
-            if pending.tries < TRIES {
-                (pending.tries, pending.sent_at) = (pending.tries + 1, now);
+            if pending.tries < PROBE_ATTEMPTS {
+                pending.tries = pending.tries + 1;
+                pending.sent_at = now;
                 self.pending = Some(pending);
                 return Some(self.probe(pending));
             }
-            self.lost(now, pending.index, pending.is_pair);
+            self.on_probe_lost(now, pending.index, pending.is_pair);
             if self.is_blocked {
-                self.due = now + BLOCKED;
+                self.due = now + BLOCKED_RETRY_INTERVAL;
                 return None;
             }
         }
+
         if now >= self.raise_at {
-            self.raise_at = now + RAISE;
-            self.ceiling = self.top() + 1;
+            self.raise_at = now + RAISE_INTERVAL;
+            self.ceiling = self.max_index() + 1;
             if self.offload == OffloadState::Off {
                 self.offload = OffloadState::Untried;
             }
         }
+
         let Some((index, is_pair)) = self.next() else {
             self.due = self.raise_at;
             return None;
@@ -190,44 +200,50 @@ impl PathMtu {
         Some(self.probe(pending))
     }
 
-    /// Handles an answer. Returns whether it belongs to a padded ping.
+    /// Handles a pong. Returns whether it belongs to the pending probe.
     pub fn answered(&mut self, now: Moment, token: u32) -> bool {
         let Some(pending) = self.pending.take_if(|pending| pending.token == token) else {
             return false;
         };
+
         if self.is_blocked {
             self.raise_at = now;
         }
         self.index = pending.index;
         self.ceiling = self.ceiling.max(self.index + 1);
-        (self.is_confirmed, self.is_doubted, self.is_blocked) = (true, false, false);
+        self.is_confirmed = true;
+        self.needs_check = false;
+        self.is_blocked = false;
         if pending.is_pair {
             self.offload = OffloadState::On;
         }
-        (self.checked_at, self.due) = (now, now);
+        self.checked_at = now;
+        self.due = now;
         true
     }
 
-    /// Handles a length for which no padded ping was answered.
-    fn lost(&mut self, now: Moment, index: usize, is_pair: bool) {
+    /// Handles the loss of all probes with the length at `index`.
+    fn on_probe_lost(&mut self, now: Moment, index: usize, is_pair: bool) {
         self.pending = None;
-        self.is_doubted = false;
+        self.needs_check = false;
         self.checked_at = now;
         if index > self.index {
             self.ceiling = index;
             return;
         }
+
         if is_pair && self.offload == OffloadState::Untried {
             self.offload = OffloadState::Off;
             return;
         }
+
         // The path may only lose pairs: try the same length again as a single datagram.
         self.ceiling = if is_pair { index + 1 } else { index.max(1) };
         self.is_blocked = !is_pair && index == 0;
         self.index = match index {
             0 => 0,
-            BASE if !is_pair => 0,
-            _ => BASE,
+            BASE_INDEX if !is_pair => 0,
+            _ => BASE_INDEX,
         };
         self.is_confirmed = false;
         if self.offload == OffloadState::On {
@@ -235,16 +251,17 @@ impl PathMtu {
         }
     }
 
-    /// The next length to try, and whether as a pair; None when the search is complete.
+    /// Returns the index of the next length to try and whether to send a pair, or `None` if the search is
+    /// complete.
     fn next(&self) -> Option<(usize, bool)> {
-        let top = self.top();
-        if self.is_doubted {
+        let top = self.max_index();
+        if self.needs_check {
             return Some((self.index, self.offload == OffloadState::On));
         }
         if self.ceiling > self.index + 1 {
             let index = match self.ceiling {
                 ceiling if ceiling <= top => usize::midpoint(self.index, ceiling),
-                _ if self.index < COMMON.min(top) => COMMON.min(top),
+                _ if self.index < COMMON_INDEX.min(top) => COMMON_INDEX.min(top),
                 _ => top,
             };
             return Some((index, false));
@@ -252,7 +269,10 @@ impl PathMtu {
         if !self.is_confirmed {
             return Some((self.index, false));
         }
-        (self.offload == OffloadState::Untried).then_some((self.index, true))
+        if self.offload == OffloadState::Untried {
+            return Some((self.index, true));
+        }
+        None
     }
 
     fn probe(&self, pending: PendingProbe) -> PathProbe {
@@ -260,17 +280,18 @@ impl PathMtu {
         PathProbe { token, mtu: self.length(index), is_pair }
     }
 
-    fn top(&self) -> usize {
-        let index = LENGTHS.iter().position(|length| *length >= self.most);
+    /// Returns the index of the longest length that the configured limit allows.
+    fn max_index(&self) -> usize {
+        let index = LENGTHS.iter().position(|length| *length >= self.limit);
         index.unwrap_or(LENGTHS.len() - 1)
     }
 
     fn length(&self, index: usize) -> usize {
-        LENGTHS.get(index).copied().unwrap_or(MTU_MAX).min(self.most)
+        LENGTHS.get(index).copied().unwrap_or(MTU_MAX).min(self.limit)
     }
 }
 
-/// The longest datagram to `remote` in an IP packet of `mtu` bytes.
+/// Returns the longest datagram to `remote` in an IP packet of `mtu` bytes.
 fn datagram_length(mtu: usize, remote: SocketAddr) -> usize {
     mtu.saturating_sub(if remote.is_ipv4() { HEADERS_V4 } else { HEADERS_V6 })
 }
@@ -279,21 +300,25 @@ impl Mesh {
     pub(super) fn continue_mtu_search(&mut self, now: Moment, peer: Ipv6Addr) {
         let live = self.links.active_mut(peer);
         let Some(live) = live.filter(|live| live.mtu.due() <= now) else { return };
+
         let token = self.random.next_u32();
-        let (wait, proven_at) = (live.quality.answer_wait(), live.quality.proven_at());
-        let (before, observed) = (live.mtu.outcome(), live.endpoint.remote);
+        let wait = live.quality.pong_timeout();
+        let proven_at = live.quality.proven_at();
+        let before = live.mtu.outcome();
+        let observed = live.endpoint.remote;
         let probe = live.mtu.step(now, wait, proven_at, token);
-        self.mtu_found(now, peer, before);
+        self.apply_mtu_result(now, peer, before);
         let Some(PathProbe { token, mtu, is_pair }) = probe else { return };
-        // A short ping beside it shows whether the neighbour answers at all.
+
+        // A short ping alongside the probe shows whether the neighbour is reachable at all.
         self.ping(now, peer);
-        let wanted = self.keeps(peer);
+        let wanted = self.wants_link(peer);
         let length = datagram_length(mtu, observed);
         for _ in 0..=u8::from(is_pair) {
             let Some(link) = self.links.get_mut(&peer) else { return };
             let Some(live) = &mut link.live else { return };
             live.padded = live.padded.wrapping_add(1);
-            let clock = self.clock.shows(now);
+            let clock = self.clock.wall_millis(now);
             let frame =
                 Frame::Ping(PingPayload { token, wanted, observed, padded: live.padded, clock });
             let sealed = link.seal_padded(&frame, length);
@@ -303,21 +328,22 @@ impl Mesh {
         }
     }
 
-    /// Handles a pong. Returns whether it answers a padded ping.
-    pub(super) fn mtu_answered(&mut self, now: Moment, peer: Ipv6Addr, token: u32) -> bool {
+    /// Handles a pong. Returns whether it is the response to an MTU probe.
+    pub(super) fn receive_mtu_pong(&mut self, now: Moment, peer: Ipv6Addr, token: u32) -> bool {
         let Some(live) = self.links.active_mut(peer) else { return false };
         let before = live.mtu.outcome();
-        let is_ours = live.mtu.answered(now, token);
-        self.mtu_found(now, peer, before);
-        is_ours
+        let is_probe_response = live.mtu.answered(now, token);
+        self.apply_mtu_result(now, peer, before);
+        is_probe_response
     }
 
     /// Applies the result of a search if it differs from `before`.
-    fn mtu_found(&mut self, now: Moment, peer: Ipv6Addr, before: MtuResult) {
+    fn apply_mtu_result(&mut self, now: Moment, peer: Ipv6Addr, before: MtuResult) {
         let live = self.links.active(peer);
         let Some(outcome) = live.map(|live| live.mtu.outcome()).filter(|new| *new != before) else {
             return;
         };
+
         self.publish_link(peer);
         self.outputs.push_back(MeshOutput::MtuChanged);
         if outcome.is_blocked != before.is_blocked {

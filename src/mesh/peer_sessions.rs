@@ -23,41 +23,44 @@ use crate::session::SessionIndices;
 use crate::timers::Timer;
 use crate::wire::{Frame, PROTOCOL_SESSION, Reader, RoutedPayload};
 
-/// The longest time until an unanswered handshake is repeated.
+/// The longest delay before a handshake without a response is repeated.
 const RETRY_MAX: Duration = Duration::from_secs(5);
-/// A handshake is given up if there was nothing to send for this long.
-const DEMAND: Duration = Duration::from_secs(5);
+/// How long a handshake is retried after the last packet that needed the session.
+const DEMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an expired session still decrypts packets that were already on their way.
-const OPEN_GRACE: Duration = Duration::from_secs(10);
-/// Sessions are deleted at multiples of this time, so that one wake-up handles many.
-const FORGET_STEP: Duration = Duration::from_secs(10);
-/// A packet for an unknown session means that the other end uses lost keys, unless the two ends have agreed
-/// on a session within this time.
+const DECRYPT_GRACE: Duration = Duration::from_secs(10);
+/// Session expiry is rounded up to a multiple of this time, so that one wake-up deletes many sessions.
+const EXPIRY_STEP: Duration = Duration::from_secs(10);
+/// The age below which a session is not replaced because of a packet for an unknown session. Later, such a packet
+/// means that the peer uses keys that this machine has lost.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// Rate limit for handshakes caused by packets for unknown sessions, whose source is not verified.
-const UNKNOWN: Rate = Rate { burst: 64, per_second: 16 };
+const UNKNOWN_SESSION_RATE: Rate = Rate { burst: 64, per_second: 16 };
 
+/// The end-to-end sessions with all other members.
 pub(super) struct PeerSessions {
     handshaker: Option<Handshaker>,
     by_address: BTreeMap<Ipv6Addr, PeerSession>,
     indices: SessionIndices<Ipv6Addr>,
     rate_limit: SourceRateLimit,
+    /// The rate limit for handshakes that packets for unknown sessions trigger.
     unknown: TokenBucket,
 }
 
+/// The end-to-end sessions with one member, and the state of the handshake with it.
 #[derive(Default)]
 pub(super) struct PeerSession {
-    /// Encrypts what is sent.
+    /// The session that encrypts outgoing packets.
     pub(super) current: Option<Arc<E2eSession>>,
-    /// Decrypts what was sent before the last change of keys.
+    /// The previous session, which still decrypts packets sent before the last change of keys.
     pub(super) previous: Option<Arc<E2eSession>>,
-    /// A session that this machine has answered and the peer has not used yet, with the peer's boot number.
+    /// A session that this machine has accepted and the peer has not used yet, with the peer's boot number.
     pub(super) next: Option<(Arc<E2eSession>, u64)>,
     /// The peer's boot number in the current session.
     pub(super) boot: Option<u64>,
-    /// Highest timestamp of a handshake that the peer began. Older ones are refused as copies.
+    /// The highest timestamp of a handshake that the peer initiated. Older timestamps are rejected as replays.
     pub(super) timestamp: Option<u64>,
-    /// The neighbour that delivered the peer's last message: the way back while there is no route.
+    /// The neighbour that delivered the peer's last message. Responses go through it while there is no route.
     pub(super) via: Option<Ipv6Addr>,
     pub(super) attempt: Option<PendingHandshake>,
     tries: u32,
@@ -85,7 +88,7 @@ impl PeerSessions {
             by_address: BTreeMap::new(),
             indices: SessionIndices::default(),
             rate_limit: SourceRateLimit::new(now),
-            unknown: TokenBucket::new(UNKNOWN, now),
+            unknown: TokenBucket::new(UNKNOWN_SESSION_RATE, now),
         }
     }
 
@@ -101,16 +104,16 @@ impl PeerSessions {
 }
 
 impl PeerSession {
-    /// Makes `session` the one that encrypts, or with `aside` only lets it decrypt. Returns the index that is
-    /// free again.
+    /// Makes `session` the current session, or with `decrypt_only` the previous session. Returns the index of the
+    /// displaced session, for the caller to release.
     pub(super) fn install(
         &mut self,
         session: Arc<E2eSession>,
         boot: u64,
-        aside: bool,
+        decrypt_only: bool,
     ) -> Option<u32> {
         self.boot = Some(boot);
-        let dropped = if aside && self.current.is_some() {
+        let dropped = if decrypt_only && self.current.is_some() {
             self.previous.replace(session)
         } else {
             let before = self.current.replace(session);
@@ -119,30 +122,30 @@ impl PeerSession {
         dropped.map(|session| session.local_index)
     }
 
-    /// Records that a handshake has succeeded, so that the next one can begin at any time. Returns the index
-    /// of an attempt that is not needed.
-    pub(super) fn settle(&mut self) -> Option<u32> {
+    /// Records that a handshake has succeeded, so that the next handshake can begin at any time. Returns the index
+    /// of this machine's pending attempt, which is no longer needed.
+    pub(super) fn complete_handshake(&mut self) -> Option<u32> {
         self.tries = 0;
         self.retry_at = Moment::START;
         self.attempt.take().map(|attempt| attempt.index)
     }
 
-    /// Gives the peer some time to use the session it was offered.
+    /// Postpones this machine's next handshake, to give the peer time to use the session that was just accepted.
     pub(super) fn defer_retry(&mut self, until: Moment) {
         if self.attempt.is_none() {
             self.retry_at = self.retry_at.max(until);
         }
     }
 
-    /// Deletes sessions that are too old at `now`, or all if `now` is None. Returns their indices, which are
-    /// free again.
+    /// Deletes the sessions that have expired at `now`, or all sessions if `now` is `None`. Returns their indices,
+    /// for the caller to release.
     fn forget(&mut self, now: Option<Moment>, reject_after: Duration) -> Vec<u32> {
-        let keep = reject_after + OPEN_GRACE;
-        let old =
+        let keep = reject_after + DECRYPT_GRACE;
+        let is_expired =
             |session: &Arc<E2eSession>| now.is_none_or(|now| now.since(session.created_at) >= keep);
-        let current = self.current.take_if(|session| old(session));
-        let previous = self.previous.take_if(|session| old(session));
-        let next = self.next.take_if(|next| old(&next.0)).map(|next| next.0);
+        let current = self.current.take_if(|session| is_expired(session));
+        let previous = self.previous.take_if(|session| is_expired(session));
+        let next = self.next.take_if(|next| is_expired(&next.0)).map(|next| next.0);
         [current, previous, next].into_iter().flatten().map(|session| session.local_index).collect()
     }
 
@@ -151,12 +154,12 @@ impl PeerSession {
         [self.current.as_ref(), self.previous.as_ref(), next].into_iter().flatten()
     }
 
-    /// When the next session needs attention.
+    /// Returns when the oldest session must be deleted or the pending handshake repeated, whichever is earlier.
     fn due(&self, reject_after: Duration) -> Option<Moment> {
         let oldest = self.iter().map(|session| session.created_at).min();
-        let step = FORGET_STEP.as_secs().max(1);
+        let step = EXPIRY_STEP.as_secs().max(1);
         let forget = oldest.map(|created| {
-            let seconds = (created + reject_after + OPEN_GRACE).elapsed().as_secs();
+            let seconds = (created + reject_after + DECRYPT_GRACE).elapsed().as_secs();
             Moment::at(Duration::from_secs((seconds / step + 1) * step))
         });
         let retry = self.attempt.as_ref().map(|_| self.retry_at);
@@ -167,6 +170,7 @@ impl PeerSession {
 const KIND_INITIATION: u8 = 1;
 const KIND_RESPONSE: u8 = 2;
 
+/// A message of the handshake for an end-to-end session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionMessage<'a> {
     Initiation {
@@ -221,18 +225,20 @@ impl<'a> SessionMessage<'a> {
 }
 
 impl Mesh {
-    /// Requests a session with `peer` because there is something to send and no session or only an old one.
+    /// Starts or schedules a handshake with `peer`, because there is something to send and the session is missing
+    /// or old.
     pub(super) fn want_session(&mut self, now: Moment, peer: Ipv6Addr) {
         if peer == self.own || !self.links.contains_key(&peer) {
             return;
         }
+
         let sessions = self.peer_sessions.by_address.entry(peer).or_default();
-        sessions.wanted_until = now + DEMAND;
+        sessions.wanted_until = now + DEMAND_TIMEOUT;
         if now >= sessions.retry_at {
             self.begin_session(now, peer);
         } else if sessions.attempt.is_none() {
             let retry_at = sessions.retry_at;
-            self.schedule.set_by(Timer::Sessions(peer), retry_at);
+            self.schedule.set_if_earlier(Timer::Sessions(peer), retry_at);
         }
     }
 
@@ -244,9 +250,12 @@ impl Mesh {
         {
             return;
         }
-        let (index, seed, jitter) =
-            (self.peer_sessions.indices.unused(&mut self.random), self.seed(), self.jitter());
-        let (timestamp, boot) = (self.clock.next(now), self.boot);
+
+        let index = self.peer_sessions.indices.unused(&mut self.random);
+        let seed = self.seed();
+        let jitter = self.jitter();
+        let timestamp = self.clock.next(now);
+        let boot = self.boot;
         let (Some(link), Some(handshaker)) =
             (self.links.get(&peer), &self.peer_sessions.handshaker)
         else {
@@ -255,6 +264,7 @@ impl Mesh {
         let begun =
             handshaker.initiate(&link.static_key, HandshakePurpose::Session, timestamp, boot, seed);
         let Some((initiated, noise)) = begun else { return };
+
         let sessions = self.peer_sessions.by_address.entry(peer).or_default();
         let pause = backoff(self.settings.session_retry, RETRY_MAX, sessions.tries);
         sessions.tries = sessions.tries.saturating_add(1);
@@ -263,6 +273,7 @@ impl Mesh {
             self.peer_sessions.indices.release([before.index]);
         }
         self.peer_sessions.indices.insert(index, peer);
+
         self.send_session_message(
             now,
             peer,
@@ -290,57 +301,61 @@ impl Mesh {
         }
     }
 
-    /// Handles a packet for a session that does not exist here, with the unverified sender `source`: one of
-    /// the two was restarted or has lost its keys.
+    /// Handles a packet for an unknown session from the unverified sender `source`. Either this machine or the
+    /// sender has restarted or lost its keys.
     pub(super) fn session_unknown(&mut self, now: Moment, source: Ipv6Addr, neighbour: Ipv6Addr) {
         let current = self
             .peer_sessions
             .by_address
             .get(&source)
             .and_then(|sessions| sessions.current.as_ref());
-        let settled = current.is_none_or(|one| now.since(one.created_at) >= SETTLED_AFTER);
+        let settled = current.is_none_or(|session| now.since(session.created_at) >= SETTLED_AFTER);
         if settled && self.links.contains_key(&source) && self.peer_sessions.unknown.take(now) {
             self.peer_sessions.by_address.entry(source).or_default().via = Some(neighbour);
             self.want_session(now, source);
         }
     }
 
-    /// Handles a new boot number of `peer`: sessions from before its restart are useless. Returns whether one
-    /// of them was in use.
+    /// Records the boot number of `peer`. If the number is new, the peer has restarted, and all sessions with it
+    /// are deleted. Returns whether a deleted session was in use.
     pub(super) fn peer_restarted(&mut self, peer: Ipv6Addr, boot: u64) -> bool {
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return false };
         if sessions.boot.replace(boot).is_none_or(|before| before == boot) {
             return false;
         }
-        let spoke = sessions.current.is_some();
-        // The attempts that failed were for the run before.
+
+        let was_in_use = sessions.current.is_some();
+        // The failed attempts were made before the restart.
         sessions.tries = 0;
         sessions.retry_at = Moment::START;
-        let gone = sessions.forget(None, Duration::ZERO);
-        self.publish_sessions(peer, gone);
-        spoke
+        let removed = sessions.forget(None, Duration::ZERO);
+        self.publish_sessions(peer, removed);
+        was_in_use
     }
 
     pub(super) fn drop_sessions(&mut self, peer: Ipv6Addr) {
         self.peer_sessions.rate_limit.forget(peer);
         let Some(mut sessions) = self.peer_sessions.by_address.remove(&peer) else { return };
-        let gone = sessions.forget(None, Duration::ZERO);
+        let removed = sessions.forget(None, Duration::ZERO);
         self.peer_sessions.indices.release_all(peer);
-        self.plane.set_sessions(peer, None, [], gone);
+        self.plane.set_sessions(peer, None, [], removed);
         self.schedule.set(Timer::Sessions(peer), None);
     }
 
+    /// Deletes expired sessions with `peer`, and repeats or abandons a pending handshake.
     pub(super) fn maintain_sessions(&mut self, now: Moment, peer: Ipv6Addr) {
         let reject_after = self.settings.reject_after;
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
-        let gone = sessions.forget(Some(now), reject_after);
-        if !gone.is_empty() {
-            self.publish_sessions(peer, gone);
+        let removed = sessions.forget(Some(now), reject_after);
+        if !removed.is_empty() {
+            self.publish_sessions(peer, removed);
         }
+
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         if now >= sessions.retry_at && now < sessions.wanted_until {
             self.begin_session(now, peer);
         }
+
         // There is nothing to send or no route. A new route triggers another attempt.
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         if now >= sessions.retry_at
@@ -348,6 +363,7 @@ impl Mesh {
         {
             self.peer_sessions.indices.release([attempt.index]);
         }
+
         self.reschedule_sessions(peer);
     }
 
@@ -357,15 +373,19 @@ impl Mesh {
         self.schedule.set(Timer::Sessions(peer), due);
     }
 
-    /// Updates the data plane's sessions with `peer`. `gone` are the indices that are free again.
-    pub(super) fn publish_sessions(&mut self, peer: Ipv6Addr, gone: impl IntoIterator<Item = u32>) {
-        let gone: Vec<u32> = gone.into_iter().collect();
-        self.peer_sessions.indices.release(gone.iter().copied());
+    /// Publishes the sessions with `peer` to the data plane, and releases the session indices in `removed`.
+    pub(super) fn publish_sessions(
+        &mut self,
+        peer: Ipv6Addr,
+        removed: impl IntoIterator<Item = u32>,
+    ) {
+        let removed: Vec<u32> = removed.into_iter().collect();
+        self.peer_sessions.indices.release(removed.iter().copied());
         let Some(sessions) = self.peer_sessions.by_address.get(&peer) else { return };
-        self.plane.set_sessions(peer, sessions.current.clone(), sessions.iter().cloned(), gone);
+        self.plane.set_sessions(peer, sessions.current.clone(), sessions.iter().cloned(), removed);
     }
 
-    /// Handles a message that `neighbour` delivered and that claims to be from `source`.
+    /// Handles a handshake message that `neighbour` delivered and that claims to be from `source`.
     pub(crate) fn receive_session_message(
         &mut self,
         now: Moment,
@@ -380,7 +400,7 @@ impl Mesh {
             Some(SessionMessage::Initiation { sender, noise })
                 if self.peer_sessions.rate_limit.take(now, neighbour, source) =>
             {
-                self.receive_session_initiation(now, (neighbour, source), sender, noise);
+                self.receive_session_initiation(now, neighbour, source, sender, noise);
             }
             Some(SessionMessage::Response { sender, receiver, noise }) => {
                 self.receive_session_response(now, source, sender, receiver, noise);
@@ -392,13 +412,15 @@ impl Mesh {
     fn receive_session_initiation(
         &mut self,
         now: Moment,
-        (neighbour, source): (Ipv6Addr, Ipv6Addr),
+        neighbour: Ipv6Addr,
+        source: Ipv6Addr,
         sender: u32,
         noise: &[u8],
     ) {
         let seed = self.seed();
         let Some(handshaker) = &self.peer_sessions.handshaker else { return };
         let Some(accepted) = handshaker.accept(noise, seed) else { return };
+
         let hello = accepted.hello;
         let Some(link) = self.links.get(&source) else { return };
         if hello.purpose != HandshakePurpose::Session
@@ -407,21 +429,23 @@ impl Mesh {
         {
             return;
         }
+
         let sessions = self.peer_sessions.by_address.entry(source).or_default();
         if sessions.timestamp.is_some_and(|latest| hello.timestamp <= latest) {
-            // This is a copy, or the peer's clock was set back. In the second case the peer will answer a
-            // handshake from here. A restarted peer cannot decrypt the current session.
+            // Either this is a replay, or the peer's clock was set back. In the second case the peer will respond
+            // to a handshake from this machine. A restarted peer cannot decrypt the current session.
             if sessions.current.is_none() || sessions.boot != Some(hello.boot) {
                 self.want_session(now, source);
             }
             return;
         }
+
         sessions.timestamp = Some(hello.timestamp);
         sessions.via = Some(neighbour);
-        self.answer_session(now, source, sender, accepted);
+        self.accept_session(now, source, sender, accepted);
     }
 
-    fn answer_session(
+    fn accept_session(
         &mut self,
         now: Moment,
         peer: Ipv6Addr,
@@ -430,21 +454,24 @@ impl Mesh {
     ) {
         let boot = accepted.hello.boot;
         let index = self.peer_sessions.indices.unused(&mut self.random);
-        let Some((keys, noise)) = accepted.answer(self.boot, None) else { return };
-        let names = SessionIds { peer, local_index: index, remote_index: sender, initiator: false };
-        let Some(session) = E2eSession::new(keys.suite, &keys, names, now) else { return };
+        let Some((keys, noise)) = accepted.respond(self.boot, None) else { return };
+        let ids = SessionIds { peer, local_index: index, remote_index: sender, initiator: false };
+        let Some(session) = E2eSession::new(keys.suite, &keys, ids, now) else { return };
         let session = Arc::new(session);
+
         let restarted = self.peer_restarted(peer, boot);
         self.peer_sessions.indices.insert(index, peer);
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         let before = sessions.next.replace((Arc::clone(&session), boot));
         sessions.defer_retry(now + self.settings.session_retry);
+
         if restarted {
             // The peer has lost its keys, and its timestamp is new. Packets under the old keys would be lost,
             // so the new keys are used at once.
             sessions.next = None;
             sessions.install(session, boot, false);
         }
+
         self.publish_sessions(peer, before.map(|(session, _)| session.local_index));
         let message = SessionMessage::Response { sender: index, receiver: sender, noise: &noise };
         self.send_session_message(now, peer, &message);
@@ -462,16 +489,18 @@ impl Mesh {
         if self.peer_sessions.indices.owner(receiver) != Some(peer) {
             return;
         }
+
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         let attempt = sessions.attempt.as_mut().filter(|attempt| attempt.index == receiver);
         let Some(attempt) = attempt else { return };
         let Some((keys, welcome)) = attempt.initiated.finish(noise) else { return };
-        let names =
-            SessionIds { peer, local_index: receiver, remote_index: sender, initiator: true };
-        let Some(session) = E2eSession::new(keys.suite, &keys, names, now) else { return };
+        let ids = SessionIds { peer, local_index: receiver, remote_index: sender, initiator: true };
+        let Some(session) = E2eSession::new(keys.suite, &keys, ids, now) else { return };
+
         // The session takes over the index.
-        sessions.settle();
+        sessions.complete_handshake();
         self.peer_restarted(peer, welcome.boot);
+
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         let dropped = sessions.install(Arc::new(session), welcome.boot, false);
         self.peer_sessions.indices.insert(receiver, peer);
@@ -485,28 +514,31 @@ impl Mesh {
         if !self.queue.has_packets_for(peer)
             && let Some(sender) = self.plane.sender(now, peer)
         {
-            self.carry_with(&sender, PayloadType::Nothing, &[]);
+            self.encrypt_and_send(&sender, PayloadType::Nothing, &[]);
         }
-        self.release_waiting(now);
+        self.flush_queue(now);
     }
 
-    /// Handles the first packet under a session that this machine has answered. If both sides began a
-    /// handshake at once there are two sessions; both sides then use the one that the higher address began.
+    /// Handles the first packet of a session that this machine has accepted. If both sides initiated a handshake
+    /// at the same time, there are two sessions. Both sides then use the session that the higher address
+    /// initiated.
     pub(crate) fn session_used(&mut self, now: Moment, peer: Ipv6Addr, index: u32) {
         let own_is_higher = self.own > peer;
-        let crossing = self.settings.link_timeout;
+        let simultaneous_window = self.settings.link_timeout;
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         let used = sessions.next.take_if(|(session, _)| session.local_index == index);
         let Some((session, boot)) = used else { return };
-        let aside = own_is_higher
+
+        let decrypt_only = own_is_higher
             && sessions.current.as_ref().is_some_and(|current| {
-                current.initiator && now.since(current.created_at) < crossing
+                current.initiator && now.since(current.created_at) < simultaneous_window
             });
-        let dropped = sessions.install(session, boot, aside);
-        let attempt = sessions.settle();
+
+        let dropped = sessions.install(session, boot, decrypt_only);
+        let attempt = sessions.complete_handshake();
         self.publish_sessions(peer, dropped.into_iter().chain(attempt));
         self.reschedule_sessions(peer);
-        self.release_waiting(now);
+        self.flush_queue(now);
     }
 }
 

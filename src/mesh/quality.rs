@@ -1,8 +1,8 @@
-//! The quality of one link: round-trip time, loss, and whether it is suspect.
+//! Measures the quality of one link: its round-trip time, its loss, and whether it is suspect.
 //!
-//! Only an answered ping proves that a link works, because incoming packets say nothing about the other
-//! direction. While packets are sent, the last proof may be half a second old. An unanswered ping is repeated
-//! quickly. A link that answers none is suspect: routes avoid it at once, and it is closed later.
+//! Only a pong proves that a link works, because other incoming packets say nothing about the outgoing direction.
+//! While packets are being sent, the last proof may be half a second old. A ping without a pong is repeated
+//! quickly. If no pong arrives, the link is suspect: routes avoid it at once, and it is closed later.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,68 +15,86 @@ use crate::settings::MeshSettings;
 const PINGS_MAX: usize = 32;
 /// A link with only incoming packets is measured once in this many ping intervals.
 const MEASURE_INTERVALS: u32 = 10;
-/// The metric is advertised at most once in this many ping intervals. While it keeps changing, this time
-/// doubles, up to 2^[`CHANGES_MAX`] times as long.
+/// The minimum time between advertisements of a link's metric, in ping intervals. While the metric keeps changing,
+/// this time doubles, up to [`CHANGES_MAX`] times.
 pub(super) const METRIC_INTERVALS: u32 = 5;
 const CHANGES_MAX: u32 = 4;
-/// Advertised until the first answer, in microseconds.
+/// The round-trip time that is advertised until the first pong, in microseconds.
 const RTT_UNKNOWN_US: u32 = 5_000;
-/// Smaller differences of the lowest round-trip time, and of the cost of loss, are not advertised.
+/// Changes of the minimum round-trip time up to this many microseconds are not advertised.
 const RTT_NOISE_US: u32 = 500;
+/// Changes of the cost of loss up to this many microseconds are not advertised.
 const LOSS_NOISE_US: u32 = 2_000;
-/// A link is busy if it carries this many packets between two answers. A long round trip may then come from
-/// its own queue.
+/// A link is busy if it carries this many packets between two pongs. A long round trip may then be caused by the
+/// link's own queue.
 const BUSY_PACKETS: u64 = 32;
-/// Limits of the wait for an answer before a ping is repeated, and the wait on a new link.
-const ANSWER_WAIT_MIN: Duration = Duration::from_millis(50);
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
-const ANSWER_WAIT_UNKNOWN: Duration = Duration::from_millis(250);
-/// Shortest time without an answer before a link is suspect, and the margin added to the wait for an answer.
-const DOUBT_MIN: Duration = Duration::from_millis(400);
-const DOUBT: Duration = Duration::from_millis(350);
-/// Unanswered pings before a link is suspect. With a loss of 5 % each way, all of them are lost by chance
-/// once in a hundred million times. A link with more loss gets more pings.
+/// The lower limit of the timeout after which a ping is repeated.
+const PONG_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+const PONG_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+/// The timeout after which a ping is repeated while the round-trip time is unknown.
+const PONG_TIMEOUT_INITIAL: Duration = Duration::from_millis(250);
+/// The shortest time without a pong before a link is suspect.
+const SUSPECT_AFTER_MIN: Duration = Duration::from_millis(400);
+/// How much longer than the pong timeout a link must be without a pong before it is suspect.
+const SUSPECT_MARGIN: Duration = Duration::from_millis(350);
+/// The number of lost pings after which a link is suspect. With a loss of 5 % each way, all of them are lost by
+/// chance once in a hundred million times. A link with more loss gets more pings.
 const UNANSWERED_MIN: u32 = 8;
 const UNANSWERED_MAX: u32 = 16;
-/// Answers in a row that end a suspicion, and its shortest duration. The duration doubles with every new
-/// suspicion and halves with every minute without one.
-const ANSWERS: u32 = 3;
+/// The number of consecutive pongs that are needed to end a suspicion.
+const RECOVERY_PONGS: u32 = 3;
+/// The shortest duration of a suspicion. It doubles with every new suspicion.
 const SUSPICION_MIN: Duration = Duration::from_secs(1);
 const SUSPICIONS_MAX: u32 = 6;
-const CALM: Duration = Duration::from_secs(60);
+/// The time without a suspicion after which the duration of the next suspicion halves.
+const SUSPICION_DECAY: Duration = Duration::from_secs(60);
 
+/// The pings that were sent since the last pong.
+#[derive(Debug, Clone, Copy)]
+struct UnansweredPings {
+    first_sent_at: Moment,
+    last_sent_at: Moment,
+    count: u32,
+}
+
+/// The measurements of one link, and the metric that this machine advertises for it.
 #[derive(Debug)]
 pub struct LinkQuality {
     /// Smoothed round-trip time and its mean deviation in microseconds.
     rtt: Option<(u32, u32)>,
     /// The round-trip time without queues.
     least: LeastRtt,
-    /// Data packets since the last answer.
+    /// The number of data packets in both directions since the last pong.
     carried: u64,
+    /// The token and the send time of each recent ping that has no pong yet.
     pings: VecDeque<(u32, Moment)>,
-    /// Pings since the last answer: when the first and the last were sent, and how many.
-    unanswered: Option<(Moment, Moment, u32)>,
-    /// When the last answered ping was sent.
+    unanswered: Option<UnansweredPings>,
+    /// When the last ping that got a pong was sent.
     proven_at: Option<Moment>,
-    /// When the first packet since then was sent.
+    /// When the first packet after the last pong was sent.
     used_at: Option<Moment>,
     suspicion: Suspicion,
-    gaps: LossTracker,
+    loss_tracker: LossTracker,
     advertised: Metric,
     advertised_at: Moment,
+    /// How many times the minimum interval between advertisements has been doubled.
     changes: u32,
-    /// 0 to 255: delays the next ping by up to a quarter. Without it two neighbours would always ping each
-    /// other at the same moment, although one ping would be enough.
+    /// Delays the next ping by this many 256ths of a quarter interval. Without the jitter, two neighbours would
+    /// always ping each other at the same moment, although one ping would be enough.
     ping_jitter: u8,
 }
 
+/// The effect of a pong on a link's metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PingResult {
+    /// There is nothing to advertise.
     Nothing,
+    /// The link has been measured for the first time.
     First,
     /// The cost differs from the advertised one. Call [`LinkQuality::advertise_if_changed`] when costs may be
     /// advertised again.
     CostDiffers,
+    /// The metric has changed, and must be advertised at once.
     Changed,
 }
 
@@ -84,27 +102,28 @@ pub enum PingResult {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Suspicion {
     since: Option<Moment>,
-    /// Answers in a row since then.
-    answers: u32,
+    /// The number of consecutive pongs since the link became suspect.
+    pongs: u32,
+    /// The number of recent suspicions, which determines how long the current suspicion lasts at least.
     count: u32,
     ended_at: Moment,
 }
 
 impl Suspicion {
     fn begin(&mut self, now: Moment) {
-        let calm = now.since(self.ended_at).as_secs() / CALM.as_secs();
+        let calm = now.since(self.ended_at).as_secs() / SUSPICION_DECAY.as_secs();
         let forgotten = u32::try_from(calm).unwrap_or(u32::MAX);
         self.count = self.count.saturating_sub(forgotten).min(SUSPICIONS_MAX) + 1;
         self.since = Some(now);
-        self.answers = 0;
+        self.pongs = 0;
     }
 
-    /// Counts an answer. Returns whether the suspicion is over.
+    /// Counts a pong. Returns whether it ends the suspicion.
     fn answered(&mut self, now: Moment) -> bool {
         let Some(since) = self.since else { return false };
-        self.answers += 1;
+        self.pongs += 1;
         let least = SUSPICION_MIN * (1 << (self.count.max(1) - 1));
-        let ended = self.answers >= ANSWERS && now.since(since) >= least;
+        let ended = self.pongs >= RECOVERY_PONGS && now.since(since) >= least;
         if ended {
             self.since = None;
             self.ended_at = now;
@@ -112,20 +131,20 @@ impl Suspicion {
         ended
     }
 
-    /// The initial suspicion of a link that replaces a closed one: a link that comes and goes is not trusted
-    /// until it has lasted.
+    /// Returns the initial suspicion of a link that replaces a closed link. A flapping link is not trusted until
+    /// it has stayed up for a while.
     fn carried_over(mut self, now: Moment) -> Self {
         if self.since.is_some() {
             self.ended_at = now;
-            self.since = (self.count > 1).then_some(now);
-            self.answers = 0;
+            self.since = if self.count > 1 { Some(now) } else { None };
+            self.pongs = 0;
         }
         self
     }
 }
 
 impl LinkQuality {
-    /// A new link. `past` is the suspicion of the previous one.
+    /// Creates the state of a new link, which inherits the suspicion `past` from the previous link.
     pub fn new(now: Moment, past: Suspicion) -> Self {
         Self {
             rtt: None,
@@ -136,7 +155,7 @@ impl LinkQuality {
             proven_at: None,
             used_at: None,
             suspicion: past.carried_over(now),
-            gaps: LossTracker::default(),
+            loss_tracker: LossTracker::default(),
             advertised: Metric::new(RTT_UNKNOWN_US, 0),
             advertised_at: now,
             changes: 0,
@@ -152,25 +171,26 @@ impl LinkQuality {
         self.rtt.map(|(_, deviation)| deviation)
     }
 
-    /// The part of the neighbour's packets that is lost, 0.0 to 1.0; None before enough packets were counted.
+    /// Returns the fraction of the neighbour's packets that is lost, or `None` until enough packets have been
+    /// counted.
     pub fn loss(&self) -> Option<f64> {
-        self.gaps.loss().map(|loss| f64::from(loss) / 65_536.0)
+        self.loss_tracker.loss().map(|loss| f64::from(loss) / 65_536.0)
     }
 
     pub fn suspect_since(&self) -> Option<Moment> {
         self.suspicion.since
     }
 
-    /// When the last answered ping was sent.
+    /// Returns when the last ping that got a pong was sent.
     pub fn proven_at(&self) -> Option<Moment> {
         self.proven_at
     }
 
     pub fn unanswered(&self) -> u32 {
-        self.unanswered.map_or(0, |(_, _, count)| count)
+        self.unanswered.map_or(0, |pings| pings.count)
     }
 
-    /// The suspicion to pass on to the next link.
+    /// Returns the suspicion to pass on to the next link.
     pub fn suspicion(&self) -> Suspicion {
         self.suspicion
     }
@@ -179,21 +199,23 @@ impl LinkQuality {
         if self.suspicion.since.is_some() { self.advertised.suspected() } else { self.advertised }
     }
 
-    /// When the next ping is due on a link whose last packet arrived at `received_at`.
+    /// Returns when the next ping is due on a link whose last packet arrived at `received_at`.
     pub fn ping_due(&self, received_at: Moment, settings: &MeshSettings) -> Moment {
         let interval = settings.ping_interval;
-        if let Some((_, last, count)) = self.unanswered {
+        if let Some(UnansweredPings { last_sent_at, count, .. }) = self.unanswered {
             let pause = match count {
                 _ if self.suspicion.since.is_some() => interval / 4,
-                1 => self.answer_wait(),
+                1 => self.pong_timeout(),
                 _ => Duration::ZERO,
             };
-            return last + pause.max(settings.ping_retry);
+            return last_sent_at + pause.max(settings.ping_retry);
         }
+
         let Some(proven) = self.proven_at else { return received_at };
         if self.suspicion.since.is_some() {
             return proven + interval / 4;
         }
+
         let ping_jitter = interval / 4 * u32::from(self.ping_jitter) / 256;
         let idle =
             (received_at + interval + ping_jitter).min(proven + interval * MEASURE_INTERVALS);
@@ -201,16 +223,16 @@ impl LinkQuality {
         used.map_or(idle, |used| used.min(idle))
     }
 
-    /// The longest time for an answer (after RFC 6298, with other limits).
-    pub fn answer_wait(&self) -> Duration {
-        let Some((rtt, deviation)) = self.rtt else { return ANSWER_WAIT_UNKNOWN };
+    /// Returns how long to wait for a pong, calculated as in RFC 6298 but with other limits.
+    pub fn pong_timeout(&self) -> Duration {
+        let Some((rtt, deviation)) = self.rtt else { return PONG_TIMEOUT_INITIAL };
         let wait = u64::from(rtt) + u64::from(deviation.saturating_mul(4).max(20_000));
-        Duration::from_micros(wait).clamp(ANSWER_WAIT_MIN, ANSWER_WAIT_MAX)
+        Duration::from_micros(wait).clamp(PONG_TIMEOUT_MIN, PONG_TIMEOUT_MAX)
     }
 
-    /// Records an outgoing packet. Returns whether it is the first since the last answer; then
+    /// Records an outgoing packet. Returns whether it is the first since the last pong, in which case
     /// [`LinkQuality::ping_due`] may have changed.
-    pub fn used(&mut self, now: Moment) -> bool {
+    pub fn record_use(&mut self, now: Moment) -> bool {
         if self.used_at.is_some() {
             return false;
         }
@@ -218,57 +240,66 @@ impl LinkQuality {
         true
     }
 
-    pub fn pinged(&mut self, token: u32, now: Moment) {
+    pub fn record_ping(&mut self, token: u32, now: Moment) {
         self.ping_jitter = token.to_be_bytes()[0];
         if self.pings.len() == PINGS_MAX {
             self.pings.pop_front();
         }
         self.pings.push_back((token, now));
         self.unanswered = match self.unanswered {
-            None => Some((now, now, 1)),
-            Some((first, _, count)) => {
-                self.suspicion.answers = 0;
-                Some((first, now, count + 1))
+            None => Some(UnansweredPings { first_sent_at: now, last_sent_at: now, count: 1 }),
+            Some(pings) => {
+                self.suspicion.pongs = 0;
+                Some(UnansweredPings { last_sent_at: now, count: pings.count + 1, ..pings })
             }
         };
     }
 
-    /// Updates whether the link is suspect. Call it before each ping.
-    pub fn doubt(&mut self, now: Moment) -> bool {
-        let Some((first, _, count)) = self.unanswered else { return false };
-        let lossy = self.gaps.loss().map_or(0, |loss| loss * 100 / 65_536) / 3;
-        let enough = count >= (UNANSWERED_MIN + lossy).min(UNANSWERED_MAX);
-        let long = now.since(first) >= DOUBT_MIN.max(self.answer_wait() + DOUBT);
-        if self.suspicion.since.is_some() || !enough || !long {
+    /// Marks the link as suspect if enough pings have been lost. Returns whether it has just become suspect. Call
+    /// this before each ping.
+    pub fn update_suspicion(&mut self, now: Moment) -> bool {
+        let Some(pings) = self.unanswered else { return false };
+        let extra_pings = self.loss_tracker.loss().map_or(0, |loss| loss * 100 / 65_536) / 3;
+        let has_lost_enough = pings.count >= (UNANSWERED_MIN + extra_pings).min(UNANSWERED_MAX);
+        let is_overdue = now.since(pings.first_sent_at)
+            >= SUSPECT_AFTER_MIN.max(self.pong_timeout() + SUSPECT_MARGIN);
+        if self.suspicion.since.is_some() || !has_lost_enough || !is_overdue {
             return false;
         }
+
         self.suspicion.begin(now);
         true
     }
 
-    /// Whether pings have been unanswered for so long that the link must be closed, even if packets arrive.
+    /// Returns whether pongs have been missing for so long that the link must be closed, even if other packets
+    /// arrive.
     pub fn is_one_way(&self, now: Moment, settings: &MeshSettings) -> bool {
         self.suspicion.since.is_some()
-            && self.unanswered.is_some_and(|(first, _, count)| {
-                count >= UNANSWERED_MAX && now.since(first) >= settings.link_timeout
+            && self.unanswered.is_some_and(|pings| {
+                pings.count >= UNANSWERED_MAX
+                    && now.since(pings.first_sent_at) >= settings.link_timeout
             })
     }
 
+    /// Updates the measurements with the pong for the ping `token`.
     pub fn on_pong(&mut self, token: u32, now: Moment, settings: &MeshSettings) -> PingResult {
-        let Some(place) = self.pings.iter().position(|ping| ping.0 == token) else {
+        let Some(index) = self.pings.iter().position(|ping| ping.0 == token) else {
             return PingResult::Nothing;
         };
-        let Some((_, sent_at)) = self.pings.remove(place) else { return PingResult::Nothing };
+        let Some((_, sent_at)) = self.pings.remove(index) else { return PingResult::Nothing };
+
         if self.proven_at.is_none_or(|proven| proven < sent_at) {
             self.proven_at = Some(sent_at);
         }
         self.used_at = None;
         self.unanswered = None;
-        self.gaps.update();
+        self.loss_tracker.update();
+
         let sample = u32::try_from(now.since(sent_at).as_micros()).unwrap_or(u32::MAX);
         let first = self.rtt.is_none();
         let carried = std::mem::take(&mut self.carried);
         self.least.take(sample, now, carried >= BUSY_PACKETS);
+
         // Smoothing of RFC 6298, section 2.
         self.rtt = Some(match self.rtt {
             None => (sample, sample / 2),
@@ -277,84 +308,92 @@ impl LinkQuality {
                 (rtt - rtt / 8 + sample / 8, deviation - deviation / 4 + error / 4)
             }
         });
+
         let recovered = self.suspicion.answered(now);
         if first || recovered {
             self.advertise(now, settings, true);
             return if recovered { PingResult::Changed } else { PingResult::First };
         }
-        // A busy computer has longer round trips but rarely loses packets, so loss belongs to the path.
-        if self.matters(self.lost(), LOSS_NOISE_US) && self.advertise_if_changed(now, settings) {
+
+        // A busy host has longer round trips but rarely loses packets, so loss is a property of the path.
+        if self.is_significant(self.loss_cost_difference_us(), LOSS_NOISE_US)
+            && self.advertise_if_changed(now, settings)
+        {
             return PingResult::Changed;
         }
-        let differs = self.differs() && self.has_rested(now, settings);
+        let differs = self.differs() && self.may_advertise(now, settings);
         if differs { PingResult::CostDiffers } else { PingResult::Nothing }
     }
 
-    /// The measured metric: the path without the queue of its own traffic.
+    /// Returns the measured metric, which excludes the queueing delay of the link's own traffic.
     fn measured(&self) -> Metric {
         let rtt_us = self.least.rtt_us().unwrap_or(RTT_UNKNOWN_US);
-        Metric::new(rtt_us, self.gaps.loss().unwrap_or(0))
+        Metric::new(rtt_us, self.loss_tracker.loss().unwrap_or(0))
     }
 
-    /// Whether the cost differs enough from the advertised one.
+    /// Returns whether the cost differs enough from the advertised one.
     fn differs(&self) -> bool {
         let rtt_us = self.measured().rtt_us().abs_diff(self.advertised.rtt_us());
-        self.matters(rtt_us, RTT_NOISE_US) || self.matters(self.lost(), LOSS_NOISE_US)
+        self.is_significant(rtt_us, RTT_NOISE_US)
+            || self.is_significant(self.loss_cost_difference_us(), LOSS_NOISE_US)
     }
 
-    /// The difference between the measured and the advertised cost of loss, in microseconds.
-    fn lost(&self) -> u32 {
+    /// Returns the difference between the measured and the advertised cost of loss, in microseconds.
+    fn loss_cost_difference_us(&self) -> u32 {
         self.measured().loss_cost_us().abs_diff(self.advertised.loss_cost_us())
     }
 
-    fn matters(&self, difference_us: u32, noise_us: u32) -> bool {
+    fn is_significant(&self, difference_us: u32, noise_us: u32) -> bool {
         difference_us > self.advertised.cost_us() / 4 && difference_us > noise_us
     }
 
-    fn has_rested(&self, now: Moment, settings: &MeshSettings) -> bool {
-        now.since(self.advertised_at) >= self.rest(settings)
+    fn may_advertise(&self, now: Moment, settings: &MeshSettings) -> bool {
+        now.since(self.advertised_at) >= self.advertise_pause(settings)
     }
 
-    fn rest(&self, settings: &MeshSettings) -> Duration {
+    fn advertise_pause(&self, settings: &MeshSettings) -> Duration {
         settings.ping_interval * METRIC_INTERVALS * (1 << self.changes)
     }
 
-    /// Updates the advertised cost if the difference is large enough. Returns whether it was.
+    /// Updates the advertised metric if the measured cost differs enough and the last update is not too recent.
+    /// Returns whether the metric has changed.
     pub fn advertise_if_changed(&mut self, now: Moment, settings: &MeshSettings) -> bool {
-        self.differs() && self.has_rested(now, settings) && self.advertise(now, settings, false)
+        self.differs() && self.may_advertise(now, settings) && self.advertise(now, settings, false)
     }
 
     /// Updates the advertised metric. Returns whether it has changed.
     fn advertise(&mut self, now: Moment, settings: &MeshSettings, at_once: bool) -> bool {
-        if now.since(self.advertised_at) >= self.rest(settings) * 4 {
+        if now.since(self.advertised_at) >= self.advertise_pause(settings) * 4 {
             self.changes = 0;
         } else if !at_once {
             self.changes = (self.changes + 1).min(CHANGES_MAX);
         }
+
         self.advertised_at = now;
         let metric = self.measured();
         std::mem::replace(&mut self.advertised, metric) != metric
     }
 
-    /// Counts `received` packets of `expected` that were sent.
-    pub fn counted(&mut self, expected: u64, received: u64) {
-        self.gaps.counted(expected, received);
+    /// Records that `received` of `expected` packets from the neighbour have arrived.
+    pub fn record_received(&mut self, expected: u64, received: u64) {
+        self.loss_tracker.record_received(expected, received);
     }
 
     /// Excludes this many expected packets from the loss.
-    pub fn excluded(&mut self, packets: u64) {
-        self.gaps.excluded(packets);
+    pub fn exclude_from_loss(&mut self, packets: u64) {
+        self.loss_tracker.exclude_from_loss(packets);
     }
 
     /// Counts data packets in both directions.
-    pub fn carried(&mut self, packets: u64) {
+    pub fn record_traffic(&mut self, packets: u64) {
         self.carried = self.carried.saturating_add(packets);
     }
 }
 
-/// The minimum rises only if all samples of this time were higher.
+/// The minimum round-trip time rises only if all samples within this window were higher.
 const LEAST_RTT_WINDOW: Duration = Duration::from_secs(60);
-/// The same for a busy link: its queue can last for minutes, and another path would have one too.
+/// Replaces [`LEAST_RTT_WINDOW`] on a busy link. Its queue can last for minutes, and another path would have a
+/// queue too.
 const LEAST_RTT_WINDOW_BUSY: Duration = Duration::from_secs(600);
 
 /// The lowest recent round-trip time of a link. It shows the length of the path without the queues that
@@ -363,12 +402,12 @@ const LEAST_RTT_WINDOW_BUSY: Duration = Duration::from_secs(600);
 pub struct LeastRtt {
     /// The minimum in microseconds, and when its window began.
     least: Option<(u32, Moment)>,
-    /// The minimum since then.
+    /// The lowest sample since the window began, which becomes the minimum of the next window.
     next: Option<u32>,
 }
 
 impl LeastRtt {
-    /// The minimum in microseconds; None before the first sample.
+    /// Returns the minimum in microseconds, or `None` before the first sample.
     pub fn rtt_us(&self) -> Option<u32> {
         self.least.map(|(least, _)| least)
     }
@@ -376,21 +415,26 @@ impl LeastRtt {
     /// Adds a round-trip time in microseconds.
     pub fn take(&mut self, sample: u32, now: Moment, is_busy: bool) {
         let Some((least, since)) = self.least.filter(|(least, _)| sample > *least) else {
-            (self.least, self.next) = (Some((sample, now)), None);
+            self.least = Some((sample, now));
+            self.next = None;
             return;
         };
+
         let next = self.next.map_or(sample, |next| next.min(sample));
         let window = if is_busy { LEAST_RTT_WINDOW_BUSY } else { LEAST_RTT_WINDOW };
         if now.since(since) < window {
-            (self.least, self.next) = (Some((least, since)), Some(next));
+            self.least = Some((least, since));
+            self.next = Some(next);
         } else {
-            (self.least, self.next) = (Some((next, now)), None);
+            self.least = Some((next, now));
+            self.next = None;
         }
     }
 }
 
-/// Loss is computed over at least this many packets, and smoothed with this weight.
+/// The minimum number of packets in one loss sample.
 const LOSS_PACKETS: u64 = 32;
+/// The inverse of the weight that a new sample has in the smoothed loss.
 const LOSS_WEIGHT: i32 = 4;
 
 /// Measures packet loss from gaps in the packet numbers.
@@ -404,12 +448,12 @@ pub struct LossTracker {
 }
 
 impl LossTracker {
-    pub fn counted(&mut self, expected: u64, received: u64) {
+    pub fn record_received(&mut self, expected: u64, received: u64) {
         self.expected = self.expected.saturating_add(expected);
         self.received = self.received.saturating_add(received);
     }
 
-    pub fn excluded(&mut self, packets: u64) {
+    pub fn exclude_from_loss(&mut self, packets: u64) {
         self.expected = self.expected.saturating_sub(packets);
     }
 
@@ -417,6 +461,7 @@ impl LossTracker {
         if self.expected < LOSS_PACKETS {
             return;
         }
+
         let share = |count: u64| {
             let share = u128::from(count) * 65_536 / u128::from(self.expected);
             i32::try_from(share.min(2 * 65_536)).unwrap_or(0)
@@ -424,10 +469,11 @@ impl LossTracker {
         let sample = 65_536 - share(self.received);
         let before = self.loss.unwrap_or(0);
         self.loss = Some(before - before / LOSS_WEIGHT + sample / LOSS_WEIGHT);
-        (self.expected, self.received) = (0, 0);
+        self.expected = 0;
+        self.received = 0;
     }
 
-    /// Lost packets of 65,536; None before enough packets were counted.
+    /// Returns how many of 65,536 packets are lost, or `None` until enough packets have been counted.
     pub fn loss(&self) -> Option<u32> {
         self.loss.map(|loss| u32::try_from(loss).unwrap_or(0))
     }

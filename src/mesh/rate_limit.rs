@@ -12,13 +12,15 @@ const TOTAL: Rate = Rate { burst: 512, per_second: 256 };
 const PER_NEIGHBOUR: Rate = Rate { burst: 256, per_second: 128 };
 /// Rate limit for messages from one source through one neighbour.
 const PER_SOURCE: Rate = Rate { burst: 8, per_second: 2 };
+/// The maximum number of sources that have a token bucket at the same time.
 pub(super) const SOURCES_MAX: usize = 1_024;
 
+/// The parameters of a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rate {
-    /// Allowed at once after a pause.
+    /// The capacity of the bucket: how many events are allowed at once after an idle period.
     pub burst: u32,
-    /// Allowed per second after that.
+    /// The number of tokens that are added to the bucket per second.
     pub per_second: u32,
 }
 
@@ -34,6 +36,7 @@ impl TokenBucket {
         Self { rate, tokens: rate.burst, counted_at: now }
     }
 
+    /// Takes a token. Returns `false` if the bucket is empty.
     pub fn take(&mut self, now: Moment) -> bool {
         self.fill(now);
         let Some(rest) = self.tokens.checked_sub(1) else { return false };
@@ -56,6 +59,7 @@ impl TokenBucket {
     }
 }
 
+/// A separate token bucket for each source address.
 pub(super) struct SourceBuckets {
     rate: Rate,
     buckets: BTreeMap<Ipv6Addr, TokenBucket>,
@@ -66,7 +70,8 @@ impl SourceBuckets {
         Self { rate, buckets: BTreeMap::new() }
     }
 
-    /// Takes a token of `source`. Returns false if it has none, or if too many other sources are active.
+    /// Takes a token from the bucket of `source`. Returns `false` if that bucket is empty, or if too many other
+    /// sources are active.
     pub(super) fn take(&mut self, now: Moment, source: Ipv6Addr) -> bool {
         if !self.buckets.contains_key(&source) && self.buckets.len() >= SOURCES_MAX {
             self.buckets.retain(|_, bucket| !bucket.is_full(now));
@@ -87,6 +92,7 @@ impl SourceBuckets {
 /// The rate limit for one kind of message that members send, directly or through a neighbour.
 pub(super) struct SourceRateLimit {
     total: TokenBucket,
+    /// The overall bucket and the per-source buckets of each neighbour.
     neighbours: BTreeMap<Ipv6Addr, (TokenBucket, SourceBuckets)>,
 }
 
@@ -95,7 +101,7 @@ impl SourceRateLimit {
         Self { total: TokenBucket::new(TOTAL, now), neighbours: BTreeMap::new() }
     }
 
-    /// Whether to process a message from `source` that `neighbour` has delivered. The narrowest limit is
+    /// Returns whether to process a message from `source` that `neighbour` has delivered. The narrowest limit is
     /// checked first, so that one source cannot use up the others' share.
     pub(super) fn take(&mut self, now: Moment, neighbour: Ipv6Addr, source: Ipv6Addr) -> bool {
         let (bucket, sources) = self.neighbours.entry(neighbour).or_insert_with(|| {

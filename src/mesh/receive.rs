@@ -42,7 +42,7 @@ impl Mesh {
             PacketAction::Forward { destination, fragments } => {
                 transmit(&mut self.outputs, destination, datagram.to_vec(), fragments);
             }
-            // The result is not a fragment, so the recursion ends here.
+            // A reassembled datagram is never a fragment, so the recursion ends here.
             PacketAction::Whole(mut datagram) => self.receive(now, source, &mut datagram),
             PacketAction::Drop => {}
         }
@@ -60,13 +60,14 @@ impl Mesh {
         self.handle_plane_events(now);
     }
 
+    /// Handles a datagram that is not a data packet: a handshake message, a link frame or an announcement.
     fn receive_control(&mut self, now: Moment, source: Endpoint, datagram: &mut [u8]) {
         if datagram.len() > DATAGRAM_MAX {
             return;
         }
         match Packet::read(datagram) {
             Some(packet @ Packet::Initiation { sender, noise, .. })
-                if self.admits(now, source, &packet) =>
+                if self.admit_initiation(now, source, &packet) =>
             {
                 self.receive_initiation(now, source, sender, noise);
             }
@@ -119,18 +120,23 @@ impl Mesh {
             return self.notify_if_evicted(source, sender, accepted);
         };
         let Some(link) = self.links.get_mut(&peer) else { return };
+
         let hello = accepted.hello;
         if hello.id != *link.id.as_bytes() {
             return;
         }
+
         if link.timestamp.is_some_and(|latest| hello.timestamp <= latest) {
-            return self.call_back(now, peer, source.remote, hello.timestamp);
+            return self.dial_back(now, peer, source.remote, hello.timestamp);
         }
         link.timestamp = Some(hello.timestamp);
         if !self.admits_link(now, peer) {
             return;
         }
-        let Some(session) = self.answer(now, source, sender, accepted) else { return };
+
+        let Some(session) = self.respond_to_initiation(now, source, sender, accepted) else {
+            return;
+        };
         self.indices.insert(session.local_index, SessionIndexOwner::Link(peer));
         let Some(link) = self.links.get_mut(&peer) else { return };
         if let Some((before, _)) = link.sessions.next.replace((session, hello.boot)) {
@@ -163,12 +169,13 @@ impl Mesh {
         if accepted.hello.id != *invitation.as_bytes() {
             return;
         }
-        if let Some(session) = self.answer(now, source, sender, accepted) {
+        if let Some(session) = self.respond_to_initiation(now, source, sender, accepted) {
             self.accept_join(now, invitation, session, source);
         }
     }
 
-    fn answer(
+    /// Sends the response to an initiation, and returns the new session.
+    fn respond_to_initiation(
         &mut self,
         now: Moment,
         source: Endpoint,
@@ -176,9 +183,10 @@ impl Mesh {
         accepted: ResponderState,
     ) -> Option<Session> {
         let index = self.indices.unused(&mut self.random);
-        let seen = (source.remote, self.clock.shows(now));
-        let (keys, message) = accepted.answer(self.boot, Some(seen))?;
+        let seen = (source.remote, self.clock.wall_millis(now));
+        let (keys, message) = accepted.respond(self.boot, Some(seen))?;
         let session = Session::new(&keys, index, sender, false, now)?;
+
         let datagram = write_response(index, sender, &message);
         self.outputs.push_back(MeshOutput::Transmit { destination: source, datagram });
         Some(session)
@@ -194,7 +202,7 @@ impl Mesh {
     ) {
         match self.indices.owner(receiver) {
             Some(SessionIndexOwner::Link(peer)) => {
-                self.link_answered(now, source, peer, sender, receiver, noise);
+                self.receive_link_response(now, source, peer, sender, receiver, noise);
             }
             Some(SessionIndexOwner::Joining) => {
                 let attempt = self
@@ -215,7 +223,8 @@ impl Mesh {
         }
     }
 
-    fn link_answered(
+    /// Handles the response to this machine's link handshake with `peer`.
+    fn receive_link_response(
         &mut self,
         now: Moment,
         source: Endpoint,
@@ -227,6 +236,7 @@ impl Mesh {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let attempt = link.dial.attempt_mut().filter(|attempt| attempt.index == receiver);
         let Some(attempt) = attempt else { return };
+
         let (keys, welcome) = match attempt.initiated.read_response(noise) {
             Some(HandshakeResponse::Accepted { keys, welcome }) => (keys, welcome),
             Some(HandshakeResponse::Evicted { notice }) => {
@@ -236,24 +246,27 @@ impl Mesh {
             None => return,
         };
         let Some(session) = Session::new(&keys, receiver, sender, true, now) else { return };
+
         // The session takes over the index.
         link.dial.stop();
         link.punch.end();
-        link.called_from = None;
+        link.dial_back_source = None;
         link.clock = welcome.clock.map(|clock| (clock, now));
         link.explored = false;
+
         let (restarted, dropped) = link.sessions.install(session, welcome.boot, false);
         self.indices.release(dropped);
-        self.established(now, peer, source, restarted);
+
+        self.on_session_established(now, peer, source, restarted);
         self.ping(now, peer);
         if let Some(observed) = welcome.observed {
-            self.observe(now, peer, observed);
+            self.record_observed_address(now, peer, observed);
         }
         self.reschedule(now, peer);
     }
 
-    /// Handles a session that has proved to work in both directions.
-    fn established(&mut self, now: Moment, peer: Ipv6Addr, source: Endpoint, restarted: bool) {
+    /// Brings the link to `peer` up, or refreshes it, after a session has proved to work in both directions.
+    fn on_session_established(&mut self, now: Moment, peer: Ipv6Addr, source: Endpoint, restarted: bool) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let boot = link.sessions.boot;
         match &mut link.live {
@@ -264,30 +277,35 @@ impl Mesh {
             }
             _ => self.bring_up(now, peer, source),
         }
+
         self.publish_link(peer);
         if boot.is_some_and(|boot| self.peer_restarted(peer, boot)) || restarted {
             self.want_session(now, peer);
         }
     }
 
-    /// Handles the first packet under a session that this machine has answered. If both sides dialled at once
-    /// there are two sessions; both sides then use the one that the higher address began.
-    pub(super) fn promote(&mut self, now: Moment, peer: Ipv6Addr, source: Endpoint) {
+    /// Activates a session that this machine has accepted, after its first packet has arrived. If both sides
+    /// dialled at the same time, there are two sessions. Both sides then use the session that the higher address
+    /// initiated.
+    pub(super) fn activate_next_session(&mut self, now: Moment, peer: Ipv6Addr, source: Endpoint) {
         let own_is_higher = self.own > peer;
-        let crossing = self.settings.link_timeout;
+        let simultaneous_window = self.settings.link_timeout;
         let Some(link) = self.links.get_mut(&peer) else { return };
         let Some((session, boot)) = link.sessions.next.take() else { return };
-        let aside = own_is_higher
+
+        let decrypt_only = own_is_higher
             && link.sessions.current.as_ref().is_some_and(|current| {
-                current.initiator && now.since(current.created_at) < crossing
+                current.initiator && now.since(current.created_at) < simultaneous_window
             });
-        let (restarted, dropped) = link.sessions.install(session, boot, aside);
+        let (restarted, dropped) = link.sessions.install(session, boot, decrypt_only);
+
         link.explored = false;
         link.punch.end();
-        link.called_from = None;
+        link.dial_back_source = None;
         let attempt = link.dial.stop();
         self.indices.release(dropped.into_iter().chain(attempt));
-        self.established(now, peer, source, restarted);
+
+        self.on_session_established(now, peer, source, restarted);
     }
 
     fn receive_transport(
@@ -304,30 +322,35 @@ impl Mesh {
         let is_next = link.sessions.is_next(index);
         let Some(session) = link.sessions.by_index(index) else { return };
         let Some(opened) = session.open(counter, datagram) else { return };
+
         if is_next {
-            self.promote(now, peer, source);
+            self.activate_next_session(now, peer, source);
         }
+
         let Some(link) = self.links.get_mut(&peer) else { return };
         let Some(live) = &mut link.live else { return };
         live.received_at = now;
         live.bytes_received += length;
         live.packets_received += 1;
+
         let frame = Frame::read(opened.frame);
         // The sender reports how many padded pings it has sent, so they do not count for loss.
         let is_padded = length > PADDED_MIN && matches!(frame, Some(Frame::Ping(_)));
-        live.quality.counted(opened.advance, u64::from(!is_padded));
+        live.quality.record_received(opened.advance, u64::from(!is_padded));
         if let Some(Frame::Ping(probe) | Frame::Pong(probe)) = &frame {
             live.record_padded(probe.padded);
             if probe.clock != 0 {
                 link.clock = Some((probe.clock, now));
             }
         }
+
         let current =
             link.sessions.current.as_ref().is_some_and(|session| session.local_index == index);
         if opened.newest && current && live.follow(now, source) {
             link.last_endpoint = Some(source.remote);
             self.publish_link(peer);
         }
+
         if let Some(frame) = frame {
             self.receive_frame(now, peer, &frame);
         }
@@ -340,53 +363,57 @@ impl Mesh {
     fn receive_frame(&mut self, now: Moment, peer: Ipv6Addr, frame: &Frame<'_>) {
         match frame {
             Frame::Ping(probe) => {
-                let wanted = self.keeps(peer);
+                let wanted = self.wants_link(peer);
                 let live = self.links.active(peer);
                 let Some((observed, padded)) = live.map(|live| (live.endpoint.remote, live.padded))
                 else {
                     return;
                 };
+
                 let token = probe.token;
-                let clock = self.clock.shows(now);
+                let clock = self.clock.wall_millis(now);
                 let pong = PingPayload { token, wanted, observed, padded, clock };
                 self.transmit(peer, &Frame::Pong(pong));
                 self.receive_probe(now, peer, probe);
             }
-            Frame::Pong(probe) if self.mtu_answered(now, peer, probe.token) => {
+            Frame::Pong(probe) if self.receive_mtu_pong(now, peer, probe.token) => {
                 self.reschedule(now, peer);
                 self.receive_probe(now, peer, probe);
             }
             Frame::Pong(probe) => {
                 let Some(live) = self.links.active_mut(peer) else { return };
-                live.traffic.proved();
+                live.traffic.record_pong();
                 live.update_from_traffic();
-                if live.traffic.was_long() {
-                    live.mtu.used(now);
+                if live.traffic.take_sent_long() {
+                    live.mtu.record_use(now);
                 }
+
                 match live.quality.on_pong(probe.token, now, &self.settings) {
                     PingResult::Nothing => {}
                     PingResult::CostDiffers => self.advertise_costs(now),
                     PingResult::First => self.own_link_measured(now),
                     PingResult::Changed => self.own_metric_changed(now),
                 }
+
                 self.reschedule(now, peer);
                 self.receive_probe(now, peer, probe);
             }
             Frame::Routed(routed) => self.receive_routed(now, peer, routed),
-            Frame::LinkStateUpdate(states) => self.receive_states(now, peer, states),
-            Frame::LinkStateAck(held) => self.receive_held(now, peer, held),
-            Frame::Close => self.closed(now, peer),
-            Frame::JoinChunk { .. } | Frame::JoinHeld(_) => {}
+            Frame::LinkStateUpdate(states) => self.receive_advertisements(now, peer, states),
+            Frame::LinkStateAck(held) => self.receive_state_acks(now, peer, held),
+            Frame::Close => self.receive_close(now, peer),
+            Frame::JoinChunk { .. } | Frame::JoinAck(_) => {}
         }
     }
 
+    /// Applies the fields that pings and pongs have in common.
     fn receive_probe(&mut self, now: Moment, peer: Ipv6Addr, probe: &PingPayload) {
         if let Some(live) = self.links.active_mut(peer)
-            && std::mem::replace(&mut live.wanted_there, probe.wanted) != probe.wanted
+            && std::mem::replace(&mut live.wanted_by_peer, probe.wanted) != probe.wanted
         {
-            self.schedule.set_by(Timer::Link(peer), now);
+            self.schedule.set_if_earlier(Timer::Link(peer), now);
         }
-        self.observe(now, peer, probe.observed);
+        self.record_observed_address(now, peer, probe.observed);
     }
 
     fn receive_routed(&mut self, now: Moment, peer: Ipv6Addr, routed: &RoutedPayload<'_>) {
@@ -394,6 +421,7 @@ impl Mesh {
         if routed.protocol == PROTOCOL_ECHO && is_last {
             return self.receive_echo(now, routed);
         }
+
         let RoutedPayload { ttl, destination, source, payload, .. } = *routed;
         if destination == self.own {
             match routed.protocol {
@@ -418,9 +446,9 @@ impl Mesh {
         self.outputs.push_back(MeshOutput::Deliver { source, protocol, payload });
     }
 
-    /// Handles a neighbour's closing of the link. If the link is still needed, this machine dials again after
-    /// a pause, which lets the neighbour stop.
-    fn closed(&mut self, now: Moment, peer: Ipv6Addr) {
+    /// Handles a neighbour's close frame. If the link is still needed, this machine dials again after a delay,
+    /// which gives the neighbour time to shut down.
+    fn receive_close(&mut self, now: Moment, peer: Ipv6Addr) {
         self.take_down(now, peer);
         if let Some(link) = self.links.get_mut(&peer) {
             link.dial.postpone(now + self.settings.ping_interval);

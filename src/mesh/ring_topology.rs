@@ -10,16 +10,20 @@ use std::net::Ipv6Addr;
 
 use sha2::{Digest, Sha256};
 
-/// Most failed members that a walk along one ring skips.
+/// The maximum number of members that are selected in one direction of one ring while skipping unreachable
+/// members.
 const WALK_MAX: usize = 8;
 
+/// The order of the members on several hash rings, which determines their neighbours.
 #[derive(Debug, Clone, Default)]
 pub struct RingTopology {
     members: BTreeSet<Ipv6Addr>,
+    /// The position and address of every member on each ring, sorted by position.
     rings: Vec<Vec<(u64, Ipv6Addr)>>,
 }
 
 impl RingTopology {
+    /// Places `members` on `count` rings.
     pub fn new(count: u8, members: impl IntoIterator<Item = Ipv6Addr>) -> Self {
         let rings = (0..count).map(|_| Vec::new()).collect();
         let mut rings = Self { members: BTreeSet::new(), rings };
@@ -27,7 +31,7 @@ impl RingTopology {
         rings
     }
 
-    /// Changes the members on the rings. Members that stay keep their places.
+    /// Replaces the members on the rings. Members that remain keep their positions.
     pub fn hold(&mut self, members: BTreeSet<Ipv6Addr>) {
         if members == self.members {
             return;
@@ -41,18 +45,18 @@ impl RingTopology {
         self.members = members;
     }
 
-    /// The members that `own` keeps links to: in each direction of each ring the first one for which
-    /// `answers` is true, and those before it.
+    /// Returns the members that `own` keeps links to: in each direction of each ring, all members up to and
+    /// including the first for which `is_reachable` returns `true`.
     pub fn neighbours(
         &self,
         own: Ipv6Addr,
-        answers: impl Fn(Ipv6Addr) -> bool,
+        is_reachable: impl Fn(Ipv6Addr) -> bool,
     ) -> BTreeSet<Ipv6Addr> {
         let mut wanted = BTreeSet::new();
         for walk in self.walks(own) {
             for member in walk.take(WALK_MAX) {
                 wanted.insert(member);
-                if answers(member) {
+                if is_reachable(member) {
                     break;
                 }
             }
@@ -60,25 +64,31 @@ impl RingTopology {
         wanted
     }
 
-    /// The failed members that `own` keeps dialling: those between it and the next living member, in each
-    /// direction of each ring.
-    pub fn wards(&self, own: Ipv6Addr, is_alive: impl Fn(Ipv6Addr) -> bool) -> BTreeSet<Ipv6Addr> {
-        let mut wards = BTreeSet::new();
+    /// Returns the failed members that `own` keeps dialling: those between `own` and the next living member, in
+    /// each direction of each ring.
+    pub fn failed_neighbours(
+        &self,
+        own: Ipv6Addr,
+        is_alive: impl Fn(Ipv6Addr) -> bool,
+    ) -> BTreeSet<Ipv6Addr> {
+        let mut failed_neighbours = BTreeSet::new();
         for walk in self.walks(own) {
-            wards.extend(walk.take_while(|member| !is_alive(*member)));
+            failed_neighbours.extend(walk.take_while(|member| !is_alive(*member)));
         }
-        wards
+        failed_neighbours
     }
 
-    /// The members in both directions of every ring, beginning next to `own`.
+    /// Returns an iterator for each direction of each ring, which yields the other members beginning next to
+    /// `own`.
     fn walks(
         &self,
         own: Ipv6Addr,
     ) -> impl Iterator<Item = Box<dyn Iterator<Item = Ipv6Addr> + '_>> {
         (0u8..).zip(&self.rings).flat_map(move |(ring, order)| {
-            let spot = order.partition_point(|entry| *entry < (position(ring, own), own));
-            let after = spot + usize::from(order.get(spot).is_some_and(|entry| entry.1 == own));
-            let (before, after) = (&order[..spot], &order[after..]);
+            let index = order.partition_point(|entry| *entry < (position(ring, own), own));
+            let after = index + usize::from(order.get(index).is_some_and(|entry| entry.1 == own));
+            let before = &order[..index];
+            let after = &order[after..];
             let forward = after.iter().chain(before);
             let backward = before.iter().rev().chain(after.iter().rev());
             [
@@ -89,8 +99,8 @@ impl RingTopology {
     }
 }
 
-/// A member's place on a ring: the first eight bytes, big-endian, of
-/// SHA-256("raptor/1 ring" 0 ring address).
+/// Returns a member's position on a ring: the first eight bytes, big-endian, of SHA-256("raptor/1 ring" 0 ring
+/// address).
 pub fn position(ring: u8, member: Ipv6Addr) -> u64 {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 ring\0");
@@ -154,8 +164,9 @@ mod tests {
             members in members(60), count in 1u8..5, pick in any::<usize>(),
         ) {
             let gone = *members.iter().nth(pick % members.len()).unwrap();
-            let fewer: BTreeSet<_> = members.iter().copied().filter(|m| *m != gone).collect();
-            let (with, without) = (pairs(count, &members), pairs(count, &fewer));
+            let fewer: BTreeSet<_> = members.iter().copied().filter(|member| *member != gone).collect();
+            let with = pairs(count, &members);
+            let without = pairs(count, &fewer);
             let others = |pair: &&(Ipv6Addr, Ipv6Addr)| pair.0 != gone && pair.1 != gone;
             prop_assert!(without.difference(&with).count() <= usize::from(count));
             prop_assert_eq!(with.difference(&without).filter(others).count(), 0);
@@ -189,6 +200,6 @@ mod tests {
         let first = rings.neighbours(own, |_| true);
         let further = rings.neighbours(own, |member| !first.contains(&member));
         assert_eq!(further.len(), 4);
-        assert_eq!(rings.wards(own, |member| !first.contains(&member)), first);
+        assert_eq!(rings.failed_neighbours(own, |member| !first.contains(&member)), first);
     }
 }

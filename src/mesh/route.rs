@@ -1,5 +1,5 @@
-//! This machine's routes: shortest paths over the advertised links, with first hops that do not flap, and
-//! when they are computed again.
+//! Computes this machine's routes as shortest paths over the advertised links. Hysteresis keeps the first hops
+//! from flapping, and a backoff limits how often routes are recomputed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -14,29 +14,36 @@ use crate::link_state::LinkStateDb;
 use crate::metric::Metric;
 use crate::output::MeshOutput;
 
-/// How much cheaper a path must be to replace the current one, in microseconds and as a part of its cost.
+/// How much cheaper a path must be to replace the current path, in microseconds.
 const GAIN_US: u64 = 2_000;
+/// A path must also be cheaper by its cost divided by this number to replace the current path.
 const GAIN_PART: u64 = 8;
-/// How much cheaper a path through others must be to replace the direct link, in microseconds. It costs the
-/// others work, and the direct link usually seems worse only because it is busy.
+/// How much cheaper a path through other members must be to replace the direct link, in microseconds. A detour
+/// costs the other members work, and the direct link usually seems worse only because it is busy.
 const GAIN_OVER_OWN_US: u64 = 5_000;
 
+/// The chosen path to one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
-    /// The neighbour that gets the packets.
+    /// The mesh address of the neighbour that packets are sent to.
     pub first_hop: Ipv6Addr,
+    /// The number of links on the path.
     pub hops: u32,
+    /// The sum of the links' costs, in microseconds.
     pub cost_us: u64,
+    /// The sum of the links' round-trip times, in microseconds.
     pub rtt_us: u64,
 }
 
+/// The route to each reachable member, keyed by its mesh address.
 pub type Routes = BTreeMap<Ipv6Addr, Route>;
 
-/// Computes the routes of `own`. Its `links` count as given. A link between two others counts if both
-/// advertise it, with the worse of their metrics. A destination keeps its first hop from `before` unless the
-/// best path is better by over an eighth and 2 ms (5 ms to leave the direct link, nothing for fewer hops).
-/// The old first hop is kept only if it is closer to the destination than `own`, so members that see the same
-/// links never send a packet back and forth.
+/// Computes the routes of the member `own`, whose own links are `links`. A link between two other members counts
+/// if both advertise it, with the worse of their metrics.
+///
+/// A destination keeps its first hop from `before` unless the best path is better by over an eighth and 2 ms (5 ms
+/// to leave the direct link, nothing for fewer hops). The old first hop is kept only if it is closer to the
+/// destination than `own`, so members that see the same links never send a packet back and forth.
 pub fn compute(
     own: Ipv6Addr,
     links: &BTreeMap<Ipv6Addr, Metric>,
@@ -47,22 +54,27 @@ pub fn compute(
     let Some(start) = graph.index(own) else { return Routes::new() };
     let best = graph.paths(start, u64::MAX);
     let from_hops = paths_from_kept_hops(&graph, &best, links, before);
+
     let mut routes = Routes::new();
-    for (index, (destination, path)) in graph.names().iter().zip(&best).enumerate() {
-        let Some(path) = path.filter(|_| index != start) else { continue };
+    for (index, (destination, path)) in graph.addresses().iter().zip(&best).enumerate() {
+        let Some(path) = *path else { continue };
+        if index == start {
+            continue;
+        }
+
         let kept = before.get(destination).and_then(|old| {
             let rest = from_hops.get(&old.first_hop)?[index]?;
             through(old.first_hop, *links.get(&old.first_hop)?, rest)
                 .filter(|kept| rest.cost_us < path.cost_us && is_kept(kept, &path))
         });
-        let first_hop = graph.name(path.first);
+        let first_hop = graph.address(path.first);
         let ShortestPath { cost_us, rtt_us, hops, .. } = path;
         routes.insert(*destination, kept.unwrap_or(Route { first_hop, hops, cost_us, rtt_us }));
     }
     routes
 }
 
-/// Whether to keep a route although `best` costs less.
+/// Returns whether to keep a route although `best` costs less.
 fn is_kept(kept: &Route, best: &ShortestPath) -> bool {
     // A detour would otherwise outlive its cause: in a fast network no path is ever better by `GAIN_US`.
     if best.hops < kept.hops {
@@ -72,6 +84,7 @@ fn is_kept(kept: &Route, best: &ShortestPath) -> bool {
     kept.cost_us <= best.cost_us + (best.cost_us / GAIN_PART).max(gain_us)
 }
 
+/// Returns the route that takes `link` to `first_hop` and then follows `rest`.
 fn through(first_hop: Ipv6Addr, link: Metric, rest: ShortestPath) -> Option<Route> {
     Some(Route {
         first_hop,
@@ -81,8 +94,8 @@ fn through(first_hop: Ipv6Addr, link: Metric, rest: ShortestPath) -> Option<Rout
     })
 }
 
-/// The paths from each current first hop that is not the best one for some destination, computed only as far
-/// as needed.
+/// Returns the paths from each current first hop that is not the best one for some destination, computed only as
+/// far as needed.
 fn paths_from_kept_hops(
     graph: &Graph,
     best: &[Option<ShortestPath>],
@@ -90,30 +103,32 @@ fn paths_from_kept_hops(
     before: &Routes,
 ) -> BTreeMap<Ipv6Addr, Vec<Option<ShortestPath>>> {
     let mut limits: BTreeMap<Ipv6Addr, u64> = BTreeMap::new();
-    for (destination, path) in graph.names().iter().zip(best) {
+    for (destination, path) in graph.addresses().iter().zip(best) {
         let (Some(path), Some(old)) = (path, before.get(destination)) else { continue };
         let hop = old.first_hop;
-        if hop != graph.name(path.first) && links.contains_key(&hop) {
+        if hop != graph.address(path.first) && links.contains_key(&hop) {
             let limit = limits.entry(hop).or_default();
             *limit = path.cost_us.max(*limit);
         }
     }
+
     limits
         .into_iter()
         .filter_map(|(hop, limit_us)| Some((hop, graph.paths(graph.index(hop)?, limit_us))))
         .collect()
 }
 
+/// The best route to a destination through one particular neighbour.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AlternativeRoute {
+pub(crate) struct AlternativeRoute {
     pub route: Route,
-    /// Whether its first hop is closer to the destination. Otherwise it cannot be used.
+    /// Whether the first hop is closer to the destination than the start is. Otherwise the route cannot be used.
     pub is_nearer: bool,
     /// The members on the path, including the destination.
     pub path: Vec<Ipv6Addr>,
 }
 
-/// The possible routes from `own` to `destination` over each of its `links`, best first.
+/// Returns the best route from `own` to `destination` over each of its `links`, the cheapest first.
 pub(crate) fn alternatives(
     own: Ipv6Addr,
     links: &BTreeMap<Ipv6Addr, Metric>,
@@ -124,6 +139,7 @@ pub(crate) fn alternatives(
     let (Some(start), Some(end)) = (graph.index(own), graph.index(destination)) else {
         return Vec::new();
     };
+
     // A link costs the same in both directions, so one search from the destination serves all first hops.
     let paths = graph.paths(end, u64::MAX);
     let mut found: Vec<AlternativeRoute> = links
@@ -136,21 +152,26 @@ pub(crate) fn alternatives(
             let mut path = vec![*hop];
             while index != end {
                 index = paths[index]?.last;
-                path.push(graph.name(index));
+                path.push(graph.address(index));
             }
             Some(AlternativeRoute { route, is_nearer, path })
         })
         .collect();
-    found.sort_by_key(|way| (way.route.cost_us, way.route.hops, way.route.first_hop));
+
+    found.sort_by_key(|alternative| {
+        (alternative.route.cost_us, alternative.route.hops, alternative.route.first_hop)
+    });
     found
 }
 
+/// This machine's current routes, and the backoff for recomputing them.
 pub(super) struct RouteTable {
     routes: Routes,
-    /// Whether others' links have changed since the last computation.
+    /// Whether the link state has changed since the routes were computed.
     is_stale: bool,
-    /// Earliest time for the next computation caused by others' changes, and the current pause between two.
+    /// The earliest time at which stale routes may be recomputed.
     due: Moment,
+    /// The current delay between two recomputations.
     pause: Duration,
 }
 
@@ -174,10 +195,11 @@ impl RouteTable {
     /// Sets new routes. Returns whether packets to any member take another first hop.
     fn replace(&mut self, routes: Routes) -> bool {
         let is_same = routes.len() == self.routes.len()
-            && routes
-                .iter()
-                .zip(&self.routes)
-                .all(|((one, new), (other, old))| one == other && new.first_hop == old.first_hop);
+            && routes.iter().zip(&self.routes).all(
+                |((new_destination, new), (old_destination, old))| {
+                    new_destination == old_destination && new.first_hop == old.first_hop
+                },
+            );
         self.routes = routes;
         self.is_stale = false;
         !is_same
@@ -190,7 +212,7 @@ impl RouteTable {
 }
 
 impl Mesh {
-    /// The metrics of this machine's links: for each the worse of its two ends, so that both ends use the
+    /// Returns the metrics of this machine's links: for each the worse of its two ends, so that both ends use the
     /// same value.
     pub(super) fn link_metrics(&self) -> BTreeMap<Ipv6Addr, Metric> {
         let mut metrics = BTreeMap::new();
@@ -202,7 +224,7 @@ impl Mesh {
             let metric = match theirs {
                 Some(Some(theirs)) => own.worse(*theirs),
                 // The neighbour has withdrawn the link, so it considers it dead.
-                Some(None) if live.was_named => own.suspected(),
+                Some(None) if live.was_advertised => own.suspected(),
                 _ => own,
             };
             metrics.insert(*peer, metric);
@@ -210,27 +232,30 @@ impl Mesh {
         metrics
     }
 
+    /// Recomputes the routes at once, and publishes them to the data plane if a first hop has changed.
     pub(super) fn refresh_routes(&mut self, now: Moment) {
         let links = self.link_metrics();
         let mut routes = compute(self.own, &links, self.link_state.db(), &self.routes);
         // Another member may advertise a neighbour that this machine does not know yet. There is no route to
         // it.
         routes.retain(|destination, _| self.links.contains_key(destination));
+
         if self.routes.replace(routes) {
             let hops =
                 self.routes.iter().map(|(destination, route)| (*destination, route.first_hop));
             self.plane.set_routes(hops);
             self.outputs.push_back(MeshOutput::RoutesChanged);
         }
+
         if !self.queue.is_empty() {
-            self.release_waiting(now);
+            self.flush_queue(now);
         }
         self.schedule_explore(now);
         self.schedule_discovery(now);
     }
 
-    /// Recomputes the routes after others' links have changed, less often while they keep changing. Returns
-    /// the next due time if it has to wait.
+    /// Recomputes the routes if they are stale, with a backoff while the links keep changing. Returns when to call
+    /// again if the recomputation has to wait.
     pub(super) fn refresh_stale_routes(&mut self, now: Moment) -> Option<Moment> {
         if !self.routes.is_stale {
             return None;
@@ -238,9 +263,12 @@ impl Mesh {
         if now < self.routes.due {
             return Some(self.routes.due);
         }
-        let (least, most) = (self.settings.flood_delay, self.settings.route_pause_max);
-        let calm = now.since(self.routes.due) >= most;
-        self.routes.pause = if calm { least } else { (self.routes.pause * 2).clamp(least, most) };
+
+        let min_pause = self.settings.flood_delay;
+        let max_pause = self.settings.route_pause_max;
+        let is_calm = now.since(self.routes.due) >= max_pause;
+        self.routes.pause =
+            if is_calm { min_pause } else { (self.routes.pause * 2).clamp(min_pause, max_pause) };
         self.routes.due = now + self.routes.pause;
         self.refresh_routes(now);
         None
@@ -249,42 +277,44 @@ impl Mesh {
 
 /// The best path from the start of a search to one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShortestPath {
-    pub cost_us: u64,
-    pub rtt_us: u64,
-    pub hops: u32,
-    /// The first member after the start; on the path to the start itself, the start.
-    pub first: usize,
-    /// The last member before the end; on the path to the start itself, the start.
-    pub last: usize,
+struct ShortestPath {
+    cost_us: u64,
+    rtt_us: u64,
+    hops: u32,
+    /// The index of the first member after the start. The empty path has the index of the start.
+    first: usize,
+    /// The index of the last member before the end. The empty path has the index of the start.
+    last: usize,
 }
 
 /// The usable links as dense arrays. Members are identified by their index in the sorted list of addresses.
 /// For a thousand members a search takes well under a millisecond.
-pub struct Graph {
-    names: Vec<Ipv6Addr>,
+struct Graph {
+    addresses: Vec<Ipv6Addr>,
     /// Where the links of each member begin in `links`, with one extra entry at the end.
     starts: Vec<usize>,
     links: Vec<(usize, Metric)>,
 }
 
 impl Graph {
-    /// The graph as `own` sees it. Its own `links` count as given. A link between two others counts if both
-    /// advertise it, with the worse of their metrics.
-    pub fn new(own: Ipv6Addr, links: &BTreeMap<Ipv6Addr, Metric>, states: &LinkStateDb) -> Self {
-        let mut names: Vec<Ipv6Addr> = states.iter().map(|state| state.origin).collect();
-        names.extend(links.keys().filter(|peer| states.get(**peer).is_none()));
+    /// Builds the graph as the member `own` sees it, whose own links are `links`. A link between two other members
+    /// counts if both advertise it, with the worse of their metrics.
+    fn new(own: Ipv6Addr, links: &BTreeMap<Ipv6Addr, Metric>, states: &LinkStateDb) -> Self {
+        let mut addresses: Vec<Ipv6Addr> = states.iter().map(|state| state.origin).collect();
+        addresses.extend(links.keys().filter(|peer| states.get(**peer).is_none()));
         if states.get(own).is_none() {
-            names.push(own);
+            addresses.push(own);
         }
-        names.sort_unstable();
-        let mut graph = Self { names, starts: Vec::new(), links: Vec::new() };
+        addresses.sort_unstable();
+
+        let mut graph = Self { addresses, starts: Vec::new(), links: Vec::new() };
         let mut pairs = Vec::new();
         if let Some(start) = graph.index(own) {
             pairs.extend(
                 links.iter().filter_map(|(peer, link)| Some((start, graph.index(*peer)?, *link))),
             );
         }
+
         for state in states.iter().filter(|state| state.origin != own) {
             let Some(one) = graph.index(state.origin) else { continue };
             // Take each pair once, from its lower end.
@@ -299,13 +329,14 @@ impl Graph {
                 }
             }
         }
+
         graph.connect(&pairs);
         graph
     }
 
-    /// Stores the pairs by member, in both directions.
+    /// Builds the adjacency arrays from a list of links, adding each link in both directions.
     fn connect(&mut self, pairs: &[(usize, usize, Metric)]) {
-        let mut starts = vec![0; self.names.len() + 1];
+        let mut starts = vec![0; self.addresses.len() + 1];
         for (one, other, _) in pairs {
             starts[one + 1] += 1;
             starts[other + 1] += 1;
@@ -313,6 +344,7 @@ impl Graph {
         for index in 1..starts.len() {
             starts[index] += starts[index - 1];
         }
+
         let mut next = starts.clone();
         self.links = vec![(0, Metric::from_bits(0)); pairs.len() * 2];
         for &(one, other, link) in pairs {
@@ -324,32 +356,34 @@ impl Graph {
         self.starts = starts;
     }
 
-    pub fn index(&self, name: Ipv6Addr) -> Option<usize> {
-        self.names.binary_search(&name).ok()
+    fn index(&self, address: Ipv6Addr) -> Option<usize> {
+        self.addresses.binary_search(&address).ok()
     }
 
-    pub fn name(&self, index: usize) -> Ipv6Addr {
-        self.names[index]
+    fn address(&self, index: usize) -> Ipv6Addr {
+        self.addresses[index]
     }
 
-    pub fn names(&self) -> &[Ipv6Addr] {
-        &self.names
+    fn addresses(&self) -> &[Ipv6Addr] {
+        &self.addresses
     }
 
-    /// Dijkstra from `start` over paths that cost less than `limit_us`. On a tie the path with fewer hops
-    /// wins, then the one with the lower first member.
-    pub fn paths(&self, start: usize, limit_us: u64) -> Vec<Option<ShortestPath>> {
-        let mut paths: Vec<Option<ShortestPath>> = vec![None; self.names.len()];
-        let mut done = vec![false; self.names.len()];
+    /// Returns the shortest path from `start` to each member (Dijkstra), or `None` where no path costs less than
+    /// `limit_us`. On a tie the path with fewer hops wins, then the path with the lower first member.
+    fn paths(&self, start: usize, limit_us: u64) -> Vec<Option<ShortestPath>> {
+        let mut paths: Vec<Option<ShortestPath>> = vec![None; self.addresses.len()];
+        let mut done = vec![false; self.addresses.len()];
         let rank = |path: &ShortestPath| (path.cost_us, path.hops, path.first);
         let origin = ShortestPath { cost_us: 0, rtt_us: 0, hops: 0, first: start, last: start };
         paths[start] = Some(origin);
         let mut queue = BinaryHeap::from([Reverse((rank(&origin), start))]);
+
         while let Some(Reverse((_, index))) = queue.pop() {
             let Some(path) = paths[index] else { continue };
             if std::mem::replace(&mut done[index], true) {
                 continue;
             }
+
             for &(next, link) in &self.links[self.starts[index]..self.starts[index + 1]] {
                 let longer = ShortestPath {
                     cost_us: path.cost_us + u64::from(link.cost_us()),

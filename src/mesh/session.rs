@@ -1,5 +1,5 @@
-//! The session that a link's handshake creates: counters, encryption in place, the replay window, and the
-//! random index by which packets name it.
+//! The session that a link's handshake creates: its counters, in-place encryption, the replay window, and the
+//! random index that identifies the session in packets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ pub const REKEY_AFTER_PACKETS: u64 = 1 << 60;
 
 const LABEL: &[u8] = b"raptor/1 control";
 
+/// The keys that authenticate data packets on a link, one for each direction.
 pub struct HopKeys {
     pub sender: Arc<HopSigner>,
     pub receiver: Arc<HopVerifier>,
@@ -37,16 +38,17 @@ pub struct Session {
     window: ReplayWindow,
 }
 
+/// The plaintext of a transport packet, and how its counter compares with earlier packets.
 pub struct DecryptedFrame<'a> {
     pub frame: &'a [u8],
-    /// Whether it has the highest counter so far.
+    /// Whether the packet has the highest counter so far.
     pub newest: bool,
-    /// How far its counter is above the highest one before; 0 for a late packet.
+    /// How far the packet's counter is above the previous highest counter, or 0 for a late packet.
     pub advance: u64,
 }
 
 impl Session {
-    /// Creates a session from the handshake's keys. Returns None only if the cipher refuses a key of its own
+    /// Creates a session from the handshake's keys. Returns `None` only if the cipher rejects a key of the correct
     /// length.
     pub fn new(
         keys: &DirectionKeys,
@@ -75,7 +77,7 @@ impl Session {
         self.counter >= REKEY_AFTER_PACKETS || self.hop.sender.needs_rekey()
     }
 
-    /// Encrypts `frame` into a datagram. Returns None once the counter is used up.
+    /// Encrypts `frame` into a datagram. Returns `None` once the counter is used up.
     pub fn seal(&mut self, frame: &Frame<'_>) -> Option<Vec<u8>> {
         self.seal_padded(frame, 0)
     }
@@ -89,11 +91,13 @@ impl Session {
             return None;
         }
         self.counter += 1;
+
         let header = transport_header(self.remote_index, counter);
         let mut datagram = Vec::with_capacity(256);
         datagram.extend_from_slice(&header);
         frame.write(&mut datagram);
         datagram.resize(datagram.len().max(length.saturating_sub(TAG_LENGTH)), 0);
+
         let sealed = self.sending.seal_in_place_separate_tag(
             nonce(counter),
             aead::Aad::from(header),
@@ -103,21 +107,24 @@ impl Session {
         Some(datagram)
     }
 
-    /// Authenticates and decrypts a transport packet in place. Returns None for a forged or repeated packet.
+    /// Authenticates and decrypts a transport packet in place. Returns `None` for a forged or repeated packet.
     pub fn open<'a>(&mut self, counter: u64, datagram: &'a mut [u8]) -> Option<DecryptedFrame<'a>> {
         if datagram.len() < TRANSPORT_HEADER_LENGTH + TAG_LENGTH || !self.window.is_fresh(counter) {
             return None;
         }
+
         let (header, sealed) = datagram.split_at_mut(TRANSPORT_HEADER_LENGTH);
         let frame =
             self.receiving.open_in_place(nonce(counter), aead::Aad::from(header), sealed).ok()?;
-        let (newest, advance) = (self.window.is_newest(counter), self.window.advance(counter));
+
+        let newest = self.window.is_newest(counter);
+        let advance = self.window.advance(counter);
         self.window.accept(counter);
         Some(DecryptedFrame { frame, newest, advance })
     }
 }
 
-/// Length of the window (RFC 6479 uses the same ring of blocks).
+/// The number of recent counters that the replay window covers. RFC 6479 uses the same ring of blocks.
 pub const WINDOW_LENGTH: u64 = BLOCK_BITS * (BLOCK_COUNT - 1);
 
 const BLOCK_BITS: u64 = 64;
@@ -140,13 +147,13 @@ impl Default for ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Whether `counter` is new and not too old. Changes nothing: call this before authenticating the packet,
-    /// and [`ReplayWindow::accept`] after.
+    /// Returns whether `counter` is new and not too old, without recording it. Call this before authenticating the
+    /// packet, and [`ReplayWindow::accept`] afterwards.
     pub fn is_fresh(&self, counter: u64) -> bool {
         if counter >= self.next {
             return counter != u64::MAX;
         }
-        let (block, bit) = Self::place(counter);
+        let (block, bit) = Self::locate(counter);
         self.next - counter <= WINDOW_LENGTH && self.blocks[block] & bit == 0
     }
 
@@ -155,6 +162,7 @@ impl ReplayWindow {
         if !self.is_fresh(counter) {
             return false;
         }
+
         if counter >= self.next {
             let newest = counter / BLOCK_BITS;
             let oldest_known = self.next.checked_sub(1).map_or(0, |last| last / BLOCK_BITS + 1);
@@ -165,7 +173,8 @@ impl ReplayWindow {
             }
             self.next = counter + 1;
         }
-        let (block, bit) = Self::place(counter);
+
+        let (block, bit) = Self::locate(counter);
         self.blocks[block] |= bit;
         true
     }
@@ -174,12 +183,14 @@ impl ReplayWindow {
         counter >= self.next
     }
 
-    /// How far `counter` is above the highest accepted one: 1 for the next in order, 0 for a late one.
+    /// Returns how far `counter` is above the highest accepted counter: 1 for the next packet in order, 0 for a
+    /// late packet.
     pub fn advance(&self, counter: u64) -> u64 {
         counter.saturating_add(1).saturating_sub(self.next)
     }
 
-    fn place(counter: u64) -> (usize, u64) {
+    /// Returns the index of the block that tracks `counter`, and the mask of its bit.
+    fn locate(counter: u64) -> (usize, u64) {
         (Self::slot(counter / BLOCK_BITS), 1 << (counter % BLOCK_BITS))
     }
 
@@ -189,6 +200,7 @@ impl ReplayWindow {
     }
 }
 
+/// The session indices in use, each with its owner. Packets carry an index to identify their session.
 pub(super) struct SessionIndices<Owner>(BTreeMap<u32, Owner>);
 
 impl<Owner> Default for SessionIndices<Owner> {
@@ -198,6 +210,7 @@ impl<Owner> Default for SessionIndices<Owner> {
 }
 
 impl<Owner: Copy + PartialEq> SessionIndices<Owner> {
+    /// Draws a random index that is not in use. The index is not reserved until it is inserted.
     pub(super) fn unused(&self, random: &mut impl Rng) -> u32 {
         loop {
             let index = random.next_u32();
@@ -221,8 +234,8 @@ impl<Owner: Copy + PartialEq> SessionIndices<Owner> {
         }
     }
 
-    pub(super) fn release_all(&mut self, gone: Owner) {
-        self.0.retain(|_, owner| *owner != gone);
+    pub(super) fn release_all(&mut self, released: Owner) {
+        self.0.retain(|_, owner| *owner != released);
     }
 
     #[cfg(test)]
@@ -255,20 +268,20 @@ mod tests {
     #[test]
     fn altered_and_repeated_session_packets_are_rejected() {
         let (mut one, mut two) = pair();
-        let datagram = one.seal(&Frame::JoinHeld(5)).unwrap();
+        let datagram = one.seal(&Frame::JoinAck(5)).unwrap();
         let Some(Packet::Transport { receiver, counter }) = Packet::read(&datagram) else {
             panic!("not a transport packet");
         };
         assert_eq!((receiver, counter), (20, 0));
         for index in 0..datagram.len() {
-            let mut bent = datagram.clone();
-            bent[index] ^= 0x80;
-            assert!(two.open(counter, &mut bent).is_none(), "byte {index}");
+            let mut altered = datagram.clone();
+            altered[index] ^= 0x80;
+            assert!(two.open(counter, &mut altered).is_none(), "byte {index}");
         }
         let mut copy = datagram.clone();
         assert_eq!(
             Frame::read(two.open(counter, &mut copy).unwrap().frame),
-            Some(Frame::JoinHeld(5))
+            Some(Frame::JoinAck(5))
         );
         assert!(two.open(counter, &mut datagram.clone()).is_none());
     }

@@ -1,4 +1,4 @@
-//! All times and counts of the mesh.
+//! The intervals, timeouts and limits of the mesh.
 
 use std::time::Duration;
 
@@ -11,53 +11,58 @@ use crate::path_mtu::MTU_MAX;
 /// internet; tests use shorter times.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MeshSettings {
-    /// Number of rings. Each gives a member two neighbours.
+    /// The number of hash rings. Each ring gives a member two neighbours.
     pub rings: u8,
-    /// A neighbour gets a ping after this much silence.
+    /// How long a link may be idle before the neighbour is pinged.
     pub ping_interval: Duration,
-    /// The shortest time until an unanswered ping is repeated.
+    /// The shortest delay before a ping without a pong is repeated.
     pub ping_retry: Duration,
-    /// While packets are sent, the last proof that they arrive may be at most this old.
+    /// How often a link is pinged while packets are sent over it, to prove that they still arrive.
     pub proof_interval: Duration,
-    /// A link is closed after this much silence.
+    /// How long a link may go without receiving a packet before it is closed.
     pub link_timeout: Duration,
-    /// Time to wait for an endpoint to answer before the next one is tried too.
+    /// How long to wait for a handshake response from one endpoint before the next endpoint is dialled too.
     pub candidate_interval: Duration,
-    /// Time to wait after the last endpoint before the attempt has failed.
+    /// How long to wait for a handshake response after the last endpoint, before the dial attempt fails.
     pub answer_timeout: Duration,
-    /// Pause after the first failed attempt. It doubles with each further one.
+    /// The delay after the first failed dial attempt. The delay doubles with each further failure.
     pub backoff_min: Duration,
+    /// The longest delay between two dial attempts.
     pub backoff_max: Duration,
     /// How long changes of the link state are collected before they are sent.
     pub flood_delay: Duration,
-    /// The same when a link is gone or much worse.
+    /// Replaces [`Self::flood_delay`] when a link has gone down or become much worse.
     pub alarm_delay: Duration,
-    /// The same for a new link to a member that was already reachable: more changes will follow, and the
-    /// first measurement.
+    /// Replaces [`Self::flood_delay`] for a new link to a member that was already reachable. The longer delay lets
+    /// the advertisement include further changes and the link's first measurement.
     pub detour_delay: Duration,
     /// Longest pause between two route computations. While link state keeps changing, the pause doubles from
     /// [`MeshSettings::flood_delay`] up to this.
     pub route_pause_max: Duration,
-    /// Unconfirmed link state is sent again after this time.
+    /// How long to wait for an acknowledgement before an advertisement is sent again.
     pub flood_retry: Duration,
-    /// Own link state is signed again after this time even if nothing has changed.
+    /// How often this machine advertises its links even if nothing has changed.
     pub advertise_interval: Duration,
     /// A link that neither side needs is closed after this time, or up to a third later.
     pub linger: Duration,
-    /// An unanswered end-to-end handshake is repeated after this time. The time doubles with each repetition.
+    /// The delay before an end-to-end handshake without a response is repeated. The delay doubles with each
+    /// repetition.
     pub session_retry: Duration,
-    /// A session key is replaced after this time.
+    /// The age at which a session's keys are replaced.
     pub rekey_after: Duration,
-    /// A session key is refused after this time.
+    /// The age at which a session's keys may no longer be used.
     pub reject_after: Duration,
     /// Longest time a packet is queued while a link is being established.
     pub queue_timeout: Duration,
-    /// While living members are unreachable, another one of them is dialled at this interval.
+    /// How often another unreachable member is dialled, as long as some living members are unreachable.
     pub explore_interval: Duration,
+    /// How long a member keeps the session of an incoming join request at most.
     pub join_timeout: Duration,
-    /// The longest IP packets sent to neighbours, including headers.
+    /// The upper limit for the length of IP packets to neighbours, in bytes and including headers.
     pub mtu: usize,
+    /// The ciphers that this machine offers for data packets.
     pub suites: Suites,
+    /// This machine's link mode, which decides whom it dials and from whom it accepts links.
     pub link_mode: LinkMode,
 }
 

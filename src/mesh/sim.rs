@@ -1,7 +1,5 @@
-//! A simulated network of many meshes, driven by a seed, in one thread and without real time: loss, delay,
-//! broken connections, and machines that move, stop and return.
-//!
-//! Its NAT routers can be chained.
+//! A deterministic simulation of a network of many meshes, in one thread and without real time. It models loss,
+//! delay, broken connections, NAT routers (which can be chained), and machines that move, stop and return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -41,28 +39,31 @@ pub struct NetworkSimulation {
     pub delay: Duration,
     /// Longest random addition to the delay. Above zero, datagrams can overtake each other.
     pub noise: Duration,
-    /// The longest datagram between two machines. Longer ones are dropped without an error.
+    /// The length of the longest datagram for each pair of sender and receiver. Longer datagrams are dropped
+    /// without an error.
     pub longest: BTreeMap<(usize, usize), usize>,
-    /// Additional one-way delay between two machines, caused by a queue.
+    /// The additional delay that a queue causes, for each pair of sender and receiver.
     pub queues: BTreeMap<(usize, usize), Duration>,
-    /// Lengths of the lost data packets.
-    pub lost_carried: Vec<usize>,
+    /// The length of each data packet that was lost.
+    pub lost_data_packets: Vec<usize>,
     /// Whether all machines are in one network, where all of them receive announcements.
     pub is_one_network: bool,
-    /// All datagrams sent, if they are recorded.
+    /// All datagrams sent since recording began. Set this to `Some` to start recording.
     pub capture: Option<Vec<SentDatagram>>,
     pub sent_count: u64,
     pub routers: NatRouters,
     pub settings: MeshSettings,
-    /// Pairs (sender, receiver) without a connection.
+    /// The pairs of sender and receiver between which all datagrams are dropped.
     cut: BTreeSet<(usize, usize)>,
-    /// When to call each machine's mesh next, by machine and in order of time.
+    /// When to call each machine's mesh next, indexed by machine.
     timers: Vec<Option<Moment>>,
+    /// The same timers as in `timers`, ordered by time.
     order: BTreeSet<(Moment, usize)>,
-    /// The first endpoint of each machine, for faster lookups.
-    places: BTreeMap<SocketAddr, usize>,
-    flying: BTreeMap<(Moment, u64), SentDatagram>,
-    flown: u64,
+    /// The index of the machine that initially had each endpoint, for faster lookups.
+    initial_endpoints: BTreeMap<SocketAddr, usize>,
+    /// The datagrams in transit, keyed by arrival time and a sequence number.
+    in_transit: BTreeMap<(Moment, u64), SentDatagram>,
+    transit_count: u64,
     random: StdRng,
     starts: u16,
 }
@@ -72,7 +73,7 @@ pub fn seconds(count: u64) -> Duration {
 }
 
 impl NetworkSimulation {
-    /// `count` machines that know each other and are stopped.
+    /// Creates `count` stopped machines.
     pub fn new(count: usize, seed: u8) -> Self {
         let machines: Vec<SimulatedMachine> = (0..count)
             .map(|index| SimulatedMachine {
@@ -88,22 +89,22 @@ impl NetworkSimulation {
             now: Moment::START,
             timers: vec![None; count],
             order: BTreeSet::new(),
-            places: machines.iter().map(|machine| machine.endpoint).zip(0..).collect(),
+            initial_endpoints: machines.iter().map(|machine| machine.endpoint).zip(0..).collect(),
             machines,
             loss_percent: 0,
             delay: Duration::from_millis(1),
             noise: Duration::ZERO,
             longest: BTreeMap::new(),
             queues: BTreeMap::new(),
-            lost_carried: Vec::new(),
+            lost_data_packets: Vec::new(),
             is_one_network: false,
             capture: None,
             sent_count: 0,
             routers: NatRouters::default(),
             settings: MeshSettings::default(),
             cut: BTreeSet::new(),
-            flying: BTreeMap::new(),
-            flown: 0,
+            in_transit: BTreeMap::new(),
+            transit_count: 0,
             random: StdRng::from_seed([seed; 32]),
             starts: 0,
         }
@@ -111,7 +112,9 @@ impl NetworkSimulation {
 
     pub fn running(count: usize, seed: u8) -> Self {
         let mut sim = Self::new(count, seed);
-        (0..count).for_each(|index| sim.start(index));
+        for index in 0..count {
+            sim.start(index);
+        }
         sim
     }
 
@@ -141,7 +144,9 @@ impl NetworkSimulation {
             MeshSettings { link_mode: self.machines[index].link_mode, ..self.settings.clone() };
         let mesh = Mesh::new(key(index), cluster(0), settings, seed, self.now, wall);
         self.machines[index].mesh = Some(mesh);
-        let (now, endpoint) = (self.now, self.machines[index].endpoint);
+
+        let now = self.now;
+        let endpoint = self.machines[index].endpoint;
         let parent = self.machines[index].parent.map(|parent| self.machines[parent].id);
         self.with(index, |mesh| {
             mesh.set_local_endpoints(now, vec![endpoint]);
@@ -149,7 +154,7 @@ impl NetworkSimulation {
         });
     }
 
-    /// All machines as peers; `alive` decides the status of each.
+    /// Returns all machines as peers. `alive` decides the status of each.
     pub fn peers(&self, alive: impl Fn(usize) -> bool) -> Vec<Peer> {
         let peer = |(index, machine): (usize, &SimulatedMachine)| Peer {
             id: machine.id,
@@ -169,7 +174,10 @@ impl NetworkSimulation {
     pub fn with<T>(&mut self, index: usize, call: impl FnOnce(&mut Mesh) -> T) -> T {
         let mesh = self.machines[index].mesh.as_mut().unwrap();
         let result = call(mesh);
-        let (mut transmitted, mut announced, mut others) = (Vec::new(), Vec::new(), Vec::new());
+
+        let mut transmitted = Vec::new();
+        let mut announced = Vec::new();
+        let mut others = Vec::new();
         while let Some(output) = mesh.poll_output() {
             match output {
                 MeshOutput::Transmit { destination, datagram } => {
@@ -180,19 +188,21 @@ impl NetworkSimulation {
                 other => others.push(other),
             }
         }
+
         let timer = mesh.poll_timeout();
         self.set_timer(index, timer);
         self.machines[index].outputs.extend(others);
+
         let source = self.machines[index].endpoint;
         for (destination, datagram) in transmitted {
             self.post(SentDatagram { source, destination, datagram });
         }
         if self.is_one_network {
             let everybody: Vec<_> = self.machines.iter().map(|machine| machine.endpoint).collect();
-            for (destination, datagram) in announced.iter().flat_map(|datagram| {
-                everybody.iter().map(move |destination| (*destination, datagram.clone()))
-            }) {
-                self.post(SentDatagram { source, destination, datagram });
+            for datagram in &announced {
+                for &destination in &everybody {
+                    self.post(SentDatagram { source, destination, datagram: datagram.clone() });
+                }
             }
         }
         result
@@ -202,7 +212,9 @@ impl NetworkSimulation {
         if let Some(before) = std::mem::replace(&mut self.timers[index], timer) {
             self.order.remove(&(before, index));
         }
-        self.order.extend(timer.map(|timer| (timer, index)));
+        if let Some(timer) = timer {
+            self.order.insert((timer, index));
+        }
     }
 
     pub fn post(&mut self, sent: SentDatagram) {
@@ -210,47 +222,55 @@ impl NetworkSimulation {
         if let Some(capture) = &mut self.capture {
             capture.push(sent.clone());
         }
+
         if self.random.next_u32() % 100 < self.loss_percent {
-            if sent.datagram[1] == crate::data_plane::KIND_CARRIED {
-                self.lost_carried.push(sent.datagram.len());
+            if sent.datagram[1] == crate::data_plane::KIND_DATA {
+                self.lost_data_packets.push(sent.datagram.len());
             }
             return;
         }
+
         let Some(sent) = self.routers.carry(sent) else { return };
-        if self.of_pair(&self.longest, &sent).is_some_and(|most| sent.datagram.len() > most) {
+        if self
+            .value_for_pair(&self.longest, &sent)
+            .is_some_and(|limit| sent.datagram.len() > limit)
+        {
             return;
         }
+
         let share = f64::from(self.random.next_u32() % 100);
         let jitter = self.delay.mul_f64(share / 1_000.0) + self.noise.mul_f64(share / 100.0);
-        let queue = self.of_pair(&self.queues, &sent).unwrap_or_default();
-        self.flown += 1;
-        self.flying.insert((self.now + self.delay + jitter + queue, self.flown), sent);
+        let queue = self.value_for_pair(&self.queues, &sent).unwrap_or_default();
+        self.transit_count += 1;
+        self.in_transit.insert((self.now + self.delay + jitter + queue, self.transit_count), sent);
     }
 
-    pub fn cut(&mut self, one: usize, other: usize) {
-        self.cut_one_way(one, other);
-        self.cut_one_way(other, one);
+    pub fn cut(&mut self, first: usize, second: usize) {
+        self.cut_one_way(first, second);
+        self.cut_one_way(second, first);
     }
 
     pub fn cut_one_way(&mut self, from: usize, to: usize) {
         self.cut.insert((from, to));
     }
 
-    pub fn mend(&mut self, one: usize, other: usize) {
-        self.cut.remove(&(one, other));
-        self.cut.remove(&(other, one));
+    pub fn mend(&mut self, first: usize, second: usize) {
+        self.cut.remove(&(first, second));
+        self.cut.remove(&(second, first));
     }
 
-    /// Running machines that are connected only in these pairs.
+    /// Starts `count` machines that can reach each other directly only in these pairs, and runs until all have
+    /// routes.
     pub fn joined(count: usize, seed: u8, pairs: &[(usize, usize)]) -> Self {
         let mut sim = Self::running(count, seed);
-        for one in 0..count {
-            for other in one + 1..count {
-                if !pairs.contains(&(one, other)) {
-                    sim.cut(one, other);
+        for first in 0..count {
+            for second in first + 1..count {
+                if !pairs.contains(&(first, second)) {
+                    sim.cut(first, second);
                 }
             }
         }
+
         let all: Vec<usize> = (0..count).collect();
         sim.run_until(seconds(60), |sim| sim.is_connected(&all));
         sim
@@ -280,8 +300,9 @@ impl NetworkSimulation {
         {
             self.set_timer(index, None);
         }
+
         let timer = self.order.first().copied();
-        let arrival = self.flying.keys().next().copied();
+        let arrival = self.in_transit.keys().next().copied();
         match (timer, arrival) {
             (Some((time, index)), arrival)
                 if time < end && arrival.is_none_or(|arrival| time <= arrival.0) =>
@@ -293,7 +314,7 @@ impl NetworkSimulation {
             }
             (_, Some(arrival)) if arrival.0 < end => {
                 self.now = self.now.max(arrival.0);
-                let sent = self.flying.remove(&arrival).unwrap();
+                let sent = self.in_transit.remove(&arrival).unwrap();
                 self.arrive(sent);
                 true
             }
@@ -302,25 +323,26 @@ impl NetworkSimulation {
     }
 
     /// Looks up the value for the sender and receiver of a datagram.
-    fn of_pair<T: Copy>(
+    fn value_for_pair<T: Copy>(
         &self,
         known: &BTreeMap<(usize, usize), T>,
         sent: &SentDatagram,
     ) -> Option<T> {
-        let is_known = !known.is_empty();
-        let ends = is_known.then(|| Some((self.at(sent.source)?, self.at(sent.destination)?)))?;
-        known.get(&ends?).copied()
+        if known.is_empty() {
+            return None;
+        }
+        known.get(&(self.machine_at(sent.source)?, self.machine_at(sent.destination)?)).copied()
     }
 
-    fn at(&self, endpoint: SocketAddr) -> Option<usize> {
+    fn machine_at(&self, endpoint: SocketAddr) -> Option<usize> {
         let is_there = |index: &usize| self.machines[*index].endpoint == endpoint;
-        let hint = self.places.get(&endpoint).copied().filter(is_there);
+        let hint = self.initial_endpoints.get(&endpoint).copied().filter(is_there);
         hint.or_else(|| (0..self.machines.len()).find(is_there))
     }
 
     fn arrive(&mut self, mut sent: SentDatagram) {
-        let Some(to) = self.at(sent.destination) else { return };
-        let from = self.at(sent.source).unwrap_or(usize::MAX);
+        let Some(to) = self.machine_at(sent.destination) else { return };
+        let from = self.machine_at(sent.source).unwrap_or(usize::MAX);
         if self.cut.contains(&(from, to)) || self.machines[to].mesh.is_none() {
             return;
         }
@@ -332,7 +354,7 @@ impl NetworkSimulation {
         self.machines[index].mesh.as_ref().unwrap()
     }
 
-    /// The first hop and the number of hops from one machine to another.
+    /// Returns the first hop and the number of hops from one machine to another.
     pub fn route(&self, from: usize, to: usize) -> Option<(usize, u32)> {
         let report = self.mesh(from).report();
         let route = report.route(self.machines[to].id)?;
@@ -358,8 +380,8 @@ impl NetworkSimulation {
     }
 }
 
-/// The four classic types of NAT. They differ in who can answer through a mapping, and whether all
-/// destinations share one.
+/// The four classic types of NAT. They differ in who can respond through a mapping, and in whether all
+/// destinations share one mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SimulatedNatKind {
     Full,
@@ -381,8 +403,8 @@ struct NatRouter {
 
 impl NatRouter {
     fn outward(&mut self, source: SocketAddr, destination: SocketAddr) -> SocketAddr {
-        let own = (self.kind == SimulatedNatKind::Symmetric).then_some(destination);
-        let port = *self.mappings.entry((source, own)).or_insert_with(|| {
+        let peer = if self.kind == SimulatedNatKind::Symmetric { Some(destination) } else { None };
+        let port = *self.mappings.entry((source, peer)).or_insert_with(|| {
             // A sequence that neighbours cannot predict.
             self.next_port = self.next_port.wrapping_mul(25_173).wrapping_add(13_849) | 1_024;
             self.next_port
@@ -402,7 +424,7 @@ impl NatRouter {
                     SimulatedNatKind::PortRestricted | SimulatedNatKind::Symmetric => *to == source,
                 }
         });
-        passes.then_some(*inner)
+        if passes { Some(*inner) } else { None }
     }
 }
 
@@ -410,7 +432,7 @@ impl NatRouter {
 #[derive(Default)]
 pub struct NatRouters {
     routers: Vec<NatRouter>,
-    homes: BTreeMap<SocketAddr, usize>,
+    router_of: BTreeMap<SocketAddr, usize>,
 }
 
 impl NatRouters {
@@ -418,13 +440,14 @@ impl NatRouters {
     pub fn add(&mut self, kind: SimulatedNatKind, outer: &str, behind: Option<usize>) -> usize {
         let outer = outer.parse().unwrap();
         let next_port = u16::try_from(self.routers.len()).unwrap();
-        let (mappings, contacted) = (BTreeMap::new(), BTreeSet::new());
+        let mappings = BTreeMap::new();
+        let contacted = BTreeSet::new();
         self.routers.push(NatRouter { kind, outer, behind, next_port, mappings, contacted });
         self.routers.len() - 1
     }
 
     pub fn put(&mut self, endpoint: SocketAddr, router: usize) {
-        self.homes.insert(endpoint, router);
+        self.router_of.insert(endpoint, router);
     }
 
     /// Deletes all mappings of a router, as a restart does.
@@ -433,10 +456,10 @@ impl NatRouters {
         self.routers[router].contacted.clear();
     }
 
-    /// Translates a datagram on its way to the internal endpoint. Returns None if a filter drops it or the
+    /// Translates a datagram on its way to the internal endpoint. Returns `None` if a filter drops it or the
     /// address is not reachable.
     pub fn carry(&mut self, mut sent: SentDatagram) -> Option<SentDatagram> {
-        let mut network = self.homes.get(&sent.source).copied();
+        let mut network = self.router_of.get(&sent.source).copied();
         let mut came_from = None;
         loop {
             let ip = sent.destination.ip();
@@ -453,7 +476,7 @@ impl NatRouters {
                 came_from = None;
                 continue;
             }
-            if self.homes.get(&sent.destination).copied() == network {
+            if self.router_of.get(&sent.destination).copied() == network {
                 return Some(sent);
             }
             let index = network?;

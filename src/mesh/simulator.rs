@@ -1,7 +1,8 @@
-//! The network that a rule for choosing neighbours gives a number of hosts. `docs/ring.md` explains the
-//! rules and the figures.
+//! Simulates the network that results from a rule for choosing neighbours, and computes statistics about it.
+//! `docs/ring.md` explains the rules and the figures.
 //!
-//! All chance comes from the seed through [`Dice`], so that a seed means the same on every computer.
+//! All randomness comes from the scenario's seed through a built-in generator, so that a seed gives the same
+//! result on every host.
 
 mod graph;
 
@@ -15,34 +16,39 @@ use crate::ring_topology::{RingTopology, position};
 use crate::settings::MeshSettings;
 use crate::simulator::graph::{Graph, float};
 
-/// Most hosts and hubs together. The work grows with the square of it.
+/// The maximum number of hosts and hubs together. The work grows with the square of the number.
 pub const NODES_MAX: usize = 2_000;
-pub const K_MAX: u8 = 10;
+/// The highest value of [`Scenario::k`].
+pub(crate) const K_MAX: u8 = 10;
 
 const P_DEFAULT: f64 = 0.8;
 const SEED_DEFAULT: u64 = 1;
 
-/// So many hosts and so many hubs die, one at a time, for [`Statistics::links_changed_by_one_death`].
+/// How many hosts, and how many hubs, are killed one at a time to estimate
+/// [`Statistics::links_changed_by_one_death`].
 const DEATHS_TRIED: usize = 20;
 
 const MASS_FAILURE_PERCENT: usize = 30;
 const MASS_FAILURE_TRIALS: usize = 100;
 
+/// The rule by which simulated hosts choose their neighbours.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rule {
-    /// The neighbours on k rings, as members choose them.
+    /// Each host links to its neighbours on k hash rings, as real members do.
     #[default]
     Raptor,
-    /// The k nearest on each side of one ring.
+    /// Each host links to the k nearest hosts on each side of a single ring.
     Ring,
-    /// The ring, and for each host with probability p one link to a random other (Watts-Newman).
+    /// Like [`Rule::Ring`], but each host also links to a random other host with probability p (Watts-Newman).
     SmallWorld,
 }
 
 impl Rule {
+    /// All rules, beginning with the default.
     pub const ALL: [Self; 3] = [Self::Raptor, Self::Ring, Self::SmallWorld];
 
+    /// Returns the name of the rule as it is written in a scenario.
     pub fn name(self) -> &'static str {
         match self {
             Self::Raptor => "raptor",
@@ -52,66 +58,96 @@ impl Rule {
     }
 }
 
+/// The parameters of a simulated network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
+    /// The number of ordinary hosts, which are named `h1`, `h2` and so on.
     pub hosts: usize,
-    /// Machines with a public address. If there are any, the hosts are behind routers that let nothing in.
+    /// The number of machines with a public address. If there are any, the hosts are behind routers that accept no
+    /// incoming links.
     #[serde(default)]
     pub hubs: usize,
+    /// The rule by which neighbours are chosen.
     #[serde(default)]
     pub rule: Rule,
+    /// The number of rings, or of neighbours on each side of a single ring. `None` selects the rule's default.
     pub k: Option<u8>,
+    /// The probability that a host has a random link, for [`Rule::SmallWorld`] only. `None` means 0.8.
     pub p: Option<f64>,
-    /// For a fair comparison: the number of links that the network should have. This replaces `k` and `p`.
-    /// [`Rule::Raptor`] gets the number of rings that comes closest.
+    /// The number of links that the network should have, for a fair comparison of rules. This overrides `k` and
+    /// `p`. [`Rule::Raptor`] gets the number of rings that comes closest.
     pub links: Option<usize>,
+    /// The seed for all random choices. `None` means 1.
     pub seed: Option<u64>,
-    /// These leave one after the other, and the links are made anew.
+    /// The names of hosts or hubs that leave one after the other. The links are chosen again after each removal.
     #[serde(default)]
     pub remove: Vec<String>,
-    /// Then so many random ones die at once, and nothing is repaired.
+    /// The number of random nodes that die at once after the removals. Their links are not replaced.
     #[serde(default)]
     pub kill: usize,
 }
 
+/// The reason why a [`Scenario`] cannot be simulated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScenarioError {
+    /// There are more than [`NODES_MAX`] hosts and hubs.
     #[error("at most {NODES_MAX} hosts and hubs together can be simulated")]
     TooMany,
+    /// `k` is zero or too large.
     #[error("k must be between 1 and {K_MAX}")]
     InvalidK,
+    /// `p` is not a probability.
     #[error("p must be between 0 and 1")]
     InvalidP,
+    /// `p` is set, but the rule has no random links.
     #[error("only the rule small-world has a p")]
     UnusedP,
+    /// A name in [`Scenario::remove`] belongs to no host or hub.
     #[error("there is no {0:?} to remove; the names are h1, h2, ... and hub1, hub2, ...")]
     UnknownName(String),
+    /// A name appears twice in [`Scenario::remove`].
     #[error("{0} is removed twice")]
     RemovedTwice(String),
+    /// More nodes are to be killed than remain after the removals.
     #[error("{kill} cannot be killed: there are only {left}")]
-    TooFewToKill { kill: usize, left: usize },
+    TooFewToKill {
+        /// The number of nodes to kill.
+        kill: usize,
+        /// The number of nodes that remain after the removals.
+        left: usize,
+    },
 }
 
+/// The network that a [`Scenario`] results in, with its statistics.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Simulation {
+    /// The rule by which neighbours were chosen.
     pub rule: Rule,
+    /// The effective value of [`Scenario::k`].
     pub k: u8,
+    /// The effective value of [`Scenario::p`], or `None` for a rule without random links.
     pub p: Option<f64>,
+    /// The effective value of [`Scenario::seed`].
     pub seed: u64,
-    /// In the order of ring 0, without the removed ones.
+    /// The hosts and hubs that were not removed, in the order of ring 0.
     pub hosts: Vec<Host>,
-    /// Indices into `hosts`; also the links of the dead.
+    /// The links as pairs of indices into `hosts`, including the links of dead hosts.
     pub links: Vec<[usize; 2]>,
+    /// How the last removal changed the links, or `None` if no host was removed.
     pub last_removal: Option<Removal>,
-    /// Of the survivors.
+    /// The statistics of the network among the surviving hosts.
     pub statistics: Statistics,
 }
 
+/// A host or a hub in a simulated network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Host {
+    /// The generated name, such as `h1` or `hub1`.
     pub name: String,
+    /// Whether the node has a public address.
     pub is_hub: bool,
+    /// Whether the node was among those killed by [`Scenario::kill`].
     pub is_dead: bool,
     #[serde(skip)]
     address: Ipv6Addr,
@@ -119,55 +155,84 @@ pub struct Host {
     position: u64,
 }
 
+/// The changes to the links that the removal of one host caused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Removal {
+    /// The name of the removed host.
     pub name: String,
-    /// With its own links.
+    /// The links that disappeared, including the removed host's own links, as pairs of names.
     pub lost: Vec<[String; 2]>,
+    /// The links that were created, as pairs of names.
     pub made: Vec<[String; 2]>,
 }
 
-/// Hops are counted once for each pair that has a path; all are 0 if none has.
+/// Measurements of a simulated network. Hop counts consider each connected pair of nodes once, and are all 0 if no
+/// pair is connected.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Statistics {
+    /// The number of surviving hosts and hubs.
     pub nodes: usize,
+    /// The number of links between surviving nodes.
     pub edges: usize,
-    /// Edges that the plain ring does not have.
+    /// The number of links that a plain ring would not have.
     pub extra_edges: usize,
-    /// Edges between two hosts behind routers, which the rule asks for and the routers would block.
+    /// The number of links between two hosts behind routers, which the rule asks for and the routers would block.
     pub blocked_edges: usize,
+    /// The mean number of links per node.
     pub degree_average: f64,
+    /// The highest number of links of any node.
     pub degree_max: usize,
+    /// The distance between the closest pair of nodes, in hops.
     pub hops_min: usize,
+    /// The distance between the most distant pair of nodes, in hops.
     pub hops_max: usize,
+    /// The mean distance between two nodes, in hops.
     pub hops_average: f64,
+    /// The median distance between two nodes, in hops.
     pub hops_median: f64,
+    /// The most frequent distance between two nodes, in hops.
     pub hops_mode: usize,
+    /// The number of pairs at each distance, the shortest distance first.
     pub distribution: Vec<HopCount>,
+    /// The number of connected components.
     pub pieces: usize,
-    /// The mean, besides the dead one's own.
+    /// The mean number of links that change when one node dies, not counting that node's own links.
     pub links_changed_by_one_death: f64,
+    /// How well the network survives when many nodes die at once.
     pub mass_failure: MassFailure,
     /// The second-smallest eigenvalue of the normalised Laplacian.
     pub spectral_gap: f64,
 }
 
+/// One bar in a histogram of the distances between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct HopCount {
+    /// The length of the shortest path, in links.
     pub hops: usize,
+    /// The number of pairs of nodes at that distance.
     pub pairs: usize,
 }
 
-/// In each of `trials` trials `dead` nodes die at once. `connected` of them leave one piece.
+/// The outcome of repeated trials in which 30 % of the nodes die at once.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct MassFailure {
+    /// The number of nodes that die in each trial.
     pub dead: usize,
+    /// The number of trials, each with a different random set of dead nodes.
     pub trials: usize,
+    /// The number of trials in which the survivors remained connected.
     pub connected: usize,
+    /// The mean number of connected components after a trial.
     pub pieces_average: f64,
 }
 
-/// May take a second: an async caller runs it on another thread.
+/// Builds the network that `scenario` describes, and measures it. This may take a second, so async callers should
+/// run it on another thread.
+///
+/// # Errors
+///
+/// Fails if a parameter is out of range, if a name to remove is unknown or repeated, or if too few nodes remain to
+/// kill.
 pub fn simulate(scenario: &Scenario) -> Result<Simulation, ScenarioError> {
     let network = Network::new(scenario)?;
     let Network { rule, k, p, seed, .. } = network;
@@ -180,17 +245,19 @@ pub fn simulate(scenario: &Scenario) -> Result<Simulation, ScenarioError> {
         present.remove(place.map_err(|_| ScenarioError::RemovedTwice(name.clone()))?);
         removed = Some(host);
     }
+
     if scenario.kill > present.len() {
         return Err(ScenarioError::TooFewToKill { kill: scenario.kill, left: present.len() });
     }
+
     let links = network.links(&present);
     let last_removal = removed.map(|host| network.removal(host, &present, &links));
 
-    let mut dice = Dice(seed);
-    let is_dead = dice.choose(scenario.kill, present.len());
+    let mut random = SplitMix(seed);
+    let is_dead = random.choose(scenario.kill, present.len());
     let place = |host| present.partition_point(|other| *other < host);
     let links: Vec<[usize; 2]> = links.iter().map(|link| link.map(place)).collect();
-    let statistics = network.statistics(&present, &links, &is_dead, &mut dice);
+    let statistics = network.statistics(&present, &links, &is_dead, &mut random);
     let hosts = present.iter().zip(is_dead);
     let hosts = hosts.map(|(host, is_dead)| Host { is_dead, ..network.hosts[*host].clone() });
     Ok(Simulation { rule, k, p, seed, hosts: hosts.collect(), links, last_removal, statistics })
@@ -206,12 +273,12 @@ struct Network {
     seed: u64,
     budget: Option<LinkBudget>,
     has_routers: bool,
-    /// In the order of ring 0, with the removed ones.
+    /// All hosts and hubs in the order of ring 0, including those that the scenario removes.
     hosts: Vec<Host>,
     indices: BTreeMap<Ipv6Addr, usize>,
 }
 
-/// So many links for so many nodes.
+/// The number of links that a network of a given size should have.
 #[derive(Debug, Clone, Copy)]
 struct LinkBudget {
     links: usize,
@@ -235,7 +302,8 @@ impl LinkBudget {
         u8::try_from(k).unwrap_or(K_MAX).clamp(1, K_MAX)
     }
 
-    /// The random links of a node in the small world, rounded up to a hundredth.
+    /// Returns the probability of a random link that uses up the budget in a small world, rounded up to a
+    /// hundredth.
     fn p(self) -> f64 {
         let random = self.links.saturating_sub(self.nodes * usize::from(self.k(Rule::SmallWorld)));
         mean((100 * random).div_ceil(self.nodes), 100)
@@ -252,13 +320,16 @@ impl Network {
         if scenario.hosts.saturating_add(scenario.hubs) > NODES_MAX {
             return Err(ScenarioError::TooMany);
         }
-        let (rule, seed) = (scenario.rule, scenario.seed.unwrap_or(SEED_DEFAULT));
+
+        let rule = scenario.rule;
+        let seed = scenario.seed.unwrap_or(SEED_DEFAULT);
         let k_default = if rule == Rule::Raptor { MeshSettings::default().rings } else { 1 };
         let budget = LinkBudget::of(scenario);
         let k = budget.map(|budget| budget.k(rule)).or(scenario.k).unwrap_or(k_default);
         if !(1..=K_MAX).contains(&k) {
             return Err(ScenarioError::InvalidK);
         }
+
         let p = match (rule, scenario.p) {
             (Rule::SmallWorld, Some(p)) if !(0.0..=1.0).contains(&p) => {
                 return Err(ScenarioError::InvalidP);
@@ -267,6 +338,7 @@ impl Network {
             (_, Some(_)) => return Err(ScenarioError::UnusedP),
             (_, None) => None,
         };
+
         let mut hosts = Vec::new();
         for (prefix, count, is_hub) in [("h", scenario.hosts, false), ("hub", scenario.hubs, true)]
         {
@@ -279,6 +351,7 @@ impl Network {
                 hosts.push(Host { name, is_hub, is_dead: false, address, position });
             }
         }
+
         hosts.sort_by_key(|host| (host.position, host.address));
         let indices = hosts.iter().map(|host| host.address).zip(0..).collect();
         Ok(Self { rule, k, p, seed, budget, has_routers: scenario.hubs > 0, hosts, indices })
@@ -288,30 +361,31 @@ impl Network {
         !self.has_routers || self.hosts[host].is_hub
     }
 
-    /// As in `neighbour_selection`: a hub has the link mode `full`, and a host behind a router `outbound`.
+    /// Places the hosts that accept links on the rings. As in `neighbour_selection`, a hub has the link mode
+    /// `full`, and a host behind a router has the mode `outbound`.
     fn rings(&self, present: &[usize]) -> RingTopology {
         let full = present.iter().filter(|host| self.accepts_links(**host));
         RingTopology::new(self.k, full.map(|host| self.hosts[*host].address))
     }
 
-    /// The links that raptor chooses for `host` while `dead` does not answer.
+    /// Returns the links that raptor chooses for `host` while `dead` is unreachable.
     fn choose(&self, rings: &RingTopology, host: usize, dead: Option<usize>) -> Links {
-        let answers = |address| Some(self.indices[&address]) != dead;
-        let neighbours = rings.neighbours(self.hosts[host].address, answers);
+        let is_reachable = |address| Some(self.indices[&address]) != dead;
+        let neighbours = rings.neighbours(self.hosts[host].address, is_reachable);
         neighbours.iter().map(|address| link(host, self.indices[address])).collect()
     }
 
-    /// The links that the rule gives the hosts in `present`, which is sorted.
+    /// Returns the links that the rule gives the hosts in `present`, which is sorted.
     fn links(&self, present: &[usize]) -> Links {
         if self.rule == Rule::Raptor {
             let rings = self.rings(present);
             return present.iter().flat_map(|host| self.choose(&rings, *host, None)).collect();
         }
-        // The dice depend on who is there, so each change throws all of them anew.
-        let there = present.iter().map(|host| self.hosts[*host].position);
-        let mut dice = Dice(there.fold(self.seed, u64::wrapping_add));
+        // The seed depends on which hosts are present, so every change draws all random links again.
+        let positions = present.iter().map(|host| self.hosts[*host].position);
+        let mut random = SplitMix(positions.fold(self.seed, u64::wrapping_add));
         if let Some(budget) = self.budget {
-            return self.exact_links(present, budget.links_for(present.len()), &mut dice);
+            return self.exact_links(present, budget.links_for(present.len()), &mut random);
         }
 
         let mut links = Vec::new();
@@ -319,25 +393,26 @@ impl Network {
             for step in 1..=usize::from(self.k) {
                 links.push(link(*host, present[(place + step) % present.len()]));
             }
-            if self.p.is_some_and(|p| dice.fraction() < p) {
-                links.push(link(*host, present[dice.below(present.len())]));
+            if self.p.is_some_and(|p| random.fraction() < p) {
+                links.push(link(*host, present[random.below(present.len())]));
             }
         }
         links.into_iter().filter(|[a, b]| a != b).collect()
     }
 
-    /// `count` links of a ring or a small world: those to the nearest neighbours first, and then random ones.
-    fn exact_links(&self, present: &[usize], count: usize, dice: &mut Dice) -> Links {
+    /// Returns exactly `count` links of a ring or a small world: first those to the nearest neighbours, then
+    /// random links.
+    fn exact_links(&self, present: &[usize], count: usize, random: &mut SplitMix) -> Links {
         let mut links = Links::new();
         let mut round = 1;
         while links.len() < count {
             for (place, host) in present.iter().enumerate() {
                 let other = match self.p {
                     Some(p) if p > 0.0 && round > usize::from(self.k) => {
-                        if dice.fraction() >= p {
+                        if random.fraction() >= p {
                             continue;
                         }
-                        dice.below(present.len())
+                        random.below(present.len())
                     }
                     _ => (place + round) % present.len(),
                 };
@@ -362,20 +437,22 @@ impl Network {
         }
     }
 
-    /// `links` and `is_dead` count in places of `present`.
+    /// Measures the network among the survivors. `links` and `is_dead` use indices into `present`.
     fn statistics(
         &self,
         present: &[usize],
         links: &[[usize; 2]],
         is_dead: &[bool],
-        dice: &mut Dice,
+        random: &mut SplitMix,
     ) -> Statistics {
         let living: Vec<usize> = (0..present.len()).filter(|place| !is_dead[*place]).collect();
         let links: Vec<_> = links.iter().filter(|[a, b]| !is_dead[*a] && !is_dead[*b]).collect();
+
         let reach = if self.rule == Rule::Raptor { 1 } else { usize::from(self.k) };
         let extra = links.iter().filter(|[a, b]| (b - a).min(present.len() + a - b) > reach);
         let blocked =
             links.iter().filter(|link| !link.iter().any(|end| self.accepts_links(present[*end])));
+
         let node = |place| living.partition_point(|other| *other < place);
         let graph = Graph::new(living.len(), links.iter().map(|link| link.map(node)));
         let distribution = graph.distribution();
@@ -383,6 +460,7 @@ impl Network {
         let hops: usize = distribution.iter().map(|count| count.hops * count.pairs).sum();
         let middle = [pairs.saturating_sub(1) / 2, pairs / 2];
         let mode = distribution.iter().rev().max_by_key(|count| count.pairs);
+
         let survivors: Vec<usize> = living.iter().map(|place| present[*place]).collect();
         Statistics {
             nodes: living.len(),
@@ -396,33 +474,36 @@ impl Network {
             hops_average: mean(hops, pairs),
             hops_median: mean(middle.iter().map(|rank| hops_at(&distribution, *rank)).sum(), 2),
             hops_mode: mode.map_or(0, |count| count.hops),
-            pieces: graph.pieces(vec![false; living.len()]),
+            pieces: graph.component_count(vec![false; living.len()]),
             links_changed_by_one_death: self.links_changed_by_one_death(&survivors),
-            mass_failure: mass_failure(&graph, living.len(), dice),
+            mass_failure: mass_failure(&graph, living.len(), random),
             spectral_gap: graph.spectral_gap(),
             distribution,
         }
     }
 
-    /// Hubs and hosts are sampled apart: a few hubs may account for all changes.
+    /// Estimates how many other links change when one node dies. Hubs and hosts are sampled separately, because a
+    /// few hubs may account for all changes.
     fn links_changed_by_one_death(&self, present: &[usize]) -> f64 {
         let before = self.links(present);
-        let rings = (self.rule == Rule::Raptor).then(|| self.rings(present));
+        let rings = if self.rule == Rule::Raptor { Some(self.rings(present)) } else { None };
         let (hubs, hosts): (Vec<usize>, Vec<usize>) =
             present.iter().partition(|host| self.hosts[**host].is_hub);
+
         let mut average = 0.0;
         for kind in [hubs, hosts] {
             let tried = &kind[..kind.len().min(DEATHS_TRIED)];
             let mut total = 0;
             for dead in tried {
                 let changes: Links = if let Some(rings) = &rings {
-                    // Only its neighbours choose anew, and they keep the links that they have.
+                    // Only the dead host's neighbours choose again, and they keep their other links.
                     let ends = before.iter().filter(|link| link.contains(dead)).flatten();
                     let neighbours = ends.filter(|end| *end != dead);
                     let chosen = neighbours.flat_map(|host| self.choose(rings, *host, Some(*dead)));
                     chosen.filter(|link| !before.contains(link)).collect()
                 } else {
-                    let rest: Vec<_> = present.iter().copied().filter(|it| it != dead).collect();
+                    let rest: Vec<_> =
+                        present.iter().copied().filter(|host| host != dead).collect();
                     &before ^ &self.links(&rest)
                 };
                 total += changes.iter().filter(|link| !link.contains(dead)).count();
@@ -437,14 +518,16 @@ fn link(a: usize, b: usize) -> [usize; 2] {
     [a.min(b), a.max(b)]
 }
 
-fn mass_failure(graph: &Graph, nodes: usize, dice: &mut Dice) -> MassFailure {
-    let (dead, trials) = (nodes * MASS_FAILURE_PERCENT / 100, MASS_FAILURE_TRIALS);
-    let pieces: Vec<usize> = (0..trials).map(|_| graph.pieces(dice.choose(dead, nodes))).collect();
+fn mass_failure(graph: &Graph, nodes: usize, random: &mut SplitMix) -> MassFailure {
+    let dead = nodes * MASS_FAILURE_PERCENT / 100;
+    let trials = MASS_FAILURE_TRIALS;
+    let pieces: Vec<usize> =
+        (0..trials).map(|_| graph.component_count(random.choose(dead, nodes))).collect();
     let connected = pieces.iter().filter(|count| **count == 1).count();
     MassFailure { dead, trials, connected, pieces_average: mean(pieces.iter().sum(), trials) }
 }
 
-/// The hops of the pair at `rank`, if all pairs are sorted by them.
+/// Returns the distance of the pair at index `rank` when all pairs are sorted by distance.
 fn hops_at(distribution: &[HopCount], mut rank: usize) -> usize {
     for count in distribution {
         if rank < count.pairs {
@@ -459,12 +542,13 @@ fn mean(sum: usize, count: usize) -> f64 {
     float(sum) / float(count.max(1))
 }
 
-/// SplitMix64. The generators of `rand` may change with its version and with the platform.
-pub(crate) struct Dice(pub(crate) u64);
+/// A SplitMix64 random number generator. The generators of `rand` may change with its version and with the
+/// platform.
+pub(crate) struct SplitMix(pub(crate) u64);
 
-impl Dice {
-    /// The upper half of the next number.
-    fn throw(&mut self) -> u32 {
+impl SplitMix {
+    /// Returns the upper half of the next 64-bit number.
+    fn next_u32(&mut self) -> u32 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -472,15 +556,15 @@ impl Dice {
     }
 
     pub(crate) fn below(&mut self, limit: usize) -> usize {
-        self.throw() as usize % limit
+        self.next_u32() as usize % limit
     }
 
-    /// At least 0, and less than 1.
+    /// Returns a random number in 0.0..1.0.
     fn fraction(&mut self) -> f64 {
-        f64::from(self.throw()) / (f64::from(u32::MAX) + 1.0)
+        f64::from(self.next_u32()) / (f64::from(u32::MAX) + 1.0)
     }
 
-    /// Marks `count` of `total` places (Floyd's sampling).
+    /// Chooses `count` of `total` indices at random (Floyd's sampling). Returns a flag for each index.
     fn choose(&mut self, count: usize, total: usize) -> Vec<bool> {
         let mut is_chosen = vec![false; total];
         for last in total - count..total {

@@ -30,7 +30,7 @@ pub(crate) struct Slowdown {
 }
 
 impl Slowdown {
-    /// Returns a number from 1 to 8.
+    /// Returns the current factor for timeouts, from 1 to 8.
     pub(crate) fn factor(&self, now: Moment) -> u32 {
         1 + self.excess.saturating_sub(multiples(now.since(self.raised_at), DECAY_INTERVAL))
     }
@@ -70,7 +70,7 @@ impl LagMeter {
         }
     }
 
-    /// Returns a number from 1, for a punctual event loop, to 8.
+    /// Returns the current factor for timeouts, from 1 for a punctual event loop to 8.
     pub fn factor(&self, now: Moment) -> u32 {
         self.slowdown.factor(now)
     }

@@ -1,7 +1,7 @@
 //! The UDP socket of the mesh. It handles many datagrams in one system call and never blocks.
 //!
-//! Uses generic receive offload (GRO) and segmentation offload (GSO) through `quinn-udp`, which works without
-//! them if the kernel has neither.
+//! The socket uses generic receive offload (GRO) and generic segmentation offload (GSO) through `quinn-udp`, which
+//! also works if the kernel has neither.
 
 pub mod data_socket;
 #[cfg_attr(target_os = "linux", path = "socket/linux.rs")]
@@ -23,14 +23,14 @@ use tokio::io::unix::AsyncFd;
 use crate::output::Endpoint;
 use crate::socket::data_socket::{DataSocket, DataSocketCounters, source_of};
 
-/// Buffers for one receive call, each large enough for a whole GRO batch. Memory is only used once a batch
-/// fills it.
+/// The number of buffers for one receive call. Each is large enough for a whole GRO batch, and uses memory only
+/// once a batch fills it.
 const RECEIVE_BUFFERS: usize = 8;
 
 /// A GRO batch is at most one IP packet long.
 const RECEIVE_BUFFER_BYTES: usize = 65_536;
 
-/// Size of the send queue: a burst of about 700 full datagrams.
+/// The capacity of the send queue in bytes: a burst of about 700 full datagrams.
 const BACKLOG_BYTES_MAX: usize = 1 << 20;
 
 /// Requested buffer size for each direction. The kernel may grant less.
@@ -39,29 +39,50 @@ const KERNEL_BUFFER_BYTES: usize = 2 << 20;
 /// If the kernel's buffer is full, sending is tried again after this time.
 const RETRY_AFTER: Duration = Duration::from_millis(1);
 
+/// The reason why the mesh's UDP socket could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
+    /// Another socket is already bound to the port.
     #[error("UDP port {} is in use (address {address})", address.port())]
-    AddressInUse { address: SocketAddr },
+    AddressInUse {
+        /// The address that was to be bound.
+        address: SocketAddr,
+    },
+    /// No interface of this machine has the IP address.
     #[error("this machine has no address {}", address.ip())]
-    NotOurs { address: SocketAddr },
+    NotOurs {
+        /// The address that was to be bound.
+        address: SocketAddr,
+    },
+    /// The process lacks the permission to bind the port.
     #[error("this user is not allowed to listen on UDP port {}", address.port())]
-    Forbidden { address: SocketAddr },
+    Forbidden {
+        /// The address that was to be bound.
+        address: SocketAddr,
+    },
+    /// Creating, binding or configuring the socket failed for another reason.
     #[error("cannot listen on UDP address {address}")]
     Other {
+        /// The address that was to be bound.
         address: SocketAddr,
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
 }
 
+/// Counters of the datagrams on the mesh's socket since it was bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SocketCounters {
+    /// The number of datagrams received.
     pub received: u64,
+    /// The number of datagrams that the kernel accepted for sending.
     pub sent: u64,
-    /// Not sent because the queue was full or the socket does not support the address family.
+    /// The number of datagrams not sent because the queue was full or the socket does not support the address
+    /// family.
     pub dropped: u64,
-    /// Not sent because the kernel refused them: there is no route, or they are too long for the interface.
+    /// The number of datagrams that the kernel rejected, because there is no route or they are too long for the
+    /// interface.
     pub refused: u64,
 }
 
@@ -69,17 +90,18 @@ pub struct SocketCounters {
 enum Family {
     V4,
     V6,
-    /// IPv6, with IPv4 as mapped addresses (`::ffff:a.b.c.d`).
+    /// A dual-stack IPv6 socket, which handles IPv4 as mapped addresses (`::ffff:a.b.c.d`).
     Both,
 }
 
+/// The socket, wrapped according to who receives from it.
 #[derive(Debug)]
 enum SocketReader {
-    /// The agent's loop. The runtime wakes it only for arriving datagrams: waiting for buffer space too would
-    /// wake it for every datagram that leaves the kernel.
+    /// The agent's event loop receives. The runtime wakes the loop only for arriving datagrams: waiting for buffer
+    /// space too would wake it for every datagram that leaves the kernel.
     Loop(AsyncFd<std::net::UdpSocket>),
-    /// The data plane's threads. The runtime does not watch the socket, because every datagram would also
-    /// wake the agent's loop.
+    /// The data plane's threads receive. The runtime does not watch the socket, because every datagram would also
+    /// wake the agent's event loop.
     Threads(std::net::UdpSocket),
 }
 
@@ -105,32 +127,38 @@ pub struct MeshSocket {
 }
 
 impl MeshSocket {
-    /// Binds to `listen`, or to any free port of all addresses. `[::]` includes all IPv4 addresses, and on a
-    /// machine without IPv6 it means only those. Needs a tokio runtime.
+    /// Binds to `listen`, or to any free port of all addresses if `listen` is `None`. `[::]` includes all IPv4
+    /// addresses, and on a machine without IPv6 it means only those. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the port is in use or privileged, if this machine does not have the address, or if the socket
+    /// cannot be set up.
     pub fn bind(listen: Option<SocketAddr>) -> Result<Self, SocketError> {
         let address = listen.unwrap_or(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 0));
         let (socket, family) = match open(address) {
             Err(error) => match without_ipv6(address, &error) {
-                Some(address) => open(address).map_err(|error| refusal(address, error))?,
-                None => return Err(refusal(address, error)),
+                Some(address) => open(address).map_err(|error| bind_error(address, error))?,
+                None => return Err(bind_error(address, error)),
             },
             Ok(opened) => opened,
         };
-        Self::wrap(socket, family).map_err(|error| refusal(address, error))
+        Self::wrap(socket, family).map_err(|error| bind_error(address, error))
     }
 
     fn wrap(socket: Socket, family: Family) -> io::Result<Self> {
-        // The kernel limits the size. If it refuses, the default stays.
+        // The kernel limits the size. If it rejects the request, the default size stays.
         let _ = socket.set_recv_buffer_size(KERNEL_BUFFER_BYTES);
         let _ = socket.set_send_buffer_size(KERNEL_BUFFER_BYTES);
         // Announcements need broadcast.
         let _ = socket.set_broadcast(true);
         socket.set_nonblocking(true)?;
+
         let io = std::net::UdpSocket::from(socket);
         let sending = DatagramSender::new(&io)?;
         Ok(Self {
             sending,
-            io: SocketReader::Loop(watched(io)?),
+            io: SocketReader::Loop(register_with_runtime(io)?),
             family,
             backlog: Backlog::new(BACKLOG_BYTES_MAX),
             buffers: vec![0; RECEIVE_BUFFERS * RECEIVE_BUFFER_BYTES],
@@ -139,7 +167,11 @@ impl MeshSocket {
         })
     }
 
-    /// The bound address, with the port that the system chose.
+    /// Returns the bound address, including a port that the operating system chose.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `getsockname` fails.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         match &self.io {
             SocketReader::Loop(io) => io.get_ref().local_addr(),
@@ -147,8 +179,12 @@ impl MeshSocket {
         }
     }
 
-    /// Hands receiving over to the data plane's threads and returns a socket for them. From then on `self`
-    /// only sends. After an error the socket still receives.
+    /// Hands receiving over to the data plane's threads, and returns a socket for them. From then on `self` only
+    /// sends.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file descriptor cannot be duplicated or configured. `self` then still receives.
     pub fn leave_receiving(&mut self) -> io::Result<DataSocket> {
         let io = self.io.as_fd().try_clone_to_owned()?.into();
         let data = DataSocket::new(io, self.family, Arc::clone(&self.data_counters))?;
@@ -157,19 +193,24 @@ impl MeshSocket {
         Ok(data)
     }
 
-    /// The current counts, including the traffic of the data plane.
+    /// Returns the current counts, including the traffic of the data plane.
     pub fn counters(&self) -> SocketCounters {
-        let (own, others) = (self.counters, self.data_counters.counters());
+        let own = self.counters;
+        let data_plane = self.data_counters.counters();
         SocketCounters {
-            received: own.received + others.received,
-            sent: own.sent + others.sent,
-            dropped: own.dropped + others.dropped,
-            refused: own.refused + others.refused,
+            received: own.received + data_plane.received,
+            sent: own.sent + data_plane.sent,
+            dropped: own.dropped + data_plane.dropped,
+            refused: own.refused + data_plane.refused,
         }
     }
 
     /// Waits until there is something to [`receive`](Self::receive), or until [`flush`](Self::flush) can send
-    /// queued datagrams. Call both afterwards. It is safe to cancel. After an error the socket is unusable.
+    /// queued datagrams. Call both afterwards. This method is cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the runtime can no longer watch the socket. The socket is then unusable.
     pub async fn ready(&self) -> io::Result<()> {
         let arrival = async {
             match &self.io {
@@ -178,20 +219,26 @@ impl MeshSocket {
                 SocketReader::Threads(_) => std::future::pending().await,
             }
         };
+
         if self.backlog.is_empty() {
             return arrival.await;
         }
-        // A full kernel buffer has room again after the time that a packet takes.
+        // A full kernel buffer has free space again as soon as one packet has left.
         tokio::time::timeout(RETRY_AFTER, arrival).await.unwrap_or(Ok(()))
     }
 
-    /// Calls `handle` for each datagram of one batch, with its source and local address. Returns the number
-    /// of datagrams: zero if nothing has arrived. Does not block. After an error the socket is unusable.
+    /// Calls `handle` for each datagram of one batch, with its source and local address. Returns the number of
+    /// datagrams, which is zero if nothing has arrived. Does not block.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the receive system call fails. The socket is then unusable.
     pub fn receive(&mut self, mut handle: impl FnMut(Endpoint, &mut [u8])) -> io::Result<usize> {
         let mut metas = [RecvMeta::default(); RECEIVE_BUFFERS];
         let mut slices = self.buffers.chunks_mut(RECEIVE_BUFFER_BYTES).map(IoSliceMut::new);
         let mut slices: [IoSliceMut<'_>; RECEIVE_BUFFERS] =
             std::array::from_fn(|_| slices.next().unwrap_or(IoSliceMut::new(&mut [])));
+
         let SocketReader::Loop(io) = &self.io else { return Ok(0) };
         let state = &self.sending.state;
         let filled =
@@ -201,6 +248,7 @@ impl MeshSocket {
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(0),
             Err(error) => return Err(error),
         };
+
         let mut count = 0;
         for (meta, slice) in metas.iter().zip(&mut slices).take(filled) {
             let source = source_of(meta);
@@ -240,7 +288,7 @@ impl MeshSocket {
                 // The interface does not support segmentation. `quinn-udp` remembers that, so send the batch
                 // again as single datagrams.
                 Err(_) if is_segmented && self.sending.segments_max() < segments_max => {}
-                // Some may be longer than the path allows, or the local address is gone.
+                // Some datagrams may be longer than the path allows, or the local address is gone.
                 Err(_) if is_segmented => self.send_singly(),
                 Err(_) => self.counters.refused += self.backlog.advance(bytes),
             }
@@ -251,12 +299,14 @@ impl MeshSocket {
     fn send_singly(&mut self) {
         let Some(batch) = self.backlog.front() else { return };
         let contents = batch.next(usize::MAX);
-        let (bytes, mut sent) = (contents.len(), 0);
+        let bytes = contents.len();
+        let mut sent = 0;
         for contents in contents.chunks(batch.segment_bytes) {
             let outcome =
                 self.sending.send(&self.io, &batch.destination, contents, batch.segment_bytes);
             sent += u64::from(outcome.is_ok());
         }
+
         let all = self.backlog.advance(bytes);
         self.counters.sent += sent;
         self.counters.refused += all.saturating_sub(sent);
@@ -268,7 +318,7 @@ impl MeshSocket {
     deprecated,
     reason = "its replacement is `unsafe`, because others could close the descriptor"
 )]
-fn watched(io: std::net::UdpSocket) -> io::Result<AsyncFd<std::net::UdpSocket>> {
+fn register_with_runtime(io: std::net::UdpSocket) -> io::Result<AsyncFd<std::net::UdpSocket>> {
     AsyncFd::with_interest(io, Interest::READABLE)
 }
 
@@ -287,18 +337,21 @@ fn open(address: SocketAddr) -> io::Result<(Socket, Family)> {
     Ok((socket, family))
 }
 
-/// The address to bind instead if `error` shows that this machine has no IPv6 and the request was for all
-/// IPv6 addresses.
+/// Returns the IPv4 address to bind instead, if the request was for all IPv6 addresses and `error` shows that this
+/// machine has no IPv6.
 fn without_ipv6(address: SocketAddr, error: &io::Error) -> Option<SocketAddr> {
     let is_all_ipv6 = address.is_ipv6() && address.ip().is_unspecified();
     // If IPv6 was disabled at boot, the address family is missing; if it was disabled later, only the address
     // is.
     let is_off = error.kind() == ErrorKind::AddrNotAvailable
         || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error());
-    (is_all_ipv6 && is_off).then(|| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()))
+    if !is_all_ipv6 || !is_off {
+        return None;
+    }
+    Some(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()))
 }
 
-fn refusal(address: SocketAddr, source: io::Error) -> SocketError {
+fn bind_error(address: SocketAddr, source: io::Error) -> SocketError {
     match source.kind() {
         ErrorKind::AddrInUse => SocketError::AddressInUse { address },
         ErrorKind::AddrNotAvailable => SocketError::NotOurs { address },
@@ -307,7 +360,7 @@ fn refusal(address: SocketAddr, source: io::Error) -> SocketError {
     }
 }
 
-/// Converts `destination` for a socket of `family`. Returns None if the socket cannot reach it.
+/// Converts `destination` for a socket of `family`. Returns `None` if the socket cannot reach it.
 fn address_for(family: Family, destination: SocketAddr) -> Option<SocketAddr> {
     let plain = without_mapping(destination);
     match (family, plain.ip()) {
@@ -319,7 +372,8 @@ fn address_for(family: Family, destination: SocketAddr) -> Option<SocketAddr> {
     }
 }
 
-/// The same for both addresses of an endpoint.
+/// Converts the remote address of `endpoint` for a socket of `family`. Returns `None` if the socket cannot reach
+/// it.
 fn endpoint_for(family: Family, endpoint: Endpoint) -> Option<Endpoint> {
     let remote = address_for(family, endpoint.remote)?;
     Some(Endpoint { remote, ..endpoint })
@@ -333,21 +387,22 @@ pub(crate) fn without_mapping(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// After the kernel has refused a local address, it is tried again after this time.
+/// How long a local source address is avoided after the kernel has rejected it.
 const RETRY_ADDRESS: Duration = Duration::from_secs(1);
-/// The same for segmentation offload. One refusal does not mean that no path supports it: the interface's MTU
-/// may have been reduced at that moment.
+/// How long segmentation offload stays disabled after the kernel has rejected it. One rejection does not mean that
+/// no path supports offload: the interface's MTU may have been reduced at that moment.
 const RETRY_OFFLOAD: Duration = Duration::from_secs(10);
 
-/// Passes datagrams to the kernel: several in one piece if possible, and from the local address that the
+/// Passes datagrams to the kernel, with segmentation offload if possible, and from the local address that the
 /// neighbour knows.
 #[derive(Debug)]
 struct DatagramSender {
     state: UdpSocketState,
-    /// The last refused local address, and when that was.
-    gone: Option<(IpAddr, Instant)>,
-    /// Since when the kernel has refused segmentation offload that worked before.
-    single_since: Option<Instant>,
+    /// The local address that the kernel rejected last, and when.
+    rejected_source: Option<(IpAddr, Instant)>,
+    /// When segmentation offload stopped working, or `None` while it works.
+    offload_failed_at: Option<Instant>,
+    /// The number of segments per call that the kernel supported when the socket was set up.
     segments_best: usize,
 }
 
@@ -356,7 +411,7 @@ impl DatagramSender {
     fn new<S: AsFd>(io: &S) -> io::Result<Self> {
         let state = UdpSocketState::new(io.into())?;
         let segments_best = state.max_gso_segments();
-        Ok(Self { state, gone: None, single_since: None, segments_best })
+        Ok(Self { state, rejected_source: None, offload_failed_at: None, segments_best })
     }
 
     fn segments_max(&self) -> usize {
@@ -372,10 +427,13 @@ impl DatagramSender {
         contents: &[u8],
         segment: usize,
     ) -> io::Result<()> {
-        self.renew(io);
+        self.retry_offload(io);
+
         let is_segmented = contents.len() > segment;
         let is_gone = |ip: &IpAddr| {
-            self.gone.is_some_and(|(gone, since)| gone == *ip && since.elapsed() < RETRY_ADDRESS)
+            self.rejected_source.is_some_and(|(rejected_source, since)| {
+                rejected_source == *ip && since.elapsed() < RETRY_ADDRESS
+            })
         };
         let local = destination.local.filter(|ip| !is_gone(ip));
         let transmit = |src_ip| Transmit {
@@ -385,38 +443,42 @@ impl DatagramSender {
             segment_size: is_segmented.then_some(segment),
             src_ip,
         };
+
         match (self.state.try_send(io.into(), &transmit(local)), local) {
             // The machine may have another address now. If the datagram is too long, another address does not
             // help.
-            (Err(error), Some(ip)) if !is_segmented && !is_about_size(&error) => {
-                self.gone = Some((ip, Instant::now()));
+            (Err(error), Some(ip)) if !is_segmented && !is_size_error(&error) => {
+                self.rejected_source = Some((ip, Instant::now()));
                 self.state.try_send(io.into(), &transmit(None))
             }
             (sent, _) => sent,
         }
     }
 
-    /// Tries segmentation offload again some time after the kernel has refused it.
-    fn renew<S: AsFd>(&mut self, io: &S) {
+    /// Enables segmentation offload again some time after the kernel has rejected it.
+    fn retry_offload<S: AsFd>(&mut self, io: &S) {
         if self.state.max_gso_segments() >= self.segments_best {
             return;
         }
-        let since = *self.single_since.get_or_insert_with(Instant::now);
+        let since = *self.offload_failed_at.get_or_insert_with(Instant::now);
         if since.elapsed() >= RETRY_OFFLOAD
             && let Ok(state) = UdpSocketState::new(io.into())
         {
-            (self.state, self.single_since) = (state, None);
+            self.state = state;
+            self.offload_failed_at = None;
         }
     }
 }
 
-fn is_about_size(error: &io::Error) -> bool {
+/// Returns whether a send failed because of a full buffer or an oversized datagram, and so not because of its
+/// source address.
+fn is_size_error(error: &io::Error) -> bool {
     error.kind() == ErrorKind::WouldBlock
         || error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error())
 }
 
-/// Largest batch: slightly less than one UDP datagram of IPv4 (65,507 bytes), the kernel's limit for one
-/// segmented send.
+/// The maximum size of a batch in bytes. This is slightly less than one UDP datagram over IPv4 (65,507 bytes), the
+/// kernel's limit for one segmented send.
 const BATCH_BYTES_MAX: usize = 65_000;
 
 /// Datagrams to one destination, all of the same size except for a shorter last one. Generic segmentation
@@ -439,7 +501,8 @@ impl DatagramBatch {
         }
     }
 
-    /// Adds `datagram` if the batch has room for it, with at most `segments_max` in total.
+    /// Appends `datagram` if it can be sent together with the batch, in at most `segments_max` segments. Returns
+    /// whether it was appended.
     fn try_append(&mut self, destination: Endpoint, datagram: &[u8], segments_max: usize) -> bool {
         let is_open = destination.offload
             && self.sent_bytes == 0
@@ -449,13 +512,14 @@ impl DatagramBatch {
         let fits = self.destination == destination
             && (1..=self.segment_bytes).contains(&datagram.len())
             && self.contents.len() + datagram.len() <= BATCH_BYTES_MAX;
+
         if is_open && fits {
             self.contents.extend_from_slice(datagram);
         }
         is_open && fits
     }
 
-    /// The next datagrams to send, at most `segments_max`.
+    /// Returns the next datagrams to send, at most `segments_max`.
     fn next(&self, segments_max: usize) -> &[u8] {
         let rest = self.contents.get(self.sent_bytes..).unwrap_or_default();
         let length = rest.len().min(self.segment_bytes.saturating_mul(segments_max.max(1)));
@@ -480,11 +544,12 @@ impl Backlog {
         self.batches.is_empty()
     }
 
-    /// Adds a datagram. Returns `false` if there is no room.
+    /// Queues a datagram. Returns `false` if the queue is full.
     fn push(&mut self, destination: Endpoint, datagram: &[u8], segments_max: usize) -> bool {
         if self.bytes + datagram.len() > self.bytes_max {
             return false;
         }
+
         self.bytes += datagram.len();
         let is_appended = self
             .batches
@@ -505,6 +570,7 @@ impl Backlog {
         let Some(batch) = self.batches.front_mut() else {
             return 0;
         };
+
         self.bytes = self.bytes.saturating_sub(bytes);
         batch.sent_bytes += bytes;
         let datagrams = bytes.div_ceil(batch.segment_bytes).max(1);

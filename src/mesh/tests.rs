@@ -32,7 +32,8 @@ fn is_down(output: &MeshOutput) -> bool {
 
 /// Sends a payload from one machine to another. Returns whether it arrives within a second.
 fn delivers(sim: &mut NetworkSimulation, from: usize, to: usize) -> bool {
-    let (source, destination) = (sim.machines[from].id, sim.machines[to].id);
+    let source = sim.machines[from].id;
+    let destination = sim.machines[to].id;
     let payload = vec![7; SEND_LENGTH_MAX];
     let before = sim.machines[to].outputs.len();
     let now = sim.now;
@@ -122,7 +123,8 @@ fn fifty_members_connect_with_few_links_and_little_idle_traffic() {
 #[test]
 fn partitioned_cluster_reconnects_when_the_network_heals() {
     let mut sim = NetworkSimulation::running(8, 5);
-    let (left, right) = ([0, 1, 2, 3], [4, 5, 6, 7]);
+    let left = [0, 1, 2, 3];
+    let right = [4, 5, 6, 7];
     let all = [left, right].concat();
     sim.run_until(seconds(3), |sim| sim.is_connected(&all));
     for one in left {

@@ -1,4 +1,4 @@
-//! The mesh's timers, and what they do: links are dialled, pinged, rekeyed and closed.
+//! The mesh's timers, and the periodic maintenance of links: dialling, pinging, rekeying and closing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -10,23 +10,27 @@ use raptor_model::time::with_jitter;
 
 use crate::cookie::write_initiation;
 use crate::core::{Mesh, SessionIndexOwner};
-use crate::dial::{DialAttempt, DialStep, in_turn};
+use crate::dial::{DialAttempt, DialStep, one_per_wave};
 use crate::handshake::HandshakePurpose;
 use crate::hole_punch::waves;
 use crate::metric::SUSPECT_COST_US;
 use crate::neighbour::ActiveLink;
-use crate::neighbour_selection::FAILURES_PASSED;
+use crate::neighbour_selection::FAILURES_BEFORE_SKIP;
 use crate::output::{Endpoint, MeshOutput};
 use crate::route;
 use crate::settings::MeshSettings;
 use crate::wire::{Frame, PingPayload};
 
+/// The task that is run when a timer of the mesh fires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Timer {
+    /// Dial, ping, rekey or close the link to this member.
     Link(Ipv6Addr),
+    /// Retry a handshake or delete expired end-to-end sessions with this member.
     Sessions(Ipv6Addr),
+    /// Send pending advertisements and acknowledgements, and recompute stale routes.
     Flood,
-    /// Sign the own link state again.
+    /// Advertise this machine's links again, even if they have not changed.
     Advertise,
     /// Dial an unreachable member.
     Explore,
@@ -34,9 +38,11 @@ pub enum Timer {
     Discover,
     /// Send or drop queued packets.
     Queue,
+    /// Measure which members get enough traffic for a direct link.
     Demand,
+    /// Continue this machine's own join request.
     Join,
-    /// Continue others' join requests.
+    /// Continue the join requests of other machines.
     PendingJoins,
 }
 
@@ -48,6 +54,7 @@ pub struct TimerQueue {
 }
 
 impl TimerQueue {
+    /// Sets `timer` to `time`, or cancels it if `time` is `None`.
     pub fn set(&mut self, timer: Timer, time: Option<Moment>) {
         if let Some(before) = self.times.remove(&timer) {
             self.order.remove(&(before, timer));
@@ -59,7 +66,7 @@ impl TimerQueue {
     }
 
     /// Sets a timer unless it is already due earlier.
-    pub(crate) fn set_by(&mut self, timer: Timer, time: Moment) {
+    pub(crate) fn set_if_earlier(&mut self, timer: Timer, time: Moment) {
         if self.times.get(&timer).is_none_or(|before| time < *before) {
             self.set(timer, Some(time));
         }
@@ -71,23 +78,26 @@ impl TimerQueue {
 
     pub fn pop(&mut self, now: Moment) -> Option<Timer> {
         let (time, timer) = *self.order.first()?;
-        (time <= now).then(|| {
-            self.set(timer, None);
-            timer
-        })
+        if time > now {
+            return None;
+        }
+
+        self.set(timer, None);
+        Some(timer)
     }
 }
 
-/// When to close a link that is not needed since `since`. All such links of this machine close together, so
-/// that one advertisement covers them.
+/// Returns when to close a link that has not been needed since `since`. The time is rounded up, so that such links
+/// close together and one advertisement covers them all.
 fn closes_at(since: Moment, linger: Duration) -> Moment {
-    let together = (linger / 3).max(Duration::from_millis(1));
-    let over = (since + linger).elapsed().as_nanos() % together.as_nanos();
-    let rest = Duration::from_nanos(u64::try_from(over).unwrap_or(0));
-    since + linger + together.saturating_sub(rest)
+    let step = (linger / 3).max(Duration::from_millis(1));
+    let remainder = (since + linger).elapsed().as_nanos() % step.as_nanos();
+    let rest = Duration::from_nanos(u64::try_from(remainder).unwrap_or(0));
+    since + linger + step.saturating_sub(rest)
 }
 
 impl Mesh {
+    /// Runs all timers that are due at `now`.
     pub fn handle_timeout(&mut self, now: Moment) {
         while let Some(timer) = self.schedule.pop(now) {
             match timer {
@@ -100,10 +110,10 @@ impl Mesh {
                     self.schedule.set(Timer::Advertise, Some(now + pause));
                     self.schedule_own_links(now);
                 }
-                Timer::Explore => self.explore(now),
+                Timer::Explore => self.dial_next_unreachable(now),
                 Timer::Discover => self.announce(now),
                 Timer::Demand => self.measure_demand(now),
-                Timer::Queue => self.release_waiting(now),
+                Timer::Queue => self.flush_queue(now),
                 Timer::Join => self.continue_join(now),
                 Timer::PendingJoins => self.continue_pending_joins(now),
             }
@@ -127,42 +137,47 @@ impl Mesh {
             self.publish_link(peer);
         }
         self.indices.release(expired);
+
         let Some(link) = self.links.get_mut(&peer) else { return };
         let Some(live) = &mut link.live else { return };
         if live.is_dead(now, &self.settings) || link.sessions.current.is_none() {
             self.take_down_dead(now, peer);
             return;
         }
-        if self.is_surplus(peer) {
+        if self.is_redundant_for_leaf(peer) {
             self.transmit(peer, &Frame::Close);
             self.take_down(now, peer);
             return;
         }
+
         let Some(live) = self.links.active_mut(peer) else { return };
         if live.ping_due(&self.settings) <= now {
-            if live.quality.doubt(now) {
+            if live.quality.update_suspicion(now) {
                 self.own_links_changed(now, self.settings.alarm_delay);
             }
             self.ping(now, peer);
         }
+
         self.continue_mtu_search(now, peer);
         self.close_if_unwanted(now, peer);
     }
 
     /// Closes a link that neither side has needed for a while, unless it is the only path to `peer`.
     fn close_if_unwanted(&mut self, now: Moment, peer: Ipv6Addr) {
-        let keeps = self.keeps(peer);
+        let is_wanted = self.wants_link(peer);
         let linger = self.settings.linger;
         let Some(live) = self.links.active_mut(peer) else { return };
-        if keeps || live.wanted_there {
+        if is_wanted || live.wanted_by_peer {
             live.unwanted_since = None;
             return;
         }
+
         let since = *live.unwanted_since.get_or_insert(now);
         if now < closes_at(since, linger) {
             return;
         }
         live.unwanted_since = Some(now);
+
         let mut links = self.link_metrics();
         links.remove(&peer);
         let routes = route::compute(self.own, &links, self.link_state.db(), &self.routes);
@@ -174,40 +189,44 @@ impl Mesh {
 
     pub(super) fn ping(&mut self, now: Moment, peer: Ipv6Addr) {
         let token = self.random.next_u32();
-        let wanted = self.keeps(peer);
+        let wanted = self.wants_link(peer);
         let Some(live) = self.links.active_mut(peer) else { return };
-        // The local address may have lost its route, so every second ping after an unanswered one leaves from
-        // the system's choice.
-        let is_free = live.quality.unanswered() % 2 == 1;
-        live.quality.pinged(token, now);
+
+        // The local address may have lost its route. So after a lost ping, every second ping lets the operating
+        // system choose the source address.
+        let uses_default_source = live.quality.unanswered() % 2 == 1;
+        live.quality.record_ping(token, now);
+
         let observed = live.endpoint.remote;
-        let (local, padded) = (live.endpoint.local.take_if(|_| is_free), live.padded);
-        let clock = self.clock.shows(now);
+        let local = live.endpoint.local.take_if(|_| uses_default_source);
+        let padded = live.padded;
+        let clock = self.clock.wall_millis(now);
         self.transmit(peer, &Frame::Ping(PingPayload { token, wanted, observed, padded, clock }));
-        let live = self.links.active_mut(peer);
-        if let (Some(live), true) = (live, is_free) {
+        if uses_default_source && let Some(live) = self.links.active_mut(peer) {
             live.endpoint.local = local;
         }
     }
 
-    /// Whether to start a handshake with `peer`.
-    fn is_dialled(&self, now: Moment, peer: Ipv6Addr) -> bool {
+    /// Returns whether to start a handshake with `peer`.
+    fn should_dial(&self, now: Moment, peer: Ipv6Addr) -> bool {
         let Some(link) = self.links.get(&peer) else { return false };
         if self.handshaker.is_none() {
             return false;
         }
-        let punches = link.punch.is_active(now) || link.is_called_back(now);
+
+        let is_punching = link.punch.is_active(now) || link.is_dialling_back(now);
         if link.live.is_some() {
-            return punches || link.rekey_at(&self.settings).is_some_and(|time| time <= now);
+            return is_punching || link.rekey_at(&self.settings).is_some_and(|time| time <= now);
         }
-        let begins = (self.keeps(peer) || link.explored) && self.may_dial(peer);
-        (begins || punches) && !link.candidates(now).is_empty()
+        let initiates = (self.wants_link(peer) || link.explored) && self.may_dial(peer);
+        (initiates || is_punching) && !link.candidates(now).is_empty()
     }
 
     fn maintain_dial(&mut self, now: Moment, peer: Ipv6Addr) {
-        if !self.is_dialled(now, peer) {
+        if !self.should_dial(now, peer) {
             return;
         }
+
         let jitter = self.jitter();
         let Some(link) = self.links.get_mut(&peer) else { return };
         match link.dial.step(now, &self.settings, jitter) {
@@ -219,27 +238,31 @@ impl Mesh {
                     let datagram = attempt.datagram.clone();
                     self.transmit_wave(wave, &datagram, failures);
                 }
-                self.call(now, peer);
+                self.request_hole_punch(now, peer);
             }
             DialStep::Failed => {
                 link.explored = false;
                 if link.punch.is_active(now) {
                     link.dial.postpone(now + self.settings.backoff_min);
                 }
-                if link.dial.failures() == FAILURES_PASSED {
-                    self.choose(now);
+                if link.dial.failures() == FAILURES_BEFORE_SKIP {
+                    self.reselect_neighbours(now);
                 }
-                self.call(now, peer);
+                self.request_hole_punch(now, peer);
             }
         }
     }
 
     fn dial(&mut self, now: Moment, peer: Ipv6Addr) {
-        let (index, seed) = (self.indices.unused(&mut self.random), self.seed());
-        let (timestamp, boot) = (self.clock.next(now), self.boot);
+        let index = self.indices.unused(&mut self.random);
+        let seed = self.seed();
+        let timestamp = self.clock.next(now);
+        let boot = self.boot;
+
         let has_failed = self.links.get(&peer).is_some_and(|link| link.dial.failures() > 0);
         let is_lost = has_failed && !self.routes.contains_key(&peer);
-        let elsewhere = if is_lost { self.elsewhere(peer) } else { Vec::new() };
+        let elsewhere = if is_lost { self.swapped_address_candidates(peer) } else { Vec::new() };
+
         let (Some(link), Some(handshaker)) = (self.links.get_mut(&peer), &self.handshaker) else {
             return;
         };
@@ -249,14 +272,16 @@ impl Mesh {
             link.dial.postpone(now + self.settings.backoff_max);
             return;
         };
+
         let datagram = write_initiation(index, &message, &link.mac_key);
         let attempt = DialAttempt::new(index, initiated, datagram.clone());
         let candidates = link.candidates(now);
-        let punches = link.punch.is_active(now);
-        let mut waves = if punches { waves(candidates) } else { in_turn(candidates) };
+        let is_punching = link.punch.is_active(now);
+        let mut waves = if is_punching { waves(candidates) } else { one_per_wave(candidates) };
         if !elsewhere.is_empty() {
             waves.insert(waves.len().min(1), elsewhere);
         }
+
         let failures = link.dial.failures();
         let (first, before) = link.dial.begin(now, attempt, waves, &self.settings);
         self.indices.release(before);
@@ -264,8 +289,8 @@ impl Mesh {
         self.transmit_wave(first, &datagram, failures);
     }
 
-    /// Sends an initiation to all these endpoints. After `failures` it also leaves from other local
-    /// addresses, because the firewall of `peer` may allow only one of them.
+    /// Sends an initiation to all endpoints in `wave`. After failed attempts, other local addresses are used as
+    /// the source, because the peer's firewall may allow only one of them.
     pub(super) fn transmit_wave(&mut self, wave: Vec<SocketAddr>, datagram: &[u8], failures: u32) {
         for remote in wave {
             // Another machine's address may also exist here: container software creates the same networks
@@ -274,78 +299,92 @@ impl Mesh {
                 continue;
             }
             let destination =
-                Endpoint::new(remote, self.addresses.source_in_turn(remote, failures));
+                Endpoint::new(remote, self.addresses.source_for_attempt(remote, failures));
             let datagram = datagram.to_vec();
             self.outputs.push_back(MeshOutput::Transmit { destination, datagram });
         }
     }
 
-    /// Sets the timer of one machine to the earliest thing that is due.
+    /// Sets the timer of the link to `peer` to the earliest time at which the link needs maintenance.
     pub(super) fn reschedule(&mut self, now: Moment, peer: Ipv6Addr) {
-        let mut next = self.is_dialled(now, peer).then_some(Moment::START);
-        let keeps = self.keeps(peer);
-        if let Some(link) = self.links.get(&peer) {
-            next = next.map(|_| link.dial.due());
-            if let Some(live) = &link.live {
-                let times = [
-                    Some(live.received_at + self.settings.link_timeout),
-                    Some(live.ping_due(&self.settings)),
-                    Some(live.mtu.due()),
-                    link.rekey_at(&self.settings).filter(|time| *time > now),
-                    (!keeps && !live.wanted_there)
-                        .then_some(live.unwanted_since)
-                        .map(|since| since.map_or(now, |at| closes_at(at, self.settings.linger))),
-                ];
-                next = next.into_iter().chain(times.into_iter().flatten()).min();
-            }
+        let should_dial = self.should_dial(now, peer);
+        let is_wanted = self.wants_link(peer);
+        let Some(link) = self.links.get(&peer) else {
+            self.schedule.set(Timer::Link(peer), None);
+            return;
+        };
+
+        let mut next = if should_dial { Some(link.dial.due()) } else { None };
+        if let Some(live) = &link.live {
+            let close_at = if is_wanted || live.wanted_by_peer {
+                None
+            } else {
+                Some(
+                    live.unwanted_since.map_or(now, |since| closes_at(since, self.settings.linger)),
+                )
+            };
+            let times = [
+                next,
+                Some(live.received_at + self.settings.link_timeout),
+                Some(live.ping_due(&self.settings)),
+                Some(live.mtu.due()),
+                link.rekey_at(&self.settings).filter(|time| *time > now),
+                close_at,
+            ];
+            next = times.into_iter().flatten().min();
         }
         self.schedule.set(Timer::Link(peer), next);
     }
 
-    /// Handles a new link, or one whose neighbour was restarted.
+    /// Sets up the state of a new link, or of a link whose neighbour has restarted, and advertises the link.
     pub(super) fn bring_up(&mut self, now: Moment, peer: Ipv6Addr, endpoint: Endpoint) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let mut live = ActiveLink::new(endpoint, now, link.suspicion, self.settings.mtu);
         let state = self.link_state.db().get(peer);
-        live.was_named = state.is_some_and(|state| state.neighbours.contains_key(&self.own));
+        live.was_advertised = state.is_some_and(|state| state.neighbours.contains_key(&self.own));
         let id = link.id;
+
         if self.links.bring_up(peer, live) {
             self.outputs.push_back(MeshOutput::LinkUp(id));
         }
-        self.exchange_states(now, peer);
-        self.choose(now);
+
+        self.sync_link_state(now, peer);
+        self.reselect_neighbours(now);
         if self.selection.is_parent(peer) {
             self.schedule_all_links(now);
         }
-        let way = self.routes.get(&peer);
-        let was_reached = way.is_some_and(|way| way.cost_us < u64::from(SUSPECT_COST_US));
+
+        let route = self.routes.get(&peer);
+        let was_reached = route.is_some_and(|route| route.cost_us < u64::from(SUSPECT_COST_US));
         let MeshSettings { flood_delay, detour_delay, .. } = self.settings;
         self.own_links_changed(now, if was_reached { detour_delay } else { flood_delay });
         self.reschedule(now, peer);
     }
 
+    /// Removes the link to `peer` with its sessions, and updates the routes.
     pub(super) fn take_down(&mut self, now: Moment, peer: Ipv6Addr) {
         let Some(link) = self.links.take_down(peer) else { return };
         self.indices.release(link.sessions.clear().into_iter().chain(link.dial.stop()));
         self.outputs.push_back(MeshOutput::LinkDown(link.id));
         self.publish_link(peer);
-        self.choose(now);
+        self.reselect_neighbours(now);
         self.own_links_changed(now, self.settings.alarm_delay);
-        self.schedule.set_by(Timer::Link(peer), now);
+        self.schedule.set_if_earlier(Timer::Link(peer), now);
     }
 
-    /// Like [`Self::take_down`], but keeps a session that this machine has just answered. The neighbour may have
-    /// noticed the failure first, and already uses that session. Without it, both sides would time out again.
+    /// Takes a link down like [`Self::take_down`], but keeps a session that this machine has just accepted. The
+    /// neighbour may have noticed the failure first, and already uses that session. Without it, both sides would
+    /// time out again.
     fn take_down_dead(&mut self, now: Moment, peer: Ipv6Addr) {
         let timeout = self.settings.link_timeout;
         let Some(link) = self.links.get_mut(&peer) else { return };
-        let answered =
+        let accepted =
             link.sessions.next.take_if(|(session, _)| now.since(session.created_at) < timeout);
 
         self.take_down(now, peer);
 
         if let Some(link) = self.links.get_mut(&peer) {
-            link.sessions.next = answered;
+            link.sessions.next = accepted;
         }
         self.publish_link(peer);
     }
@@ -368,8 +407,8 @@ mod tests {
         let at = |seconds| Moment::at(Duration::from_secs(seconds));
         let mut schedule = TimerQueue::default();
         schedule.set(Timer::Flood, Some(at(5)));
-        schedule.set_by(Timer::Flood, at(9));
-        schedule.set_by(Timer::Explore, at(3));
+        schedule.set_if_earlier(Timer::Flood, at(9));
+        schedule.set_if_earlier(Timer::Explore, at(3));
         schedule.set(Timer::Advertise, Some(at(1)));
         schedule.set(Timer::Advertise, None);
         assert_eq!(schedule.next(), Some(at(3)));

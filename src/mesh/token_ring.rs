@@ -1,9 +1,9 @@
-//! The token that goes round ring 0 while somebody watches. `docs/ring.md` describes the protocol.
+//! A token that travels round ring 0 while a user watches it. `docs/ring.md` describes the protocol.
 //!
-//! The first member of the ring that answers is the monitor, as in IEEE 802.5: it sends the token out for one
-//! lap at a time, when a watcher asks. A member ticks once for each number of a lap, and a lap is repeated
-//! until it has come back. So the counts stay together whatever happens to tokens, also while two members
-//! take themselves for the monitor.
+//! The first reachable member of the ring is the monitor, as in IEEE 802.5. When a watcher asks, the monitor sends
+//! the token out for one lap. Each member ticks once per lap number, and a lap is repeated until the token has
+//! come back. So the members' tick counts stay in step whatever happens to tokens, even while two members both act
+//! as the monitor.
 
 use std::collections::VecDeque;
 use std::net::Ipv6Addr;
@@ -14,16 +14,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::ring_topology::position;
 
-/// A member that needs longer to answer or to take the token is passed over.
+/// How long a member may take to respond or to accept the token before it is skipped.
 pub const HOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The monitor allows so much for each hop, or what the last lap took if that is more.
+/// The time that the monitor expects each hop to take, unless the last lap took longer.
 const HOP_EXPECTED: Duration = Duration::from_millis(50);
 
-/// The wait for a token doubles with each one that is lost, this often.
+/// How many times the timeout for a lap is doubled. It doubles with each lost token.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// Most ticks that wait for their hook.
+/// The maximum number of ticks that are queued for the `tick` hook.
 const BACKLOG_MAX: usize = 64;
 
 const MONITORS_REMEMBERED: usize = 16;
@@ -33,69 +33,81 @@ const VERSION: u8 = 1;
 /// One round of the token, as watchers see it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Lap {
+    /// The number of the lap.
     pub lap: u64,
-    /// By the monitor's clock.
+    /// When the monitor sent the token out, by the monitor's clock.
     pub started_at: Timestamp,
+    /// How long the token took to return to the monitor, in milliseconds.
     pub time_ms: f64,
-    /// In the order of arrival. The monitor is the last.
+    /// The members that received the token, in order. The monitor is the last.
     pub hops: Vec<Hop>,
+    /// The members that were skipped because they were down or did not accept the token.
     pub passed_over: Vec<Name>,
 }
 
+/// The arrival of the token at one member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Hop {
+    /// The member that received the token.
     pub member: Name,
-    /// From the arrival at the member before it, with the wait for those that were passed over.
+    /// The milliseconds since the token arrived at the previous member, including the wait for skipped members.
     pub time_ms: f64,
-    /// Since its agent started.
+    /// The number of times that the member has ticked since its agent started.
     pub ticks: u64,
-    /// Those of them that did not run the hook, because earlier ones took too long.
+    /// The number of ticks whose hook was skipped because earlier hooks took too long.
     pub ticks_dropped: u64,
 }
 
+/// A member that the token can visit.
 #[derive(Debug, Clone)]
 pub struct RingMember {
+    /// The member's public key, which determines its position on the ring.
     pub id: NodeId,
+    /// The name that is recorded in a [`Lap`].
     pub name: Name,
+    /// Whether the member is believed to be alive. The token skips dead members without trying them.
     pub is_alive: bool,
 }
 
-/// Ring 0 as one member sees it.
+/// The members in the order of ring 0, as one member knows them.
 #[derive(Debug, Clone)]
 pub struct Ring(Vec<RingMember>);
 
 impl Ring {
+    /// Sorts `members` into the order of ring 0.
     pub fn new(mut members: Vec<RingMember>) -> Self {
-        members.sort_by_cached_key(|member| place(member.id));
+        members.sort_by_cached_key(|member| ring_position(member.id));
         Self(members)
     }
 
-    /// The first of these that answers is the monitor.
+    /// Returns the living members in ring order. The first reachable member among them is the monitor.
     pub fn living(&self) -> impl Iterator<Item = NodeId> {
         self.0.iter().filter(|member| member.is_alive).map(|member| member.id)
     }
 
+    /// Returns the member with the key `id`, or `None` if it is not on the ring.
     pub fn member(&self, id: NodeId) -> Option<&RingMember> {
         self.0.iter().find(|member| member.id == id)
     }
 
-    /// The members after `own`, up to and with `monitor`.
+    /// Returns the members after `own`, up to and including `monitor`.
     fn between(&self, own: NodeId, monitor: NodeId) -> VecDeque<RingMember> {
-        let (from, to) = (place(own), place(monitor));
-        let start = self.0.partition_point(|member| place(member.id) <= from);
-        let end = self.0.partition_point(|member| place(member.id) <= to);
+        let from = ring_position(own);
+        let to = ring_position(monitor);
+        let start = self.0.partition_point(|member| ring_position(member.id) <= from);
+        let end = self.0.partition_point(|member| ring_position(member.id) <= to);
         let count = if from < to { end - start } else { self.0.len() + end - start };
         self.0.iter().cycle().skip(start).take(count).cloned().collect()
     }
 }
 
-fn place(id: NodeId) -> (u64, Ipv6Addr) {
+fn ring_position(id: NodeId) -> (u64, Ipv6Addr) {
     let address = id.address();
     (position(0, address), address)
 }
 
-/// What a member answers when it is offered the token. A token is signed with it, and so is good only for
-/// this run of this agent, and only for [`HOP_TIMEOUT`] by its own clock.
+/// A member's response to an offer of the token. The sender signs the challenge together with the token, which
+/// makes the token valid only for this run of the receiving agent, and only for [`HOP_TIMEOUT`] by its clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenChallenge {
     run: u64,
@@ -105,24 +117,25 @@ pub struct TokenChallenge {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Token {
     monitor: NodeId,
-    /// The run of the monitor's agent, and the number of this token in that run.
+    /// The random number that identifies the run of the monitor's agent.
     run: u64,
+    /// The number of this token within the monitor's run.
     serial: u64,
     lap: u64,
     hops: Vec<Hop>,
     passed_over: Vec<Name>,
 }
 
-/// What the sender signs.
+/// The signed part of the message that passes the token to the next member.
 #[derive(Serialize, Deserialize)]
 struct Delivery {
     token: Token,
     challenge: TokenChallenge,
-    /// From the arrival at the sender until it had the challenge.
+    /// The time from the token's arrival at the sender until the sender had the receiver's challenge.
     held: Duration,
 }
 
-/// A token that this member holds, and the members that it can go to.
+/// A token that this member holds, with the members that it can be passed to.
 #[derive(Debug)]
 pub struct Handover {
     token: Token,
@@ -132,9 +145,13 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Whom to offer the token. Asking again passes that member over. None: the token ends here.
+    /// Returns the next member to offer the token to, or `None` if no member is left. Calling this again records
+    /// the previous member as skipped.
     pub fn next_member(&mut self) -> Option<NodeId> {
-        self.token.passed_over.extend(self.tried.take());
+        if let Some(name) = self.tried.take() {
+            self.token.passed_over.push(name);
+        }
+
         while let Some(member) = self.rest.pop_front() {
             if member.is_alive || member.id == self.token.monitor {
                 self.tried = Some(member.name);
@@ -146,72 +163,86 @@ impl Handover {
     }
 }
 
-/// Why a token was dropped.
+/// The reason why a received token was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
+    /// The message is malformed, or its signature is not that of a ring member.
     #[error("the token is not signed by a member of the ring")]
     Forged,
+    /// The challenge has expired or comes from another run, or the receiver is not on the ring.
     #[error("the token is too old, or was meant for another member")]
     Replayed,
-    /// The sender drops it too: another copy is ahead.
+    /// Another copy of the token is ahead, so the sender should drop its copy too.
     #[error("this token or a later one has been here")]
     Duplicate,
 }
 
+/// Counters of a member's ticks and of the tokens that it has rejected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TokenCounts {
+    /// The number of laps for which this member has ticked.
     pub ticks: u64,
+    /// The number of ticks whose hook was skipped because the queue was full.
     pub ticks_dropped: u64,
+    /// The number of tokens rejected with [`TokenError::Forged`].
     pub forged: u64,
+    /// The number of tokens rejected with [`TokenError::Replayed`].
     pub replayed: u64,
+    /// The number of tokens rejected with [`TokenError::Duplicate`].
     pub duplicate: u64,
 }
 
-/// An arrival whose hook has to run.
+/// An arrival of the token for which the `tick` hook must run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tick {
+    /// The number of the lap.
     pub lap: u64,
+    /// The member's total number of ticks, including this tick.
     pub ticks: u64,
 }
 
+/// The work that results from receiving a valid token.
 #[derive(Debug)]
 pub struct Arrival {
-    /// A tick while no hook runs. Others wait for [`Station::finish_tick`].
+    /// The tick whose hook should start now. While a hook is running, ticks are queued for
+    /// [`Station::finish_tick`] instead.
     pub tick: Option<Tick>,
-    /// None at the monitor.
+    /// The token to pass on, or `None` if it has returned to the monitor.
     pub onward: Option<Handover>,
 }
 
-/// What a watcher's request leads to at the monitor.
+/// The monitor's next action for a watcher's request.
 #[derive(Debug)]
 pub enum MonitorStep {
+    /// Respond with this lap, which the watcher has not seen yet.
     Answer(Lap),
-    /// Send the token out, unless a member before this one answers.
+    /// Send the token out, unless an earlier member of the ring is reachable.
     Start(Handover),
-    /// Ask again then, or when a token has come back.
+    /// Call [`Station::watch`] again at this time, or as soon as a token has come back.
     Wait(Moment),
 }
 
-/// The monitor's token that is under way.
+/// The lap that the monitor has started and is waiting for.
 struct Trip {
     lap: u64,
-    /// False for a lap of another monitor, which is repeated for the members that it may have missed.
+    /// `false` if the lap number is being repeated for members that may have missed it, such as a lap of another
+    /// monitor.
     is_new: bool,
     began: Moment,
     started_at: Timestamp,
     lost_at: Moment,
 }
 
-/// One member's part of the protocol. It has no timer: only watchers and tokens make it act.
+/// One member's state in the token protocol. It has no timer: only watchers and tokens make it act.
 pub struct Station {
     key: SecretKey,
     run: u64,
     /// The last lap for which this member has ticked.
     lap: u64,
     counts: TokenCounts,
-    /// The first is the one whose hook runs.
+    /// The ticks that are queued for the hook. The hook of the first tick is running.
     backlog: VecDeque<Tick>,
-    /// The runs of the latest monitors, each with its highest serial.
+    /// The run and the highest token serial of each recent monitor.
     seen: VecDeque<(u64, u64)>,
 
     serial: u64,
@@ -220,12 +251,13 @@ pub struct Station {
     trip_time: Duration,
     /// The last lap that this member sent out and got back.
     completed: Option<u64>,
-    /// The last new one among them, and when it began.
+    /// The last completed lap that was not a repetition, and when it began.
     latest: Option<(Lap, Moment)>,
 }
 
 impl Station {
-    /// `run` is a random number.
+    /// Creates a station that has seen no token. `run` must be a random number, which identifies this run of the
+    /// agent.
     pub fn new(key: SecretKey, run: u64) -> Self {
         Self {
             key,
@@ -243,16 +275,18 @@ impl Station {
         }
     }
 
+    /// Returns the counters since the station was created.
     pub fn counts(&self) -> TokenCounts {
         self.counts
     }
 
-    /// The number of the last lap that this member has for watchers; 0 if none.
+    /// Returns the number of the last completed lap that this member can show to watchers, or 0 if there is none.
     pub fn latest_lap(&self) -> u64 {
         self.latest.as_ref().map_or(0, |(lap, _)| lap.lap)
     }
 
-    /// A watcher has seen the lap `seen` of this monitor, and wants one `every` so often.
+    /// Handles a watcher's request at the monitor. The watcher has already seen the lap `seen`, and wants laps at
+    /// intervals of `every`.
     pub fn watch(
         &mut self,
         (now, wall): (Moment, Timestamp),
@@ -269,33 +303,43 @@ impl Station {
             }
             (_, None) => {}
         }
+
         let is_new = self.completed == Some(self.lap);
         let lap = self.lap.saturating_add(u64::from(is_new));
         let members = u32::try_from(ring.0.len()).unwrap_or(u32::MAX);
         let expected = self.trip_time.max(HOP_EXPECTED * members);
         let lost_at = now + (HOP_TIMEOUT + expected) * (2 << self.losses);
         self.trip = Some(Trip { lap, is_new, began: now, started_at: wall, lost_at });
+
         self.serial += 1;
-        let (monitor, run, serial) = (self.key.node_id(), self.run, self.serial);
+        let monitor = self.key.node_id();
+        let run = self.run;
+        let serial = self.serial;
         let token = Token { monitor, run, serial, lap, hops: Vec::new(), passed_over: Vec::new() };
         MonitorStep::Start(self.hold(now, ring, token))
     }
 
+    /// Returns the challenge with which to respond when another member offers the token.
     pub fn challenge(&self, now: Moment) -> TokenChallenge {
         TokenChallenge { run: self.run, elapsed: now.elapsed() }
     }
 
-    /// The token for the member that answered with `challenge`: version (1), sender (32), signature (64), and
-    /// the signed rest.
+    /// Encodes and signs the token for the member that responded with `challenge`. The message consists of the
+    /// version (1 byte), the sender (32), the signature (64) and the signed data.
     pub fn sign(&self, now: Moment, handover: &Handover, challenge: TokenChallenge) -> Vec<u8> {
         let held = now.since(handover.arrived_at);
         let delivery = Delivery { token: handover.token.clone(), challenge, held };
-        // Encoding cannot fail; the receiver would refuse an empty rest.
+        // Encoding cannot fail. If it did, the receiver would reject the empty data.
         let signed = postcard::to_allocvec(&delivery).unwrap_or_default();
         let signature = self.key.sign(SigningDomain::RingToken, &signed).to_bytes();
         [&[VERSION][..], self.key.node_id().as_bytes(), &signature, &signed].concat()
     }
 
+    /// Verifies a token that another member has passed on, and records this member's hop in it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the token is forged, replayed or a duplicate. The rejection is counted.
     pub fn receive(
         &mut self,
         now: Moment,
@@ -312,7 +356,7 @@ impl Station {
         arrival
     }
 
-    /// The hook of a tick has ended. Returns the next tick.
+    /// Records that the running `tick` hook has finished. Returns the next tick whose hook should run.
     pub fn finish_tick(&mut self) -> Option<Tick> {
         self.backlog.pop_front();
         self.backlog.front().copied()
@@ -321,27 +365,34 @@ impl Station {
     fn accept(&mut self, now: Moment, ring: &Ring, bytes: &[u8]) -> Result<Arrival, TokenError> {
         let me = ring.member(self.key.node_id()).ok_or(TokenError::Replayed)?;
         let Delivery { mut token, challenge, held } =
-            open(ring, bytes).ok_or(TokenError::Forged)?;
+            verify_delivery(ring, bytes).ok_or(TokenError::Forged)?;
+
         let age = now.elapsed().checked_sub(challenge.elapsed);
         let age = age.filter(|age| challenge.run == self.run && *age <= HOP_TIMEOUT);
         let age = age.ok_or(TokenError::Replayed)?;
+
         let trip = if token.monitor == me.id {
-            let is_awaited = (token.run, token.serial) == (self.run, self.serial);
-            Some(self.trip.take_if(|_| is_awaited).ok_or(TokenError::Duplicate)?)
+            let is_awaited = token.run == self.run && token.serial == self.serial;
+            if !is_awaited {
+                return Err(TokenError::Duplicate);
+            }
+            Some(self.trip.take().ok_or(TokenError::Duplicate)?)
         } else {
             self.remember(&token)?;
             None
         };
-        // A monitor that is new or was away learns so how far the others have counted.
+
+        // This is how a new or returning monitor learns how far the others have counted.
         token.lap = token.lap.max(self.lap);
         let tick = self.tick(token.lap);
         token.hops.push(Hop {
             member: me.name.clone(),
-            // Each of the two has measured a round trip, and the way of the challenge is in both.
+            // Sender and receiver have each measured a round trip, and both include the challenge's transit.
             time_ms: millis(held.saturating_add(age / 2)),
             ticks: self.counts.ticks,
             ticks_dropped: self.counts.ticks_dropped,
         });
+
         let Some(trip) = trip else {
             return Ok(Arrival { tick, onward: Some(self.hold(now, ring, token)) });
         };
@@ -353,6 +404,7 @@ impl Station {
         if self.seen.iter().any(|(run, serial)| *run == token.run && *serial >= token.serial) {
             return Err(TokenError::Duplicate);
         }
+
         self.seen.retain(|(run, _)| *run != token.run);
         self.seen.push_front((token.run, token.serial));
         self.seen.truncate(MONITORS_REMEMBERED);
@@ -363,15 +415,17 @@ impl Station {
         if lap == self.lap {
             return None;
         }
+
         self.lap = lap;
         self.counts.ticks += 1;
         if self.backlog.len() == BACKLOG_MAX {
             self.counts.ticks_dropped += 1;
             return None;
         }
+
         let tick = Tick { lap, ticks: self.counts.ticks };
         self.backlog.push_back(tick);
-        (self.backlog.len() == 1).then_some(tick)
+        if self.backlog.len() == 1 { Some(tick) } else { None }
     }
 
     fn hold(&self, now: Moment, ring: &Ring, token: Token) -> Handover {
@@ -381,13 +435,16 @@ impl Station {
 
     fn finish_trip(&mut self, now: Moment, trip: &Trip, token: Token) {
         let time = now.since(trip.began);
-        (self.losses, self.trip_time) = (0, time);
-        // Otherwise the number was raised on the way, and the members before that place have not had it.
+        self.losses = 0;
+        self.trip_time = time;
+
+        // A different number was raised during the lap, so the earlier members have not seen it yet.
         if token.lap == trip.lap {
             self.completed = Some(trip.lap);
             if trip.is_new {
                 let Token { lap, hops, passed_over, .. } = token;
-                let (started_at, time_ms) = (trip.started_at, millis(time));
+                let started_at = trip.started_at;
+                let time_ms = millis(time);
                 self.latest =
                     Some((Lap { lap, started_at, time_ms, hops, passed_over }, trip.began));
             }
@@ -395,13 +452,16 @@ impl Station {
     }
 }
 
-fn open(ring: &Ring, bytes: &[u8]) -> Option<Delivery> {
+fn verify_delivery(ring: &Ring, bytes: &[u8]) -> Option<Delivery> {
     let (sender, rest) = bytes.strip_prefix(&[VERSION])?.split_first_chunk::<32>()?;
     let (signature, signed) = rest.split_first_chunk()?;
     let sender = ring.0.iter().find(|member| member.id.as_bytes() == sender)?;
+
     let signature = Signature::from_bytes(*signature);
-    let is_signed = sender.id.verify(SigningDomain::RingToken, signed, &signature);
-    is_signed.then(|| postcard::from_bytes(signed).ok())?
+    if !sender.id.verify(SigningDomain::RingToken, signed, &signature) {
+        return None;
+    }
+    postcard::from_bytes(signed).ok()
 }
 
 fn millis(time: Duration) -> f64 {

@@ -2,28 +2,28 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// Protocol version: first byte of every datagram.
+/// The protocol version, which is the first byte of every datagram.
 pub const VERSION: u8 = 1;
-/// Longest datagram: an Ethernet frame without IPv6 and UDP headers.
+/// The longest datagram on a common path, in bytes: an Ethernet payload without the IPv6 and UDP headers.
 pub const DATAGRAM_LENGTH_MAX: usize = 1452;
 pub const TAG_LENGTH: usize = 16;
-/// Length of each of the two macs that end an initiation.
+/// Length of each of the two MACs that end an initiation.
 pub const MAC_LENGTH: usize = 16;
 pub const COOKIE_LENGTH: usize = 16;
 pub const SEALED_COOKIE_LENGTH: usize = COOKIE_LENGTH + TAG_LENGTH;
 pub const CHALLENGE_LENGTH: usize = 4 + 4 + 16 + SEALED_COOKIE_LENGTH;
-/// Version, kind, two zero bytes, receiver's index, counter.
+/// The length of a transport packet's header: version, kind, two zero bytes, the receiver's index and the counter.
 pub const TRANSPORT_HEADER_LENGTH: usize = 16;
 pub const FRAME_LENGTH_MAX: usize = DATAGRAM_LENGTH_MAX - TRANSPORT_HEADER_LENGTH - TAG_LENGTH;
-/// Protocol number of a routed payload: handshake message for an end-to-end session.
+/// The protocol number of routed payloads that carry the handshake of an end-to-end session.
 pub const PROTOCOL_SESSION: u8 = 3;
-/// Protocol number of a routed payload: hole-punching message.
+/// The protocol number of routed payloads that carry a hole-punch message.
 pub const PROTOCOL_RENDEZVOUS: u8 = 5;
-/// Most bytes of a join request in one frame. The datagram fits the minimum MTU of IPv6, because the path MTU
-/// is not known yet.
+/// The maximum number of bytes of a join request in one frame. The datagram fits the minimum MTU of IPv6, because
+/// the path MTU is not known yet.
 pub const JOIN_CHUNK_LENGTH: usize = 1_150;
-/// Most entries of one [`Frame::LinkStateAck`].
-pub const HELD_MAX: usize = (FRAME_LENGTH_MAX - 1) / 24;
+/// The maximum number of entries in one [`Frame::LinkStateAck`].
+pub const ACK_ENTRIES_MAX: usize = (FRAME_LENGTH_MAX - 1) / 24;
 
 const KIND_INITIATION: u8 = 1;
 const KIND_RESPONSE: u8 = 2;
@@ -35,10 +35,10 @@ const FRAME_PING: u8 = 1;
 const FRAME_PONG: u8 = 2;
 const FRAME_ROUTED: u8 = 3;
 const FRAME_STATES: u8 = 4;
-const FRAME_HELD: u8 = 5;
+const FRAME_STATE_ACK: u8 = 5;
 const FRAME_CLOSE: u8 = 6;
 const FRAME_JOIN_CHUNK: u8 = 7;
-const FRAME_JOIN_HELD: u8 = 8;
+const FRAME_JOIN_ACK: u8 = 8;
 
 /// A decoded datagram. Encrypted parts are still encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,22 +47,23 @@ pub enum Packet<'a> {
     Initiation {
         /// The index that the response must carry.
         sender: u32,
-        /// Noise message 1.
+        /// The first message of the Noise handshake.
         noise: &'a [u8],
-        /// The bytes that the first mac covers.
+        /// The bytes that the first MAC covers.
         covered: &'a [u8],
-        /// Proves that the sender knows cluster and key of the receiver.
+        /// A MAC which proves that the sender knows the cluster ID and the receiver's public key.
         mac: &'a [u8; MAC_LENGTH],
-        /// The bytes that the second mac covers.
+        /// The bytes that the second MAC covers.
         provable: &'a [u8],
-        /// Proves that the sender receives at its address; zeros if it was not asked to.
+        /// A second MAC, which proves that the sender receives datagrams at its source address. It is all zeros if
+        /// the sender has no cookie.
         proof: &'a [u8; MAC_LENGTH],
     },
-    /// Asks for an address proof before an initiation is processed.
+    /// An encrypted cookie, with which the initiator must prove its address before its initiation is processed.
     Challenge {
         /// The initiation's index.
         receiver: u32,
-        /// Makes the key of the encrypted cookie unique.
+        /// A random value that makes the key of the encrypted cookie unique.
         salt: [u8; 16],
         sealed: [u8; SEALED_COOKIE_LENGTH],
     },
@@ -72,7 +73,7 @@ pub enum Packet<'a> {
         sender: u32,
         /// The initiation's index.
         receiver: u32,
-        /// Noise message 2.
+        /// The second message of the Noise handshake.
         noise: &'a [u8],
     },
     /// An encrypted frame. It begins after [`TRANSPORT_HEADER_LENGTH`] bytes.
@@ -84,7 +85,7 @@ pub enum Packet<'a> {
     },
     /// A member's broadcast of its own addresses.
     Announcement {
-        /// Makes the encryption key unique.
+        /// A random value that makes the encryption key unique.
         salt: [u8; 16],
         /// The encrypted sender and message.
         sealed: &'a [u8],
@@ -100,13 +101,18 @@ impl<'a> Packet<'a> {
                 let (provable, proof) = datagram.split_last_chunk::<MAC_LENGTH>()?;
                 let (covered, mac) = provable.split_last_chunk::<MAC_LENGTH>()?;
                 let mut reader = Reader::new(covered.get(4..)?);
-                let (sender, noise) = (reader.u32()?, reader.rest());
+                let sender = reader.u32()?;
+                let noise = reader.rest();
                 Some(Self::Initiation { sender, noise, covered, mac, provable, proof })
             }
             [VERSION, KIND_CHALLENGE, 0, 0] => {
-                let (receiver, salt, sealed) = (reader.u32()?, reader.array()?, reader.array()?);
-                let is_whole = reader.rest().is_empty();
-                is_whole.then_some(Self::Challenge { receiver, salt, sealed })
+                let receiver = reader.u32()?;
+                let salt = reader.array()?;
+                let sealed = reader.array()?;
+                if !reader.rest().is_empty() {
+                    return None;
+                }
+                Some(Self::Challenge { receiver, salt, sealed })
             }
             [VERSION, KIND_RESPONSE, 0, 0] => Some(Self::Response {
                 sender: reader.u32()?,
@@ -115,7 +121,10 @@ impl<'a> Packet<'a> {
             }),
             [VERSION, KIND_TRANSPORT, 0, 0] => {
                 let packet = Self::Transport { receiver: reader.u32()?, counter: reader.u64()? };
-                (reader.rest().len() > TAG_LENGTH).then_some(packet)
+                if reader.rest().len() <= TAG_LENGTH {
+                    return None;
+                }
+                Some(packet)
             }
             [VERSION, KIND_ANNOUNCEMENT, 0, 0] => {
                 Some(Self::Announcement { salt: reader.array()?, sealed: reader.rest() })
@@ -145,7 +154,7 @@ pub fn write_announcement(salt: &[u8; 16], sealed: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Encodes an initiation without its macs.
+/// Encodes an initiation without its MACs.
 pub fn write_initiation(sender: u32, noise: &[u8]) -> Vec<u8> {
     let mut bytes = vec![VERSION, KIND_INITIATION, 0, 0];
     bytes.extend_from_slice(&sender.to_be_bytes());
@@ -170,49 +179,51 @@ pub fn transport_header(receiver: u32, counter: u64) -> [u8; TRANSPORT_HEADER_LE
     header
 }
 
+/// A control message between two neighbours: the plaintext of a transport packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame<'a> {
     Ping(PingPayload),
-    /// Answers a ping with its token.
+    /// The response to a ping, with the ping's token.
     Pong(PingPayload),
     Routed(RoutedPayload<'a>),
-    /// Signed advertisements, each with its length in front.
+    /// Signed link-state advertisements. On the wire, each is prefixed with its length.
     LinkStateUpdate(Vec<&'a [u8]>),
-    /// The sequences of the advertisements that the sender has.
+    /// The origin and the sequence number of advertisements that the sender holds.
     LinkStateAck(Vec<(Ipv6Addr, u64)>),
     Close,
-    /// A part of a join request or of its answer.
+    /// A chunk of a join request or of its response.
     JoinChunk {
         total: u32,
         offset: u32,
         bytes: &'a [u8],
     },
-    /// Confirms how many bytes have arrived without a gap.
-    JoinHeld(u32),
+    /// The number of bytes of a join request or response that have arrived without a gap.
+    JoinAck(u32),
 }
 
+/// The content of a ping or a pong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PingPayload {
-    /// Identifies the ping. The pong repeats it.
+    /// A random number that identifies the ping. The pong repeats it.
     pub token: u32,
-    /// Whether the sender's own selection of neighbours keeps this link.
+    /// Whether the sender has selected the receiver as a neighbour, and so wants to keep the link.
     pub wanted: bool,
     /// The address at which the sender sees the receiver.
     pub observed: SocketAddr,
-    /// Padded pings that the sender has sent over the link. If one is lost it was too long, so it does not
-    /// count as loss.
+    /// The number of padded pings that the sender has sent over the link. A lost padded ping was too long for the
+    /// path, so it does not count as packet loss.
     pub padded: u32,
     /// The sender's clock, in milliseconds since 1970. It is 0 during a join.
     pub clock: u64,
 }
 
-/// A payload that is forwarded.
+/// A control message that is forwarded hop by hop to a member that need not be a neighbour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoutedPayload<'a> {
     pub ttl: u8,
     pub destination: Ipv6Addr,
     pub source: Ipv6Addr,
-    /// The type of the payload: [`PROTOCOL_SESSION`] or [`PROTOCOL_RENDEZVOUS`].
+    /// The type of the payload: [`PROTOCOL_SESSION`], [`PROTOCOL_RENDEZVOUS`] or an echo.
     pub protocol: u8,
     pub payload: &'a [u8],
 }
@@ -240,12 +251,12 @@ impl<'a> Frame<'a> {
                 }
                 Some(Self::LinkStateUpdate(states))
             }
-            FRAME_HELD => {
-                let mut held = Vec::new();
+            FRAME_STATE_ACK => {
+                let mut acknowledged = Vec::new();
                 while !reader.rest().is_empty() {
-                    held.push((reader.address()?, reader.u64()?));
+                    acknowledged.push((reader.address()?, reader.u64()?));
                 }
-                Some(Self::LinkStateAck(held))
+                Some(Self::LinkStateAck(acknowledged))
             }
             FRAME_CLOSE => Some(Self::Close),
             FRAME_JOIN_CHUNK => Some(Self::JoinChunk {
@@ -253,7 +264,7 @@ impl<'a> Frame<'a> {
                 offset: reader.u32()?,
                 bytes: reader.rest(),
             }),
-            FRAME_JOIN_HELD => Some(Self::JoinHeld(reader.u32()?)),
+            FRAME_JOIN_ACK => Some(Self::JoinAck(reader.u32()?)),
             _ => None,
         }
     }
@@ -277,9 +288,9 @@ impl<'a> Frame<'a> {
                     bytes.extend_from_slice(&state[..usize::from(length)]);
                 }
             }
-            Self::LinkStateAck(held) => {
-                bytes.push(FRAME_HELD);
-                for (origin, sequence) in held {
+            Self::LinkStateAck(acknowledged) => {
+                bytes.push(FRAME_STATE_ACK);
+                for (origin, sequence) in acknowledged {
                     bytes.extend_from_slice(&origin.octets());
                     bytes.extend_from_slice(&sequence.to_be_bytes());
                 }
@@ -291,8 +302,8 @@ impl<'a> Frame<'a> {
                 bytes.extend_from_slice(&offset.to_be_bytes());
                 bytes.extend_from_slice(chunk);
             }
-            Self::JoinHeld(offset) => {
-                bytes.push(FRAME_JOIN_HELD);
+            Self::JoinAck(offset) => {
+                bytes.push(FRAME_JOIN_ACK);
                 bytes.extend_from_slice(&offset.to_be_bytes());
             }
         }
@@ -308,7 +319,7 @@ fn write_probe(bytes: &mut Vec<u8>, kind: u8, probe: &PingPayload) {
     bytes.extend_from_slice(&probe.clock.to_be_bytes());
 }
 
-/// Appends address (IPv4 as mapped IPv6) and port.
+/// Appends the address and the port of `endpoint`. An IPv4 address is written as IPv4-mapped IPv6.
 pub fn write_endpoint(bytes: &mut Vec<u8>, endpoint: SocketAddr) {
     let address = match endpoint.ip() {
         IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -363,7 +374,7 @@ impl<'a> Reader<'a> {
         self.array::<16>().map(Ipv6Addr::from)
     }
 
-    /// An address and a port. An IPv4-mapped address becomes plain IPv4.
+    /// Reads an address and a port. An IPv4-mapped address becomes plain IPv4.
     pub fn endpoint(&mut self) -> Option<SocketAddr> {
         let address = self.address()?;
         let port = self.u16()?;
@@ -372,7 +383,9 @@ impl<'a> Reader<'a> {
     }
 
     fn probe(&mut self) -> Option<PingPayload> {
-        let (token, wanted, observed) = (self.u32()?, self.u8()? & 1 == 1, self.endpoint()?);
+        let token = self.u32()?;
+        let wanted = self.u8()? & 1 == 1;
+        let observed = self.endpoint()?;
         let padded = self.u32().unwrap_or(0);
         let clock = self.u64().unwrap_or(0);
         Some(PingPayload { token, wanted, observed, padded, clock })

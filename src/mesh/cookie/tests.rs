@@ -48,11 +48,11 @@ fn under_load_only_initiations_with_a_valid_cookie_are_processed() {
     let mut responder = Responder::new();
     assert_eq!(responder.load(at(0)), 128);
     let cookie = responder.challenge(at(0), source(7));
-    let proof = proof_of(&cookie, b"initiation");
+    let proof = cookie_mac(&cookie, b"initiation");
     assert_eq!(responder.admit(at(0), source(7), &proof), InitiationVerdict::Read);
     // A cookie is not valid for another address or another message.
     assert!(matches!(responder.admit(at(0), source(8), &proof), InitiationVerdict::Challenge(_)));
-    let other = proof_of(&cookie, b"another");
+    let other = cookie_mac(&cookie, b"another");
     assert!(matches!(responder.admit(at(0), source(7), &other), InitiationVerdict::Challenge(_)));
     // During a second of flooding, no more initiations are processed than the rate allows.
     let read: usize = (1..=100).map(|step| responder.load(at(step * 10))).sum();
@@ -65,7 +65,7 @@ fn one_address_with_a_cookie_is_rate_limited_without_blocking_others() {
     responder.load(at(0));
     let proof = |responder: &mut Responder, number| {
         let cookie = responder.challenge(at(0), source(number));
-        proof_of(&cookie, b"initiation")
+        cookie_mac(&cookie, b"initiation")
     };
     let own = proof(&mut responder, 7);
     let read = (0..100)
@@ -89,7 +89,7 @@ fn cookie_expires_after_two_to_four_minutes() {
         let cookie = later_responder.challenge(at(0), source(7));
         let later = at(seconds * 1_000);
         later_responder.load(later);
-        later_responder.admit(later, source(7), &proof_of(&cookie, b"initiation"))
+        later_responder.admit(later, source(7), &cookie_mac(&cookie, b"initiation"))
             == InitiationVerdict::Read
     };
     assert!(reads(119) && reads(239));
@@ -98,16 +98,17 @@ fn cookie_expires_after_two_to_four_minutes() {
 
 #[test]
 fn encrypted_cookie_is_bound_to_one_initiation_and_one_responder() {
-    let (one, two) = (key(0).node_id(), key(1).node_id());
+    let one = key(0).node_id();
+    let two = key(1).node_id();
     let sealed = seal(&one, cluster(0), &[5; 16], &[6; 16], [7; 16]).unwrap();
     assert_eq!(open(&one, cluster(0), &[5; 16], &[6; 16], &sealed), Some([7; 16]));
     assert_eq!(open(&two, cluster(0), &[5; 16], &[6; 16], &sealed), None);
     assert_eq!(open(&one, cluster(1), &[5; 16], &[6; 16], &sealed), None);
     assert_eq!(open(&one, cluster(0), &[5; 16], &[8; 16], &sealed), None);
-    for place in 0..sealed.len() {
-        let mut bent = sealed;
-        bent[place] ^= 4;
-        assert_eq!(open(&one, cluster(0), &[5; 16], &[6; 16], &bent), None);
+    for index in 0..sealed.len() {
+        let mut altered = sealed;
+        altered[index] ^= 4;
+        assert_eq!(open(&one, cluster(0), &[5; 16], &[6; 16], &altered), None);
     }
 }
 

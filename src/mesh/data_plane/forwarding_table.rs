@@ -11,15 +11,16 @@ use raptor_model::Moment;
 
 use crate::data_plane::e2e_session::E2eSession;
 use crate::data_plane::fragment::{self, Fragments};
-use crate::data_plane::header::{self, Header, OVERHEAD, PayloadType, is_carried, write_ttl};
+use crate::data_plane::header::{self, Header, OVERHEAD, PayloadType, is_data_packet, write_ttl};
 use crate::data_plane::hop_mac::{CheckedPacket, HopSigner, HopVerifier};
 use crate::output::Endpoint;
 use crate::wire::DATAGRAM_LENGTH_MAX;
 
-/// Datagrams longer than this count as long. The pings that prove a link are much shorter.
-const LONG: usize = 1_000;
+/// The length in bytes above which sending a datagram triggers a check of the path MTU. Ordinary pings are much
+/// shorter.
+const LONG_DATAGRAM_BYTES: usize = 1_000;
 
-/// Counts of the data packets on one link. They stay when the link's keys change.
+/// Counters of the data packets on one link. They are kept when the link's keys change.
 #[derive(Debug, Default)]
 pub struct Traffic {
     received_at_us: AtomicU64,
@@ -30,16 +31,17 @@ pub struct Traffic {
     bytes_sent: AtomicU64,
     /// Whether a long datagram was sent since the last check.
     is_long: AtomicBool,
-    /// Whether anything was sent since the last answered ping.
-    is_loaded: AtomicBool,
+    /// Whether anything was sent since the last pong.
+    is_in_use: AtomicBool,
 }
 
+/// A snapshot of a link's [`Traffic`] counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TrafficCounts {
     /// When the last authentic datagram arrived.
     pub received_at: Moment,
     pub packets_received: u64,
-    /// Datagrams that the neighbour has sent, according to their counters.
+    /// The number of datagrams that the neighbour has sent, according to the counters in them.
     pub packets_expected: u64,
     pub bytes_received: u64,
     pub packets_sent: u64,
@@ -47,7 +49,7 @@ pub struct TrafficCounts {
 }
 
 impl Traffic {
-    /// Counts a datagram whose counter is `advance` above the highest one before.
+    /// Counts a received datagram whose counter is `advance` above the previous highest counter.
     pub(super) fn received(&self, now: Moment, length: usize, advance: u64) {
         let micros = u64::try_from(now.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.received_at_us.fetch_max(micros, Ordering::Relaxed);
@@ -59,27 +61,27 @@ impl Traffic {
     pub(super) fn sent(&self, length: usize) {
         self.packets_sent.fetch_add(1, Ordering::Relaxed);
         self.bytes_sent.fetch_add(length as u64, Ordering::Relaxed);
-        if length > LONG && !self.is_long.load(Ordering::Relaxed) {
+        if length > LONG_DATAGRAM_BYTES && !self.is_long.load(Ordering::Relaxed) {
             self.is_long.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Whether a long datagram was sent since the last call. Some paths drop those.
-    pub(crate) fn was_long(&self) -> bool {
+    /// Returns whether a long datagram was sent since the last call. Some paths drop long datagrams.
+    pub(crate) fn take_sent_long(&self) -> bool {
         self.is_long.swap(false, Ordering::Relaxed)
     }
 
-    /// Records that something is about to be sent. Returns whether it is the first since the last answered
-    /// ping.
-    pub(super) fn load(&self) -> bool {
-        !self.is_loaded.load(Ordering::Relaxed) && !self.is_loaded.swap(true, Ordering::Relaxed)
+    /// Records that a packet is about to be sent. Returns whether it is the first since the last pong.
+    pub(super) fn mark_in_use(&self) -> bool {
+        !self.is_in_use.load(Ordering::Relaxed) && !self.is_in_use.swap(true, Ordering::Relaxed)
     }
 
-    pub(crate) fn proved(&self) {
-        self.is_loaded.store(false, Ordering::Relaxed);
+    /// Records that a pong has arrived, which proves that the link works.
+    pub(crate) fn record_pong(&self) {
+        self.is_in_use.store(false, Ordering::Relaxed);
     }
 
-    pub fn counts(&self) -> TrafficCounts {
+    pub(crate) fn counts(&self) -> TrafficCounts {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         TrafficCounts {
             received_at: Moment::at(Duration::from_micros(get(&self.received_at_us))),
@@ -92,12 +94,16 @@ impl Traffic {
     }
 }
 
+/// Everything that the data plane needs to send packets to one neighbour.
 #[derive(Clone)]
 pub struct OutboundLink {
+    /// The key that authenticates packets on this hop.
     pub keys: Arc<HopSigner>,
+    /// The neighbour's address, and the local address to send from.
     pub endpoint: Endpoint,
-    /// Longest datagram for the link, in bytes.
+    /// The length of the longest datagram that needs no fragments on this link, in bytes.
     pub datagram_max: usize,
+    /// The link's packet counters, which are shared with the mesh.
     pub traffic: Arc<Traffic>,
 }
 
@@ -106,15 +112,18 @@ pub(super) struct InboundLink {
     pub(super) keys: Arc<HopVerifier>,
 }
 
-/// Addresses are stored as numbers, which are faster to compare.
+/// The lookup tables of the data plane. Addresses are stored as integers, which are faster to compare.
 #[derive(Default)]
 pub(super) struct ForwardingTables {
+    /// The keys that authenticate packets from neighbours, keyed by local index.
     pub(super) inbound: BTreeMap<u32, InboundLink>,
+    /// The links that are up, keyed by the neighbour's address.
     outbound: BTreeMap<u128, OutboundLink>,
+    /// The first hop, keyed by destination.
     routes: BTreeMap<u128, u128>,
-    /// Sessions that decrypt, by local index.
+    /// The sessions that decrypt incoming packets, keyed by local index.
     pub(super) opening: BTreeMap<u32, Arc<E2eSession>>,
-    /// Sessions that encrypt, by destination.
+    /// The sessions that encrypt outgoing packets, keyed by destination.
     sealing: BTreeMap<u128, Arc<E2eSession>>,
 }
 
@@ -144,8 +153,8 @@ pub struct DataPlane {
 }
 
 impl DataPlane {
-    /// The data plane of the machine with the address `own`. Sessions must be replaced after `rekey_after`
-    /// and encrypt nothing after `reject_after`.
+    /// Creates the data plane of the machine with the mesh address `own`. A session must be replaced after
+    /// `rekey_after`, and encrypts nothing after `reject_after`.
     pub fn new(own: Ipv6Addr, rekey_after: Duration, reject_after: Duration) -> Self {
         Self {
             own,
@@ -157,6 +166,7 @@ impl DataPlane {
         }
     }
 
+    /// Returns this machine's mesh address.
     pub fn own(&self) -> Ipv6Addr {
         self.own
     }
@@ -168,8 +178,8 @@ impl DataPlane {
         self.events.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Whether there are pending events. The threads that move packets check this after each batch and wake
-    /// the mesh.
+    /// Returns whether events are waiting for [`Mesh::handle_plane_events`](crate::Mesh::handle_plane_events). The
+    /// threads that move packets check this after each batch, and wake the mesh.
     pub fn has_events(&self) -> bool {
         self.has_events.load(Ordering::Acquire)
     }
@@ -179,7 +189,8 @@ impl DataPlane {
         self.has_events.store(true, Ordering::Release);
     }
 
-    /// Updates a link: how to send over it if it works, and the keys that are accepted.
+    /// Replaces the entries for the link to `peer`. `outbound` is `None` while the link is down. `inbound` has the
+    /// keys with which packets from `peer` are accepted.
     pub fn set_link(
         &self,
         peer: Ipv6Addr,
@@ -197,8 +208,8 @@ impl DataPlane {
         };
     }
 
-    /// Longest payload to `destination` that needs no fragments, in bytes. If the route has more than one hop
-    /// this assumes common links, because the MTU of the others is unknown here.
+    /// Returns the length of the longest payload to `destination` that needs no fragments, in bytes. For a route
+    /// with several hops this assumes an MTU of at most 1,500, because the MTU of the other links is unknown here.
     pub fn payload_max(&self, destination: Ipv6Addr) -> usize {
         let tables = self.read();
         let hop = tables.first_hop(destination);
@@ -209,22 +220,26 @@ impl DataPlane {
         datagram_max.saturating_sub(OVERHEAD)
     }
 
+    /// Replaces all routes. Each route is a pair of a destination and its first hop.
     pub fn set_routes(&self, routes: impl IntoIterator<Item = (Ipv6Addr, Ipv6Addr)>) {
-        let bits = |(one, other): (Ipv6Addr, Ipv6Addr)| (one.to_bits(), other.to_bits());
+        let bits = |(destination, first_hop): (Ipv6Addr, Ipv6Addr)| {
+            (destination.to_bits(), first_hop.to_bits())
+        };
         let routes = routes.into_iter().map(bits).collect();
         self.write().routes = routes;
     }
 
-    /// Sets the sessions with one peer: the one that encrypts, and those that decrypt.
+    /// Updates the sessions with `peer`. `sealing` encrypts outgoing packets, and the sessions in `opening`
+    /// decrypt incoming packets. The sessions with the local indices in `removed` are deleted.
     pub fn set_sessions(
         &self,
         peer: Ipv6Addr,
         sealing: Option<Arc<E2eSession>>,
         opening: impl IntoIterator<Item = Arc<E2eSession>>,
-        gone: impl IntoIterator<Item = u32>,
+        removed: impl IntoIterator<Item = u32>,
     ) {
         let mut tables = self.write();
-        for index in gone {
+        for index in removed {
             tables.opening.remove(&index);
         }
         for session in opening {
@@ -244,13 +259,14 @@ impl DataPlane {
         self.tables.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A sender for `destination`. Returns None if there is no route or no session. The mesh is then asked to
-    /// create a session, and the caller queues or drops the packet.
+    /// Returns an encryptor for packets to `destination`, or `None` if there is no route or no usable session. A
+    /// missing or old session is requested from the mesh. The caller queues or drops the packet in the meantime.
     pub fn sender(&self, now: Moment, destination: Ipv6Addr) -> Option<PacketEncryptor> {
         let tables = self.read();
         let session = tables.sealing(destination).cloned();
         let hop = tables.first_hop(destination).map(|(peer, outbound)| (peer, outbound.clone()));
         drop(tables);
+
         let hop = hop.map(|(peer, mut outbound)| {
             if peer != destination {
                 // The MTU of the other links on the path is unknown here.
@@ -258,23 +274,29 @@ impl DataPlane {
             }
             (peer, outbound)
         });
+
         let age = session.as_ref().map(|session| now.since(session.created_at));
-        let usable = age.is_some_and(|age| age < self.reject_after);
-        let aged = session.as_ref().is_none_or(|session| {
+        let is_usable = age.is_some_and(|age| age < self.reject_after);
+        let needs_new_session = session.as_ref().is_none_or(|session| {
             let grace = u32::from(!session.initiator);
             let rekey_after = self.rekey_after + self.rekey_after / GRACE_SHARE * grace;
             now.since(session.created_at) >= rekey_after || session.needs_rekey()
         });
-        if aged && destination != self.own {
+        if needs_new_session && destination != self.own {
             self.push(PlaneEvent::SessionWanted(destination));
         }
-        let session = session.filter(|_| usable)?;
+        if !is_usable {
+            return None;
+        }
+
+        let session = session?;
         let (peer, hop) = hop?;
+
         if hop.keys.needs_rekey() {
             self.push(PlaneEvent::LinkRekeyDue(peer));
         }
-        if hop.traffic.load() {
-            self.push(PlaneEvent::LinkLoaded(peer));
+        if hop.traffic.mark_in_use() {
+            self.push(PlaneEvent::LinkInUse(peer));
         }
         Some(PacketEncryptor { own: self.own, session, hop })
     }
@@ -286,20 +308,22 @@ impl DataPlane {
         source: Endpoint,
         datagram: &'a mut [u8],
     ) -> PacketAction<'a> {
-        if !is_carried(datagram) {
+        if !is_data_packet(datagram) {
             return match fragment::FragmentHeader::read(datagram) {
                 Some(header) => self.receive_fragment(now, source, &header, datagram),
                 None => PacketAction::Control,
             };
         }
+
         let Some(header) = Header::read(datagram) else { return PacketAction::Drop };
         let tables = self.read();
         let Some(peer) = self.check(&tables, now, source, &header, datagram) else {
             return PacketAction::Drop;
         };
         if header.destination != self.own {
-            return self.pass_on(&tables, peer, &header, datagram);
+            return self.forward(&tables, peer, &header, datagram);
         }
+
         let Some(session) = tables.opening.get(&header.session) else {
             drop(tables);
             self.push(PlaneEvent::SessionUnknown { peer: header.source, neighbour: peer });
@@ -308,13 +332,16 @@ impl DataPlane {
         if session.peer != header.source || header.source == self.own {
             return PacketAction::Drop;
         }
+
         let session = Arc::clone(session);
         drop(tables);
         let Some(opened) = session.open(header.session_counter, datagram) else {
             return PacketAction::Drop;
         };
+
         if opened.first {
-            let (peer, index) = (session.peer, session.local_index);
+            let peer = session.peer;
+            let index = session.local_index;
             self.push(PlaneEvent::SessionUsed { peer, index });
         }
         match opened.protocol {
@@ -325,7 +352,8 @@ impl DataPlane {
         }
     }
 
-    /// Authenticates the hop. Returns the neighbour.
+    /// Verifies the hop's MAC and records the packet. Returns the neighbour that sent it, or `None` if it is
+    /// forged or replayed.
     fn check(
         &self,
         tables: &ForwardingTables,
@@ -336,11 +364,12 @@ impl DataPlane {
     ) -> Option<Ipv6Addr> {
         let inbound = tables.inbound.get(&header.receiver)?;
         let checked = inbound.keys.check(header.counter, datagram)?;
-        self.note(tables, now, source, inbound, datagram.len(), checked);
+        self.record_packet(tables, now, source, inbound, datagram.len(), checked);
         Some(inbound.peer)
     }
 
-    pub(super) fn note(
+    /// Counts an authenticated packet, and raises events if it uses new keys or comes from a new address.
+    pub(super) fn record_packet(
         &self,
         tables: &ForwardingTables,
         now: Moment,
@@ -349,7 +378,8 @@ impl DataPlane {
         length: usize,
         checked: CheckedPacket,
     ) {
-        let (peer, index) = (inbound.peer, inbound.keys.index());
+        let peer = inbound.peer;
+        let index = inbound.keys.index();
         if checked.first {
             self.push(PlaneEvent::LinkUsed { peer, index, source });
         }
@@ -361,7 +391,8 @@ impl DataPlane {
         }
     }
 
-    fn pass_on<'a>(
+    /// Rewrites a packet for another member in place for its next hop.
+    fn forward<'a>(
         &self,
         tables: &ForwardingTables,
         came_from: Ipv6Addr,
@@ -371,30 +402,34 @@ impl DataPlane {
         if header.ttl <= 1 || header.source == self.own {
             return PacketAction::Drop;
         }
-        // A route leads back only while members disagree about the links.
+
+        // A route leads back to the previous hop only while members disagree about the links.
         let hop = tables.first_hop(header.destination).filter(|(hop, _)| *hop != came_from);
         let Some((peer, outbound)) = hop else { return PacketAction::Drop };
+
         write_ttl(datagram, header.ttl - 1);
         if outbound.keys.sign(datagram).is_none() {
             return PacketAction::Drop;
         }
+
         if outbound.keys.needs_rekey() {
             self.push(PlaneEvent::LinkRekeyDue(peer));
         }
-        if outbound.traffic.load() {
-            self.push(PlaneEvent::LinkLoaded(peer));
+        if outbound.traffic.mark_in_use() {
+            self.push(PlaneEvent::LinkInUse(peer));
         }
+
         outbound.traffic.sent(datagram.len());
         let fragments = outbound.keys.fragment(datagram, outbound.datagram_max);
         PacketAction::Forward { destination: outbound.endpoint, fragments }
     }
 }
 
-/// The responder of a session waits a twelfth longer before replacing it, so that usually only one side
-/// begins.
+/// The responder of a session waits longer by `rekey_after` divided by this number before replacing the session,
+/// so that usually only one side initiates.
 const GRACE_SHARE: u32 = 12;
 
-/// Sends payloads to one destination. Keep it for one batch only, because keys and routes change.
+/// Encrypts payloads for one destination. Keep it for one batch only, because keys and routes change.
 pub struct PacketEncryptor {
     own: Ipv6Addr,
     session: Arc<E2eSession>,
@@ -402,22 +437,23 @@ pub struct PacketEncryptor {
 }
 
 impl PacketEncryptor {
-    /// Free bytes needed before the payload in a datagram.
+    /// The number of free bytes that a datagram needs before the payload, for the headers.
     pub const HEADROOM: usize = header::HEADROOM;
-    /// Free bytes needed after it.
+    /// The number of free bytes that a datagram needs after the payload, for the authentication tag.
     pub const TAILROOM: usize = header::TAILROOM;
 
+    /// Returns the endpoint of the first hop, to which the datagrams must be sent.
     pub fn endpoint(&self) -> Endpoint {
         self.hop.endpoint
     }
 
-    /// Longest payload that fits into a datagram to the first hop, in bytes.
+    /// Returns the length of the longest payload that fits into a datagram to the first hop, in bytes.
     pub fn payload_max(&self) -> usize {
         self.hop.datagram_max.saturating_sub(OVERHEAD)
     }
 
     /// Encrypts `datagram`, which consists of [`Self::HEADROOM`] free bytes, the payload and
-    /// [`Self::TAILROOM`] free bytes. Returns None if a key is used up or the datagram is too short.
+    /// [`Self::TAILROOM`] free bytes. Returns `None` if a key is used up or the datagram is too short.
     pub fn seal(&self, protocol: PayloadType, datagram: &mut [u8]) -> Option<()> {
         self.session.seal(self.own, protocol, datagram)?;
         self.hop.keys.sign(datagram)?;
@@ -425,63 +461,66 @@ impl PacketEncryptor {
         Some(())
     }
 
-    /// Splits an encrypted datagram into fragments. Returns None if it fits the path to the first hop.
+    /// Splits an encrypted datagram into fragments. Returns `None` if it fits the path to the first hop.
     pub fn fragment(&self, datagram: &[u8]) -> Option<Fragments> {
         self.hop.keys.fragment(datagram, self.hop.datagram_max)
     }
 }
 
+/// The action that the caller of [`DataPlane::receive`] must take for a datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PacketAction<'a> {
-    /// Deliver it: it is for this machine, authentic and new.
-    Deliver { source: Ipv6Addr, protocol: PayloadType, payload: &'a mut [u8] },
-    /// Forward it: it was rewritten in place for the next hop.
+    /// Deliver the payload. The packet is addressed to this machine, authentic and not a replay.
+    Deliver {
+        /// The mesh address of the authenticated sender.
+        source: Ipv6Addr,
+        /// The type of the payload.
+        protocol: PayloadType,
+        /// The decrypted payload, within the datagram's buffer.
+        payload: &'a mut [u8],
+    },
+    /// Forward the datagram, which has been rewritten in place for the next hop.
     Forward {
+        /// The endpoint of the next hop.
         destination: Endpoint,
-        /// Its fragments to send instead, if it is longer than the path allows.
+        /// The fragments to send instead, if the datagram is longer than the path allows.
         fragments: Option<Fragments>,
     },
-    /// This datagram was the last fragment. Handle the complete one as if it had arrived in one piece.
+    /// Handle this reassembled datagram as if it had arrived in one piece. The received datagram was its last
+    /// fragment.
     Whole(Vec<u8>),
-    /// It is of another kind: pass it to the mesh.
+    /// Pass the datagram to [`Mesh::handle_datagram`](crate::Mesh::handle_datagram), because it is not a data
+    /// packet.
     Control,
-    /// Drop it: it is forged, repeated, invalid or has no route.
+    /// Do nothing. The datagram is forged, replayed, invalid, unroutable, empty or an incomplete fragment.
     Drop,
 }
 
-/// Most events kept of one kind. More are dropped; the next packets cause them again.
+/// The maximum number of pending events of one kind. Further events are dropped, and later packets raise them
+/// again.
 const EVENTS_MAX: usize = 256;
 
+/// A notification from the data plane to the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlaneEvent {
-    /// There is a packet for this member, but no session, or one that must be replaced.
+    /// There is a packet for this member, but the session is missing or must be replaced.
     SessionWanted(Ipv6Addr),
     /// The peer has used a session for the first time.
-    SessionUsed {
-        peer: Ipv6Addr,
-        index: u32,
-    },
+    SessionUsed { peer: Ipv6Addr, index: u32 },
     /// A packet arrived for a session that does not exist here.
     SessionUnknown {
-        /// Its unverified source.
+        /// The packet's unverified source.
         peer: Ipv6Addr,
         neighbour: Ipv6Addr,
     },
     /// A neighbour has used a link's keys for the first time.
-    LinkUsed {
-        peer: Ipv6Addr,
-        index: u32,
-        source: Endpoint,
-    },
+    LinkUsed { peer: Ipv6Addr, index: u32, source: Endpoint },
     /// A neighbour's newest packet came from a new address.
-    LinkMoved {
-        peer: Ipv6Addr,
-        index: u32,
-        source: Endpoint,
-    },
+    LinkMoved { peer: Ipv6Addr, index: u32, source: Endpoint },
+    /// The keys of the link to this neighbour have signed so many packets that they must be replaced.
     LinkRekeyDue(Ipv6Addr),
-    /// The first packet since the last answered ping was sent over a link.
-    LinkLoaded(Ipv6Addr),
+    /// The first packet since the last pong was sent over the link to this neighbour.
+    LinkInUse(Ipv6Addr),
 }
 
 impl PlaneEvent {
@@ -493,11 +532,11 @@ impl PlaneEvent {
             Self::LinkUsed { .. } => 3,
             Self::LinkMoved { .. } => 4,
             Self::LinkRekeyDue(_) => 5,
-            Self::LinkLoaded(_) => 6,
+            Self::LinkInUse(_) => 6,
         }
     }
 
-    fn about(&self) -> Ipv6Addr {
+    fn peer(&self) -> Ipv6Addr {
         match self {
             Self::SessionWanted(peer)
             | Self::SessionUsed { peer, .. }
@@ -505,20 +544,20 @@ impl PlaneEvent {
             | Self::LinkUsed { peer, .. }
             | Self::LinkMoved { peer, .. }
             | Self::LinkRekeyDue(peer)
-            | Self::LinkLoaded(peer) => *peer,
+            | Self::LinkInUse(peer) => *peer,
         }
     }
 }
 
-/// Pending events: for each machine at most the latest of each kind.
+/// The events that the mesh has not handled yet. Only the latest event of each kind is kept for each member.
 #[derive(Debug, Default)]
 pub(super) struct PendingEvents([BTreeMap<Ipv6Addr, PlaneEvent>; 7]);
 
 impl PendingEvents {
     pub(super) fn push(&mut self, event: PlaneEvent) {
         let events = &mut self.0[usize::from(event.kind())];
-        if events.len() < EVENTS_MAX || events.contains_key(&event.about()) {
-            events.insert(event.about(), event);
+        if events.len() < EVENTS_MAX || events.contains_key(&event.peer()) {
+            events.insert(event.peer(), event);
         }
     }
 

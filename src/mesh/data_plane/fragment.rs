@@ -16,18 +16,20 @@ use crate::output::Endpoint;
 use crate::path_mtu::DATAGRAM_MAX;
 use crate::wire::{Reader, VERSION};
 
-/// Second byte of a fragment.
+/// The packet kind (the second byte) of a fragment.
 pub(crate) const KIND_FRAGMENT: u8 = 6;
 pub const HEADER_LENGTH: usize = 40;
 const COUNT_MAX: usize = 32;
-/// Most incomplete datagrams of one neighbour. A new one replaces the oldest.
+/// The maximum number of incomplete datagrams from one neighbour. A new datagram replaces the oldest.
 const PENDING_MAX: usize = 16;
 
 /// The fragments of one datagram in one buffer, as generic segmentation offload needs them. All have the same
 /// length except the last, which can be shorter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fragments {
+    /// The fragments with their headers, one after the other.
     pub bytes: Vec<u8>,
+    /// The length of each fragment except the last, in bytes.
     pub length: usize,
 }
 
@@ -37,13 +39,15 @@ impl Fragments {
     }
 }
 
-/// The number and length of the fragments for a datagram, without headers. None if it fits as it is, or if it
-/// needs too many fragments.
+/// Returns the number of fragments for a datagram of `length` bytes, and the payload length of each. Returns
+/// `None` if the datagram fits as it is, is too long, or needs too many fragments.
 pub(super) fn plan(length: usize, datagram_max: usize) -> Option<(usize, usize)> {
-    let room = datagram_max.checked_sub(HEADER_LENGTH).filter(|room| *room > 0)?;
-    let count = length.div_ceil(room);
-    let fits = length <= datagram_max || length > DATAGRAM_MAX || count > COUNT_MAX;
-    (!fits).then(|| (count, length.div_ceil(count)))
+    let capacity = datagram_max.checked_sub(HEADER_LENGTH).filter(|capacity| *capacity > 0)?;
+    let count = length.div_ceil(capacity);
+    if length <= datagram_max || length > DATAGRAM_MAX || count > COUNT_MAX {
+        return None;
+    }
+    Some((count, length.div_ceil(count)))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,14 +56,15 @@ pub(super) struct FragmentHeader {
     pub(super) receiver: u32,
     /// The packet's number on this hop.
     pub(super) counter: u64,
-    /// The same in all fragments of a datagram.
+    /// A number that is the same in all fragments of one datagram.
     pub(super) identification: u32,
+    /// The length of the whole datagram in bytes.
     pub(super) whole: u16,
     pub(super) offset: u16,
 }
 
 impl FragmentHeader {
-    /// Appends the header, with zeros for the mac.
+    /// Appends the header, with zeros for the MAC.
     pub(super) fn write(&self, bytes: &mut Vec<u8>) {
         bytes.extend_from_slice(&[VERSION, KIND_FRAGMENT, 0, 0]);
         bytes.extend_from_slice(&self.receiver.to_be_bytes());
@@ -70,13 +75,19 @@ impl FragmentHeader {
         bytes.extend_from_slice(&self.offset.to_be_bytes());
     }
 
-    /// Decodes the header. Returns None for a datagram of another kind.
+    /// Decodes the header. Returns `None` for a datagram of another kind.
     pub(super) fn read(datagram: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(datagram);
-        (reader.array()? == [VERSION, KIND_FRAGMENT, 0, 0]).then_some(())?;
-        let (receiver, counter) = (reader.u32()?, reader.u64()?);
+        if reader.array()? != [VERSION, KIND_FRAGMENT, 0, 0] {
+            return None;
+        }
+
+        let receiver = reader.u32()?;
+        let counter = reader.u64()?;
         let _mac: [u8; 16] = reader.array()?;
-        let (identification, whole, offset) = (reader.u32()?, reader.u16()?, reader.u16()?);
+        let identification = reader.u32()?;
+        let whole = reader.u16()?;
+        let offset = reader.u16()?;
         Some(Self { receiver, counter, identification, whole, offset })
     }
 }
@@ -85,45 +96,52 @@ impl FragmentHeader {
 struct PartialDatagram {
     identification: u32,
     bytes: Vec<u8>,
-    /// The offsets that have arrived, and the number of bytes.
+    /// The offsets of the fragments that have arrived.
     offsets: BTreeSet<u16>,
-    held: usize,
+    received_bytes: usize,
 }
 
+/// The incomplete datagrams from one neighbour, the oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Reassembly(VecDeque<PartialDatagram>);
 
 impl Reassembly {
+    /// Adds a fragment. Returns the datagram once it is complete.
     pub(super) fn take(&mut self, header: &FragmentHeader, fragment: &[u8]) -> Option<Vec<u8>> {
-        let (whole, offset) = (usize::from(header.whole), usize::from(header.offset));
+        let whole = usize::from(header.whole);
+        let offset = usize::from(header.offset);
         let end = offset.checked_add(fragment.len())?;
         if whole > DATAGRAM_MAX || end > whole || fragment.is_empty() {
             return None;
         }
+
         let is_same = |partial: &PartialDatagram| partial.identification == header.identification;
-        let place = self.0.iter().position(is_same).unwrap_or_else(|| {
+        let index = self.0.iter().position(is_same).unwrap_or_else(|| {
             if self.0.len() >= PENDING_MAX {
                 self.0.pop_front();
             }
-            let (identification, bytes) = (header.identification, vec![0; whole]);
+            let identification = header.identification;
+            let bytes = vec![0; whole];
             self.0.push_back(PartialDatagram {
                 identification,
                 bytes,
                 offsets: BTreeSet::new(),
-                held: 0,
+                received_bytes: 0,
             });
             self.0.len() - 1
         });
-        let partial = self.0.get_mut(place)?;
+
+        let partial = self.0.get_mut(index)?;
         if partial.offsets.len() >= COUNT_MAX || !partial.offsets.insert(header.offset) {
             return None;
         }
         partial.bytes.get_mut(offset..end)?.copy_from_slice(fragment);
-        partial.held += fragment.len();
-        if partial.held < partial.bytes.len() {
+        partial.received_bytes += fragment.len();
+
+        if partial.received_bytes < partial.bytes.len() {
             return None;
         }
-        self.0.remove(place).map(|partial| partial.bytes)
+        self.0.remove(index).map(|partial| partial.bytes)
     }
 }
 
@@ -140,7 +158,8 @@ impl DataPlane {
         let Some(checked) = inbound.keys.check_fragment(header.counter, datagram) else {
             return PacketAction::Drop;
         };
-        self.note(&tables, now, source, inbound, datagram.len(), checked);
+        self.record_packet(&tables, now, source, inbound, datagram.len(), checked);
+
         let whole =
             inbound.keys.reassemble(header, datagram.get(HEADER_LENGTH..).unwrap_or_default());
         // A fragment must not contain another fragment.
@@ -196,10 +215,10 @@ mod tests {
         let fragments = sender.fragment(&[9; 600], 500).unwrap();
         let piece = fragments.iter().next().unwrap().to_vec();
         let header = FragmentHeader::read(&piece).unwrap();
-        for place in 0..piece.len() {
-            let mut bent = piece.clone();
-            bent[place] ^= 4;
-            assert!(receiver.check_fragment(header.counter, &bent).is_none(), "byte {place}");
+        for index in 0..piece.len() {
+            let mut altered = piece.clone();
+            altered[index] ^= 4;
+            assert!(receiver.check_fragment(header.counter, &altered).is_none(), "byte {index}");
         }
         assert!(receiver.check_fragment(header.counter, &piece).is_some());
         assert!(receiver.check_fragment(header.counter, &piece).is_none());

@@ -11,42 +11,45 @@ use std::net::Ipv6Addr;
 
 use crate::wire::{TAG_LENGTH, VERSION};
 
-/// Second byte of a data packet.
-pub const KIND_CARRIED: u8 = 4;
-/// Most hops of a packet.
+/// The packet kind (the second byte) of a data packet.
+pub const KIND_DATA: u8 = 4;
+/// The initial time to live of a packet, in hops.
 pub const TTL: u8 = 32;
 pub(crate) const MAC_OFFSET: usize = 16;
-/// Offset of the route. From here on only the ttl changes between the two ends.
+/// The offset of the routing fields. From here on, only the TTL changes between the two ends.
 pub(crate) const ROUTE_OFFSET: usize = 32;
-/// Offset of the bytes that the encryption authenticates: destination, source, session.
+/// The offset of the bytes that the encryption authenticates: destination, source and session.
 pub(crate) const AAD_OFFSET: usize = 34;
 pub(crate) const SEALED_OFFSET: usize = 78;
-/// Bytes before a payload.
+/// The number of bytes before the payload of a data packet.
 pub const HEADROOM: usize = SEALED_OFFSET + 1;
-/// Bytes after a payload.
+/// The number of bytes after the payload of a data packet.
 pub const TAILROOM: usize = TAG_LENGTH;
-/// Length that a data packet adds to its payload.
+/// The number of bytes that a data packet adds to its payload.
 pub const OVERHEAD: usize = HEADROOM + TAILROOM;
 
 const TTL_OFFSET: usize = ROUTE_OFFSET;
 const SOURCE_OFFSET: usize = 50;
 const SESSION_OFFSET: usize = 66;
 
+/// The type of a data packet's payload. The numbers are part of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PayloadType {
-    /// Empty: shows that the session works.
+    /// An empty payload, which only shows the peer that the session works.
     Nothing = 0,
+    /// A gossip packet.
     Gossip = 1,
     /// QUIC packets of streams.
     Stream = 2,
     /// An IPv4 or IPv6 packet.
     Ip = 3,
-    /// An IP packet whose TCP or UDP checksum the receiver completes. The field contains the sum of the
-    /// pseudo-header.
+    /// An IP packet whose TCP or UDP checksum the receiver must complete. The checksum field contains only the sum
+    /// of the pseudo-header.
     IpPartial = 4,
 }
 
 impl PayloadType {
+    /// Decodes the type byte of a data packet. Returns `None` for an unknown type.
     pub fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             0 => Some(Self::Nothing),
@@ -58,16 +61,17 @@ impl PayloadType {
         }
     }
 
-    pub(crate) fn is_of_programs(self) -> bool {
+    pub(crate) fn is_ip_packet(self) -> bool {
         matches!(self, Self::Ip | Self::IpPartial)
     }
 }
 
-/// Whether a datagram is a data packet. Does not check its length.
-pub(crate) fn is_carried(datagram: &[u8]) -> bool {
-    datagram.get(..4) == Some(&[VERSION, KIND_CARRIED, 0, 0])
+/// Returns whether a datagram is a data packet, without checking its length.
+pub(crate) fn is_data_packet(datagram: &[u8]) -> bool {
+    datagram.get(..4) == Some(&[VERSION, KIND_DATA, 0, 0])
 }
 
+/// The unencrypted header of a data packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     /// The receiver's index for the link's keys on this hop.
@@ -76,7 +80,8 @@ pub struct Header {
     pub counter: u64,
     pub ttl: u8,
     pub destination: Ipv6Addr,
-    /// The sender. Only the encryption proves it; members on the path do not.
+    /// The sender's mesh address. Only the end-to-end encryption proves it, so members on the path cannot verify
+    /// it.
     pub source: Ipv6Addr,
     /// The destination's index for the session.
     pub session: u32,
@@ -85,9 +90,9 @@ pub struct Header {
 }
 
 impl Header {
-    /// Decodes a datagram. Returns None if it is of another kind or too short.
+    /// Decodes a datagram. Returns `None` if it is of another kind or too short.
     pub fn read(datagram: &[u8]) -> Option<Self> {
-        if !is_carried(datagram) || datagram.len() < OVERHEAD {
+        if !is_data_packet(datagram) || datagram.len() < OVERHEAD {
             return None;
         }
         let (head, _) = datagram.split_first_chunk::<SEALED_OFFSET>()?;
@@ -102,7 +107,7 @@ impl Header {
         })
     }
 
-    /// Writes all headers except the hop's mac. The datagram must have at least [`OVERHEAD`] bytes.
+    /// Writes all headers except the hop's MAC. The datagram must have at least [`OVERHEAD`] bytes.
     pub fn write(&self, datagram: &mut [u8]) -> Option<()> {
         let head = datagram.first_chunk_mut::<SEALED_OFFSET>()?;
         write_hop(head, self.receiver, self.counter);
@@ -116,9 +121,9 @@ impl Header {
     }
 }
 
-/// Writes the fields that change at every hop, except ttl and mac.
+/// Writes the fields that change at every hop, except the TTL and the MAC.
 pub(super) fn write_hop(head: &mut [u8; SEALED_OFFSET], receiver: u32, counter: u64) {
-    head[..4].copy_from_slice(&[VERSION, KIND_CARRIED, 0, 0]);
+    head[..4].copy_from_slice(&[VERSION, KIND_DATA, 0, 0]);
     head[4..8].copy_from_slice(&receiver.to_be_bytes());
     head[8..MAC_OFFSET].copy_from_slice(&counter.to_be_bytes());
 }
@@ -129,9 +134,9 @@ pub(super) fn write_ttl(datagram: &mut [u8], ttl: u8) {
     }
 }
 
-/// `N` bytes at `place`, which all callers choose within the header.
-fn array<const N: usize>(head: &[u8; SEALED_OFFSET], place: usize) -> [u8; N] {
+/// Returns the `N` bytes at `offset`. All callers pass a range within the header.
+fn array<const N: usize>(head: &[u8; SEALED_OFFSET], offset: usize) -> [u8; N] {
     let mut bytes = [0u8; N];
-    bytes.copy_from_slice(&head[place..place + N]);
+    bytes.copy_from_slice(&head[offset..offset + N]);
     bytes
 }

@@ -1,6 +1,6 @@
-//! One direction of a link: the mac on every data packet between two neighbours.
+//! The MAC that authenticates every data packet between two neighbours.
 //!
-//! It covers the headers and the tag of the encryption, which authenticates the payload.
+//! The MAC covers the headers and the encryption tag, which in turn authenticates the payload.
 //! `docs/decisions/0009-mac-of-a-hop.md` explains the choice of `SipHash`.
 
 use std::hash::Hasher;
@@ -19,19 +19,21 @@ use crate::wire::TAG_LENGTH;
 /// A key must be replaced after this many packets: half of what RFC 9001, appendix B, allows for AES-GCM with
 /// packets of up to 2 KiB.
 pub(crate) const REKEY_AFTER_PACKETS: u64 = 1 << 27;
-/// A key is refused after this many packets: the limit of RFC 9001.
-pub(crate) const REFUSE_AFTER_PACKETS: u64 = 1 << 28;
+/// A key is no longer used after this many packets: the limit of RFC 9001.
+pub(crate) const REJECT_AFTER_PACKETS: u64 = 1 << 28;
 
 const LABEL: &[u8] = b"raptor/1 hop";
-/// Length of the headers without the mac, and of the encryption's tag.
+/// The number of bytes that the MAC covers: the headers without the MAC itself, and the encryption tag.
 const COVERED_LENGTH: usize = MAC_OFFSET + (SEALED_OFFSET - ROUTE_OFFSET) + TAG_LENGTH;
 
+/// Adds the per-hop MAC to the data packets that this machine sends to one neighbour.
 pub struct HopSigner {
     index: u32,
     key: MacKey,
     counter: AtomicU64,
 }
 
+/// Verifies the per-hop MAC of the data packets from one neighbour, rejects replays and reassembles fragments.
 pub struct HopVerifier {
     index: u32,
     key: MacKey,
@@ -47,31 +49,35 @@ impl HopSigner {
         Self { index, key: MacKey::new(secret), counter: AtomicU64::new(0) }
     }
 
-    /// Writes the hop's header and mac into an encrypted datagram. Returns None once the key is used up.
+    /// Writes the hop's header and MAC into an encrypted datagram. Returns `None` once the key is used up.
     pub fn sign(&self, datagram: &mut [u8]) -> Option<()> {
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
-        if counter >= REFUSE_AFTER_PACKETS {
+        if counter >= REJECT_AFTER_PACKETS {
             return None;
         }
+
         write_hop(datagram.first_chunk_mut()?, self.index, counter);
         let mac = self.key.mac(datagram)?;
         datagram.get_mut(MAC_OFFSET..ROUTE_OFFSET)?.copy_from_slice(&mac.to_le_bytes());
         Some(())
     }
 
-    /// Splits a datagram into fragments of at most `datagram_max` bytes. Returns None if it fits as it is, or
+    /// Splits a datagram into fragments of at most `datagram_max` bytes. Returns `None` if it fits as it is, or
     /// once the key is used up.
     pub fn fragment(&self, datagram: &[u8], datagram_max: usize) -> Option<Fragments> {
         let (count, length) = fragment::plan(datagram.len(), datagram_max)?;
         let count = u64::try_from(count).ok()?;
         let first = self.counter.fetch_add(count, Ordering::Relaxed);
-        if first.saturating_add(count) > REFUSE_AFTER_PACKETS {
+        if first.saturating_add(count) > REJECT_AFTER_PACKETS {
             return None;
         }
+
         let whole = u16::try_from(datagram.len()).ok()?;
         let [_, _, _, _, identification @ ..] = first.to_be_bytes();
         let identification = u32::from_be_bytes(identification);
-        let (mut bytes, mut offset) = (Vec::with_capacity(datagram.len() * 2), 0);
+
+        let mut bytes = Vec::with_capacity(datagram.len() * 2);
+        let mut offset = 0;
         for (counter, piece) in (first..).zip(datagram.chunks(length)) {
             let start = bytes.len();
             let receiver = self.index;
@@ -79,9 +85,10 @@ impl HopSigner {
                 fragment::FragmentHeader { receiver, counter, identification, whole, offset };
             header.write(&mut bytes);
             bytes.extend_from_slice(piece);
+
             let mac = self.key.mac_of_fragment(bytes.get(start..)?)?;
-            let place = start + MAC_OFFSET..start + ROUTE_OFFSET;
-            bytes.get_mut(place)?.copy_from_slice(&mac.to_le_bytes());
+            let mac_range = start + MAC_OFFSET..start + ROUTE_OFFSET;
+            bytes.get_mut(mac_range)?.copy_from_slice(&mac.to_le_bytes());
             offset = offset.saturating_add(u16::try_from(piece.len()).ok()?);
         }
         Some(Fragments { bytes, length: length + fragment::HEADER_LENGTH })
@@ -92,13 +99,14 @@ impl HopSigner {
     }
 }
 
+/// How an authenticated packet's counter compares with earlier packets on the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckedPacket {
-    /// Whether it has the highest counter so far.
+    /// Whether the packet has the highest counter so far.
     pub newest: bool,
-    /// How far its counter is above the highest one before; 0 for a late packet.
+    /// How far the packet's counter is above the previous highest counter, or 0 for a late packet.
     pub advance: u64,
-    /// Whether it is the first packet under these keys.
+    /// Whether this is the first packet received with these keys.
     pub first: bool,
 }
 
@@ -107,15 +115,17 @@ impl HopVerifier {
     /// keys.
     pub fn new(secret: &[u8; 32], index: u32) -> Self {
         let key = MacKey::new(secret);
-        let (window, pending) = (Mutex::default(), Mutex::default());
+        let window = Mutex::default();
+        let pending = Mutex::default();
         Self { index, key, window, used: AtomicBool::new(false), pending }
     }
 
+    /// Returns the index by which the neighbour's packets refer to these keys.
     pub fn index(&self) -> u32 {
         self.index
     }
 
-    /// Authenticates a datagram with this `counter`. Returns None for a forged or repeated one.
+    /// Authenticates a datagram with this `counter`. Returns `None` if it is forged or replayed.
     pub fn check(&self, counter: u64, datagram: &[u8]) -> Option<CheckedPacket> {
         self.admit(counter, datagram, self.key.mac(datagram)?)
     }
@@ -134,18 +144,22 @@ impl HopVerifier {
         pending.take(header, piece)
     }
 
+    /// Accepts a datagram if it carries the expected `mac` and its `counter` is new.
     fn admit(&self, counter: u64, datagram: &[u8], mac: u128) -> Option<CheckedPacket> {
         let claimed = datagram.get(MAC_OFFSET..ROUTE_OFFSET)?.try_into().ok()?;
         // One comparison of all bits takes constant time.
         if mac ^ u128::from_le_bytes(claimed) != 0 {
             return None;
         }
+
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        let (newest, advance) = (window.is_newest(counter), window.advance(counter));
+        let newest = window.is_newest(counter);
+        let advance = window.advance(counter);
         if !window.accept(counter) {
             return None;
         }
         drop(window);
+
         let first = !self.used.load(Ordering::Relaxed) && !self.used.swap(true, Ordering::Relaxed);
         Some(CheckedPacket { newest, advance, first })
     }
@@ -155,18 +169,19 @@ impl HopVerifier {
 struct MacKey(Zeroizing<[u8; 16]>);
 
 impl MacKey {
-    /// Uses the first half of the key derived from the handshake's secret.
+    /// Derives the key from the handshake's secret, using the first half of the derived bytes.
     fn new(secret: &[u8; 32]) -> Self {
         let mut key = Zeroizing::new([0u8; 16]);
         key.copy_from_slice(&derive(secret, LABEL)[..16]);
         Self(key)
     }
 
-    /// The mac over the headers and the tag at the end.
+    /// Returns the MAC over the headers and the encryption tag, or `None` if the datagram is too short.
     fn mac(&self, datagram: &[u8]) -> Option<u128> {
         if datagram.len() < OVERHEAD {
             return None;
         }
+
         let tag = datagram.last_chunk::<TAG_LENGTH>()?;
         let mut covered = [0u8; COVERED_LENGTH];
         let (front, rest) = covered.split_at_mut(MAC_OFFSET);
@@ -174,12 +189,13 @@ impl MacKey {
         front.copy_from_slice(datagram.get(..MAC_OFFSET)?);
         route.copy_from_slice(datagram.get(ROUTE_OFFSET..SEALED_OFFSET)?);
         end.copy_from_slice(tag);
+
         let mut hash = SipHasher24::new_with_key(&self.0);
         hash.write(&covered);
         Some(hash.finish128().as_u128())
     }
 
-    /// The mac over all other bytes of a fragment.
+    /// Returns the MAC over all bytes of a fragment except the MAC field.
     fn mac_of_fragment(&self, datagram: &[u8]) -> Option<u128> {
         let mut hash = SipHasher24::new_with_key(&self.0);
         hash.write(datagram.get(..MAC_OFFSET)?);

@@ -1,4 +1,4 @@
-//! The data planes of three machines: one end, a relay, the other end.
+//! Tests of the data planes of three machines in a row: a sender, a relay and a receiver.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -33,16 +33,16 @@ fn endpoint(number: u16) -> Endpoint {
 }
 
 fn keys(suite: Suite, sending: u8, receiving: u8) -> DirectionKeys {
-    let (sending, receiving) = (Zeroizing::new([sending; 32]), Zeroizing::new([receiving; 32]));
+    let sending = Zeroizing::new([sending; 32]);
+    let receiving = Zeroizing::new([receiving; 32]);
     DirectionKeys { sending, receiving, suite }
 }
 
-/// Sets one direction of a link between two data planes.
-fn link(from: &DataPlane, to: &DataPlane, numbers: (u16, u16), secrets: (u8, u8)) {
-    let (here, there) = numbers;
+/// Sets up the link from machine `here` to machine `there` in the data plane of `here`.
+fn link(from: &DataPlane, to: &DataPlane, here: u16, there: u16, sending: u8, receiving: u8) {
     let index = |number: u16, of: u16| u32::from(number) << 16 | u32::from(of);
-    let sender = HopSigner::new(&[secrets.0; 32], index(there, here));
-    let receiver = HopVerifier::new(&[secrets.1; 32], index(here, there));
+    let sender = HopSigner::new(&[sending; 32], index(there, here));
+    let receiver = HopVerifier::new(&[receiving; 32], index(here, there));
     let outbound = OutboundLink {
         keys: Arc::new(sender),
         endpoint: endpoint(there),
@@ -52,30 +52,32 @@ fn link(from: &DataPlane, to: &DataPlane, numbers: (u16, u16), secrets: (u8, u8)
     from.set_link(to.own(), Some(outbound), [Arc::new(receiver)]);
 }
 
-/// Machines 1, 2 and 3 in a row, with a session between 1 and 3.
+/// Returns the data planes of machines 1, 2 and 3 in a row, with a session between 1 and 3.
 fn row(suite: Suite) -> [DataPlane; 3] {
     let planes = [1, 2, 3].map(|number| DataPlane::new(address(number), REKEY_AFTER, REJECT_AFTER));
     let [one, two, three] = &planes;
-    link(one, two, (1, 2), (12, 21));
-    link(three, two, (3, 2), (32, 23));
-    link(two, one, (2, 1), (21, 12));
-    link(two, three, (2, 3), (23, 32));
+    link(one, two, 1, 2, 12, 21);
+    link(three, two, 3, 2, 32, 23);
+    link(two, one, 2, 1, 21, 12);
+    link(two, three, 2, 3, 23, 32);
+
     one.set_routes([(address(2), address(2)), (address(3), address(2))]);
     two.set_routes([(address(1), address(1)), (address(3), address(3))]);
     three.set_routes([(address(2), address(2)), (address(1), address(2))]);
+
     for (plane, peer, indices, secrets, initiator) in
         [(one, 3, (100, 300), (1, 3), true), (three, 1, (300, 100), (3, 1), false)]
     {
         let (local_index, remote_index) = indices;
-        let names = SessionIds { peer: address(peer), local_index, remote_index, initiator };
+        let ids = SessionIds { peer: address(peer), local_index, remote_index, initiator };
         let keys = keys(suite, secrets.0, secrets.1);
-        let session = Arc::new(E2eSession::new(suite, &keys, names, NOW).unwrap());
+        let session = Arc::new(E2eSession::new(suite, &keys, ids, NOW).unwrap());
         plane.set_sessions(address(peer), Some(Arc::clone(&session)), [session], []);
     }
     planes
 }
 
-/// A datagram from the first to the third machine.
+/// Returns a datagram from the first to the third machine.
 fn sealed(planes: &[DataPlane; 3], payload: &[u8]) -> Vec<u8> {
     let sender = planes[0].sender(NOW, address(3)).unwrap();
     let mut datagram = vec![0; PacketEncryptor::HEADROOM];
@@ -86,7 +88,7 @@ fn sealed(planes: &[DataPlane; 3], payload: &[u8]) -> Vec<u8> {
     datagram
 }
 
-/// The expected result at the relay for a datagram to the third machine that fits the path.
+/// Returns the expected result at the relay for a datagram to the third machine that fits the path.
 fn to_third() -> PacketAction<'static> {
     PacketAction::Forward { destination: endpoint(3), fragments: None }
 }
@@ -179,8 +181,8 @@ fn session_is_renewed_after_two_minutes_and_unusable_after_three() {
 fn link_with_traffic_is_reported_once_until_a_ping_is_answered() {
     let planes = row(Suite::Aes256Gcm);
     let loaded = |plane: &DataPlane, peer: u16| {
-        let event = PlaneEvent::LinkLoaded(address(peer));
-        plane.take_events().into_iter().filter(|one| *one == event).count()
+        let event = PlaneEvent::LinkInUse(address(peer));
+        plane.take_events().into_iter().filter(|taken| *taken == event).count()
     };
     for _ in 0..3 {
         let mut datagram = sealed(&planes, b"payload");
@@ -188,7 +190,7 @@ fn link_with_traffic_is_reported_once_until_a_ping_is_answered() {
     }
     assert_eq!((loaded(&planes[0], 2), loaded(&planes[1], 3)), (1, 1));
     let traffic = planes[0].read().outbound(address(2)).unwrap().traffic.clone();
-    traffic.proved();
+    traffic.record_pong();
     sealed(&planes, b"payload");
     assert_eq!(loaded(&planes[0], 2), 1);
     let counts = planes[1].read().outbound(address(1)).unwrap().traffic.counts();

@@ -6,38 +6,45 @@ use super::*;
 use crate::fixture::{cluster, key};
 use crate::sim::{NetworkSimulation, seconds};
 
-/// `count` machines in a row.
+/// Returns a simulation of `count` machines in a row.
 fn chain(count: usize, seed: u8) -> NetworkSimulation {
     let mut sim = NetworkSimulation::running(count, seed);
     for one in 0..count {
-        (one + 2..count).for_each(|other| sim.cut(one, other));
+        for other in one + 2..count {
+            sim.cut(one, other);
+        }
     }
     let all: Vec<usize> = (0..count).collect();
     sim.run_until(seconds(15), |sim| sim.is_connected(&all));
     sim
 }
 
-fn ask(
+fn send_echo(
     sim: &mut NetworkSimulation,
     from: usize,
     to: usize,
     ttl: u8,
 ) -> Result<EchoToken, SendError> {
-    let (now, id) = (sim.now, key(to).node_id());
+    let now = sim.now;
+    let id = key(to).node_id();
     sim.with(from, |mesh| mesh.echo(now, id, ttl))
 }
 
-/// The answer to an echo request of `from`: the member, whether it is the destination, the number of hops,
-/// and the round-trip time.
-fn answer(
-    sim: &NetworkSimulation,
-    from: usize,
-    asked: EchoToken,
-) -> Option<(usize, bool, u8, Duration)> {
+#[derive(Debug, PartialEq)]
+struct EchoResponse {
+    /// The index of the machine that responded.
+    responder: usize,
+    is_end: bool,
+    hops: u8,
+    rtt: Duration,
+}
+
+/// Returns the response that machine `from` has received to the request `request`.
+fn response(sim: &NetworkSimulation, from: usize, request: EchoToken) -> Option<EchoResponse> {
     sim.machines[from].outputs.iter().find_map(|output| match output {
-        MeshOutput::Echoed { token, by, is_end, hops, rtt } if *token == asked => {
-            let who = sim.machines.iter().position(|machine| machine.id == *by)?;
-            Some((who, *is_end, *hops, *rtt))
+        MeshOutput::Echoed { token, by, is_end, hops, rtt } if *token == request => {
+            let responder = sim.machines.iter().position(|machine| machine.id == *by)?;
+            Some(EchoResponse { responder, is_end: *is_end, hops: *hops, rtt: *rtt })
         }
         _ => None,
     })
@@ -47,14 +54,14 @@ fn answer(
 fn echo_request_is_answered_by_the_hop_where_its_ttl_ends() {
     let mut sim = chain(5, 40);
     for (ttl, who) in [(1, 1), (2, 2), (3, 3), (4, 4), (ECHO_TTL_MAX, 4)] {
-        let token = ask(&mut sim, 0, 4, ttl).unwrap();
+        let token = send_echo(&mut sim, 0, 4, ttl).unwrap();
         sim.run(seconds(1));
-        let (by, is_end, hops, rtt) = answer(&sim, 0, token).unwrap();
-        assert_eq!((by, is_end, usize::from(hops)), (who, who == 4, who), "ttl {ttl}");
+        let EchoResponse { responder, is_end, hops, rtt } = response(&sim, 0, token).unwrap();
+        assert_eq!((responder, is_end, usize::from(hops)), (who, who == 4, who), "ttl {ttl}");
         // A hop takes 1.0 to 1.1 ms each way.
         let hops = u32::try_from(2 * who).unwrap();
-        let way = Duration::from_micros(1_000) * hops..Duration::from_micros(1_101) * hops;
-        assert!(way.contains(&rtt), "ttl {ttl}: {rtt:?}");
+        let expected_rtt = Duration::from_micros(1_000) * hops..Duration::from_micros(1_101) * hops;
+        assert!(expected_rtt.contains(&rtt), "ttl {ttl}: {rtt:?}");
     }
 }
 
@@ -65,31 +72,30 @@ fn echo_request_that_cannot_be_sent_reports_the_reason() {
     sim.cut(1, 2);
     sim.run(seconds(5));
     let id = |index: usize| key(index).node_id();
-    assert_eq!(ask(&mut sim, 0, 0, 9), Err(SendError::ToItself));
-    assert_eq!(ask(&mut sim, 0, 1, 9), Err(SendError::NoRoute(id(1))));
-    assert_eq!(ask(&mut sim, 0, 7, 9), Err(SendError::Unknown(id(7))));
-    // Nobody answers these, because the path is broken.
+    assert_eq!(send_echo(&mut sim, 0, 0, 9), Err(SendError::ToItself));
+    assert_eq!(send_echo(&mut sim, 0, 1, 9), Err(SendError::NoRoute(id(1))));
+    assert_eq!(send_echo(&mut sim, 0, 7, 9), Err(SendError::Unknown(id(7))));
+    // These requests get no response, because the path is broken.
     sim.cut(0, 2);
     for _ in 0..1_024 {
-        ask(&mut sim, 0, 2, 9).unwrap();
+        send_echo(&mut sim, 0, 2, 9).unwrap();
     }
-    assert_eq!(ask(&mut sim, 0, 2, 9), Err(SendError::QueueFull(id(2))));
+    assert_eq!(send_echo(&mut sim, 0, 2, 9), Err(SendError::QueueFull(id(2))));
 }
 
 #[test]
 fn echo_replies_are_rate_limited() {
     let mut sim = NetworkSimulation::running(2, 42);
     sim.run(seconds(2));
-    let asked: Vec<_> = (0..300).map(|_| ask(&mut sim, 0, 1, 9).unwrap()).collect();
+    let tokens: Vec<_> = (0..300).map(|_| send_echo(&mut sim, 0, 1, 9).unwrap()).collect();
     sim.run(Duration::from_millis(500));
-    // All requests arrived within a tenth of a millisecond, in which the limit allows less than one more
-    // answer.
-    let answers = asked.iter().filter(|token| answer(&sim, 0, **token).is_some()).count();
-    assert_eq!(answers, 200);
+    // All requests arrived within a tenth of a millisecond, in which the limit allows less than one more response.
+    let responses = tokens.iter().filter(|token| response(&sim, 0, **token).is_some()).count();
+    assert_eq!(responses, 200);
     sim.run(seconds(1));
-    let token = ask(&mut sim, 0, 1, 9).unwrap();
+    let token = send_echo(&mut sim, 0, 1, 9).unwrap();
     sim.run(seconds(1));
-    assert!(answer(&sim, 0, token).is_some());
+    assert!(response(&sim, 0, token).is_some());
 }
 
 /// Delivers an echo message to a machine as if it came from `source` through a neighbour.
@@ -100,60 +106,67 @@ fn inject(sim: &mut NetworkSimulation, from: usize, to: usize, payload: &[u8]) {
     sim.with(to, |mesh| mesh.receive_echo(now, &routed));
 }
 
-/// An echo request from `from` to `to`, and its encoded form.
-fn question(sim: &mut NetworkSimulation, from: usize, to: usize) -> (EchoToken, Vec<u8>) {
-    let token = ask(sim, from, to, 9).unwrap();
+/// Sends an echo request from `from` to `to`. Returns its token and its encoded form.
+fn send_request(sim: &mut NetworkSimulation, from: usize, to: usize) -> (EchoToken, Vec<u8>) {
+    let token = send_echo(sim, from, to, 9).unwrap();
     let address = |index: usize| key(index).node_id().address();
-    let ends = EchoEndpoints { asker: address(from), asked: address(to), answerer: address(to) };
+    let endpoints =
+        EchoEndpoints { requester: address(from), target: address(to), responder: address(to) };
     let key = shared_key(&key(from), &key(to).node_id(), cluster(0));
-    (token, EchoMessage::sealed(&key, KIND_QUESTION, 9, token, ends).write())
+    (token, EchoMessage::sealed(&key, KIND_REQUEST, 9, token, endpoints).write())
 }
 
 #[test]
 fn forged_echo_replies_are_ignored() {
     let mut sim = chain(3, 43);
-    let (token, asked) = question(&mut sim, 0, 2);
+    let (token, request) = send_request(&mut sim, 0, 2);
     let address = |index: usize| key(index).node_id().address();
-    // Member 1 is on the path and knows the token. It cannot answer in the name of member 2 or pretend to be
-    // the destination.
+    // Member 1 is on the path and knows the token. It cannot respond in the name of member 2 or pretend to be the
+    // destination.
     let own = shared_key(&key(1), &key(0).node_id(), cluster(0));
     for ttl in 0..=9 {
-        for kind in [KIND_ANSWER, KIND_EXPIRED] {
-            let ends = EchoEndpoints { asker: address(0), asked: address(2), answerer: address(2) };
-            let forged = EchoMessage::sealed(&own, kind, ttl, token, ends).write();
+        for kind in [KIND_RESPONSE, KIND_EXPIRED] {
+            let endpoints =
+                EchoEndpoints { requester: address(0), target: address(2), responder: address(2) };
+            let forged = EchoMessage::sealed(&own, kind, ttl, token, endpoints).write();
             inject(&mut sim, 2, 0, &forged);
-            let repeated = [&[kind, ttl], &asked[2..]].concat();
+            let repeated = [&[kind, ttl], &request[2..]].concat();
             inject(&mut sim, 2, 0, &repeated);
         }
-        let ends = EchoEndpoints { asker: address(0), asked: address(2), answerer: address(1) };
-        let forged = EchoMessage::sealed(&own, KIND_ANSWER, ttl, token, ends).write();
+        let endpoints =
+            EchoEndpoints { requester: address(0), target: address(2), responder: address(1) };
+        let forged = EchoMessage::sealed(&own, KIND_RESPONSE, ttl, token, endpoints).write();
         inject(&mut sim, 1, 0, &forged);
     }
-    assert_eq!(answer(&sim, 0, token), None);
-    // It can answer that the request ended there, which is true.
-    let ends = EchoEndpoints { asker: address(0), asked: address(2), answerer: address(1) };
-    let expired = EchoMessage::sealed(&own, KIND_EXPIRED, 9, token, ends).write();
+    assert_eq!(response(&sim, 0, token), None);
+    // Member 1 can report that the request expired there, which is true.
+    let endpoints =
+        EchoEndpoints { requester: address(0), target: address(2), responder: address(1) };
+    let expired = EchoMessage::sealed(&own, KIND_EXPIRED, 9, token, endpoints).write();
     inject(&mut sim, 1, 0, &expired);
-    assert_eq!(answer(&sim, 0, token).map(|answer| (answer.0, answer.1)), Some((1, false)));
+    assert_eq!(
+        response(&sim, 0, token).map(|response| (response.responder, response.is_end)),
+        Some((1, false))
+    );
 }
 
 #[test]
 fn altered_echo_requests_are_not_answered() {
     let mut sim = chain(3, 44);
-    let (_, asked) = question(&mut sim, 0, 2);
+    let (_, request) = send_request(&mut sim, 0, 2);
     sim.run(seconds(2));
     let before = sim.sent_count;
-    for index in 0..asked.len() {
-        let mut bent = asked.clone();
-        bent[index] ^= 1;
-        inject(&mut sim, 0, 2, &bent);
-        inject(&mut sim, 0, 2, &asked[..index]);
+    for index in 0..request.len() {
+        let mut altered = request.clone();
+        altered[index] ^= 1;
+        inject(&mut sim, 0, 2, &altered);
+        inject(&mut sim, 0, 2, &request[..index]);
     }
-    // The same for a machine that is not a member, and for an answer in another's name.
-    inject(&mut sim, 7, 2, &asked);
-    inject(&mut sim, 1, 2, &asked);
+    // The unaltered request gets no response either if it comes from a non-member or from another member.
+    inject(&mut sim, 7, 2, &request);
+    inject(&mut sim, 1, 2, &request);
     assert_eq!(sim.sent_count, before);
-    inject(&mut sim, 0, 2, &asked);
+    inject(&mut sim, 0, 2, &request);
     assert_eq!(sim.sent_count, before + 1);
 }
 

@@ -1,5 +1,5 @@
-//! Broadcasts of what SWIM does not cover: members that leave, and facts. Each member forwards each broadcast
-//! a few times to random members, until all have it.
+//! Broadcasts of what SWIM does not cover: members that leave, and the members' facts. Each member forwards each
+//! broadcast a few times to random members, so that all members receive it.
 //!
 //! Facts are verified before they are stored.
 
@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use crate::gossip::member_list::MemberTable;
 use crate::gossip::packet::{GossipPacket, PACKET_SIZE_MAX};
 
-/// Bytes available for broadcasts in a packet, without the header and the list's length.
-const ROOM: usize = PACKET_SIZE_MAX - 4;
+/// The number of bytes available for broadcasts in a packet, after the header and the list's length.
+const BROADCAST_BYTES_MAX: usize = PACKET_SIZE_MAX - 4;
 
-/// Most broadcasts in the queue. Beyond that the one sent most often is dropped. Members that missed it get
-/// it in an exchange.
+/// The maximum number of queued broadcasts. Beyond that, the broadcast that was sent most often is dropped.
+/// Members that missed it get it in a push-pull exchange.
 const QUEUE_LENGTH_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub(super) enum Broadcast {
         generation: u64,
     },
     Facts(EncodedFacts),
-    /// The sender has facts that are too large for a packet.
+    /// The sender holds this version of a member's facts, which are too large for a packet.
     FactsHeld {
         address: Ipv6Addr,
         version: u64,
@@ -45,6 +45,7 @@ enum BroadcastKey {
 #[derive(Debug)]
 struct QueuedBroadcast {
     encoded: Vec<u8>,
+    /// How many more times the broadcast will be sent.
     remaining: u8,
 }
 
@@ -61,22 +62,23 @@ impl BroadcastQueue {
     /// Adds a broadcast that will be sent `transmissions` times. For facts too large for a packet, only their
     /// version is sent.
     pub(super) fn add(&mut self, broadcast: &Broadcast, transmissions: u8) {
-        let topic = match broadcast {
+        let key = match broadcast {
             Broadcast::Left { address, .. } => BroadcastKey::Left(*address),
             Broadcast::Facts(EncodedFacts { address, .. })
             | Broadcast::FactsHeld { address, .. } => BroadcastKey::Facts(*address),
         };
         let Ok(encoded) = postcard::to_allocvec(broadcast) else { return };
-        if encoded.len() <= ROOM {
-            self.items.insert(topic, QueuedBroadcast { encoded, remaining: transmissions });
+        if encoded.len() <= BROADCAST_BYTES_MAX {
+            self.items.insert(key, QueuedBroadcast { encoded, remaining: transmissions });
         } else if let Broadcast::Facts(EncodedFacts { address, version, .. }) = broadcast {
             let held = Broadcast::FactsHeld { address: *address, version: *version };
             self.add(&held, transmissions);
         }
+
         if self.items.len() > QUEUE_LENGTH_MAX {
             let most_sent = self.items.iter().min_by_key(|(_, item)| item.remaining);
-            if let Some(topic) = most_sent.map(|(topic, _)| *topic) {
-                self.items.remove(&topic);
+            if let Some(key) = most_sent.map(|(key, _)| *key) {
+                self.items.remove(&key);
             }
         }
     }
@@ -86,30 +88,34 @@ impl BroadcastQueue {
         self.items.remove(&BroadcastKey::Facts(address));
     }
 
-    /// The next packet for one member: the broadcasts that were sent least often, as many as fit.
+    /// Builds the next packet from as many broadcasts as fit, preferring those that were sent least often. Returns
+    /// `None` if there are none.
     pub(super) fn next_packet(&mut self) -> Option<Vec<u8>> {
         let mut order: Vec<BroadcastKey> = self.items.keys().copied().collect();
-        order.sort_by_key(|topic| self.items.get(topic).map_or(0, |item| u8::MAX - item.remaining));
-        let mut room = ROOM;
-        order.retain(|topic| {
-            let size = self.items.get(topic).map_or(usize::MAX, |item| item.encoded.len());
-            let fits = size <= room;
+        order.sort_by_key(|key| self.items.get(key).map_or(0, |item| u8::MAX - item.remaining));
+
+        let mut free_bytes = BROADCAST_BYTES_MAX;
+        order.retain(|key| {
+            let size = self.items.get(key).map_or(usize::MAX, |item| item.encoded.len());
+            let fits = size <= free_bytes;
             if fits {
-                room -= size;
+                free_bytes -= size;
             }
             fits
         });
         if order.is_empty() {
             return None;
         }
+
         let chosen: Vec<&[u8]> = order
             .iter()
-            .filter_map(|topic| self.items.get(topic))
+            .filter_map(|key| self.items.get(key))
             .map(|item| item.encoded.as_slice())
             .collect();
         let packet = GossipPacket::frame_broadcasts(&chosen);
-        for topic in order {
-            if let Some(item) = self.items.get_mut(&topic) {
+
+        for key in order {
+            if let Some(item) = self.items.get_mut(&key) {
                 item.remaining = item.remaining.saturating_sub(1);
             }
         }
@@ -118,7 +124,7 @@ impl BroadcastQueue {
     }
 }
 
-/// Largest encoded [`SignedFacts`] in bytes: the facts, the key, the signature and the lengths.
+/// The maximum size of encoded [`SignedFacts`] in bytes: the facts, the key, the signature and the lengths.
 const BLOB_SIZE_MAX: usize = FACTS_SIZE_MAX + 256;
 
 /// Encoded signed facts. The address and version outside the signature allow skipping known facts without
@@ -136,17 +142,18 @@ struct StoredFacts {
     blob: Vec<u8>,
 }
 
+/// The newest verified facts of each member.
 #[derive(Debug, Default)]
-pub(super) struct FactsStore {
+pub(super) struct FactsTable {
     held: MemberTable<Ipv6Addr, StoredFacts>,
 }
 
-impl FactsStore {
+impl FactsTable {
     pub(super) fn get(&self, address: Ipv6Addr) -> Option<&Facts> {
         self.held.get(&address).map(|held| &held.facts)
     }
 
-    /// The stored version; 0 if there is none.
+    /// Returns the version of the stored facts of the member at `address`, or 0 if there are none.
     pub(super) fn version(&self, address: Ipv6Addr) -> u64 {
         self.held.get(&address).map_or(0, |held| held.facts.version)
     }
@@ -166,22 +173,24 @@ impl FactsStore {
         if encoded.version <= self.version(encoded.address) {
             return false;
         }
-        let Some(facts) = Self::open(encoded) else { return false };
+
+        let Some(facts) = Self::verify(encoded) else { return false };
         self.held.insert(encoded.address, StoredFacts { facts, blob: encoded.blob.clone() });
         true
     }
 
-    /// The facts in `encoded`, if they differ from the stored ones, newer or not, and are signed by their
-    /// owner.
+    /// Returns the facts in `encoded` if they are signed by their owner and differ from the stored facts, even if
+    /// they are older.
     pub(super) fn differing(&self, encoded: &EncodedFacts) -> Option<Facts> {
         let is_held = self.held.get(&encoded.address).is_some_and(|held| held.blob == encoded.blob);
-        if is_held { None } else { Self::open(encoded) }
+        if is_held { None } else { Self::verify(encoded) }
     }
 
-    fn open(encoded: &EncodedFacts) -> Option<Facts> {
+    fn verify(encoded: &EncodedFacts) -> Option<Facts> {
         if encoded.blob.len() > BLOB_SIZE_MAX {
             return None;
         }
+
         let signed = postcard::from_bytes::<SignedFacts>(&encoded.blob).ok()?;
         if signed.version() != encoded.version || signed.node().address() != encoded.address {
             return None;

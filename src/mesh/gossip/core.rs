@@ -1,4 +1,4 @@
-//! Membership and facts of one agent, without sockets or clocks: its packets and its timers.
+//! The gossip state machine of one agent. It handles packets and timers, but uses no sockets or clocks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv6Addr;
@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use raptor_model::{Facts, Moment, NodeId, SignedFacts, Status, Timestamp};
 
-use crate::gossip::broadcast::{Broadcast, BroadcastQueue, EncodedFacts, FactsStore};
+use crate::gossip::broadcast::{Broadcast, BroadcastQueue, EncodedFacts, FactsTable};
 use crate::gossip::local_health::LocalHealth;
 use crate::gossip::member_list::MemberList;
 use crate::gossip::packet::{GossipPacket, SwimPacket};
@@ -19,49 +19,59 @@ use crate::gossip::timers::{GossipTimer, Timers};
 use crate::gossip::{GossipSettings, transmissions};
 use crate::link_health::LinkHealth;
 
-/// Members contacted at once while some are not alive.
-const GREETINGS: usize = 3;
-/// Shortest and longest time between two such contacts. The last applies while no other member is alive.
+/// How many members that are not alive are contacted in one round.
+const REACH_OUT_FANOUT: usize = 3;
+/// The shortest time between two rounds of contacting members that are not alive.
 const REACH_INTERVAL_MIN: Duration = Duration::from_millis(250);
+/// The longest time between two rounds of contacting members that are not alive.
 const REACH_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// Replaces [`REACH_INTERVAL_MAX`] while no other member is alive.
 const REACH_INTERVAL_ALONE: Duration = Duration::from_secs(1);
-/// How often a suspected member is notified again.
+/// How many times the notice to a suspected member is repeated.
 const NOTICE_REPEATS: u8 = 2;
 /// A suspicion of a flapping member lasts this many times as long, because the member is probably slow again.
 const FLAPPING_SUSPICION_FACTOR: u32 = 4;
 /// While the links of a probe's target work, the probe's timeout is restarted up to this many times.
 const PROBE_EXTENSIONS_MAX: u8 = 5;
-/// How long a silent member may count as alive because its links are open.
+/// How long an unresponsive member may count as alive because its links are open.
 pub(super) const LINKED_SUSPICION_MAX: Duration = Duration::from_secs(30);
-/// Members that a leaving member notifies.
-const GOODBYES: usize = 16;
+/// The number of members that a leaving member notifies.
+const LEAVE_FANOUT: usize = 16;
 
-/// What the agent must do or may want to know.
+/// An action that [`Gossip`] requests from the agent, or an event that it reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GossipOutput {
     /// Send `packet` to a member through the mesh. It may be lost.
     Send {
+        /// The member to send the packet to.
         to: NodeId,
-        /// At most 1,300 bytes.
+        /// The encoded packet, at most 1,300 bytes long.
         packet: Vec<u8>,
     },
-    /// Open a stream to a member for a state exchange. Send [`Gossip::exchange_request`], pass the answer to
-    /// [`Gossip::handle_exchange_response`] and send what it returns. Repeat this until it returns nothing.
+    /// Open a stream to a member for a state exchange. Send [`Gossip::exchange_request`], pass the response to
+    /// [`Gossip::handle_exchange_response`], and send the message that it returns. Repeat this until it returns
+    /// `None`.
     WantExchange {
+        /// The member to exchange state with.
         with: NodeId,
     },
+    /// The status of another member has changed.
     StatusChanged {
+        /// The member whose status has changed.
         node: NodeId,
+        /// The new status.
         status: Status,
     },
+    /// Newer facts of another member have arrived. [`Gossip::facts`] returns them.
     FactsChanged {
+        /// The member that the facts describe.
         node: NodeId,
-        /// Whether they are from another run of its agent than those before.
+        /// Whether the member's agent has restarted since its previous facts.
         has_restarted: bool,
     },
-    /// Facts of this member that differ from those it published last: from an earlier run, or from another
-    /// machine with the same key. If they are newer, sign the own facts again with a version above theirs, or
-    /// nobody will accept them.
+    /// Another member holds facts about this member that differ from those it published last. They come from an
+    /// earlier run, or from another machine with the same key. If they are newer, sign this member's facts again
+    /// with a higher version, or nobody will accept them.
     OwnFacts(Box<Facts>),
     /// [`Gossip::is_flapping`] has become true.
     BeganToFlap,
@@ -83,17 +93,18 @@ pub struct Gossip {
     pub(super) settings: GossipSettings,
     pub(super) swim: Swim,
     pub(super) members: MemberList,
-    pub(super) facts: FactsStore,
+    pub(super) facts: FactsTable,
     pub(super) state_digest: StateDigest,
     pub(super) broadcasts: BroadcastQueue,
     pub(super) timers: Timers,
     pub(super) outputs: VecDeque<GossipOutput>,
     pub(super) exchange_interval: Duration,
+    /// The member that the next exchange should be with, because it holds newer facts.
     pub(super) partner: Option<NodeId>,
     pub(super) has_left: bool,
-    /// The members whose word about others does not count.
+    /// The members with the role worker, whose reports about other members are not trusted.
     pub(super) workers: BTreeSet<Ipv6Addr>,
-    /// When a worker reported each of these members as dead. They have sent nothing since then.
+    /// When a worker reported each of these members as dead. A member is removed as soon as it sends a packet.
     pub(super) accused: BTreeMap<Ipv6Addr, Moment>,
     flapping_members: BTreeSet<Ipv6Addr>,
     suspicion_slowdowns: BTreeMap<NodeId, u32>,
@@ -105,8 +116,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// An agent that knows no other member. `started_at` distinguishes this run from earlier ones with the
-    /// same key. `seed` should differ between agents.
+    /// Creates the state of an agent that knows no other member. `started_at` distinguishes this run from earlier
+    /// runs with the same key. `seed` should differ between agents.
     pub fn new(me: NodeId, started_at: Timestamp, settings: GossipSettings, seed: u64) -> Self {
         let settings = settings.clamped();
         let address = me.address();
@@ -118,7 +129,7 @@ impl Gossip {
             address,
             swim,
             members: MemberList::default(),
-            facts: FactsStore::default(),
+            facts: FactsTable::default(),
             state_digest: StateDigest::default(),
             broadcasts: BroadcastQueue::default(),
             timers: Timers::default(),
@@ -139,12 +150,13 @@ impl Gossip {
         }
     }
 
-    /// Sets the members, with or without this one. New members are contacted, removed ones are forgotten, and
-    /// packets from all others are dropped.
+    /// Sets the members of the cluster, which may include this member. New members are contacted, and removed
+    /// members are forgotten. Packets from non-members are dropped.
     pub fn set_members(&mut self, now: Moment, members: &BTreeSet<NodeId>) {
         let mut others = members.clone();
         others.remove(&self.me);
         self.suspicion_slowdowns.retain(|node, _| others.contains(node));
+
         let change = self.members.set(now, &others);
         for address in &change.added {
             self.state_digest.touch(*address);
@@ -155,12 +167,13 @@ impl Gossip {
             self.facts.remove(address);
             self.broadcasts.forget(address);
         }
+
         self.swim.configure(self.settings.foca(self.members.len() + 1));
         if !change.added.is_empty() && !self.has_left {
             self.reach_interval = REACH_INTERVAL_MIN;
             self.timers.replace(now, Duration::ZERO, GossipTimer::ReachOut);
         }
-        self.settle(now);
+        self.process_swim_output(now);
     }
 
     /// Contacts a member at once because it has become reachable.
@@ -170,7 +183,7 @@ impl Gossip {
         };
         if !self.has_left && !matches!(status, Status::Alive | Status::Suspect) {
             self.swim.announce(address);
-            self.settle(now);
+            self.process_swim_output(now);
         }
     }
 
@@ -179,11 +192,11 @@ impl Gossip {
     pub fn set_own_facts(&mut self, now: Moment, signed: &SignedFacts) {
         let Some(encoded) = EncodedFacts::pack(signed) else { return };
         if encoded.address == self.address && self.facts.accept(&encoded) {
-            self.spread(now, &Broadcast::Facts(encoded));
+            self.queue_broadcast(now, &Broadcast::Facts(encoded));
         }
     }
 
-    /// The status of a member; None if the document does not name it.
+    /// Returns the status of a member, or `None` if it is not in the member list.
     pub fn status(&self, node: NodeId) -> Option<Status> {
         if node == self.me {
             return Some(if self.has_left { Status::Left } else { Status::Alive });
@@ -192,12 +205,12 @@ impl Gossip {
         self.members.get(address).map(|entry| entry.status)
     }
 
-    /// The status of every other member, and since when it has it.
+    /// Returns the status of every other member, with the time at which that status began.
     pub fn statuses(&self) -> BTreeMap<NodeId, (Status, Moment)> {
         self.members.iter().map(|(_, entry)| (entry.node, (entry.status, entry.since))).collect()
     }
 
-    /// Sets the least factor for all timeouts. It comes from a [`crate::LagMeter`].
+    /// Sets the minimum factor for all timeouts, which comes from a [`crate::LagMeter`].
     pub fn set_slowdown(&mut self, now: Moment, factor: u32) {
         self.health.lag_factor = factor;
         self.timers.set_slowdown(now, self.health.factor(now));
@@ -229,11 +242,12 @@ impl Gossip {
         if self.flapping_members.contains(&address) { FLAPPING_SUSPICION_FACTOR } else { 1 }
     }
 
-    /// How long a suspected member gets to answer one notice of the suspicion, without a slowdown.
+    /// Returns how long a suspected member gets to respond to one notice of the suspicion, without a slowdown.
     pub fn refutation_time(&self) -> Duration {
         self.settings.suspicion / u32::from(NOTICE_REPEATS + 1)
     }
 
+    /// Returns the newest known facts of a member, or `None` if none have arrived.
     pub fn facts(&self, node: NodeId) -> Option<&Facts> {
         let address = if node == self.me { self.address } else { self.members.address(node)? };
         self.facts.get(address)
@@ -244,45 +258,48 @@ impl Gossip {
         if self.has_left {
             return;
         }
-        self.settle(now);
+
+        self.process_swim_output(now);
         let identity = self.swim.me();
         let goodbye =
             Broadcast::Left { address: identity.address, generation: identity.generation };
         self.broadcasts = BroadcastQueue::default();
         self.broadcasts.add(&goodbye, u8::MAX);
-        self.send_broadcasts(GOODBYES);
+        self.send_broadcasts(LEAVE_FANOUT);
         self.has_left = true;
         self.timers.clear();
     }
 
+    /// Returns the next output. After every other call, poll until this returns `None`.
     pub fn poll_output(&mut self) -> Option<GossipOutput> {
         self.outputs.pop_front()
     }
 
+    /// Returns when to call [`Self::handle_timeout`] next, or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Moment> {
         self.timers.next_due(self.swim.has_news())
     }
 
     /// Runs the due timers. A member whose links are open gets more time to respond.
     pub fn handle_timeout(&mut self, now: Moment, link_health: impl Fn(Ipv6Addr) -> LinkHealth) {
-        self.timers.notice_pause(now);
+        self.timers.compensate_for_pause(now);
         while let Some(event) = self.timers.pop_due(now) {
             match event {
                 GossipTimer::Swim(timer) => match self.extend_timeout(now, &timer, &link_health) {
                     Some(delay) => self.timers.insert(now, delay, GossipTimer::Swim(timer)),
                     None => self.swim.handle_timer(timer),
                 },
-                GossipTimer::Broadcasts => self.pass_on(now),
-                GossipTimer::ReachOut => self.reach_out(now),
+                GossipTimer::Broadcasts => self.gossip_broadcasts(now),
+                GossipTimer::ReachOut => self.contact_missing_members(now),
                 GossipTimer::Exchange => self.begin_exchange(now),
                 GossipTimer::Notice { identity, incarnation, repeats } => {
-                    self.give_notice(now, identity, incarnation, repeats);
+                    self.notify_suspect(now, identity, incarnation, repeats);
                 }
                 GossipTimer::Verify { identity, greetings } => {
                     self.verify(now, identity, greetings, link_health(identity.address));
                 }
             }
-            self.settle(now);
+            self.process_swim_output(now);
         }
     }
 
@@ -318,14 +335,15 @@ impl Gossip {
                     return None;
                 }
 
-                self.give_notice(now, *member_id, *incarnation, 0);
+                self.notify_suspect(now, *member_id, *incarnation, 0);
                 Some(self.refutation_time())
             }
             _ => None,
         }
     }
 
-    fn pass_on(&mut self, now: Moment) {
+    /// Sends the queued broadcasts to a few random members, and schedules the next round if any remain.
+    fn gossip_broadcasts(&mut self, now: Moment) {
         self.send_broadcasts(self.settings.gossip_fanout);
         if !self.broadcasts.is_empty() {
             self.timers.insert(now, self.settings.gossip_interval, GossipTimer::Broadcasts);
@@ -339,14 +357,17 @@ impl Gossip {
         }
     }
 
-    fn reach_out(&mut self, now: Moment) {
-        let unseen = self.pick_random(GREETINGS, &[Status::Booting, Status::Failed, Status::Left]);
+    /// Contacts a few random members that are not alive, and schedules the next round with a backoff.
+    fn contact_missing_members(&mut self, now: Moment) {
+        let unseen =
+            self.pick_random(REACH_OUT_FANOUT, &[Status::Booting, Status::Failed, Status::Left]);
         if unseen.is_empty() {
             return;
         }
         for address in unseen {
             self.swim.announce(address);
         }
+
         let longest =
             if self.swim.is_connected() { REACH_INTERVAL_MAX } else { REACH_INTERVAL_ALONE };
         self.reach_interval = (self.reach_interval * 2).min(longest);
@@ -359,11 +380,13 @@ impl Gossip {
         if let Some(with) = self.partner.take().or(drawn) {
             self.outputs.push_back(GossipOutput::WantExchange { with });
         }
+
         let jitter = self.random.random_range(0.8..1.2);
         self.timers.replace(now, self.exchange_interval.mul_f64(jitter), GossipTimer::Exchange);
     }
 
-    fn give_notice(
+    /// Tells a member that it is suspected, if it still is, and schedules `repeats` repetitions.
+    fn notify_suspect(
         &mut self,
         now: Moment,
         identity: MemberIdentity,
@@ -385,20 +408,20 @@ impl Gossip {
         }
     }
 
-    /// Sends an update at once, and repeats it at every interval.
-    pub(super) fn spread(&mut self, now: Moment, broadcast: &Broadcast) {
+    /// Queues a broadcast. It is sent at once, and repeated in the following gossip intervals.
+    pub(super) fn queue_broadcast(&mut self, now: Moment, broadcast: &Broadcast) {
         self.broadcasts.add(broadcast, transmissions(self.members.len() + 1).get());
         if !self.timers.contains(&GossipTimer::Broadcasts) {
             self.timers.insert(now, Duration::ZERO, GossipTimer::Broadcasts);
         }
     }
 
-    /// Up to `count` random members with one of the `wanted` statuses.
+    /// Returns up to `count` random members with one of the `wanted` statuses.
     fn pick_random(&mut self, count: usize, wanted: &[Status]) -> Vec<Ipv6Addr> {
-        let total = wanted.iter().map(|status| self.members.seen_as(*status).len()).sum();
-        let places = rand::seq::index::sample(&mut self.random, total, count.min(total));
-        let seen = || wanted.iter().flat_map(|status| self.members.seen_as(*status));
-        places.iter().filter_map(|place| seen().nth(place).copied()).collect()
+        let total = wanted.iter().map(|status| self.members.with_status(*status).len()).sum();
+        let indices = rand::seq::index::sample(&mut self.random, total, count.min(total));
+        let seen = || wanted.iter().flat_map(|status| self.members.with_status(*status));
+        indices.iter().filter_map(|index| seen().nth(index).copied()).collect()
     }
 
     pub(super) fn send(&mut self, address: Ipv6Addr, packet: Vec<u8>) {
@@ -408,9 +431,9 @@ impl Gossip {
     }
 
     /// Processes foca's outputs and reports changes.
-    pub(super) fn settle(&mut self, now: Moment) {
+    pub(super) fn process_swim_output(&mut self, now: Moment) {
         for address in self.swim.refresh() {
-            self.report(now, address);
+            self.update_status(now, address);
         }
 
         if self.health.record_generation(now, self.swim.me().generation) {
@@ -429,11 +452,12 @@ impl Gossip {
             }
             self.timers.insert(now, after, GossipTimer::Swim(timer));
         }
-        let is_anybody_suspected = !self.members.seen_as(Status::Suspect).is_empty();
+
+        let is_anybody_suspected = !self.members.with_status(Status::Suspect).is_empty();
         for (address, body) in effects.sends {
-            // A member that probes a suspected one tells it about the suspicion (Lifeguard's buddy system,
-            // section IV-C). An answer alone refutes nothing, and an update about a suspicion can be lost.
-            // Without this a suspicion could stay for ever.
+            // A member that probes a suspected member tells it about the suspicion (Lifeguard's buddy system,
+            // section IV-C). An acknowledgement alone refutes nothing, and an update about a suspicion can be
+            // lost. Without this notice, a suspicion could last for ever.
             if is_anybody_suspected
                 && let Some((identity, incarnation)) = self.swim.suspicion(address)
                 && SwimPacket::is_probe(&body)
@@ -442,9 +466,11 @@ impl Gossip {
             }
             self.send(address, GossipPacket::frame_swim(&body));
         }
+
         for (identity, incarnation) in effects.suspected {
-            self.give_notice(now, identity, incarnation, NOTICE_REPEATS);
+            self.notify_suspect(now, identity, incarnation, NOTICE_REPEATS);
         }
+
         let is_connected = self.swim.is_connected();
         if is_connected && !self.was_connected {
             self.timers.replace(now, Duration::ZERO, GossipTimer::Exchange);
@@ -452,7 +478,8 @@ impl Gossip {
         self.was_connected = is_connected;
     }
 
-    pub(super) fn report(&mut self, now: Moment, address: Ipv6Addr) {
+    /// Applies the SWIM state of the member at `address` to the member list, and outputs any change of its status.
+    pub(super) fn update_status(&mut self, now: Moment, address: Ipv6Addr) {
         self.state_digest.touch(address);
         let Some(member) = self.swim.get(address) else { return };
 
@@ -463,7 +490,7 @@ impl Gossip {
             self.health.record_false_suspicion(now);
         }
 
-        if let Some((node, status)) = self.members.see(now, member) {
+        if let Some((node, status)) = self.members.apply_swim_state(now, member) {
             if status == Status::Suspect {
                 self.suspicion_slowdowns.insert(node, self.timers.slowdown());
             } else {
@@ -484,6 +511,7 @@ impl Gossip {
         if self.has_left {
             return;
         }
+
         self.record_message(now, source);
         self.accused.remove(&address);
         match GossipPacket::decode(packet) {
@@ -498,18 +526,18 @@ impl Gossip {
             }
             Some(GossipPacket::Superseded { generation })
                 if generation > self.swim.me().generation
-                    && self.believes_generation(address, generation) =>
+                    && self.accepts_generation(address, generation) =>
             {
                 self.supersede_generation(generation);
             }
             Some(GossipPacket::Superseded { .. }) | None => {}
         }
-        self.settle(now);
+        self.process_swim_output(now);
     }
 
-    /// Call this before handling any message from a member.
+    /// Records that a message from `source` has arrived. Call this before handling any message.
     pub(super) fn record_message(&mut self, now: Moment, source: NodeId) {
-        self.timers.notice_pause(now);
+        self.timers.compensate_for_pause(now);
         let is_worker =
             self.members.address(source).is_some_and(|address| self.workers.contains(&address));
         self.health.record_message(now, is_worker);
@@ -520,19 +548,21 @@ impl Gossip {
         let known_third = packet
             .third_party()
             .is_none_or(|third| third == self.address || self.members.contains(third));
-        // A worker could answer for a dead member for ever, and so prevent its failover.
+        // A worker could acknowledge probes for a dead member for ever, and so prevent its failover.
         let is_forged = self.workers.contains(&source)
             && matches!(packet.header.message, Message::ForwardedAck { .. });
         if sender.address != source || !known_third || is_forged {
             return;
         }
+
         let latest = self.swim.get(source).map(|member| member.id().generation);
         if let Some(generation) = latest.filter(|latest| *latest > sender.generation) {
             self.send(source, GossipPacket::frame_superseded(generation));
             return;
         }
+
         if let Some(mut updates) = packet.updates.take() {
-            updates.retain(|update| self.believes(now, source, update));
+            updates.retain(|update| self.accepts_update(now, source, update));
             packet.updates = Some(self.filter_updates(updates));
         }
         if matches!(packet.header.message, Message::Ack(_)) {
@@ -541,8 +571,9 @@ impl Gossip {
         self.swim.receive(&packet);
     }
 
-    /// Removes updates that contain nothing new, updates about unknown members, and those about earlier runs
-    /// of this member. If there is one about a later run, this member takes an even later generation.
+    /// Removes updates that contain nothing new, are about unknown members, or are about earlier runs of this
+    /// member. If an update is about a later generation of this member, this member moves to an even later
+    /// generation.
     pub(super) fn filter_updates(
         &mut self,
         mut updates: Vec<Member<MemberIdentity>>,
@@ -553,6 +584,7 @@ impl Gossip {
         if let Some(generation) = latest.filter(|generation| *generation > mine) {
             self.supersede_generation(generation);
         }
+
         let me = self.swim.me();
         updates.retain(|update| {
             let is_own = *update.id() == me;
@@ -561,16 +593,16 @@ impl Gossip {
         updates
     }
 
-    /// Changes this member's generation to one above `generation`, unless it already is higher.
+    /// Sets this member's generation to `generation + 1`, unless it is already higher than `generation`.
     pub(super) fn supersede_generation(&mut self, generation: u64) {
         let is_past = generation < self.swim.me().generation;
         if !is_past && generation < GENERATION_MAX && !self.has_left {
-            self.swim.renew_past(generation);
+            self.swim.set_generation_after(generation);
         }
     }
 
-    /// Handles a failed probe by the sender: refutes the suspicion to all members, and answers the sender
-    /// directly.
+    /// Handles the notice that `source` suspects this member. Refutes the suspicion to all members, and responds
+    /// to `source` directly.
     fn handle_suspicion(
         &mut self,
         now: Moment,
@@ -593,18 +625,18 @@ impl Gossip {
         match broadcast {
             Broadcast::Left { address, generation } => {
                 let identity = MemberIdentity { address, generation };
-                if !self.believes(now, source.address(), &Member::down(identity)) {
+                if !self.accepts_update(now, source.address(), &Member::down(identity)) {
                     return;
                 }
                 if address == self.address {
                     self.supersede_generation(generation);
-                } else if identity.is_sound() && self.handle_goodbye(now, identity) {
-                    self.spread(now, &broadcast);
+                } else if identity.has_valid_generation() && self.handle_leave(now, identity) {
+                    self.queue_broadcast(now, &broadcast);
                 }
             }
             Broadcast::Facts(encoded) => {
-                if self.keep_facts(&encoded) {
-                    self.spread(now, &Broadcast::Facts(encoded));
+                if self.accept_facts(&encoded) {
+                    self.queue_broadcast(now, &Broadcast::Facts(encoded));
                 }
             }
             Broadcast::FactsHeld { address, version } => {
@@ -617,32 +649,36 @@ impl Gossip {
     }
 
     /// Records that a member has left. Returns whether that is new.
-    pub(super) fn handle_goodbye(&mut self, now: Moment, identity: MemberIdentity) -> bool {
-        let is_news = self.members.say_goodbye(identity);
+    pub(super) fn handle_leave(&mut self, now: Moment, identity: MemberIdentity) -> bool {
+        let is_news = self.members.record_leave(identity);
         if is_news {
             self.swim.apply(vec![Member::down(identity)], false);
             for address in self.swim.refresh() {
-                self.report(now, address);
+                self.update_status(now, address);
             }
             // The member may have been declared dead before its goodbye arrived.
-            self.report(now, identity.address);
+            self.update_status(now, identity.address);
         }
         is_news
     }
 
-    /// Stores another member's facts if they are new and valid. Its own facts are never taken from others.
-    pub(super) fn keep_facts(&mut self, encoded: &EncodedFacts) -> bool {
+    /// Stores another member's facts if they are new and valid, and returns whether it did. Facts about this
+    /// member are reported but never stored.
+    pub(super) fn accept_facts(&mut self, encoded: &EncodedFacts) -> bool {
         if encoded.address == self.address {
-            // Also earlier ones: another machine with this key may have published them, and this one later
-            // facts of its own before it heard of them.
-            let facts = self.facts.differing(encoded).map(Box::new);
-            self.outputs.extend(facts.map(GossipOutput::OwnFacts));
+            // Older facts are reported too. Another machine with this key may have published them, and this
+            // member may have published newer facts before it heard of them.
+            if let Some(facts) = self.facts.differing(encoded) {
+                self.outputs.push_back(GossipOutput::OwnFacts(Box::new(facts)));
+            }
             return false;
         }
+
         let Some(entry) = self.members.get(encoded.address) else { return false };
         let node = entry.node;
-        let start = |store: &FactsStore| store.get(encoded.address).map(|facts| facts.started_at);
+        let start = |store: &FactsTable| store.get(encoded.address).map(|facts| facts.started_at);
         let before = start(&self.facts);
+
         let is_kept = self.facts.accept(encoded);
         if is_kept {
             let has_restarted = before.is_some() && before != start(&self.facts);

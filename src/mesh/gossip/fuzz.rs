@@ -15,7 +15,7 @@ use crate::link_health::LinkHealth;
 
 static NODES: LazyLock<Vec<NodeId>> = LazyLock::new(|| (0..3).map(|i| key(i).node_id()).collect());
 
-/// An agent in a cluster of three that has had contact with the second member.
+/// Returns an agent in a cluster of three that has had contact with the second member.
 fn agent() -> Gossip {
     let me = NODES[0];
     let started_at = Timestamp::from_millis(EPOCH_MILLIS);

@@ -16,8 +16,8 @@ pub(super) struct ListedMember {
     pub(super) status: Status,
     pub(super) since: Moment,
     /// The last generation that left gracefully. SWIM does not distinguish that from a failure.
-    goodbye: Option<u64>,
-    /// Its position in the list of members with the same status.
+    left_generation: Option<u64>,
+    /// The member's index in the list of members with the same status.
     index: usize,
 }
 
@@ -27,32 +27,36 @@ pub(super) struct MemberListChange {
     pub(super) removed: Vec<Ipv6Addr>,
 }
 
-/// All members except this one, by address.
+/// All members except this member, keyed by mesh address.
 #[derive(Debug, Default)]
 pub(super) struct MemberList {
     entries: MemberTable<Ipv6Addr, ListedMember>,
     addresses: MemberTable<NodeId, Ipv6Addr>,
-    /// The members of each status, without order, so that random ones can be picked quickly.
-    seen: [Vec<Ipv6Addr>; Status::ALL.len()],
+    /// The addresses of the members with each status, unordered, so that random members can be picked quickly.
+    by_status: [Vec<Ipv6Addr>; Status::ALL.len()],
 }
 
 impl MemberList {
+    /// Replaces the members with `nodes`, and returns which were added and removed. New members start as booting.
     pub(super) fn set(&mut self, now: Moment, nodes: &BTreeSet<NodeId>) -> MemberListChange {
         let mut change = MemberListChange::default();
         for node in nodes {
             if !self.addresses.contains_key(node) {
                 let address = node.address();
-                let (status, goodbye) = (Status::Booting, None);
+                let status = Status::Booting;
+                let left_generation = None;
                 let index = self.add_to_status(address, status);
-                let entry = ListedMember { node: *node, status, since: now, goodbye, index };
+                let entry =
+                    ListedMember { node: *node, status, since: now, left_generation, index };
                 self.addresses.insert(*node, address);
                 self.entries.insert(address, entry);
                 change.added.push(address);
             }
         }
+
         let known = self.addresses.keys().copied();
-        let gone: Vec<NodeId> = known.filter(|node| !nodes.contains(node)).collect();
-        for node in gone {
+        let removed: Vec<NodeId> = known.filter(|node| !nodes.contains(node)).collect();
+        for node in removed {
             let Some(address) = self.addresses.swap_remove(&node) else { continue };
             if let Some(entry) = self.entries.swap_remove(&address) {
                 self.remove_from_status(entry.status, entry.index);
@@ -62,20 +66,20 @@ impl MemberList {
         change
     }
 
-    /// Adds a member to the list for `status`. Returns its position.
+    /// Adds a member to the list for `status`, and returns its index there.
     fn add_to_status(&mut self, address: Ipv6Addr, status: Status) -> usize {
-        let alike = &mut self.seen[status as usize];
-        alike.push(address);
-        alike.len() - 1
+        let addresses = &mut self.by_status[status as usize];
+        addresses.push(address);
+        addresses.len() - 1
     }
 
-    /// Removes the member at `index` from the list for `status`. The last one moves to its position.
+    /// Removes the member at `index` from the list for `status`, and moves the list's last member to that index.
     fn remove_from_status(&mut self, status: Status, index: usize) {
-        let alike = &mut self.seen[status as usize];
-        if index < alike.len() {
-            alike.swap_remove(index);
+        let addresses = &mut self.by_status[status as usize];
+        if index < addresses.len() {
+            addresses.swap_remove(index);
         }
-        if let Some(moved) = alike.get(index).and_then(|moved| self.entries.get_mut(moved)) {
+        if let Some(moved) = addresses.get(index).and_then(|moved| self.entries.get_mut(moved)) {
             moved.index = index;
         }
     }
@@ -100,28 +104,28 @@ impl MemberList {
         self.entries.iter().map(|(address, entry)| (*address, entry))
     }
 
-    pub(super) fn seen_as(&self, status: Status) -> &[Ipv6Addr] {
-        &self.seen[status as usize]
+    pub(super) fn with_status(&self, status: Status) -> &[Ipv6Addr] {
+        &self.by_status[status as usize]
     }
 
     /// Records that a generation has left gracefully. Returns whether that is new.
-    pub(super) fn say_goodbye(&mut self, identity: MemberIdentity) -> bool {
+    pub(super) fn record_leave(&mut self, identity: MemberIdentity) -> bool {
         let Some(entry) = self.entries.get_mut(&identity.address) else { return false };
-        let is_news = entry.goodbye.is_none_or(|known| known < identity.generation);
+        let is_news = entry.left_generation.is_none_or(|known| known < identity.generation);
         if is_news {
-            entry.goodbye = Some(identity.generation);
+            entry.left_generation = Some(identity.generation);
         }
         is_news
     }
 
     pub(super) fn has_left(&self, identity: MemberIdentity) -> bool {
         self.get(identity.address)
-            .and_then(|entry| entry.goodbye)
+            .and_then(|entry| entry.left_generation)
             .is_some_and(|generation| generation >= identity.generation)
     }
 
     /// Updates a member's status from its SWIM state. Returns the new status if it has changed.
-    pub(super) fn see(
+    pub(super) fn apply_swim_state(
         &mut self,
         now: Moment,
         member: &Member<MemberIdentity>,
@@ -132,13 +136,18 @@ impl MemberList {
             State::Down if self.has_left(*member.id()) => Status::Left,
             State::Down => Status::Failed,
         };
+
         let address = member.id().address;
         let before = self.get(address).filter(|entry| entry.status != status)?;
-        let (earlier, index) = (before.status, before.index);
+        let earlier = before.status;
+        let index = before.index;
+
         self.remove_from_status(earlier, index);
         let index = self.add_to_status(address, status);
         let entry = self.entries.get_mut(&address)?;
-        (entry.status, entry.since, entry.index) = (status, now, index);
+        entry.status = status;
+        entry.since = now;
+        entry.index = index;
         Some((entry.node, status))
     }
 }
@@ -147,8 +156,8 @@ impl MemberList {
 /// lookups. The order of iteration depends only on insertions and removals, so simulations are reproducible.
 pub(super) type MemberTable<K, V> = IndexMap<K, V, BuildHasherDefault<KeyBits>>;
 
-/// Takes the last bytes of a key as its hash. An attacker with many keys that share these could make lookups
-/// linear, but would have to get all of them admitted first.
+/// A hasher that uses the last eight bytes of a key as its hash. An attacker with many keys that share these bytes
+/// could make lookups linear, but would have to get all of the keys admitted first.
 #[derive(Default)]
 pub(super) struct KeyBits(u64);
 
@@ -157,7 +166,7 @@ impl Hasher for KeyBits {
         self.0 = bytes.last_chunk().map_or(0, |last| u64::from_le_bytes(*last));
     }
 
-    /// The length of the key, which is always the same.
+    /// Ignores the length prefix, because all keys have the same length.
     fn write_usize(&mut self, _length: usize) {}
 
     fn finish(&self) -> u64 {

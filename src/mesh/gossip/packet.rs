@@ -1,4 +1,4 @@
-//! The datagrams between members: `version | kind | body`.
+//! Encodes and decodes gossip packets, which have the format `version | kind | body`.
 
 use std::net::Ipv6Addr;
 use std::num::NonZeroUsize;
@@ -11,16 +11,16 @@ use crate::gossip::swim::{MemberIdentity, PaddedCodec, padding};
 /// Protocol version, the first byte of every packet.
 const VERSION: u8 = 1;
 
-/// Largest packet in bytes, sent or accepted: what the mesh sends in one datagram.
+/// The maximum size of a gossip packet in bytes, chosen so that the mesh sends it in one datagram.
 pub(super) const PACKET_SIZE_MAX: usize = 1_300;
 
 const FRAME_SIZE: usize = 2;
 
-/// Largest packet of foca that fits together with the header.
+/// The maximum size of a foca packet that still fits into a gossip packet.
 pub(super) const SWIM_SIZE_MAX: NonZeroUsize =
     NonZeroUsize::new(PACKET_SIZE_MAX - FRAME_SIZE).unwrap();
 
-/// Packet types, in the second byte.
+/// The packet kind (the second byte) of a foca packet.
 const SWIM: u8 = 1;
 const BROADCASTS: u8 = 2;
 const SUSPECTED: u8 = 3;
@@ -46,7 +46,7 @@ pub(super) enum GossipPacket {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SwimPacket {
     pub(super) header: Header<MemberIdentity>,
-    /// None if the message type has no list of updates.
+    /// The membership updates, or `None` if the message type carries none.
     pub(super) updates: Option<Vec<Member<MemberIdentity>>>,
 }
 
@@ -59,6 +59,7 @@ impl SwimPacket {
         if rest.is_empty() {
             return Some(Self { header, updates: None });
         }
+
         let (count, list) = rest.split_first_chunk::<2>()?;
         rest = list;
         let mut updates = Vec::new();
@@ -67,10 +68,13 @@ impl SwimPacket {
             updates.push(member);
             rest = after;
         }
-        rest.is_empty().then_some(Self { header, updates: Some(updates) })
+        if !rest.is_empty() {
+            return None;
+        }
+        Some(Self { header, updates: Some(updates) })
     }
 
-    /// Encodes the packet for foca. Returns None if that fails.
+    /// Encodes the packet for foca. Returns `None` if that fails.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         let mut bytes = Vec::with_capacity(SWIM_SIZE_MAX.get());
         PaddedCodec.encode_header(&self.header, &mut bytes).ok()?;
@@ -83,13 +87,13 @@ impl SwimPacket {
         Some(bytes)
     }
 
-    /// Whether an encoded packet of foca is a probe, which the receiver has to answer.
+    /// Returns whether an encoded foca packet is a probe, which the receiver has to acknowledge.
     pub(super) fn is_probe(body: &[u8]) -> bool {
         let header = postcard::take_from_bytes::<Header<MemberIdentity>>(body);
         header.is_ok_and(|(header, _)| matches!(header.message, Message::Ping(_)))
     }
 
-    /// The address in the message itself, besides sender and receiver.
+    /// Returns the address of the third member in an indirect probe, or `None` for other messages.
     pub(super) fn third_party(&self) -> Option<Ipv6Addr> {
         match &self.header.message {
             Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => {
@@ -102,10 +106,10 @@ impl SwimPacket {
         }
     }
 
-    /// Whether the owners of all generations in it can still exceed them.
-    fn is_sound(&self) -> bool {
-        self.header.src.is_sound()
-            && self.updates.iter().flatten().all(|update| update.id().is_sound())
+    /// Returns whether every generation in the packet is low enough for its owner to supersede it.
+    fn has_valid_generation(&self) -> bool {
+        self.header.src.has_valid_generation()
+            && self.updates.iter().flatten().all(|update| update.id().has_valid_generation())
     }
 }
 
@@ -114,12 +118,16 @@ impl GossipPacket {
         if bytes.len() > PACKET_SIZE_MAX {
             return None;
         }
+
         let (&[version, kind], body) = bytes.split_first_chunk::<FRAME_SIZE>()?;
         if version != VERSION {
             return None;
         }
+
         match kind {
-            SWIM => SwimPacket::decode(body).filter(SwimPacket::is_sound).map(Self::Swim),
+            SWIM => {
+                SwimPacket::decode(body).filter(SwimPacket::has_valid_generation).map(Self::Swim)
+            }
             BROADCASTS => postcard::from_bytes(body).ok().map(Self::Broadcasts),
             SUSPECTED => postcard::from_bytes(body)
                 .ok()
@@ -136,6 +144,7 @@ impl GossipPacket {
         let header = postcard::take_from_bytes::<Header<MemberIdentity>>(body);
         let length = header.map_or(0, |(_, rest)| body.len() - rest.len());
         let rest = body.get(length + padding(length)..).unwrap_or_default();
+
         let mut bytes = Vec::with_capacity(FRAME_SIZE + length + rest.len());
         bytes.extend([VERSION, SWIM]);
         bytes.extend_from_slice(&body[..length]);

@@ -1,7 +1,7 @@
-//! The push-pull exchange: two members compare their states, and each gets what it lacks.
+//! The push-pull exchange, in which two members compare their states and each receives what it lacks.
 //!
-//! `Compare` takes about twenty bytes, and nothing follows if both states are equal. Otherwise the answer
-//! lists all entries, and a second round (`Reconcile`) transfers the differences in both directions.
+//! A `Compare` request takes about twenty bytes, and nothing follows if both states are equal. Otherwise the
+//! response lists all entries, and a second round (`Reconcile`) transfers the differences in both directions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
@@ -12,30 +12,31 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha512};
 
-use crate::gossip::broadcast::{Broadcast, EncodedFacts, FactsStore};
+use crate::gossip::broadcast::{Broadcast, EncodedFacts, FactsTable};
 use crate::gossip::core::Gossip;
 use crate::gossip::member_list::{MemberList, MemberTable};
 use crate::gossip::swim::{MemberIdentity, Swim};
 
-/// Most updates from an exchange that are forwarded. A larger number means that this member was away, and the
-/// others already know them.
+/// The maximum number of updates from an exchange that are gossiped onwards. More updates mean that this member
+/// was away, and that the others already know them.
 const PASSED_ON_MAX: usize = 16;
 
 /// Protocol version, the first byte of every message.
 const VERSION: u8 = 1;
 
-/// Largest message in bytes: the entries of 10,000 members and the facts that fit beside them.
+/// The maximum size of a message in bytes: enough for the entries of 10,000 members and [`FACTS_BUDGET`].
 pub(super) const EXCHANGE_SIZE_MAX: usize = 4 * 1024 * 1024;
 
-/// Most bytes of facts in one message. The rest follows in the next exchange.
+/// The maximum number of bytes of facts in one message. The rest follows in the next exchange.
 pub(super) const FACTS_BUDGET: usize = 2 * 1024 * 1024;
 
+/// A summary of what the sender of an exchange knows about one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MemberEntry {
     pub(super) address: Ipv6Addr,
-    /// None if the member was never seen.
+    /// The member's SWIM state, or `None` if the member was never seen.
     pub(super) known: Option<SwimState>,
-    /// Version of its facts; 0 if there are none.
+    /// The version of the member's facts, or 0 if there are none.
     pub(super) facts: u64,
 }
 
@@ -49,7 +50,7 @@ pub(super) struct SwimState {
 }
 
 impl SwimState {
-    /// Whether this state replaces `other` by the rules of SWIM (section 4.2 of its paper).
+    /// Returns whether this state replaces `other` by the rules of SWIM (section 4.2 of its paper).
     fn outranks(&self, other: &Self) -> bool {
         let rank = |known: &Self| {
             let is_down = known.state == State::Down;
@@ -67,7 +68,7 @@ impl MemberEntry {
         Some(Member::new(identity, known.incarnation, known.state))
     }
 
-    /// Whether this contains anything that `other` lacks.
+    /// Returns whether this entry's SWIM state is newer than that of `other`.
     pub(super) fn is_news_to(&self, other: Option<&Self>) -> bool {
         match (self.known, other.and_then(|other| other.known)) {
             (Some(mine), Some(theirs)) => mine.outranks(&theirs),
@@ -83,22 +84,24 @@ pub(super) enum PushPullRequest {
         /// The digest of the sender's state, see [`StateDigest`].
         fingerprint: [u8; 16],
     },
-    /// Sends what the other member lacks, and asks for what is missing here.
+    /// Sends what the receiver lacks, and requests the facts that the sender lacks.
     Reconcile {
-        /// Entries that the other member lacks.
+        /// The entries that are newer than the receiver's entries.
         entries: Vec<MemberEntry>,
-        /// Facts that it lacks.
+        /// The facts that are newer than the receiver's facts.
         facts: Vec<EncodedFacts>,
-        /// Members whose facts are missing here.
+        /// The members whose facts the sender requests.
         wanted: Vec<Ipv6Addr>,
     },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum PushPullResponse {
+    /// Both states are equal.
     Same,
-    /// They differ. These are the sender's entries.
+    /// The states differ, and these are all entries of the responder.
     Digest(Vec<MemberEntry>),
+    /// The facts that the requester asked for.
     Facts(Vec<EncodedFacts>),
 }
 
@@ -122,11 +125,17 @@ pub(super) fn decode<T: DeserializeOwned>(node: NodeId, bytes: &[u8]) -> Result<
 }
 
 impl Gossip {
+    /// Returns the first message of a state exchange, which contains a fingerprint of this member's state.
     pub fn exchange_request(&mut self) -> Vec<u8> {
         encode(&PushPullRequest::Compare { fingerprint: self.fingerprint() })
     }
 
-    /// Answers a message of an exchange that `source` has started. An error changes no state.
+    /// Handles a request in an exchange that `source` has started, and returns the response.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `source` is not a member, or if the request is too large, malformed or of an unknown version.
+    /// Nothing from the request is applied.
     pub fn handle_exchange_request(
         &mut self,
         now: Moment,
@@ -135,6 +144,7 @@ impl Gossip {
     ) -> Result<Vec<u8>, GossipError> {
         self.members.address(source).ok_or(GossipError::NotAMember(source))?;
         self.record_message(now, source);
+
         let response = match decode(source, request)? {
             PushPullRequest::Compare { fingerprint: theirs } => {
                 if theirs == self.fingerprint() {
@@ -145,17 +155,23 @@ impl Gossip {
                 }
             }
             PushPullRequest::Reconcile { entries, facts, wanted } => {
-                self.absorb(now, source, &entries);
-                self.absorb_facts(now, &facts);
+                self.merge_entries(now, source, &entries);
+                self.merge_facts(now, &facts);
                 PushPullResponse::Facts(self.encoded_facts(wanted.into_iter()))
             }
         };
-        self.settle(now);
+
+        self.process_swim_output(now);
         Ok(encode(&response))
     }
 
-    /// Handles the answer to a message of an exchange with `source`. Returns the next message, if one is
-    /// needed. An error changes no state.
+    /// Handles the response from `source` in an exchange that this member has started. Returns the next request,
+    /// or `None` if the exchange is complete.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `source` is not a member, or if the response is too large, malformed or of an unknown version.
+    /// Nothing from the response is applied.
     pub fn handle_exchange_response(
         &mut self,
         now: Moment,
@@ -164,6 +180,7 @@ impl Gossip {
     ) -> Result<Option<Vec<u8>>, GossipError> {
         self.members.address(source).ok_or(GossipError::NotAMember(source))?;
         self.record_message(now, source);
+
         let next = match decode(source, response)? {
             PushPullResponse::Same => {
                 let longest = self.settings.exchange_interval_max;
@@ -173,15 +190,16 @@ impl Gossip {
             PushPullResponse::Digest(theirs) => {
                 self.exchange_interval = self.settings.exchange_interval;
                 let request = self.reconcile(&theirs);
-                self.absorb(now, source, &theirs);
+                self.merge_entries(now, source, &theirs);
                 Some(encode(&request))
             }
             PushPullResponse::Facts(facts) => {
-                self.absorb_facts(now, &facts);
+                self.merge_facts(now, &facts);
                 None
             }
         };
-        self.settle(now);
+
+        self.process_swim_output(now);
         Ok(next)
     }
 
@@ -208,7 +226,7 @@ impl Gossip {
         }
     }
 
-    /// An entry for every member, by address.
+    /// Returns an entry for every member, sorted by address.
     fn digest(&self) -> Vec<MemberEntry> {
         let others = self
             .members
@@ -219,7 +237,8 @@ impl Gossip {
         digest
     }
 
-    /// Compares the entries `theirs` with those here: what the other member lacks, and what this one lacks.
+    /// Compares another member's entries with this member's, and returns the request that transfers the
+    /// differences.
     fn reconcile(&self, theirs: &[MemberEntry]) -> PushPullRequest {
         let by_address: BTreeMap<Ipv6Addr, &MemberEntry> =
             theirs.iter().map(|entry| (entry.address, entry)).collect();
@@ -234,6 +253,7 @@ impl Gossip {
                 pushed.push(mine.address);
             }
         }
+
         let wanted = theirs
             .iter()
             .filter(|their| their.facts > self.facts.version(their.address))
@@ -248,33 +268,37 @@ impl Gossip {
     }
 
     /// Merges the entries of another member.
-    fn absorb(&mut self, now: Moment, source: NodeId, entries: &[MemberEntry]) {
-        let (mut updates, source) = (Vec::new(), source.address());
+    fn merge_entries(&mut self, now: Moment, source: NodeId, entries: &[MemberEntry]) {
+        let mut updates = Vec::new();
+        let source = source.address();
         for entry in entries {
-            if entry.member().is_some_and(|member| !self.believes(now, source, &member)) {
+            if entry.member().is_some_and(|member| !self.accepts_update(now, source, &member)) {
                 continue;
             }
             if entry.address == self.address {
-                self.absorb_own(entry);
+                self.merge_own_entry(entry);
                 continue;
             }
-            let Some(member) = entry.member().filter(|member| member.id().is_sound()) else {
+
+            let Some(member) = entry.member().filter(|member| member.id().has_valid_generation())
+            else {
                 continue;
             };
             if entry.known.is_some_and(|known| known.has_left) {
-                self.handle_goodbye(now, *member.id());
+                self.handle_leave(now, *member.id());
             }
             if self.swim.get(entry.address) != Some(&member) {
                 updates.push(member);
             }
         }
+
         let updates = self.filter_updates(updates);
-        let pass_on = updates.len() <= PASSED_ON_MAX;
-        self.swim.apply(updates, pass_on);
+        let should_gossip = updates.len() <= PASSED_ON_MAX;
+        self.swim.apply(updates, should_gossip);
     }
 
-    /// Handles another member's view of this one, and refutes it if it is wrong.
-    fn absorb_own(&mut self, entry: &MemberEntry) {
+    /// Handles another member's entry about this member, and refutes it if it is wrong.
+    fn merge_own_entry(&mut self, entry: &MemberEntry) {
         let Some(known) = entry.known else { return };
         let me = self.swim.me();
         match known.state {
@@ -288,34 +312,35 @@ impl Gossip {
     }
 
     /// Stores new facts, and forwards them if they are few.
-    fn absorb_facts(&mut self, now: Moment, facts: &[EncodedFacts]) {
-        let pass_on = facts.len() <= PASSED_ON_MAX;
+    fn merge_facts(&mut self, now: Moment, facts: &[EncodedFacts]) {
+        let should_gossip = facts.len() <= PASSED_ON_MAX;
         for encoded in facts {
-            if self.keep_facts(encoded) && pass_on {
-                self.spread(now, &Broadcast::Facts(encoded.clone()));
+            if self.accept_facts(encoded) && should_gossip {
+                self.queue_broadcast(now, &Broadcast::Facts(encoded.clone()));
             }
         }
     }
 
-    /// The facts of these members, as many as fit into one message.
+    /// Returns the facts of the members at `addresses`, as many as fit into one message.
     fn encoded_facts(&self, addresses: impl Iterator<Item = Ipv6Addr>) -> Vec<EncodedFacts> {
-        let mut room = FACTS_BUDGET;
-        addresses
-            .filter_map(|address| self.facts.encoded(address))
-            .take_while(|encoded| {
-                let fits = encoded.blob.len() <= room;
-                room = room.saturating_sub(encoded.blob.len());
-                fits
-            })
-            .collect()
+        let mut free_bytes = FACTS_BUDGET;
+        let mut facts = Vec::new();
+        for encoded in addresses.filter_map(|address| self.facts.encoded(address)) {
+            if encoded.blob.len() > free_bytes {
+                break;
+            }
+            free_bytes -= encoded.blob.len();
+            facts.push(encoded);
+        }
+        facts
     }
 }
 
-/// The entry of another member; None if the document does not name it.
+/// Returns the entry of another member, or `None` if it is not in the member list.
 fn known(
     members: &MemberList,
     swim: &Swim,
-    facts: &FactsStore,
+    facts: &FactsTable,
     address: Ipv6Addr,
 ) -> Option<MemberEntry> {
     let known = swim.get(address).map(|member| SwimState {
@@ -324,8 +349,10 @@ fn known(
         state: member.state(),
         has_left: member.state() == State::Down && members.has_left(*member.id()),
     });
-    let is_named = members.contains(address);
-    is_named.then(|| MemberEntry { address, known, facts: facts.version(address) })
+    if !members.contains(address) {
+        return None;
+    }
+    Some(MemberEntry { address, known, facts: facts.version(address) })
 }
 
 /// A digest of the state that all members should agree on. Suspicions are left out because they change faster
@@ -335,7 +362,7 @@ fn known(
 /// no protection: a member that wants to hide one can simply claim that there is none.
 #[derive(Debug, Default)]
 pub(super) struct StateDigest {
-    of: MemberTable<Ipv6Addr, u128>,
+    hashes: MemberTable<Ipv6Addr, u128>,
     sum: u128,
     touched: BTreeSet<Ipv6Addr>,
 }
@@ -346,13 +373,14 @@ impl StateDigest {
         self.touched.insert(address);
     }
 
-    /// The sum. `known` returns the state of a member, or None if it is gone.
+    /// Returns the digest, after rehashing the members that were marked as changed. `known` returns a member's
+    /// entry, or `None` if the member was removed.
     pub(super) fn sum(&mut self, known: impl Fn(Ipv6Addr) -> Option<MemberEntry>) -> u128 {
         for address in std::mem::take(&mut self.touched) {
             let later = known(address).map(|entry| entry_hash(&entry));
             let earlier = match later {
-                Some(later) => self.of.insert(address, later),
-                None => self.of.swap_remove(&address),
+                Some(later) => self.hashes.insert(address, later),
+                None => self.hashes.swap_remove(&address),
             };
             self.sum = self.sum.wrapping_sub(earlier.unwrap_or_default());
             self.sum = self.sum.wrapping_add(later.unwrap_or_default());
@@ -381,7 +409,7 @@ pub(super) fn fingerprint(digest: &[MemberEntry]) -> [u8; 16] {
     digest.iter().map(entry_hash).fold(0, u128::wrapping_add).to_le_bytes()
 }
 
-/// An error in the other member's message. None of its content was used.
+/// An error in the other member's message. `None` of its content was used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GossipError {
     #[error("{0:?} is not a member")]

@@ -1,5 +1,5 @@
-//! A simulated network of agents, driven by one seed: delay, loss, partitions, crashes, and machines so busy
-//! that their agents do not run for seconds.
+//! A deterministic simulation of a network of gossiping agents. It models delay, loss, partitions, crashes, and
+//! machines so busy that their agents do not run for seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,9 +18,9 @@ pub(super) const EPOCH_MILLIS: u64 = 1_795_246_200_000;
 
 #[derive(Debug, Clone)]
 pub(super) struct FaultProfile {
-    /// One-way delay in milliseconds, evenly distributed.
+    /// The range of the one-way delay in milliseconds, which is uniformly distributed.
     pub(super) delay_ms: std::ops::Range<u64>,
-    /// Share of lost packets.
+    /// The probability that a packet is lost.
     pub(super) loss: f64,
     /// The longest time that an agent is paused and the longest that it then runs, in milliseconds.
     pub(super) starvation_ms: Option<(u64, u64)>,
@@ -41,7 +41,7 @@ enum SimulatedMessage {
 
 #[derive(Debug)]
 enum SimulationEvent {
-    Deliver { to: usize, from: usize, mail: SimulatedMessage },
+    Deliver { to: usize, from: usize, message: SimulatedMessage },
     Timeout(usize),
     Starve(usize),
     Run(usize),
@@ -49,14 +49,14 @@ enum SimulationEvent {
 
 pub(super) struct SimulatedMember {
     key: SecretKey,
-    /// None while it is stopped.
+    /// The member's gossip state, or `None` while its agent is stopped.
     pub(super) gossip: Option<Gossip>,
-    /// Its side of a partition.
-    part: u8,
+    /// The side of a network partition that the member is on.
+    partition: u8,
     starved: bool,
     inbox: Vec<(usize, SimulatedMessage)>,
-    armed: Option<Moment>,
-    /// All status changes that it has reported, with their times.
+    timer_due: Option<Moment>,
+    /// All status changes that the member has reported, with their times.
     pub(super) history: Vec<(Moment, NodeId, Status)>,
     pub(super) bytes_sent: usize,
 }
@@ -64,21 +64,21 @@ pub(super) struct SimulatedMember {
 pub(super) struct GossipSimulation {
     pub(super) machines: Vec<SimulatedMember>,
     pub(super) now: Moment,
-    /// What the mesh says about every member.
+    /// The link health that the mesh reports for every member.
     pub(super) link_health: LinkHealth,
-    weather: FaultProfile,
+    faults: FaultProfile,
     queue: BTreeMap<(Moment, u64), SimulationEvent>,
     sequence: u64,
     random: SmallRng,
     index: BTreeMap<NodeId, usize>,
 }
 
-/// The key of machine `number`, the same in every run.
+/// Returns the key of machine `number`, the same in every run.
 pub(super) fn key(number: usize) -> SecretKey {
     testing::key(number as u64)
 }
 
-/// The facts of the machine with `key`; `padding` bytes make them larger.
+/// Returns signed facts of the machine with `key`, enlarged by `padding` bytes.
 pub(super) fn facts(key: &SecretKey, version: u64, padding: usize) -> SignedFacts {
     let facts = Facts {
         node: key.node_id(),
@@ -105,7 +105,7 @@ pub(super) fn facts(key: &SecretKey, version: u64, padding: usize) -> SignedFact
 }
 
 impl GossipSimulation {
-    pub(super) fn new(count: usize, weather: FaultProfile, seed: u64) -> Self {
+    pub(super) fn new(count: usize, faults: FaultProfile, seed: u64) -> Self {
         let keys: Vec<SecretKey> = (0..count).map(key).collect();
         let index = keys.iter().enumerate().map(|(i, key)| (key.node_id(), i)).collect();
         let machines = keys
@@ -113,23 +113,24 @@ impl GossipSimulation {
             .map(|key| SimulatedMember {
                 key,
                 gossip: None,
-                part: 0,
+                partition: 0,
                 starved: false,
                 inbox: Vec::new(),
-                armed: None,
+                timer_due: None,
                 history: Vec::new(),
                 bytes_sent: 0,
             })
             .collect();
         let random = SmallRng::seed_from_u64(seed);
-        let (queue, sequence) = (BTreeMap::new(), 0);
+        let queue = BTreeMap::new();
+        let sequence = 0;
         let link_health = LinkHealth::Closed;
-        Self { machines, now: Moment::START, link_health, weather, queue, sequence, random, index }
+        Self { machines, now: Moment::START, link_health, faults, queue, sequence, random, index }
     }
 
-    /// `count` running machines that all know each other as alive.
-    pub(super) fn settled(count: usize, weather: FaultProfile, seed: u64) -> Self {
-        let mut world = Self::new(count, weather, seed);
+    /// Starts `count` machines, and runs until all know each other as alive.
+    pub(super) fn settled(count: usize, faults: FaultProfile, seed: u64) -> Self {
+        let mut world = Self::new(count, faults, seed);
         for number in 0..count {
             world.start(number);
         }
@@ -155,20 +156,22 @@ impl GossipSimulation {
         self.start_at(number, started_ms);
     }
 
-    /// The same as [`GossipSimulation::start`], with `started_ms` as the wall clock time.
+    /// Starts an agent like [`GossipSimulation::start`], with `started_ms` as the wall clock time.
     pub(super) fn start_at(&mut self, number: usize, started_ms: u64) {
         let members: BTreeSet<NodeId> = self.index.keys().copied().collect();
         let seed = self.random.random();
         let started_at = Timestamp::from_millis(started_ms);
         let mut gossip = Gossip::new(self.id(number), started_at, GossipSettings::default(), seed);
         gossip.set_members(self.now, &members);
+
         self.machines[number].gossip = Some(gossip);
         self.machines[number].starved = false;
         self.machines[number].inbox.clear();
         self.flush(number);
-        if let Some((_, run_ms)) = self.weather.starvation_ms {
+
+        if let Some((_, run_ms)) = self.faults.starvation_ms {
             let after = self.random.random_range(0..=run_ms);
-            self.plan(after, SimulationEvent::Starve(number));
+            self.schedule(after, SimulationEvent::Starve(number));
         }
     }
 
@@ -177,17 +180,17 @@ impl GossipSimulation {
     }
 
     /// Moves machines to one side of a partition.
-    pub(super) fn cut(&mut self, numbers: std::ops::Range<usize>, part: u8) {
+    pub(super) fn cut(&mut self, numbers: std::ops::Range<usize>, partition: u8) {
         for machine in &mut self.machines[numbers] {
-            machine.part = part;
+            machine.partition = partition;
         }
     }
 
     /// Calls a function on a running machine's agent.
-    pub(super) fn act(&mut self, number: usize, deed: impl FnOnce(&mut Gossip, Moment)) {
+    pub(super) fn act(&mut self, number: usize, action: impl FnOnce(&mut Gossip, Moment)) {
         let now = self.now;
         if let Some(gossip) = &mut self.machines[number].gossip {
-            deed(gossip, now);
+            action(gossip, now);
         }
         self.flush(number);
     }
@@ -239,40 +242,40 @@ impl GossipSimulation {
         done(self)
     }
 
-    fn plan(&mut self, after_ms: u64, event: SimulationEvent) {
-        self.plan_at(self.now + Duration::from_millis(after_ms), event);
+    fn schedule(&mut self, after_ms: u64, event: SimulationEvent) {
+        self.schedule_at(self.now + Duration::from_millis(after_ms), event);
     }
 
-    fn plan_at(&mut self, due: Moment, event: SimulationEvent) {
+    fn schedule_at(&mut self, due: Moment, event: SimulationEvent) {
         self.sequence += 1;
         self.queue.insert((due, self.sequence), event);
     }
 
     fn handle(&mut self, event: SimulationEvent) {
         match event {
-            SimulationEvent::Deliver { to, from, mail } => {
+            SimulationEvent::Deliver { to, from, message } => {
                 let machine = &mut self.machines[to];
-                if machine.gossip.is_none() || machine.part != self.machines[from].part {
+                if machine.gossip.is_none() || machine.partition != self.machines[from].partition {
                     return;
                 }
                 let machine = &mut self.machines[to];
                 if machine.starved {
-                    machine.inbox.push((from, mail));
+                    machine.inbox.push((from, message));
                 } else {
-                    self.read(to, from, mail);
+                    self.read(to, from, message);
                 }
             }
             SimulationEvent::Timeout(number) => {
-                self.machines[number].armed = None;
+                self.machines[number].timer_due = None;
                 if !self.machines[number].starved {
                     self.time_out(number);
                 }
             }
             SimulationEvent::Starve(number) => {
-                let Some((starved_ms, _)) = self.weather.starvation_ms else { return };
+                let Some((starved_ms, _)) = self.faults.starvation_ms else { return };
                 self.machines[number].starved = true;
                 let after = self.random.random_range(0..=starved_ms);
-                self.plan(after, SimulationEvent::Run(number));
+                self.schedule(after, SimulationEvent::Run(number));
             }
             SimulationEvent::Run(number) => self.wake(number),
         }
@@ -280,18 +283,20 @@ impl GossipSimulation {
 
     /// Resumes a paused agent. Whether it handles its packets or its timers first is random.
     fn wake(&mut self, number: usize) {
-        let Some((_, run_ms)) = self.weather.starvation_ms else { return };
+        let Some((_, run_ms)) = self.faults.starvation_ms else { return };
         self.machines[number].starved = false;
+
         let clock_first = self.random.random();
         if clock_first {
             self.time_out(number);
         }
-        for (from, mail) in std::mem::take(&mut self.machines[number].inbox) {
-            self.read(number, from, mail);
+        for (from, message) in std::mem::take(&mut self.machines[number].inbox) {
+            self.read(number, from, message);
         }
+
         self.time_out(number);
         let after = self.random.random_range(0..=run_ms);
-        self.plan(after, SimulationEvent::Starve(number));
+        self.schedule(after, SimulationEvent::Starve(number));
     }
 
     fn time_out(&mut self, number: usize) {
@@ -304,10 +309,11 @@ impl GossipSimulation {
         self.flush(number);
     }
 
-    fn read(&mut self, number: usize, from: usize, mail: SimulatedMessage) {
-        let (now, source) = (self.now, self.id(from));
+    fn read(&mut self, number: usize, from: usize, message: SimulatedMessage) {
+        let now = self.now;
+        let source = self.id(from);
         let Some(gossip) = &mut self.machines[number].gossip else { return };
-        match mail {
+        match message {
             SimulatedMessage::Packet(packet) => gossip.handle_packet(now, source, &packet),
             SimulatedMessage::Request(request) => {
                 if let Ok(response) = gossip.handle_exchange_request(now, source, &request) {
@@ -323,16 +329,17 @@ impl GossipSimulation {
         self.flush(number);
     }
 
-    fn post(&mut self, from: usize, to: usize, mail: SimulatedMessage) {
+    fn post(&mut self, from: usize, to: usize, message: SimulatedMessage) {
         let (SimulatedMessage::Packet(bytes)
         | SimulatedMessage::Request(bytes)
-        | SimulatedMessage::Response(bytes)) = &mail;
+        | SimulatedMessage::Response(bytes)) = &message;
         self.machines[from].bytes_sent += bytes.len();
-        let is_lost = matches!(mail, SimulatedMessage::Packet(_))
-            && self.random.random_bool(self.weather.loss);
-        if !is_lost && self.machines[from].part == self.machines[to].part {
-            let delay = self.random.random_range(self.weather.delay_ms.clone());
-            self.plan(delay, SimulationEvent::Deliver { to, from, mail });
+
+        let is_lost = matches!(message, SimulatedMessage::Packet(_))
+            && self.random.random_bool(self.faults.loss);
+        if !is_lost && self.machines[from].partition == self.machines[to].partition {
+            let delay = self.random.random_range(self.faults.delay_ms.clone());
+            self.schedule(delay, SimulationEvent::Deliver { to, from, message });
         }
     }
 
@@ -347,6 +354,7 @@ impl GossipSimulation {
                 _ => (output, None),
             });
         }
+
         let due = gossip.poll_timeout();
         for (output, exchange) in outputs {
             if let Some((with, request)) = exchange {
@@ -362,12 +370,13 @@ impl GossipSimulation {
                 _ => {}
             }
         }
-        let armed = self.machines[number].armed;
+
+        let timer_due = self.machines[number].timer_due;
         if let Some(due) = due.map(|due| due.max(self.now))
-            && armed.is_none_or(|armed| due < armed)
+            && timer_due.is_none_or(|timer_due| due < timer_due)
         {
-            self.machines[number].armed = Some(due);
-            self.plan_at(due, SimulationEvent::Timeout(number));
+            self.machines[number].timer_due = Some(due);
+            self.schedule_at(due, SimulationEvent::Timeout(number));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! SWIM through foca: a table of its members for fast lookups, their identities, and its codec.
+//! A wrapper around foca, which implements SWIM. It adds a table for fast member lookups, the members' identities,
+//! and a codec.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -16,12 +17,13 @@ use serde::{Deserialize, Serialize};
 use crate::gossip::member_list::MemberTable;
 use crate::gossip::packet::{SWIM_SIZE_MAX, SwimPacket};
 
+/// The packets, timers and notifications that foca has produced since they were last taken.
 #[derive(Debug, Default)]
 pub(super) struct SwimOutput {
     pub(super) sends: Vec<(Ipv6Addr, Vec<u8>)>,
-    /// Timers, each with the time after which foca wants it back.
+    /// The timers that foca has requested, each with its delay.
     pub(super) timers: Vec<(Timer<MemberIdentity>, Duration)>,
-    /// Members that did not answer this member's probe.
+    /// The members that did not respond to this member's probe.
     pub(super) suspected: Vec<(MemberIdentity, Incarnation)>,
     touched: BTreeSet<Ipv6Addr>,
     is_connected: bool,
@@ -55,8 +57,8 @@ impl Runtime<MemberIdentity> for SwimOutput {
     }
 }
 
-/// Foca with its outputs collected. Its errors mean that a packet was invalid or a timer is obsolete. Both
-/// are harmless and are ignored.
+/// A foca instance whose outputs are collected. Foca's errors mean that a packet was invalid or that a timer is
+/// obsolete. Both are harmless and are ignored.
 pub(super) struct Swim {
     foca: Foca<MemberIdentity, PaddedCodec, SmallRng, NoCustomBroadcast>,
     effects: SwimOutput,
@@ -88,11 +90,12 @@ impl Swim {
         self.table.get(&address)
     }
 
-    /// Whether `update` would change foca's state, by the rules in section 4.2 of the SWIM paper. This is
+    /// Returns whether `update` would change foca's state, by the rules in section 4.2 of the SWIM paper. This is
     /// faster than asking foca, and most updates are known already.
     pub(super) fn is_news(&self, update: &Member<MemberIdentity>) -> bool {
         let Some(known) = self.get(update.id().address) else { return true };
-        let (later, earlier) = (update.incarnation(), known.incarnation());
+        let later = update.incarnation();
+        let earlier = known.incarnation();
         match update.id().generation.cmp(&known.id().generation) {
             Ordering::Greater => true,
             Ordering::Less => false,
@@ -105,7 +108,7 @@ impl Swim {
         }
     }
 
-    /// The identity and incarnation of the member at `address`, if it is suspected.
+    /// Returns the identity and incarnation of the member at `address`, if it is suspected.
     pub(super) fn suspicion(&self, address: Ipv6Addr) -> Option<(MemberIdentity, Incarnation)> {
         let suspected = self.get(address).filter(|member| member.state() == State::Suspect)?;
         Some((*suspected.id(), suspected.incarnation()))
@@ -136,8 +139,8 @@ impl Swim {
         self.reconnect();
     }
 
-    /// Announces this member to the one at `address`, whatever its generation is, and asks for its member
-    /// list.
+    /// Announces this member to the member at `address`, whatever that member's generation is, and asks for its
+    /// member list.
     pub(super) fn announce(&mut self, address: Ipv6Addr) {
         let generation = self.table.get(&address).map_or(0, |member| member.id().generation);
         let _cannot_encode =
@@ -145,14 +148,15 @@ impl Swim {
     }
 
     /// Merges updates from another member.
-    pub(super) fn apply(&mut self, updates: Vec<Member<MemberIdentity>>, pass_on: bool) {
+    pub(super) fn apply(&mut self, updates: Vec<Member<MemberIdentity>>, should_gossip: bool) {
         self.effects.touched.extend(updates.iter().map(|update| update.id().address));
-        let _cannot_encode = self.foca.apply_many(updates.into_iter(), pass_on, &mut self.effects);
+        let _cannot_encode =
+            self.foca.apply_many(updates.into_iter(), should_gossip, &mut self.effects);
         self.reconnect();
     }
 
-    /// Changes this member's generation to one above `generation`.
-    pub(super) fn renew_past(&mut self, generation: u64) {
+    /// Sets this member's generation to `generation + 1`.
+    pub(super) fn set_generation_after(&mut self, generation: u64) {
         let identity = MemberIdentity { generation: generation.saturating_add(1), ..self.me() };
         let _same_identity = self.foca.change_identity(identity, &mut self.effects);
         self.effects.is_renewed = true;
@@ -168,8 +172,8 @@ impl Swim {
         let _not_down = self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.effects);
     }
 
-    /// After a renewal foca assumes that no other member is alive until it receives something. This restores
-    /// the known members.
+    /// Restores the known members after this member's generation has changed. Foca would otherwise assume that no
+    /// other member is alive until it receives a packet.
     fn reconnect(&mut self) {
         if std::mem::take(&mut self.effects.is_renewed) {
             self.effects.is_connected = false;
@@ -178,7 +182,7 @@ impl Swim {
         }
     }
 
-    /// Updates the table. Returns the members whose entries have changed.
+    /// Copies foca's changes into the lookup table. Returns the members whose entries have changed.
     pub(super) fn refresh(&mut self) -> Vec<Ipv6Addr> {
         if self.effects.touched.is_empty() {
             return Vec::new();
@@ -205,8 +209,8 @@ impl Swim {
     }
 }
 
-/// Highest accepted generation. Milliseconds since 1970 reach it in the year 10889. A higher limit would
-/// allow generations that the owner could never exceed.
+/// The upper limit for generations. Milliseconds since 1970 reach it in the year 10889. Without a limit, a forged
+/// generation could be so high that its owner could never exceed it.
 pub(super) const GENERATION_MAX: u64 = 1 << 48;
 
 /// One generation of a member: from the start of its agent until it is declared dead.
@@ -217,13 +221,13 @@ pub(super) const GENERATION_MAX: u64 = 1 << 48;
 pub(super) struct MemberIdentity {
     /// The member's mesh address. It is derived from the member's key and identifies it.
     pub(super) address: Ipv6Addr,
-    /// When its agent started, in milliseconds since 1970, plus one for every renewal.
+    /// When the member's agent started, in milliseconds since 1970, plus one for every renewal.
     pub(super) generation: u64,
 }
 
 impl MemberIdentity {
-    /// Whether the owner can still exceed the generation.
-    pub(super) fn is_sound(&self) -> bool {
+    /// Returns whether the generation is low enough for its owner to supersede it.
+    pub(super) fn has_valid_generation(&self) -> bool {
         self.generation < GENERATION_MAX
     }
 }
@@ -244,14 +248,14 @@ impl Identity for MemberIdentity {
     }
 }
 
-/// Length of a typical update: the address, a generation before the year 2109, an incarnation below 128 and
-/// the state. Updates of another length work too, but take longer to find.
+/// The size of a typical update in bytes: the address, a generation before the year 2109, an incarnation below 128
+/// and the state. Updates of another size work too, but foca takes longer to select them.
 const UPDATE_SIZE: usize = 16 + 6 + 1 + 1;
 
 /// Length of the update count, which comes before the updates.
 const COUNT_SIZE: usize = 2;
 
-/// Padding after a header of `length` bytes.
+/// Returns the number of padding bytes after a header of `length` bytes.
 pub(super) fn padding(length: usize) -> usize {
     SWIM_SIZE_MAX.get().saturating_sub(length + COUNT_SIZE) % UPDATE_SIZE
 }
@@ -273,9 +277,9 @@ impl Codec<MemberIdentity> for PaddedCodec {
         header: &Header<MemberIdentity>,
         mut buffer: impl BufMut,
     ) -> Result<(), Self::Error> {
-        let room = buffer.remaining_mut();
+        let free_bytes = buffer.remaining_mut();
         PostcardCodec.encode_header(header, &mut buffer)?;
-        let padding = padding(room - buffer.remaining_mut());
+        let padding = padding(free_bytes - buffer.remaining_mut());
         if padding > buffer.remaining_mut() {
             return Err(postcard::Error::SerializeBufferFull);
         }
@@ -349,8 +353,8 @@ mod tests {
             let mut rest = body.as_slice();
             assert_eq!(PaddedCodec.decode_header(&mut rest).unwrap(), header);
             assert_eq!(rest.len(), COUNT_SIZE + usize::from(updates) * UPDATE_SIZE);
-            let place = body.len() - rest.len();
-            body[place..place + COUNT_SIZE].copy_from_slice(&updates.to_be_bytes());
+            let offset = body.len() - rest.len();
+            body[offset..offset + COUNT_SIZE].copy_from_slice(&updates.to_be_bytes());
             let Some(GossipPacket::Swim(read)) =
                 GossipPacket::decode(&GossipPacket::frame_swim(&body))
             else {

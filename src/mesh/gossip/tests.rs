@@ -16,7 +16,7 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// How long each of the others takes to detect a machine that was killed.
+/// Returns how long it takes until all other members have detected that a member was killed.
 fn detection(count: usize, seed: u64) -> Duration {
     let mut world = GossipSimulation::settled(count, FaultProfile::default(), seed);
     world.run(Duration::from_millis(seed * 137 % 1_000));
@@ -37,9 +37,9 @@ fn killed_member_is_seen_as_failed_within_six_seconds_in_the_median() {
 #[test]
 fn no_running_member_is_reported_as_failed_on_overloaded_machines() {
     // Agents run for a third of the time, and pause for up to two seconds.
-    let weather = FaultProfile { delay_ms: 1..40, loss: 0.01, starvation_ms: Some((2_000, 1_000)) };
+    let faults = FaultProfile { delay_ms: 1..40, loss: 0.01, starvation_ms: Some((2_000, 1_000)) };
     for seed in 0..3 {
-        let mut world = GossipSimulation::settled(10, weather.clone(), seed);
+        let mut world = GossipSimulation::settled(10, faults.clone(), seed);
         world.run(seconds(600));
         let histories = world.machines.iter().flat_map(|machine| &machine.history);
         let failed: Vec<_> =
@@ -136,7 +136,7 @@ fn member_refutes_a_suspicion_that_was_not_broadcast() {
     world.act(0, |gossip, now| {
         let identity = *gossip.swim.get(suspect).unwrap().id();
         gossip.swim.apply(vec![Member::new(identity, 0, State::Suspect)], false);
-        gossip.settle(now);
+        gossip.process_swim_output(now);
     });
     assert_eq!(world.status(0, 1), Some(Status::Suspect));
     assert!(world.run_until(seconds(10), GossipSimulation::all_alive), "suspected for ever");
@@ -206,7 +206,8 @@ fn new_member_receives_all_facts_by_push_pull() {
 fn push_pull_between_members_in_sync_takes_at_most_forty_bytes() {
     let mut world = GossipSimulation::settled(10, FaultProfile::default(), 9);
     let request = world.machines[0].gossip.as_mut().unwrap().exchange_request();
-    let (now, source) = (world.now, world.id(0));
+    let now = world.now;
+    let source = world.id(0);
     let gossip = world.machines[1].gossip.as_mut().unwrap();
     let response = gossip.handle_exchange_request(now, source, &request).unwrap();
     assert!(request.len() + response.len() <= 40, "{} bytes", request.len() + response.len());
@@ -215,7 +216,9 @@ fn push_pull_between_members_in_sync_takes_at_most_forty_bytes() {
 #[test]
 fn removed_member_is_forgotten_and_its_messages_are_refused() {
     let mut world = GossipSimulation::settled(3, FaultProfile::default(), 10);
-    let (first, second, third) = (world.id(0), world.id(1), world.id(2));
+    let first = world.id(0);
+    let second = world.id(1);
+    let third = world.id(2);
     let signed = facts(world.key(2), EPOCH_MILLIS, 0);
     world.act(2, |gossip, now| gossip.set_own_facts(now, &signed));
     world.run(seconds(2));
@@ -230,8 +233,8 @@ fn removed_member_is_forgotten_and_its_messages_are_refused() {
     let gossip = world.machines[0].gossip.as_mut().unwrap();
     assert!(gossip.facts(third).is_none() && !gossip.statuses().contains_key(&third));
     let request = gossip.exchange_request();
-    let refused = gossip.handle_exchange_request(now, third, &request);
-    assert_eq!(refused, Err(GossipError::NotAMember(third)));
+    let rejected = gossip.handle_exchange_request(now, third, &request);
+    assert_eq!(rejected, Err(GossipError::NotAMember(third)));
 }
 
 #[test]
@@ -255,7 +258,9 @@ fn member_with_outdated_facts_receives_the_newer_ones() {
     let later = facts(world.key(0), EPOCH_MILLIS + 5, 0);
     world.act(0, |gossip, now| gossip.set_own_facts(now, &later));
     world.run(seconds(2));
-    let (me, peer, now) = (world.id(0), world.id(1), world.now);
+    let me = world.id(0);
+    let peer = world.id(1);
+    let now = world.now;
     let started_at = Timestamp::from_millis(EPOCH_MILLIS);
     let mut restarted = Gossip::new(me, started_at, GossipSettings::default(), 1);
     restarted.set_members(now, &BTreeSet::from([peer]));
@@ -263,11 +268,12 @@ fn member_with_outdated_facts_receives_the_newer_ones() {
     let other = world.machines[1].gossip.as_mut().unwrap();
     let digest = other.handle_exchange_request(now, me, &restarted.exchange_request()).unwrap();
     let request = restarted.handle_exchange_response(now, peer, &digest).unwrap().unwrap();
-    // Another machine with its key may have published them: also facts that it overtakes are reported.
+    // Another machine with the same key may have published the other facts, so they are reported even if they are
+    // older than this member's.
     for version in [EPOCH_MILLIS, EPOCH_MILLIS + 9] {
         restarted.set_own_facts(now, &facts(&key(0), version, 0));
-        let answer = other.handle_exchange_request(now, me, &request).unwrap();
-        restarted.handle_exchange_response(now, peer, &answer).unwrap();
+        let response = other.handle_exchange_request(now, me, &request).unwrap();
+        restarted.handle_exchange_response(now, peer, &response).unwrap();
         let mut outputs = std::iter::from_fn(|| restarted.poll_output());
         let expected = EPOCH_MILLIS + 5;
         let is_sent =
@@ -279,9 +285,12 @@ fn member_with_outdated_facts_receives_the_newer_ones() {
 #[test]
 fn facts_with_another_start_tell_of_a_restart() {
     let mut world = GossipSimulation::settled(2, FaultProfile::default(), 14);
-    let (me, peer, now) = (world.id(0), world.id(1), world.now);
+    let me = world.id(0);
+    let peer = world.id(1);
+    let now = world.now;
     let [one, other] = &mut world.machines[..] else { panic!() };
-    let (one, other) = (one.gossip.as_mut().unwrap(), other.gossip.as_mut().unwrap());
+    let one = one.gossip.as_mut().unwrap();
+    let other = other.gossip.as_mut().unwrap();
     let mut own = facts(&key(0), EPOCH_MILLIS, 0).open().unwrap();
     for (start, expected) in [(0, false), (0, false), (1, true), (1, false)] {
         own.version += 1;
@@ -289,8 +298,8 @@ fn facts_with_another_start_tell_of_a_restart() {
         one.set_own_facts(now, &SignedFacts::sign(&own, &key(0)).unwrap());
         let mut next = Some(other.exchange_request());
         while let Some(request) = next {
-            let answer = one.handle_exchange_request(now, peer, &request).unwrap();
-            next = other.handle_exchange_response(now, me, &answer).unwrap();
+            let response = one.handle_exchange_request(now, peer, &request).unwrap();
+            next = other.handle_exchange_response(now, me, &response).unwrap();
         }
         let outputs: Vec<_> = std::iter::from_fn(|| other.poll_output()).collect();
         let changed = GossipOutput::FactsChanged { node: me, has_restarted: expected };
@@ -301,8 +310,8 @@ fn facts_with_another_start_tell_of_a_restart() {
 #[test]
 fn simulation_is_deterministic_for_a_given_seed() {
     let run = || {
-        let weather = FaultProfile { loss: 0.1, ..FaultProfile::default() };
-        let mut world = GossipSimulation::settled(6, weather, 13);
+        let faults = FaultProfile { loss: 0.1, ..FaultProfile::default() };
+        let mut world = GossipSimulation::settled(6, faults, 13);
         world.kill(2);
         world.run(seconds(20));
         let machines = world.machines.iter();

@@ -1,4 +1,4 @@
-//! The timers of gossip.
+//! The timer queue of gossip, which compensates for pauses and overload of the process.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -9,7 +9,7 @@ use raptor_model::Moment;
 
 use crate::gossip::swim::MemberIdentity;
 
-/// A timer that fires this late means that the process was paused or had no processor time.
+/// A timer that fires this late means that the process was paused or got no CPU time.
 const PAUSE_MIN: Duration = Duration::from_millis(150);
 
 /// Extra time after a pause, in which waiting packets are read before any timeout applies.
@@ -22,13 +22,13 @@ pub(super) enum GossipTimer {
     /// Contact members that are not alive.
     ReachOut,
     Exchange,
-    /// Notify a member again that it is suspected because it did not answer a probe.
+    /// Notify a member again that it is suspected because it did not respond to a probe.
     Notice {
         identity: MemberIdentity,
         incarnation: Incarnation,
         repeats: u8,
     },
-    /// Greet a member again that a worker has called dead, or declare it dead after the last greeting.
+    /// Contact a member again that a worker has reported as dead, or declare it dead after the last attempt.
     Verify {
         identity: MemberIdentity,
         greetings: u8,
@@ -36,14 +36,15 @@ pub(super) enum GossipTimer {
 }
 
 impl GossipTimer {
-    /// Whether the timer is useless while there are no updates. It then waits for the next other timer, so
-    /// that an idle process can sleep longer.
-    fn passes_on_news(&self) -> bool {
+    /// Returns whether the timer only sends pending updates. Without updates, such a timer waits for the next
+    /// other timer, so that an idle process can sleep longer.
+    fn only_sends_updates(&self) -> bool {
         matches!(self, Self::Swim(Timer::PeriodicGossip(_)))
     }
 }
 
-/// Timers by due time. Their clock stops while the process is not running, and runs slowly while it is overloaded.
+/// The pending timers, ordered by due time. Their clock stops while the process is paused, and runs slowly while
+/// it is overloaded.
 #[derive(Debug)]
 pub(super) struct Timers {
     queue: BTreeMap<(Moment, u64), GossipTimer>,
@@ -82,7 +83,7 @@ impl Timers {
         self.queue.insert((due, self.sequence), event);
     }
 
-    /// Like [`Self::insert`], but cancels the other timers of the same type.
+    /// Adds a timer like [`Self::insert`], and cancels the other timers of the same type.
     pub(super) fn replace(&mut self, now: Moment, delay: Duration, event: GossipTimer) {
         let kind = std::mem::discriminant(&event);
         self.queue.retain(|_, queued| std::mem::discriminant(queued) != kind);
@@ -104,7 +105,7 @@ impl Timers {
         self.queue.values().any(|queued| std::mem::discriminant(queued) == kind)
     }
 
-    pub(super) fn verifies(&self, address: Ipv6Addr) -> bool {
+    pub(super) fn is_verifying(&self, address: Ipv6Addr) -> bool {
         let mut timers = self.queue.values();
         timers.any(
             |timer| matches!(timer, GossipTimer::Verify { identity, .. } if identity.address == address),
@@ -120,25 +121,29 @@ impl Timers {
         self.queue.len() < count
     }
 
-    /// When the next timer is due. Sending updates only counts if there are any.
+    /// Returns when the next timer is due. The timer that sends updates counts only if `has_news` is set.
     pub(super) fn next_due(&self, has_news: bool) -> Option<Moment> {
-        let mut wanted = self.queue.iter().filter(|(_, event)| has_news || !event.passes_on_news());
+        let mut wanted =
+            self.queue.iter().filter(|(_, event)| has_news || !event.only_sends_updates());
         wanted.next().map(|((due, _), _)| *due)
     }
 
     pub(super) fn pop_due(&mut self, now: Moment) -> Option<GossipTimer> {
         let entry = self.queue.first_entry()?;
-        (entry.key().0 <= now).then(|| entry.remove())
+        if entry.key().0 > now {
+            return None;
+        }
+        Some(entry.remove())
     }
 
     pub(super) fn clear(&mut self) {
         self.queue.clear();
     }
 
-    /// Delays all timers by the length of a pause, because answers that came in time may still be unread in
-    /// the socket. (For the same reason Lifeguard, section IV-A, considers that the member itself may be
-    /// slow.)
-    pub(super) fn notice_pause(&mut self, now: Moment) {
+    /// Detects a pause of the process and delays all timers by its length, because responses that arrived in time
+    /// may still be unread in the socket. For the same reason Lifeguard (section IV-A) considers that the member
+    /// itself may be slow.
+    pub(super) fn compensate_for_pause(&mut self, now: Moment) {
         let Some(due) = self.next_due(false) else { return };
         let late = now.since(due);
         if late >= PAUSE_MIN {
@@ -184,7 +189,7 @@ mod tests {
             (timers.next_due(false), timers.next_due(true)),
             (Some(at(1_000)), Some(at(10)))
         );
-        timers.notice_pause(at(1_000));
+        timers.compensate_for_pause(at(1_000));
         assert_eq!(timers.next_due(true), Some(at(10)), "to wait for news is no pause");
         assert!(matches!(timers.pop_due(at(1_000)), Some(GossipTimer::Swim(_))));
     }
@@ -194,9 +199,9 @@ mod tests {
         let mut timers = Timers::default();
         timers.insert(at(0), Duration::from_millis(100), GossipTimer::Exchange);
         timers.insert(at(0), Duration::from_millis(500), GossipTimer::Broadcasts);
-        timers.notice_pause(at(200));
+        timers.compensate_for_pause(at(200));
         assert_eq!(timers.next_due(true), Some(at(100)), "a small delay is no pause");
-        timers.notice_pause(at(2_100));
+        timers.compensate_for_pause(at(2_100));
         assert_eq!(timers.next_due(true), Some(at(2_150)));
         assert!(timers.pop_due(at(2_150)).is_some());
         assert_eq!(timers.next_due(true), Some(at(2_550)));

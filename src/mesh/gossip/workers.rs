@@ -1,5 +1,5 @@
-//! What a worker's gossip counts for. SWIM believes whatever a member says about others. A worker is believed
-//! only about itself; a death that it reports is verified first.
+//! Limits the trust in gossip from workers. SWIM believes whatever a member says about others. A worker is
+//! believed only about itself, and a death that it reports is verified first.
 
 use std::net::Ipv6Addr;
 
@@ -11,21 +11,25 @@ use crate::gossip::swim::{GENERATION_MAX, MemberIdentity};
 use crate::gossip::timers::GossipTimer;
 use crate::link_health::LinkHealth;
 
-/// How often an accused member is greeted. Together they take as long as a suspicion.
+/// How many times a member that a worker has reported as dead is contacted. Together the attempts take as long as
+/// a suspicion.
 const GREETINGS: u8 = 6;
 
 impl Gossip {
+    /// Sets the members with the role worker, whose reports about other members are not trusted.
     pub fn set_workers(&mut self, workers: impl IntoIterator<Item = NodeId>) {
         self.workers = workers.into_iter().map(|node| node.address()).collect();
     }
 
-    /// A member that takes the last generation can never refute anything again.
-    pub(super) fn believes_generation(&self, source: Ipv6Addr, generation: u64) -> bool {
+    /// Returns whether to believe `source` that this member has reached `generation`. Workers may not report very
+    /// high generations, because a member that takes the last generation can never refute anything again.
+    pub(super) fn accepts_generation(&self, source: Ipv6Addr, generation: u64) -> bool {
         !self.workers.contains(&source) || generation < GENERATION_MAX / 2
     }
 
-    /// Whether an update from `source` counts. What is said about this member only makes it refute.
-    pub(super) fn believes(
+    /// Returns whether to apply an update from `source`. If a worker reports another member as dead, starts to
+    /// verify that instead. Updates about this member are harmless, because they only make it refute them.
+    pub(super) fn accepts_update(
         &mut self,
         now: Moment,
         source: Ipv6Addr,
@@ -36,21 +40,22 @@ impl Gossip {
             return true;
         }
         if identity.address == self.address {
-            return self.believes_generation(source, identity.generation);
+            return self.accepts_generation(source, identity.generation);
         }
+
         let is_living = |known: &Member<_>| *known.id() == identity && known.state() != State::Down;
         if update.state() == State::Down
             && self.swim.get(identity.address).is_some_and(is_living)
-            && !self.timers.verifies(identity.address)
+            && !self.timers.is_verifying(identity.address)
         {
             self.accused.insert(identity.address, now);
-            self.greet_accused(now, identity, GREETINGS - 1);
+            self.contact_accused(now, identity, GREETINGS - 1);
         }
         false
     }
 
-    /// Greets an accused member again, or declares it dead. Without the reports of workers, a few full members would
-    /// need minutes to probe all of many workers.
+    /// Contacts a member again that a worker has reported as dead, or declares it dead after the last attempt.
+    /// Without the reports of workers, a few full members would need minutes to probe all of many workers.
     pub(super) fn verify(
         &mut self,
         now: Moment,
@@ -62,7 +67,7 @@ impl Gossip {
         let may_be_slow =
             links != LinkHealth::Closed && now.since(*accused_at) < LINKED_SUSPICION_MAX;
         if greetings_left > 0 || may_be_slow {
-            self.greet_accused(now, identity, greetings_left.saturating_sub(1));
+            self.contact_accused(now, identity, greetings_left.saturating_sub(1));
             return;
         }
 
@@ -72,7 +77,7 @@ impl Gossip {
         }
     }
 
-    fn greet_accused(&mut self, now: Moment, identity: MemberIdentity, greetings_left: u8) {
+    fn contact_accused(&mut self, now: Moment, identity: MemberIdentity, greetings_left: u8) {
         self.swim.announce(identity.address);
 
         let suspicion = self.settings.suspicion * self.suspicion_factor(identity.address);
@@ -92,7 +97,7 @@ mod tests {
     use crate::gossip::packet::GossipPacket;
     use crate::gossip::sim::{FaultProfile, GossipSimulation};
 
-    /// All but the first two members are workers.
+    /// Starts a cluster in which all but the first two members are workers.
     fn cluster(count: usize) -> GossipSimulation {
         let mut world = GossipSimulation::settled(count, FaultProfile::default(), 1);
         let workers: Vec<NodeId> = (2..count).map(|number| world.id(number)).collect();
@@ -105,16 +110,17 @@ mod tests {
     #[test]
     fn worker_cannot_have_a_member_declared_dead() {
         let mut world = cluster(5);
-        let (address, began) = (world.id(1).address(), world.now);
+        let address = world.id(1).address();
+        let began = world.now;
         for round in 0..60 {
             // Through SWIM, the broadcasts and the exchanges; in the end with the last generation.
             world.act(4, |liar, now| {
                 let known = liar.swim.get(address).unwrap().id().generation;
                 let generation = if round < 50 { known } else { GENERATION_MAX - 1 };
                 liar.swim.apply(vec![Member::down(MemberIdentity { address, generation })], true);
-                liar.spread(now, &Broadcast::Left { address, generation });
+                liar.queue_broadcast(now, &Broadcast::Left { address, generation });
                 liar.send(address, GossipPacket::frame_superseded(generation));
-                liar.settle(now);
+                liar.process_swim_output(now);
             });
             world.run(Duration::from_millis(700));
         }
@@ -131,7 +137,9 @@ mod tests {
     fn two_full_members_soon_notice_the_death_of_one_of_many_workers() {
         let mut world = cluster(100);
         world.kill(50);
-        assert!(world.run_until(Duration::from_secs(25), |it| it.all_see(50, Status::Failed)));
+        assert!(
+            world.run_until(Duration::from_secs(25), |world| world.all_see(50, Status::Failed))
+        );
     }
 
     #[test]
@@ -144,7 +152,7 @@ mod tests {
         world.act(2, |worker, now| {
             let identity = *worker.swim.get(address).unwrap().id();
             worker.swim.apply(vec![Member::down(identity)], true);
-            worker.settle(now);
+            worker.process_swim_output(now);
         });
         world.run(Duration::from_secs(20));
         assert_eq!(world.status(0, 1), Some(Status::Suspect));

@@ -10,16 +10,16 @@ fn settings() -> MeshSettings {
     MeshSettings::default()
 }
 
-/// A link whose first ping was answered after 20 ms.
-fn proved() -> LinkQuality {
+/// Returns a link whose first ping got a pong after 20 ms.
+fn working_link() -> LinkQuality {
     let mut quality = LinkQuality::new(at(0), Suspicion::default());
-    quality.pinged(1, at(0));
+    quality.record_ping(1, at(0));
     assert_eq!(quality.on_pong(1, at(20), &settings()), PingResult::First);
     quality
 }
 
-/// Handles an answer. Returns whether the link is advertised again, if no other limit applies.
-fn is_news(quality: &mut LinkQuality, token: u32, now: Moment) -> bool {
+/// Handles a pong. Returns whether the link would be advertised again, if no other limit applied.
+fn is_advertised_after_pong(quality: &mut LinkQuality, token: u32, now: Moment) -> bool {
     match quality.on_pong(token, now, &settings()) {
         PingResult::Nothing => false,
         PingResult::CostDiffers => quality.advertise_if_changed(now, &settings()),
@@ -27,7 +27,7 @@ fn is_news(quality: &mut LinkQuality, token: u32, now: Moment) -> bool {
     }
 }
 
-/// Sends each ping when it is due until `end`. If `answered` is true, the answer comes after 20 ms. Returns
+/// Sends each ping when it is due, until `end`. A pong arrives after 20 ms if `answered` returns `true`. Returns
 /// the number of pings.
 fn keep_pinging(
     quality: &mut LinkQuality,
@@ -35,18 +35,20 @@ fn keep_pinging(
     end: Moment,
     answered: impl Fn(Moment) -> bool,
 ) -> u32 {
-    let (mut now, mut heard, mut count) = (from, from, 0);
+    let mut now = from;
+    let mut received_at = from;
+    let mut count = 0;
     loop {
-        now = quality.ping_due(heard, &settings()).max(now);
+        now = quality.ping_due(received_at, &settings()).max(now);
         if now >= end {
             return count;
         }
-        quality.doubt(now);
+        quality.update_suspicion(now);
         count += 1;
-        quality.pinged(count + 1_000, now);
+        quality.record_ping(count + 1_000, now);
         if answered(now) {
-            heard = now + Duration::from_millis(20);
-            quality.on_pong(count + 1_000, heard, &settings());
+            received_at = now + Duration::from_millis(20);
+            quality.on_pong(count + 1_000, received_at, &settings());
         }
     }
 }
@@ -55,24 +57,24 @@ fn keep_pinging(
 fn ping_interval_depends_on_silence_and_traffic() {
     let mut quality = LinkQuality::new(at(0), Suspicion::default());
     assert_eq!(quality.ping_due(at(0), &settings()), at(0));
-    quality.pinged(1, at(0));
+    quality.record_ping(1, at(0));
     assert_eq!(quality.ping_due(at(0), &settings()), at(250));
     quality.on_pong(1, at(20), &settings());
     assert_eq!(quality.ping_due(at(20), &settings()), at(820));
     assert_eq!(quality.ping_due(at(7_900), &settings()), at(8_000), "measured now and then");
-    assert!(quality.used(at(100)));
-    assert!(!quality.used(at(110)));
+    assert!(quality.record_use(at(100)));
+    assert!(!quality.record_use(at(110)));
     assert_eq!(quality.ping_due(at(20), &settings()), at(500));
-    quality.pinged(2, at(500));
+    quality.record_ping(2, at(500));
     quality.on_pong(2, at(520), &settings());
-    assert!(quality.used(at(2_000)));
+    assert!(quality.record_use(at(2_000)));
     assert_eq!(quality.ping_due(at(1_900), &settings()), at(2_000), "the proof is old");
 }
 
 #[test]
 fn silent_link_becomes_suspect_within_a_second_and_later_fails() {
-    let mut quality = proved();
-    quality.used(at(30));
+    let mut quality = working_link();
+    quality.record_use(at(30));
     keep_pinging(&mut quality, at(30), at(899), |_| false);
     assert_eq!(quality.suspect_since(), None);
     keep_pinging(&mut quality, at(899), at(1_000), |_| false);
@@ -86,7 +88,7 @@ fn silent_link_becomes_suspect_within_a_second_and_later_fails() {
 
 #[test]
 fn few_lost_pings_do_not_make_a_link_suspect() {
-    let mut quality = proved();
+    let mut quality = working_link();
     let lost = |now: Moment| now.elapsed().as_millis() % 1_000 >= 350;
     keep_pinging(&mut quality, at(20), at(600_000), lost);
     assert_eq!(quality.suspect_since(), None);
@@ -95,18 +97,18 @@ fn few_lost_pings_do_not_make_a_link_suspect() {
 
 #[test]
 fn stall_of_the_local_machine_does_not_make_a_link_suspect() {
-    let mut quality = proved();
-    quality.pinged(2, at(1_000));
-    assert!(!quality.doubt(at(60_000)));
+    let mut quality = working_link();
+    quality.record_ping(2, at(1_000));
+    assert!(!quality.update_suspicion(at(60_000)));
 }
 
 #[test]
 fn link_stays_suspect_longer_after_each_failure() {
-    let mut quality = proved();
+    let mut quality = working_link();
     let mut now = at(30);
     let mut lasted = Vec::new();
     for _ in 0..4 {
-        quality.used(now);
+        quality.record_use(now);
         keep_pinging(&mut quality, now, now + Duration::from_secs(2), |_| false);
         let since = quality.suspect_since().unwrap();
         now = now + Duration::from_secs(2);
@@ -123,7 +125,7 @@ fn link_stays_suspect_longer_after_each_failure() {
 
 #[test]
 fn link_that_failed_twice_starts_as_suspect() {
-    let mut quality = proved();
+    let mut quality = working_link();
     let past = |quality: &mut LinkQuality| {
         keep_pinging(quality, at(30), at(4_000), |_| false);
         quality.suspicion()
@@ -137,10 +139,10 @@ fn link_that_failed_twice_starts_as_suspect() {
 
 #[test]
 fn packet_loss_is_measured_and_late_packets_do_not_count() {
-    let mut quality = proved();
+    let mut quality = working_link();
     let mut loss_after = |expected: u64, received: u64| {
-        quality.counted(expected, received);
-        quality.pinged(9, at(1_000));
+        quality.record_received(expected, received);
+        quality.record_ping(9, at(1_000));
         quality.on_pong(9, at(1_020), &settings());
         quality.loss()
     };
@@ -169,48 +171,49 @@ fn packet_loss_is_measured_and_late_packets_do_not_count() {
 fn small_rtt_changes_are_not_advertised_and_lasting_ones_are() {
     let mut quality = LinkQuality::new(at(0), Suspicion::default());
     let mut measure = |start: u64, rtt: u64| {
-        quality.pinged(7, at(start));
-        is_news(&mut quality, 7, at(start + rtt))
+        quality.record_ping(7, at(start));
+        is_advertised_after_pong(&mut quality, 7, at(start + rtt))
     };
     assert!(measure(0, 20));
     assert!(!measure(6_000, 40));
     assert!((1u64..120).any(|step| measure(6_000 + step * 1_000, 80)));
-    assert!(!is_news(&mut quality, 99, at(0)));
+    assert!(!is_advertised_after_pong(&mut quality, 99, at(0)));
 }
 
 #[test]
 fn slow_replies_of_busy_machines_do_not_change_the_link_cost() {
-    let mut quality = proved();
+    let mut quality = working_link();
     let mut advertised = 0;
     for step in 1..3_600u64 {
-        // For one answer in four both machines are idle. The others wait for a processor.
+        // For one pong in four both machines are idle. The other pongs wait for a CPU.
         let rtt = if step % 4 == 0 { 2 } else { 15 + step * 7_919 % 90 };
-        quality.pinged(1, at(step * 1_000));
-        advertised += u32::from(is_news(&mut quality, 1, at(step * 1_000 + rtt)));
+        quality.record_ping(1, at(step * 1_000));
+        advertised += u32::from(is_advertised_after_pong(&mut quality, 1, at(step * 1_000 + rtt)));
     }
     assert!(advertised <= 2, "said {advertised} times in an hour");
 }
 
 #[test]
 fn link_that_keeps_changing_advertises_its_cost_less_often() {
-    let mut quality = proved();
+    let mut quality = working_link();
     let mut advertised = 0;
     for second in 1..3_600u64 {
         let rtt = if second / 100 % 2 == 0 { 10 } else { 300 };
-        quality.pinged(1, at(second * 1_000));
-        advertised += u32::from(is_news(&mut quality, 1, at(second * 1_000 + rtt)));
+        quality.record_ping(1, at(second * 1_000));
+        advertised +=
+            u32::from(is_advertised_after_pong(&mut quality, 1, at(second * 1_000 + rtt)));
     }
     assert!((10..37).contains(&advertised), "said {advertised} times in an hour");
 }
 
 #[test]
 fn higher_rtt_is_advertised_once_every_reply_is_slow() {
-    let mut quality = proved();
+    let mut quality = working_link();
     let mut is_advertised = |step: u64, rtt: u64| {
-        quality.pinged(1, at(step * 1_000));
-        is_news(&mut quality, 1, at(step * 1_000 + rtt))
+        quality.record_ping(1, at(step * 1_000));
+        is_advertised_after_pong(&mut quality, 1, at(step * 1_000 + rtt))
     };
-    // For one answer in four both machines are idle. The others all take the same long time.
+    // For one pong in four both machines are idle. The other pongs all take the same long time.
     let busy =
         (1..400).filter(|step| is_advertised(*step, if step % 4 == 0 { 19 } else { 400 })).count();
     assert_eq!(busy, 0);
@@ -220,10 +223,10 @@ fn higher_rtt_is_advertised_once_every_reply_is_slow() {
 
 #[test]
 fn packet_loss_is_advertised_without_delay() {
-    let mut quality = proved();
+    let mut quality = working_link();
     let changed = (1..40u64).any(|step| {
-        quality.counted(20, 15);
-        quality.pinged(1, at(step * 1_000));
+        quality.record_received(20, 15);
+        quality.record_ping(1, at(step * 1_000));
         let answered = quality.on_pong(1, at(step * 1_000 + 20), &settings());
         assert_ne!(answered, PingResult::CostDiffers, "step {step}");
         answered == PingResult::Changed
@@ -233,11 +236,11 @@ fn packet_loss_is_advertised_without_delay() {
 
 #[test]
 fn queue_of_own_traffic_does_not_raise_the_link_rtt() {
-    let mut quality = proved();
+    let mut quality = working_link();
     for step in 1..300u64 {
-        quality.carried(5_000);
-        quality.pinged(1, at(step * 1_000));
-        assert!(!is_news(&mut quality, 1, at(step * 1_000 + 90)), "step {step}");
+        quality.record_traffic(5_000);
+        quality.record_ping(1, at(step * 1_000));
+        assert!(!is_advertised_after_pong(&mut quality, 1, at(step * 1_000 + 90)), "step {step}");
     }
     assert_eq!(quality.metric().rtt_us(), 20_000);
 }
@@ -245,11 +248,11 @@ fn queue_of_own_traffic_does_not_raise_the_link_rtt() {
 #[test]
 fn too_high_first_rtt_is_corrected_within_seconds() {
     let mut quality = LinkQuality::new(at(0), Suspicion::default());
-    quality.pinged(1, at(0));
+    quality.record_ping(1, at(0));
     quality.on_pong(1, at(3), &settings());
     let corrected = (1..10u64).find(|step| {
-        quality.pinged(1, at(step * 1_000));
-        is_news(&mut quality, 1, at(step * 1_000 + 1))
+        quality.record_ping(1, at(step * 1_000));
+        is_advertised_after_pong(&mut quality, 1, at(step * 1_000 + 1))
     });
     assert_eq!((corrected, quality.metric().rtt_us()), (Some(5), 1_000));
 }
@@ -277,7 +280,9 @@ fn lower_rtt_counts_at_once_and_higher_rtt_after_a_minute() {
 fn higher_rtt_of_a_busy_link_counts_only_after_ten_minutes() {
     let mut least = LeastRtt::default();
     least.take(90, at_second(0), false);
-    (1..600).for_each(|second| least.take(16_000, at_second(second), true));
+    for second in 1..600 {
+        least.take(16_000, at_second(second), true);
+    }
     assert_eq!(least.rtt_us(), Some(90));
     least.take(16_000, at_second(600), true);
     assert_eq!(least.rtt_us(), Some(16_000));

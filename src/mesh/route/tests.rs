@@ -11,7 +11,7 @@ use crate::metric::HOP_COST_US;
 
 type Links = BTreeMap<(u8, u8), u32>;
 
-fn name(member: u8) -> Ipv6Addr {
+fn address(member: u8) -> Ipv6Addr {
     Ipv6Addr::from(u128::from(member) + 1)
 }
 
@@ -19,7 +19,7 @@ fn states(members: u8, links: &Links) -> LinkStateDb {
     let mut states = LinkStateDb::default();
     for member in 0..members {
         states.insert(Advertisement {
-            origin: name(member),
+            origin: address(member),
             sequence: 1,
             neighbours: neighbours(member, links),
             bytes: Vec::new(),
@@ -35,15 +35,19 @@ fn metric(cost_us: u32) -> Metric {
 fn neighbours(member: u8, links: &Links) -> BTreeMap<Ipv6Addr, Metric> {
     links
         .iter()
-        .filter_map(|(&(a, b), &cost)| match member {
-            one if one == a => Some((name(b), metric(cost))),
-            one if one == b => Some((name(a), metric(cost))),
-            _ => None,
+        .filter_map(|(&(a, b), &cost)| {
+            if member == a {
+                Some((address(b), metric(cost)))
+            } else if member == b {
+                Some((address(a), metric(cost)))
+            } else {
+                None
+            }
         })
         .collect()
 }
 
-/// The Floyd–Warshall algorithm.
+/// Returns the cost of the shortest path between each pair of members, by the Floyd–Warshall algorithm.
 fn distances(members: u8, links: &Links) -> Vec<Vec<Option<u64>>> {
     let count = usize::from(members);
     let mut table = vec![vec![None; count]; count];
@@ -51,7 +55,8 @@ fn distances(members: u8, links: &Links) -> Vec<Vec<Option<u64>>> {
         row[index] = Some(0);
     }
     for (&(a, b), &cost) in links {
-        let (a, b) = (usize::from(a), usize::from(b));
+        let a = usize::from(a);
+        let b = usize::from(b);
         table[a][b] = Some(u64::from(cost));
         table[b][a] = Some(u64::from(cost));
     }
@@ -86,9 +91,9 @@ proptest! {
         let states = states(members, &links);
         let table = distances(members, &links);
         for own in 0..members {
-            let routes = compute(name(own), &neighbours(own, &links), &states, &Routes::new());
+            let routes = compute(address(own), &neighbours(own, &links), &states, &Routes::new());
             for other in (0..members).filter(|other| *other != own) {
-                let found = routes.get(&name(other)).map(|route| route.cost_us);
+                let found = routes.get(&address(other)).map(|route| route.cost_us);
                 prop_assert_eq!(found, table[usize::from(own)][usize::from(other)]);
             }
         }
@@ -106,22 +111,22 @@ proptest! {
                 let past: Links = past.iter().filter(|((a, b), _)| *a < members && *b < members)
                     .map(|(pair, cost)| (*pair, *cost)).collect();
                 let before =
-                    compute(name(own), &neighbours(own, &past), &states_past, &Routes::new());
-                compute(name(own), &neighbours(own, &links), &states, &before)
+                    compute(address(own), &neighbours(own, &past), &states_past, &Routes::new());
+                compute(address(own), &neighbours(own, &links), &states, &before)
             })
             .collect();
         for from in 0..members {
             for to in (0..members).filter(|to| *to != from) {
-                let mut place = from;
+                let mut current = from;
                 let mut hops = 0;
-                while place != to {
-                    let Some(route) = tables[usize::from(place)].get(&name(to)) else { break };
-                    place = u8::try_from(u128::from(route.first_hop) - 1).unwrap();
+                while current != to {
+                    let Some(route) = tables[usize::from(current)].get(&address(to)) else { break };
+                    current = u8::try_from(u128::from(route.first_hop) - 1).unwrap();
                     hops += 1;
                     prop_assert!(hops <= members, "loop from {} to {}", from, to);
                 }
-                let reachable = tables[usize::from(from)].contains_key(&name(to));
-                prop_assert_eq!(place == to, reachable);
+                let reachable = tables[usize::from(from)].contains_key(&address(to));
+                prop_assert_eq!(current == to, reachable);
             }
         }
     }
@@ -132,32 +137,32 @@ fn route_changes_only_for_a_much_better_path() {
     let links =
         |via_two| Links::from([((0, 1), 2000), ((1, 3), 2000), ((0, 2), 2000), ((2, 3), via_two)]);
     let routes = |links: &Links, before: &Routes| {
-        compute(name(0), &neighbours(0, links), &states(4, links), before)
+        compute(address(0), &neighbours(0, links), &states(4, links), before)
     };
     let first = routes(&links(3000), &Routes::new());
-    assert_eq!(first[&name(3)].first_hop, name(1));
+    assert_eq!(first[&address(3)].first_hop, address(1));
     let slightly = routes(&links(1500), &first);
-    assert_eq!(slightly[&name(3)].first_hop, name(1));
+    assert_eq!(slightly[&address(3)].first_hop, address(1));
     let much = routes(
         &Links::from([((0, 1), 2000), ((1, 3), 9000), ((0, 2), 2000), ((2, 3), 1500)]),
         &first,
     );
-    assert_eq!(much[&name(3)].first_hop, name(2));
+    assert_eq!(much[&address(3)].first_hop, address(2));
 }
 
 #[test]
 fn direct_link_is_left_only_for_a_big_gain_and_reused_once_cheaper() {
     let links = |own| Links::from([((0, 1), own), ((0, 2), 1_100), ((1, 2), 1_100)]);
     let routes = |own: u32, before: &Routes| {
-        compute(name(0), &neighbours(0, &links(own)), &states(3, &links(own)), before)
+        compute(address(0), &neighbours(0, &links(own)), &states(3, &links(own)), before)
     };
     let direct = routes(1_100, &Routes::new());
-    assert_eq!(direct[&name(1)].first_hop, name(1));
-    assert_eq!(routes(7_000, &direct)[&name(1)].first_hop, name(1));
+    assert_eq!(direct[&address(1)].first_hop, address(1));
+    assert_eq!(routes(7_000, &direct)[&address(1)].first_hop, address(1));
     let around = routes(9_000, &direct);
-    assert_eq!(around[&name(1)].first_hop, name(2));
-    assert_eq!(routes(2_500, &around)[&name(1)].first_hop, name(2));
-    assert_eq!(routes(2_100, &around)[&name(1)].first_hop, name(1));
+    assert_eq!(around[&address(1)].first_hop, address(2));
+    assert_eq!(routes(2_500, &around)[&address(1)].first_hop, address(2));
+    assert_eq!(routes(2_100, &around)[&address(1)].first_hop, address(1));
 }
 
 #[test]
@@ -165,14 +170,14 @@ fn detour_to_a_member_behind_a_neighbour_ends_when_the_link_recovers() {
     let links =
         |own| Links::from([((0, 1), own), ((0, 2), 1_100), ((1, 2), 1_050), ((1, 3), 1_100)]);
     let routes = |own: u32, before: &Routes| {
-        compute(name(0), &neighbours(0, &links(own)), &states(4, &links(own)), before)
+        compute(address(0), &neighbours(0, &links(own)), &states(4, &links(own)), before)
     };
     let around = routes(9_000, &Routes::new());
-    assert_eq!(around[&name(3)].hops, 3);
+    assert_eq!(around[&address(3)].hops, 3);
     let back = routes(1_100, &around);
-    assert_eq!((back[&name(1)].hops, back[&name(3)].hops), (1, 2));
+    assert_eq!((back[&address(1)].hops, back[&address(3)].hops), (1, 2));
     assert_eq!(
-        routes(2_500, &back)[&name(3)].hops,
+        routes(2_500, &back)[&address(3)].hops,
         2,
         "a small gain does not bring the detour back"
     );
@@ -181,12 +186,17 @@ fn detour_to_a_member_behind_a_neighbour_ends_when_the_link_recovers() {
 #[test]
 fn link_advertised_by_only_one_end_is_ignored() {
     let mut states = LinkStateDb::default();
-    let claim = BTreeMap::from([(name(2), metric(HOP_COST_US))]);
-    let liar = Advertisement { origin: name(1), sequence: 1, neighbours: claim, bytes: Vec::new() };
+    let claim = BTreeMap::from([(address(2), metric(HOP_COST_US))]);
+    let liar =
+        Advertisement { origin: address(1), sequence: 1, neighbours: claim, bytes: Vec::new() };
     states.insert(liar);
-    let routes =
-        compute(name(0), &BTreeMap::from([(name(1), metric(5_000))]), &states, &Routes::new());
-    assert_eq!(routes.keys().copied().collect::<Vec<_>>(), [name(1)]);
+    let routes = compute(
+        address(0),
+        &BTreeMap::from([(address(1), metric(5_000))]),
+        &states,
+        &Routes::new(),
+    );
+    assert_eq!(routes.keys().copied().collect::<Vec<_>>(), [address(1)]);
 }
 
 #[test]

@@ -1,9 +1,11 @@
+//! Tests of the topology simulator against known figures.
+
 use proptest::prelude::*;
 
 use super::*;
 
-/// From networkx 3.6.1, for graphs that a program in Python built by the same rules. So the rows also pin
-/// what a seed means. The ring of five is worked out by hand: its median lies between two values.
+/// Expected statistics from networkx 3.6.1, for graphs that a Python script built by the same rules. So the rows
+/// also pin what a seed means. The ring of five is worked out by hand: its median lies between two values.
 ///
 /// rule, hosts, hubs, k, p, seed, kill | edges, pieces, most hops, average, median, mode, spectral gap
 const NETWORKX: &str = "\
@@ -38,31 +40,32 @@ fn statistics_are_those_of_networkx() {
         let scenario = Scenario {
             hubs: given[2].parse().unwrap(),
             k: given[3].parse().ok(),
-            p: given[4].parse().ok().filter(|_| rule == Rule::SmallWorld),
+            p: if rule == Rule::SmallWorld { given[4].parse().ok() } else { None },
             seed: given[5].parse().ok(),
             kill: given[6].parse().unwrap(),
             ..scenario(rule, given[1].parse().unwrap())
         };
-        let it = simulate(&scenario).unwrap().statistics;
-        let Statistics { edges, pieces, hops_max, hops_average, hops_median, hops_mode, .. } = it;
+        let stats = simulate(&scenario).unwrap().statistics;
+        let Statistics { edges, pieces, hops_max, hops_average, hops_median, hops_mode, .. } =
+            stats;
         let found =
             format!("{edges} {pieces} {hops_max} {hops_average:.6} {hops_median} {hops_mode}");
         let (expected, gap) = expected.rsplit_once(' ').unwrap();
         assert_eq!(found, expected, "{line}");
         let gap: f64 = gap.parse().unwrap();
-        assert!((it.spectral_gap - gap).abs() <= gap * 1e-6, "{line}: {}", it.spectral_gap);
+        assert!((stats.spectral_gap - gap).abs() <= gap * 1e-6, "{line}: {}", stats.spectral_gap);
     }
 }
 
 #[test]
 fn ring_of_twenty_has_the_known_figures() {
-    let it = simulate(&scenario(Rule::Ring, 20)).unwrap().statistics;
-    assert_eq!(format!("{:.2} {}", it.hops_average, it.hops_max), "5.26 10");
-    assert_eq!((it.extra_edges, it.degree_max, it.distribution[9].pairs), (0, 2, 10));
-    assert_eq!(it.links_changed_by_one_death.to_string(), "1");
+    let stats = simulate(&scenario(Rule::Ring, 20)).unwrap().statistics;
+    assert_eq!(format!("{:.2} {}", stats.hops_average, stats.hops_max), "5.26 10");
+    assert_eq!((stats.extra_edges, stats.degree_max, stats.distribution[9].pairs), (0, 2, 10));
+    assert_eq!(stats.links_changed_by_one_death.to_string(), "1");
     // Six deaths leave one piece only if they are in a row: 20 of 38,760 ways. On average they leave 4.42.
-    let MassFailure { dead, connected, pieces_average, .. } = it.mass_failure;
-    assert!(dead == 6 && connected < 3 && (pieces_average - 4.42).abs() < 0.3, "{it:?}");
+    let MassFailure { dead, connected, pieces_average, .. } = stats.mass_failure;
+    assert!(dead == 6 && connected < 3 && (pieces_average - 4.42).abs() < 0.3, "{stats:?}");
 }
 
 #[test]
@@ -141,16 +144,18 @@ proptest! {
         hosts in 0..6usize, hubs in 0..3usize, rule in 0..3usize, k in 1..=K_MAX, kill in 0..9usize,
         seed in any::<u64>(),
     ) {
-        let (k, seed, kill) = (Some(k), Some(seed), kill.min(hosts + hubs));
+        let k = Some(k);
+        let seed = Some(seed);
+        let kill = kill.min(hosts + hubs);
         let all = simulate(&Scenario { hubs, k, seed, kill, ..scenario(Rule::ALL[rule], hosts) }).unwrap();
-        let it = all.statistics;
+        let stats = all.statistics;
         prop_assert_eq!(all.hosts.iter().filter(|host| host.is_dead).count(), kill);
-        prop_assert_eq!(it.nodes, hosts + hubs - kill);
-        prop_assert_eq!(it.spectral_gap > 0.0, it.pieces == 1 && it.nodes > 1);
+        prop_assert_eq!(stats.nodes, hosts + hubs - kill);
+        prop_assert_eq!(stats.spectral_gap > 0.0, stats.pieces == 1 && stats.nodes > 1);
         // JSON has `null` for what is not a number.
-        prop_assert!(!serde_json::to_string(&it).unwrap().contains("null"));
-        if it.nodes > 1 && it.edges == it.nodes * (it.nodes - 1) / 2 {
-            prop_assert!((it.spectral_gap - mean(it.nodes, it.nodes - 1)).abs() < 1e-9);
+        prop_assert!(!serde_json::to_string(&stats).unwrap().contains("null"));
+        if stats.nodes > 1 && stats.edges == stats.nodes * (stats.nodes - 1) / 2 {
+            prop_assert!((stats.spectral_gap - mean(stats.nodes, stats.nodes - 1)).abs() < 1e-9);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The socket as the data plane's threads use it: blocking, with whole batches. The agent's loop sends on the
-//! same socket.
+//! The mesh's socket as the data plane's threads use it: they receive and send whole batches, and may block
+//! briefly. The agent's event loop sends on the same socket.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::UdpSocket;
@@ -16,13 +16,14 @@ use crate::socket::{DatagramSender, Family, SocketCounters, endpoint_for, os};
 /// A batch is dropped if the kernel's buffer stays full for this long, as in a router's queue.
 const SEND_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 
-/// Requested buffer size for each direction: about 20 ms at 10 Gbit/s. Only root gets it in every case.
+/// The requested kernel buffer size for each direction: about 20 ms at 10 Gbit/s. Only root can exceed the
+/// system's limit.
 const KERNEL_BUFFER_BYTES: usize = 16 << 20;
 
-/// Most bytes of one segmented send: a UDP datagram of IPv4.
+/// The maximum number of bytes in one segmented send: the payload limit of a UDP datagram over IPv4.
 pub const SEND_BYTES_MAX: usize = 65_507;
 
-/// Datagrams that the data plane sent and received, over all its handles of one socket.
+/// Counters of the data plane's datagrams, shared by all its handles to one socket.
 #[derive(Debug, Default)]
 pub(super) struct DataSocketCounters {
     received: AtomicU64,
@@ -42,6 +43,7 @@ impl DataSocketCounters {
     }
 }
 
+/// A handle to the mesh's UDP socket for the data plane's threads.
 #[derive(Debug)]
 pub struct DataSocket {
     io: UdpSocket,
@@ -67,12 +69,21 @@ impl DataSocket {
         Ok(Self { io, sending, family, data_counters })
     }
 
+    /// Creates another handle to the same socket, with the same counters.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file descriptor cannot be duplicated or configured.
     pub fn try_clone(&self) -> io::Result<Self> {
         Self::new(self.io.try_clone()?, self.family, Arc::clone(&self.data_counters))
     }
 
-    /// Receives batches of datagrams into `buffers` of 64 KiB each. Does not block. After any error but
-    /// `WouldBlock` the socket is unusable.
+    /// Receives batches of datagrams into `buffers` of 64 KiB each, and returns the number of buffers filled. Does
+    /// not block.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `WouldBlock` if nothing has arrived, and otherwise with the error of the receive system call.
     pub fn receive(
         &self,
         buffers: &mut [IoSliceMut<'_>],
@@ -90,24 +101,25 @@ impl DataSocket {
     pub fn send(&mut self, destination: Endpoint, contents: &[u8], segment: usize) -> usize {
         let Some(destination) = endpoint_for(self.family, destination) else { return 0 };
         let segment = segment.max(1);
-        let mut taken = 0;
-        while let Some(rest) = contents.get(taken..).filter(|rest| !rest.is_empty()) {
-            let together = if destination.offload { self.sending.segments_max() } else { 1 };
-            let part = rest.get(..together.saturating_mul(segment)).unwrap_or(rest);
+        let mut sent_bytes = 0;
+        while let Some(rest) = contents.get(sent_bytes..).filter(|rest| !rest.is_empty()) {
+            let segments_per_call =
+                if destination.offload { self.sending.segments_max() } else { 1 };
+            let part = rest.get(..segments_per_call.saturating_mul(segment)).unwrap_or(rest);
             let outcome = self.send_part(&destination, part, segment);
             // The path does not support segmentation (an unusual interface, or a path MTU below the datagram
             // size), or the local address is gone. Send them one by one.
             if outcome.is_err() && part.len() > segment {
-                for one in part.chunks(segment) {
-                    let outcome = self.send_part(&destination, one, segment);
+                for datagram in part.chunks(segment) {
+                    let outcome = self.send_part(&destination, datagram, segment);
                     self.count(&outcome, 1);
                 }
             } else {
                 self.count(&outcome, part.len().div_ceil(segment));
             }
-            taken += part.len();
+            sent_bytes += part.len();
         }
-        taken
+        sent_bytes
     }
 
     fn count(&self, outcome: &io::Result<()>, datagrams: usize) {
@@ -128,7 +140,7 @@ impl DataSocket {
     }
 }
 
-/// The source of a received datagram, and the local address it was sent to.
-pub fn source_of(meta: &RecvMeta) -> Endpoint {
+/// Returns the source of a received datagram, and the local address that it was sent to.
+pub(crate) fn source_of(meta: &RecvMeta) -> Endpoint {
     Endpoint::new(meta.addr, meta.dst_ip)
 }

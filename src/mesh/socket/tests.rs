@@ -1,3 +1,5 @@
+//! Tests of the mesh's socket over the loopback interface.
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ fn local(text: &str) -> MeshSocket {
     MeshSocket::bind(Some(text.parse().unwrap())).unwrap()
 }
 
-/// The address of `receiver` at the loopback address `ip`.
+/// Returns the address of `receiver` at the loopback address `ip`.
 fn at(receiver: &MeshSocket, ip: &str) -> SocketAddr {
     SocketAddr::new(ip.parse().unwrap(), receiver.local_address().unwrap().port())
 }
@@ -19,7 +21,7 @@ async fn readable(receiver: &MeshSocket) {
     tokio::time::timeout(Duration::from_secs(20), receiver.ready()).await.unwrap().unwrap();
 }
 
-/// A datagram that contains its index and has its own length.
+/// Returns a datagram that contains its index and has its own length.
 fn datagram(index: u32) -> Vec<u8> {
     let length = [1_400, 1_400, 1_400, 200, 32, 1_452, 1_452, 900][index as usize % 8];
     let mut bytes = vec![index.to_le_bytes()[0]; length];
@@ -55,7 +57,7 @@ async fn exchange(sender: &mut MeshSocket, receiver: &mut MeshSocket, destinatio
     assert_eq!(receiver.counters().received, 1_000);
 }
 
-/// The sender's port, at a plain address of the family that the receiver sees.
+/// Returns the sender's port, at a plain address of the family that the receiver sees.
 fn at_source(sender: &MeshSocket, seen: SocketAddr) -> SocketAddr {
     let ip = if seen.is_ipv4() { "127.0.0.1" } else { "::1" };
     at(sender, ip)
@@ -63,7 +65,8 @@ fn at_source(sender: &MeshSocket, seen: SocketAddr) -> SocketAddr {
 
 #[tokio::test]
 async fn thousand_datagrams_of_mixed_sizes_arrive_over_ipv4() {
-    let (mut sender, mut receiver) = (local("127.0.0.1:0"), local("127.0.0.1:0"));
+    let mut sender = local("127.0.0.1:0");
+    let mut receiver = local("127.0.0.1:0");
     let destination = receiver.local_address().unwrap();
     exchange(&mut sender, &mut receiver, destination).await;
 }
@@ -71,7 +74,8 @@ async fn thousand_datagrams_of_mixed_sizes_arrive_over_ipv4() {
 #[tokio::test]
 #[ignore = "needs IPv6 on loopback: run by ./runtests.sh"]
 async fn thousand_datagrams_of_mixed_sizes_arrive_over_ipv6() {
-    let (mut sender, mut receiver) = (local("[::1]:0"), local("[::1]:0"));
+    let mut sender = local("[::1]:0");
+    let mut receiver = local("[::1]:0");
     let destination = receiver.local_address().unwrap();
     exchange(&mut sender, &mut receiver, destination).await;
 }
@@ -93,10 +97,11 @@ async fn wildcard_socket_sends_and_receives_over_ipv4_and_ipv6() {
 
 #[tokio::test]
 async fn datagram_uses_the_requested_source_address_if_it_exists() {
-    let (mut any, mut receiver) = (MeshSocket::bind(None).unwrap(), local("127.0.0.1:0"));
+    let mut any = MeshSocket::bind(None).unwrap();
+    let mut receiver = local("127.0.0.1:0");
     let remote = receiver.local_address().unwrap();
     for (local, seen) in [("127.0.0.7", "127.0.0.7"), ("192.0.2.7", "127.0.0.1")] {
-        // Send several in one piece, which the kernel refuses as a whole.
+        // Send several datagrams in one batch, which the kernel rejects as a whole.
         for number in 0..3 {
             any.send(Endpoint::new(remote, Some(local.parse().unwrap())), &[number; 900]);
         }
@@ -113,7 +118,8 @@ async fn datagram_uses_the_requested_source_address_if_it_exists() {
 
 #[tokio::test]
 async fn consecutive_datagrams_of_one_size_share_a_system_call() {
-    let (mut sender, mut receiver) = (local("127.0.0.1:0"), local("127.0.0.1:0"));
+    let mut sender = local("127.0.0.1:0");
+    let mut receiver = local("127.0.0.1:0");
     let destination = receiver.local_address().unwrap();
     for _ in 0..20 {
         sender.send(destination, &[7; 1_000]);
@@ -150,7 +156,8 @@ async fn receive_and_flush_return_at_once_without_data() {
 
 #[tokio::test]
 async fn socket_counters_include_data_plane_traffic() {
-    let (mut one, mut other) = (local("127.0.0.1:0"), local("127.0.0.1:0"));
+    let mut one = local("127.0.0.1:0");
+    let mut other = local("127.0.0.1:0");
     let destination = other.local_address().unwrap();
     let mut sender = one.leave_receiving().unwrap();
     let receiver = other.leave_receiving().unwrap().try_clone().unwrap();
@@ -185,7 +192,8 @@ async fn full_send_backlog_drops_datagrams_and_counts_them() {
 
 #[tokio::test]
 async fn rejected_datagram_does_not_block_the_next_one() {
-    let (mut sender, mut receiver) = (local("127.0.0.1:0"), local("127.0.0.1:0"));
+    let mut sender = local("127.0.0.1:0");
+    let mut receiver = local("127.0.0.1:0");
     let destination = receiver.local_address().unwrap();
     // A socket bound to loopback has no route to the outside.
     sender.send("192.0.2.1:9".parse::<SocketAddr>().unwrap(), b"lost");
@@ -291,12 +299,13 @@ proptest! {
         }
         let mut actual = Vec::new();
         while let Some(batch) = backlog.front() {
-            let (port, segment_bytes) = (batch.destination.remote.port(), batch.segment_bytes);
+            let port = batch.destination.remote.port();
+            let segment_bytes = batch.segment_bytes;
             let part = batch.next(sent_segments).to_vec();
             if part.is_empty() {
                 actual.push((port, Vec::new()));
             }
-            actual.extend(part.chunks(segment_bytes).map(|one| (port, one.to_vec())));
+            actual.extend(part.chunks(segment_bytes).map(|segment| (port, segment.to_vec())));
             let datagrams = backlog.advance(part.len());
             prop_assert!(datagrams <= u64::try_from(sent_segments).unwrap());
         }

@@ -1,4 +1,4 @@
-//! Stands for `linux.rs` on systems that are never members.
+//! Stubs for the functions of `linux.rs`, for operating systems that cannot be members.
 
 use std::net::UdpSocket;
 use std::os::fd::OwnedFd;

@@ -25,11 +25,11 @@ use crate::stream::packet_channel::{OverlaySocket, PacketChannel, overlay_addres
 use crate::stream::runtime::PinnedRuntime;
 use crate::stream::tls::{TlsIdentity, TrustPolicy, peer_of};
 
-/// Most handshakes in progress, including those that are complete but not accepted yet. Further ones are
-/// ignored, and the other side repeats them.
+/// The maximum number of incoming handshakes, including completed handshakes whose connection has not been
+/// accepted yet. Further attempts are ignored, and the other side repeats them.
 const HANDSHAKES_MAX: usize = 64;
 
-/// Most bytes buffered for connections whose handshake has not begun.
+/// The maximum number of bytes buffered for connections whose handshake has not begun.
 const PENDING_BYTES_MAX: u64 = 1 << 20;
 
 /// How long closing waits for the last packets to leave.
@@ -38,12 +38,15 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 /// TLS requires a server name. Machines are identified by their keys, so the name is not sent.
 const SERVER_NAME: &str = "raptor";
 
+/// The timeouts and the random seed of a [`StreamEndpoint`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamSettings {
+    /// The timeout for a QUIC handshake.
     pub handshake_limit: Duration,
-    /// An idle connection is closed after this time.
+    /// How long a connection may be idle before it is closed.
     pub idle_limit: Duration,
-    /// Seeds QUIC's choices, such as which packet numbers it skips. Without a seed, QUIC asks the operating system.
+    /// The seed for QUIC's random choices, such as which packet numbers it skips. With `None`, QUIC asks the
+    /// operating system.
     pub seed: Option<[u8; 32]>,
 }
 
@@ -57,22 +60,24 @@ impl Default for StreamSettings {
     }
 }
 
-/// Each has a connection of its own, so that the visitors of services cannot use up the streams and windows
-/// that the cluster needs.
+/// A class of traffic with its own connection to each peer. The separation keeps the clients of services from
+/// using up the streams and flow-control windows that the cluster needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
+    /// Requests between agents.
     Cluster,
+    /// Traffic to the services of apps.
     Services,
 }
 
-/// This machine's QUIC endpoint. Clones share it, and it closes when the last clone is dropped.
+/// This machine's QUIC endpoint. Clones share the endpoint, which closes when the last clone is dropped.
 ///
 /// A connection to a machine is reused until it is idle for too long. After the peer has restarted, the old
-/// connection fails on its first use ([`quinn::ConnectionError::Reset`]), and the next
-/// [`connect`](Self::connect) opens a new one.
+/// connection fails on its first use ([`quinn::ConnectionError::Reset`]), and the next [`connect`](Self::connect)
+/// opens a new connection.
 ///
-/// Only the side that has connected opens streams, and all are bidirectional. The other side answers them. A
-/// wait longer than the idle limit needs a [`KeepAlive`](crate::stream::endpoint::KeepAlive).
+/// Only the side that connected opens streams, and all streams are bidirectional. Hold a [`KeepAlive`] while
+/// waiting for longer than the idle timeout.
 #[derive(Debug, Clone)]
 pub struct StreamEndpoint {
     inner: Arc<Inner>,
@@ -84,7 +89,7 @@ struct Inner {
     identity: TlsIdentity,
     trust: Arc<dyn TrustPolicy>,
     handshake_limit: Duration,
-    /// By [`Lane`].
+    /// The transport settings for outgoing connections, indexed by [`Lane`].
     dialler_transports: [Arc<TransportConfig>; 2],
     connections: Arc<PeerConnections>,
     accepted: tokio::sync::Mutex<mpsc::Receiver<(NodeId, Connection)>>,
@@ -103,8 +108,12 @@ impl Drop for Inner {
 }
 
 impl StreamEndpoint {
-    /// An endpoint on `channel` with [`StreamSettings::default`]. Needs a tokio runtime and a task that moves
-    /// the packets of the channel.
+    /// Creates an endpoint on `channel` with the default settings. Must be called within a tokio runtime, and
+    /// another task must move the channel's packets.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` cannot be used for TLS, or if the QUIC endpoint cannot start.
     pub fn new(
         key: &SecretKey,
         trust: Arc<dyn TrustPolicy>,
@@ -113,6 +122,12 @@ impl StreamEndpoint {
         Self::with_settings(key, trust, channel, StreamSettings::default())
     }
 
+    /// Creates an endpoint like [`Self::new`], but with the given settings.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` cannot be used for TLS, if the idle timeout is out of range, or if the QUIC endpoint cannot
+    /// start.
     pub fn with_settings(
         key: &SecretKey,
         trust: Arc<dyn TrustPolicy>,
@@ -121,6 +136,7 @@ impl StreamEndpoint {
     ) -> Result<Self, StreamError> {
         let identity = TlsIdentity::new(key).map_err(StreamError::Key)?;
         let server = server_config(&identity, Arc::clone(&trust), settings.idle_limit)?;
+
         let mut config = endpoint_config(key);
         config.rng_seed(settings.seed);
         let endpoint = Endpoint::new_with_abstract_socket(
@@ -130,6 +146,7 @@ impl StreamEndpoint {
             Arc::new(PinnedRuntime::current()),
         )
         .map_err(start_error)?;
+
         let connections = Arc::new(PeerConnections::default());
         let (sender, accepted) = mpsc::channel(HANDSHAKES_MAX);
         let acceptor = Acceptor {
@@ -139,6 +156,7 @@ impl StreamEndpoint {
             sender,
         };
         tokio::spawn(acceptor.run(endpoint.clone()));
+
         let inner = Inner {
             local: key.node_id(),
             endpoint,
@@ -155,13 +173,22 @@ impl StreamEndpoint {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Returns the existing connection to `node`, or opens one and checks the key of `node`. Concurrent calls
-    /// share one attempt.
+    /// Returns the connection to `node` on [`Lane::Cluster`]. If there is none, opens a connection and verifies
+    /// the key of `node`. Concurrent calls share one attempt.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `node` is this machine or not a member, if this endpoint is closed, or if the handshake times out
+    /// or either side rejects the other's key.
     pub async fn connect(&self, node: NodeId) -> Result<Connection, StreamError> {
         self.connect_on(node, Lane::Cluster).await
     }
 
-    /// Like [`Self::connect`], for any lane.
+    /// Returns the connection to `node` on `lane`, and opens it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`Self::connect`].
     pub async fn connect_on(&self, node: NodeId, lane: Lane) -> Result<Connection, StreamError> {
         if node == self.inner.local {
             return Err(StreamError::Itself(node));
@@ -172,18 +199,18 @@ impl StreamEndpoint {
         self.inner.connections.dial(node, lane, || self.begin_dial(node, lane)).await
     }
 
-    /// Makes the next [`Self::connect`] to `node` open a new connection, while the streams of the old one go
-    /// on. After an outage the old one may wait for seconds before it sends again.
+    /// Makes the next [`Self::connect`] to `node` open a new connection, while the streams of the old connection
+    /// continue. This helps after an outage, when the old connection may wait for seconds before it sends again.
     pub fn replace(&self, node: NodeId) {
         self.inner.connections.replace(node);
     }
 
-    /// The next connection that a member has opened; None once the endpoint is closed.
+    /// Waits for the next connection that a member has opened. Returns `None` once the endpoint is closed.
     pub async fn accept(&self) -> Option<(NodeId, Connection)> {
         self.inner.accepted.lock().await.recv().await
     }
 
-    /// Closes all connections with `node`. It can connect again.
+    /// Closes all connections with `node`, without preventing new connections.
     pub fn close_peer(&self, node: NodeId) {
         self.inner.connections.close_peer(node);
     }
@@ -193,16 +220,18 @@ impl StreamEndpoint {
         self.inner.connections.drop_untrusted(&*self.inner.trust);
     }
 
-    /// Closes all connections and notifies the peers, if the packets of the channel are still moved.
+    /// Closes all connections, and waits up to a second for the peers to be notified. The notifications leave only
+    /// while a task still moves the channel's packets.
     pub async fn close(&self) {
         self.inner.endpoint.close(VarInt::from_u32(CloseCode::Shutdown as u32), b"shutdown");
-        // A peer that is gone does not answer, and nothing depends on it.
+        // A peer that is gone does not respond, and nothing depends on its response.
         let _ = timeout(CLOSE_LIMIT, self.inner.endpoint.wait_idle()).await;
     }
 
     /// Starts a connection attempt that continues even if all callers give up.
     fn begin_dial(&self, node: NodeId, lane: Lane) -> ConnectionAttempt {
-        let (inner, limit) = (&self.inner, self.inner.handshake_limit);
+        let inner = &self.inner;
+        let limit = self.inner.handshake_limit;
         let connecting =
             client_config(&inner.identity, node, &inner.dialler_transports[lane as usize])
                 .and_then(|config| {
@@ -218,6 +247,7 @@ impl StreamEndpoint {
                 Err(_) => Err(StreamError::Timeout { node, limit }),
             }
         };
+
         let dial = dial.boxed().shared();
         tokio::spawn(watch_dial(
             node,
@@ -229,7 +259,7 @@ impl StreamEndpoint {
     }
 }
 
-/// Waits for a connection attempt and then for the end of the connection.
+/// Waits for a connection attempt and then for the connection to close, and removes it from `connections`.
 async fn watch_dial(
     node: NodeId,
     dial: ConnectionAttempt,
@@ -258,7 +288,7 @@ impl Acceptor {
     async fn run(self, endpoint: Endpoint) {
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         while let Some(incoming) = endpoint.accept().await {
-            let Some(node) = self.expected(incoming.remote_address()) else {
+            let Some(node) = self.member_at(incoming.remote_address()) else {
                 incoming.refuse();
                 continue;
             };
@@ -271,9 +301,9 @@ impl Acceptor {
         }
     }
 
-    /// The member with this address. Addresses are derived from keys, so only this member's key is accepted,
-    /// and packets from unknown addresses cause no handshake.
-    fn expected(&self, source: SocketAddr) -> Option<NodeId> {
+    /// Returns the member whose mesh address is `source`. Addresses are derived from keys, so only that member's
+    /// key is accepted, and packets from unknown addresses cause no handshake.
+    fn member_at(&self, source: SocketAddr) -> Option<NodeId> {
         let SocketAddr::V6(source) = source else {
             return None;
         };
@@ -293,17 +323,20 @@ impl Acceptor {
         let Ok(Ok(connection)) = timeout(self.handshake_limit, connecting).await else {
             return;
         };
+
         let is_member = peer_of(&connection) == Some(node)
             && self.connections.admit(node, &connection, &*self.trust);
         if !is_member {
             close(&connection, CloseCode::Untrusted);
             return;
         }
+
         let Self { connections, sender, .. } = self;
         if sender.send((node, connection.clone())).await.is_err() {
             close(&connection, CloseCode::Shutdown);
         }
         drop((permit, sender));
+
         connection.closed().await;
         connections.prune(node);
     }
@@ -354,8 +387,8 @@ impl StreamEndpoint {
     }
 }
 
-/// Most connections that one machine can open to this one. It needs two; after a restart or an outage the old
-/// ones stay until their streams end or time out.
+/// The maximum number of connections that one machine can open to this machine. It needs two, but after a restart
+/// or an outage its old connections stay until their streams finish or time out.
 const ACCEPTED_MAX: usize = 16;
 
 /// A connection attempt or its result, shared by all callers that connect to the same machine.
@@ -386,9 +419,9 @@ pub(super) struct PeerConnections {
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// By [`Lane`].
+    /// The current outgoing connection or attempt, indexed by [`Lane`].
     dials: [Option<ConnectionAttempt>; 2],
-    /// Connections whose streams go on, while new streams use a newer one.
+    /// Outgoing connections whose streams continue, while new streams use a newer connection.
     replaced: Vec<Connection>,
     accepted: Vec<Connection>,
 }
@@ -410,7 +443,7 @@ impl Peer {
     }
 }
 
-/// In progress, or with an open connection.
+/// Returns whether the attempt is still in progress or has resulted in a connection that is still open.
 fn is_usable(dial: &ConnectionAttempt) -> bool {
     match dial.peek() {
         None => true,
@@ -425,7 +458,7 @@ impl PeerConnections {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The current attempt or connection to `node`, or else a new one from `begin`.
+    /// Returns the current attempt or connection to `node`, or starts a new attempt with `begin`.
     pub(super) fn dial(
         &self,
         node: NodeId,
@@ -440,7 +473,7 @@ impl PeerConnections {
         }
     }
 
-    /// Makes the next [`Self::dial`] open a new connection to `node`. The streams of the old one go on.
+    /// Makes the next [`Self::dial`] open a new connection to `node`. The streams of the old connection continue.
     pub(super) fn replace(&self, node: NodeId) {
         let mut peers = self.lock();
         let Some(peer) = peers.get_mut(&node) else { return };
@@ -449,6 +482,7 @@ impl PeerConnections {
             let Some(Ok(connection)) = dial.as_ref().and_then(|dial| dial.peek().cloned()) else {
                 continue;
             };
+
             *dial = None;
             if peer.replaced.len() >= ACCEPTED_MAX {
                 close(&peer.replaced.remove(0), CloseCode::Dropped);
@@ -457,8 +491,8 @@ impl PeerConnections {
         }
     }
 
-    /// Adds a connection that `node` has opened, if it is still a member. If there are too many, the oldest
-    /// is closed.
+    /// Adds a connection that `node` has opened, and closes its oldest connection if it has too many. Returns
+    /// `false` if `node` is no longer a member.
     pub(super) fn admit(
         &self,
         node: NodeId,
@@ -470,6 +504,7 @@ impl PeerConnections {
         if !trust.is_trusted(node) {
             return false;
         }
+
         let peer = peers.entry(node).or_default();
         peer.prune();
         if peer.accepted.len() >= ACCEPTED_MAX {
@@ -479,7 +514,7 @@ impl PeerConnections {
         true
     }
 
-    /// Removes what is finished or closed for `node`.
+    /// Forgets the failed attempts and closed connections of `node`.
     pub(super) fn prune(&self, node: NodeId) {
         let mut peers = self.lock();
         if let Some(peer) = peers.get_mut(&node) {
@@ -515,16 +550,17 @@ impl PeerConnections {
     }
 }
 
-/// Room for a few unread packets, including QUIC's own overhead for each.
-pub(super) const PULSE_BUFFER_BYTES: usize = 512;
+/// The size of the buffer for unread keep-alive datagrams: enough for a few, including QUIC's overhead for each.
+pub(super) const KEEP_ALIVE_BUFFER_BYTES: usize = 512;
 
-/// Well below the idle timeout of 30 s, so that two lost packets do no harm.
-const PULSE_INTERVAL: Duration = Duration::from_secs(8);
+/// The interval between keep-alive datagrams. It is well below the idle timeout of 30 s, so that two lost
+/// datagrams do no harm.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(8);
 
-/// Prevents the idle timeout of a connection until it is dropped.
+/// A guard that prevents the idle timeout of a connection until the guard is dropped.
 ///
-/// Idle connections carry no packets and end after the idle timeout. Use this guard while waiting for a slow
-/// answer, such as the end of a command that runs for minutes.
+/// Idle connections carry no packets, and close after the idle timeout. Use this guard while waiting for a slow
+/// response, such as the result of a command that runs for minutes.
 #[derive(Debug)]
 pub struct KeepAlive(AbortHandle);
 
@@ -532,16 +568,16 @@ impl KeepAlive {
     /// Starts to send a small packet every few seconds.
     pub fn new(connection: &Connection) -> Self {
         let connection = connection.clone();
-        let pulse = async move {
+        let keep_alive = async move {
             while connection.close_reason().is_none() {
-                tokio::time::sleep(PULSE_INTERVAL).await;
+                tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
                 // The peer acknowledges a datagram without reading it, and discards old ones.
                 if connection.send_datagram(Bytes::from_static(&[0])).is_err() {
                     return;
                 }
             }
         };
-        Self(tokio::spawn(pulse).abort_handle())
+        Self(tokio::spawn(keep_alive).abort_handle())
     }
 }
 
@@ -551,47 +587,51 @@ impl Drop for KeepAlive {
     }
 }
 
-/// Size of every full packet. If the path allows less, the mesh sends it in fragments.
+/// The size of a full QUIC packet. If the path allows less, the mesh sends the packet in fragments.
 pub(super) const PACKET_BYTES: u16 = 1_300;
 
-/// Most open streams of one connection, and the same for [`Lane::Services`].
+/// The maximum number of open streams on one connection.
 const STREAMS_MAX: u32 = 1024;
+/// The maximum number of open streams on a connection of [`Lane::Services`].
 const SERVICE_STREAMS_MAX: u32 = 16_384;
 
-/// Call it for a connection that turns out to be one of [`Lane::Services`]. Room for streams takes memory, so
-/// others do not get it.
+/// Raises the stream limit of an accepted connection that turns out to belong to [`Lane::Services`]. A high limit
+/// takes memory, so other connections do not get it.
 pub fn allow_service_streams(connection: &Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(SERVICE_STREAMS_MAX));
 }
 
-/// Unread bytes of one stream: 100 ms at 80 Mbit/s.
+/// The receive window of one stream in bytes: 100 ms at 80 Mbit/s.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
-/// The same for the answers of services. Many of their visitors read slowly.
+/// The receive window of one stream with a service's responses. It is smaller, because many clients of services
+/// read slowly.
 const SERVICE_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-/// Unread bytes of one connection: those of many streams, so that a slow reader only delays its own stream.
+/// The receive window of one connection. It covers many streams, so that a slow reader only delays its own stream.
 const CONNECTION_WINDOW_BYTES: u32 = 256 * STREAM_WINDOW_BYTES;
 
-/// Unacknowledged bytes of one connection: 100 ms at 640 Mbit/s.
+/// The maximum number of unacknowledged bytes on one connection: 100 ms at 640 Mbit/s.
 const SEND_WINDOW_BYTES: u64 = 8 << 20;
 
-/// Used until the first measurement. With QUIC's default of 333 ms the first lost packet would cost a second.
+/// The round-trip time that is assumed until the first measurement. With QUIC's default of 333 ms, the first lost
+/// packet would cost a second.
 const RTT_ASSUMED: Duration = Duration::from_millis(100);
 
-/// Shortest time between two answers to packets for unknown connections. Such packets come from members only,
-/// so attackers cannot use the answers for amplification.
+/// The shortest time between two stateless resets, which respond to packets for unknown connections. Such packets
+/// come only from members, so attackers cannot use the resets for amplification.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
-    /// Connects, and opens the streams.
+    /// The side that connects and opens the streams.
     Dialler(Lane),
-    /// Accepts, and answers the streams.
+    /// The side that accepts the connection and responds on its streams.
     Listener,
 }
 
-/// The transport settings of one side. An idle connection sends nothing and ends after `idle`.
+/// Returns the transport settings for one side of a connection. An idle connection sends nothing, and closes after
+/// `idle`.
 pub(super) fn transport(
     side: Side,
     idle: Duration,
@@ -612,15 +652,15 @@ pub(super) fn transport(
         .stream_receive_window(VarInt::from_u32(window))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES))
         .send_window(SEND_WINDOW_BYTES)
-        .datagram_receive_buffer_size(Some(PULSE_BUFFER_BYTES))
+        .datagram_receive_buffer_size(Some(KEEP_ALIVE_BUFFER_BYTES))
         .allow_spin(false);
     Ok(Arc::new(transport))
 }
 
-/// The endpoint settings of the machine with `key`.
+/// Returns the endpoint settings of the machine with `key`.
 ///
-/// The key for stateless resets (RFC 9000, section 10.3) is derived from the machine's key. So a restarted
-/// agent can notify its peers at once that their connections are gone.
+/// The key for stateless resets (RFC 9000, section 10.3) is derived from the machine's key. So a restarted agent
+/// can notify its peers at once that their connections are gone.
 pub(super) fn endpoint_config(key: &SecretKey) -> EndpointConfig {
     let seed = key.to_seed();
     let derived = hmac::sign(
@@ -633,8 +673,8 @@ pub(super) fn endpoint_config(key: &SecretKey) -> EndpointConfig {
     config
 }
 
-/// Random connection ids. QUIC's default marks its ids with a random key from each start and ignores all
-/// others. It would ignore packets for connections from before a restart.
+/// A generator of purely random connection IDs. Quinn's default generator marks its IDs with a key that changes at
+/// each start, and so would ignore packets for connections from before a restart.
 #[derive(Debug)]
 struct RandomConnectionIds;
 
@@ -652,40 +692,60 @@ impl ConnectionIdGenerator for RandomConnectionIds {
     }
 }
 
-/// The same as QUIC's default.
+/// The length of a connection ID, which is the same as Quinn's default.
 const CONNECTION_ID_BYTES: usize = 8;
 
-/// TLS alert `access_denied` (RFC 8446, section 6.2). Each side sends it when it refuses a key.
+/// The TLS alert `access_denied` (RFC 8446, section 6.2), which either side sends when it rejects a key.
 const ALERT_ACCESS_DENIED: u8 = 49;
 
-/// Why there is no connection. It is cloned for all callers that waited for the same attempt.
+/// The reason why a QUIC endpoint or connection could not be set up. All callers that waited for the same attempt
+/// get a clone.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StreamError {
+    /// The TLS library rejected this machine's key or configuration.
     #[error("the key of this machine cannot be used for TLS")]
     Key(#[source] rustls::Error),
+    /// The QUIC endpoint could not be configured or created.
     #[error("cannot start the QUIC endpoint")]
     Start(#[source] Arc<io::Error>),
+    /// The local endpoint has been closed.
     #[error("the QUIC endpoint of this agent is closed")]
     Closed,
+    /// The destination is this machine.
     #[error("machine {0} is this machine: it cannot connect to itself")]
     Itself(NodeId),
+    /// The [`TrustPolicy`] does not accept the destination.
     #[error("machine {0} is not a member")]
     Untrusted(NodeId),
+    /// The handshake did not complete in time.
     #[error("machine {node} did not answer within {} ms", limit.as_millis())]
-    Timeout { node: NodeId, limit: Duration },
+    Timeout {
+        /// The machine that was dialled.
+        node: NodeId,
+        /// The handshake timeout that expired.
+        limit: Duration,
+    },
+    /// The peer rejected the connection, because it does not trust this machine.
     #[error("machine {0} refused the connection: it does not know this machine as a member")]
     Refused(NodeId),
+    /// The peer presented a different key than expected.
     #[error("the machine that answered for {0} does not have its key")]
     WrongKey(NodeId),
+    /// QUIC could not start the connection attempt.
     #[error("cannot connect to machine {node}")]
     Dial {
+        /// The machine that was dialled.
         node: NodeId,
+        /// The error from the QUIC library.
         #[source]
         source: ConnectError,
     },
+    /// The handshake failed for another reason.
     #[error("the connection to machine {node} failed")]
     Connection {
+        /// The machine that was dialled.
         node: NodeId,
+        /// The error from the QUIC library.
         #[source]
         source: ConnectionError,
     },

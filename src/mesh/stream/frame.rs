@@ -1,4 +1,4 @@
-//! Messages on a stream, each with its length in front (four bytes, big-endian).
+//! Length-prefixed messages on a stream. The prefix has four bytes and is big-endian.
 
 use std::io;
 
@@ -11,19 +11,33 @@ const STEP_BYTES: usize = 64 * 1024;
 
 const HEADER_BYTES: usize = 4;
 
+/// The reason why a message could not be read from or written to a stream.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The message is longer than the reader allows, or than the length field can express.
     #[error("a message of {length} bytes exceeds the limit of {limit}")]
-    TooLong { length: usize, limit: usize },
+    TooLong {
+        /// The length of the message in bytes.
+        length: usize,
+        /// The maximum length in bytes.
+        limit: usize,
+    },
     /// The stream ended within a message.
     #[error("the stream ended {missing} bytes before the end of a message")]
-    Cut { missing: usize },
+    Cut {
+        /// The number of bytes missing from the length prefix or the message.
+        missing: usize,
+    },
+    /// Reading from or writing to the underlying stream failed.
     #[error("the stream failed")]
     Stream(#[source] io::Error),
 }
 
-/// Writes one message. Does not flush.
+/// Writes one message with its length prefix. Does not flush.
+///
+/// # Errors
+///
+/// Fails if the message has 4 GiB or more, or if writing to the stream fails.
 pub async fn write_frame<W>(writer: &mut W, message: &[u8]) -> Result<(), FrameError>
 where
     W: AsyncWrite + Unpin + ?Sized,
@@ -36,8 +50,12 @@ where
     writer.write_all(message).await.map_err(FrameError::Stream)
 }
 
-/// Reads one message of at most `limit` bytes. Returns None if the stream ends before a message begins. A
-/// longer one is refused before any content is read.
+/// Reads one message of at most `limit` bytes. Returns `None` if the stream ends before a message begins.
+///
+/// # Errors
+///
+/// Fails if the stream fails or ends within a message. A message longer than `limit` is rejected before any of its
+/// content is read.
 pub async fn read_frame<R>(reader: &mut R, limit: usize) -> Result<Option<Bytes>, FrameError>
 where
     R: AsyncRead + Unpin + ?Sized,
@@ -46,6 +64,7 @@ where
     if header.is_empty() {
         return Ok(None);
     }
+
     let header: [u8; HEADER_BYTES] = header
         .as_ref()
         .try_into()
@@ -54,6 +73,7 @@ where
     if length > limit {
         return Err(FrameError::TooLong { length, limit });
     }
+
     let message = read_up_to(reader, length).await?;
     if message.len() < length {
         return Err(FrameError::Cut { missing: length - message.len() });
@@ -140,7 +160,8 @@ mod tests {
     #[test]
     fn arbitrary_stream_bytes_are_parsed_or_rejected() {
         bolero::check!().with_iterations(2_000).for_each(|bytes: &[u8]| {
-            let (mut rest, mut again) = (bytes, Vec::new());
+            let mut rest = bytes;
+            let mut again = Vec::new();
             while let Ok(Some(message)) = read(&mut rest, 256) {
                 assert!(message.len() <= 256);
                 again.extend(written(&[&message]));

@@ -14,7 +14,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use raptor_model::NodeId;
 
-/// Most cached addresses. The cache avoids hashing a key for each packet.
+/// The maximum number of cached mesh addresses. The cache avoids hashing a key for each packet.
 const ADDRESSES_MAX: usize = 4_096;
 
 /// A packet and the mesh address of the other machine.
@@ -30,7 +30,7 @@ pub fn packet_channel(local: NodeId, capacity: usize) -> (PacketChannel, PacketC
     (channel, PacketChannelDriver { outgoing, incoming, addresses: BTreeMap::new(), dropped: 0 })
 }
 
-/// The QUIC side. Pass it to [`StreamEndpoint`](crate::stream::endpoint::StreamEndpoint).
+/// The QUIC side of a packet channel. Pass it to [`StreamEndpoint::new`](crate::StreamEndpoint::new).
 #[derive(Debug)]
 pub struct PacketChannel {
     pub(super) local: NodeId,
@@ -45,7 +45,7 @@ impl Drop for PacketChannel {
     }
 }
 
-/// The mesh task's side. Dropping it closes the endpoint and all connections.
+/// The mesh task's side of a packet channel. Dropping it closes the QUIC endpoint and all its connections.
 #[derive(Debug)]
 pub struct PacketChannelDriver {
     outgoing: Arc<Queue<Packet>>,
@@ -55,13 +55,14 @@ pub struct PacketChannelDriver {
 }
 
 impl PacketChannelDriver {
-    /// The next packet to send, with its destination; None when the endpoint is closed. It is safe to cancel.
+    /// Waits for the next QUIC packet to send, and returns it with its destination. Returns `None` once the
+    /// endpoint is closed. This method is cancel safe.
     pub async fn outgoing(&mut self) -> Option<(Ipv6Addr, Bytes)> {
         poll_fn(|context| self.outgoing.poll_pop(context)).await
     }
 
-    /// The next packet to send, if there is one. After [`outgoing`](Self::outgoing) this returns the rest of
-    /// a burst.
+    /// Returns the next QUIC packet to send without waiting. Use this after [`outgoing`](Self::outgoing) to get
+    /// the rest of a burst.
     pub fn try_outgoing(&mut self) -> Option<(Ipv6Addr, Bytes)> {
         self.outgoing.try_pop()
     }
@@ -77,6 +78,7 @@ impl PacketChannelDriver {
         }
     }
 
+    /// Returns the number of incoming packets that were dropped because the queue was full or closed.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
@@ -89,10 +91,10 @@ impl Drop for PacketChannelDriver {
     }
 }
 
-/// QUIC needs a port. Each machine has one endpoint, so all use this one.
+/// The port in every QUIC socket address. QUIC needs a port, but each machine has only one endpoint.
 const OVERLAY_PORT: u16 = 1;
 
-/// The socket address that QUIC uses for the machine at a mesh address.
+/// Returns the socket address that QUIC uses for the machine at a mesh address.
 pub(super) fn overlay_address(address: Ipv6Addr) -> SocketAddr {
     SocketAddr::V6(SocketAddrV6::new(address, OVERLAY_PORT, 0, 0))
 }
@@ -164,13 +166,13 @@ impl AsyncUdpSocket for OverlaySocket {
         Ok(overlay_address(self.channel.local.address()))
     }
 
-    /// The mesh delivers packets of a fixed size, so QUIC must not search for a larger one.
+    /// Returns `true`, which disables QUIC's MTU discovery. The mesh delivers packets of a fixed size.
     fn may_fragment(&self) -> bool {
         true
     }
 }
 
-/// The next packet of at most `bytes_max`. Longer ones cannot come from QUIC and are dropped.
+/// Polls for the next packet of at most `bytes_max` bytes. Longer packets cannot come from QUIC, and are dropped.
 fn poll_fitting(
     queue: &Queue<Packet>,
     context: &mut Context<'_>,
@@ -186,10 +188,10 @@ fn poll_fitting(
 
 /// Copies `packet` into `buffer`. Returns `false` if it does not fit.
 fn fill((source, payload): &Packet, buffer: &mut IoSliceMut<'_>, meta: &mut RecvMeta) -> bool {
-    let Some(room) = buffer.get_mut(..payload.len()) else {
+    let Some(target) = buffer.get_mut(..payload.len()) else {
         return false;
     };
-    room.copy_from_slice(payload);
+    target.copy_from_slice(payload);
     *meta = RecvMeta {
         addr: overlay_address(*source),
         len: payload.len(),
@@ -200,7 +202,7 @@ fn fill((source, payload): &Packet, buffer: &mut IoSliceMut<'_>, meta: &mut Recv
     true
 }
 
-/// Waits for room in the outgoing queue.
+/// Waits for free space in the outgoing queue.
 #[derive(Debug)]
 struct WritablePoller {
     outgoing: Arc<Queue<Packet>>,
@@ -208,7 +210,7 @@ struct WritablePoller {
 
 impl UdpPoller for WritablePoller {
     fn poll_writable(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.outgoing.poll_room(context).map(Ok)
+        self.outgoing.poll_writable(context).map(Ok)
     }
 }
 
@@ -268,8 +270,8 @@ impl<T> Queue<T> {
         Ok(())
     }
 
-    /// Ready when there is room, or when the queue is closed.
-    pub(super) fn poll_room(&self, context: &mut Context<'_>) -> Poll<()> {
+    /// Returns `Ready` when the queue has free space or is closed.
+    pub(super) fn poll_writable(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.lock();
         if state.is_closed || state.items.len() < self.capacity {
             return Poll::Ready(());
@@ -280,7 +282,7 @@ impl<T> Queue<T> {
         Poll::Pending
     }
 
-    /// The next item; None when the queue is empty and closed.
+    /// Polls for the next item. Returns `None` when the queue is empty and closed.
     pub(super) fn poll_pop(&self, context: &mut Context<'_>) -> Poll<Option<T>> {
         let mut state = self.lock();
         match state.items.pop_front() {
@@ -319,7 +321,9 @@ impl<T> Queue<T> {
         let mut state = self.lock();
         state.is_closed = true;
         let mut wakers = std::mem::take(&mut state.producers);
-        wakers.extend(state.consumer.take());
+        if let Some(consumer) = state.consumer.take() {
+            wakers.push(consumer);
+        }
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -354,7 +358,7 @@ mod tests {
                 tokio::spawn(async move {
                     for item in 0..100 {
                         while queue.push((producer, item)) == Err(PushError::Full) {
-                            poll_fn(|context| queue.poll_room(context)).await;
+                            poll_fn(|context| queue.poll_writable(context)).await;
                         }
                     }
                 })
@@ -378,7 +382,7 @@ mod tests {
         queue.push(1).unwrap();
         let waiting = tokio::spawn({
             let queue = Arc::clone(&queue);
-            async move { poll_fn(|context| queue.poll_room(context)).await }
+            async move { poll_fn(|context| queue.poll_writable(context)).await }
         });
         tokio::task::yield_now().await;
         queue.close();

@@ -9,8 +9,10 @@ use std::time::Instant;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio::runtime::Handle;
 
-/// [`TokioRuntime`] would run each connection on the thread that has opened it. Every packet would then have to cross
-/// to the thread of the mesh, and a busy caller would delay the acknowledgements.
+/// A QUIC runtime that spawns all tasks on one fixed tokio runtime.
+///
+/// [`TokioRuntime`] would run each connection on the thread that has opened it. Every packet would then have to
+/// cross to the thread of the mesh, and a busy caller would delay the acknowledgements.
 #[derive(Debug)]
 pub(super) struct PinnedRuntime(Handle);
 

@@ -1,3 +1,5 @@
+//! Tests of QUIC connections over a simulated network.
+
 mod network;
 
 use std::sync::Arc;
@@ -18,21 +20,21 @@ use crate::stream::tls::TrustPolicy;
 
 const MESSAGE_MAX: usize = 16 << 20;
 
-/// Answers each message with its SHA-256.
+/// Responds to each message with its SHA-256.
 fn serve(machine: &Machine) {
     let streams = machine.streams.clone();
     tokio::spawn(async move {
         while let Some((_, connection)) = streams.accept().await {
             tokio::spawn(async move {
                 while let Ok((sender, receiver)) = connection.accept_bi().await {
-                    tokio::spawn(answer(sender, receiver));
+                    tokio::spawn(respond(sender, receiver));
                 }
             });
         }
     });
 }
 
-async fn answer(mut sender: SendStream, mut receiver: RecvStream) {
+async fn respond(mut sender: SendStream, mut receiver: RecvStream) {
     while let Ok(Some(message)) = read_frame(&mut receiver, MESSAGE_MAX).await {
         if write_frame(&mut sender, &Sha256::digest(&message)).await.is_err() {
             return;
@@ -40,15 +42,15 @@ async fn answer(mut sender: SendStream, mut receiver: RecvStream) {
     }
 }
 
-/// Sends `message` and returns the answer.
-async fn ask(connection: &Connection, message: &[u8]) -> Option<Bytes> {
+/// Sends `message` and returns the response.
+async fn request(connection: &Connection, message: &[u8]) -> Option<Bytes> {
     let (mut sender, mut receiver) = connection.open_bi().await.ok()?;
     write_frame(&mut sender, message).await.ok()?;
     sender.finish().ok()?;
     read_frame(&mut receiver, MESSAGE_MAX).await.ok()?
 }
 
-/// Two machines that trust each other; the second one serves.
+/// Starts a client and a server that trust each other.
 fn pair(network: &Network) -> (Machine, Machine, Arc<Members>) {
     let keys = [key(1), key(2)];
     let members = Members::of(&keys);
@@ -65,8 +67,8 @@ async fn eight_megabytes_arrive_intact_despite_packet_loss() {
     let (client, server, _) = pair(&network);
     let message: Vec<u8> = (0..2_000_000u32).flat_map(u32::to_le_bytes).collect();
     let connection = client.streams.connect(server.node).await.unwrap();
-    let answer = ask(&connection, &message).await.unwrap();
-    assert_eq!(answer, Sha256::digest(&message).as_slice());
+    let response = request(&connection, &message).await.unwrap();
+    assert_eq!(response, Sha256::digest(&message).as_slice());
     assert!(connection.stats().path.lost_packets > 100, "{:?}", connection.stats().path);
 }
 
@@ -74,13 +76,13 @@ async fn eight_megabytes_arrive_intact_despite_packet_loss() {
 async fn many_streams_share_a_connection() {
     let network = Network::default();
     let (client, server, _) = pair(&network);
-    let asked = (0..600u32).map(async |number| {
+    let requests = (0..600u32).map(async |number| {
         let connection = client.streams.connect(server.node).await.unwrap();
-        let answer = ask(&connection, &number.to_le_bytes()).await.unwrap();
-        assert_eq!(answer, Sha256::digest(number.to_le_bytes()).as_slice());
+        let response = request(&connection, &number.to_le_bytes()).await.unwrap();
+        assert_eq!(response, Sha256::digest(number.to_le_bytes()).as_slice());
         connection.stable_id()
     });
-    let ids = join_all(asked).await;
+    let ids = join_all(requests).await;
     assert!(ids.iter().all(|id| *id == ids[0]), "one dial for all");
     assert_eq!((client.streams.peers(), server.streams.peers()), (1, 1));
 }
@@ -102,7 +104,8 @@ async fn connecting_to_a_peer_with_the_wrong_key_fails() {
 #[tokio::test(start_paused = true)]
 async fn an_untrusted_client_is_refused_at_once() {
     let network = Network::default();
-    let (stranger, server) = (key(1), key(2));
+    let stranger = key(1);
+    let server = key(2);
     let client = network.start(&stranger, &Members::of([&server]));
     let server = network.start(&server, &Members::of([]));
     let start = Instant::now();
@@ -116,18 +119,19 @@ async fn an_untrusted_client_is_refused_at_once() {
 async fn evicted_member_is_disconnected_and_cannot_reconnect() {
     let network = Network::default();
     let keys = [key(1), key(2)];
-    let (client_trust, server_trust) = (Members::of(&keys), Members::of(&keys));
+    let client_trust = Members::of(&keys);
+    let server_trust = Members::of(&keys);
     let client = network.start(&keys[0], &client_trust);
     let server = network.start(&keys[1], &server_trust);
     serve(&server);
     let connection = client.streams.connect(server.node).await.unwrap();
-    assert!(ask(&connection, b"before").await.is_some());
+    assert!(request(&connection, b"before").await.is_some());
 
     server_trust.remove(client.node);
     server.streams.drop_untrusted();
     let ended = connection.closed().await;
     assert!(matches!(ended, ConnectionError::ApplicationClosed(_)), "{ended}");
-    assert!(ask(&connection, b"after").await.is_none());
+    assert!(request(&connection, b"after").await.is_none());
     let error = client.streams.connect(server.node).await.unwrap_err();
     assert!(matches!(error, StreamError::Refused(_)), "{error}");
 
@@ -145,18 +149,18 @@ async fn restarted_peer_is_detected_and_reconnected_within_a_second() {
     let server = network.start(&keys[1], &members);
     serve(&server);
     let first = client.streams.connect(server.node).await.unwrap();
-    assert!(ask(&first, b"before").await.is_some());
+    assert!(request(&first, b"before").await.is_some());
 
     network.cut_off(server.node);
     drop(server);
     let server = network.start(&keys[1], &members);
     serve(&server);
     let start = Instant::now();
-    assert!(ask(&first, b"to the one that is gone").await.is_none());
+    assert!(request(&first, b"to the one that is gone").await.is_none());
     assert_eq!(first.close_reason(), Some(ConnectionError::Reset));
     let second = client.streams.connect(server.node).await.unwrap();
     assert_ne!(first.stable_id(), second.stable_id());
-    assert!(ask(&second, b"after").await.is_some());
+    assert!(request(&second, b"after").await.is_some());
     assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
 }
 
@@ -200,7 +204,7 @@ async fn dialling_continues_when_its_caller_gives_up() {
     let (client, server, _) = pair(&network);
     assert!(poll_immediate(client.streams.connect(server.node)).await.is_none());
     let connection = client.streams.connect(server.node).await.unwrap();
-    assert!(ask(&connection, b"hello").await.is_some());
+    assert!(request(&connection, b"hello").await.is_some());
     assert_eq!(server.streams.peers(), 1);
 }
 
@@ -211,13 +215,13 @@ async fn idle_connection_is_closed_unless_it_is_kept_alive() {
     let connection = client.streams.connect(server.node).await.unwrap();
     let guard = KeepAlive::new(&connection);
     tokio::time::sleep(Duration::from_secs(600)).await;
-    assert!(ask(&connection, b"still there").await.is_some());
+    assert!(request(&connection, b"still there").await.is_some());
     drop(guard);
     let start = Instant::now();
     assert_eq!(connection.closed().await, ConnectionError::TimedOut);
     assert_eq!(start.elapsed().as_secs(), 30);
     let again = client.streams.connect(server.node).await.unwrap();
-    assert!(ask(&again, b"again").await.is_some());
+    assert!(request(&again, b"again").await.is_some());
     drop(again);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!((client.streams.peers(), server.streams.peers()), (0, 0), "nothing is kept");
@@ -228,11 +232,11 @@ async fn peer_can_reconnect_after_its_connection_was_closed() {
     let network = Network::default();
     let (client, server, _) = pair(&network);
     let first = client.streams.connect(server.node).await.unwrap();
-    assert!(ask(&first, b"one").await.is_some());
+    assert!(request(&first, b"one").await.is_some());
     server.streams.close_peer(client.node);
     first.closed().await;
     let second = client.streams.connect(server.node).await.unwrap();
-    assert!(ask(&second, b"two").await.is_some());
+    assert!(request(&second, b"two").await.is_some());
     client.streams.close_peer(server.node);
     assert!(second.close_reason().is_some());
     assert_eq!(client.streams.peers(), 0);
@@ -243,8 +247,8 @@ async fn closing_a_stream_endpoint_notifies_peers_and_stops_accepting() {
     let network = Network::default();
     let (client, server, _) = pair(&network);
     let connection = client.streams.connect(server.node).await.unwrap();
-    // Until the server has answered, its side of the handshake may not have ended.
-    assert!(ask(&connection, b"one").await.is_some());
+    // Until the server has responded, its side of the handshake may not have finished.
+    assert!(request(&connection, b"one").await.is_some());
     server.streams.close().await;
     let ended = connection.closed().await;
     assert!(matches!(ended, ConnectionError::ApplicationClosed(_)), "{ended}");

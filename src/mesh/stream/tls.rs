@@ -22,7 +22,7 @@ use rustls::{
 };
 use zeroize::Zeroizing;
 
-/// The application protocol. A peer with another one is refused in the handshake.
+/// The ALPN protocol name. A peer that offers another name is rejected in the handshake.
 const ALPN: &[u8] = b"raptor/1";
 
 /// The bytes before an Ed25519 public key in a `SubjectPublicKeyInfo` (RFC 8410, section 4).
@@ -34,14 +34,18 @@ const SECRET_KEY_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// The members of the cluster. Every new connection asks again, so a change applies at once. To close
-/// existing connections use
-/// [`drop_untrusted`](crate::stream::endpoint::StreamEndpoint::drop_untrusted).
+/// Decides which machines may have QUIC connections with this machine.
 ///
-/// The endpoint calls this while it holds locks. Implementations must not call the endpoint or wait for it.
+/// The policy is consulted for every new connection, so a change applies at once. To close existing connections,
+/// call [`StreamEndpoint::drop_untrusted`](crate::StreamEndpoint::drop_untrusted).
+///
+/// The endpoint calls these methods while it holds locks. Implementations must not call the endpoint or wait for
+/// it.
 pub trait TrustPolicy: Send + Sync {
+    /// Returns whether `node` is currently a member of the cluster.
     fn is_trusted(&self, node: NodeId) -> bool;
 
+    /// Returns the machine with the mesh address `address`, or `None` if it is unknown.
     fn node_at(&self, address: Ipv6Addr) -> Option<NodeId>;
 }
 
@@ -51,7 +55,7 @@ pub(super) fn peer_of(connection: &Connection) -> Option<NodeId> {
     node_of(chain.first()?)
 }
 
-/// The node with this public key.
+/// Extracts the node ID from a `SubjectPublicKeyInfo`. Returns `None` unless it is a valid Ed25519 key.
 fn node_of(public_key_info: &[u8]) -> Option<NodeId> {
     let key = public_key_info.strip_prefix(PUBLIC_KEY_PREFIX.as_slice())?;
     NodeId::from_bytes(key.try_into().ok()?).ok()
@@ -82,8 +86,8 @@ impl TlsIdentity {
         })
     }
 
-    /// Accepts the clients that `trust` accepts. Sessions are never resumed, so every connection checks both
-    /// keys.
+    /// Returns a server configuration that accepts the clients that `trust` accepts. Sessions are never resumed,
+    /// so every connection checks both keys.
     pub(super) fn server_config(&self, trust: Arc<dyn TrustPolicy>) -> Result<ServerConfig, Error> {
         let verifier = ClientKeyVerifier { trust, provider: Arc::clone(&self.provider) };
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
@@ -116,13 +120,13 @@ impl TlsIdentity {
     }
 }
 
-/// The error for a refused key. Its alert is `access_denied`.
-fn refused() -> Error {
+/// Returns the error for a rejected key, which TLS sends as the alert `access_denied`.
+fn access_denied() -> Error {
     CertificateError::ApplicationVerificationFailure.into()
 }
 
-/// The common methods of both verifiers, which implement different traits: only raw Ed25519 keys, and never
-/// TLS 1.2.
+/// Generates the methods that both verifiers share, although they implement different traits. The methods accept
+/// only raw Ed25519 keys, and never TLS 1.2.
 macro_rules! raw_public_keys_only {
     () => {
         fn verify_tls12_signature(
@@ -168,15 +172,15 @@ impl ServerCertVerifier for ServerKeyVerifier {
     fn verify_server_cert(
         &self,
         public_key: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _server_name: &ServerName<'_>,
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if others.is_empty() && node_of(public_key) == Some(self.node) {
+        if intermediates.is_empty() && node_of(public_key) == Some(self.node) {
             Ok(ServerCertVerified::assertion())
         } else {
-            Err(refused())
+            Err(access_denied())
         }
     }
 
@@ -203,14 +207,14 @@ impl ClientCertVerifier for ClientKeyVerifier {
     fn verify_client_cert(
         &self,
         public_key: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let node = node_of(public_key).ok_or_else(refused)?;
-        if others.is_empty() && self.trust.is_trusted(node) {
+        let node = node_of(public_key).ok_or_else(access_denied)?;
+        if intermediates.is_empty() && self.trust.is_trusted(node) {
             Ok(ClientCertVerified::assertion())
         } else {
-            Err(refused())
+            Err(access_denied())
         }
     }
 

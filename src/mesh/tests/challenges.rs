@@ -12,7 +12,7 @@ fn false_source(number: u32) -> SocketAddr {
     SocketAddr::new(Ipv6Addr::from_bits(u128::from(number) << 64).into(), 9)
 }
 
-/// Copies of a valid initiation come from ten thousand forged addresses while another member connects.
+/// Replays of a valid initiation come from ten thousand forged addresses while another member connects.
 #[test]
 fn flood_from_forged_addresses_blocks_nobody_and_is_not_amplified() {
     let mut sim = NetworkSimulation::new(3, 86);
@@ -29,7 +29,8 @@ fn flood_from_forged_addresses_blocks_nobody_and_is_not_amplified() {
     let read_before = sim.mesh(0).initiations.processed();
     for step in 0..100 {
         for number in 0..100 {
-            let (source, datagram) = (false_source(step * 100 + number), initiation.clone());
+            let source = false_source(step * 100 + number);
+            let datagram = initiation.clone();
             sim.post(SentDatagram { source, destination: target, datagram });
         }
         if step == 20 {
@@ -52,27 +53,30 @@ fn flood_from_forged_addresses_blocks_nobody_and_is_not_amplified() {
 fn initiation_shorter_than_a_challenge_is_not_challenged() {
     let mut sim = NetworkSimulation::running(2, 87);
     sim.run(seconds(1));
-    let (now, target) = (sim.now, key(0).node_id());
-    let mut answers = |noise: &[u8]| {
+    let now = sim.now;
+    let target = key(0).node_id();
+    let mut responses = |noise: &[u8]| {
         let datagram = write_initiation(7, noise, &mac_key(&target, cluster(0)));
-        let answers = (0..300).map(|number| {
+        let responses = (0..300).map(|number| {
             sim.with(0, |mesh| {
                 mesh.handle_datagram(now, false_source(number), &mut datagram.clone());
-                let answer = mesh.poll_output();
+                let response = mesh.poll_output();
                 assert!(mesh.poll_output().is_none());
-                answer
+                response
             })
         });
-        let lengths = answers.flatten().map(|output| match output {
+        let lengths = responses.flatten().map(|output| match output {
             MeshOutput::Transmit { datagram, .. } => datagram.len(),
             other => panic!("{other:?}"),
         });
         (datagram.len(), lengths.collect::<Vec<_>>())
     };
-    let (length, none) = answers(&[0; 15]);
+    let (length, none) = responses(&[0; 15]);
     assert!(length < CHALLENGE_LENGTH && none.is_empty());
-    let (length, some) = answers(&[0; 16]);
-    assert!(length == CHALLENGE_LENGTH && some.iter().all(|answer| *answer == CHALLENGE_LENGTH));
+    let (length, some) = responses(&[0; 16]);
+    assert!(
+        length == CHALLENGE_LENGTH && some.iter().all(|response| *response == CHALLENGE_LENGTH)
+    );
     assert!(!some.is_empty());
 }
 
@@ -107,7 +111,7 @@ fn at_most_four_challenges_from_the_dialled_endpoint_are_answered() {
         assert_eq!(destination.remote, dialled);
         let (provable, proof) = datagram.split_last_chunk::<MAC_LENGTH>().unwrap();
         assert_eq!(provable, &initiation[..provable.len()]);
-        assert_eq!(*proof, cookie::proof_of(&[7; 16], provable));
+        assert_eq!(*proof, cookie::cookie_mac(&[7; 16], provable));
     }
     assert_eq!(follow(dialled, 1, 8), None);
 }

@@ -10,8 +10,8 @@ use crate::wire::Frame;
 
 const FREE: u32 = 0;
 
-/// An advertisement of `liar` with links to these members. It has the highest sequence, so that the liar's
-/// own mesh does not replace it.
+/// Returns an advertisement of `liar` with links to these members. It has the highest sequence number, so that the
+/// liar's own mesh does not replace it.
 fn lie(liar: usize, links: &[(usize, Metric)]) -> Advertisement {
     let links: BTreeMap<_, _> =
         links.iter().map(|(to, metric)| (key(*to).node_id().address(), *metric)).collect();
@@ -53,9 +53,14 @@ fn link_cost_cannot_be_lowered_by_only_one_end() {
     sim.run(seconds(5));
     let id = sim.machines[2].id;
     let costs = |sim: &NetworkSimulation| -> Vec<(Vec<usize>, f64)> {
-        let place = |id: &_| sim.machines.iter().position(|machine| machine.id == *id).unwrap();
-        let ways = sim.mesh(0).alternatives(id);
-        ways.iter().map(|way| (way.path.iter().map(place).collect(), way.route.cost_ms)).collect()
+        let index_of = |id: &_| sim.machines.iter().position(|machine| machine.id == *id).unwrap();
+        let alternatives = sim.mesh(0).alternatives(id);
+        alternatives
+            .iter()
+            .map(|alternative| {
+                (alternative.path.iter().map(index_of).collect(), alternative.route.cost_ms)
+            })
+            .collect()
     };
     let before = costs(&sim);
     let advertisement = lie(3, &[(0, free()), (2, free())]);
@@ -72,8 +77,8 @@ fn link_cost_cannot_be_lowered_by_only_one_end() {
 fn advertising_huge_costs_diverts_only_the_traffic_of_the_advertiser() {
     let mut sim = NetworkSimulation::joined(4, 142, &[(0, 1), (1, 2), (0, 3), (2, 3)]);
     sim.run(seconds(5));
-    let dear = Metric::from_bits(u32::MAX);
-    let advertisement = lie(3, &[(0, dear), (2, dear)]);
+    let expensive = Metric::from_bits(u32::MAX);
+    let advertisement = lie(3, &[(0, expensive), (2, expensive)]);
     send_advertisement(&mut sim, 3, 0, &advertisement.bytes);
     sim.run(seconds(2));
     assert_eq!((sim.route(0, 2), sim.route(2, 0)), (Some((1, 2)), Some((1, 2))));
@@ -106,7 +111,8 @@ fn flood_of_advertisements_is_forwarded_at_a_bounded_rate() {
     let mut sim = NetworkSimulation::joined(4, 144, &[(0, 1), (0, 2), (1, 2), (0, 3)]);
     sim.run(seconds(30));
     let passed_on = |sim: &NetworkSimulation| sim.mesh(0).report().flood.sent;
-    let (before, first) = (passed_on(&sim), sequence(&sim, 0, 3) + 1_000);
+    let before = passed_on(&sim);
+    let first = sequence(&sim, 0, 3) + 1_000;
     for number in 0..2_000 {
         let metric = Metric::new(u32::try_from(number % 500).unwrap() * 1_000, 0);
         let links = BTreeMap::from([(sim.machines[0].id.address(), metric)]);
@@ -128,7 +134,8 @@ fn flood_of_advertisements_is_forwarded_at_a_bounded_rate() {
 fn forged_advertisements_are_ignored_and_not_forwarded() {
     let mut sim = NetworkSimulation::joined(4, 145, &[(0, 1), (0, 2), (1, 2), (0, 3)]);
     sim.run(seconds(5));
-    let (before, passed_on) = (sequence(&sim, 0, 1), sim.mesh(0).report().flood.sent);
+    let before = sequence(&sim, 0, 1);
+    let passed_on = sim.mesh(0).report().flood.sent;
     for number in 0..5_000u64 {
         let forged =
             Advertisement::sign(&key(3), cluster(0), before + 1 + number, &BTreeMap::new());
@@ -156,7 +163,8 @@ fn replayed_advertisements_do_not_restore_old_links() {
     sim.cut(1, 2);
     sim.run(seconds(10));
     assert_eq!(sim.route(1, 2), Some((0, 2)));
-    let (before, passed_on) = (sequence(&sim, 0, 1), sim.mesh(0).report().flood.sent);
+    let before = sequence(&sim, 0, 1);
+    let passed_on = sim.mesh(0).report().flood.sent;
     for bytes in recorded.iter().cycle().take(100) {
         send_advertisement(&mut sim, 3, 0, bytes);
     }

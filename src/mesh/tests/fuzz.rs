@@ -8,7 +8,8 @@ fn arbitrary_datagrams_are_dropped_without_a_reply() {
     sim.run(seconds(2));
     let mesh = sim.machines[0].mesh.take().unwrap();
     let mesh = std::sync::Mutex::new(mesh);
-    let (now, source) = (sim.now, sim.machines[1].endpoint);
+    let now = sim.now;
+    let source = sim.machines[1].endpoint;
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
         let mut mesh = mesh.lock().unwrap();
         mesh.handle_datagram(now, source, &mut bytes.to_vec());
@@ -20,7 +21,9 @@ fn arbitrary_datagrams_are_dropped_without_a_reply() {
 fn altered_copies_of_valid_datagrams_are_dropped() {
     let mut sim = NetworkSimulation::new(3, 41);
     sim.capture = Some(Vec::new());
-    (0..3).for_each(|index| sim.start(index));
+    for index in 0..3 {
+        sim.start(index);
+    }
     sim.run(seconds(3));
     let captured = sim.capture.take().unwrap();
     let to_first: Vec<SentDatagram> =
@@ -28,13 +31,13 @@ fn altered_copies_of_valid_datagrams_are_dropped() {
     let mesh = std::sync::Mutex::new(sim.machines[0].mesh.take().unwrap());
     let now = sim.now;
     bolero::check!().with_iterations(2000).with_type::<(usize, usize, u8, bool)>().for_each(
-        |(pick, place, bits, cut)| {
+        |(pick, offset, bits, cut)| {
             let mut sent = to_first[pick % to_first.len()].clone();
-            let place = place % sent.datagram.len();
+            let offset = offset % sent.datagram.len();
             if *cut {
-                sent.datagram.truncate(place);
+                sent.datagram.truncate(offset);
             } else {
-                sent.datagram[place] ^= bits;
+                sent.datagram[offset] ^= bits;
             }
             let mut mesh = mesh.lock().unwrap();
             mesh.handle_datagram(now, sent.source, &mut sent.datagram);
@@ -43,13 +46,14 @@ fn altered_copies_of_valid_datagrams_are_dropped() {
     );
 }
 
-/// These frames are past the encryption. Whatever a member with a valid key sends, nothing panics, and the
-/// memory that it can use is bounded.
+/// These frames are validly encrypted. Whatever a member with a valid key sends, nothing panics, and the memory
+/// that it can use is bounded.
 #[test]
 fn arbitrary_frames_from_a_neighbour_never_panic() {
     let mut sim = NetworkSimulation::running(3, 42);
     sim.run(seconds(2));
-    let (first, second) = (sim.machines[0].id.address(), sim.machines[1].id.address());
+    let first = sim.machines[0].id.address();
+    let second = sim.machines[1].id.address();
     let now = sim.now;
     let mut machines = sim.machines.into_iter().filter_map(|machine| machine.mesh);
     let meshes = std::sync::Mutex::new((machines.next().unwrap(), machines.next().unwrap()));
@@ -70,7 +74,7 @@ fn arbitrary_frames_from_a_neighbour_never_panic() {
             receiver.handle_timeout(now);
             while receiver.poll_output().is_some() {}
             assert!(receiver.links[&second].live.is_some());
-            assert!(receiver.links[&second].live.as_ref().unwrap().confirmations.len() <= 8_192);
+            assert!(receiver.links[&second].live.as_ref().unwrap().pending_acks.len() <= 8_192);
         },
     );
 }

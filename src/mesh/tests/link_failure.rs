@@ -28,13 +28,13 @@ fn longest_gap(sim: &mut NetworkSimulation, from: usize, to: usize, time: Durati
     longest
 }
 
-/// Six machines with two paths of three links from the first to the last.
-fn two_ways(seed: u8) -> NetworkSimulation {
+/// Returns six machines with two paths of three links from the first to the last.
+fn two_paths(seed: u8) -> NetworkSimulation {
     NetworkSimulation::joined(6, seed, &[(0, 1), (1, 2), (2, 5), (0, 3), (3, 4), (4, 5)])
 }
 
-/// The members on the path from the first to the last.
-fn way(sim: &NetworkSimulation) -> [usize; 4] {
+/// Returns the members on the path from the first to the last.
+fn path(sim: &NetworkSimulation) -> [usize; 4] {
     let (first, _) = sim.route(0, 5).unwrap();
     [0, first, first + 1, 5]
 }
@@ -44,11 +44,12 @@ fn traffic_leaves_a_dead_link_within_the_time_limit() {
     for seed in 0..4u8 {
         for place in 0..3 {
             for direction in 0..3 {
-                let mut sim = two_ways(100 + seed);
+                let mut sim = two_paths(100 + seed);
                 sim.run(seconds(3) + Duration::from_millis(u64::from(seed) * 137));
                 longest_gap(&mut sim, 0, 5, seconds(1));
-                let way = way(&sim);
-                let (one, other) = (way[place], way[place + 1]);
+                let path = path(&sim);
+                let one = path[place];
+                let other = path[place + 1];
                 match direction {
                     0 => sim.cut(one, other),
                     1 => sim.cut_one_way(one, other),
@@ -64,11 +65,11 @@ fn traffic_leaves_a_dead_link_within_the_time_limit() {
 #[test]
 fn route_leaves_a_dead_idle_link_within_the_time_limit() {
     for seed in 0..8u8 {
-        let mut sim = two_ways(110 + seed);
+        let mut sim = two_paths(110 + seed);
         sim.run(seconds(10) + Duration::from_millis(u64::from(seed) * 113));
-        let way = way(&sim);
-        sim.cut(way[1], way[2]);
-        sim.run_until(LIMIT, |sim| sim.route(0, 5).is_some_and(|route| route.0 != way[1]));
+        let path = path(&sim);
+        sim.cut(path[1], path[2]);
+        sim.run_until(LIMIT, |sim| sim.route(0, 5).is_some_and(|route| route.0 != path[1]));
     }
 }
 

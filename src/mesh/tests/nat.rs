@@ -9,19 +9,21 @@ use crate::output::{AgentProtocol, MeshOutput, Peer};
 use crate::sim::{NetworkSimulation, SimulatedNatKind, seconds};
 use crate::tests::{delivers, is_down};
 
-/// Two machines on the internet and two that each have their own router.
-fn between(one: SimulatedNatKind, other: SimulatedNatKind, seed: u8) -> NetworkSimulation {
+/// Starts two machines on the internet, and two that are each behind their own NAT router.
+fn behind_nats(one: SimulatedNatKind, other: SimulatedNatKind, seed: u8) -> NetworkSimulation {
     let mut sim = NetworkSimulation::new(4, seed);
     let first = sim.routers.add(one, "203.0.113.1", None);
     let second = sim.routers.add(other, "203.0.113.2", None);
     sim.routers.put(sim.machines[2].endpoint, first);
     sim.routers.put(sim.machines[3].endpoint, second);
-    (0..4).for_each(|index| sim.start(index));
+    for index in 0..4 {
+        sim.start(index);
+    }
     sim
 }
 
-/// Tells all machines the others' addresses, as gossip does, and then runs. Repeats this every second.
-fn live(sim: &mut NetworkSimulation, time: u64) {
+/// Runs for `time` seconds, and tells all machines the others' addresses every second, as gossip does.
+fn run_with_gossip(sim: &mut NetworkSimulation, time: u64) {
     for _ in 0..time {
         let peers: Vec<Peer> = (0..sim.machines.len())
             .map(|index| {
@@ -54,7 +56,7 @@ fn hole_punching_works_for_all_nat_kinds_that_allow_it() {
     for (row, one) in KINDS.into_iter().enumerate() {
         for (column, other) in KINDS.into_iter().enumerate() {
             let seed = 50 + u8::try_from(row * 4 + column).unwrap();
-            let mut sim = between(one, other, seed);
+            let mut sim = behind_nats(one, other, seed);
             // The machines learn external addresses only through hole-punch requests.
             sim.run(seconds(20));
             let kind = |kind| {
@@ -62,9 +64,9 @@ fn hole_punching_works_for_all_nat_kinds_that_allow_it() {
             };
             assert_eq!(sim.mesh(2).nat().kind, kind(one), "{one:?}");
             assert_eq!(sim.mesh(3).nat().kind, kind(other), "{other:?}");
-            let shut = [SimulatedNatKind::PortRestricted, SimulatedNatKind::Symmetric];
-            let relayed = (one == SimulatedNatKind::Symmetric && shut.contains(&other))
-                || (other == SimulatedNatKind::Symmetric && shut.contains(&one));
+            let strict = [SimulatedNatKind::PortRestricted, SimulatedNatKind::Symmetric];
+            let relayed = (one == SimulatedNatKind::Symmetric && strict.contains(&other))
+                || (other == SimulatedNatKind::Symmetric && strict.contains(&one));
             assert_eq!(is_direct(&sim, 2, 3), !relayed, "{one:?} and {other:?}");
             assert_eq!(is_direct(&sim, 3, 2), !relayed, "{one:?} and {other:?}");
             assert!(delivers(&mut sim, 2, 3) && delivers(&mut sim, 3, 2));
@@ -88,8 +90,10 @@ fn machines_behind_the_same_nat_connect_by_local_address() {
         for index in [2, 3] {
             sim.routers.put(sim.machines[index].endpoint, router);
         }
-        (0..4).for_each(|index| sim.start(index));
-        live(&mut sim, 10);
+        for index in 0..4 {
+            sim.start(index);
+        }
+        run_with_gossip(&mut sim, 10);
         assert!(is_direct(&sim, 2, 3) && is_direct(&sim, 3, 2), "{kind:?}");
         let inner = sim.machines[3].endpoint;
         assert_eq!(sim.mesh(2).link_endpoint(sim.machines[3].id), Some(inner));
@@ -106,15 +110,17 @@ fn machines_behind_two_nats_each_connect_directly() {
         let home = sim.routers.add(SimulatedNatKind::PortRestricted, inner, Some(carrier));
         sim.routers.put(sim.machines[index + 2].endpoint, home);
     }
-    (0..4).for_each(|index| sim.start(index));
-    live(&mut sim, 20);
+    for index in 0..4 {
+        sim.start(index);
+    }
+    run_with_gossip(&mut sim, 20);
     assert!(is_direct(&sim, 2, 3) && is_direct(&sim, 3, 2));
 }
 
 #[test]
 fn failing_hole_punching_is_retried_at_a_low_rate() {
-    let mut sim = between(SimulatedNatKind::Symmetric, SimulatedNatKind::Symmetric, 73);
-    live(&mut sim, 600);
+    let mut sim = behind_nats(SimulatedNatKind::Symmetric, SimulatedNatKind::Symmetric, 73);
+    run_with_gossip(&mut sim, 600);
     let before = sim.sent_count;
     sim.run(seconds(600));
     // There are five links with two datagrams a second, and a few datagrams for an attempt every 30 s.
@@ -151,7 +157,9 @@ fn traffic_moves_from_a_relay_to_the_direct_link_without_loss() {
     let second = sim.routers.add(SimulatedNatKind::PortRestricted, "203.0.113.2", None);
     sim.routers.put(sim.machines[2].endpoint, first);
     sim.routers.put(sim.machines[3].endpoint, second);
-    (0..3).for_each(|index| sim.start(index));
+    for index in 0..3 {
+        sim.start(index);
+    }
     sim.run(seconds(5));
     sim.start(3);
     sim.run_until(seconds(3), |sim| sim.is_connected(&[0, 1, 2, 3]));
@@ -162,8 +170,9 @@ fn traffic_moves_from_a_relay_to_the_direct_link_without_loss() {
 
 #[test]
 fn machine_that_moves_behind_another_nat_reconnects_directly() {
-    let mut sim = between(SimulatedNatKind::PortRestricted, SimulatedNatKind::PortRestricted, 75);
-    live(&mut sim, 20);
+    let mut sim =
+        behind_nats(SimulatedNatKind::PortRestricted, SimulatedNatKind::PortRestricted, 75);
+    run_with_gossip(&mut sim, 20);
     assert!(is_direct(&sim, 2, 3));
     let router = sim.routers.add(SimulatedNatKind::PortRestricted, "203.0.113.3", None);
     let moved = "10.3.0.9:4863".parse().unwrap();
@@ -174,7 +183,7 @@ fn machine_that_moves_behind_another_nat_reconnects_directly() {
     // The machines on the internet learn it from the first packet.
     sim.run(Duration::from_millis(10));
     assert!(delivers(&mut sim, 0, 2));
-    live(&mut sim, 15);
+    run_with_gossip(&mut sim, 15);
     assert!(is_direct(&sim, 2, 3) && is_direct(&sim, 3, 2));
     assert_eq!(
         sim.mesh(2).nat().external[0].ip(),
@@ -184,10 +193,10 @@ fn machine_that_moves_behind_another_nat_reconnects_directly() {
 
 #[test]
 fn direct_link_returns_after_a_nat_loses_its_mappings() {
-    let mut sim = between(SimulatedNatKind::PortRestricted, SimulatedNatKind::Restricted, 76);
-    live(&mut sim, 20);
+    let mut sim = behind_nats(SimulatedNatKind::PortRestricted, SimulatedNatKind::Restricted, 76);
+    run_with_gossip(&mut sim, 20);
     sim.routers.forget(0);
-    live(&mut sim, 15);
+    run_with_gossip(&mut sim, 15);
     assert!(is_direct(&sim, 2, 3) && is_direct(&sim, 3, 2));
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The payload of an IP packet of 1,280 bytes over IPv4.
+/// The UDP payload length of an IPv4 packet of 1,280 bytes.
 const NARROW: usize = 1_252;
 
 fn mtu(sim: &NetworkSimulation, index: usize) -> usize {
@@ -33,7 +33,9 @@ fn packets_cross_a_relayed_path_with_a_small_mtu_in_fragments() {
         sim.longest.insert(pair, NARROW);
     }
     sim.cut(0, 2);
-    (0..3).for_each(|index| sim.start(index));
+    for index in 0..3 {
+        sim.start(index);
+    }
     sim.run_until(seconds(5), |sim| sim.is_connected(&[0, 1, 2]));
     sim.run(seconds(60));
     // Packets that are too long do not count as loss of the link.

@@ -4,15 +4,17 @@ use std::net::SocketAddr;
 
 use super::*;
 
-/// Stops all machines and starts them again at `places`. Each knows the old addresses of the others.
-fn restart_at(sim: &mut NetworkSimulation, places: &[SocketAddr]) {
+/// Stops all machines and starts them again at `endpoints`. Each knows only the old addresses of the others.
+fn restart_at(sim: &mut NetworkSimulation, endpoints: &[SocketAddr]) {
     let known = sim.peers(|_| true);
-    sim.machines.iter_mut().for_each(|machine| machine.mesh = None);
-    sim.run(seconds(30));
-    for (machine, place) in sim.machines.iter_mut().zip(places) {
-        machine.endpoint = *place;
+    for machine in &mut sim.machines {
+        machine.mesh = None;
     }
-    for index in 0..places.len() {
+    sim.run(seconds(30));
+    for (machine, endpoint) in sim.machines.iter_mut().zip(endpoints) {
+        machine.endpoint = *endpoint;
+    }
+    for index in 0..endpoints.len() {
         sim.start_alone(index);
         sim.set_peers(index, known.clone());
     }
@@ -28,16 +30,16 @@ fn machines_that_swap_addresses_reconnect() {
         let all: Vec<usize> = (0..count).collect();
         let mut sim = NetworkSimulation::running(count, 140);
         sim.run_until(seconds(10), |sim| sim.is_connected(&all));
-        let mut places = addresses(&sim);
-        places.rotate_left(1);
-        restart_at(&mut sim, &places);
+        let mut endpoints = addresses(&sim);
+        endpoints.rotate_left(1);
+        restart_at(&mut sim, &endpoints);
         sim.run_until(seconds(limit), |sim| sim.is_connected(&all));
         assert!(delivers(&mut sim, 0, count - 1));
     }
 }
 
-/// New addresses.
-fn elsewhere(count: usize) -> Vec<SocketAddr> {
+/// Returns `count` addresses in a network that the machines have not been in.
+fn new_addresses(count: usize) -> Vec<SocketAddr> {
     (1..=count).map(|host| format!("10.99.0.{host}:4863").parse().unwrap()).collect()
 }
 
@@ -47,7 +49,7 @@ fn machines_that_all_move_to_another_network_reconnect() {
     let mut sim = NetworkSimulation::running(30, 141);
     sim.run_until(seconds(10), |sim| sim.is_connected(&all));
     sim.is_one_network = true;
-    restart_at(&mut sim, &elsewhere(30));
+    restart_at(&mut sim, &new_addresses(30));
     sim.run_until(seconds(15), |sim| sim.is_connected(&all));
     // After all members are found, there are no more announcements.
     sim.run(seconds(5));
@@ -63,18 +65,18 @@ fn separated_halves_of_a_cluster_merge_in_a_shared_network() {
     let mut sim = NetworkSimulation::joined(4, 142, &[(0, 1), (2, 3), (1, 2)]);
     sim.cut(1, 2);
     sim.run(seconds(400));
-    let places = elsewhere(4);
+    let endpoints = new_addresses(4);
     sim.is_one_network = true;
     sim.heal();
-    for (index, place) in places.iter().enumerate() {
-        sim.machines[index].endpoint = *place;
+    for (index, endpoint) in endpoints.iter().enumerate() {
+        sim.machines[index].endpoint = *endpoint;
         let now = sim.now;
-        sim.with(index, |mesh| mesh.set_local_endpoints(now, vec![*place]));
+        sim.with(index, |mesh| mesh.set_local_endpoints(now, vec![*endpoint]));
     }
     sim.run_until(seconds(20), |sim| sim.is_connected(&[0, 1, 2, 3]));
 }
 
-/// Copied announcements cause no packets to the attacker, and none at all unless a member is missing.
+/// Replayed announcements cause no packets to the attacker, and none at all unless a member is unreachable.
 #[test]
 fn replayed_announcement_sends_no_packets_to_the_attacker() {
     let mut sim = NetworkSimulation::running(3, 143);
@@ -137,8 +139,8 @@ fn machine_behind_a_nat_reconnects_after_its_clock_was_set_back() {
     }
 }
 
-/// Old initiations are copied from other addresses while their sender is away. Each causes at most one
-/// datagram, which is not longer than the copy.
+/// Old initiations are replayed from other addresses while their sender is down. Each causes at most one datagram,
+/// which is no longer than the replay.
 #[test]
 fn replayed_initiations_do_not_amplify_traffic() {
     let mut sim = NetworkSimulation::running(2, 145);
@@ -146,11 +148,12 @@ fn replayed_initiations_do_not_amplify_traffic() {
     sim.start(1);
     sim.run(seconds(3));
     let captured = sim.capture.take().unwrap();
-    let (first, own) = (sim.machines[0].endpoint, sim.machines[1].endpoint);
-    let is_greeting = |sent: &&SentDatagram| {
+    let first = sim.machines[0].endpoint;
+    let own = sim.machines[1].endpoint;
+    let is_initiation = |sent: &&SentDatagram| {
         sent.source == own && sent.destination == first && sent.datagram[1] == 1
     };
-    let greeting = captured.iter().find(is_greeting).unwrap().clone();
+    let initiation = captured.iter().find(is_initiation).unwrap().clone();
     sim.start(1);
     sim.run(seconds(3));
     sim.machines[1].mesh = None;
@@ -158,11 +161,11 @@ fn replayed_initiations_do_not_amplify_traffic() {
     sim.capture = Some(Vec::new());
     let victim: SocketAddr = "203.0.113.5:5".parse().unwrap();
     for _ in 0..100 {
-        sim.post(SentDatagram { source: victim, ..greeting.clone() });
+        sim.post(SentDatagram { source: victim, ..initiation.clone() });
         sim.run(Duration::from_millis(100));
     }
     let captured = sim.capture.take().unwrap();
     let to_victim: Vec<_> = captured.iter().filter(|sent| sent.destination == victim).collect();
     assert!((1..=30).contains(&to_victim.len()), "{}", to_victim.len());
-    assert!(to_victim.iter().all(|sent| sent.datagram.len() <= greeting.datagram.len()));
+    assert!(to_victim.iter().all(|sent| sent.datagram.len() <= initiation.datagram.len()));
 }

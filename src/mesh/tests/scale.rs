@@ -11,14 +11,14 @@ use crate::ring_topology::RingTopology;
 
 fn flooded(sim: &NetworkSimulation) -> AdvertisementReport {
     let reports = sim.machines.iter().filter_map(|machine| machine.mesh.as_ref());
-    reports.map(|mesh| mesh.report().flood).fold(AdvertisementReport::default(), |sum, one| {
+    reports.map(|mesh| mesh.report().flood).fold(AdvertisementReport::default(), |sum, report| {
         AdvertisementReport {
-            own: sum.own + one.own,
-            own_costs: sum.own_costs + one.own_costs,
-            sent: sum.sent + one.sent,
-            bytes_sent: sum.bytes_sent + one.bytes_sent,
-            received: sum.received + one.received,
-            new: sum.new + one.new,
+            own: sum.own + report.own,
+            own_costs: sum.own_costs + report.own_costs,
+            sent: sum.sent + report.sent,
+            bytes_sent: sum.bytes_sent + report.bytes_sent,
+            received: sum.received + report.received,
+            new: sum.new + report.new,
         }
     })
 }
@@ -27,8 +27,8 @@ fn links(sim: &NetworkSimulation) -> u64 {
     (0..sim.machines.len()).map(|index| sim.link_count(index) as u64).sum::<u64>() / 2
 }
 
-/// Members on three rings. Each knows its neighbours and `known`, whose link state is followed. Knowing all
-/// others would only use memory.
+/// Starts members on three rings. Each knows only its neighbours and the members in `known`, whose link state the
+/// test follows. Knowing all others would only use memory.
 fn members_on_rings(count: usize, seed: u8, known: &BTreeSet<usize>) -> NetworkSimulation {
     let mut sim = NetworkSimulation::new(count, seed);
     let addresses: Vec<_> = sim.machines.iter().map(|machine| machine.id.address()).collect();
@@ -67,13 +67,15 @@ fn check_link_change(count: usize) {
     let other = addresses.iter().position(|address| near.contains(address)).unwrap();
     let mut sim = members_on_rings(count, 150, &BTreeSet::from([0, other]));
     sim.run(seconds(6));
-    let (edges, count) = (links(&sim), count as u64);
+    let edges = links(&sim);
+    let count = count as u64;
     assert!((count * 29 / 10..count * 31 / 10).contains(&edges), "{edges} links");
     let before = flooded(&sim);
     sim.cut(0, other);
     sim.run(seconds(3));
     let after = flooded(&sim);
-    let (sent, new) = (after.sent - before.sent, after.new - before.new);
+    let sent = after.sent - before.sent;
+    let new = after.new - before.new;
     let bytes = after.bytes_sent - before.bytes_sent;
     println!("{edges} links: {sent} advertisements, {new} of them news, {bytes} bytes");
     // Each of the two members advertises the suspect link once, and all others receive both advertisements.
@@ -88,7 +90,8 @@ fn two_hundred_members_starting_at_once_send_few_advertisements() {
     let all: Vec<_> = (0..200).collect();
     sim.run_until(seconds(5), |sim| sim.is_connected(&all));
     sim.run(seconds(3));
-    let (flood, edges) = (flooded(&sim), links(&sim));
+    let flood = flooded(&sim);
+    let edges = links(&sim);
     println!("{flood:?} over {edges} links until {:?}", sim.now);
     // Each member's list is sent once or twice while links are added.
     assert!(flood.new <= 200 * 200 * 2, "{} heard", flood.new);
@@ -106,12 +109,13 @@ fn temporarily_busy_machines_cause_few_advertisements() {
     sim.run(seconds(10));
     let before = flooded(&sim);
     for round in 0..8 {
-        // Either all answers are delayed by busy processors, or none.
+        // Either all pongs are delayed by busy CPUs, or none.
         sim.noise = Duration::from_millis(if round % 2 == 0 { 150 } else { 0 });
         sim.run(seconds(10));
     }
     let after = flooded(&sim);
-    let (own, costs) = (after.own - before.own, after.own_costs - before.own_costs);
+    let own = after.own - before.own;
+    let costs = after.own_costs - before.own_costs;
     println!("{own} lists signed in 80 seconds, {costs} of them for costs");
     // A member advertises as often as its limit for costs allows, and not once for each link.
     assert!(own <= 40 * 5, "{own} lists of 40 members");
@@ -142,7 +146,8 @@ fn restarting_machines_cause_a_bounded_number_of_advertisements() {
         sim.run(seconds(4));
     }
     sim.run_until(seconds(5), |sim| sim.is_connected(&all));
-    let (after, edges) = (flooded(&sim), links(&sim));
+    let after = flooded(&sim);
+    let edges = links(&sim);
     let sent = after.sent.saturating_sub(before.sent);
     println!("{sent} advertisements for 10 restarts, {edges} links");
     // Six neighbours suspect the machine, close the link, connect to the next ones, and find it again. The

@@ -9,7 +9,7 @@ use crate::fixture::cluster;
 use crate::handshake::{HandshakePurpose, Handshaker, SESSION_PROLOGUE};
 use crate::peer_sessions::SessionMessage;
 
-/// Initiations for a session with machine 0, signed with the key of machine `by`.
+/// Returns `count` initiations for a session with machine 0, made with the key of machine `by`.
 fn initiations(count: u64, by: usize) -> Vec<Vec<u8>> {
     let side = Handshaker::new(&key(by), cluster(0), SESSION_PROLOGUE, Suites::ALL).unwrap();
     let remote = key(0).node_id().to_x25519();
@@ -29,9 +29,10 @@ fn initiations(count: u64, by: usize) -> Vec<Vec<u8>> {
 }
 
 /// Delivers messages to machine 0 as if machine 1 had forwarded them from `source`. Returns the number of
-/// answers.
-fn hand_over(sim: &mut NetworkSimulation, source: Ipv6Addr, messages: &[Vec<u8>]) -> usize {
-    let (now, neighbour) = (sim.now, sim.machines[1].id.address());
+/// responses.
+fn inject(sim: &mut NetworkSimulation, source: Ipv6Addr, messages: &[Vec<u8>]) -> usize {
+    let now = sim.now;
+    let neighbour = sim.machines[1].id.address();
     sim.with(0, |mesh| {
         let before = mesh.outputs.len();
         for message in messages {
@@ -54,20 +55,20 @@ fn session_initiation_counts_once_and_only_from_its_own_address() {
     let mut sim = linked(3, 80);
     let [two, one] = [2, 1].map(|index: usize| sim.machines[index].id.address());
     let messages = initiations(2, 2);
-    assert_eq!(hand_over(&mut sim, one, &messages[1..]), 0, "another's address");
-    assert_eq!(hand_over(&mut sim, two, &messages[1..]), 1);
+    assert_eq!(inject(&mut sim, one, &messages[1..]), 0, "another's address");
+    assert_eq!(inject(&mut sim, two, &messages[1..]), 1);
     let session = |sim: &NetworkSimulation| {
         let sessions = &sim.mesh(0).peer_sessions[&two];
         sessions.next.as_ref().map(|(session, _)| session.local_index)
     };
     let answered = session(&sim);
     // A copy and an older message change nothing. Without a session the machine starts a handshake itself.
-    hand_over(&mut sim, two, &messages[1..]);
-    hand_over(&mut sim, two, &messages[..1]);
+    inject(&mut sim, two, &messages[1..]);
+    inject(&mut sim, two, &messages[..1]);
     assert_eq!(session(&sim), answered);
-    let mut bent = initiations(1, 2);
-    bent[0][60] ^= 1;
-    hand_over(&mut sim, two, &bent);
+    let mut altered = initiations(1, 2);
+    altered[0][60] ^= 1;
+    inject(&mut sim, two, &altered);
     assert_eq!(session(&sim), answered);
 }
 
@@ -77,19 +78,20 @@ fn evicted_member_cannot_open_a_session_through_a_relay() {
     let evicted = sim.machines[2].id.address();
     let without: Vec<_> = sim.peers(|_| true).into_iter().take(2).collect();
     sim.set_peers(0, without);
-    assert_eq!(hand_over(&mut sim, evicted, &initiations(5, 2)), 0);
+    assert_eq!(inject(&mut sim, evicted, &initiations(5, 2)), 0);
     assert!(!sim.mesh(0).peer_sessions.contains_key(&evicted));
     // The evicted machine cannot use the address of a remaining member either.
     let stayed = sim.machines[1].id.address();
-    assert_eq!(hand_over(&mut sim, stayed, &initiations(5, 2)), 0);
-    // The relay still knows the evicted machine, but the packets of its old session are refused.
+    assert_eq!(inject(&mut sim, stayed, &initiations(5, 2)), 0);
+    // The relay still knows the evicted machine, but the packets of its old session are rejected.
     send_from(&mut sim, 2);
     sim.run(seconds(2));
     assert_eq!(sim.count(0, |output| matches!(output, MeshOutput::Deliver { .. })), 0);
 }
 
 fn send_from(sim: &mut NetworkSimulation, from: usize) {
-    let (now, to) = (sim.now, sim.machines[0].id);
+    let now = sim.now;
+    let to = sim.machines[0].id;
     let _ = sim.with(from, |mesh| mesh.send(now, to, AgentProtocol::Gossip, b"let me in"));
 }
 
@@ -117,8 +119,8 @@ fn flood_of_session_initiations_is_limited_without_blocking_others() {
     let mut sim = linked(4, 83);
     let [one, two, three] = [1, 2, 3].map(|index: usize| sim.machines[index].id.address());
     let flood = initiations(300, 2);
-    assert_eq!(hand_over(&mut sim, two, &flood), 8);
-    assert_eq!(hand_over(&mut sim, three, &initiations(1, 3)), 1);
+    assert_eq!(inject(&mut sim, two, &flood), 8);
+    assert_eq!(inject(&mut sim, three, &initiations(1, 3)), 1);
     // There is also a limit for each neighbour, whatever sources it claims, because every initiation costs
     // curve arithmetic.
     let read = (0..400u16)
@@ -137,7 +139,8 @@ fn relay_cannot_read_the_payload() {
     sim.cut(0, 2);
     sim.run_until(seconds(3), |sim| sim.is_connected(&[0, 1, 2]));
     sim.capture = Some(Vec::new());
-    let (now, to) = (sim.now, sim.machines[2].id);
+    let now = sim.now;
+    let to = sim.machines[2].id;
     let payload = [0x5a; 600];
     sim.with(0, |mesh| mesh.send(now, to, AgentProtocol::Stream, &payload)).unwrap();
     sim.run(seconds(1));
@@ -154,7 +157,9 @@ fn relay_cannot_read_the_payload() {
 fn replayed_relay_packets_are_not_delivered_again() {
     let mut sim = NetworkSimulation::new(3, 85);
     sim.cut(0, 2);
-    (0..3).for_each(|index| sim.start(index));
+    for index in 0..3 {
+        sim.start(index);
+    }
     sim.run_until(seconds(3), |sim| sim.is_connected(&[0, 1, 2]));
     sim.capture = Some(Vec::new());
     for _ in 0..20 {
@@ -193,13 +198,13 @@ fn arbitrary_session_messages_never_panic() {
     let neighbour = sim.machines[1].id.address();
     let mesh = std::sync::Mutex::new(sim.machines[0].mesh.take().unwrap());
     bolero::check!().with_iterations(2000).with_type::<(Vec<u8>, usize, u8)>().for_each(
-        |(bytes, place, bits)| {
+        |(bytes, offset, bits)| {
             let mut mesh = mesh.lock().unwrap();
             mesh.receive_session_message(now, neighbour, two, bytes);
-            let mut bent = valid[0].clone();
-            let place = 5 + place % (bent.len() - 5);
-            bent[place] ^= bits | 1;
-            mesh.receive_session_message(now, neighbour, two, &bent);
+            let mut altered = valid[0].clone();
+            let offset = 5 + offset % (altered.len() - 5);
+            altered[offset] ^= bits | 1;
+            mesh.receive_session_message(now, neighbour, two, &altered);
             assert!(mesh.poll_output().is_none());
         },
     );

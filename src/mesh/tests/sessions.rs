@@ -4,7 +4,7 @@ use super::*;
 use crate::data_plane::{Suite, Suites};
 use crate::peer_sessions::PeerSession;
 
-/// Three machines in a row, with working links.
+/// Returns three machines in a row, with working links.
 fn chain(seed: u8) -> NetworkSimulation {
     let mut sim = NetworkSimulation::running(3, seed);
     sim.cut(0, 2);
@@ -17,7 +17,7 @@ fn peer_session(sim: &NetworkSimulation, of: usize, with: usize) -> &PeerSession
     &sim.mesh(of).peer_sessions[&sim.machines[with].id.address()]
 }
 
-/// The local and remote index of the session that encrypts.
+/// Returns the local and remote index of the session that encrypts.
 fn sealing(sim: &NetworkSimulation, of: usize, with: usize) -> Option<(u32, u32)> {
     let current = peer_session(sim, of, with).current.as_ref()?;
     Some((current.local_index, current.remote_index))
@@ -29,7 +29,8 @@ fn send(
     to: usize,
     payload: &[u8],
 ) -> Result<(), SendError> {
-    let (now, id) = (sim.now, sim.machines[to].id);
+    let now = sim.now;
+    let id = sim.machines[to].id;
     sim.with(from, |mesh| mesh.send(now, id, AgentProtocol::Stream, payload))
 }
 
@@ -57,7 +58,7 @@ fn session_handshake_ends_without_a_route_and_restarts_with_one() {
     sim.machines[2].mesh = None;
     for round in 0..40 {
         // The other machine is gone, and during the attempts the route is lost too.
-        let _no_way = send(&mut sim, 0, 2, b"anybody there?");
+        let _no_route = send(&mut sim, 0, 2, b"anybody there?");
         if round == 1 {
             sim.cut(0, 1);
         }
@@ -85,7 +86,8 @@ fn simultaneous_session_handshakes_result_in_one_session() {
             send(&mut sim, from, to, b"again").unwrap();
         }
         sim.run(Duration::from_millis(100));
-        let (here, there) = (sealing(&sim, 0, 2).unwrap(), sealing(&sim, 2, 0).unwrap());
+        let here = sealing(&sim, 0, 2).unwrap();
+        let there = sealing(&sim, 2, 0).unwrap();
         assert_eq!(here, (there.1, there.0));
         assert_eq!((received(&sim, 0), received(&sim, 2)), (6, 6));
     }
@@ -104,9 +106,13 @@ fn key_renewals_during_a_day_lose_no_packets() {
         sim.run(seconds(1));
     }
     sim.loss_percent = 3;
-    let (mut sent, mut arrived, mut sessions) = (0u64, 0, std::collections::BTreeSet::new());
-    sim.lost_carried.clear();
-    sim.machines.iter_mut().for_each(|machine| machine.outputs.clear());
+    let mut sent = 0u64;
+    let mut arrived = 0;
+    let mut sessions = std::collections::BTreeSet::new();
+    sim.lost_data_packets.clear();
+    for machine in &mut sim.machines {
+        machine.outputs.clear();
+    }
     for second in 0..24 * 3_600 {
         for (from, to) in [(0, 2), (2, 0)] {
             send(&mut sim, from, to, &[7; LENGTH]).unwrap();
@@ -115,7 +121,9 @@ fn key_renewals_during_a_day_lose_no_packets() {
         sim.run(seconds(1));
         if second % 60 == 0 {
             arrived += received(&sim, 0) + received(&sim, 2);
-            sim.machines.iter_mut().for_each(|machine| machine.outputs.clear());
+            for machine in &mut sim.machines {
+                machine.outputs.clear();
+            }
             sessions.insert(sealing(&sim, 0, 2));
         }
     }
@@ -123,7 +131,7 @@ fn key_renewals_during_a_day_lose_no_packets() {
     sim.run(seconds(1));
     arrived += received(&sim, 0) + received(&sim, 2);
     let carried = crate::data_plane::OVERHEAD + LENGTH;
-    let lost = sim.lost_carried.iter().filter(|length| **length == carried).count();
+    let lost = sim.lost_data_packets.iter().filter(|length| **length == carried).count();
     assert_eq!(arrived as u64 + lost as u64, sent);
     assert!(sessions.len() >= 600, "{} sessions", sessions.len());
     assert!(sim.mesh(0).peer_sessions.index_count() <= 4, "indices of old sessions are freed");
@@ -145,8 +153,12 @@ fn session_handshake_succeeds_despite_33_percent_packet_loss() {
     assert!(count >= 12, "{count} of 20 crossed");
 }
 
-/// How long a restarted machine takes to receive packets that others send continuously.
-fn deaf_after_restart(sim: &mut NetworkSimulation, from: usize, restarted: usize) -> Duration {
+/// Returns how long a restarted machine takes to receive packets that others send continuously.
+fn time_to_receive_after_restart(
+    sim: &mut NetworkSimulation,
+    from: usize,
+    restarted: usize,
+) -> Duration {
     for _ in 0..100 {
         send(sim, from, restarted, b"before").unwrap();
         sim.run(Duration::from_millis(5));
@@ -168,10 +180,10 @@ fn deaf_after_restart(sim: &mut NetworkSimulation, from: usize, restarted: usize
 fn restarted_member_receives_again_after_a_few_round_trips() {
     // The round-trip time is 2 ms with a neighbour and 4 ms through the relay.
     let mut sim = chain(66);
-    let neighbour = deaf_after_restart(&mut sim, 1, 0);
+    let neighbour = time_to_receive_after_restart(&mut sim, 1, 0);
     assert!(neighbour <= Duration::from_millis(10), "{neighbour:?}");
     let mut sim = chain(67);
-    let through_relay = deaf_after_restart(&mut sim, 0, 2);
+    let through_relay = time_to_receive_after_restart(&mut sim, 0, 2);
     assert!(through_relay <= Duration::from_millis(16), "{through_relay:?}");
 }
 

@@ -1,4 +1,4 @@
-//! A machine that resumes from a snapshot with its memory, while somebody listens on the wire.
+//! Tests of a machine that resumes from a memory snapshot while an attacker records its traffic.
 
 use super::*;
 use crate::Mesh;
@@ -6,7 +6,8 @@ use crate::Mesh;
 const KNOWN: &[u8] = b"a text that all can know";
 const PASSWORD: &[u8] = b"correct horse battery 42";
 
-/// The simulation is deterministic, so each call restores the same memory.
+/// Returns a simulation as restored from a snapshot. The simulation is deterministic, so each call restores the
+/// same memory.
 fn resume() -> NetworkSimulation {
     let mut sim = NetworkSimulation::running(2, 7);
     sim.run(seconds(1));
@@ -14,28 +15,30 @@ fn resume() -> NetworkSimulation {
     sim
 }
 
-/// What is on the wire while the first machine sends `text`, which must arrive.
+/// Returns the datagrams on the wire while the first machine sends `text`, which must arrive.
 fn listen(mut sim: NetworkSimulation, text: &[u8]) -> Vec<Vec<u8>> {
     sim.capture = Some(Vec::new());
-    let (now, to) = (sim.now, sim.machines[1].id);
+    let now = sim.now;
+    let to = sim.machines[1].id;
     for _ in 0..40 {
         sim.with(0, |mesh| mesh.send(now, to, AgentProtocol::Stream, text)).unwrap();
     }
     sim.run(seconds(1));
-    let is_text =
-        |it: &MeshOutput| matches!(it, MeshOutput::Deliver { payload, .. } if payload == text);
+    let is_text = |output: &MeshOutput| matches!(output, MeshOutput::Deliver { payload, .. } if payload == text);
     assert_eq!(sim.count(1, is_text), 40);
     sim.capture.unwrap().into_iter().map(|sent| sent.datagram).collect()
 }
 
-/// Two texts under one key and nonce differ on the wire as they do in the clear.
+/// Returns whether two runs reuse a key and nonce. Two texts under one key and nonce differ on the wire exactly as
+/// they do in the clear.
 fn reveals_password(resume: impl Fn(bool) -> NetworkSimulation) -> bool {
-    let xor = |one: &[u8], other: &[u8]| -> Vec<u8> {
-        one.iter().zip(other).map(|(one, other)| one ^ other).collect()
+    let xor = |left: &[u8], right: &[u8]| -> Vec<u8> {
+        left.iter().zip(right).map(|(left, right)| left ^ right).collect()
     };
-    let (first, second) = (listen(resume(false), KNOWN), listen(resume(true), PASSWORD));
+    let first = listen(resume(false), KNOWN);
+    let second = listen(resume(true), PASSWORD);
     let difference = xor(KNOWN, PASSWORD);
-    let mut pairs = first.iter().flat_map(|one| second.iter().map(|other| xor(one, other)));
+    let mut pairs = first.iter().flat_map(|left| second.iter().map(|right| xor(left, right)));
     pairs.any(|pair| pair.windows(difference.len()).any(|part| part == difference))
 }
 

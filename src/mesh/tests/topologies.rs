@@ -28,13 +28,14 @@ fn graph_has_the_links_of_others_but_none_between_dead_members() {
         let place = |node: &raptor_model::NodeId| crate::ring_topology::position(0, node.address());
         assert!(graph.members.is_sorted_by_key(place) && graph.members.len() == 5);
         let index = |at: usize| ids.iter().position(|id| *id == graph.members[at]).unwrap();
-        let ends = graph.links.iter().map(|(one, other, _)| (index(*one), index(*other)));
-        let mut pairs: Vec<_> = ends.map(|(one, other)| (one.min(other), one.max(other))).collect();
+        let ends = graph.links.iter().map(|(from, to, _)| (index(*from), index(*to)));
+        let mut pairs: Vec<_> = ends.map(|(from, to)| (from.min(to), from.max(to))).collect();
         pairs.sort_unstable();
         pairs
     };
     assert_eq!(pairs(&sim), CHAIN);
-    (sim.machines[3].mesh, sim.machines[4].mesh) = (None, None);
+    sim.machines[3].mesh = None;
+    sim.machines[4].mesh = None;
     sim.run(seconds(6));
     assert_eq!(pairs(&sim), CHAIN[..2]);
 }
@@ -63,11 +64,16 @@ fn ring_of_five_members_routes_around_a_broken_link() {
     sim.cut(1, 2);
     sim.run_until(Duration::from_millis(1_500), |sim| sim.route(0, 2) == Some((4, 3)));
     assert!(delivers(&mut sim, 0, 2) && delivers(&mut sim, 1, 2));
-    let ways = sim.mesh(0).alternatives(sim.machines[2].id);
-    assert_eq!(ways.len(), 2);
-    assert!(ways[0].is_chosen && ways[0].is_nearer && !ways[1].is_chosen && !ways[1].is_nearer);
-    assert_eq!(ways[0].path, [4, 3, 2].map(|index: usize| sim.machines[index].id));
-    assert!(ways[0].route.cost_ms < ways[1].route.cost_ms);
+    let alternatives = sim.mesh(0).alternatives(sim.machines[2].id);
+    assert_eq!(alternatives.len(), 2);
+    assert!(
+        alternatives[0].is_chosen
+            && alternatives[0].is_nearer
+            && !alternatives[1].is_chosen
+            && !alternatives[1].is_nearer
+    );
+    assert_eq!(alternatives[0].path, [4, 3, 2].map(|index: usize| sim.machines[index].id));
+    assert!(alternatives[0].route.cost_ms < alternatives[1].route.cost_ms);
 }
 
 #[test]
@@ -75,12 +81,15 @@ fn packet_is_dropped_when_stale_routes_point_at_each_other() {
     let mut sim = NetworkSimulation::joined(3, 133, &[(0, 1), (1, 2), (0, 2)]);
     sim.run(seconds(5));
     // Each of the two others has a route to the third one through the other.
-    let (zero, one, two) =
-        (sim.machines[0].id.address(), sim.machines[1].id.address(), sim.machines[2].id.address());
+    let zero = sim.machines[0].id.address();
+    let one = sim.machines[1].id.address();
+    let two = sim.machines[2].id.address();
     for (index, hop) in [(0, one), (1, zero)] {
         sim.with(index, |mesh| mesh.routes.get_mut(&two).unwrap().first_hop = hop);
     }
-    let (before, now, id) = (sim.sent_count, sim.now, sim.machines[2].id);
+    let before = sim.sent_count;
+    let now = sim.now;
+    let id = sim.machines[2].id;
     sim.with(0, |mesh| mesh.send(now, id, AgentProtocol::Stream, b"lost")).unwrap();
     sim.run(Duration::from_millis(30));
     assert!(sim.sent_count - before <= 4, "{} datagrams", sim.sent_count - before);
@@ -96,7 +105,9 @@ fn packet_in_a_loop_of_stale_routes_is_dropped_by_its_ttl() {
         let next = addresses[(index + 1) % 3];
         sim.with(index, |mesh| mesh.routes.get_mut(&addresses[3]).unwrap().first_hop = next);
     }
-    let (before, now, id) = (sim.sent_count, sim.now, sim.machines[3].id);
+    let before = sim.sent_count;
+    let now = sim.now;
+    let id = sim.machines[3].id;
     sim.with(4, |mesh| mesh.send(now, id, AgentProtocol::Stream, b"round")).unwrap();
     sim.run(Duration::from_millis(60));
     let sent = sim.sent_count - before;
@@ -115,17 +126,17 @@ fn missing_member_is_dialled_at_once_on_request() {
     sim.run(seconds(180));
     sim.capture = Some(Vec::new());
     let missing = sim.machines[2].endpoint;
-    let asked = |sim: &NetworkSimulation| {
+    let dial_count = |sim: &NetworkSimulation| {
         sim.capture.iter().flatten().filter(|sent| sent.destination == missing).count()
     };
     let now = sim.now;
     sim.with(0, |mesh| mesh.handle_timeout(now));
-    assert_eq!(asked(&sim), 0, "it is dialled anyway");
+    assert_eq!(dial_count(&sim), 0, "it is dialled anyway");
     sim.with(0, |mesh| {
         mesh.dial_missing(now);
         mesh.handle_timeout(now);
     });
-    assert_eq!(asked(&sim), 1);
+    assert_eq!(dial_count(&sim), 1);
 }
 
 #[test]

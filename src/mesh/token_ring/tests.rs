@@ -1,19 +1,21 @@
+//! Tests of the token protocol, alone and in a simulation with faults.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use raptor_model::identity::testing::key;
 
 use super::*;
-use crate::simulator::Dice;
+use crate::simulator::SplitMix;
 
 const MEMBERS: usize = 6;
 const STEP: Duration = Duration::from_millis(250);
 const EVERY: Duration = Duration::from_secs(1);
 
-/// In the order of the ring. The last one is not a member.
+/// The members' keys in ring order. The last key is not a member's.
 static KEYS: LazyLock<Vec<SecretKey>> = LazyLock::new(|| {
     let mut keys: Vec<SecretKey> = (0..=MEMBERS as u64).map(key).collect();
-    keys.sort_by_key(|key| place(key.node_id()));
+    keys.sort_by_key(|key| ring_position(key.node_id()));
     keys
 });
 
@@ -44,23 +46,25 @@ fn start(station: &mut Station, now: Moment) -> Handover {
 
 #[test]
 fn forged_replayed_and_duplicate_tokens_are_dropped_and_counted() {
-    let (ring, now) = (ring(|_| true), Moment::START);
-    let (mut monitor, mut next) = (station(0), station(1));
+    let ring = ring(|_| true);
+    let now = Moment::START;
+    let mut monitor = station(0);
+    let mut next = station(1);
     let mut handover = start(&mut monitor, now);
     handover.token.lap = 1;
     let token = monitor.sign(now, &handover, next.challenge(now));
-    let mut refusal = |now, bytes: &[u8]| next.receive(now, &ring, bytes).err();
+    let mut rejection = |now, bytes: &[u8]| next.receive(now, &ring, bytes).err();
     for length in 0..token.len() {
         let mut changed = token.clone();
         changed[length] ^= 1;
-        assert_eq!(refusal(now, &changed), Some(TokenError::Forged));
-        assert_eq!(refusal(now, &token[..length]), Some(TokenError::Forged));
+        assert_eq!(rejection(now, &changed), Some(TokenError::Forged));
+        assert_eq!(rejection(now, &token[..length]), Some(TokenError::Forged));
     }
     let stranger = station(MEMBERS).sign(now, &handover, station(1).challenge(now));
-    assert_eq!(refusal(now, &stranger), Some(TokenError::Forged));
-    assert_eq!(refusal(now + HOP_TIMEOUT + STEP, &token), Some(TokenError::Replayed));
-    assert_eq!(refusal(now, &token), None);
-    assert_eq!(refusal(now, &token), Some(TokenError::Duplicate));
+    assert_eq!(rejection(now, &stranger), Some(TokenError::Forged));
+    assert_eq!(rejection(now + HOP_TIMEOUT + STEP, &token), Some(TokenError::Replayed));
+    assert_eq!(rejection(now, &token), None);
+    assert_eq!(rejection(now, &token), Some(TokenError::Duplicate));
     let forged = 2 * token.len() as u64 + 1;
     let counts = TokenCounts { ticks: 1, ticks_dropped: 0, forged, replayed: 1, duplicate: 1 };
     assert_eq!(next.counts(), counts);
@@ -70,7 +74,7 @@ fn forged_replayed_and_duplicate_tokens_are_dropped_and_counted() {
         assert_eq!(other.receive(now, &ring, &token).err(), Some(TokenError::Replayed));
     }
 
-    // The monitor gives its token up for lost. From then on it takes only the new one, and that once.
+    // The monitor considers its token lost. From then on it accepts only the new token, and only once.
     let later = now + Duration::from_secs(1_000);
     let fresh = start(&mut monitor, later);
     let duplicate = Some(TokenError::Duplicate);
@@ -83,7 +87,8 @@ fn forged_replayed_and_duplicate_tokens_are_dropped_and_counted() {
 #[test]
 fn time_of_a_hop_does_not_depend_on_the_difference_of_the_clocks() {
     let at = |millis| Moment::at(Duration::from_millis(millis));
-    let (mut monitor, mut next) = (station(0), station(1));
+    let mut monitor = station(0);
+    let mut next = station(1);
     // Each of the three messages takes 10 ms.
     let handover = start(&mut monitor, at(0));
     let token = monitor.sign(at(20), &handover, next.challenge(at(7_010)));
@@ -109,29 +114,29 @@ enum Health {
     Dead,
 }
 
-/// A token in a member's hands.
+/// A token that a member holds.
 struct Held {
     holder: usize,
     handover: Handover,
-    /// Whom it waits for, and since when.
+    /// The member that the token was offered to, and when.
     offer: Option<(usize, Moment)>,
     signed: Option<Vec<u8>>,
 }
 
-/// The last monitor with its last lap, and all laps.
+/// The last monitor that a watcher asked with that monitor's last lap, and all laps that the watcher has seen.
 type Watcher = (Option<(usize, u64)>, Vec<Lap>);
 
-/// Does with the stations what agents do.
+/// A simulation that drives the stations as agents do.
 struct World {
-    dice: Dice,
+    random: SplitMix,
     now: Moment,
     stations: Vec<Station>,
     health: [Health; MEMBERS],
     sides: [usize; MEMBERS],
-    /// They follow the truth late, as gossip does.
+    /// Each member's view of the ring, which lags behind the truth as gossip does.
     views: Vec<Ring>,
     held: Vec<Held>,
-    /// By the member that they talk to.
+    /// The watchers, keyed by the member that they are connected to.
     watchers: BTreeMap<usize, Watcher>,
     /// Members that a token has passed over, or whose agent has restarted.
     missed: BTreeSet<Name>,
@@ -141,7 +146,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> Self {
         Self {
-            dice: Dice(seed),
+            random: SplitMix(seed),
             now: Moment::START,
             stations: (0..MEMBERS).map(station).collect(),
             health: [Health::Running; MEMBERS],
@@ -155,7 +160,7 @@ impl World {
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        [from, to].iter().all(|it| self.health[*it] == Health::Running)
+        [from, to].iter().all(|member| self.health[*member] == Health::Running)
             && self.sides[from] == self.sides[to]
     }
 
@@ -166,7 +171,7 @@ impl World {
     fn set_health(&mut self, member: usize, health: Health) {
         if health == Health::Dead {
             self.held.retain(|held| held.holder != member);
-            let run = self.dice.below(usize::MAX) as u64;
+            let run = self.random.below(usize::MAX) as u64;
             self.stations[member] = Station::new(KEYS[member].clone(), run);
             self.hook_laps[member] = 0;
             self.missed.insert(name(member));
@@ -176,20 +181,23 @@ impl World {
 
     fn add_fault(&mut self, may_split: bool) {
         // Half of the faults hit a member that has the token.
-        let holder = self.held.first().map(|held| held.holder).filter(|_| self.dice.below(2) == 0);
-        let member = holder.unwrap_or(self.dice.below(MEMBERS));
-        match self.dice.below(if may_split { 6 } else { 4 }) {
+        let holder = match self.held.first() {
+            Some(held) if self.random.below(2) == 0 => Some(held.holder),
+            _ => None,
+        };
+        let member = holder.unwrap_or(self.random.below(MEMBERS));
+        match self.random.below(if may_split { 6 } else { 4 }) {
             0 => self.set_health(member, Health::Dead),
             1 => self.set_health(member, Health::Stopped),
             2 | 3 => self.health = [Health::Running; MEMBERS],
-            4 => self.sides = [0; MEMBERS].map(|_| self.dice.below(2)),
+            4 => self.sides = [0; MEMBERS].map(|_| self.random.below(2)),
             _ => self.sides = [0; MEMBERS],
         }
     }
 
     fn step(&mut self) {
         self.now = self.now + STEP;
-        let member = self.dice.below(4 * MEMBERS);
+        let member = self.random.below(4 * MEMBERS);
         if member < MEMBERS {
             self.views[member] = ring(|other| other == member || self.reaches(member, other));
         }
@@ -197,8 +205,9 @@ impl World {
             self.watch(watcher);
         }
         for held in std::mem::take(&mut self.held) {
-            let held = self.pass(held);
-            self.held.extend(held);
+            if let Some(held) = self.pass(held) {
+                self.held.push(held);
+            }
         }
     }
 
@@ -245,8 +254,9 @@ impl World {
                     self.hook_laps[to] = tick.lap;
                     assert_eq!(self.stations[to].finish_tick(), None);
                 }
-                let held = |handover| Held { holder: to, handover, offer: None, signed: None };
-                self.held.extend(onward.map(held));
+                if let Some(handover) = onward {
+                    self.held.push(Held { holder: to, handover, offer: None, signed: None });
+                }
                 None
             }
             Err(TokenError::Duplicate) => None,
@@ -254,16 +264,16 @@ impl World {
         }
     }
 
-    /// The ticks of the members that no token has missed.
+    /// Returns the ticks of the members that no token has missed.
     fn ticks(&self) -> BTreeSet<u64> {
         let members = (0..MEMBERS).filter(|member| !self.missed.contains(&name(*member)));
         members.map(|member| self.stations[member].counts().ticks).collect()
     }
 
-    /// All that run see each other, and two of them watch.
+    /// Heals all partitions, kills some members, and asserts that two watchers see the same complete laps.
     fn assert_recovery(&mut self) {
         self.sides = [0; MEMBERS];
-        let dead: Vec<usize> = (0..MEMBERS).filter(|_| self.dice.below(3) == 0).take(4).collect();
+        let dead: Vec<usize> = (0..MEMBERS).filter(|_| self.random.below(3) == 0).take(4).collect();
         let living: Vec<usize> = (0..MEMBERS).filter(|member| !dead.contains(member)).collect();
         for member in 0..MEMBERS {
             self.set_health(
@@ -273,7 +283,9 @@ impl World {
         }
         self.watchers =
             [living[0], living[living.len() - 1]].map(|at| (at, (None, Vec::new()))).into();
-        (0..400).for_each(|_| self.step());
+        for _ in 0..400 {
+            self.step();
+        }
         self.watchers.values_mut().for_each(|(_, laps)| laps.clear());
         for _ in 0..100 {
             self.step();
@@ -290,7 +302,9 @@ impl World {
             assert_eq!(BTreeSet::from_iter(&lap.passed_over), names(&dead).iter().collect());
         }
         self.watchers.clear();
-        (0..30).for_each(|_| self.step());
+        for _ in 0..30 {
+            self.step();
+        }
         assert!(self.held.is_empty(), "the token goes on without a watcher");
         let laps: BTreeSet<u64> = living.iter().map(|member| self.hook_laps[*member]).collect();
         assert_eq!(laps.len(), 1, "the last lap has ended halfway");
@@ -304,7 +318,7 @@ fn counts_stay_together_through_faults_and_one_token_remains_after_them() {
         let mut world = World::new(seed);
         world.watchers = [1, 3, 5].map(|member| (member, (None, Vec::new()))).into();
         for _ in 0..500 {
-            if world.dice.below(40) == 0 {
+            if world.random.below(40) == 0 {
                 world.add_fault(seed % 2 == 0);
             }
             world.step();

@@ -1,9 +1,10 @@
-//! Keeps packets for the mesh's addresses inside the mesh, whether an agent is running or not. The protection
-//! is in the kernel, so it stays when the agent stops. Each member's address is unreachable unless raptor's
-//! interface has a route to it. These routes have priority over the rules of other networks. The packet
-//! filter allows the addresses only on raptor's interface.
+//! Keeps packets for the mesh's addresses inside the mesh, whether or not an agent is running.
 //!
-//! The opposite is checked here too: that the machine's own firewall lets members in.
+//! The protection is in the kernel, so it stays when the agent stops. Each member's address is unreachable unless
+//! raptor's interface has a route to it. These routes take priority over the routing rules of other networks. The
+//! packet filter allows the addresses only on raptor's interface.
+//!
+//! [`FirewallCheck`] tests the opposite direction: whether the machine's own firewall lets members in.
 
 mod filter;
 mod routes;
@@ -23,41 +24,49 @@ use crate::tun::address_protection::routes::{MESH_NETWORK, RULE_PRIORITY};
 use crate::tun::device::DeviceFile;
 use crate::tun::packet::{UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, build};
 
+/// The number of members whose routes are restored in one renewal.
 const RENEW_BATCH: usize = 64;
-/// Most addresses of a family in the packet filter. Beyond that only the routes protect.
+/// The maximum number of addresses per IP version in the packet filter. Further addresses are protected only by
+/// routes.
 const FILTERED_MAX: usize = 5_000;
 
-/// Renewals between two attempts if the kernel has no packet filter.
+/// The number of renewals between two attempts to install the packet filter, after the kernel has rejected it.
 const RETRY_RENEWALS: u32 = 6;
 
-/// What the protection depends on, beside the members.
+/// The configuration of an [`AddressProtection`], apart from the members' addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProtectionSettings {
+    /// The range that contains the members' IPv4 addresses.
     pub range: Ipv4Range,
     /// This machine's IPv4 address in the mesh.
     pub own: Option<Ipv4Addr>,
-    /// Addresses of members that one of this machine's networks has too. They are left to that network.
+    /// The members' addresses that also belong to another network of this machine. They are not protected, so that
+    /// the other network keeps working.
     pub foreign: BTreeSet<IpAddr>,
-    /// The interfaces of containers.
+    /// The names of the bridge interfaces that containers are attached to.
     pub bridges: BTreeSet<String>,
+    /// The ports of members that containers may connect to.
     pub ports: ContainerPorts,
 }
 
-/// The ports of members that containers may reach, each after the number of its protocol.
+/// The ports of members that containers may connect to. Each port is a pair of an IP protocol number and a port
+/// number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerPorts {
+    /// The ports that are allowed at every member's address.
     pub everywhere: BTreeSet<(u8, u16)>,
-    /// Only at this address.
+    /// The ports that are allowed only at a particular address.
     pub limited: BTreeSet<(IpAddr, (u8, u16))>,
 }
 
+/// Maintains the routes, routing rules and packet filter that keep traffic for mesh addresses inside the mesh.
 #[derive(Debug)]
 pub struct AddressProtection {
     own: Ipv6Addr,
     settings: ProtectionSettings,
     interface: String,
     netlink: Netlink,
-    /// All members since the start. Connections to an evicted member may still be open.
+    /// The addresses of all members since the start, because connections to an evicted member may still be open.
     members: BTreeSet<IpAddr>,
     /// The first address to check in the next renewal.
     next: IpAddr,
@@ -67,6 +76,12 @@ pub struct AddressProtection {
 }
 
 impl AddressProtection {
+    /// Prepares the protection for the member at `own`, whose mesh interface is named `interface`. Nothing is
+    /// installed before [`Self::keep`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if no netlink socket can be opened.
     pub fn new(own: Ipv6Addr, interface: &str) -> io::Result<Self> {
         Ok(Self {
             own,
@@ -81,7 +96,13 @@ impl AddressProtection {
         })
     }
 
-    /// Also protects `members`. Call this before a route leads to them.
+    /// Adds `members` to the protected addresses, and applies `settings`. Call this before creating routes to the
+    /// members.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel rejects a route or a routing rule. A rejected packet filter is reported by
+    /// [`Self::problem`] instead.
     pub fn keep(
         &mut self,
         members: impl Iterator<Item = IpAddr>,
@@ -105,6 +126,7 @@ impl AddressProtection {
         if new.is_empty() && self.is_set {
             return Ok(());
         }
+
         self.members.extend(&new);
         let was_set = std::mem::replace(&mut self.is_set, true);
         let set = self.set_unreachable(&new).and_then(|()| self.set_rule());
@@ -114,13 +136,20 @@ impl AddressProtection {
         set
     }
 
-    /// Restores what others have removed: some of the routes each time, and everything else at once.
+    /// Restores what other software may have removed. Each call restores the routing rules, the packet filter and
+    /// the next batch of routes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel rejects a route or a routing rule.
     pub fn renew(&mut self) -> io::Result<()> {
-        let part = self.members.range(self.next..).chain(self.members.range(..self.next));
-        let part: Vec<_> = part.copied().take(RENEW_BATCH + 1).collect();
-        self.next = part.get(RENEW_BATCH).copied().unwrap_or(self.next);
-        self.set_unreachable(part.get(..RENEW_BATCH).unwrap_or(&part))?;
+        let batch = self.members.range(self.next..).chain(self.members.range(..self.next));
+        let batch: Vec<_> = batch.copied().take(RENEW_BATCH + 1).collect();
+        self.next = batch.get(RENEW_BATCH).copied().unwrap_or(self.next);
+
+        self.set_unreachable(batch.get(..RENEW_BATCH).unwrap_or(&batch))?;
         self.set_rule()?;
+
         self.renewals = self.renewals.wrapping_add(1);
         // Each attempt can make the kernel search for a module.
         let is_due = self.problem.is_none() || self.renewals.is_multiple_of(RETRY_RENEWALS);
@@ -130,8 +159,12 @@ impl AddressProtection {
         Ok(())
     }
 
-    /// Moves this rule before newer rules of other networks. Returns whether packets to `member` then go to
-    /// the interface `index`.
+    /// Moves raptor's routing rule ahead of newer rules of other networks. Returns whether packets to `member`
+    /// then go to the interface `index`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel rejects the new rule.
     pub fn lead(&mut self, member: IpAddr, index: u32) -> io::Result<bool> {
         let network = if member.is_ipv4() { self.ipv4_network() } else { MESH_NETWORK };
         routes::delete_rules(&mut self.netlink, network);
@@ -139,12 +172,13 @@ impl AddressProtection {
         Ok(self.leads(member, index))
     }
 
-    /// Why the kernel rejects the rules that keep other hosts from reaching the mesh address without a key.
+    /// Returns the error with which the kernel rejected the packet filter, or `None` if it did not. Without the
+    /// filter, other hosts can reach the mesh address without a key.
     pub fn problem(&self) -> Option<&str> {
         self.problem.as_deref()
     }
 
-    /// Whether packets to `member` go to the interface `index`.
+    /// Returns whether packets to `member` go to the interface `index`.
     pub fn leads(&mut self, member: IpAddr, index: u32) -> bool {
         route::outgoing_interface(&mut self.netlink, member).is_ok_and(|found| found == Some(index))
     }
@@ -157,13 +191,13 @@ impl AddressProtection {
     fn set_unreachable(&mut self, members: &[IpAddr]) -> io::Result<()> {
         let requests: Vec<_> =
             members.iter().map(|member| routes::unreachable(*member).create()).collect();
-        unless_unsupported(self.netlink.execute_each(&requests, Errno::EXIST))
+        ignore_unsupported(self.netlink.execute_each(&requests, Errno::EXIST))
     }
 
     fn set_rule(&mut self) -> io::Result<()> {
         let requests = [MESH_NETWORK, self.ipv4_network()]
             .map(|network| routes::host_routes_rule(network, Some(RULE_PRIORITY)).create());
-        unless_unsupported(self.netlink.execute_each(&requests, Errno::EXIST))
+        ignore_unsupported(self.netlink.execute_each(&requests, Errno::EXIST))
     }
 
     fn is_filter_intact(&self) -> bool {
@@ -203,16 +237,21 @@ impl AddressProtection {
     }
 }
 
-/// A kernel without IPv6 or without routing rules has no such routes or rules of other networks either.
-fn unless_unsupported(outcome: io::Result<()>) -> io::Result<()> {
+/// Ignores the errors of a kernel without IPv6 or without routing rules. Such a kernel has no competing routes or
+/// rules of other networks either.
+fn ignore_unsupported(outcome: io::Result<()>) -> io::Result<()> {
     outcome.or_else(|error| match error.raw_os_error() {
         Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT) => Ok(()),
         _ => Err(error),
     })
 }
 
-/// Removes the protection of the member at `own`, whose cluster had `members`. Everything that several
-/// members share is removed with the last one.
+/// Removes the protection of the member at `own`, whose cluster had `members`. Anything that several members on
+/// this host share is removed together with the last member's protection.
+///
+/// # Errors
+///
+/// Fails if the routes cannot be listed or deleted.
 pub fn release(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
     let mut has_others = false;
     // A kernel without nftables has no table to remove.
@@ -237,7 +276,7 @@ pub fn release(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the packet filter protects the member at `own`.
+/// Returns whether a packet filter is installed for the member at `own`.
 pub fn is_filtered(own: Ipv6Addr) -> bool {
     let Ok(mut nftables) = Nftables::open() else { return false };
     FilterBuilder::both(own)
@@ -245,7 +284,11 @@ pub fn is_filtered(own: Ipv6Addr) -> bool {
         .any(|filter| nftables.exists(&filter.table_id()).unwrap_or(false))
 }
 
-/// The addresses that are unreachable without the interface.
+/// Returns the addresses that are currently protected by raptor's `unreachable` routes.
+///
+/// # Errors
+///
+/// Fails if the routes cannot be listed.
 pub fn protected() -> io::Result<Vec<IpAddr>> {
     routes::unreachable_addresses(&mut Netlink::open()?)
 }
@@ -258,14 +301,15 @@ fn delete_unreachable(
     netlink.execute_each(&requests, Errno::SRCH)
 }
 
-/// The datagram's content, for people who see it in a log.
+/// The payload of a firewall probe, for operators who see the datagram in a log.
 const PROBE_CONTENT: &[u8] = b"raptor: does this machine's firewall let members in?";
-/// After this many lost datagrams in a row, the firewall is reported.
+/// The number of consecutive lost probes after which the firewall counts as blocking.
 const LOST_MIN: u32 = 2;
 
-/// Checks whether this machine's firewall accepts packets from members. Gives the kernel a datagram that
-/// seems to come from a member, for a socket of this process. It passes the firewall like any other, and
-/// nothing is sent over the network.
+/// Checks whether this machine's firewall accepts packets from members.
+///
+/// The check writes a datagram to the TUN device that seems to come from a member, and is addressed to a socket of
+/// this process. The datagram passes the firewall like any other, and nothing is sent over the network.
 #[derive(Debug, Default)]
 pub struct FirewallCheck {
     /// The socket that should have received the last datagram.
@@ -274,8 +318,8 @@ pub struct FirewallCheck {
 }
 
 impl FirewallCheck {
-    /// Checks whether the last datagram has arrived, and sends the next one with the address of `member`.
-    /// Returns whether the firewall drops them.
+    /// Checks whether the previous probe has arrived, and sends the next probe with `member` as its source.
+    /// Returns whether the firewall drops the probes.
     pub fn probe(&mut self, device: &DeviceFile, own: IpAddr, member: IpAddr) -> bool {
         if let Some(socket) = self.socket.take() {
             let has_arrived = socket.recv(&mut [0; PROBE_CONTENT.len()]).is_ok();
@@ -286,7 +330,8 @@ impl FirewallCheck {
         self.lost >= LOST_MIN
     }
 
-    /// Use another port each time, so that a firewall rule for a single port does not change the result.
+    /// Sends a probe, and returns the socket that should receive it. Each probe uses another port, so that a
+    /// firewall rule for a single port does not change the result.
     fn send(device: &DeviceFile, own: IpAddr, member: IpAddr) -> io::Result<UdpSocket> {
         let socket = UdpSocket::bind((own, 0))?;
         socket.set_nonblocking(true)?;
@@ -297,7 +342,7 @@ impl FirewallCheck {
     }
 }
 
-/// [`PROBE_CONTENT`] from `port` of `source` to the same port of `destination`.
+/// Builds an IP packet with [`PROBE_CONTENT`], from `port` of `source` to the same port of `destination`.
 fn datagram(source: IpAddr, destination: IpAddr, port: u16) -> Option<Vec<u8>> {
     let length = u16::try_from(UDP_HEADER + PROBE_CONTENT.len()).ok()?;
     let header = [port, port, length, 0].map(u16::to_be_bytes);
@@ -314,7 +359,8 @@ mod tests {
 
     #[test]
     fn firewall_probe_datagram_is_valid() {
-        let (member, own) = ("fc00::1".parse().unwrap(), "fc00::2".parse().unwrap());
+        let member = "fc00::1".parse().unwrap();
+        let own = "fc00::2".parse().unwrap();
         let packet = datagram(member, own, 40_001).unwrap();
         assert_eq!(addresses(&packet), Some((member, own)));
         assert_eq!(transport(&packet), Some((Transport::Udp, IPV6_HEADER + UDP_HEADER)));

@@ -1,39 +1,40 @@
-//! Segmentation and checksums that the kernel and this program leave to each other. No I/O.
+//! Segmentation and checksum offload between the kernel and the TUN threads. This module does no I/O.
 //!
 //! Large packets from the kernel are split into packets that fit the path (GSO: RFC 9293 and the kernel's
-//! `Documentation/networking/segmentation-offloads`), and consecutive packets of one flow are joined for it
-//! (GRO). Checksums are not computed: the packets are authenticated anyway, and the receiver's kernel accepts
-//! them unchecked.
+//! `Documentation/networking/segmentation-offloads`). Consecutive packets of one flow are coalesced before they
+//! are written to the kernel (GRO). Checksums are not computed: the packets are authenticated anyway, and the
+//! receiver's kernel accepts them unchecked.
 
 use std::io::IoSlice;
 
 use crate::tun::packet::{
     ACK, CWR, FIN, IPV4_ID_AT, PSH, TCP_FLAGS_AT, TCP_SEQUENCE_AT, Transport, UDP_LENGTH_AT,
-    get_u16, ip_header, is_ipv4, partial_checksum, pseudo_header_sum, put_u16, set_length,
+    get_u16, ip_header_length, is_ipv4, partial_checksum, pseudo_header_sum, put_u16, set_length,
     transport,
 };
 
-/// Length of the header, the kernel's default for a TUN device.
+/// The length of the virtio header in bytes, which is the kernel's default for a TUN device.
 pub const HEADER_LENGTH: usize = 10;
 
-/// The receiver has to complete the checksum at `checksum_start` and `checksum_offset`.
+/// The virtio flag which says that the receiver must complete the checksum at the given start and offset.
 const NEEDS_CHECKSUM: u8 = 1;
 
 const GSO_NONE: u8 = 0;
 const GSO_TCP4: u8 = 1;
 const GSO_TCP6: u8 = 4;
 const GSO_UDP_L4: u8 = 5;
-/// Set together with a TCP type if the first segment has the CWR flag.
+/// The flag that is combined with a TCP segmentation type if the first segment has the CWR flag.
 const GSO_ECN: u8 = 0x80;
 
+/// How a buffer on the TUN device is to be split into packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Segmentation {
     Whole,
     /// TCP segments over IPv6 with this many payload bytes each. The last can have fewer.
     Tcp(u16),
-    /// The same over IPv4.
+    /// TCP segments over IPv4 with this many payload bytes each. The last can have fewer.
     Tcp4(u16),
-    /// UDP datagrams, in the same way.
+    /// UDP datagrams with this many payload bytes each. The last can have fewer.
     Udp(u16),
 }
 
@@ -44,15 +45,16 @@ pub struct VirtioHeader {
     pub segmentation: Segmentation,
     /// The checksum to complete: the first byte that it covers, and the field's offset from there.
     pub checksum: Option<(u16, u16)>,
-    /// Length of all headers of the packet. Only a hint if the packet is not segmented.
+    /// The total length of the packet's IP and transport headers. This is only a hint if the packet is not
+    /// segmented.
     pub headers: u16,
 }
 
 impl VirtioHeader {
     pub const WHOLE: Self = Self { segmentation: Segmentation::Whole, checksum: None, headers: 0 };
 
-    /// Decodes the header and returns the packet after it. Returns None for anything that this program does
-    /// not request from the kernel.
+    /// Decodes the header, and returns it with the packet that follows. Returns `None` for a segmentation type
+    /// that was not requested from the kernel.
     pub fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (header, packet) = bytes.split_first_chunk::<HEADER_LENGTH>()?;
         let [flags, kind, rest @ ..] = *header;
@@ -66,7 +68,7 @@ impl VirtioHeader {
             _ => return None,
         };
         let place = (u16::from_ne_bytes([c0, c1]), u16::from_ne_bytes([o0, o1]));
-        let checksum = (flags & NEEDS_CHECKSUM != 0).then_some(place);
+        let checksum = if flags & NEEDS_CHECKSUM == 0 { None } else { Some(place) };
         Some((Self { segmentation, checksum, headers: u16::from_ne_bytes([h0, h1]) }, packet))
     }
 
@@ -87,7 +89,7 @@ impl VirtioHeader {
     }
 }
 
-/// A packet from the device and how to split it.
+/// Splits a large packet from the TUN device into packets that fit the path.
 #[derive(Debug, Clone, Copy)]
 pub struct Segmenter<'a> {
     packet: &'a [u8],
@@ -96,18 +98,18 @@ pub struct Segmenter<'a> {
     segment: usize,
     pseudo_header: u32,
     sequence: u32,
-    /// Number of resulting packets, at least one.
+    /// The number of resulting packets, which is at least one.
     pub count: usize,
     /// Whether the receiver completes the checksums.
     pub is_partial: bool,
 }
 
 impl<'a> Segmenter<'a> {
-    /// Plans the split of a packet that came from the kernel with `header`. Returns None if the two do not
+    /// Plans the split of a packet that came from the kernel with `header`. Returns `None` if the two do not
     /// match. If the receiver cannot complete the checksum (extension headers, another protocol), the caller
     /// must do so before: see [`needs_completion`].
     pub fn new(header: &VirtioHeader, packet: &'a [u8]) -> Option<Self> {
-        let behind = transport(packet);
+        let transport_header = transport(packet);
         let (size, wanted) = match header.segmentation {
             Segmentation::Whole => {
                 return Some(Self {
@@ -124,7 +126,8 @@ impl<'a> Segmenter<'a> {
             Segmentation::Tcp(size) | Segmentation::Tcp4(size) => (size, Transport::Tcp),
             Segmentation::Udp(size) => (size, Transport::Udp),
         };
-        let (found, headers) = behind?;
+
+        let (found, headers) = transport_header?;
         if found != wanted {
             return None;
         }
@@ -141,8 +144,8 @@ impl<'a> Segmenter<'a> {
         })
     }
 
-    /// Splits TCP data into packets of at most `longest` bytes, which is allowed at any place. Other packets,
-    /// and those that are short enough, do not change.
+    /// Reduces the segment size so that no packet is longer than `longest` bytes. This only affects TCP, whose
+    /// data can be split anywhere.
     pub fn fit(&mut self, longest: usize) {
         if self.longest() <= longest || !self.is_partial {
             return;
@@ -154,6 +157,7 @@ impl<'a> Segmenter<'a> {
         if self.packet.len() <= headers {
             return;
         }
+
         *self = Self {
             packet: self.packet,
             transport: Some(Transport::Tcp),
@@ -183,16 +187,19 @@ impl<'a> Segmenter<'a> {
         if body.len() != payload.len() {
             return;
         }
+
         head.copy_from_slice(&self.packet[..self.headers]);
         body.copy_from_slice(payload);
         let Some(transport) = self.transport else { return };
+
         if is_ipv4(out) {
             let first = get_u16(out, IPV4_ID_AT).unwrap_or_default();
             let id = first.wrapping_add(u16::try_from(index).unwrap_or_default());
             put_u16(out, IPV4_ID_AT, id.to_be_bytes());
         }
         set_length(out, self.headers + payload.len());
-        let Some(out) = out.get_mut(ip_header(self.packet)..) else { return };
+
+        let Some(out) = out.get_mut(ip_header_length(self.packet)..) else { return };
         let length_field = u16::try_from(out.len()).unwrap_or(u16::MAX).to_be_bytes();
         let checksum = partial_checksum(self.pseudo_header, out.len());
         put_u16(out, transport.checksum_offset(), checksum);
@@ -202,7 +209,7 @@ impl<'a> Segmenter<'a> {
         }
     }
 
-    /// `out` begins with the TCP header.
+    /// Sets the sequence number and the flags of segment `index`. `out` begins with the TCP header.
     fn write_tcp(&self, index: usize, out: &mut [u8]) {
         let before = u32::try_from(index * self.segment).unwrap_or_default();
         let sequence = self.sequence.wrapping_add(before).to_be_bytes();
@@ -219,19 +226,22 @@ impl<'a> Segmenter<'a> {
     }
 }
 
-/// The position of a checksum that has to be completed here. The receiver only completes those of TCP and UDP
-/// directly after the IP header.
+/// Returns the start and the field offset of a checksum that the sender must complete, if there is one. The
+/// receiver only completes the checksums of TCP and UDP headers that directly follow the IP header.
 pub fn needs_completion(header: &VirtioHeader, packet: &[u8]) -> Option<(usize, usize)> {
     let (start, offset) = header.checksum?;
     let place = (usize::from(start), usize::from(offset));
     let is_plain = transport(packet)
-        .is_some_and(|(found, _)| place == (ip_header(packet), found.checksum_offset()));
-    (header.segmentation == Segmentation::Whole && !is_plain).then_some(place)
+        .is_some_and(|(found, _)| place == (ip_header_length(packet), found.checksum_offset()));
+    if header.segmentation != Segmentation::Whole || is_plain {
+        return None;
+    }
+    Some(place)
 }
 
-/// Most packets in one piece: as many as one receive call returns (`UDP_MAX_SEGMENTS`, the kernel's limit for
-/// UDP segmentation offload, is 64 on older kernels).
-const PIECES_MAX: usize = 64;
+/// The maximum number of packets that are coalesced: as many as one receive call returns. `UDP_MAX_SEGMENTS`, the
+/// kernel's limit for UDP segmentation offload, is 64 on older kernels.
+const COALESCED_MAX: usize = 64;
 
 /// The highest value of an IP packet's length field.
 const LENGTH_MAX: usize = 65_535;
@@ -246,16 +256,16 @@ pub struct CoalescedPackets<'a> {
     first: Option<FirstPacket<'a>>,
     payloads: Vec<IoSlice<'a>>,
     length: usize,
-    /// FIN and PSH of the last packet.
-    closing: u8,
-    /// The last packet was shorter or ended the run, so no other can follow.
+    /// The FIN and PSH flags of the last packet.
+    closing_flags: u8,
+    /// Whether the last packet was shorter or had a closing flag, so that no other packet can follow.
     is_closed: bool,
 }
 
 struct FirstPacket<'a> {
     packet: &'a mut [u8],
     is_partial: bool,
-    shape: Option<PacketLayout>,
+    layout: Option<PacketLayout>,
 }
 
 #[derive(Clone, Copy)]
@@ -265,9 +275,9 @@ struct PacketLayout {
     payload: usize,
 }
 
-/// The layout of a packet; None if it cannot be joined: a fragment, another protocol, or TCP with special
-/// flags.
-fn shape(packet: &[u8], is_partial: bool) -> Option<PacketLayout> {
+/// Returns the layout of a packet, or `None` if it cannot be coalesced: a fragment, another protocol, or TCP with
+/// special flags.
+fn layout(packet: &[u8], is_partial: bool) -> Option<PacketLayout> {
     if !is_partial {
         return None;
     }
@@ -277,23 +287,26 @@ fn shape(packet: &[u8], is_partial: bool) -> Option<PacketLayout> {
         Transport::Tcp => flags(packet) & !(FIN | PSH) == ACK,
         Transport::Udp => true,
     };
-    (is_plain && payload > 0).then_some(PacketLayout { transport, headers, payload })
+    if !is_plain || payload == 0 {
+        return None;
+    }
+    Some(PacketLayout { transport, headers, payload })
 }
 
 fn flags(packet: &[u8]) -> u8 {
-    packet.get(ip_header(packet) + TCP_FLAGS_AT).copied().unwrap_or_default()
+    packet.get(ip_header_length(packet) + TCP_FLAGS_AT).copied().unwrap_or_default()
 }
 
 fn sequence(packet: &[u8]) -> u32 {
     let field =
-        packet.get(ip_header(packet) + TCP_SEQUENCE_AT..).and_then(<[u8]>::first_chunk::<4>);
+        packet.get(ip_header_length(packet) + TCP_SEQUENCE_AT..).and_then(<[u8]>::first_chunk::<4>);
     u32::from_be_bytes(field.copied().unwrap_or_default())
 }
 
-/// Whether all headers are equal that must be.
-fn alike(first: &[u8], next: &[u8], shape: PacketLayout) -> bool {
+/// Returns whether two packets agree in all header fields that must be equal for coalescing.
+fn headers_match(first: &[u8], next: &[u8], layout: PacketLayout) -> bool {
     let same = |from: usize, to: usize| first.get(from..to) == next.get(from..to);
-    let start = ip_header(first);
+    let start = ip_header_length(first);
     // Compare all of the IP header but its length, id and checksum.
     let network = if is_ipv4(first) {
         same(0, 2) && same(6, 10) && same(12, start)
@@ -302,10 +315,10 @@ fn alike(first: &[u8], next: &[u8], shape: PacketLayout) -> bool {
     };
     let same = |from: usize, to: usize| same(start + from, start + to);
     network
-        && match shape.transport {
+        && match layout.transport {
             // Compare ports, acknowledgement and header length, window, urgent pointer and options.
             Transport::Tcp => {
-                same(0, 4) && same(8, 13) && same(14, 16) && same(18, shape.headers - start)
+                same(0, 4) && same(8, 13) && same(14, 16) && same(18, layout.headers - start)
             }
             Transport::Udp => same(0, 4),
         }
@@ -317,53 +330,56 @@ impl<'a> CoalescedPackets<'a> {
         self.first.is_none()
     }
 
-    /// Adds a packet. If it does not continue the run, it is returned, and the caller has to call
-    /// [`CoalescedPackets::take`] first. An empty run accepts every packet. A packet that was not added is
-    /// the error.
+    /// Adds a packet to the run. If the packet does not continue the run, it is returned as the error, and the
+    /// caller must call [`CoalescedPackets::take`] first. An empty run accepts every packet.
     pub fn push(&mut self, packet: &'a mut [u8], is_partial: bool) -> Result<(), &'a mut [u8]> {
-        let found = shape(packet, is_partial);
+        let found = layout(packet, is_partial);
         let Some(first) = &self.first else {
             self.length = packet.len();
             let is_last =
-                |shape: PacketLayout| shape.transport == Transport::Tcp && flags(packet) != ACK;
+                |layout: PacketLayout| layout.transport == Transport::Tcp && flags(packet) != ACK;
             self.is_closed = found.is_none_or(is_last);
-            self.first = Some(FirstPacket { packet, is_partial, shape: found });
+            self.first = Some(FirstPacket { packet, is_partial, layout: found });
             return Ok(());
         };
-        let (Some(one), Some(next)) = (first.shape, found) else { return Err(packet) };
+
+        let (Some(first_layout), Some(next)) = (first.layout, found) else { return Err(packet) };
         let joins = !self.is_closed
-            && one.transport == next.transport
-            && one.headers == next.headers
-            && next.payload <= one.payload
-            && self.payloads.len() + 1 < PIECES_MAX
+            && first_layout.transport == next.transport
+            && first_layout.headers == next.headers
+            && next.payload <= first_layout.payload
+            && self.payloads.len() + 1 < COALESCED_MAX
             && self.length + next.payload <= LENGTH_MAX
-            && alike(first.packet, packet, one)
-            && (one.transport == Transport::Udp || self.follows(first, one, packet));
+            && headers_match(first.packet, packet, first_layout)
+            && (first_layout.transport == Transport::Udp
+                || self.follows(first, first_layout, packet));
         if !joins {
             return Err(packet);
         }
+
         self.length += next.payload;
-        self.is_closed = next.payload < one.payload;
-        if one.transport == Transport::Tcp {
-            self.closing = flags(packet) & (FIN | PSH);
-            self.is_closed |= self.closing != 0;
+        self.is_closed = next.payload < first_layout.payload;
+        if first_layout.transport == Transport::Tcp {
+            self.closing_flags = flags(packet) & (FIN | PSH);
+            self.is_closed |= self.closing_flags != 0;
         }
         let packet: &'a [u8] = packet;
         self.payloads.push(IoSlice::new(&packet[next.headers..]));
         Ok(())
     }
 
-    fn follows(&self, first: &FirstPacket<'_>, shape: PacketLayout, packet: &[u8]) -> bool {
-        let carried = u32::try_from(self.length - shape.headers).unwrap_or_default();
+    /// Returns whether the TCP sequence number of `packet` directly follows the data in the run.
+    fn follows(&self, first: &FirstPacket<'_>, layout: PacketLayout, packet: &[u8]) -> bool {
+        let carried = u32::try_from(self.length - layout.headers).unwrap_or_default();
         sequence(first.packet).wrapping_add(carried) == sequence(packet)
     }
 
     /// Empties the run and passes the joined packet to `write`: the device's header and the slices of the
     /// packet. Does nothing if the run is empty.
     pub fn take(&mut self, write: impl FnOnce(&[IoSlice<'_>])) {
-        let Some(FirstPacket { packet, is_partial, shape }) = self.first.take() else { return };
+        let Some(FirstPacket { packet, is_partial, layout }) = self.first.take() else { return };
         let is_joined = !self.payloads.is_empty();
-        let known = shape.map(|shape| (shape.transport, shape.headers, shape.payload));
+        let known = layout.map(|layout| (layout.transport, layout.headers, layout.payload));
         let known = known.or_else(|| transport(packet).map(|(found, headers)| (found, headers, 0)));
         let header = match known {
             Some((transport, headers, payload)) if is_partial => {
@@ -375,13 +391,14 @@ impl<'a> CoalescedPackets<'a> {
                     Transport::Tcp => Segmentation::Tcp(size),
                     Transport::Udp => Segmentation::Udp(size),
                 };
-                let start = u16::try_from(ip_header(packet)).unwrap_or_default();
+                let start = u16::try_from(ip_header_length(packet)).unwrap_or_default();
                 let offset = u16::try_from(transport.checksum_offset()).unwrap_or_default();
                 let headers = u16::try_from(headers).unwrap_or_default();
                 VirtioHeader { segmentation, checksum: Some((start, offset)), headers }
             }
             _ => VirtioHeader::WHOLE,
         };
+
         let bytes = header.bytes();
         if is_joined {
             let mut slices = Vec::with_capacity(self.payloads.len() + 2);
@@ -392,13 +409,16 @@ impl<'a> CoalescedPackets<'a> {
         } else {
             write(&[IoSlice::new(&bytes), IoSlice::new(packet)]);
         }
+
         self.payloads.clear();
-        (self.length, self.closing, self.is_closed) = (0, 0, false);
+        self.length = 0;
+        self.closing_flags = 0;
+        self.is_closed = false;
     }
 
     /// Changes the first packet's headers to those of the joined packet.
     fn rewrite(&self, packet: &mut [u8], transport: Transport, is_joined: bool) {
-        let start = ip_header(packet);
+        let start = ip_header_length(packet);
         let length = self.length - start;
         let sum = pseudo_header_sum(packet, transport.number());
         let checksum = partial_checksum(sum, length);
@@ -406,13 +426,14 @@ impl<'a> CoalescedPackets<'a> {
         if !is_joined {
             return;
         }
+
         let field = u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes();
         set_length(packet, self.length);
         match transport {
             Transport::Udp => put_u16(packet, start + UDP_LENGTH_AT, field),
             Transport::Tcp => {
                 if let Some(flags) = packet.get_mut(start + TCP_FLAGS_AT) {
-                    *flags |= self.closing;
+                    *flags |= self.closing_flags;
                 }
             }
         }

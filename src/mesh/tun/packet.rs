@@ -1,7 +1,7 @@
-//! Parses IPv4 and IPv6 packets as far as the device needs: addresses, lengths, and the headers of TCP and
-//! UDP directly after the IP header (RFC 791, 8200, 9293, 768).
+//! Parses IPv4 and IPv6 packets as far as the TUN device needs: addresses, lengths, and TCP and UDP headers that
+//! directly follow the IP header (RFC 791, 8200, 9293, 768).
 //!
-//! Also builds the errors of ICMP (RFC 792, 1191, 4443) for programs on this machine.
+//! This module also builds ICMP errors (RFC 792, 1191, 4443) for processes on this machine.
 
 use std::net::IpAddr;
 
@@ -11,8 +11,9 @@ pub(crate) const IPV6_HEADER: usize = 40;
 pub(crate) const UDP_HEADER: usize = 8;
 pub(crate) const TCP_HEADER: usize = 20;
 
-// Protocol numbers.
+/// The IP protocol number of TCP.
 pub const TCP: u8 = 6;
+/// The IP protocol number of UDP.
 pub const UDP: u8 = 17;
 const ICMP: u8 = 1;
 pub(crate) const ICMPV6: u8 = 58;
@@ -23,7 +24,7 @@ const IPV4_CHECKSUM_AT: usize = 10;
 
 // Offsets in the transport header.
 pub(crate) const TCP_SEQUENCE_AT: usize = 4;
-/// TCP's header length is in the upper half of the byte.
+/// The offset of the byte whose upper half is the TCP header's length in words.
 pub(crate) const TCP_OFFSET_AT: usize = 12;
 pub(crate) const TCP_FLAGS_AT: usize = 13;
 pub(crate) const UDP_LENGTH_AT: usize = 4;
@@ -45,7 +46,7 @@ pub(crate) const CWR: u8 = 0x80;
 
 /// The transport header of a packet without extension headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
+pub(crate) enum Transport {
     Tcp,
     Udp,
 }
@@ -58,7 +59,7 @@ impl Transport {
         }
     }
 
-    pub fn number(self) -> u8 {
+    pub(crate) fn number(self) -> u8 {
         match self {
             Self::Tcp => TCP,
             Self::Udp => UDP,
@@ -70,8 +71,8 @@ pub(crate) fn is_ipv4(packet: &[u8]) -> bool {
     packet.first().is_some_and(|first| first >> 4 == 4)
 }
 
-/// Length of the IP header, with the options of IPv4.
-pub(crate) fn ip_header(packet: &[u8]) -> usize {
+/// Returns the length of the packet's IP header, including IPv4 options.
+pub(crate) fn ip_header_length(packet: &[u8]) -> usize {
     match packet.first() {
         Some(first) if first >> 4 == 4 => (usize::from(first & 0x0f) * 4).max(IPV4_HEADER),
         _ => IPV6_HEADER,
@@ -82,8 +83,8 @@ pub(crate) fn get_u16(packet: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?))
 }
 
-/// Source and destination of a packet whose length field is correct.
-pub fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
+/// Returns the source and the destination of an IP packet, or `None` if its version or length field is wrong.
+pub(crate) fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     fn pair<const N: usize>(bytes: &[u8]) -> Option<(IpAddr, IpAddr)>
     where
         IpAddr: From<[u8; N]>,
@@ -91,7 +92,8 @@ pub fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
         let (source, rest) = bytes.split_first_chunk::<N>()?;
         Some(((*source).into(), (*rest.first_chunk::<N>()?).into()))
     }
-    let header = packet.get(..ip_header(packet))?;
+
+    let header = packet.get(..ip_header_length(packet))?;
     match header[0] {
         0x45..=0x4f if usize::from(get_u16(header, 2)?) == packet.len() => pair::<4>(&header[12..]),
         0x60..=0x6f if usize::from(get_u16(header, 4)?) == packet.len() - IPV6_HEADER => {
@@ -108,36 +110,42 @@ pub(crate) fn set_length(packet: &mut [u8], length: usize) {
     if !is_ipv4(packet) {
         return put_u16(packet, 4, field(length.saturating_sub(IPV6_HEADER)));
     }
+
     put_u16(packet, 2, field(length));
     put_u16(packet, IPV4_CHECKSUM_AT, [0; 2]);
-    let checksum = !fold(sum(0, packet.get(..ip_header(packet)).unwrap_or_default()));
+    let checksum = !fold(sum(0, packet.get(..ip_header_length(packet)).unwrap_or_default()));
     put_u16(packet, IPV4_CHECKSUM_AT, checksum.to_be_bytes());
 }
 
-/// The transport protocol and the length of both headers. Returns None if TCP or UDP does not follow the IP
-/// header directly, for a fragment, or if the header is incomplete.
-pub fn transport(packet: &[u8]) -> Option<(Transport, usize)> {
+/// Returns the transport protocol and the length of both headers. Returns `None` if TCP or UDP does not follow the
+/// IP header directly, for a fragment, or if the header is incomplete.
+pub(crate) fn transport(packet: &[u8]) -> Option<(Transport, usize)> {
     let is_ipv4 = is_ipv4(packet);
     if is_ipv4 && get_u16(packet, 6)? & (MORE_FRAGMENTS | FRAGMENT_OFFSET) != 0 {
         return None;
     }
-    let start = ip_header(packet);
-    match *packet.get(if is_ipv4 { 9 } else { 6 })? {
+
+    let start = ip_header_length(packet);
+    let (transport, headers) = match *packet.get(if is_ipv4 { 9 } else { 6 })? {
         TCP => {
-            let offset = usize::from(*packet.get(start + TCP_OFFSET_AT)? >> 4) * 4;
-            let headers = start + offset;
-            (offset >= TCP_HEADER && packet.len() >= headers).then_some((Transport::Tcp, headers))
+            let tcp_header = usize::from(*packet.get(start + TCP_OFFSET_AT)? >> 4) * 4;
+            if tcp_header < TCP_HEADER {
+                return None;
+            }
+            (Transport::Tcp, start + tcp_header)
         }
-        UDP => {
-            let headers = start + UDP_HEADER;
-            (packet.len() >= headers).then_some((Transport::Udp, headers))
-        }
-        _ => None,
+        UDP => (Transport::Udp, start + UDP_HEADER),
+        _ => return None,
+    };
+
+    if packet.len() < headers {
+        return None;
     }
+    Some((transport, headers))
 }
 
 /// Adds `bytes` to a ones' complement sum as 16-bit words, an odd last byte padded with zero.
-pub fn sum(start: u32, bytes: &[u8]) -> u32 {
+pub(crate) fn sum(start: u32, bytes: &[u8]) -> u32 {
     let mut total = u64::from(start);
     let words = bytes.chunks_exact(2);
     if let [last] = words.remainder() {
@@ -158,17 +166,18 @@ fn fold64(mut total: u64) -> u16 {
     u16::try_from(total).unwrap_or(u16::MAX)
 }
 
-pub fn fold(total: u32) -> u16 {
+pub(crate) fn fold(total: u32) -> u16 {
     fold64(u64::from(total))
 }
 
-/// Sum of the addresses and the protocol: the pseudo-header of RFC 9293, 3.1, without its length.
+/// Returns the checksum sum of the pseudo-header (RFC 9293, 3.1) without its length: the addresses and the
+/// protocol.
 pub(crate) fn pseudo_header_sum(packet: &[u8], protocol: u8) -> u32 {
     let addresses = if is_ipv4(packet) { 12..IPV4_HEADER } else { 8..IPV6_HEADER };
     sum(u32::from(protocol), packet.get(addresses).unwrap_or_default())
 }
 
-/// The value of a checksum field that the receiver completes: the sum of the pseudo-header, including the
+/// Returns the value of a checksum field that the receiver completes: the sum of the pseudo-header, including the
 /// transport length.
 pub(crate) fn partial_checksum(pseudo_header: u32, length: usize) -> [u8; 2] {
     let length = u32::try_from(length).unwrap_or(u32::MAX);
@@ -182,6 +191,7 @@ pub(crate) fn complete_checksum(packet: &mut [u8], start: usize, offset: usize) 
     let value = !fold(sum(0, covered));
     // For UDP zero means "no checksum". All ones are the same number.
     let value = if value == 0 { 0xffff } else { value };
+
     let Some(field) = start.checked_add(offset).and_then(|at| packet.get_mut(at..at + 2)) else {
         return false;
     };
@@ -196,53 +206,60 @@ pub(crate) fn put_u16(packet: &mut [u8], at: usize, value: [u8; 2]) {
     }
 }
 
-/// Minimum MTU of IPv6 (RFC 8200, 5). No path is smaller, and an error packet is never longer.
+/// The minimum MTU of IPv6 in bytes (RFC 8200, 5). No path is smaller, and an ICMP error is never longer.
 pub const MTU_MIN: usize = 1_280;
 
 const ERROR_HEADER: usize = 8;
-/// An error of IPv4 has at most 576 bytes (RFC 1812, 4.3.2.3).
+/// The maximum length of an ICMP error over IPv4 (RFC 1812, 4.3.2.3).
 const IPV4_ERROR_MAX: usize = 576;
-/// Type and code, for IPv4 and for IPv6. Programs see the error "no route to host".
+/// The ICMP type and code that processes see as "no route to host", for IPv4 and for IPv6.
 const ADDRESS_UNREACHABLE: [[u8; 2]; 2] = [[3, 1], [1, 3]];
 const PACKET_TOO_BIG: [[u8; 2]; 2] = [[3, 4], [2, 0]];
 /// Error types of `ICMPv6` are below 128. No error is sent about another error (RFC 4443, 2.4 e).
 const FIRST_INFORMATIONAL: u8 = 128;
-/// The types of echo reply and echo in ICMP.
+/// The ICMP types of echo reply and echo request.
 const ECHOES: [u8; 2] = [0, 8];
 const HOP_LIMIT: u8 = 64;
 
-/// The error for `packet`, which is longer than the `mtu` of its path.
+/// Builds the ICMP error for `packet`, which is longer than the `mtu` of its path.
 pub(crate) fn packet_too_big(packet: &[u8], mtu: usize) -> Option<Vec<u8>> {
     error_about(packet, PACKET_TOO_BIG, u32::try_from(mtu.max(MTU_MIN)).ok()?)
 }
 
-/// The error for `packet` if no path leads to its destination.
+/// Builds the ICMP error for an IP `packet` whose destination has no route. Returns `None` if no error may be
+/// sent, such as for a multicast packet or another ICMP error.
 pub fn unreachable(packet: &[u8]) -> Option<Vec<u8>> {
     error_about(packet, ADDRESS_UNREACHABLE, 0)
 }
 
-/// An error that seems to come from the packet's destination. Returns None for multicast, for other errors,
-/// and for later fragments of IPv4.
+/// Builds an ICMP error that seems to come from the packet's destination. Returns `None` for multicast packets,
+/// for other ICMP errors, and for IPv4 fragments after the first.
 fn error_about(packet: &[u8], kinds: [[u8; 2]; 2], value: u32) -> Option<Vec<u8>> {
     let (sender, destination) = addresses(packet)?;
-    let first = packet.get(ip_header(packet));
-    let (protocol, kind, room, is_exempt) = if sender.is_ipv4() {
-        let is_error = packet[9] == ICMP && first.is_none_or(|kind| !ECHOES.contains(kind));
-        let is_later = get_u16(packet, 6)? & FRAGMENT_OFFSET != 0;
-        (ICMP, kinds[0], IPV4_ERROR_MAX - IPV4_HEADER, is_error || is_later)
+    let icmp_type = packet.get(ip_header_length(packet));
+    let is_exempt = if sender.is_ipv4() {
+        let is_error = packet[9] == ICMP && icmp_type.is_none_or(|kind| !ECHOES.contains(kind));
+        let is_later_fragment = get_u16(packet, 6)? & FRAGMENT_OFFSET != 0;
+        is_error || is_later_fragment
     } else {
-        let is_error = packet[6] == ICMPV6 && first.is_none_or(|kind| *kind < FIRST_INFORMATIONAL);
-        (ICMPV6, kinds[1], MTU_MIN - IPV6_HEADER, is_error)
+        packet[6] == ICMPV6 && icmp_type.is_none_or(|kind| *kind < FIRST_INFORMATIONAL)
     };
     if is_exempt || destination.is_multicast() {
         return None;
     }
-    let quoted = &packet[..packet.len().min(room - ERROR_HEADER)];
+
+    let (protocol, kind, message_max) = if sender.is_ipv4() {
+        (ICMP, kinds[0], IPV4_ERROR_MAX - IPV4_HEADER)
+    } else {
+        (ICMPV6, kinds[1], MTU_MIN - IPV6_HEADER)
+    };
+    let quoted = &packet[..packet.len().min(message_max - ERROR_HEADER)];
     let message = [&kind[..], &[0; 2], &value.to_be_bytes(), quoted].concat();
     build(destination, sender, protocol, &message, 2)
 }
 
-/// A packet with `message`, whose checksum at `checksum_at` is filled in. None for addresses of two families.
+/// Builds an IP packet around `message`, and fills in the message's checksum at the offset `checksum_at`. Returns
+/// `None` if the addresses are of different IP versions.
 pub(crate) fn build(
     source: IpAddr,
     destination: IpAddr,
@@ -261,14 +278,19 @@ pub(crate) fn build(
         }
         _ => return None,
     };
-    let (start, length) = (ip_header(&packet), packet.len());
+
+    let start = ip_header_length(&packet);
+    let length = packet.len();
     set_length(&mut packet, length);
     // Only the ICMP of IPv4 has no pseudo-header.
     if protocol != ICMP {
         let partial = partial_checksum(pseudo_header_sum(&packet, protocol), message.len());
         put_u16(&mut packet, start + checksum_at, partial);
     }
-    complete_checksum(&mut packet, start, checksum_at).then_some(packet)
+    if !complete_checksum(&mut packet, start, checksum_at) {
+        return None;
+    }
+    Some(packet)
 }
 
 #[cfg(test)]
@@ -307,7 +329,8 @@ mod tests {
 
     #[test]
     fn ipv4_errors_are_valid_and_answer_no_error_or_later_fragment() {
-        let (from, to) = ([198, 19, 0, 1].into(), [198, 19, 0, 2].into());
+        let from = [198, 19, 0, 1].into();
+        let to = [198, 19, 0, 2].into();
         let mut long = build(from, to, UDP, &[0; 3_000], UDP_CHECKSUM_OFFSET).unwrap();
         let error = packet_too_big(&long, 1_356).unwrap();
         assert_eq!((addresses(&error), error.len()), (Some((to, from)), IPV4_ERROR_MAX));

@@ -1,5 +1,5 @@
-//! The transport for payloads: the data plane in an agent, or something simpler in benchmarks that measure
-//! everything else (`benches/overlay`).
+//! The interface between the TUN threads and the data plane. Benchmarks (`benches/overlay`) implement it without
+//! encryption, to measure everything else.
 
 use std::net::Ipv6Addr;
 
@@ -10,12 +10,14 @@ use crate::output::Endpoint;
 
 /// Encrypts, decrypts and routes payloads. See [`DataPlane`].
 pub trait PacketTransport: Send + Sync + 'static {
+    /// The encryptor that [`Self::sender`] returns.
     type Seal: Seal;
 
-    /// See [`DataPlane::sender`].
+    /// Returns an encryptor for packets to `destination`, or `None` if they cannot be sent yet. See
+    /// [`DataPlane::sender`].
     fn sender(&self, now: Moment, destination: Ipv6Addr) -> Option<Self::Seal>;
 
-    /// See [`DataPlane::receive`].
+    /// Authenticates a datagram, and returns what to do with it. See [`DataPlane::receive`].
     fn receive<'a>(
         &self,
         now: Moment,
@@ -23,23 +25,27 @@ pub trait PacketTransport: Send + Sync + 'static {
         datagram: &'a mut [u8],
     ) -> PacketAction<'a>;
 
-    /// See [`DataPlane::has_events`].
+    /// Returns whether the mesh must be woken to handle events. See [`DataPlane::has_events`].
     fn has_events(&self) -> bool;
 }
 
-/// See [`PacketEncryptor`].
+/// Encrypts payloads for one destination. See [`PacketEncryptor`].
 pub trait Seal {
-    /// Free bytes before the payload.
+    /// The number of free bytes that a datagram needs before the payload.
     const HEADROOM: usize;
-    /// Free bytes behind it.
+    /// The number of free bytes that a datagram needs after the payload.
     const TAILROOM: usize;
 
+    /// Returns the endpoint of the first hop, to which the datagrams must be sent.
     fn endpoint(&self) -> Endpoint;
-    /// Longest payload for the path.
+
+    /// Returns the length of the longest payload that needs no fragments, in bytes.
     fn payload_max(&self) -> usize;
-    /// Encrypts a datagram in place.
+
+    /// Encrypts a datagram in place. Returns `None` if the datagram must not be sent.
     fn seal(&self, protocol: PayloadType, datagram: &mut [u8]) -> Option<()>;
-    /// See [`PacketEncryptor::fragment`].
+
+    /// Splits an encrypted datagram into fragments. Returns `None` if it fits the path to the first hop.
     fn fragment(&self, _datagram: &[u8]) -> Option<Fragments> {
         None
     }

@@ -1,5 +1,5 @@
-//! Receives from the network: authenticates packets, forwards those for others, and writes consecutive
-//! packets of a flow to the device in one piece.
+//! The receive path. It authenticates packets from the network, forwards packets for other members, and writes
+//! consecutive packets of a flow to the TUN device in one buffer.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::sync::Arc;
@@ -18,10 +18,12 @@ const BUFFERS: usize = 16;
 /// A batch is at most one IP packet long.
 const BUFFER_BYTES: usize = 65_536;
 
+/// Where a received datagram goes if it is not written to the TUN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Destination {
-    /// To the agent.
+    /// To the agent's event loop.
     Control,
+    /// To the next hop.
     Hop(Endpoint),
 }
 
@@ -45,15 +47,15 @@ impl<C: PacketTransport> RxPath<C> {
         Self { shared, socket, forwarded: Vec::new(), bytes: vec![0; BUFFERS * BUFFER_BYTES] }
     }
 
-    /// Handles what has arrived, up to a limit.
-    pub(super) fn turn(&mut self) -> io::Result<PollResult> {
+    /// Receives and handles up to [`BUFFERS`] batches of datagrams.
+    pub(super) fn poll_once(&mut self) -> io::Result<PollResult> {
         let mut bytes = std::mem::take(&mut self.bytes);
-        let outcome = self.take(&mut bytes);
+        let outcome = self.receive_batches(&mut bytes);
         self.bytes = bytes;
         outcome
     }
 
-    fn take(&mut self, bytes: &mut [u8]) -> io::Result<PollResult> {
+    fn receive_batches(&mut self, bytes: &mut [u8]) -> io::Result<PollResult> {
         let mut metas = [RecvMeta::default(); BUFFERS];
         let mut slices = bytes.chunks_mut(BUFFER_BYTES).map(IoSliceMut::new);
         let mut slices: [IoSliceMut<'_>; BUFFERS] =
@@ -67,12 +69,14 @@ impl<C: PacketTransport> RxPath<C> {
             }
             Err(error) => return Err(error),
         };
+
         let now = self.shared.now();
         let mut has_sent = false;
         for (meta, slice) in metas.iter().zip(&mut slices).take(filled) {
             let batch = slice.get_mut(..meta.len).unwrap_or_default();
             has_sent |= self.handle(now, source_of(meta), meta.stride.max(1), batch);
         }
+
         self.shared.wake();
         Ok(if has_sent { PollResult::Sent } else { PollResult::Worked })
     }
@@ -80,7 +84,8 @@ impl<C: PacketTransport> RxPath<C> {
     /// Handles a batch of datagrams of one size from one source. Returns whether any was forwarded.
     fn handle(&mut self, now: Moment, source: Endpoint, stride: usize, batch: &mut [u8]) -> bool {
         let mut run = CoalescedPackets::default();
-        let (mut fragmented, mut whole) = (Vec::new(), Vec::new());
+        let mut fragmented = Vec::new();
+        let mut reassembled = Vec::new();
         let mut start = 0;
         let ipv4 = Arc::clone(&self.shared.ipv4.borrow());
         for datagram in batch.chunks_mut(stride) {
@@ -90,8 +95,8 @@ impl<C: PacketTransport> RxPath<C> {
                 PacketAction::Deliver { source, protocol, payload } => match protocol {
                     PayloadType::Ip | PayloadType::IpPartial => {
                         let is_partial = protocol == PayloadType::IpPartial;
-                        // Only a single packet from the session's peer to this machine may pass.
-                        if ipv4.ends(payload) == Some((source, shared.own)) {
+                        // Accept only a single well-formed packet from the session's peer to this machine.
+                        if ipv4.mesh_addresses(payload) == Some((source, shared.own)) {
                             shared.counters.received(payload.len());
                             deliver(shared, &mut run, payload, is_partial);
                         } else {
@@ -108,9 +113,12 @@ impl<C: PacketTransport> RxPath<C> {
                 }
                 PacketAction::Forward { destination, fragments: None } => {
                     let destination = Destination::Hop(destination);
-                    note(&mut self.forwarded, ForwardedPacket { destination, start, end });
+                    push_or_extend(
+                        &mut self.forwarded,
+                        ForwardedPacket { destination, start, end },
+                    );
                 }
-                PacketAction::Whole(datagram) => whole.push(datagram),
+                PacketAction::Whole(datagram) => reassembled.push(datagram),
                 // The datagram is unchanged, but still borrowed. Remember where it is.
                 PacketAction::Control => {
                     self.forwarded.push(ForwardedPacket {
@@ -123,8 +131,10 @@ impl<C: PacketTransport> RxPath<C> {
             }
             start = end;
         }
+
         flush(&self.shared, &mut run);
         drop(run);
+
         let mut has_sent = !fragmented.is_empty();
         for ForwardedPacket { destination, start, end } in self.forwarded.drain(..) {
             let datagrams = batch.get(start..end).unwrap_or_default();
@@ -136,18 +146,19 @@ impl<C: PacketTransport> RxPath<C> {
                 self.shared.send_event(ControlEvent::Datagram { source, datagram });
             }
         }
+
         for (destination, Fragments { bytes, length }) in fragmented {
             self.socket.send(destination, &bytes, length);
         }
-        for mut datagram in whole {
+        for mut datagram in reassembled {
             has_sent |= self.handle(now, source, datagram.len().max(1), &mut datagram);
         }
         has_sent
     }
 }
 
-/// Extends the last group if `next` continues it.
-fn note(forwarded: &mut Vec<ForwardedPacket>, next: ForwardedPacket) {
+/// Appends `next` to `forwarded`, or extends the last entry if `next` is adjacent and has the same destination.
+fn push_or_extend(forwarded: &mut Vec<ForwardedPacket>, next: ForwardedPacket) {
     match forwarded.last_mut() {
         Some(last) if last.destination == next.destination && last.end == next.start => {
             last.end = next.end;

@@ -1,3 +1,5 @@
+//! Tests of segmentation and coalescing of the TUN device's packets.
+
 use std::io::IoSlice;
 
 use proptest::prelude::*;
@@ -6,26 +8,28 @@ use crate::tun::offload::{
     CoalescedPackets, Segmentation, Segmenter, VirtioHeader, needs_completion,
 };
 use crate::tun::packet::{
-    ACK, CWR, FIN, IPV6_HEADER, PSH, SYN, Transport, addresses, complete_checksum, fold, ip_header,
-    partial_checksum, pseudo_header_sum, put_u16, set_length, sum,
+    ACK, CWR, FIN, IPV6_HEADER, PSH, SYN, Transport, addresses, complete_checksum, fold,
+    ip_header_length, partial_checksum, pseudo_header_sum, put_u16, set_length, sum,
 };
 
 const TCP_SEQUENCE_AT: usize = IPV6_HEADER + 4;
 const TCP_FLAGS_AT: usize = IPV6_HEADER + 13;
 
-/// The same packet over IPv4, with this many words of options.
+/// Converts an IPv6 packet to IPv4, with this many words of options.
 fn over_ipv4(transport: Transport, packet: &[u8], options: u8) -> Vec<u8> {
     let head = [0x45 + options, 0, 0, 0, 0xff, 0xfe, 0x40, 0, 64, transport.number(), 0, 0];
-    let (addresses, options) = ([198, 19, 0, 1, 198, 19, 0, 2], vec![1; usize::from(options) * 4]);
+    let addresses = [198, 19, 0, 1, 198, 19, 0, 2];
+    let options = vec![1; usize::from(options) * 4];
     let mut packet = [&head[..], &addresses, &options, &packet[IPV6_HEADER..]].concat();
-    let (start, length) = (ip_header(&packet), packet.len());
+    let start = ip_header_length(&packet);
+    let length = packet.len();
     set_length(&mut packet, length);
     let checksum = partial_checksum(pseudo_header_sum(&packet, transport.number()), length - start);
     put_u16(&mut packet, start + transport.checksum_offset(), checksum);
     packet
 }
 
-/// A packet as the kernel provides it, with an incomplete checksum.
+/// Returns a packet as the kernel provides it, with an incomplete checksum.
 fn packet(transport: Transport, options: usize, payload: &[u8]) -> Vec<u8> {
     let head = match transport {
         Transport::Tcp => 20 + options * 4,
@@ -63,20 +67,20 @@ fn header(transport: Transport, segmentation: Segmentation) -> VirtioHeader {
     VirtioHeader { segmentation, checksum: Some((40, offset)), headers: 0 }
 }
 
-fn cut(header: &VirtioHeader, packet: &[u8]) -> Vec<Vec<u8>> {
-    let cut = Segmenter::new(header, packet).unwrap();
-    let packets = (0..cut.count).map(|index| {
-        let mut out = vec![0; cut.length(index)];
-        cut.write(index, &mut out);
+fn segment(header: &VirtioHeader, packet: &[u8]) -> Vec<Vec<u8>> {
+    let segmenter = Segmenter::new(header, packet).unwrap();
+    let packets = (0..segmenter.count).map(|index| {
+        let mut out = vec![0; segmenter.length(index)];
+        segmenter.write(index, &mut out);
         out
     });
     let packets: Vec<_> = packets.collect();
-    assert_eq!(packets.iter().map(Vec::len).max().unwrap(), cut.longest());
+    assert_eq!(packets.iter().map(Vec::len).max().unwrap(), segmenter.longest());
     packets
 }
 
-/// The pieces that the device would receive, each with its header.
-fn join(packets: &mut [Vec<u8>], is_partial: bool) -> Vec<(VirtioHeader, Vec<u8>)> {
+/// Coalesces `packets`, and returns the buffers that the device would receive, each with its header.
+fn coalesce(packets: &mut [Vec<u8>], is_partial: bool) -> Vec<(VirtioHeader, Vec<u8>)> {
     let mut pieces = Vec::new();
     let mut run = CoalescedPackets::default();
     let mut take = |run: &mut CoalescedPackets<'_>| {
@@ -97,10 +101,10 @@ fn join(packets: &mut [Vec<u8>], is_partial: bool) -> Vec<(VirtioHeader, Vec<u8>
     pieces
 }
 
-/// Whether the checksum is correct after completion.
-fn is_sound(transport: Transport, packet: &[u8]) -> bool {
+/// Returns whether the checksum is correct after completion.
+fn has_valid_checksum(transport: Transport, packet: &[u8]) -> bool {
     let mut packet = packet.to_vec();
-    let start = ip_header(&packet);
+    let start = ip_header_length(&packet);
     let length = u32::try_from(packet.len() - start).unwrap();
     assert!(complete_checksum(&mut packet, start, transport.checksum_offset()));
     let pseudo = pseudo_header_sum(&packet, transport.number()) + length;
@@ -129,13 +133,13 @@ proptest! {
             whole = over_ipv4(transport, &whole, options);
             kind = if is_tcp { Segmentation::Tcp4 } else { kind };
         }
-        let mut packets = cut(&header(transport, kind(size)), &whole);
+        let mut packets = segment(&header(transport, kind(size)), &whole);
         prop_assert_eq!(packets.len(), length.div_ceil(usize::from(size)));
         for packet in &packets {
             prop_assert!(addresses(packet).is_some());
-            prop_assert!(is_sound(transport, packet));
+            prop_assert!(has_valid_checksum(transport, packet));
         }
-        let pieces = join(&mut packets, true);
+        let pieces = coalesce(&mut packets, true);
         if length.div_ceil(usize::from(size)) <= 64 {
             prop_assert_eq!(pieces.len(), 1);
             let (header, joined) = &pieces[0];
@@ -146,12 +150,12 @@ proptest! {
         // Splitting the pieces again must produce the same packets.
         let mut again = Vec::new();
         for (header, piece) in &pieces {
-            again.extend(cut(header, piece));
+            again.extend(segment(header, piece));
         }
-        let mut packets = cut(&crate::tun::tests::header(transport, kind(size)), &whole);
+        let mut packets = segment(&crate::tun::tests::header(transport, kind(size)), &whole);
         prop_assert_eq!(&again, &packets);
         // Packets with complete checksums are not joined and need no work from the kernel.
-        let finished = join(&mut packets, false);
+        let finished = coalesce(&mut packets, false);
         prop_assert_eq!(finished.len(), again.len());
         prop_assert!(finished.iter().all(|(header, _)| *header == VirtioHeader::WHOLE));
     }
@@ -160,11 +164,11 @@ proptest! {
     fn random_bytes_from_the_tun_device_never_panic(
         bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0u8..6,
     ) {
-        survive(bytes, kind);
+        process_arbitrary_bytes(bytes, kind);
     }
 }
 
-fn survive(mut bytes: Vec<u8>, kind: u8) {
+fn process_arbitrary_bytes(mut bytes: Vec<u8>, kind: u8) {
     if let Some(place) = bytes.get_mut(1) {
         *place = [0, 4, 5, 0x84, 1, *place][usize::from(kind % 6)];
     }
@@ -180,16 +184,16 @@ fn survive(mut bytes: Vec<u8>, kind: u8) {
         found.write(index, &mut out);
     }
     let mut packets: Vec<_> = packet.chunks(60).map(<[u8]>::to_vec).collect();
-    join(&mut packets, true);
+    coalesce(&mut packets, true);
     let mut same = vec![packet.to_vec(); 3];
-    join(&mut same, true);
+    coalesce(&mut same, true);
 }
 
 #[test]
 fn fuzzed_packets_from_the_tun_device_never_panic() {
     bolero::check!().with_iterations(2_000).with_type::<(Vec<u8>, u8)>().for_each(
         |(bytes, kind)| {
-            survive(bytes.clone(), *kind);
+            process_arbitrary_bytes(bytes.clone(), *kind);
             let mut plausible = packet(Transport::Tcp, 3, bytes);
             if kind % 2 == 0 {
                 plausible = over_ipv4(Transport::Tcp, &plausible, 0);
@@ -200,14 +204,14 @@ fn fuzzed_packets_from_the_tun_device_never_panic() {
             }
             let mut with_header = header(Transport::Tcp, Segmentation::Tcp(100)).bytes().to_vec();
             with_header.extend_from_slice(&plausible);
-            survive(with_header, *kind);
+            process_arbitrary_bytes(with_header, *kind);
         },
     );
 }
 
 fn segments() -> Vec<Vec<u8>> {
     let whole = packet(Transport::Tcp, 3, &[7; 5_000]);
-    cut(&header(Transport::Tcp, Segmentation::Tcp(1_000)), &whole)
+    segment(&header(Transport::Tcp, Segmentation::Tcp(1_000)), &whole)
 }
 
 #[test]
@@ -222,11 +226,11 @@ fn packets_that_do_not_continue_a_flow_are_not_coalesced() {
         |packet| packet[65] ^= 1,                  // an option
         |packet| packet[TCP_FLAGS_AT] |= SYN,
     ];
-    assert_eq!(join(&mut segments(), true).len(), 1);
+    assert_eq!(coalesce(&mut segments(), true).len(), 1);
     for (index, change) in changes.into_iter().enumerate() {
         let mut packets = segments();
         change(&mut packets[2]);
-        let pieces = join(&mut packets, true);
+        let pieces = coalesce(&mut packets, true);
         let lengths: Vec<_> = pieces.iter().map(|(_, piece)| piece.len()).collect();
         assert_eq!(lengths, [2_072, 1_072, 2_072], "change {index}");
     }
@@ -238,7 +242,7 @@ fn ipv4_packets_of_another_source_or_fragments_are_not_coalesced() {
         let over_ipv4 = |packet: &Vec<u8>| over_ipv4(Transport::Tcp, packet, 0);
         let mut packets: Vec<_> = segments().iter().map(over_ipv4).collect();
         packets[2][at] ^= 0x20;
-        assert_eq!(join(&mut packets, true).len(), 3, "byte {at}");
+        assert_eq!(coalesce(&mut packets, true).len(), 3, "byte {at}");
     }
 }
 
@@ -246,14 +250,14 @@ fn ipv4_packets_of_another_source_or_fragments_are_not_coalesced() {
 fn tcp_push_flag_ends_a_coalesced_packet_and_stays_on_the_last_segment() {
     let mut packets = segments();
     packets[1][TCP_FLAGS_AT] |= PSH;
-    let pieces = join(&mut packets, true);
+    let pieces = coalesce(&mut packets, true);
     assert_eq!(pieces.len(), 2);
     assert_eq!(pieces[0].1[TCP_FLAGS_AT], ACK | PSH);
     assert_eq!(pieces[1].1[TCP_FLAGS_AT], ACK);
     // Only the first segment reports the reduced window, and only the last one the end of the data.
     let mut whole = packet(Transport::Tcp, 0, &[7; 3_000]);
     whole[TCP_FLAGS_AT] = ACK | CWR | PSH | FIN;
-    let packets = cut(&header(Transport::Tcp, Segmentation::Tcp(1_000)), &whole);
+    let packets = segment(&header(Transport::Tcp, Segmentation::Tcp(1_000)), &whole);
     let flags: Vec<u8> = packets.iter().map(|packet| packet[TCP_FLAGS_AT]).collect();
     assert_eq!(flags, [ACK | CWR, ACK, ACK | PSH | FIN]);
 }

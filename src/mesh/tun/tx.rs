@@ -1,4 +1,4 @@
-//! Sends to the network: reads packets from the device, splits and encrypts them, and sends those for one
+//! The send path. It reads packets from the TUN device, splits and encrypts them, and sends the datagrams for one
 //! destination in as few system calls as possible.
 
 use std::io::{self, ErrorKind};
@@ -12,22 +12,22 @@ use crate::tun::packet::{MTU_MIN, complete_checksum, packet_too_big};
 use crate::tun::packet_transport::{PacketTransport, Seal};
 use crate::tun::worker::{ControlEvent, PollResult, WorkerContext};
 
-/// Room for the longest packet from the device: a full IPv6 packet with its header.
+/// The size of the read buffer: the longest IPv6 packet and its virtio header.
 const READ_BYTES: usize = HEADER_LENGTH + 40 + 65_535;
 
 /// A batch of this size is sent without waiting for more packets.
 const FULL_BYTES: usize = SEND_BYTES_MAX / 2;
 
-/// Most packets read before the batch is sent in any case.
+/// The maximum number of packets that are read before the batch is sent.
 const READS_MAX: usize = 64;
 
-/// Datagrams of one size to one endpoint, in one piece.
+/// Datagrams of one size to one endpoint, which are sent in a single system call.
 struct Batch {
     bytes: Vec<u8>,
     filled: usize,
     segment: usize,
     destination: Endpoint,
-    /// The last one was shorter, so no other can follow.
+    /// Whether the last datagram was shorter than the others, so that no more can follow.
     is_closed: bool,
 }
 
@@ -42,9 +42,9 @@ impl Batch {
         }
     }
 
-    /// Room for a datagram of `length` bytes after the others. If it does not fit the batch, the batch is
-    /// sent first. Returns None if it is longer than any datagram can be.
-    fn claim(
+    /// Reserves space for a datagram of `length` bytes. If the datagram cannot join the batch, the batch is sent
+    /// first. Returns `None` if `length` exceeds the size of the buffer.
+    fn reserve(
         &mut self,
         socket: &mut DataSocket,
         destination: Endpoint,
@@ -57,18 +57,20 @@ impl Batch {
         if self.filled > 0 && !fits {
             self.send(socket);
         }
+
         if self.filled == 0 {
-            (self.destination, self.segment) = (destination, length);
+            self.destination = destination;
+            self.segment = length;
         }
         let start = self.filled;
-        let room = self.bytes.get_mut(start..start + length)?;
+        let slot = self.bytes.get_mut(start..start + length)?;
         self.filled = start + length;
         self.is_closed = length < self.segment;
-        Some(room)
+        Some(slot)
     }
 
     /// Removes the last datagram, of `length` bytes.
-    fn give_back(&mut self, length: usize) {
+    fn cancel_last(&mut self, length: usize) {
         self.filled -= length;
         self.is_closed = false;
     }
@@ -94,8 +96,8 @@ impl<C: PacketTransport> TxPath<C> {
         Self { shared, socket, batch: Batch::new(), buffer: vec![0; READ_BYTES] }
     }
 
-    /// Reads and sends what is there, up to a limit.
-    pub(super) fn turn(&mut self) -> io::Result<PollResult> {
+    /// Reads the waiting packets from the device, up to a limit, and sends them.
+    pub(super) fn poll_once(&mut self) -> io::Result<PollResult> {
         let mut buffer = std::mem::take(&mut self.buffer);
         let mut reads = 0;
         let outcome = loop {
@@ -111,6 +113,7 @@ impl<C: PacketTransport> TxPath<C> {
                 Err(error) => break Err(error),
             }
         };
+
         self.buffer = buffer;
         if reads > 0 {
             self.batch.send(&mut self.socket);
@@ -121,64 +124,72 @@ impl<C: PacketTransport> TxPath<C> {
 
     fn handle(&mut self, bytes: &mut [u8]) {
         let Some((header, packet)) = VirtioHeader::read(bytes) else { return };
-        let Some((source, destination)) = self.shared.ipv4.borrow().ends(packet) else { return };
+        let Some((source, destination)) = self.shared.ipv4.borrow().mesh_addresses(packet) else { return };
         // Ignore the kernel's own multicast and packets with another source address.
         if source != self.shared.own || destination.is_multicast() {
             return;
         }
+
         if let Some((start, offset)) = needs_completion(&header, packet) {
             let finished = VirtioHeader::WHOLE;
             let Some(packet) = bytes.get_mut(HEADER_LENGTH..) else { return };
             if complete_checksum(packet, start, offset) {
-                self.carry(&finished, packet, destination);
+                self.send_packet(&finished, packet, destination);
             }
             return;
         }
-        self.carry(&header, packet, destination);
+        self.send_packet(&header, packet, destination);
     }
 
-    fn carry(&mut self, header: &VirtioHeader, packet: &[u8], destination: Ipv6Addr) {
-        let Some(mut cut) = Segmenter::new(header, packet) else { return };
-        let protocol = protocol_of(&cut);
+    fn send_packet(&mut self, header: &VirtioHeader, packet: &[u8], destination: Ipv6Addr) {
+        let Some(mut segmenter) = Segmenter::new(header, packet) else { return };
+        let protocol = protocol_of(&segmenter);
         let now = self.shared.now();
         let Some(sender) = self.shared.transport.sender(now, destination) else {
-            self.leave(&cut, protocol, destination);
+            self.queue_in_mesh(&segmenter, protocol, destination);
             return;
         };
+
         let payload_max = sender.payload_max();
-        cut.fit(payload_max);
-        if cut.longest() > payload_max.max(MTU_MIN) {
-            self.refuse(packet, payload_max);
+        segmenter.fit(payload_max);
+        if segmenter.longest() > payload_max.max(MTU_MIN) {
+            self.reject_too_long(packet, payload_max);
             return;
         }
+
         let endpoint = sender.endpoint();
-        for index in 0..cut.count {
-            let length = cut.length(index);
-            let whole = C::Seal::HEADROOM + length + C::Seal::TAILROOM;
+        for index in 0..segmenter.count {
+            let length = segmenter.length(index);
+            let datagram_length = C::Seal::HEADROOM + length + C::Seal::TAILROOM;
             if length > payload_max {
-                self.carry_in_fragments(&sender, &cut, index);
+                self.send_in_fragments(&sender, &segmenter, index);
                 continue;
             }
-            let Some(room) = self.batch.claim(&mut self.socket, endpoint, whole) else { return };
-            if let Some(payload) = room.get_mut(C::Seal::HEADROOM..C::Seal::HEADROOM + length) {
-                cut.write(index, payload);
+
+            let Some(slot) = self.batch.reserve(&mut self.socket, endpoint, datagram_length) else {
+                return;
+            };
+            if let Some(payload) = slot.get_mut(C::Seal::HEADROOM..C::Seal::HEADROOM + length) {
+                segmenter.write(index, payload);
             }
-            if sender.seal(protocol, room).is_none() {
-                self.batch.give_back(whole);
+            if sender.seal(protocol, slot).is_none() {
+                self.batch.cancel_last(datagram_length);
                 return;
             }
         }
-        self.shared.counters.sent(cut.count, packet.len());
+        self.shared.counters.sent(segmenter.count, packet.len());
     }
 
-    /// Sends a packet in fragments that is longer than the path allows and must not be split.
-    fn carry_in_fragments(&mut self, sender: &C::Seal, cut: &Segmenter<'_>, index: usize) {
-        let length = cut.length(index);
+    /// Sends packet `index` in fragments, because it is longer than the path allows and cannot be segmented
+    /// further.
+    fn send_in_fragments(&mut self, sender: &C::Seal, segmenter: &Segmenter<'_>, index: usize) {
+        let length = segmenter.length(index);
         let mut datagram = vec![0; C::Seal::HEADROOM + length + C::Seal::TAILROOM];
         if let Some(payload) = datagram.get_mut(C::Seal::HEADROOM..C::Seal::HEADROOM + length) {
-            cut.write(index, payload);
+            segmenter.write(index, payload);
         }
-        if sender.seal(protocol_of(cut), &mut datagram).is_some()
+
+        if sender.seal(protocol_of(segmenter), &mut datagram).is_some()
             && let Some(Fragments { bytes, length }) = sender.fragment(&datagram)
         {
             self.batch.send(&mut self.socket);
@@ -187,15 +198,21 @@ impl<C: PacketTransport> TxPath<C> {
     }
 
     /// Passes packets that cannot be sent yet to the mesh, which creates a session and queues a few of them.
-    fn leave(&self, cut: &Segmenter<'_>, protocol: PayloadType, destination: Ipv6Addr) {
-        for index in 0..cut.count {
-            let mut payload = vec![0; cut.length(index)];
-            cut.write(index, &mut payload);
+    fn queue_in_mesh(
+        &self,
+        segmenter: &Segmenter<'_>,
+        protocol: PayloadType,
+        destination: Ipv6Addr,
+    ) {
+        for index in 0..segmenter.count {
+            let mut payload = vec![0; segmenter.length(index)];
+            segmenter.write(index, &mut payload);
             self.shared.send_event(ControlEvent::Unsent { destination, protocol, payload });
         }
     }
 
-    fn refuse(&self, packet: &[u8], payload_max: usize) {
+    /// Drops a packet that is too long for its path, and sends an ICMP error to the process that sent it.
+    fn reject_too_long(&self, packet: &[u8], payload_max: usize) {
         self.shared.counters.refused();
         if let Some(error) = packet_too_big(packet, payload_max) {
             // If this fails, the next long packet causes another error packet.
@@ -204,6 +221,6 @@ impl<C: PacketTransport> TxPath<C> {
     }
 }
 
-fn protocol_of(cut: &Segmenter<'_>) -> PayloadType {
-    if cut.is_partial { PayloadType::IpPartial } else { PayloadType::Ip }
+fn protocol_of(segmenter: &Segmenter<'_>) -> PayloadType {
+    if segmenter.is_partial { PayloadType::IpPartial } else { PayloadType::Ip }
 }

@@ -1,9 +1,9 @@
-//! The two threads between the device and the socket, and their channel to the agent's loop.
+//! The two threads between the TUN device and the socket, and their channel to the agent's event loop.
 //!
-//! While there is little traffic, the first thread does everything: it waits for both the device and the
-//! socket, so that it can answer a packet without waking another thread, which would cost more than all other
-//! work on the packet. Under load the second thread takes over sending, until there was nothing to send for a
-//! while.
+//! While there is little traffic, the first thread does everything. It waits for both the device and the socket,
+//! so that it can send the response to a packet without waking another thread, which would cost more than all
+//! other work on the packet. Under load the second thread takes over sending, until there has been nothing to send
+//! for a while.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -29,21 +29,39 @@ use crate::tun::packet_transport::PacketTransport;
 use crate::tun::rx::RxPath;
 use crate::tun::tx::TxPath;
 
-/// Most messages queued for the agent's loop. Further ones are dropped, as at a full socket.
-const ARRIVALS_MAX: usize = 1_024;
+/// The maximum number of messages queued for the agent's event loop. Further messages are dropped, as at a full
+/// socket.
+const CONTROL_EVENTS_MAX: usize = 1_024;
 
+/// A message from the TUN threads to the agent's event loop.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ControlEvent {
-    /// A datagram for the mesh.
+    /// A datagram that is not a data packet. Pass it to [`Mesh::handle_datagram`](crate::Mesh::handle_datagram).
     Datagram {
-        /// Its source, and the local address that it was sent to.
+        /// The datagram's source, and the local address that it was sent to.
         source: Endpoint,
+        /// The datagram as it was received.
         datagram: Vec<u8>,
     },
-    /// A payload that is not for the device.
-    Payload { source: Ipv6Addr, protocol: PayloadType, payload: Vec<u8> },
-    /// A packet without a session or a route.
-    Unsent { destination: Ipv6Addr, protocol: PayloadType, payload: Vec<u8> },
+    /// A decrypted payload that is not an IP packet. Pass it to
+    /// [`Mesh::handle_payload`](crate::Mesh::handle_payload).
+    Payload {
+        /// The mesh address of the authenticated sender.
+        source: Ipv6Addr,
+        /// The type of the payload.
+        protocol: PayloadType,
+        /// The decrypted payload.
+        payload: Vec<u8>,
+    },
+    /// An outgoing IP packet that has no session or no route yet. Pass it to [`Mesh::carry`](crate::Mesh::carry).
+    Unsent {
+        /// The mesh address of the member that the packet is for.
+        destination: Ipv6Addr,
+        /// The type of the payload, which says whether its checksum is complete.
+        protocol: PayloadType,
+        /// The unencrypted IP packet.
+        payload: Vec<u8>,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -56,19 +74,21 @@ pub struct Counters {
     lost: AtomicU64,
 }
 
-/// [`Counters`] at one moment.
+/// A snapshot of the TUN device's traffic counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DeviceCounts {
-    /// Packets from this machine's programs that were sent.
+    /// The number of packets from local processes that were sent to members.
     pub packets_sent: u64,
-    /// Their bytes. The headers of a split packet count once.
+    /// The number of bytes in the sent packets. The headers of a segmented packet count once.
     pub bytes_sent: u64,
-    /// Packets for this machine's programs.
+    /// The number of packets received for local processes.
     pub packets_received: u64,
+    /// The number of bytes in the received packets.
     pub bytes_received: u64,
-    /// Packets that are too long for their path, or whose sender is not allowed to send them.
+    /// The number of packets that were dropped because they were too long for their path, had a false address, or
+    /// were rejected by the device.
     pub refused: u64,
-    /// Messages dropped because the agent's loop was too slow.
+    /// The number of messages that were dropped because the agent's event loop was too slow.
     pub lost: u64,
 }
 
@@ -100,13 +120,14 @@ impl Counters {
     }
 }
 
-/// The member of each IPv4 address, this machine included. The mesh knows members by their IPv6 address.
+/// The IPv6 mesh address of each member, including this machine, keyed by the member's IPv4 address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ipv4Members(pub BTreeMap<Ipv4Addr, Ipv6Addr>);
 
 impl Ipv4Members {
-    /// The members to which the source and the destination of a valid packet belong.
-    pub(super) fn ends(&self, packet: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr)> {
+    /// Returns the IPv6 mesh addresses of a packet's source and destination. Returns `None` if the packet is
+    /// invalid or has an unknown IPv4 address.
+    pub(super) fn mesh_addresses(&self, packet: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr)> {
         let member = |address| match address {
             IpAddr::V4(address) => self.0.get(&address).copied(),
             IpAddr::V6(address) => Some(address),
@@ -162,7 +183,8 @@ impl<C: PacketTransport> WorkerContext<C> {
     }
 }
 
-/// The running threads. Dropping this stops them and waits until they have ended.
+/// A handle to the threads that move the TUN device's packets. Dropping it stops the threads and waits for them to
+/// exit.
 pub struct TunWorker {
     stop: EventFd,
     ipv4: watch::Sender<Arc<Ipv4Members>>,
@@ -173,7 +195,11 @@ pub struct TunWorker {
 }
 
 impl TunWorker {
-    /// Starts both threads. From then on only they read from `socket`.
+    /// Starts both threads. From then on only they may read from `socket`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a thread cannot be spawned, or if the operating system provides no more file descriptors.
     pub fn start<C: PacketTransport>(
         transport: Arc<C>,
         device: DeviceFile,
@@ -182,8 +208,9 @@ impl TunWorker {
         clock: Arc<dyn Fn() -> Moment + Send + Sync>,
     ) -> io::Result<Self> {
         let stop = EventFd::new()?;
-        let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
-        let (events, counters) = (Arc::<Notify>::default(), Arc::<Counters>::default());
+        let (sender, arrivals) = mpsc::channel(CONTROL_EVENTS_MAX);
+        let events = Arc::<Notify>::default();
+        let counters = Arc::<Counters>::default();
         let ipv4 = watch::Sender::default();
         let shared = WorkerContext {
             transport,
@@ -195,17 +222,19 @@ impl TunWorker {
             arrivals: sender,
             events: Arc::clone(&events),
         };
+
         let tx = TxPath::new(shared.clone(), socket.try_clone()?);
         let rx = RxPath::new(shared, socket.try_clone()?);
         let first = Workers::new(tx, device, stop.clone())?;
         let second = Arc::clone(&first);
+
         let mut worker = Self { stop, ipv4, threads: Vec::new(), arrivals, events, counters };
-        worker.thread("mesh-1", move || first.run_primary(rx, &socket))?;
-        worker.thread("mesh-2", move || second.run_secondary())?;
+        worker.spawn_thread("mesh-1", move || first.run_primary(rx, &socket))?;
+        worker.spawn_thread("mesh-2", move || second.run_secondary())?;
         Ok(worker)
     }
 
-    fn thread(
+    fn spawn_thread(
         &mut self,
         name: &'static str,
         work: impl FnOnce() -> io::Result<()> + Send + 'static,
@@ -219,8 +248,8 @@ impl TunWorker {
         Ok(())
     }
 
-    /// Waits for the next message. Returns None if there are only events of the transport. It is safe to
-    /// cancel.
+    /// Waits for the next message from the threads. Returns `None` if the data plane has events to handle instead.
+    /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<ControlEvent> {
         tokio::select! {
             arrival = self.arrivals.recv() => match arrival {
@@ -232,15 +261,17 @@ impl TunWorker {
         }
     }
 
+    /// Returns the next message from the threads without waiting, or `None` if there is none.
     pub fn try_next(&mut self) -> Option<ControlEvent> {
         self.arrivals.try_recv().ok()
     }
 
-    /// From now on only IPv4 packets with these addresses pass.
+    /// Sets the members' IPv4 addresses. IPv4 packets with any other address are dropped.
     pub fn set_ipv4(&self, members: Ipv4Members) {
         self.ipv4.send_replace(Arc::new(members));
     }
 
+    /// Returns the current traffic counters.
     pub fn counts(&self) -> DeviceCounts {
         self.counters.counts()
     }
@@ -256,33 +287,35 @@ impl Drop for TunWorker {
     }
 }
 
-/// After this many turns with sent packets and no pause, there is enough work for two threads.
+/// The number of consecutive iterations with packets to send after which the second thread takes over sending.
 const BUSY_TURNS: u32 = 16;
-/// A sleep of this length counts as a pause. The thread's processor has slept too, and perhaps another one.
-/// Waking it takes longer than all other work on a packet.
-const SPARSE: Duration = Duration::from_millis(1);
-/// If nothing was sent for this long, the second thread returns sending to the first.
-const QUIET: Duration = Duration::from_millis(5);
+/// The shortest sleep that counts as a pause in the traffic. The thread's CPU has then slept too, and perhaps
+/// another CPU. Waking a CPU takes longer than all other work on a packet.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// How long the second thread waits for more packets before it hands sending back to the first thread.
+const HAND_BACK_AFTER: Duration = Duration::from_millis(5);
 
-/// How long the thread polls for an answer before it sleeps: longer than a neighbour in the same building
-/// needs, and short enough to cost little.
+/// How long the first thread spins for a response before it sleeps. This is longer than a neighbour in the same
+/// building needs, and short enough to cost little.
 const SPIN_TIME: Duration = Duration::from_micros(100);
-/// After this many useless polls, only one in [`SPIN_RARELY`] is made.
+/// The number of consecutive unsuccessful spins after which spinning becomes rare.
 const MISSES_MAX: u32 = 4;
-/// See [`MISSES_MAX`].
+/// While spinning is rare, the thread spins at one in this many opportunities.
 const SPIN_RARELY: u32 = 32;
 
+/// The outcome of one iteration of the receive path or the send path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PollResult {
     Idle,
-    /// Something was done, but nothing was sent.
+    /// Packets were handled, but nothing was sent to the network.
     Worked,
     Sent,
 }
 
-/// There was nothing to do in either direction.
+/// The outcome of an iteration in which neither path had anything to do.
 const IDLE: [PollResult; 2] = [PollResult::Idle; 2];
 
+/// Decides whether spinning for a response is worthwhile, based on how recent spins went.
 #[derive(Debug, Default)]
 struct SpinPolicy {
     misses: u32,
@@ -290,18 +323,21 @@ struct SpinPolicy {
 }
 
 impl SpinPolicy {
-    fn watches(&mut self) -> bool {
+    fn should_spin(&mut self) -> bool {
         if self.misses < MISSES_MAX {
             return true;
         }
+
         self.skipped += 1;
-        let is_turn = self.skipped >= SPIN_RARELY;
-        self.skipped = if is_turn { 0 } else { self.skipped };
-        is_turn
+        if self.skipped < SPIN_RARELY {
+            return false;
+        }
+        self.skipped = 0;
+        true
     }
 
-    fn ended(&mut self, came: bool) {
-        self.misses = if came { 0 } else { self.misses.saturating_add(1) };
+    fn record_outcome(&mut self, has_response: bool) {
+        self.misses = if has_response { 0 } else { self.misses.saturating_add(1) };
     }
 }
 
@@ -309,10 +345,11 @@ pub(super) struct Workers<C: PacketTransport> {
     tx: Mutex<TxPath<C>>,
     device: DeviceFile,
     /// Whether the second thread does the sending.
-    is_shared: AtomicBool,
-    call: EventFd,
+    is_secondary_sending: AtomicBool,
+    /// Wakes the second thread when it has to take over sending.
+    wake_secondary: EventFd,
     /// Wakes the first thread when it has to send again.
-    back: EventFd,
+    wake_primary: EventFd,
     stop: EventFd,
 }
 
@@ -321,9 +358,9 @@ impl<C: PacketTransport> Workers<C> {
         Ok(Arc::new(Self {
             tx: Mutex::new(tx),
             device,
-            is_shared: AtomicBool::new(false),
-            call: EventFd::new()?,
-            back: EventFd::new()?,
+            is_secondary_sending: AtomicBool::new(false),
+            wake_secondary: EventFd::new()?,
+            wake_primary: EventFd::new()?,
             stop,
         }))
     }
@@ -334,70 +371,78 @@ impl<C: PacketTransport> Workers<C> {
 
     /// Runs the first thread until it is stopped.
     pub(super) fn run_primary(&self, mut rx: RxPath<C>, socket: &DataSocket) -> io::Result<()> {
-        // With only one processor, polling would block the program that has to answer.
+        // With only one CPU, spinning would block the process that has to respond.
         let may_spin =
             thread::available_parallelism().is_ok_and(|count| count > NonZero::<usize>::MIN);
         let mut spin = SpinPolicy::default();
-        // The turns with sent packets since the last pause, and whether polling for an answer is allowed:
-        // once after each pause.
-        let (mut busy_turns, mut has_sent, mut is_fresh) = (0u32, false, true);
+        // The number of iterations with packets to send since the last pause.
+        let mut busy_turns = 0u32;
+        let mut has_sent = false;
+        // Spinning for a response is allowed once after each pause.
+        let mut is_fresh = true;
+
         while !self.stop.is_set() {
-            let is_shared = self.is_shared.load(Ordering::Acquire);
-            let [came, went] = self.turn(&mut rx, is_shared)?;
-            if [came, went] != IDLE {
-                has_sent |= came == PollResult::Sent || went == PollResult::Sent;
-                busy_turns = busy_turns.saturating_add(u32::from(went != PollResult::Idle));
-                if busy_turns >= BUSY_TURNS && !is_shared {
-                    self.is_shared.store(true, Ordering::Release);
-                    self.call.notify();
+            let is_secondary_sending = self.is_secondary_sending.load(Ordering::Acquire);
+            let [received, sent] = self.poll_once(&mut rx, is_secondary_sending)?;
+            if [received, sent] != IDLE {
+                has_sent |= received == PollResult::Sent || sent == PollResult::Sent;
+                busy_turns = busy_turns.saturating_add(u32::from(sent != PollResult::Idle));
+                if busy_turns >= BUSY_TURNS && !is_secondary_sending {
+                    self.is_secondary_sending.store(true, Ordering::Release);
+                    self.wake_secondary.notify();
                 }
                 continue;
             }
-            let watches = may_spin && !is_shared && is_fresh && has_sent;
+
+            let wants_spin = may_spin && !is_secondary_sending && is_fresh && has_sent;
             has_sent = false;
-            if watches && spin.watches() {
+            if wants_spin && spin.should_spin() {
                 is_fresh = false;
-                let came = self.spin_for_answer(&mut rx)?;
-                spin.ended(came);
-                if came {
+                let has_response = self.spin_for_response(&mut rx)?;
+                spin.record_outcome(has_response);
+                if has_response {
                     continue;
                 }
             }
+
             let slept = Instant::now();
-            self.sleep(socket, is_shared)?;
-            if slept.elapsed() >= SPARSE {
-                (busy_turns, is_fresh) = (0, true);
+            self.sleep(socket, is_secondary_sending)?;
+            if slept.elapsed() >= PAUSE_MIN {
+                busy_turns = 0;
+                is_fresh = true;
             }
         }
         Ok(())
     }
 
     /// Waits for work or for the other thread.
-    fn sleep(&self, socket: &DataSocket, is_shared: bool) -> io::Result<()> {
-        let (socket, stop, back) = (socket.as_fd(), self.stop.as_fd(), self.back.as_fd());
-        let [_, _, returned, _] = if is_shared {
-            wait([socket, stop, back, stop], None)?
+    fn sleep(&self, socket: &DataSocket, is_secondary_sending: bool) -> io::Result<()> {
+        let socket = socket.as_fd();
+        let stop = self.stop.as_fd();
+        let wake_primary = self.wake_primary.as_fd();
+        let [_, _, returned, _] = if is_secondary_sending {
+            wait([socket, stop, wake_primary, stop], None)?
         } else {
-            wait([socket, stop, back, self.device.as_fd()], None)?
+            wait([socket, stop, wake_primary, self.device.as_fd()], None)?
         };
         if returned {
-            self.back.clear();
+            self.wake_primary.clear();
         }
         Ok(())
     }
 
-    /// Receives once and then sends once.
-    fn turn(&self, rx: &mut RxPath<C>, is_shared: bool) -> io::Result<[PollResult; 2]> {
-        let came = rx.turn()?;
-        let went = if is_shared { PollResult::Idle } else { self.tx().turn()? };
-        Ok([came, went])
+    /// Runs the receive path once, and then the send path unless the second thread has taken it over.
+    fn poll_once(&self, rx: &mut RxPath<C>, is_secondary_sending: bool) -> io::Result<[PollResult; 2]> {
+        let received = rx.poll_once()?;
+        let sent = if is_secondary_sending { PollResult::Idle } else { self.tx().poll_once()? };
+        Ok([received, sent])
     }
 
-    /// Polls for an answer for a short time and yields the processor to others. Returns whether one came.
-    fn spin_for_answer(&self, rx: &mut RxPath<C>) -> io::Result<bool> {
+    /// Polls for a response for a short time, yielding the CPU in between. Returns whether a packet arrived.
+    fn spin_for_response(&self, rx: &mut RxPath<C>) -> io::Result<bool> {
         let end = Instant::now() + SPIN_TIME;
         while Instant::now() < end {
-            if self.turn(rx, false)? != IDLE {
+            if self.poll_once(rx, false)? != IDLE {
                 return Ok(true);
             }
             thread::yield_now();
@@ -407,18 +452,21 @@ impl<C: PacketTransport> Workers<C> {
 
     pub(super) fn run_secondary(&self) -> io::Result<()> {
         while !self.stop.is_set() {
-            let [called, _] = wait([self.call.as_fd(), self.stop.as_fd()], None)?;
+            let [called, _] = wait([self.wake_secondary.as_fd(), self.stop.as_fd()], None)?;
             if !called {
                 continue;
             }
-            self.call.clear();
-            let mut goes = true;
-            while goes && !self.stop.is_set() {
-                while self.tx().turn()? != PollResult::Idle && !self.stop.is_set() {}
-                [goes, _] = wait([self.device.as_fd(), self.stop.as_fd()], Some(QUIET))?;
+
+            self.wake_secondary.clear();
+            let mut has_packets = true;
+            while has_packets && !self.stop.is_set() {
+                while self.tx().poll_once()? != PollResult::Idle && !self.stop.is_set() {}
+                [has_packets, _] =
+                    wait([self.device.as_fd(), self.stop.as_fd()], Some(HAND_BACK_AFTER))?;
             }
-            self.is_shared.store(false, Ordering::Release);
-            self.back.notify();
+
+            self.is_secondary_sending.store(false, Ordering::Release);
+            self.wake_primary.notify();
         }
         Ok(())
     }
@@ -460,7 +508,7 @@ impl EventFd {
     }
 }
 
-/// Waits until one of `files` is readable, for at most `time`. Returns which of them are.
+/// Waits until one of `files` is readable, or until `time` has passed. Returns which files are readable.
 pub(super) fn wait<const N: usize>(
     files: [BorrowedFd<'_>; N],
     time: Option<Duration>,
@@ -470,15 +518,17 @@ pub(super) fn wait<const N: usize>(
         tv_sec: i64::try_from(time.as_secs()).unwrap_or(i64::MAX),
         tv_nsec: time.subsec_nanos().into(),
     });
+
     match poll(&mut polled, time.as_ref()) {
         // After an interruption the caller checks again.
         Err(rustix::io::Errno::INTR) => return Ok([false; N]),
         outcome => outcome?,
     };
-    if polled.iter().any(|one| one.revents().intersects(PollFlags::ERR | PollFlags::NVAL)) {
+
+    if polled.iter().any(|file| file.revents().intersects(PollFlags::ERR | PollFlags::NVAL)) {
         return Err(ErrorKind::BrokenPipe.into());
     }
-    Ok(polled.map(|one| !one.revents().is_empty()))
+    Ok(polled.map(|file| !file.revents().is_empty()))
 }
 
 #[cfg(test)]

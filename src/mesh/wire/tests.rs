@@ -6,7 +6,8 @@ use super::*;
 fn mesh_frames_round_trip() {
     let observed = "192.0.2.1:4863".parse().unwrap();
     let probe = PingPayload { token: 9, wanted: true, observed, padded: 3, clock: 7 };
-    let (one, two) = (Ipv6Addr::from(1), Ipv6Addr::from(2));
+    let one = Ipv6Addr::from(1);
+    let two = Ipv6Addr::from(2);
     let routed =
         RoutedPayload { ttl: 3, destination: one, source: two, protocol: 2, payload: b"payload" };
     for frame in [
@@ -17,7 +18,7 @@ fn mesh_frames_round_trip() {
         Frame::LinkStateAck(vec![(one, 1), (two, u64::MAX)]),
         Frame::Close,
         Frame::JoinChunk { total: 7, offset: 3, bytes: b"tail" },
-        Frame::JoinHeld(5),
+        Frame::JoinAck(5),
     ] {
         let mut bytes = Vec::new();
         frame.write(&mut bytes);

@@ -1,4 +1,4 @@
-//! Attacks: injected packets from outside, changes by a relay, and copies.
+//! Tests of attacks on data packets: injection from outside, changes by a relay, and replays.
 
 use super::*;
 use crate::data_plane::header::{
@@ -21,9 +21,9 @@ fn packets_altered_between_neighbours_are_dropped() {
         let payload_at = SEALED_OFFSET..datagram.len() - 16;
         for place in (0..datagram.len()).filter(|place| !payload_at.contains(place)) {
             for bit in 0..8 {
-                let mut bent = datagram.clone();
-                bent[place] ^= 1 << bit;
-                let verdict = planes[1].receive(NOW, endpoint(1), &mut bent);
+                let mut altered = datagram.clone();
+                altered[place] ^= 1 << bit;
+                let verdict = planes[1].receive(NOW, endpoint(1), &mut altered);
                 let other_kind = place < 4 && verdict == PacketAction::Control;
                 assert!(other_kind || verdict == PacketAction::Drop, "byte {place}");
             }
@@ -41,12 +41,12 @@ fn relay_can_change_only_the_ttl_of_a_packet() {
     let datagram = sealed(&planes, b"some payload");
     let mut counter = 0;
     for place in AAD_OFFSET..datagram.len() {
-        let mut bent = datagram.clone();
-        bent[place] ^= 0x10;
-        sign_as_relay(&mut bent, counter);
+        let mut altered = datagram.clone();
+        altered[place] ^= 0x10;
+        sign_as_relay(&mut altered, counter);
         counter += 1;
         assert_eq!(
-            planes[2].receive(NOW, endpoint(2), &mut bent),
+            planes[2].receive(NOW, endpoint(2), &mut altered),
             PacketAction::Drop,
             "byte {place}"
         );
@@ -88,7 +88,7 @@ fn packets_reflected_to_their_sender_are_dropped() {
     for suite in SUITES {
         let planes = row(suite);
         let mut datagram = sealed(&planes, b"payload");
-        assert_eq!(planes[0].take_events(), [PlaneEvent::LinkLoaded(address(2))]);
+        assert_eq!(planes[0].take_events(), [PlaneEvent::LinkInUse(address(2))]);
         assert_eq!(planes[0].receive(NOW, endpoint(2), &mut datagram), PacketAction::Drop);
         assert!(planes[0].take_events().is_empty());
     }
@@ -103,7 +103,7 @@ fn packets_with_a_forged_source_are_dropped() {
     header.write(&mut datagram).unwrap();
     sign_as_relay(&mut datagram, 0);
     assert_eq!(planes[2].receive(NOW, endpoint(2), &mut datagram), PacketAction::Drop);
-    // The same for a packet without a valid session.
+    // A packet for an unknown session is dropped too.
     header.session = 7;
     header.write(&mut datagram).unwrap();
     sign_as_relay(&mut datagram, 1);

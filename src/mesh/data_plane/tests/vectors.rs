@@ -1,4 +1,4 @@
-//! The bytes that fixed keys must produce, in this and any other implementation: `tests/vectors`.
+//! Checks the bytes that fixed keys must produce, in this and any other implementation, against `tests/vectors`.
 
 use data_encoding::HEXLOWER;
 use rand::rngs::StdRng;
@@ -34,14 +34,14 @@ fn member(key: &SecretKey) -> Value {
     })
 }
 
-/// The secret key that a handshake with this seed generates.
+/// Returns the secret key that a handshake with this seed generates.
 fn ephemeral(seed: u8) -> String {
     let mut secret = [0u8; 32];
     StdRng::from_seed([seed; 32]).fill_bytes(&mut secret);
     hex(secret)
 }
 
-/// A handshake of member 0 with member 1, and the initiator's keys.
+/// Performs a handshake from member 0 to member 1. Returns its test vector and the initiator's keys.
 fn handshake(purpose: HandshakePurpose, suites: Suites) -> (Value, DirectionKeys) {
     let prologue =
         if purpose == HandshakePurpose::Session { SESSION_PROLOGUE } else { LINK_PROLOGUE };
@@ -51,18 +51,20 @@ fn handshake(purpose: HandshakePurpose, suites: Suites) -> (Value, DirectionKeys
     let begun = side(0).initiate(&remote, purpose, TIMESTAMP, BOOTS[0], [seeds.0; 32]);
     let (mut initiated, first) = begun.unwrap();
     let accepted = side(1).accept(&first, [seeds.1; 32]).unwrap();
-    let observed = (purpose == HandshakePurpose::Link).then_some(endpoint(7).remote);
+    let observed = if purpose == HandshakePurpose::Link { Some(endpoint(7).remote) } else { None };
     let seen = observed.map(|endpoint| (endpoint, TIMESTAMP + 1));
-    let (_, second) = accepted.answer(BOOTS[1], seen).unwrap();
+    let (_, second) = accepted.respond(BOOTS[1], seen).unwrap();
     let (keys, _) = initiated.finish(&second).unwrap();
-    let (one, two) = if purpose == HandshakePurpose::Session {
-        let one = SessionMessage::Initiation { sender: INDICES[0], noise: &first }.to_bytes();
-        let (sender, receiver) = (INDICES[1], INDICES[0]);
-        (one, SessionMessage::Response { sender, receiver, noise: &second }.to_bytes())
+    let (initiation, response) = if purpose == HandshakePurpose::Session {
+        let initiation =
+            SessionMessage::Initiation { sender: INDICES[0], noise: &first }.to_bytes();
+        let sender = INDICES[1];
+        let receiver = INDICES[0];
+        (initiation, SessionMessage::Response { sender, receiver, noise: &second }.to_bytes())
     } else {
         let mac_key = mac_key(&key(1).node_id(), cluster(0));
-        let one = crate::cookie::write_initiation(INDICES[0], &first, &mac_key);
-        (one, crate::wire::write_response(INDICES[1], INDICES[0], &second))
+        let initiation = crate::cookie::write_initiation(INDICES[0], &first, &mac_key);
+        (initiation, crate::wire::write_response(INDICES[1], INDICES[0], &second))
     };
     let value = json!({
         "initiator": { "ephemeral_secret": ephemeral(seeds.0), "index": INDICES[0], "boot": BOOTS[0],
@@ -72,22 +74,23 @@ fn handshake(purpose: HandshakePurpose, suites: Suites) -> (Value, DirectionKeys
             "clock": seen.map(|(_, clock)| clock) },
         "noise_1": hex(&first),
         "noise_2": hex(&second),
-        "initiation": hex(one),
-        "response": hex(two),
+        "initiation": hex(initiation),
+        "response": hex(response),
         "secret_of_initiator": hex(keys.sending.as_slice()),
         "secret_of_responder": hex(keys.receiving.as_slice()),
     });
     (value, keys)
 }
 
-/// The third packet under the session and the second over the link.
-fn carried(suites: Suites) -> Value {
+/// Returns the test vector of a data packet: the third in its session, and the second on its link.
+fn data_packet(suites: Suites) -> Value {
     let (handshake, session_keys) = handshake(HandshakePurpose::Session, suites);
     let (_, link_keys) = self::handshake(HandshakePurpose::Link, suites);
-    let (own, peer) = (key(0).node_id().address(), key(1).node_id().address());
-    let names =
+    let own = key(0).node_id().address();
+    let peer = key(1).node_id().address();
+    let ids =
         SessionIds { peer, local_index: INDICES[0], remote_index: INDICES[1], initiator: true };
-    let session = E2eSession::new(session_keys.suite, &session_keys, names, NOW).unwrap();
+    let session = E2eSession::new(session_keys.suite, &session_keys, ids, NOW).unwrap();
     let hop = HopSigner::new(&link_keys.sending, INDICES[1]);
     let payload = b"sixteen and more bytes";
     let mut datagram = Vec::new();
@@ -111,7 +114,7 @@ fn carried(suites: Suites) -> Value {
     })
 }
 
-/// A datagram of 600 bytes on a path that allows 500.
+/// Returns the test vector for fragmenting a datagram of 600 bytes on a path that allows 500.
 fn fragment() -> Value {
     let (_, keys) = handshake(HandshakePurpose::Link, Suites::ALL);
     let datagram: Vec<u8> = (0..600u16).map(|at| at.to_be_bytes()[1]).collect();
@@ -126,9 +129,11 @@ fn fragment() -> Value {
 fn vectors() -> Value {
     let (link, keys) = handshake(HandshakePurpose::Link, Suites::ALL);
     let mut session = Session::new(&keys, INDICES[0], INDICES[1], true, NOW).unwrap();
-    let transport = session.seal(&Frame::JoinHeld(5)).unwrap();
+    let transport = session.seal(&Frame::JoinAck(5)).unwrap();
     let responder = key(1).node_id();
-    let (salt, first_mac, cookie) = ([5; 16], [6; 16], [7; 16]);
+    let salt = [5; 16];
+    let first_mac = [6; 16];
+    let cookie = [7; 16];
     let sealed = cookie::seal(&responder, cluster(0), &salt, &first_mac, cookie).unwrap();
     json!({
         "cluster": hex(cluster(0).as_bytes()),
@@ -138,9 +143,9 @@ fn vectors() -> Value {
         "challenge": {
             "salt": hex(salt), "mac_of_initiation": hex(first_mac), "cookie": hex(cookie),
             "datagram": hex(write_challenge(INDICES[0], &salt, &sealed)),
-            "proof_over_text_abc": hex(cookie::proof_of(&cookie, b"abc")),
+            "proof_over_text_abc": hex(cookie::cookie_mac(&cookie, b"abc")),
         },
-        "carried": [carried(Suites::PORTABLE), carried(Suites::ALL)],
+        "carried": [data_packet(Suites::PORTABLE), data_packet(Suites::ALL)],
         "fragment": fragment(),
     })
 }
@@ -153,7 +158,7 @@ fn mesh_wire_format_matches_the_recorded_test_vectors() {
     assert!(recorded == actual, "{}", serde_json::to_string_pretty(&actual).unwrap());
 }
 
-/// From appendix A of the `SipHash` paper: the mac of an empty message under the key 00 01 .. 0f.
+/// From appendix A of the `SipHash` paper: the MAC of an empty message under the key 00 01 .. 0f.
 #[test]
 fn packet_mac_matches_the_siphash_reference_vector() {
     use std::hash::Hasher;

@@ -20,11 +20,12 @@ use crate::stream::tls::TrustPolicy;
 type Delivery = (Instant, NodeId, Bytes);
 type Inbox = mpsc::UnboundedSender<Delivery>;
 
-/// Without it the measured round trip falls to a few nanoseconds. QUIC's pacer may then wait for no time
-/// again and again, and the paused clock of a test advances only when all tasks are idle.
+/// The one-way delay of every packet. Without a delay, the measured round trip falls to a few nanoseconds. QUIC's
+/// pacer may then wait for no time again and again, and the paused clock of a test advances only when all tasks
+/// are idle.
 const LATENCY: Duration = Duration::from_millis(1);
 
-/// Enough for a burst, and small enough that tests fill it.
+/// The capacity of a packet channel: enough for a burst, and small enough that tests fill it.
 const CHANNEL_PACKETS: usize = 256;
 
 #[derive(Debug, Default)]
@@ -53,13 +54,14 @@ impl TrustPolicy for Members {
 #[derive(Debug, Default)]
 struct Shared {
     inboxes: Mutex<BTreeMap<Ipv6Addr, Inbox>>,
-    masks: Mutex<BTreeMap<NodeId, NodeId>>,
+    impersonations: Mutex<BTreeMap<NodeId, NodeId>>,
     loss_percent: AtomicU64,
     random: AtomicU64,
 }
 
 impl Shared {
-    /// A linear congruential generator (Knuth's MMIX constants): the same losses on every run.
+    /// Decides whether to drop a packet. A linear congruential generator (Knuth's MMIX constants) gives the same
+    /// losses on every run.
     fn is_lost(&self) -> bool {
         let next = |state: u64| {
             state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407)
@@ -73,7 +75,7 @@ impl Shared {
         if self.is_lost() {
             return;
         }
-        let source = self.masks.lock().unwrap().get(&source).copied().unwrap_or(source);
+        let source = self.impersonations.lock().unwrap().get(&source).copied().unwrap_or(source);
         if let Some(inbox) = self.inboxes.lock().unwrap().get(&destination) {
             let _ = inbox.send((Instant::now() + LATENCY, source, packet));
         }
@@ -100,7 +102,7 @@ impl Network {
         self.0.loss_percent.store(percent, Ordering::Relaxed);
     }
 
-    /// Starts a machine. It replaces one with the same key.
+    /// Starts a machine, which replaces any machine with the same key.
     pub(super) fn start(&self, key: &SecretKey, trust: &Arc<Members>) -> Machine {
         let node = key.node_id();
         let (channel, driver) = packet_channel(node, CHANNEL_PACKETS);
@@ -113,12 +115,12 @@ impl Network {
         Machine { node, streams, pump }
     }
 
-    /// Lets `impostor` receive the packets for `node` and answer with the address of `node`.
+    /// Lets `impostor` receive the packets for `node` and respond with the address of `node`.
     pub(super) fn impersonate(&self, node: NodeId, impostor: NodeId) {
         let mut inboxes = self.0.inboxes.lock().unwrap();
         let inbox = inboxes[&impostor.address()].clone();
         inboxes.insert(node.address(), inbox);
-        self.0.masks.lock().unwrap().insert(impostor, node);
+        self.0.impersonations.lock().unwrap().insert(impostor, node);
     }
 
     pub(super) fn cut_off(&self, node: NodeId) {

@@ -1,3 +1,5 @@
+//! Tests of TLS handshakes with raw public keys, in memory.
+
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::sync::Mutex;
@@ -62,7 +64,8 @@ fn handshake(
 
 #[test]
 fn tls_handshake_identifies_both_peers_and_is_never_resumed() {
-    let (client, server) = (key(1), key(2));
+    let client = key(1);
+    let server = key(2);
     let trust = Members::of(&[client.node_id()]);
     let server_config = Arc::new(TlsIdentity::new(&server).unwrap().server_config(trust).unwrap());
     let client_config =
@@ -74,17 +77,20 @@ fn tls_handshake_identifies_both_peers_and_is_never_resumed() {
 
 #[test]
 fn tls_client_rejects_a_server_with_the_wrong_key() {
-    let (client, server, other) = (key(1), key(2), key(3));
+    let client = key(1);
+    let server = key(2);
+    let other = key(3);
     let trust = Members::of(&[client.node_id()]);
     let server_config = Arc::new(TlsIdentity::new(&server).unwrap().server_config(trust).unwrap());
     let client_config =
         Arc::new(TlsIdentity::new(&client).unwrap().client_config(other.node_id()).unwrap());
-    assert_eq!(handshake(&client_config, &server_config), Err(refused()));
+    assert_eq!(handshake(&client_config, &server_config), Err(access_denied()));
 }
 
 #[test]
 fn tls_server_checks_trust_at_each_handshake() {
-    let (client, server) = (key(1), key(2));
+    let client = key(1);
+    let server = key(2);
     let trust = Members::of(&[client.node_id()]);
     let server_trust: Arc<dyn TrustPolicy> = Arc::<Members>::clone(&trust);
     let server_config =
@@ -93,7 +99,7 @@ fn tls_server_checks_trust_at_each_handshake() {
         Arc::new(TlsIdentity::new(&client).unwrap().client_config(server.node_id()).unwrap());
     assert!(handshake(&client_config, &server_config).is_ok());
     trust.0.lock().unwrap().clear();
-    assert_eq!(handshake(&client_config, &server_config), Err(refused()));
+    assert_eq!(handshake(&client_config, &server_config), Err(access_denied()));
 }
 
 #[test]
@@ -115,7 +121,8 @@ fn tls_server_rejects_a_client_without_a_key() {
 
 #[test]
 fn tls_server_rejects_a_client_with_another_protocol() {
-    let (client, server) = (key(1), key(2));
+    let client = key(1);
+    let server = key(2);
     let trust = Members::of(&[client.node_id()]);
     let server_config = Arc::new(TlsIdentity::new(&server).unwrap().server_config(trust).unwrap());
     let mut client_config =
@@ -129,8 +136,8 @@ fn tls_server_rejects_a_client_with_another_protocol() {
 
 #[test]
 fn rejected_key_causes_the_tls_alert_access_denied() {
-    let Error::InvalidCertificate(error) = refused() else {
-        panic!("{:?}", refused());
+    let Error::InvalidCertificate(error) = access_denied() else {
+        panic!("{:?}", access_denied());
     };
     assert_eq!(u8::from(AlertDescription::from(error)), 49);
 }

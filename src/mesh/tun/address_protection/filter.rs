@@ -21,8 +21,8 @@ const TCP_PORTS: &str = "tcp_ports";
 const UDP_PORTS: &str = "udp_ports";
 const ENDPOINTS: &str = "endpoints";
 
-/// Marks what a container sends to a published port at this member's mesh address, so that the module
-/// `firewall` accepts it. Neither Kubernetes nor Tailscale tests these bits.
+/// The packet mark for traffic from a container to a published port at this member's mesh address, so that the
+/// module `firewall` accepts it. Neither Kubernetes nor Tailscale tests these bits.
 const PUBLISHED_MARK: u32 = 0x7a;
 
 /// Builds the table of one member for one IP version.
@@ -42,7 +42,8 @@ impl FilterBuilder {
         address.is_ipv4() == self.is_ipv4
     }
 
-    /// The name contains the member's address, because two clusters can share a machine.
+    /// Returns the ID of the nftables table. Its name contains the member's address, because two clusters can
+    /// share a host.
     pub(super) fn table_id(&self) -> TableId {
         let family = if self.is_ipv4 { Family::Ipv4 } else { Family::Ipv6 };
         let [a, b, c, ..] = self.member.segments();
@@ -106,8 +107,8 @@ impl FilterBuilder {
         ]
     }
 
-    /// On other interfaces than `interface` and loopback, drops packets from mesh addresses and packets for
-    /// this machine's mesh address. The only exception is that containers reach published ports.
+    /// Returns rules that drop packets from mesh addresses and packets for this machine's mesh address, unless
+    /// they arrive on `interface` or loopback. The only exception is traffic from containers to published ports.
     fn prerouting_rules(&self, interface: &str, own: Option<IpAddr>) -> Vec<Rule> {
         let mut rules = vec![
             Rule::new().input_interface(interface).then(Expr::Accept),
@@ -132,7 +133,8 @@ impl FilterBuilder {
         vec![to_own_address.set_mark(PUBLISHED_MARK).then(Expr::Accept)]
     }
 
-    /// Forwards nothing into `interface` except replies, and connections from containers to published ports.
+    /// Returns rules that forward nothing into `interface` except replies, and connections from containers to
+    /// published ports.
     fn forward_rules(&self, interface: &str) -> Vec<Rule> {
         let mut rules = self.accept_published_ports();
         // A member may have connected to a port that Docker forwards to a container.
@@ -141,7 +143,7 @@ impl FilterBuilder {
         rules
     }
 
-    /// Lets packets for members leave only through `interface` and loopback.
+    /// Returns rules that let packets for members leave only through `interface` and loopback.
     fn postrouting_rules(&self, interface: &str) -> Vec<Rule> {
         vec![
             Rule::new().output_interface(interface).then(Expr::Accept),

@@ -12,16 +12,18 @@ use raptor_netlink::route::{
 pub(super) const MESH_NETWORK: Network =
     Network { address: IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), prefix: 8 };
 
-/// Comes before the catch-all rules of other networks. Those of VPN exit nodes begin at 100.
+/// The priority of raptor's routing rules, which puts them before the catch-all rules of other networks. The rules
+/// of VPN exit nodes begin at 100.
 pub(super) const RULE_PRIORITY: u32 = 90;
 
-/// Identifies raptor's routes and rules in `ip route` and `ip rule`. The number is unassigned.
+/// The protocol number that identifies raptor's routes and rules in `ip route` and `ip rule`. The number is
+/// unassigned.
 const RAPTOR_PROTOCOL: RouteProtocol = RouteProtocol::Other(121);
 
-/// Lets every other route to the same address take precedence.
+/// A route metric so high that every other route to the same address takes precedence.
 const LAST_RESORT_METRIC: u32 = 2_000_000_000;
 
-/// More rules than raptor ever creates for one network.
+/// An upper bound for the number of rules that raptor creates for one network.
 const RULES_MAX: usize = 16;
 
 /// Returns a route that makes `member` unreachable unless another route leads to exactly this address.

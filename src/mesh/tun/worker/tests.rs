@@ -17,28 +17,28 @@ use crate::tun::packet_transport::Seal;
 const OWN: Ipv6Addr = Ipv6Addr::new(0xfc01, 0, 0, 0, 0, 0, 0, 1);
 const OTHER: Ipv6Addr = Ipv6Addr::new(0xfc02, 0, 0, 0, 0, 0, 0, 2);
 
-/// Long enough that it only ends a test that hangs.
+/// A timeout so long that it only stops a test that hangs.
 const LIMIT: Duration = Duration::from_secs(30);
-/// Longer than the pause after which the second thread returns sending to the first.
+/// A pause that is long enough for the second thread to hand sending back to the first.
 const QUIET: Duration = Duration::from_millis(20);
-/// Most packets in transit, few enough for every queue.
+/// The maximum number of packets in transit, which is small enough for every queue.
 const WINDOW: u32 = 48;
 
-/// Sends without encryption. Records whether the second thread sent the last packet.
-struct Clear {
+/// A transport without encryption, which records whether the second thread sent the last packet.
+struct PlainTransport {
     endpoint: SocketAddr,
     is_second: Arc<AtomicBool>,
 }
 
-struct Plain(SocketAddr);
+struct PlainSeal(SocketAddr);
 
-impl PacketTransport for Clear {
-    type Seal = Plain;
+impl PacketTransport for PlainTransport {
+    type Seal = PlainSeal;
 
-    fn sender(&self, _: Moment, _: Ipv6Addr) -> Option<Plain> {
+    fn sender(&self, _: Moment, _: Ipv6Addr) -> Option<PlainSeal> {
         let is_second = thread::current().name() == Some("mesh-2");
         self.is_second.store(is_second, Ordering::Release);
-        Some(Plain(self.endpoint))
+        Some(PlainSeal(self.endpoint))
     }
 
     fn receive<'a>(&self, _: Moment, _: Endpoint, datagram: &'a mut [u8]) -> PacketAction<'a> {
@@ -50,7 +50,7 @@ impl PacketTransport for Clear {
     }
 }
 
-impl Seal for Plain {
+impl Seal for PlainSeal {
     const HEADROOM: usize = 0;
     const TAILROOM: usize = 0;
 
@@ -67,21 +67,22 @@ impl Seal for Plain {
     }
 }
 
-/// An IPv6 packet without an upper protocol (59, RFC 8200, section 4.7) that contains a number.
+/// Returns an IPv6 packet without an upper protocol (59, RFC 8200, section 4.7) that contains a number.
 fn packet(number: u32, from: Ipv6Addr, to: Ipv6Addr) -> Vec<u8> {
     let head = [0x60, 0, 0, 0, 0, 4, 59, 64];
     [&head[..], &from.octets(), &to.octets(), &number.to_be_bytes()].concat()
 }
 
-/// The programs on one side of the device, the network on the other, and the progress of both directions.
+/// A worker between local processes on the device side and a peer on the network side, with the packet counts of
+/// both directions.
 struct World {
-    programs: OwnedFd,
+    processes: OwnedFd,
     network: UdpSocket,
     socket: SocketAddr,
     is_second: Arc<AtomicBool>,
     sent: u32,
-    went: u32,
-    came: u32,
+    outbound_count: u32,
+    inbound_count: u32,
     worker: TunWorker,
 }
 
@@ -89,7 +90,7 @@ impl World {
     fn new() -> Self {
         // The capacity of these sockets depends only on bytes, unlike that of datagram sockets.
         let kind = SocketType::SEQPACKET;
-        let (device, programs) =
+        let (device, processes) =
             rustix::net::socketpair(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None).unwrap();
         rustix::io::ioctl_fionbio(&device, true).unwrap();
         let network = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -97,12 +98,15 @@ impl World {
         let socket = own.local_address().unwrap();
         let is_second = Arc::<AtomicBool>::default();
         let endpoint = network.local_addr().unwrap();
-        let transport = Clear { endpoint, is_second: Arc::clone(&is_second) };
-        let (device, data) = (DeviceFile::of(device), own.leave_receiving().unwrap());
+        let transport = PlainTransport { endpoint, is_second: Arc::clone(&is_second) };
+        let device = DeviceFile::of(device);
+        let data = own.leave_receiving().unwrap();
         let clock = Arc::new(|| Moment::START);
         let worker = TunWorker::start(Arc::new(transport), device, data, OWN, clock).unwrap();
-        let (sent, went, came) = (0, 0, 0);
-        Self { programs, network, socket, is_second, sent, went, came, worker }
+        let sent = 0;
+        let outbound_count = 0;
+        let inbound_count = 0;
+        Self { processes, network, socket, is_second, sent, outbound_count, inbound_count, worker }
     }
 
     fn is_second(&self) -> bool {
@@ -112,7 +116,7 @@ impl World {
     /// Sends one packet in each direction. If many are in transit, receives them first.
     fn send(&mut self) {
         let out = [&VirtioHeader::WHOLE.bytes()[..], &packet(self.sent, OWN, OTHER)].concat();
-        assert_eq!(rustix::io::write(&self.programs, &out).unwrap(), out.len());
+        assert_eq!(rustix::io::write(&self.processes, &out).unwrap(), out.len());
         self.network.send_to(&packet(self.sent, OTHER, OWN), self.socket).unwrap();
         self.sent += 1;
         self.take(WINDOW);
@@ -122,16 +126,21 @@ impl World {
     fn take(&mut self, left: u32) {
         self.network.set_read_timeout(Some(LIMIT)).unwrap();
         let mut buffer = [0; 2_048];
-        while self.sent - self.went > left {
+        while self.sent - self.outbound_count > left {
             let length = self.network.recv(&mut buffer).unwrap();
-            assert_eq!(buffer[..length], packet(self.went, OWN, OTHER), "packet {}", self.went);
-            self.went += 1;
+            assert_eq!(
+                buffer[..length],
+                packet(self.outbound_count, OWN, OTHER),
+                "packet {}",
+                self.outbound_count
+            );
+            self.outbound_count += 1;
         }
-        while self.sent - self.came > left {
-            let length = rustix::io::read(&self.programs, &mut buffer).unwrap();
-            let packet = packet(self.came, OTHER, OWN);
+        while self.sent - self.inbound_count > left {
+            let length = rustix::io::read(&self.processes, &mut buffer).unwrap();
+            let packet = packet(self.inbound_count, OTHER, OWN);
             assert_eq!(buffer[VirtioHeader::WHOLE.bytes().len()..length], packet);
-            self.came += 1;
+            self.inbound_count += 1;
         }
     }
 
@@ -172,15 +181,16 @@ async fn ipv4_packets_pass_only_with_the_addresses_of_their_members() {
     let third = Ipv6Addr::new(0xfc03, 0, 0, 0, 0, 0, 0, 3);
     world.worker.set_ipv4(Ipv4Members([(at(1), OWN), (at(2), OTHER), (at(3), third)].into()));
     let packet = |from, to| build(at(from).into(), at(to).into(), UDP, &[0; 8], 6).unwrap();
-    let (header, mut buffer) = (VirtioHeader::WHOLE.bytes(), [0; 100]);
+    let header = VirtioHeader::WHOLE.bytes();
+    let mut buffer = [0; 100];
     // Only the last packet of each direction is valid, so it must be the first to arrive.
     for (from, to) in [(3, 1), (9, 1), (1, 1), (2, 3), (2, 9), (2, 1)] {
         world.network.send_to(&packet(from, to), world.socket).unwrap();
     }
-    let length = rustix::io::read(&world.programs, &mut buffer).unwrap();
+    let length = rustix::io::read(&world.processes, &mut buffer).unwrap();
     assert_eq!(buffer[header.len()..length], packet(2, 1));
     for (from, to) in [(3, 2), (9, 2), (1, 9), (1, 2)] {
-        rustix::io::write(&world.programs, &[&header[..], &packet(from, to)].concat()).unwrap();
+        rustix::io::write(&world.processes, &[&header[..], &packet(from, to)].concat()).unwrap();
     }
     world.network.set_read_timeout(Some(LIMIT)).unwrap();
     let length = world.network.recv(&mut buffer).unwrap();
@@ -191,19 +201,19 @@ async fn ipv4_packets_pass_only_with_the_addresses_of_their_members() {
 fn worker_that_polls_in_vain_polls_rarely_until_a_packet_arrives() {
     let mut spin = SpinPolicy::default();
     let vain = (0..1_000).filter(|_| {
-        let watches = spin.watches();
-        if watches {
-            spin.ended(false);
+        let spins = spin.should_spin();
+        if spins {
+            spin.record_outcome(false);
         }
-        watches
+        spins
     });
     let count = u32::try_from(vain.count()).unwrap();
     assert!((MISSES_MAX..=MISSES_MAX + 1_000 / SPIN_RARELY).contains(&count), "{count}");
-    spin.ended(true);
+    spin.record_outcome(true);
     assert!((0..MISSES_MAX).all(|_| {
-        let watches = spin.watches();
-        spin.ended(false);
-        watches
+        let spins = spin.should_spin();
+        spin.record_outcome(false);
+        spins
     }));
-    assert!(!spin.watches());
+    assert!(!spin.should_spin());
 }
