@@ -459,7 +459,7 @@ impl Mesh {
                 }
                 PlaneEvent::LinkInUse(peer) => self.record_link_use(now, peer),
                 PlaneEvent::LinkRekeyDue(peer) => {
-                    self.schedule.set_if_earlier(Timer::Link(peer), now)
+                    self.schedule.set_if_earlier(Timer::Link(peer), now);
                 }
             }
         }

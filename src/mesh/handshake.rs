@@ -370,7 +370,8 @@ impl Mesh {
 
         // A machine with several addresses sends the same message over several paths.
         let is_same = link.timestamp == Some(timestamp);
-        let is_too_soon = link.dial_back_source.is_some_and(|(_, at)| now < at + DIAL_BACK_INTERVAL);
+        let is_too_soon =
+            link.dial_back_source.is_some_and(|(_, at)| now < at + DIAL_BACK_INTERVAL);
         if is_same || is_too_soon || link.live.is_some() {
             return;
         }

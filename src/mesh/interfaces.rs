@@ -283,7 +283,7 @@ pub fn address_in(network: &str) -> io::Result<Option<IpAddr>> {
 pub(crate) fn parse_range(text: &str) -> Option<(IpAddr, u32)> {
     let (address, length) = text.split_once('/')?;
     let address: IpAddr = address.parse().ok()?;
-let length: u32 = length.parse().ok()?;
+    let length: u32 = length.parse().ok()?;
 
     let longest = if address.is_ipv4() { 32 } else { 128 };
     if length > longest {

@@ -266,7 +266,10 @@ impl Mesh {
             self.link_state.counts.received += 1;
             if self.known_sequence(origin).is_none_or(|held| held < sequence) {
                 // A rate-limited advertisement is not acknowledged, so the neighbour will repeat it.
-                let Some(new_change) = self.receive_new_advertisement(now, peer, origin, bytes) else { continue };
+                let Some(new_change) = self.receive_new_advertisement(now, peer, origin, bytes)
+                else {
+                    continue;
+                };
                 change = change.max(new_change);
             }
 

@@ -185,7 +185,12 @@ impl Mesh {
     }
 
     /// Records that the neighbour `peer` sees this machine at the address `observed`.
-    pub(super) fn record_observed_address(&mut self, now: Moment, peer: Ipv6Addr, observed: SocketAddr) {
+    pub(super) fn record_observed_address(
+        &mut self,
+        now: Moment,
+        peer: Ipv6Addr,
+        observed: SocketAddr,
+    ) {
         let live = self.links.active_mut(peer);
         if live.is_some_and(|live| live.observed.replace(observed) != Some(observed)) {
             self.outputs.push_back(MeshOutput::ObservedAddress(observed));

@@ -170,7 +170,7 @@ impl PathMtu {
                 return None;
             }
             if pending.tries < PROBE_ATTEMPTS {
-                pending.tries = pending.tries + 1;
+                pending.tries += 1;
                 pending.sent_at = now;
                 self.pending = Some(pending);
                 return Some(self.probe(pending));

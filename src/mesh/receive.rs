@@ -266,7 +266,13 @@ impl Mesh {
     }
 
     /// Brings the link to `peer` up, or refreshes it, after a session has proved to work in both directions.
-    fn on_session_established(&mut self, now: Moment, peer: Ipv6Addr, source: Endpoint, restarted: bool) {
+    fn on_session_established(
+        &mut self,
+        now: Moment,
+        peer: Ipv6Addr,
+        source: Endpoint,
+        restarted: bool,
+    ) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let boot = link.sessions.boot;
         match &mut link.live {

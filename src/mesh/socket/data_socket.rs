@@ -97,7 +97,8 @@ impl DataSocket {
     }
 
     /// Sends datagrams of `segment` bytes each, at most [`SEND_BYTES_MAX`] in total; the last can be shorter.
-    /// Blocks briefly if the kernel's buffer is full. Returns how many bytes the kernel accepted.
+    /// Blocks briefly if the kernel's buffer is full. Returns the number of bytes handled, including datagrams that
+    /// the kernel rejected, or 0 if the socket does not support the destination's address family.
     pub fn send(&mut self, destination: Endpoint, contents: &[u8], segment: usize) -> usize {
         let Some(destination) = endpoint_for(self.family, destination) else { return 0 };
         let segment = segment.max(1);

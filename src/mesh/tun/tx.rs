@@ -124,7 +124,9 @@ impl<C: PacketTransport> TxPath<C> {
 
     fn handle(&mut self, bytes: &mut [u8]) {
         let Some((header, packet)) = VirtioHeader::read(bytes) else { return };
-        let Some((source, destination)) = self.shared.ipv4.borrow().mesh_addresses(packet) else { return };
+        let Some((source, destination)) = self.shared.ipv4.borrow().mesh_addresses(packet) else {
+            return;
+        };
         // Ignore the kernel's own multicast and packets with another source address.
         if source != self.shared.own || destination.is_multicast() {
             return;

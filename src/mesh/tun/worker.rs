@@ -432,7 +432,11 @@ impl<C: PacketTransport> Workers<C> {
     }
 
     /// Runs the receive path once, and then the send path unless the second thread has taken it over.
-    fn poll_once(&self, rx: &mut RxPath<C>, is_secondary_sending: bool) -> io::Result<[PollResult; 2]> {
+    fn poll_once(
+        &self,
+        rx: &mut RxPath<C>,
+        is_secondary_sending: bool,
+    ) -> io::Result<[PollResult; 2]> {
         let received = rx.poll_once()?;
         let sent = if is_secondary_sending { PollResult::Idle } else { self.tx().poll_once()? };
         Ok([received, sent])
