@@ -17,27 +17,32 @@ use serde_json::json;
 use crate::fields::{Field, section};
 
 impl Field<RecordedRuns> {
+    /// Returns the field for the run that `coordinator` has recorded.
     pub fn of_coordinator(&self, coordinator: NodeId) -> Field<RecordedRun> {
         self.child(&coordinator.to_string())
     }
 }
 
 impl Field<HostPathRecord> {
-    /// Like [`Self::set`], but also writes default values. Concurrent writes of an object are merged key by key.
+    /// Returns the change that sets this record, including the keys that have default values.
+    ///
+    /// Concurrent writes of an object are merged key by key, so a key that [`Self::set`] omits could keep another
+    /// member's value.
     pub fn set_all(&self, state: &HostPathRecord) -> FieldChange {
         self.set_json(json!({"lacking": state.lacking, "is_new": state.is_new}))
     }
 }
 
-/// Returns the whole record of an app.
+/// Returns the field that contains the whole record of `app`.
 pub(crate) fn record_of(app: &str) -> Field<AppRecord> {
     section::<AppRecords>(APPS).child(app)
 }
 
-/// Defines a method for each field. The compiler checks its name and type against that part of the record.
+/// Defines a method that returns the [`Field`] for each listed name. The compiler checks each name and type against
+/// the struct `$part`.
 macro_rules! fields {
     ($part:ty { $($name:ident: $type:ty,)* }) => {$(
-        #[doc = concat!("The path of [`", stringify!($part), "::", stringify!($name), "`].")]
+        #[doc = concat!("Returns the document field that stores [`", stringify!($part), "::", stringify!($name), "`].")]
         pub fn $name(self) -> Field<$type> {
             const _: fn($part) -> Option<$type> = |part| part.$name.into();
             record_of(self.0).child(stringify!($name))
@@ -45,7 +50,7 @@ macro_rules! fields {
     )*};
 }
 
-/// What users want of the app with this name.
+/// The document fields that record what users want of the named app, such as its revision and number of replicas.
 #[derive(Debug, Clone, Copy)]
 pub struct IntentFields<'a>(pub &'a str);
 
@@ -67,7 +72,7 @@ impl IntentFields<'_> {
     });
 }
 
-/// What has happened to the deploys and tasks of the app with this name.
+/// The document fields that record what has happened to the deploys and tasks of the named app.
 #[derive(Debug, Clone, Copy)]
 pub struct ObservedFields<'a>(pub &'a str);
 
@@ -86,7 +91,9 @@ impl ObservedFields<'_> {
     });
 }
 
-/// Which members have or protect the data of the app with this name. [`crate::volume_history`] changes the owners.
+/// The document fields that record which members store or protect the data of the named app.
+///
+/// To change the owner of a volume, use [`crate::volume_history`].
 #[derive(Debug, Clone, Copy)]
 pub struct OwnershipFields<'a>(pub &'a str);
 

@@ -1,4 +1,4 @@
-//! Apps with their services, volumes and certificates, as the agent's API shows them.
+//! The API's types for apps and their services, tasks, logs, volumes and certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,41 +20,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::one_off::CommandOptions;
 
-/// The host in [`ServiceReport::published`] if a port is open on all addresses of the members.
+/// The host that [`ServiceReport::published`] shows for a port that is open on all addresses of the members.
 pub const ANY_ADDRESS: &str = "0.0.0.0";
 
-/// `GET /v1/apps`: one app.
+/// The status of one app, as `GET /v1/apps` returns it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AppStatus {
-    /// Its name.
+    /// The app's name.
     pub app: String,
-    /// The members that run its tasks.
+    /// The members that run the app's tasks.
     pub nodes: Vec<Name>,
-    /// The attempt that somebody wanted last: a revision, or `REVISION.N` when it is tried again.
+    /// The most recently requested deploy attempt: a revision, or `REVISION.N` if that revision is being retried.
     pub desired: Attempt,
-    /// Who wanted it, as `USER@COMPUTER`.
+    /// The user who requested the desired attempt, as `USER@HOST`.
     pub by: Option<String>,
-    /// Whether it is ready.
+    /// The progress of the latest deploy, and the app's overall health.
     pub state: AppState,
-    /// True if nothing goes on: what is not ready cannot become so now. See
+    /// True if no work is in progress, so that waiting will not make more tasks ready. See
     /// [`raptor_planner::services::ServicePlan::is_settled`].
     #[serde(default)]
     pub is_settled: bool,
-    /// Why it is not.
+    /// Why the app is not ready, if an error is known.
     pub error: Option<String>,
-    /// The service because of which the desired attempt has failed.
+    /// The service that caused the desired attempt to fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_service: Option<String>,
-    /// The last lines of the task because of which the last attempt failed.
+    /// The last log lines of the task that caused the last attempt to fail.
     pub log: Vec<String>,
-    /// The revision that runs, or that is on its way.
+    /// The revision that is running or being rolled out.
     pub revision: Revision,
-    /// Its services.
+    /// The status of each of the app's services.
     pub services: Vec<ServiceReport>,
-    /// Its volumes that are copied.
+    /// The replication status of those volumes that are copied to other members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<CopyStatus>,
-    /// Those that its services do not show. [`crate::problems`] makes the whole list.
+    /// The app's problems that cannot be derived from `services`. [`crate::problems`] builds the complete list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
 }
@@ -65,9 +65,10 @@ impl AppStatus {
         self.state != AppState::Unreachable
     }
 
-    /// Returns the service because of which the last deploy has failed.
+    /// Returns the service that caused the last deploy to fail, if one is known.
     pub fn blamed_service(&self) -> Option<&ServiceReport> {
-        // The error is then about the coordinator.
+        // Without a response from the coordinator, the app's error is about the coordinator and not about a
+        // service.
         if !self.has_known_tasks() {
             return None;
         }
@@ -75,37 +76,37 @@ impl AppStatus {
     }
 }
 
-/// How far an app is.
+/// The progress of an app's latest deploy, and the app's overall health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AppState {
-    /// The desired revision is on its way.
+    /// The desired revision is being rolled out.
     Deploying,
     /// All tasks of the desired revision are ready.
     Ready,
-    /// All tasks were ready, and some are not.
+    /// The desired revision became ready, but some of its tasks are no longer ready.
     Degraded,
-    /// The desired revision did not become ready; the last good one is on its way back.
+    /// The desired revision did not become ready, and the last good revision is being restored.
     RollingBack,
-    /// The desired revision did not become ready; the last good one runs.
+    /// The desired revision did not become ready, and the last good revision runs again.
     RolledBack,
     /// The first revision did not become ready.
     Failed,
     /// The state is unknown, because the coordinator does not respond or is waiting for another member.
     Unreachable,
-    /// It was removed, and its last tasks are ending.
+    /// The app has been removed, and its last tasks are stopping.
     Removing,
 }
 
-/// `GET /v1/apps/reports`: what the coordinator knows about the apps.
+/// The coordinator's reports on all apps, as `GET /v1/apps/reports` returns them.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct AppReports {
-    /// The results of the last round that was able to plan.
+    /// The report of each app by name, from the last round in which the coordinator was able to plan.
     pub by_app: BTreeMap<String, AppReport>,
     /// True if the coordinator has been waiting for a member for some seconds. `by_app` is from before that wait.
     pub is_outdated: bool,
-    /// While the coordinator waits, this lists the members that send no report or take no orders. The status of every
-    /// app includes these problems.
+    /// One problem for each member that the coordinator is waiting for, because that member sends no report or
+    /// accepts no orders. The status of every app includes these problems.
     pub wait_problems: Vec<Problem>,
 }
 
@@ -113,31 +114,32 @@ pub struct AppReports {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppReport {
-    /// The revision to which its plan leads.
+    /// The revision that the coordinator's plan is rolling out or keeping running.
     pub revision: Revision,
-    /// The attempt that the coordinator knows.
+    /// The desired deploy attempt according to the coordinator's copy of the document.
     pub attempt: Attempt,
-    /// True if all tasks of the revision are ready and no other one takes requests.
+    /// True if all tasks of `revision` are ready, and no other task receives requests.
     pub is_complete: bool,
-    /// See [`raptor_planner::services::ServicePlan::is_settled`].
+    /// True if no work is in progress. See [`raptor_planner::services::ServicePlan::is_settled`].
     pub is_settled: bool,
-    /// The services.
+    /// The status of each of the app's services.
     pub services: Vec<ServiceReport>,
-    /// The last lines of the task because of which the last attempt failed.
+    /// The last log lines of the task that caused the last attempt to fail.
     pub log: Vec<String>,
+    /// The replication status of those volumes that are copied to other members.
     pub volumes: Vec<CopyStatus>,
-    /// See [`AppStatus::problems`].
+    /// The app's problems that cannot be derived from `services`.
     pub problems: Vec<Problem>,
 }
 
-/// `POST /v1/apps/{app}/plan`: what would happen if this revision were deployed.
+/// Asks which steps a deploy of a revision would take, without changing anything (`POST /v1/apps/{app}/plan`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRequest {
-    /// The app.
+    /// The name of the app to deploy.
     pub app: String,
-    /// The name of the revision.
+    /// The revision to deploy.
     pub revision: Revision,
-    /// Its canonical JSON.
+    /// The revision's specification, as canonical JSON.
     pub json: String,
     /// The jobs that the deploy would run.
     #[serde(default)]
@@ -145,79 +147,83 @@ pub struct PlanRequest {
     /// What the deploy would record about the app's data.
     #[serde(default)]
     pub data: DataPlan,
-    /// The member that the deploy would record as the app's.
+    /// The member that the deploy would choose to run the app. See [`raptor_model::AppIntent::node`].
     pub node: Option<NodeId>,
 }
 
-/// `POST /v1/apps/{app}/command`: how to run a program in a task.
+/// Asks for the command line that runs a command inside an existing task (`POST /v1/apps/{app}/command`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRequest {
-    /// The app.
+    /// The name of the app that the task belongs to.
     pub app: String,
-    /// A service, whose first ready task is chosen, or the id of a task.
+    /// A task id, or the name of a service, which selects that service's first ready task.
     pub target: String,
-    /// The program and its arguments.
+    /// The command to run inside the task, with its arguments.
     pub argv: Vec<String>,
-    /// Whether it gets a terminal.
+    /// Whether the command gets a pseudo-terminal.
     pub has_terminal: bool,
-    /// Its user, folder and variables.
+    /// Overrides for the command's user, working directory and environment variables.
     #[serde(default)]
     pub options: CommandOptions,
 }
 
-/// The answer to a [`CommandRequest`].
+/// The response to a [`CommandRequest`]: a command line, and the member on which to run it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskCommand {
-    /// The member on which it must run.
+    /// The member on which the caller must run `argv`.
     pub node: NodeId,
-    /// The command.
+    /// The command line that runs the requested command inside the task.
     pub argv: Vec<String>,
 }
 
-/// One service.
+/// The status of one service of an app.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServiceReport {
-    /// Its name.
+    /// The service's name within its app.
     pub service: String,
-    /// `None` while the coordinator does not respond. In JSON, `ready` and `replicas` are then `null`.
+    /// The numbers of ready and desired tasks, or `None` while the coordinator does not respond. In JSON, `ready`
+    /// and `replicas` are then `null`.
     #[serde(flatten, with = "nullable_counts")]
     pub counts: Option<TaskCounts>,
-    /// Whether it may move.
+    /// Whether the service is stateless, stateful or exclusive.
     pub kind: ServiceKind,
-    /// Where the gateways publish it: a URL or `ADDRESS:PORT/PROTOCOL`.
+    /// Where the gateways publish the service. Each entry is a URL or `ADDRESS:PORT/PROTOCOL`.
     pub published: Vec<String>,
-    /// On which members and addresses its ports are open.
+    /// The members and addresses on which the service's ports are open.
     #[serde(default)]
     pub open: Vec<OpenPorts>,
-    /// With `balance: hash`: what chooses the task of a request, such as `path`.
+    /// The part of a request that selects its task, such as `path`. `None` unless the service has `balance: hash`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash_key: Option<String>,
     /// The ports that some or all members could not open.
     #[serde(default)]
     pub unpublished: Vec<UnpublishedPort>,
-    /// One problem for each member that has or must have its containers, and whose Docker engine does not answer.
+    /// One problem for each member that runs or should run the service's containers, and whose Docker engine does
+    /// not respond.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub engine_problems: BTreeSet<Problem>,
-    /// The unreachable members on which it was last seen. Their tasks are not listed, and may still run.
+    /// The unreachable members on which the service was last seen. Their tasks are not listed, and may still be
+    /// running.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable_nodes: BTreeSet<Name>,
-    /// The services and volumes without which it cannot start.
+    /// The services and volumes that this service needs in order to start.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub depends_on: BTreeSet<Subject>,
-    /// What is wrong, or what it waits for.
+    /// What is wrong with the service, or what it is waiting for. Empty if there is nothing to report.
     pub note: String,
-    /// None for a server. A job counts as ready unless it is about to run, runs or has failed.
+    /// The last run if the service is a job, or `None` for a long-running service. A job counts as ready unless it
+    /// is about to run, is running or has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobReport>,
-    /// True if one member has several of its replicas that another could take.
+    /// True if one member runs several replicas of the service although another member could take some.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_uneven: bool,
-    /// Its tasks.
+    /// The service's tasks on the reachable members.
     pub tasks: Vec<TaskReport>,
 }
 
 impl ServiceReport {
-    /// Returns the number of wanted tasks, if it is known.
+    /// Returns the desired number of tasks, or `None` if the coordinator has not responded.
     pub fn replicas(&self) -> Option<u32> {
         self.counts.map(|counts| counts.replicas)
     }
@@ -243,11 +249,13 @@ impl ServiceReport {
 /// How many tasks of a service are ready, and how many it must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TaskCounts {
+    /// The number of ready tasks, without those that are being replaced.
     pub ready: u32,
+    /// The desired number of tasks.
     pub replicas: u32,
 }
 
-/// Writes `Option<TaskCounts>` as two keys that are both numbers or both `null`.
+/// Serialises `Option<TaskCounts>` as two keys that are either both numbers or both `null`.
 mod nullable_counts {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -277,20 +285,21 @@ mod nullable_counts {
     }
 }
 
-/// The last run of a job.
+/// The schedule of a job, and the state of its last run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent JSON keys")]
 pub struct JobReport {
-    /// None if it has never run. `unknown` also while the member that runs it does not answer.
+    /// The state of the last run, or `None` if the job has never run. The state is `unknown` while the member that
+    /// runs the job is unreachable.
     pub state: Option<JobState>,
-    /// When that run was asked for.
+    /// When the last run was requested.
     pub at: Option<Timestamp>,
-    /// Its five fields of cron, if the clock starts it.
+    /// The job's five-field cron expression, or `None` if the job has no schedule.
     pub schedule: Option<String>,
-    /// True if it could not begin at its last scheduled time.
+    /// True if the job could not start at its last scheduled time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missed: bool,
-    /// True if `raptor service stop` has paused its schedule.
+    /// True if `raptor service stop` has paused the job's schedule.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
     /// True if the job is running now, and either its previous run or the current run of another replica has failed.
@@ -305,16 +314,16 @@ pub struct JobReport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServiceKind {
-    /// It writes to no volume or folder.
+    /// A stateless service, which writes to no volume or directory and can run on any member.
     Free,
-    /// Its data is on its member.
+    /// A stateful service, which is tied to the member that has its data.
     Pinned,
-    /// There must never be two.
+    /// An exclusive service, of which two tasks must never run at the same time.
     Single,
 }
 
 impl ServiceKind {
-    /// The kind of a service.
+    /// Classifies `service` by its specification.
     pub fn of(service: &ServiceSpec) -> Self {
         if service.exclusive {
             Self::Single
@@ -325,7 +334,7 @@ impl ServiceKind {
         }
     }
 
-    /// Its name for people.
+    /// Returns the word that users see for this kind.
     pub fn name(self) -> &'static str {
         match self {
             Self::Free => "stateless",
@@ -335,83 +344,85 @@ impl ServiceKind {
     }
 }
 
-/// One task.
+/// The status of one task, as users see it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct TaskReport {
-    /// Its id.
+    /// The task's id, which includes its app, service and slot.
     pub id: TaskId,
-    /// Its member.
+    /// The name of the member that runs the task, if it is known.
     pub node: Option<Name>,
-    /// Its state.
+    /// The task's readiness and lifecycle state.
     pub state: ReportedState,
     /// True for a container, false for a process.
     pub is_container: bool,
-    /// The app's revision with which it was started.
+    /// The app's revision for which the task was started.
     pub revision: Revision,
-    /// How often its program was started again.
+    /// How many times the task's process has been restarted.
     pub restarts: u32,
-    /// When its program started.
+    /// When the task's process started, if it has started.
     pub started_at: Option<Timestamp>,
-    /// Why it is not ready.
+    /// Why the task is not ready. Empty if there is nothing to report.
     pub problem: String,
-    /// The changes of the person's files that its start has left out, and why.
+    /// Messages about changes to the user's files that were not applied when the task started, with the reasons.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
-    /// What has gone wrong lately, also while it is ready: its restarts with the last reason, or its stop.
+    /// What has recently gone wrong, even if the task is ready: its restarts with the last reason, or a failure to
+    /// stop it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
-    /// How bad that is; none if it is long ago.
+    /// The severity of what `note` describes, or `None` if it happened long ago.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
-    /// True if several attempts to stop it have failed.
+    /// True if several attempts to stop the task have failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unstoppable: bool,
-    /// True if the kernel has recently killed its program for lack of memory.
+    /// True if the kernel has recently killed the task's process for lack of memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_out_of_memory: bool,
-    /// True during its first start, until the `start_period` of its health check is over. The coordinator sets this.
+    /// True during the task's first start, until the `start_period` of its health check is over. The coordinator
+    /// sets this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_in_start_period: bool,
 }
 
-/// Why some members do not publish a port.
+/// A port that some or all members could not publish, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnpublishedPort {
-    /// The cause, with the members if it is not all.
+    /// The cause as a sentence for users. It names the affected members, unless all members are affected.
     pub message: String,
-    /// What their gateways have reported.
+    /// The error that the members' gateways have reported.
     pub cause: ListenerError,
-    /// The members whose gateways have reported it.
+    /// The members whose gateways have reported the error.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<Name>,
-    /// True while a task of an earlier revision that may have the port is ending.
+    /// True while a task of an earlier revision, which may still be using the port, is stopping.
     #[serde(default)]
     pub awaits_old_task: bool,
 }
 
-/// The [`TaskState`] and [`Traffic`] of a task in one word, for people.
+/// A one-word summary of a task's [`TaskState`] and [`Traffic`], for users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReportedState {
-    /// It has not been ready yet.
+    /// The task has not been ready yet.
     Starting,
-    /// It takes requests.
+    /// The task accepts requests.
     Ready,
-    /// It was ready, and is not any more.
+    /// The task was ready, but is no longer.
     Unhealthy,
-    /// It gets no new requests.
+    /// The task receives no new requests.
     Draining,
-    /// It was ordered to stop.
+    /// The task has been ordered to stop.
     Stopping,
-    /// Its program has ended and is not started again.
+    /// The task's process has exited and will not be restarted.
     Ended,
-    /// Its engine or its member does not answer.
+    /// The task's member or Docker engine does not respond.
     Unknown,
 }
 
 impl ReportedState {
-    /// The word for a task in this state.
+    /// Summarises the lifecycle state of a task and whether it receives requests.
     pub fn of(state: TaskState, traffic: Traffic) -> Self {
         match (state, traffic) {
             (TaskState::Stopping, _) => Self::Stopping,
@@ -425,7 +436,7 @@ impl ReportedState {
         }
     }
 
-    /// Its name in the output.
+    /// Returns the word that users see for this state.
     pub fn name(self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -439,81 +450,87 @@ impl ReportedState {
     }
 }
 
-/// A published port that the member's module `firewall` keeps closed.
+/// A published port that is blocked by the `firewall` module of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedPort {
-    /// `APP/SERVICE`.
+    /// The service that publishes the port, as `APP/SERVICE`.
     pub service: String,
+    /// The number of the published port.
     pub port: u16,
+    /// The transport protocol of the published port.
     pub protocol: PortProtocol,
 }
 
-/// `GET /v1/apps/member?after=VERSION`: what a member runs. The answer comes when there is something newer
-/// than VERSION, or after some seconds. `POST /v1/apps/member` performs [`TaskAction`]s, and answers with the
-/// same.
+/// A member's report to the coordinator about its tasks, runtimes and gateway.
+///
+/// `GET /v1/apps/member?after=VERSION` returns the report as soon as it differs from `VERSION`, or after some
+/// seconds. `POST /v1/apps/member` performs [`TaskAction`]s and then returns the report.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct MemberReport {
-    /// A random number that is new at each start of the agent.
+    /// A random number that identifies this run of the agent.
     pub instance: u32,
-    /// Grows with each change. Versions of different instances cannot be compared.
+    /// A counter that increases with each change of the report. Versions of different instances cannot be compared.
     pub version: u64,
-    /// Whether it has a Docker engine that answers.
+    /// Whether the member has a Docker engine that responds.
     pub has_docker: bool,
-    /// Its runtime plug-ins.
+    /// The names of the member's runtime plug-ins.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub plugins: BTreeSet<Name>,
-    /// Why its engine does not list its containers. Plans go by their last known state.
+    /// Why the Docker engine does not list its containers. The coordinator then plans with their last known state.
     pub docker_problem: Option<RuntimeProblem>,
     /// Why the member cannot list its process tasks. The report then has their last known state.
     pub process_problem: Option<RuntimeProblem>,
-    /// Why its gateway has not answered, or not taken its listeners, for a long time.
+    /// Why the member's gateway has not responded, or has not accepted its listeners, for a long time.
     pub gateway_problem: Option<String>,
-    /// Its gateway may not change the machine's network: tasks do not see their clients' addresses.
+    /// True if the gateway may not change the machine's network configuration. Tasks then do not see the addresses
+    /// of their clients.
     #[serde(default)]
     pub is_unprivileged: bool,
-    /// Its gateway reads the internet as root.
+    /// True if the gateway handles traffic from the internet while running as root.
     #[serde(default)]
     pub is_gateway_root: bool,
-    /// Why its containers are not kept from a cloud's metadata service.
+    /// Why the member cannot block its containers' access to the cloud's metadata service.
     #[serde(default)]
     pub metadata_problem: Option<String>,
+    /// The published ports that the member's firewall blocks.
     #[serde(default)]
     pub blocked_ports: Vec<BlockedPort>,
-    /// Its architecture, as Docker names it.
+    /// The member's CPU architecture as Docker names it, such as `amd64`.
     pub architecture: String,
-    /// Its memory; 0 if unknown.
+    /// The member's total memory, or 0 if that is unknown.
     pub memory_bytes: u64,
-    /// Its tasks.
+    /// The tasks on this member.
     pub tasks: Vec<MemberTask>,
-    /// What it downloads, or has recently downloaded, for tasks that have not been started yet.
+    /// The current and recent downloads for tasks that have not been started yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub fetches: Vec<FetchReport>,
-    /// The ports that it publishes.
+    /// The ports that the member's gateway publishes.
     pub listeners: Vec<ListenerReport>,
-    /// The addresses by which it has decided who reaches them.
+    /// The member's network addresses, from which it has decided who can reach its published ports.
     pub network: MemberNetwork,
+    /// The state of the volume snapshots that this member takes or stores.
     pub copies: CopyReport,
-    /// The stamp of its document.
+    /// Identifies the state of the member's document at the time of the report.
     pub stamp: Stamp,
 }
 
-/// Why a runtime does not list its tasks.
+/// Why a runtime, such as Docker, cannot list its tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum RuntimeProblem {
-    /// It is silent, but has not failed.
+    /// The runtime neither responds nor returns an error.
     #[error("it hangs; restart it there")]
     Hangs,
-    /// It is missing, or has answered with this error.
+    /// The runtime is missing, or has returned this error.
     #[error("{0}")]
     #[serde(untagged)]
     Failed(Failure),
 }
 
 impl RuntimeProblem {
-    /// Describes this as the problem of the Docker engine on `member`.
+    /// Returns the cluster problem which says that the Docker engine on `member` fails in this way.
     pub fn of_engine(&self, member: &Name) -> Problem {
         let (cause, remedy) = match self {
             Self::Hangs => ("it hangs", "restart it there"),
@@ -526,170 +543,184 @@ impl RuntimeProblem {
     }
 }
 
-/// A task for the coordinator.
+/// One task in a [`MemberReport`], with the details that the coordinator needs for planning.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MemberTask {
-    /// What people see of it.
+    /// The part of the task's status that users see.
     #[serde(flatten)]
     pub report: TaskReport,
-    /// What it runs.
+    /// A hash of the task's configuration, which tells whether the task must be replaced.
     pub fingerprint: Fingerprint,
-    /// Its state.
+    /// The task's lifecycle state, in more detail than [`TaskReport::state`].
     pub condition: TaskState,
-    /// While a new task is watched, for how long the answers of its runtime have shown it ready.
+    /// How long the runtime's responses have shown the task to be ready. This is only set while a new task is being
+    /// monitored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirmed_for: Option<Duration>,
+    /// The state of the task's process, as opposed to its readiness.
     #[serde(default)]
     pub program: ProgramState,
-    /// Time since it was ordered, or since the agent started.
+    /// The time since the task was ordered, or since the agent started.
     #[serde(default)]
     pub age: Duration,
-    /// Whether it gets requests.
+    /// Whether the gateways send requests to the task.
     pub traffic: Traffic,
-    /// How often its program was started again since it last stayed ready.
+    /// How many times the task's process has been restarted since the task last stayed ready.
     pub failures: u32,
-    /// Whether it is known to listen on a port.
+    /// Whether the task is known to listen on a port.
     #[serde(default)]
     pub is_listening: bool,
-    /// Its volumes that the file does not name, by their name on the member.
+    /// The task's anonymous volumes, which the Compose file does not name. The key is a volume's name on the
+    /// member.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
 }
 
-/// Names the future task for which a member downloads the image and the files. The fields mean the same as in
-/// [`TaskAction::Start`].
+/// An order to download the image and the files of a task that will be started later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchOrder {
+    /// The name of the task's app.
     pub app: String,
+    /// The name of the task's service.
     pub service: String,
+    /// The task's replica number within the service.
     pub slot: u32,
+    /// The revision that specifies the task.
     pub revision: Revision,
+    /// The hash of the configuration that the coordinator expects the task to have.
     pub fingerprint: Fingerprint,
 }
 
-/// How far a member is with a [`FetchOrder`].
+/// A member's progress on a [`FetchOrder`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchReport {
+    /// The order that started the download.
     pub order: FetchOrder,
+    /// How far the download has got.
     pub state: FetchState,
     /// Whether the task would get volumes that the Compose file does not name. This is false until the fetch is done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unnamed_volumes: bool,
 }
 
-/// What the coordinator tells a member to do.
+/// An order from the coordinator to a member about one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum TaskAction {
     /// Downloads what a task needs, without starting the task. Does nothing if the slot already has a fetch.
     Fetch(FetchOrder),
-    /// Starts a task. Does nothing if the slot has one with this fingerprint.
+    /// Starts a task. Does nothing if the slot already has a task with this fingerprint.
     Start {
-        /// The app.
+        /// The name of the task's app.
         app: String,
-        /// The service.
+        /// The name of the task's service.
         service: String,
-        /// Its number within the service.
+        /// The task's replica number within the service.
         slot: u32,
-        /// The highest serial of the slot on any member.
+        /// The highest serial number that a task in this slot has had on any member.
         last_serial: u64,
-        /// The revision that describes it.
+        /// The revision that specifies the task.
         revision: Revision,
-        /// What the coordinator expects it to run. A member that has another secret or revision waits for the
-        /// document.
+        /// The hash of the configuration that the coordinator expects the task to have. A member that computes
+        /// another hash has a different secret or revision, and waits for the document to catch up.
         fingerprint: Fingerprint,
     },
-    /// Starts the program of a task that its engine has left stopped.
+    /// Starts the process of a task that the Docker engine has left stopped.
     Resume {
-        /// The task.
+        /// The task to resume.
         task: TaskId,
     },
-    /// Sends no new requests to a task.
+    /// Stops sending new requests to a task.
     Drain {
-        /// The task.
+        /// The task to drain.
         task: TaskId,
     },
-    /// Ends a task and removes it.
+    /// Stops a task and removes it.
     Stop {
-        /// The task.
+        /// The task to stop.
         task: TaskId,
     },
-    /// Keeps the task's program from beginning, or does nothing if it may have begun. A cancelled task is
-    /// reported until [`Self::Stop`] arrives, so that the coordinator cannot miss the outcome.
+    /// Prevents a task's process from starting, or does nothing if the process may have started.
+    ///
+    /// A cancelled task is reported until [`Self::Stop`] arrives, so that the coordinator cannot miss the outcome.
     Cancel {
-        /// The task.
+        /// The task to cancel.
         task: TaskId,
     },
 }
 
-/// `GET /v1/apps/{app}/logs`: which lines.
+/// Requests the log lines of an app's tasks (`GET /v1/apps/{app}/logs`).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogsRequest {
-    /// The app.
+    /// The name of the app whose logs to read.
     pub app: String,
-    /// Only this service.
+    /// Limits the response to the tasks of this service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// Only the last lines of each task.
+    /// Limits the response to this many of the latest lines of each task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tail: Option<usize>,
-    /// Only lines of the last so many milliseconds.
+    /// Limits the response to lines that are at most this many milliseconds old.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
     /// Whether to wait for new lines and new tasks.
     pub follow: bool,
-    /// Instead, the last lines of tasks that were replaced, moved or removed.
+    /// Whether to return the last lines of tasks that were replaced, moved or removed, instead of the current
+    /// tasks' lines.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub previous: bool,
-    /// Instead, the HTTP requests that the gateways got. Their `task` has the slot and the serial 0.
+    /// Whether to return the gateways' HTTP access log instead of the tasks' output. The slot and serial number in
+    /// [`LogRecord::task`] are then 0.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub access: bool,
 }
 
-/// One line of the answer.
+/// One log line in the response to a [`LogsRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogRecord {
-    /// The task that wrote it.
+    /// The task that wrote the line.
     pub task: TaskId,
-    /// When.
+    /// When the line was written.
     pub at: Timestamp,
-    /// Where to.
+    /// The output stream to which the line was written.
     pub stream: LogStream,
-    /// The line.
+    /// The content of the line.
     pub text: String,
 }
 
-/// `GET /v1/volumes`: data that outlives tasks.
+/// One volume on one member, as `GET /v1/volumes` lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeReport {
-    /// Its name; empty in a row that only says why a member's volumes are unknown.
+    /// The volume's name. It is empty in a placeholder row, which only says why a member's volumes are unknown.
     pub name: String,
-    /// Who keeps it.
+    /// Whether Docker or raptor manages the volume.
     pub driver: VolumeDriver,
-    /// The member that has it.
+    /// The member that has the volume.
     pub node: Option<Name>,
-    /// The folder with its data on that member.
+    /// The directory that contains the volume's data on that member.
     pub path: String,
-    /// The apps whose services use it.
+    /// The apps whose services use the volume.
     pub apps: Vec<String>,
-    /// The size of its files; none if the agent cannot read them.
+    /// The total size of the volume's files, or `None` if the agent cannot read them.
     #[serde(default)]
     pub size_bytes: Option<u64>,
-    /// Why nothing more is known about it: it is missing, or its member or engine does not answer.
+    /// Why no details are known: the volume is missing, or its member or Docker engine does not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// True if an app expects it on a member that does not have it.
+    /// True if an app expects the volume on a member that does not have it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missing: bool,
     /// True if the volume exists, but has replaced the volume that apps have used, or has lost a written path.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_data: bool,
-    /// True if it is known to contain only directories. In a row without a name, true if the member has
-    /// never created a Docker volume on request, so that the document knows all of its volumes.
+    /// True if the volume is known to contain only directories.
+    ///
+    /// In a placeholder row, true if the member has never created a Docker volume on request, so that the document
+    /// knows all of that member's volumes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_empty: bool,
-    /// Identifies its Docker engine. Members on one computer may share it.
+    /// The id of the Docker engine that has the volume. Members on the same host may share an engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<String>,
 }
@@ -714,7 +745,7 @@ impl VolumeReport {
         listing
     }
 
-    /// A volume of which only the name is known.
+    /// Creates a report that has only a name and a driver.
     pub fn named(name: &str, driver: VolumeDriver) -> Self {
         Self {
             name: name.to_owned(),
@@ -732,63 +763,65 @@ impl VolumeReport {
     }
 }
 
-/// Who keeps a volume.
+/// The component that manages a volume's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeDriver {
-    /// The Docker engine, for containers.
+    /// The Docker engine, which manages the volumes of containers.
     Docker,
-    /// raptor, for processes.
+    /// raptor itself, which keeps the volume of a process task in a plain directory.
     Folder,
 }
 
 impl VolumeDriver {
-    /// The driver of an app's volume.
+    /// Returns the driver that manages `volume`.
     pub fn of(volume: &AppVolume) -> Self {
         if volume.is_container { Self::Docker } else { Self::Folder }
     }
 }
 
-/// `POST /v1/volumes` and `DELETE /v1/volumes`: one volume.
+/// Identifies the volume to create or remove (`POST /v1/volumes` and `DELETE /v1/volumes`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRequest {
-    /// Its name.
+    /// The volume's name.
     pub name: String,
-    /// Who keeps it.
+    /// Whether Docker or raptor manages the volume.
     pub driver: VolumeDriver,
-    /// The member; none: the one that is asked.
+    /// The volume's member. `None` means the member that receives the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Name>,
 }
 
-/// `GET /v1/certificates`: the certificate of a host that is published as `https`.
+/// The TLS certificate of a host name that is published as `https`, as `GET /v1/certificates` lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateStatus {
-    /// The host.
+    /// The host name that the certificate covers.
     pub host: String,
-    /// Who issued the certificate, or who was asked for it.
+    /// The authority that issued the certificate, or from which it has been requested.
     pub issuer: String,
-    /// When it ends; none if there is no certificate.
+    /// When the certificate expires, or `None` if none has been issued.
     pub expires_at: Option<Timestamp>,
-    /// When the next one is ordered.
+    /// When the next certificate will be ordered.
     pub renews_at: Option<Timestamp>,
-    /// Why there is no new one.
+    /// Why a new certificate could not be obtained.
     pub error: Option<String>,
 }
 
 impl CertificateStatus {
-    /// The issuer of a certificate that comes from the Compose file.
+    /// The value of `issuer` for a certificate that the user supplies in the Compose file.
     pub const OWN: &str = "own";
 
-    /// What visitors notice, or will notice; none if all is well.
+    /// Describes the certificate problem that visitors see or will see. Returns `None` if there is no problem.
     pub fn problem(&self) -> Option<String> {
         let Self { host, expires_at, error, .. } = self;
         match (expires_at, error) {
             (None, None) => Some(format!("{host}: self-signed until its certificate is issued")),
-            (None, Some(why)) => Some(format!("{host} has only a self-signed certificate: {why}")),
+            (None, Some(error)) => {
+                Some(format!("{host} has only a self-signed certificate: {error}"))
+            }
             (Some(_), None) => None,
-            (Some(end), Some(why)) => {
-                Some(format!("the certificate of {host} ends at {end} and is not renewed: {why}"))
+            (Some(end), Some(error)) => {
+                Some(format!("the certificate of {host} ends at {end} and is not renewed: {error}"))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The requests about bans, and their answers.
+//! The requests that list, add, remove and replicate bans of IP addresses, and their responses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,108 +7,157 @@ use raptor_model::{Reason, Timestamp};
 use raptor_store::bans::BanEntry;
 use serde::{Deserialize, Serialize};
 
-/// All bans that have not ended.
+/// Requests all bans that are still in effect.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListBans;
 
+/// Bans IP addresses on all members.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AddBans {
+    /// The addresses to ban.
     pub addresses: Vec<IpAddr>,
+    /// How long the bans last, in milliseconds.
     pub ttl_ms: u64,
+    /// Why the addresses are banned, as free text.
     pub reason: String,
-    /// `USER@COMPUTER`.
+    /// The user who adds the bans, as `USER@HOST`.
     pub operator: String,
-    /// The program that asks, if no person does. It gets its answer before the bans are enforced and stored.
+    /// The name of the tool that adds the bans, or `None` if a user adds them. A tool gets its response before the
+    /// bans are enforced and stored.
     pub source: Option<String>,
-    /// From where the operator has logged in to the computer that sends this request.
+    /// The address from which the operator has logged in to the host that sends this request.
     pub login: Option<IpAddr>,
+    /// Whether to only report what would change.
     pub dry_run: bool,
 }
 
+/// Lifts the bans of IP addresses on all members.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RemoveBans {
+    /// The addresses whose bans to lift.
     pub addresses: Vec<IpAddr>,
-    /// Only the bans that this program added on the member that is asked. It is no error if there are none.
+    /// Limits the request to the bans that this tool has added on the receiving member. It is not an error if there
+    /// are none.
     pub source: Option<String>,
+    /// Whether to only report what would change.
     pub dry_run: bool,
 }
 
-/// The answer to [`AddBans`] and [`RemoveBans`].
+/// The response to [`AddBans`] and [`RemoveBans`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct BanChange {
+    /// The addresses that were banned or unbanned as requested.
     pub changed: Vec<IpAddr>,
-    /// The other addresses, each with the reason.
+    /// The addresses for which the request was rejected, each with the reason.
     pub refused: BTreeMap<IpAddr, String>,
-    /// About members that do not answer or cannot enforce bans.
+    /// Warnings about members that are unreachable or cannot enforce bans.
     pub warnings: Vec<String>,
 }
 
+/// The response to [`ListBans`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct BanOverview {
+    /// The bans that have neither expired nor been lifted.
     pub bans: Vec<BanRow>,
-    /// As in [`BanChange`].
+    /// Warnings about members that are unreachable or cannot enforce bans.
     pub warnings: Vec<String>,
 }
 
+/// One banned address in a [`BanOverview`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BanRow {
+    /// The banned address.
     pub address: IpAddr,
+    /// When the ban expires, by the agent's clock.
     pub expires_at: Timestamp,
-    /// The time until then: the reader's clock may differ.
+    /// The milliseconds until the ban expires. Use this rather than `expires_at` if the clocks may differ.
     pub left_ms: u64,
+    /// The user or tool that added the ban.
     pub by: String,
+    /// The reason that was given for the ban.
     pub reason: String,
-    /// Why it is not enforced, if the address is one that is never banned.
+    /// Why the ban is not enforced, if the address is protected from bans.
     pub suspended: Option<String>,
 }
 
-/// Asks a member what it has against banning these addresses.
+/// Asks a member whether it objects to banning some addresses.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CheckBans {
+    /// The addresses that are about to be banned.
     pub addresses: Vec<IpAddr>,
 }
 
+/// The response to [`CheckBans`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BanCheck {
+    /// The addresses that the member protects from bans, each with the reason.
     pub refused: BTreeMap<IpAddr, String>,
-    /// Why the member does not enforce bans, or not as it should.
+    /// Why the member does not enforce bans, or does so only in part.
     #[serde(default)]
     pub faults: Vec<BanFault>,
 }
 
-/// What is wrong with the bans on one member. Each `cause` is the text of an error.
+/// A reason why one member cannot enforce or store bans properly.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum BanFault {
+    /// The member shares its host, and therefore does not change the host's firewall.
     #[error("not enforced: a machine that shares its computer leaves the firewall alone")]
     SharesComputer,
+    /// The agent lacks the permission to change the firewall.
     #[error("not enforced: the agent may not change the firewall")]
     Forbidden,
+    /// nftables has rejected the rules that enforce the bans.
     #[error("not enforced: nftables refuses the rules ({cause})")]
-    RulesRefused { cause: String },
-    /// The member cannot list its own networks, which it must not shut out.
+    RulesRefused {
+        /// The error message of nftables.
+        cause: String,
+    },
+    /// The member cannot list its own networks, which it must never block.
     #[error("not enforced: {cause}")]
-    NetworksUnknown { cause: String },
+    NetworksUnknown {
+        /// Why the networks could not be listed.
+        cause: String,
+    },
+    /// Lifted bans could not be removed from nftables, so they stay in effect until they expire.
     #[error("ended bans stay until they expire: nftables keeps the rules ({cause})")]
-    NotLifted { cause: String },
+    NotLifted {
+        /// The error message of nftables.
+        cause: String,
+    },
+    /// The ban list could not be written to disk.
     #[error("not on disk: {cause}")]
-    NotSaved { cause: String },
+    NotSaved {
+        /// Why the write failed.
+        cause: String,
+    },
+    /// The ban list on disk could not be loaded.
     #[error("the stored list is lost: {cause}")]
-    ListLost { cause: String },
+    ListLost {
+        /// Why the list could not be loaded.
+        cause: String,
+    },
+    /// The ban list has reached its size limit, so the oldest bans are dropped early.
     #[error("the list is full ({entries}), so the oldest end early")]
-    ListFull { entries: usize },
+    ListFull {
+        /// The number of entries in the full list.
+        entries: usize,
+    },
+    /// The member is still reading sshd's log, so it does not know all operators' addresses yet.
     #[error("sshd's log is still being read, so an operator may be shut out for a while")]
     LoginsUnread,
+    /// A fault that only a newer version of raptor knows.
     #[error("a newer version of raptor reports a problem")]
     #[serde(other)]
     Unknown,
 }
 
 impl BanFault {
+    /// Returns the reason code under which this fault appears in the cluster's list of problems.
     pub fn reason(&self) -> Reason {
         match self {
             Self::SharesComputer
@@ -124,6 +173,7 @@ impl BanFault {
         }
     }
 
+    /// Returns advice on how to fix this fault, if there is any.
     pub fn remedy(&self) -> Option<&'static str> {
         match self {
             Self::Forbidden => Some("run it as root, with NET_ADMIN"),
@@ -133,16 +183,21 @@ impl BanFault {
     }
 }
 
-/// Entries of the sender's list.
+/// Sends entries of one member's ban list to another member, which merges them into its own list.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PushBans {
-    /// The time at the sender.
+    /// The current time on the sender's clock.
     pub clock: Timestamp,
+    /// The entries to merge.
     pub entries: Vec<BanEntry>,
 }
 
-/// The digest of the sender's list. If the member has another list, it answers with those of its buckets.
+/// Asks a member whether its ban list equals the sender's.
+///
+/// The response is `None` if the lists are equal. Otherwise it has the digest of each bucket of the receiver's
+/// list.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CompareBans {
+    /// The digest of the sender's whole ban list.
     pub digest: u64,
 }

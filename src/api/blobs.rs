@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Each kind of blob has its own directory, size limit and retention.
+/// The kind of a blob. Each kind has its own directory, size limit and retention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BlobKind {
@@ -17,6 +17,7 @@ pub enum BlobKind {
 /// Downloads a blob from the member that receives this request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetBlob {
+    /// The kind of the blob, which determines where the member looks for it.
     pub kind: BlobKind,
     /// The blob's SHA-256.
     pub digest: String,
@@ -38,6 +39,7 @@ impl GetBlob {
 /// Uploads a blob, which is the request's body.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PutBlob {
+    /// The kind of the blob, which determines where the member stores it.
     pub kind: BlobKind,
     /// The SHA-256 of the uncompressed blob.
     pub digest: String,
@@ -47,7 +49,7 @@ pub struct PutBlob {
 }
 
 impl PutBlob {
-    /// Announces a body without compression.
+    /// Creates a request whose body is not compressed.
     pub fn new(kind: BlobKind, digest: String) -> Self {
         Self { kind, digest, compressed: false }
     }

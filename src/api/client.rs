@@ -25,16 +25,16 @@ use crate::{
     Request, Transport, WriteRequest,
 };
 
-/// Time limit for a program of [`ApiClient::run`].
+/// The timeout for a command that [`ApiClient::run`] runs, in milliseconds.
 const RUN_TIMEOUT_MS: u64 = 10_000;
 
-/// Pause before a watch is repeated that failed.
+/// The delay before [`ApiClient::wait_until`] retries a failed request.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A raw stream after an upgrade.
+/// The two-way byte stream that an HTTP connection becomes after a protocol upgrade.
 pub type UpgradedStream = Box<dyn Duplex>;
 
-/// A client for one agent. Cheap to clone.
+/// A client for the API of one agent. Cloning is cheap, and clones share their connections.
 #[derive(Clone)]
 pub struct ApiClient {
     transport: Arc<dyn Transport>,
@@ -47,13 +47,24 @@ impl fmt::Debug for ApiClient {
 }
 
 impl ApiClient {
-    /// A client for the agent at a unix socket. It does not connect yet.
+    /// Creates a client for the agent that listens on the Unix socket `socket`. The first request connects.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`ClientError::Unreachable`] if the socket's path is unusable, or if the HTTP client cannot be
+    /// set up.
     pub fn new(socket: &Path) -> Result<Self, ClientError> {
         Self::through(socket, (), Duration::ZERO)
     }
 
-    /// The same for the socket of a `tunnel`, which is kept as long as the client and its copies.
-    /// `tunnel_delay` is added to the timeout of each request.
+    /// Creates a client for an agent whose Unix socket is forwarded to `socket` by `tunnel`.
+    ///
+    /// The tunnel is dropped with the last clone of the client. `tunnel_delay` is added to the timeout of each
+    /// request.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`Self::new`].
     pub fn through(
         socket: &Path,
         tunnel: impl Any + Send + Sync,
@@ -62,11 +73,16 @@ impl ApiClient {
         Ok(Self::over(Arc::new(SocketTransport::new(socket, Box::new(tunnel), tunnel_delay)?)))
     }
 
+    /// Creates a client that sends its requests over `transport`.
     pub fn over(transport: Arc<dyn Transport>) -> Self {
         Self { transport }
     }
 
-    /// Sends a request whose answer is JSON.
+    /// Sends a request and parses its JSON response.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable, times out or rejects the request, or if the response cannot be parsed.
     pub async fn call<R>(&self, request: &R) -> Result<R::Answer, ClientError>
     where
         R: Request<Answer: DeserializeOwned>,
@@ -79,7 +95,11 @@ impl ApiClient {
             .map_err(|error| ClientError::Malformed { request: path, why: error.to_string() })
     }
 
-    /// Sends a request whose answer is one JSON value per line.
+    /// Sends a request whose response is a stream with one JSON value per line.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request. [`JsonLines::next`] reports later failures.
     pub async fn lines<R, T>(&self, request: &R) -> Result<JsonLines<T>, ClientError>
     where
         R: Request<Answer = JsonLines<T>>,
@@ -90,7 +110,11 @@ impl ApiClient {
         Ok(JsonLines::new(response.into_body(), name))
     }
 
-    /// Sends a request that turns its connection into a stream.
+    /// Sends a request that upgrades its connection to a two-way byte stream.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request, or if the connection breaks during the upgrade.
     pub async fn upgrade<R>(&self, request: &R) -> Result<UpgradedStream, ClientError>
     where
         R: Request<Answer = UpgradedStream>,
@@ -104,7 +128,11 @@ impl ApiClient {
         }
     }
 
-    /// Sends a request whose answer is a file.
+    /// Sends a request whose response is a file, and reads the whole file into memory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request, or if the connection breaks during the download.
     pub async fn download<R>(&self, request: &R) -> Result<Vec<u8>, ClientError>
     where
         R: Request<Answer = Bytes>,
@@ -112,7 +140,11 @@ impl ApiClient {
         Ok(self.read(RawRequest::new(request)?).await?.into())
     }
 
-    /// Sends a request whose body is a file: its bytes, or a [`crate::transport::file_body`].
+    /// Sends a request with `file` as its body. `file` is either bytes or a [`crate::transport::file_body`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the file, or if the connection breaks during the upload.
     pub async fn upload<R>(&self, request: &R, file: impl Into<Body>) -> Result<(), ClientError>
     where
         R: Request<Answer = ()>,
@@ -122,22 +154,32 @@ impl ApiClient {
         self.read(request).await.map(drop)
     }
 
-    /// Sends a request as it is, and turns an error status into the agent's error.
+    /// Sends an encoded request, and returns the response without reading its body.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the transport fails. An HTTP error status becomes [`ClientError::Refused`] with the agent's error.
     pub async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
-        let (path, upgrades) = (request.path.clone(), request.upgrade.is_some());
+        let path = request.path.clone();
+        let is_upgrade = request.upgrade.is_some();
         let response = self.transport.send(request).await?;
+
         let status = response.status();
-        let is_accepted =
-            if upgrades { status == StatusCode::SWITCHING_PROTOCOLS } else { status.is_success() };
+        let is_accepted = if is_upgrade {
+            status == StatusCode::SWITCHING_PROTOCOLS
+        } else {
+            status.is_success()
+        };
         if is_accepted {
             return Ok(response);
         }
+
         let body = response.into_body().collect().await.ok();
         let error = body.and_then(|body| serde_json::from_slice(&body.to_bytes()).ok());
         Err(ClientError::Refused(error.unwrap_or_else(|| {
             let message = format!("the agent answered {path} with status {status}");
             match status {
-                // Its own errors have a body, so it does not know the request.
+// The agent's own errors have a JSON body, so this status means that it lacks the route.
                 StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => AgentError::NotFound(
                     format!("{message}: its raptor may be older than this one; `raptor members` shows the versions"),
                 ),
@@ -146,7 +188,11 @@ impl ApiClient {
         })))
     }
 
-    /// Sends a request as it is, and reads its answer to the end.
+    /// Sends an encoded request, and reads the whole body of the response.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::send`], or if the connection breaks before the body is complete.
     pub async fn read(&self, request: RawRequest) -> Result<Bytes, ClientError> {
         let path = request.path.clone();
         let what =
@@ -158,16 +204,31 @@ impl ApiClient {
     }
 }
 
-/// Short forms of the most frequent requests, and those that take more than one call.
+/// Shortcuts for the most frequent requests, and operations that take several requests.
 impl ApiClient {
+    /// Returns the status of the agent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request.
     pub async fn status(&self) -> Result<AgentStatus, ClientError> {
         self.call(&GetStatus).await
     }
 
+    /// Returns all members of the cluster, as the agent sees them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request.
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
         self.call(&ListMembers).await
     }
 
+    /// Returns the whole document as JSON. Prefer [`Self::sections`], whose response is smaller.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request.
     pub async fn document(&self) -> Result<Value, ClientError> {
         self.call(&GetDocument::default()).await
     }
@@ -176,17 +237,25 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails if the agent does not respond, as do the three methods below.
+    /// Fails if the agent is unreachable or rejects the request.
     pub async fn sections(&self, sections: &[&str]) -> Result<Value, ClientError> {
         self.call(&GetDocument { sections: Some(sections.join(",")) }).await
     }
 
-    /// Returns the sections that [`crate::deploy::records`] reads.
+    /// Returns the sections of the document that [`crate::deploy::records`] reads.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request.
     pub async fn app_sections(&self) -> Result<Value, ClientError> {
         self.sections(&[APPS, VOLUMES]).await
     }
 
-    /// Returns the value of one field, or `None` if the value is missing or has another type.
+    /// Returns the value of one field of the document, or `None` if the value is missing or has another type.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request.
     pub async fn field<T: DeserializeOwned>(
         &self,
         field: &Field<T>,
@@ -195,30 +264,50 @@ impl ApiClient {
         Ok(field.get(&self.call(&GetDocument { sections }).await?))
     }
 
-    /// Returns the machines, without the records that cannot be read.
+    /// Returns the machine records in the document, without those that cannot be parsed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request.
     pub async fn machines(&self) -> Result<MachineRecords, ClientError> {
         Ok(fields::machines().entries(&self.sections(&[MACHINES]).await?))
     }
 
+    /// Returns the status of every app.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the request.
     pub async fn apps(&self) -> Result<Vec<AppStatus>, ClientError> {
         self.call(&ListApps).await
     }
 
-    /// Changes the document. The change is on disk when this returns.
+    /// Changes the document. The change is on the agent's disk when this returns.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the change is too large, or if the agent rejects it or does not respond. If the response is lost,
+    /// the change may still have been written.
     pub async fn write(&self, request: &WriteRequest) -> Result<(), ClientError> {
         self.call(request).await
     }
 
-    /// Evicts a member whatever data it has. The caller must have checked that data, or given it up.
+    /// Evicts a member even if it has data. The caller must have checked that data, or accepted its loss.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is unknown, or if the agent is unreachable or rejects the request.
     pub async fn force_evict(&self, node: &str) -> Result<(), ClientError> {
         self.send_eviction(Evict { node: node.to_owned(), force: true, destroys_machine: false })
             .await
     }
 
-    /// Sends the request, and repeats it if the response is lost.
+    /// Sends an eviction request, and repeats it once if the response is lost.
     ///
     /// # Errors
-    /// Fails if the member is unknown, or if it has data and the request is not forced.
+    ///
+    /// Fails if the agent is unreachable, if the member is unknown, or if the member has data and the request is
+    /// not forced.
     pub async fn send_eviction(&self, request: Evict) -> Result<(), ClientError> {
         match self.read(RawRequest::new(&request)?).await {
             // An SSH connection may break under load. Repeating is safe: if the member is gone, the first
@@ -228,16 +317,22 @@ impl ApiClient {
                 Ok(_) | Err(ClientError::Refused(AgentError::NotFound(_))) => Ok(()),
                 Err(error) => Err(error),
             },
-            answer => answer.map(drop),
+            response => response.map(drop),
         }
     }
 
-    /// Runs a short program on a member. Returns its exit status, or `None` if the member does not answer.
+    /// Runs a short command on the member `node`. Returns the exit status, or `None` if the command did not run,
+    /// for example because that member is unreachable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this client's agent is unreachable or rejects the request, or if the response breaks off.
     pub async fn run(&self, node: NodeId, argv: Vec<String>) -> Result<Option<i32>, ClientError> {
         // An empty selector would select all members.
         let Ok(on) = node.to_string().parse() else { return Ok(None) };
         let request = ExecRequest { on, argv, timeout_ms: RUN_TIMEOUT_MS, input: String::new() };
         let mut events = self.lines(&request).await?;
+
         while let Some(event) = events.next().await? {
             if let ExecEvent::Finished { exit_status, .. } = event {
                 return Ok(exit_status);
@@ -246,11 +341,15 @@ impl ApiClient {
         Ok(None)
     }
 
-    /// Gives `app`, or else all apps, to `check` until it returns a value: at once, after each change, and every
-    /// [`crate::request::WATCH_TIME`] without one. States that follow each other quickly may be seen as one.
+    /// Watches the status of `app`, or of all apps, until `check` returns a value.
     ///
-    /// An agent that restarts is waited for, up to `outage_max` at a time. There is no other time limit; the
-    /// future can be dropped at any point.
+    /// `check` is called at once, after each change, and every [`crate::request::WATCH_TIME`] without a change. It
+    /// may miss states that last only briefly. There is no overall timeout, and the future can be dropped at any
+    /// point.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a permanent error, or if temporary errors, such as a restart of the agent, last for `outage_max`.
     pub async fn wait_until<T>(
         &self,
         app: Option<&str>,
@@ -261,10 +360,10 @@ impl ApiClient {
         let mut failing_since = None;
         loop {
             match self.call(&request).await {
-                Ok(answer) => {
+                Ok(response) => {
                     failing_since = None;
-                    request.after = Some(answer.version);
-                    if let Some(value) = check(answer.apps) {
+                    request.after = Some(response.version);
+                    if let Some(value) = check(response.apps) {
                         return Ok(value);
                     }
                 }
@@ -273,7 +372,8 @@ impl ApiClient {
                     if !error.is_temporary() || outage >= outage_max {
                         return Err(error);
                     }
-                    // The agent's return must end the outage, also if nothing has changed.
+                    // Ask for an immediate response, so that the outage is over as soon as the agent is back, even
+                    // if no app has changed.
                     request.after = None;
                     sleep(RETRY_INTERVAL).await;
                 }

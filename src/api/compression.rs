@@ -1,5 +1,7 @@
-//! Compresses files on their way to a member. Each piece is a frame of its own (DEFLATE, RFC 1951): so a
-//! download can go on at any offset, and no frame can unpack to more than [`PIECE_SIZE`].
+//! Compresses files while they are sent to a member.
+//!
+//! A file is split into chunks, and each chunk is compressed into its own frame with DEFLATE (RFC 1951). A download
+//! can therefore resume at any offset, and no frame can expand to more than 256 KiB.
 
 use std::io::{self, Read as _};
 
@@ -15,21 +17,22 @@ use tokio_util::io::StreamReader;
 
 use crate::transport::Body;
 
-/// Most bytes of a file in one frame.
-pub const PIECE_SIZE: usize = 256 * 1024;
+/// The maximum number of uncompressed bytes in one frame.
+const CHUNK_SIZE: usize = 256 * 1024;
 
-/// Random bytes grow a little.
-const FRAME_SIZE_MAX: usize = 2 * PIECE_SIZE;
+/// The maximum size of a compressed frame, in bytes. Incompressible data grows a little when it is compressed.
+const FRAME_SIZE_MAX: usize = 2 * CHUNK_SIZE;
 
-/// The fastest level that leaves random bytes as they are; level 1 makes them larger.
+/// The DEFLATE compression level. This is the fastest level that does not inflate random data, as level 1 does.
 const LEVEL: u32 = 2;
 
-/// The next piece of `file`, compressed; none at its end.
+/// Reads and compresses the next chunk of `file`. Returns `None` at the end of the file.
 async fn compress_next(file: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
-    let mut piece = Vec::with_capacity(PIECE_SIZE);
-    if AsyncReadExt::take(file, PIECE_SIZE as u64).read_to_end(&mut piece).await? == 0 {
+    let mut piece = Vec::with_capacity(CHUNK_SIZE);
+    if AsyncReadExt::take(file, CHUNK_SIZE as u64).read_to_end(&mut piece).await? == 0 {
         return Ok(None);
     }
+
     let work = spawn_blocking(move || {
         let mut frame = Vec::new();
         let mut encoder = DeflateEncoder::new(piece.as_slice(), Compression::new(LEVEL));
@@ -38,11 +41,12 @@ async fn compress_next(file: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
     work.await.map_err(io::Error::other)?
 }
 
+/// Decompresses one frame. Fails if the frame expands to more than [`CHUNK_SIZE`] bytes.
 async fn decompress(frame: Bytes) -> io::Result<Bytes> {
     let work = spawn_blocking(move || -> io::Result<Bytes> {
-        let mut piece = Vec::with_capacity(PIECE_SIZE);
-        DeflateDecoder::new(&frame[..]).take(PIECE_SIZE as u64 + 1).read_to_end(&mut piece)?;
-        if piece.len() > PIECE_SIZE {
+        let mut piece = Vec::with_capacity(CHUNK_SIZE);
+        DeflateDecoder::new(&frame[..]).take(CHUNK_SIZE as u64 + 1).read_to_end(&mut piece)?;
+        if piece.len() > CHUNK_SIZE {
             return Err(io::Error::other("a compressed piece is larger than it may be"));
         }
         Ok(piece.into())
@@ -50,7 +54,7 @@ async fn decompress(frame: Bytes) -> io::Result<Bytes> {
     work.await.map_err(io::Error::other)?
 }
 
-/// A body that reads and compresses the file while it is sent.
+/// Returns an HTTP body that reads and compresses `file` while the body is sent.
 pub fn compressed_body(file: impl AsyncRead + Unpin + Send + 'static) -> Body {
     Body::wrap_stream(try_unfold(file, |mut file| async move {
         let Some(piece) = compress_next(&mut file).await? else { return Ok(None) };
@@ -60,7 +64,7 @@ pub fn compressed_body(file: impl AsyncRead + Unpin + Send + 'static) -> Body {
     }))
 }
 
-/// The file in the chunks of a [`compressed_body`].
+/// Decompresses the received `chunks` of a [`compressed_body`] into the bytes of the original file.
 pub fn decompressed<E: std::error::Error + Send + Sync + 'static>(
     chunks: impl Stream<Item = Result<Bytes, E>> + Unpin + Send + 'static,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
@@ -100,7 +104,8 @@ mod tests {
 
     #[tokio::test]
     async fn decompression_bomb_is_refused() {
-        let (zeros, mut bomb) = (vec![0_u8; 4 * PIECE_SIZE], Vec::new());
+        let zeros = vec![0_u8; 4 * CHUNK_SIZE];
+        let mut bomb = Vec::new();
         DeflateEncoder::new(zeros.as_slice(), Compression::best()).read_to_end(&mut bomb).unwrap();
         let error = decompress(bomb.into()).await.unwrap_err();
         assert!(error.to_string().contains("larger than it may be"), "{error}");

@@ -1,25 +1,29 @@
-//! The state of an agent's controllers.
+//! The status of an agent's controllers, which are the background loops of its features.
 
 use raptor_model::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// One controller of an agent, since that agent started.
+/// Statistics about one controller of an agent, since that agent started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControllerStatus {
+    /// The name that identifies the controller.
     pub name: String,
     /// The number of finished runs.
     pub runs: u64,
-    /// The number of runs in a row that have ended with an error. It determines the delay before the next run.
+    /// The number of consecutive runs that have failed. It determines the delay before the next run.
     pub consecutive_failures: u32,
     /// When the current run began, or `None` between runs.
     pub running_since: Option<Timestamp>,
-    /// `None` until the first run has finished.
+    /// The most recent finished run, or `None` until the first run has finished.
     pub last_run: Option<ControllerRun>,
 }
 
+/// The outcome of one finished run of a controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControllerRun {
+    /// When the run finished.
     pub finished_at: Timestamp,
+    /// How long the run took, in milliseconds.
     pub duration_ms: u64,
     /// Why the run failed, or an earlier failure that still lasts.
     pub error: Option<String>,

@@ -1,4 +1,5 @@
-//! What a deploy writes into the document, and how the state of an app says that it has ended. No I/O.
+//! Computes the document changes that deploy or remove an app, and derives a deploy's outcome from the app's
+//! status. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,20 +24,21 @@ use crate::{AppState, AppStatus, UnpublishedPort, VolumeReport, fields};
 /// The number of revisions that are kept for a rollback.
 const REVISIONS_MAX: usize = 5;
 
-/// The size in bytes of the id of a sealed value, and of the id at the end of a secret's name.
+/// The size in bytes of the id of an encrypted value, and of the id at the end of a secret's name.
 pub const SECRET_ID_SIZE: usize = 8;
 
 /// How many of the 63 characters of a secret's name remain for the part before the id.
 const SECRET_STEM_LENGTH_MAX: usize = 46;
 
-/// The deployed apps in `document`.
+/// Returns the records of the deployed apps in `document`.
 pub fn records(document: &Value) -> AppRecords {
     let mut apps = records_with_removed(document);
     apps.retain(|_, record| !record.is_removed());
     apps
 }
 
-/// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their data.
+/// Returns the records of the deployed apps in `document`, and those of [removed](AppRecord::is_removed) apps,
+/// which still have the histories of their volumes.
 pub fn records_with_removed(document: &Value) -> AppRecords {
     let objects_in = |section: &str| {
         let entries = document.get(section).and_then(Value::as_object).into_iter().flatten();
@@ -46,7 +48,8 @@ pub fn records_with_removed(document: &Value) -> AppRecords {
     AppRecord::read_all(objects_in(APPS), objects_in(VOLUMES))
 }
 
-/// The name of another attempt: the revision, or `REVISION.N` if it has failed before.
+/// Returns the name for a new attempt to deploy `revision`: the revision itself, or `REVISION.N` if earlier
+/// attempts have failed.
 pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt {
     let has_failed =
         |name: &Attempt| record.is_some_and(|record| record.observed.failed.contains_key(name));
@@ -60,11 +63,11 @@ pub fn secret_name(stem: &str, id: &str) -> Name {
     Name::from_hostname(&format!("{stem}-{id}"))
 }
 
-/// Returns the name under which a deploy stores `value` for the Compose secret `stem`. `stored` has the
-/// values of the app's secrets by name.
+/// Returns the name under which a deploy stores `value` for the Compose secret `stem`. `stored` maps the names of
+/// the app's existing secrets to their values.
 ///
-/// The name ends with a keyed hash of the value. Concurrent deploys therefore never write different values
-/// to one name, and the revision that wins the merge finds its own values.
+/// The name ends with a keyed hash of the value. Concurrent deploys therefore never write different values to one
+/// name, and the revision that wins the merge finds its own values.
 pub fn compose_secret_name(
     key: &AppKey,
     stem: &str,
@@ -92,8 +95,10 @@ pub fn compose_secret_name(
     }
 }
 
-/// The changes that make `attempt` the desired one. `json` is its revision, which is written even if the
-/// document has it: another member may have pruned it.
+/// Returns the changes that make `attempt` the app's desired attempt.
+///
+/// `json` is the specification of the attempt's revision. It is written even if the document has it, because
+/// another member may have pruned it concurrently.
 pub fn desire(
     app: &str,
     record: Option<&AppRecord>,
@@ -113,10 +118,12 @@ pub fn desire(
         ObservedFields(app).failed().entry(attempt).unset(),
         IntentFields(app).desired().set(attempt),
     ];
+
     let Some(record) = record else { return changes };
     changes.extend(reaccept(app, record, attempt.revision(), now));
 
-    // The replaced attempt can no longer bring back the numbers of replicas that it has discarded.
+    // A rollback of the replaced attempt would have restored the replica counts that it discarded. That can no
+    // longer happen, so restore them now.
     if let Some(replaced) = record.intent.deploys.get(&record.intent.desired) {
         for (service, count) in record.scale_of_last_good() {
             if replaced.discarded_scale.contains_key(&service)
@@ -129,7 +136,8 @@ pub fn desire(
     changes
 }
 
-/// The changes that make `spec` the desired revision, and the name of the attempt. `node` runs a new app.
+/// Returns the name of a new deploy attempt, and the changes that make `spec` the desired revision. `node` is
+/// recorded as the app's member.
 pub fn deploy_changes(
     record: Option<&AppRecord>,
     spec: &AppSpec,
@@ -158,8 +166,11 @@ pub fn deploy_changes(
     (attempt, changes)
 }
 
-/// The changes for a deploy of the revision that is already desired. They change nothing here, but beat
-/// an earlier deploy on the other side of a network partition.
+/// Returns the changes for a deploy of the revision that is already desired, or no changes if `spec` is another
+/// revision.
+///
+/// The changes have no local effect, but they win the merge against an earlier deploy on the other side of a
+/// network partition.
 pub fn repeated_deploy_changes(
     record: &AppRecord,
     spec: &AppSpec,
@@ -182,10 +193,10 @@ pub fn repeated_deploy_changes(
     changes
 }
 
-/// The change that records that `revision` has become ready.
+/// Returns the change that records that `revision` has become ready.
 ///
-/// Its key is the time of the command, so an isolated member that accepts an old deploy late does not displace newer
-/// deploys.
+/// The entry's key is the time of the deploy command. An isolated member that accepts an old deploy late therefore
+/// does not displace newer deploys.
 pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> FieldChange {
     let asked_at = record
         .intent
@@ -196,8 +207,8 @@ pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> FieldChange
     ObservedFields(app).accepted().entry(&acceptance_time(record, asked_at)).set(revision)
 }
 
-/// Like [`accept`], for a command that asks for the last good revision, which no coordinator accepts again. Returns
-/// `None` for any other revision.
+/// Returns the change that accepts the last good revision again when a command asks for it, because no coordinator
+/// would do so. Returns `None` if `revision` is not the last good revision.
 fn reaccept(
     app: &str,
     record: &AppRecord,
@@ -211,7 +222,8 @@ fn reaccept(
     Some(ObservedFields(app).reaccepted().set(&acceptance))
 }
 
-/// A new acceptance follows all known ones, even if the command's clock is wrong.
+/// Returns `asked_at`, or a time just after the latest known acceptance if that is later. The command's clock may
+/// be wrong.
 fn acceptance_time(record: &AppRecord, asked_at: Timestamp) -> Timestamp {
     match record.observed.accepted.keys().next_back() {
         Some(latest) => asked_at.max(latest.after(Duration::from_millis(1))),
@@ -219,11 +231,12 @@ fn acceptance_time(record: &AppRecord, asked_at: Timestamp) -> Timestamp {
     }
 }
 
-/// Whether a deploy of `spec` discards the number of replicas that a user has set for `service`.
+/// Returns whether a deploy of `spec` discards the number of replicas that a user has set for `service`.
 pub fn resets_scale(spec: &AppSpec, service: &str) -> bool {
     spec.services.get(service).is_none_or(|service| service.replicas != Replicas::Unset)
 }
 
+/// Returns the changes that delete the manually set replica counts which a deploy of `spec` discards.
 fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange> {
     let mut services: BTreeSet<&String> = spec.services.keys().collect();
     services.extend(record.into_iter().flat_map(|record| record.intent.scale.keys()));
@@ -234,11 +247,11 @@ fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange>
         .collect()
 }
 
-/// The changes that delete the oldest revisions to make room for `new`.
+/// Returns the changes that delete an app's oldest revisions before the revision `new` is added.
 ///
-/// Write them just before the deploy. The command that wins a merge is then later than every deletion, so
-/// its revision exists. They need a write of their own: the document keeps a write for as long as one of
-/// its deletions counts, which is forever.
+/// Write them just before the deploy. The command that wins a merge is then later than every deletion, so its
+/// revision exists. They need a write of their own, because the document keeps a write for as long as one of its
+/// deletions has an effect, which is forever.
 pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<FieldChange> {
     let mut kept: BTreeSet<&Revision> = record.current_revisions().collect();
     kept.extend(record.observed.previous_good.iter().chain([new]));
@@ -267,7 +280,8 @@ pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<Fie
     changes
 }
 
-/// The changes that remove an app. The histories of its volumes stay. `volumes` is what the members have.
+/// Returns the changes that remove an app but keep the histories of its volumes. `volumes` lists the volumes that
+/// exist on the members.
 pub fn removal_changes(
     app: &str,
     apps: &AppRecords,
@@ -289,8 +303,10 @@ pub fn removal_changes(
     changes
 }
 
-/// The change that keeps rules from removing a machine with data that no app uses. None for a member without
-/// a machine's record: no rule removes that.
+/// Returns the change that records that the machine of `node` has leftover data `name` from `app`, so that no rule
+/// destroys the machine.
+///
+/// Returns `None` if the member has no machine record. Rules never destroy such a member.
 pub fn leave_data(
     machines: &MachineRecords,
     node: NodeId,
@@ -301,13 +317,17 @@ pub fn leave_data(
     Some(fields::machine(*request_id).left_data().entry(name).set(app))
 }
 
-/// The revision that runs now.
+/// Returns the specification of the app's last good revision, or of its desired revision if none has been good yet.
 pub fn running_spec(record: &AppRecord) -> Option<&AppSpec> {
     record.spec(record.observed.last_good.as_ref().unwrap_or(record.intent.desired.revision()))
 }
 
-/// The app if only the services in `only` are taken from `new`; all are if it is empty. The error is a name
-/// that `new` lacks.
+/// Returns `old` with the services in `only` replaced by their versions from `new`. If `only` is empty, returns
+/// `new`.
+///
+/// # Errors
+///
+/// Returns the first name in `only` that is not a service of `new`.
 pub fn choose_services<'n>(
     old: Option<&AppSpec>,
     new: &AppSpec,
@@ -316,12 +336,14 @@ pub fn choose_services<'n>(
     if only.is_empty() {
         return Ok(new.clone());
     }
+
     let mut spec =
         old.cloned().unwrap_or_else(|| AppSpec { name: new.name.clone(), ..AppSpec::default() });
     for name in only {
         let service = new.services.get(name).ok_or(name.as_str())?;
         spec.services.insert(name.clone(), service.clone());
     }
+
     spec.volumes.extend(new.volumes.clone());
     spec.copy_policies.retain(|key, _| !key.is_empty() && !new.volumes.contains_key(key));
     spec.copy_policies.extend(new.copy_policies.clone());
@@ -329,86 +351,91 @@ pub fn choose_services<'n>(
     Ok(spec)
 }
 
-/// The changes that bring what the survey has found into the app's record.
+/// Returns the changes that record in the app's record where a survey has found its data.
 pub fn data_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<FieldChange> {
     let history = HistoryWriter { app, record };
     let mut changes = Vec::new();
     for (key, node) in &plan.volumes {
         changes.extend(history.set_owner(key, *node));
     }
+
     for (path, state) in &plan.host_paths {
         if record.ownership.host_paths.get(path).cloned().unwrap_or_default() != *state {
             changes.push(OwnershipFields(app).host_paths().entry(path).set_all(state));
         }
     }
+
     for (name, volume) in &plan.unnamed_volumes {
-        // Compose may have made another one since the attempt before.
-        for (old, _) in record
-            .ownership
-            .unnamed_volumes
-            .iter()
-            .filter(|(old, it)| *old != name && *it == volume)
-        {
-            changes.push(OwnershipFields(app).unnamed_volumes().entry(old).unset());
-            changes.extend(history.end(old));
+        // Compose may have created another volume for the same mount since the previous attempt.
+        for (old_name, old_volume) in &record.ownership.unnamed_volumes {
+            if old_name != name && old_volume == volume {
+                changes.push(OwnershipFields(app).unnamed_volumes().entry(old_name).unset());
+                changes.extend(history.end(old_name));
+            }
         }
         changes.push(OwnershipFields(app).unnamed_volumes().entry(name).set(volume));
     }
-    changes.extend(plan.takeover.iter().map(|takeover| IntentFields(app).takeover().set(takeover)));
+
+    if let Some(takeover) = &plan.takeover {
+        changes.push(IntentFields(app).takeover().set(takeover));
+    }
     changes
 }
 
-/// How a deploy ended.
+/// The result of a deploy command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeployResult {
     /// All tasks are ready.
     Deployed,
-    /// They were before.
+    /// The revision was already deployed before this command.
     AlreadyDeployed,
-    /// The new revision did not become ready; the old one runs.
+    /// The new revision did not become ready, and the previous revision runs again.
     RolledBack,
     /// The first revision did not become ready.
     NotReady,
-    /// The app is as it was, and a job that was named has not succeeded.
+    /// The app is unchanged, and a job that the user named has not succeeded.
     JobFailed,
-    /// All tasks are ready, but a port is open on no member.
+    /// All tasks are ready, but a published port is open on no member, or may belong to an unprivileged process.
     PortTaken,
-    /// Somebody deployed something else meanwhile.
+    /// Someone deployed another revision or removed the app in the meantime.
     Superseded,
-    /// Nobody waited for it.
+    /// The deploy has started, and the command did not wait for it to finish.
     Started,
 }
 
 impl DeployResult {
-    /// True if the coordinator gave the revision up. It has written that to the journal.
+    /// Returns whether the coordinator has abandoned the revision. The coordinator has then recorded that in the
+    /// journal.
     pub fn is_given_up(self) -> bool {
         matches!(self, Self::NotReady | Self::RolledBack)
     }
-}
 
-impl DeployResult {
+    /// Returns whether the deploy command counts as successful.
     pub fn is_success(self) -> bool {
         matches!(self, Self::Deployed | Self::AlreadyDeployed | Self::Started)
     }
 }
 
+/// The result of a finished deploy, with the app's final status.
 #[derive(Debug, Clone)]
 pub struct DeployOutcome {
+    /// Whether the deploy succeeded, and if not, how it failed.
     pub result: DeployResult,
-    /// The app's last state.
+    /// The last known status of the app, or `None` if there is none, as after the app's removal.
     pub status: Option<AppStatus>,
-    /// Why it is not ready.
+    /// Why the deploy failed or the app is not ready.
     pub error: Option<String>,
 }
 
 impl DeployOutcome {
-    /// How `attempt` has ended; none while it goes on.
+    /// Derives the outcome of `attempt` from the app's `status`. Returns `None` while the deploy is in progress.
     pub fn of(status: Option<&AppStatus>, attempt: &Attempt) -> Option<Self> {
         let Some(status) = status.filter(|status| status.state != AppState::Removing) else {
             let error = Some("the app was removed meanwhile".to_owned());
             return Some(Self { result: DeployResult::Superseded, status: None, error });
         };
+
         if status.desired != *attempt {
             let by = status.by.as_deref().unwrap_or("somebody");
             let error = Some(format!("superseded by {} of {by}", status.desired.revision()));
@@ -418,13 +445,14 @@ impl DeployOutcome {
                 error,
             });
         }
+
         let mut ports = status.services.iter().flat_map(|service| &service.unpublished);
         let result = match status.state {
             AppState::Ready | AppState::Degraded if ports.any(|port| port.awaits_old_task) => {
                 return None;
             }
             AppState::Ready => DeployResult::Deployed,
-            // A service that the deploy did not change fails as before.
+            // A service that the deploy did not change is still failing, as it was before the deploy.
             AppState::Degraded if status.is_settled => DeployResult::Deployed,
             AppState::RolledBack => DeployResult::RolledBack,
             AppState::Failed => DeployResult::NotReady,
@@ -433,22 +461,30 @@ impl DeployOutcome {
         Some(Self { result, status: Some(status.clone()), error: status.error.clone() })
     }
 
-    /// Turns a success into a failure if a port is open on no member, or if a program has it that need not be
-    /// root's: any user of that member could answer the app's visitors.
+    /// Turns a successful outcome into a failure if a service's port is open on no member, or if another process
+    /// has taken an unprivileged port. In the second case, any user of that member could respond to the app's
+    /// visitors.
     pub fn checking_ports(self) -> Self {
-        let mut services = self.status.iter().flat_map(|status| &status.services);
-        let is_foreign =
-            |it: &UnpublishedPort| matches!(it.cause, ListenerError::Taken { port: 1024.., .. });
-        match services.find(|service| {
-            service.unpublished.iter().any(|port| service.published.is_empty() || is_foreign(port))
-        }) {
-            Some(closed) if self.error.is_none() => {
-                let causes: Vec<&str> = closed.unpublished.iter().map(|it| &*it.message).collect();
-                let error = Some(format!("{}: {}", closed.service, causes.join("; ")));
-                Self { result: DeployResult::PortTaken, error, ..self }
-            }
-            _ => self,
+        if self.error.is_some() {
+            return self;
         }
+
+        let is_unprivileged_and_taken = |port: &UnpublishedPort| {
+            matches!(port.cause, ListenerError::Taken { port: 1024.., .. })
+        };
+        let mut services = self.status.iter().flat_map(|status| &status.services);
+        let Some(service) = services.find(|service| {
+            service
+                .unpublished
+                .iter()
+                .any(|port| service.published.is_empty() || is_unprivileged_and_taken(port))
+        }) else {
+            return self;
+        };
+
+        let causes: Vec<&str> = service.unpublished.iter().map(|port| &*port.message).collect();
+        let error = Some(format!("{}: {}", service.service, causes.join("; ")));
+        Self { result: DeployResult::PortTaken, error, ..self }
     }
 }
 

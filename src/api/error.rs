@@ -1,4 +1,5 @@
-//! Why an agent refuses a request, and why a request gets no answer.
+//! The errors of the API. An agent responds with an [`AgentError`]. A [`ClientError`] also covers requests that get
+//! no valid response.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,39 +10,44 @@ use raptor_model::root_cause::innermost;
 use raptor_store::document::BATCH_SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
-/// The agent refuses a request or cannot do it. The caller gets the same variant, also through another
-/// member.
+/// Why an agent has rejected a request or could not perform it. The caller gets the same variant, even if another
+/// member has forwarded the request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(from = "ErrorBody", into = "ErrorBody")]
 pub enum AgentError {
+    /// The request names something that does not exist, such as a member or an app.
     #[error("{0}")]
     NotFound(String),
     /// The request conflicts with the current state.
     #[error("{0}")]
     Conflict(String),
+    /// The request is malformed, or has an invalid value.
     #[error("{0}")]
     Invalid(String),
-    /// What the agent asked in turn refuses: a port, or the Docker engine.
+    /// Something that the agent contacted for the request has refused, such as a TCP port or the Docker engine.
     #[error("{0}")]
     Refused(String),
-    /// It is not possible at the moment.
+    /// The request cannot be performed now, but may succeed later.
     #[error("{0}")]
     Unavailable(String),
-    /// This agent will not answer the next request either; another member may.
+    /// The agent is shutting down. It will not serve the next request either, but another member may.
     #[error("the agent is stopping")]
     Stopping,
+    /// The caller lacks the permission for this request.
     #[error("{0}")]
     Forbidden(String),
-    /// A bug in raptor, or a kind that this version does not know.
+    /// A bug in raptor, or an error code that this version does not know.
     #[error("{0}")]
     Bug(String),
 }
 
 impl AgentError {
+    /// Returns [`Self::Stopping`]. It tells the caller that this agent is shutting down.
     pub fn stopping() -> Self {
         Self::Stopping
     }
 
+    /// Returns the HTTP status with which an agent sends this error.
     pub fn status(&self) -> StatusCode {
         match self {
             Self::NotFound(_) => StatusCode::NOT_FOUND,
@@ -54,7 +60,7 @@ impl AgentError {
         }
     }
 
-    /// What the user can do next.
+    /// Returns a suggestion for what the user can do next, if there is one.
     pub fn hint(&self) -> Option<&'static str> {
         match self {
             Self::NotFound(_) => Some("`raptor members` lists all members"),
@@ -65,7 +71,7 @@ impl AgentError {
     }
 }
 
-/// The body of a 4xx or 5xx answer.
+/// The JSON body of a response with a 4xx or 5xx status.
 #[derive(Serialize, Deserialize)]
 struct ErrorBody {
     code: String,
@@ -106,34 +112,67 @@ impl From<ErrorBody> for AgentError {
     }
 }
 
-/// Why a request failed. `request` is its path, and `why` the innermost cause.
+/// Why a request to an agent has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// Nothing listens on the socket, or it cannot be opened.
+    /// Nothing listens on the agent's socket, or the socket cannot be opened.
     #[error("no agent answers at {}: {why}", socket.display())]
-    Unreachable { socket: PathBuf, why: String },
+    Unreachable {
+        /// The path of the agent's socket.
+        socket: PathBuf,
+        /// The message of the innermost error.
+        why: String,
+    },
+    /// The agent did not respond within the request's timeout.
     #[error("the agent at {} did not answer {request} in time", socket.display())]
-    TimedOut { socket: PathBuf, request: String },
+    TimedOut {
+        /// The path of the agent's socket.
+        socket: PathBuf,
+        /// The URL path of the request.
+        request: String,
+    },
+    /// The connection broke before the response was complete. The agent may have performed the request.
     #[error("the agent closed the connection while answering {request}: {why}")]
-    BrokenOff { request: String, why: String },
-    /// The request of an agent did not reach another member, or got no response.
+    BrokenOff {
+        /// The URL path of the request, or its last segment.
+        request: String,
+        /// The message of the innermost error.
+        why: String,
+    },
+    /// An agent's request to another member did not arrive, or got no response.
     #[error("{}", cause.describe(&format!("machine {node}")))]
-    MemberUnreachable { node: NodeId, cause: UnreachableCause },
+    MemberUnreachable {
+        /// The member to which the request was sent.
+        node: NodeId,
+        /// Why that member could not be reached.
+        cause: UnreachableCause,
+    },
+    /// The request was not sent, because its body exceeds [`crate::BODY_SIZE_MAX`].
     #[error("the change has {bytes} bytes; the limit is {BATCH_SIZE_MAX}")]
-    TooLarge { bytes: usize },
+    TooLarge {
+        /// The size of the encoded body.
+        bytes: usize,
+    },
+    /// The agent has responded with an error.
     #[error(transparent)]
     Refused(#[from] AgentError),
-    /// The answer is not valid, or comes from an incompatible version.
+    /// The response is invalid, or comes from an incompatible version of raptor.
     #[error("the agent's answer to {request} is not valid: {why}")]
-    Malformed { request: String, why: String },
+    Malformed {
+        /// The URL path of the request, or its last segment.
+        request: String,
+        /// Why the response could not be parsed.
+        why: String,
+    },
 }
 
 impl ClientError {
+    /// Creates a [`Self::BrokenOff`] for the URL path `request`, with the innermost cause of `error`.
     pub fn broken_off(request: &str, error: &dyn std::error::Error) -> Self {
         Self::BrokenOff { request: request.to_owned(), why: innermost(error) }
     }
 
-    /// Whether the agent is gone, or about to go.
+    /// Returns whether the agent is unreachable or shutting down.
     pub fn is_agent_gone(&self) -> bool {
         matches!(
             self,
@@ -144,7 +183,7 @@ impl ClientError {
         )
     }
 
-    /// Whether the same request may succeed later.
+    /// Returns whether the same request may succeed later.
     pub fn is_temporary(&self) -> bool {
         self.is_agent_gone()
             || matches!(
@@ -163,11 +202,14 @@ pub enum UnreachableCause {
     Rejected,
     /// Another machine has responded at the member's address.
     WrongKey,
+    /// The member did not respond in time.
     Timeout {
+        /// The timeout that has expired.
         limit: Duration,
     },
-    /// `why` is the innermost error of QUIC or HTTP.
+    /// The connection to the member could not be opened, or broke.
     ConnectionFailed {
+        /// The message of the innermost QUIC or HTTP error.
         why: String,
     },
 }
@@ -193,7 +235,7 @@ impl UnreachableCause {
     }
 }
 
-/// What an agent answers when its request to another member failed.
+/// Converts the failure of an agent's request to another member into the error for that agent's own caller.
 impl From<ClientError> for AgentError {
     fn from(error: ClientError) -> Self {
         match error {
@@ -208,7 +250,7 @@ impl From<ClientError> for AgentError {
     }
 }
 
-/// An error and all its causes on one line: `error: cause: cause`.
+/// Formats an error and all its causes on one line, as `error: cause: cause`.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")

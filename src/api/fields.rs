@@ -27,14 +27,15 @@ use serde_json::{Value, json};
 
 use crate::member_overview::REVOKED_AT;
 
-/// Top-level key of the cluster's identity.
+/// The document's top-level key for the cluster's identity.
 pub const CLUSTER: &str = "cluster";
 
-/// Top-level key of the public recovery key of which the operator has confirmed a copy. It is not in the key's own
-/// record, where a late write would bring a replaced key back.
+/// The document's top-level key for the public recovery key of which the operator has confirmed a saved copy.
+///
+/// The confirmation is not in the key's own record, because a late write there would bring a replaced key back.
 pub const RECOVERY_SAVED: &str = "recovery_saved";
 
-/// A part of the document that has a value of type `T`.
+/// A typed path into the cluster's document. The value at the path has the type `T`.
 #[derive(Debug)]
 pub struct Field<T> {
     path: FieldPath,
@@ -68,10 +69,12 @@ impl<T> Field<T> {
         self.path.find(document)
     }
 
+    /// Returns whether `document` has a value of any type at this field.
     pub fn exists(&self, document: &Value) -> bool {
         self.json(document).is_some()
     }
 
+    /// Returns the untyped path of this field, starting at the root of the document.
     pub fn path(&self) -> &FieldPath {
         &self.path
     }
@@ -86,7 +89,7 @@ impl<T> Field<T> {
 }
 
 impl<K, V> Field<BTreeMap<K, V>> {
-    /// Returns one entry of this map. Concurrent writes to different entries do not conflict.
+    /// Returns the field for one entry of this map. Concurrent writes to different entries do not conflict.
     pub fn entry<Q: ToString + ?Sized>(&self, key: &Q) -> Field<V>
     where
         K: Borrow<Q>,
@@ -94,7 +97,7 @@ impl<K, V> Field<BTreeMap<K, V>> {
         self.child(&key.to_string())
     }
 
-    /// Returns the entries in `document`, without those that cannot be read.
+    /// Returns the entries of this map in `document`, without those that cannot be parsed.
     pub fn entries(&self, document: &Value) -> BTreeMap<K, V>
     where
         K: FromStr + Ord,
@@ -106,7 +109,7 @@ impl<K, V> Field<BTreeMap<K, V>> {
             .collect()
     }
 
-    /// Returns the keys in `document`, including those whose values cannot be read.
+    /// Returns the keys of this map in `document`, including those whose values cannot be parsed.
     pub fn keys(&self, document: &Value) -> Vec<K>
     where
         K: FromStr,
@@ -135,32 +138,38 @@ impl<K, V> Field<BTreeMap<K, V>> {
 }
 
 impl Field<bool> {
+    /// Returns whether this flag is `true` in `document`. A missing flag counts as `false`.
     pub fn is_true(&self, document: &Value) -> bool {
         self.get(document) == Some(true)
     }
 }
 
+/// Returns the field for the document's top-level key `key`.
 pub(crate) fn section<T>(key: &str) -> Field<T> {
     Field { path: FieldPath::root().join(key), value_type: PhantomData }
 }
 
-/// Defines a method for each key of a record.
+/// Defines a method that returns the [`Field`] for each listed key of a record.
 macro_rules! keys {
     ($($name:ident: $type:ty,)*) => {$(
+        #[doc = concat!("Returns the field for the key `", stringify!($name), "` of this record.")]
         pub fn $name(&self) -> Field<$type> {
             self.child(stringify!($name))
         }
     )*};
 }
 
+/// Returns the field that stores the cluster's id.
 pub fn cluster_id() -> Field<ClusterId> {
     section::<Value>(CLUSTER).child("id")
 }
 
+/// Returns the field with the records of all members, including evicted members.
 pub fn members() -> Field<BTreeMap<NodeId, MemberRecord>> {
     section(MEMBERS)
 }
 
+/// Returns the field with the record of the member `node`.
 pub fn member(node: NodeId) -> Field<MemberRecord> {
     members().entry(&node)
 }
@@ -177,18 +186,21 @@ impl Field<MemberRecord> {
     }
 }
 
-/// Exists while the tasks of `node` must move to other members.
+/// Returns the field that marks `node` as drained. It exists while that member's tasks must move to other members.
 pub fn drain(node: NodeId) -> Field<Drain> {
     section::<Value>(DRAINED).child(&node.to_string())
 }
 
-/// Who has drained a member, and when.
+/// The record of who drained a member, and when.
 #[derive(Debug, Serialize)]
 pub struct Drain {
+    /// When the member was marked as drained.
     pub at: Timestamp,
+    /// The operator who drained the member.
     pub by: String,
 }
 
+/// Returns the field with the record of the join ticket `id`.
 pub fn ticket(id: &str) -> Field<TicketRecord> {
     section::<Value>(TICKETS).child(id)
 }
@@ -198,15 +210,18 @@ impl Field<TicketRecord> {
         uses_left: u32,
     }
 
+    /// Returns the field for the time at which the ticket was revoked. It is missing unless the ticket was revoked.
     pub fn revoked_at(&self) -> Field<Timestamp> {
         self.child(REVOKED_AT)
     }
 }
 
+/// Returns the field with the records of all machines, by the id of their machine request.
 pub fn machines() -> Field<MachineRecords> {
     section(MACHINES)
 }
 
+/// Returns the field with the record of the machine that was requested as `request_id`.
 pub fn machine(request_id: RequestId) -> Field<MachineRecord> {
     machines().entry(&request_id)
 }
@@ -226,38 +241,43 @@ impl Field<MachineRecord> {
         may_have_unknown_data: bool,
     }
 
+    /// Returns the field that lists the members which run inside this machine.
     pub fn guests(&self) -> Field<BTreeSet<NodeId>> {
         self.child(GUESTS)
     }
 
+    /// Returns the field that names a module, such as `swarm`, which has data on this machine.
     pub fn module_data(&self) -> Field<String> {
         self.child(MODULE_DATA)
     }
 
+    /// Returns the field with the machine's public SSH host keys.
     pub fn host_keys(&self) -> Field<Vec<String>> {
         self.access().child("host_keys")
     }
 }
 
-/// The machines that have been destroyed.
+/// Returns the field with the tombstones of destroyed machines.
 pub fn tombstones() -> Field<Tombstones> {
     section(RETIRED)
 }
 
-/// The public SSH key that new machines accept from `owner`, as a line of `authorized_keys`.
+/// Returns the field with the public SSH key that new machines accept from `owner`, as a line of `authorized_keys`.
 pub fn ssh_key(owner: &str) -> Field<String> {
     section::<Value>(SSH_KEYS).child(owner)
 }
 
-/// A public SSH key that machines must reject.
+/// Returns the field with a revoked public SSH key, which machines must reject.
 pub fn revoked_ssh_key(digest: &str) -> Field<String> {
     section::<Value>(REVOKED_SSH_KEYS).child(digest)
 }
 
+/// Returns the field with the records of all secrets, by name.
 pub fn secrets() -> Field<BTreeMap<Name, SecretRecord>> {
     section(SECRETS)
 }
 
+/// Returns the field with the record of the secret `name`.
 pub fn secret(name: &str) -> Field<SecretRecord> {
     secrets().child(name)
 }
@@ -276,41 +296,45 @@ impl Field<EncryptedValue> {
         exposed: BTreeMap<NodeId, SecretExposure>,
     }
 
-    /// The value's key, encrypted for each member that may read it.
+    /// Returns the field with the value's encryption key, which is encrypted once for each recipient.
     pub fn member_keys(&self) -> Field<BTreeMap<NodeId, String>> {
         self.child("keys")
     }
 }
 
-/// The recovery keys by their public half.
+/// Returns the field with the cluster's recovery keys, by public key.
 pub fn recovery_keys() -> Field<BTreeMap<String, RecoveryKeyRecord>> {
     section(RECOVERY)
 }
 
+/// The document's record of one recovery key.
 #[derive(Debug, Serialize)]
 pub struct RecoveryKeyRecord {
+    /// When the recovery key was added to the cluster.
     pub added_at: Timestamp,
 }
 
+/// Returns the field with the public recovery key of which the operator has confirmed a saved copy.
 pub fn recovery_saved() -> Field<String> {
     section(RECOVERY_SAVED)
 }
 
-/// Exists while the recovery key may be deleted at the end of the cluster.
+/// Returns the flag that allows the recovery key to be deleted when the cluster is destroyed.
 pub fn throwaway() -> Field<bool> {
     section(THROWAWAY)
 }
 
-/// The result of the last backup to `target`. The agent defines the record.
+/// Returns the field with the result of the last backup to `target`. The agent's crate defines the value's type.
 pub fn backup(target: &str) -> Field<Value> {
     section::<Value>(BACKUPS).child(target)
 }
 
-/// Exists until `raptor restore` has finished. The agent defines the record.
+/// Returns the field that exists until `raptor restore` has finished. The agent's crate defines the value's type.
 pub fn restoring() -> Field<Value> {
     section(RESTORING)
 }
 
+/// Returns the field with the record of the TLS certificate for the host name `host`.
 pub fn certificate(host: &str) -> Field<CertificateRecord> {
     section::<Value>(CERTIFICATES).child(host)
 }
@@ -322,6 +346,7 @@ impl Field<CertificateRecord> {
     }
 }
 
+/// Returns the field with the records of the upgrades of raptor's own binary.
 pub fn upgrades() -> Field<BTreeMap<String, Upgrade>> {
     section(UPGRADES)
 }
@@ -332,58 +357,70 @@ impl Field<Upgrade> {
     }
 }
 
-/// The value at `path` in the document's layer of the configuration. Settings are not typed here, because a layer
-/// contains only some keys of each. [`settings`] has the paths that raptor itself writes.
+/// Returns the field for the setting `path` in the configuration layer that the document stores.
+///
+/// Settings are not typed here, because a layer contains only some keys of each setting. [`settings`] has the paths
+/// that raptor itself writes.
 pub fn setting(path: &FieldPath) -> Field<Value> {
     Field { path: path.under(&FieldPath::root().join(CONFIG)), value_type: PhantomData }
 }
 
-/// Returns the change of the document that makes `change` in its layer of the configuration.
+/// Converts a change of a setting into the change of the document's configuration layer.
 pub fn config_change(change: &FieldChange) -> FieldChange {
     change.clone().with_path(setting(change.path()).path)
 }
 
-/// Paths inside a layer of the configuration.
+/// The paths of the settings that raptor itself writes, relative to a configuration layer.
 pub mod settings {
     use raptor_model::FieldPath;
     use raptor_model::pool::POOL;
 
+    /// Returns the path of all fleet rules.
     pub fn rules() -> FieldPath {
         FieldPath::root().join("rules")
     }
 
+    /// Returns the path of the fleet rule `name`.
     pub fn rule(name: &str) -> FieldPath {
         rules().join(name)
     }
 
+    /// Returns the path of the settings that apply to the whole fleet.
     pub fn fleet() -> FieldPath {
         FieldPath::root().join("fleet")
     }
 
+    /// Returns the path of the flag that pauses the fleet's self-healing.
     pub fn fleet_paused() -> FieldPath {
         fleet().join("paused")
     }
 
+    /// Returns the path of the notification target `name`.
     pub fn notify_target(name: &str) -> FieldPath {
         FieldPath::root().join("notify").join("targets").join(name)
     }
 
+    /// Returns the path of the time until which notifications are muted.
     pub fn notify_muted_until() -> FieldPath {
         FieldPath::root().join("notify").join("muted_until")
     }
 
+    /// Returns the path of the provisioning modules.
     pub fn modules() -> FieldPath {
         FieldPath::root().join("modules")
     }
 
+    /// Returns the path of the artefacts, which are files that all members keep.
     pub fn artefacts() -> FieldPath {
         FieldPath::root().join("artefacts")
     }
 
+    /// Returns the path of the settings of the compute type `name`.
     pub fn compute_type(name: &str) -> FieldPath {
         FieldPath::root().join("compute_types").join(name)
     }
 
+    /// Returns the path of the pool's list of spare hosts.
     pub fn spare_hosts() -> FieldPath {
         compute_type(POOL).join("hosts")
     }

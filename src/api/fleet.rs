@@ -1,4 +1,5 @@
-//! Requests about spare hosts, about machines that only a member can reach, and about assumed outages.
+//! Requests about the pool's spare hosts, about destroying a machine through a member, and about hypothetical
+//! outages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,60 +9,74 @@ use raptor_planner::machines::fleet::forecast::MachineForecast;
 use raptor_planner::services::plan::forecast::AppForecast;
 use serde::{Deserialize, Serialize};
 
-/// Asks what would happen if these members died. The coordinator responds, and changes nothing.
+/// Asks what would happen if some members failed. The coordinator responds, and changes nothing.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PlanWithout {
+    /// The members that are assumed to fail.
     pub members: BTreeSet<NodeId>,
 }
 
+/// The response to [`PlanWithout`]: how the cluster would react to the loss of some members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forecast {
-    /// The requested members, the members that run inside them, and those that are already down.
+    /// The members assumed to be down: the requested members, those that run inside them, and those that are
+    /// already down.
     pub without: BTreeSet<Name>,
+    /// What the fleet rules would do about the lost machines.
     pub machines: MachineForecast,
+    /// What would happen to the apps.
     #[serde(flatten)]
     pub apps: AppForecast,
 }
 
-/// Makes the full members log in to spare hosts now. All hosts must be listed in the pool.
+/// Makes the full members log in to some spare hosts now, to check them or to change the pool's SSH key there.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct VisitSpareHosts {
+    /// The hosts to log in to. All of them must be listed in the pool.
     pub hosts: BTreeSet<String>,
+    /// What to do on each host.
     pub purpose: VisitPurpose,
     /// The pool's current public key. A member that still has an older key visits no host.
     pub public_key: String,
-    /// Whether only the member that gets this request should try.
+    /// True if another member has forwarded this request. The receiver then tries by itself, and does not forward
+    /// it again.
     #[serde(default)]
     pub is_forwarded: bool,
 }
 
-/// Unlike a check, the other two visits include quarantined hosts.
+/// Why a member logs in to a spare host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VisitPurpose {
+    /// To find out whether the host is usable and free. This skips quarantined hosts.
     Check,
+    /// To install the pool's current SSH key in place of older keys. This includes quarantined hosts.
     ReplaceKey,
+    /// To remove the pool's SSH key. This includes quarantined hosts.
     RemoveKey,
 }
 
 /// The most informative result for each host, by the host's name.
 pub type SpareReports = BTreeMap<String, SpareReport>;
 
+/// The result of one member's login to a spare host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpareReport {
-    /// The visit has done its work if [`SpareState::was_inspected`] is true.
+    /// What the member found on the host. The visit has done its work if [`SpareState::was_inspected`] is true.
     pub state: SpareState,
     /// Why the host is not free. This may be empty.
     pub detail: String,
-    /// The member that made the visit.
+    /// The member that logged in to the host.
     pub member: NodeId,
 }
 
 /// Destroys a machine through a member that can use its driver. The machine's member must have been evicted.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DestroyMachine {
+    /// The id of the machine request that created the machine.
     pub request_id: RequestId,
-    /// Whether only the member that gets this request should try.
+    /// True if another member has forwarded this request. The receiver then tries by itself, and does not forward
+    /// it again.
     #[serde(default)]
     pub is_forwarded: bool,
 }
@@ -72,8 +87,14 @@ pub struct DestroyMachine {
 pub enum ChangePoolKey {
     /// Creates the first key, unless there is one.
     Create,
-    /// Adds a new key. After a theft, this succeeds even if the old keys cannot be read.
-    Rotate { after_theft: bool },
-    /// Forgets the older keys, unless another rotation has replaced `current`.
-    ForgetOlder { current: String },
+    /// Adds a new key, which becomes the current key.
+    Rotate {
+        /// True if a member has been stolen. The rotation then succeeds even if the old keys cannot be read.
+        after_theft: bool,
+    },
+    /// Deletes the older keys, unless another rotation has replaced `current`.
+    ForgetOlder {
+        /// The public key that the caller expects to be the current key.
+        current: String,
+    },
 }

@@ -1,4 +1,4 @@
-//! Images of apps, as the agent's API shows and moves them.
+//! The requests that list container images, pin them to a digest, and copy them between members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,105 +6,107 @@ use raptor_model::image::ImageBlob;
 use raptor_model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// An image that an app needs.
+/// A container image that at least one app needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppImage {
-    /// Its reference.
+    /// The image's reference, such as `nginx:1.27`.
     pub image: String,
-    /// The apps that need it.
+    /// The apps that need the image.
     pub apps: Vec<String>,
-    /// The members that have it.
+    /// The members that have the image.
     pub nodes: Vec<Name>,
-    /// Bytes on disk, with the layers that other images share; none if no member has it.
+    /// The image's size on disk, including layers that other images share. `None` if no member has the image.
     pub size_bytes: Option<u64>,
 }
 
-/// Which of these images does this member have?
+/// Asks a member which of some images it has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindImages {
-    /// Their references.
+    /// The references of the images to look for.
     pub images: Vec<String>,
 }
 
 /// An image that a member has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageReport {
-    /// The reference that was asked for.
+    /// The image's reference, as the request gave it.
     pub image: String,
-    /// The same with the digest of the registry, or with the image's id.
+    /// The reference, pinned to the registry's digest or to the image's id.
     pub pinned: String,
-    /// The architecture that it needs, such as `amd64`.
+    /// The CPU architecture that the image needs, such as `amd64`.
     pub architecture: String,
-    /// Bytes on disk, with the layers that other images share.
+    /// The image's size on disk, including layers that other images share.
     pub size_bytes: u64,
-    /// The `diff ids` of its layers, the lowest first.
+    /// The diff IDs (SHA-256 of the uncompressed content) of the image's layers, base layer first.
     pub layers: Vec<String>,
 }
 
-/// The reference with its digest.
+/// Resolves an image reference to a digest, so that all members run the same image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinImage {
-    /// Its reference.
+    /// The reference to resolve, such as `nginx:1.27`.
     pub image: String,
-    /// The pinned reference of the last deploy. It is used if no registry answers.
+    /// The pinned reference from the last deploy, which is used if no registry is reachable.
     pub last: Option<String>,
-    /// The pinned reference of the image on the caller's computer. It is used if no registry has the image.
+    /// The pinned reference of the image on the caller's host, which is used if no registry has the image.
     pub local: Option<String>,
-    /// Whether a member without an engine passes the request on.
+    /// True if a member without a Docker engine has forwarded this request.
     #[serde(default)]
     pub is_forwarded: bool,
 }
 
-/// The answer to [`PinImage`].
+/// The response to [`PinImage`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinnedImage {
-    /// The reference with its digest.
+    /// The image's reference, including its digest.
     pub image: String,
-    /// The architectures for which the registry has it; empty if that is unknown.
+    /// The CPU architectures for which the registry has the image. Empty if they are unknown.
     #[serde(default)]
     pub architectures: BTreeSet<String>,
-    /// Why the digest does not come from the registry.
+    /// Why the digest does not come from the registry, or `None` if it does.
     pub problem: Option<String>,
 }
 
-/// Brings an image to this member. The answer comes when it is there.
+/// Makes the receiving member download an image. The member responds once it has the image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrefetchImage {
-    /// Its reference.
+    /// The reference of the image to download.
     pub image: String,
 }
 
-/// Makes layers of an image ready for another member to download.
+/// Makes a member export layers of an image as blobs, so that another member can download them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportImage {
-    /// Its reference.
+    /// The reference of the image to export.
     pub image: String,
-    /// The `diff ids` of the layers that the caller lacks.
+    /// The diff IDs of the layers that the caller lacks.
     pub layers: Vec<String>,
 }
 
-/// An image as files. `POST /v1/images/load` loads it into the engine of this member.
+/// A container image, described as a list of blobs. `POST /v1/images/load` loads it into the receiving member's
+/// Docker engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageContent {
-    /// Its reference.
+    /// The image's reference.
     pub image: String,
-    /// Its configuration.
+    /// The blob with the image's JSON configuration.
     pub config: ImageBlob,
-    /// Its layers, the lowest first.
+    /// The image's layers, base layer first.
     pub layers: Vec<ImageLayer>,
 }
 
-/// A layer.
+/// One filesystem layer of an [`ImageContent`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageLayer {
-    /// SHA-256 of the layer without compression.
+    /// The SHA-256 of the uncompressed layer.
     pub diff_id: String,
-    /// Its file; none if the receiver has the layer.
+    /// The blob with the layer's content, or `None` if the receiver already has the layer.
     pub blob: Option<ImageBlob>,
 }
 
 impl ImageContent {
-    /// The image with these `diff ids`, of which some have files.
+    /// Describes an image whose layers have the diff IDs `layers`. `blobs` maps a diff ID to its blob, and omits
+    /// the layers that need not be sent.
     pub fn new(
         image: &str,
         config: ImageBlob,
@@ -118,45 +120,45 @@ impl ImageContent {
         Self { image: image.to_owned(), config, layers: layers.collect() }
     }
 
-    /// All its files.
+    /// Returns the blobs that must be sent: those of the layers, and then the configuration.
     pub fn blobs(&self) -> impl Iterator<Item = &ImageBlob> {
         let layers = self.layers.iter().filter_map(|layer| layer.blob.as_ref());
         layers.chain([&self.config])
     }
 }
 
-/// Gets the files of an image from another member, and loads it.
+/// Makes the receiving member download the blobs of an image from another member, and load the image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BringImage {
-    /// The image.
+    /// The image and the blobs of which it consists.
     pub content: ImageContent,
-    /// The member that has the files.
+    /// The member that has the blobs.
     pub from: NodeId,
 }
 
-/// The answer to [`ImageContent`].
+/// The response to a request to load an [`ImageContent`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LoadReport {
-    /// The SHA-256 of the files that must be sent first. If there are none, the image is loaded.
+    /// The SHA-256 of each blob that the caller must upload first. If this is empty, the image has been loaded.
     pub missing: Vec<String>,
-    /// Whether they may be sent compressed. An older agent does not say so.
+    /// Whether the missing blobs may be uploaded with compression. Older agents omit this field.
     #[serde(default)]
     pub accepts_compressed: bool,
 }
 
-/// Which of an image's layers does this member have?
+/// Asks a member how many of an image's layers it already has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindLayers {
-    /// Their `diff ids`, the lowest first.
+    /// The diff IDs of the image's layers, base layer first.
     pub layers: Vec<String>,
-    /// Whether a member without an engine passes the request on.
+    /// True if a member without a Docker engine has forwarded this request.
     #[serde(default)]
     pub is_forwarded: bool,
 }
 
-/// The answer to [`FindLayers`].
+/// The response to [`FindLayers`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayerReport {
-    /// How many it has, from the lowest one on.
+    /// The number of consecutive layers that the member has, counted from the base layer.
     pub present: usize,
 }

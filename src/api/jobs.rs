@@ -1,4 +1,4 @@
-//! Which jobs a deploy runs. No I/O.
+//! Decides which jobs a deploy runs, and builds the document changes that trigger them. This module does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -8,17 +8,19 @@ use raptor_planner::services::plan::JobKind;
 
 use crate::app_fields::IntentFields;
 
-/// What a person has asked a deploy for.
+/// The services that a user has selected for a deploy.
 #[derive(Debug, Clone, Copy)]
 pub struct Selection<'a> {
-    /// The services that were named; empty: all.
+    /// The services that the user has named. An empty list selects all services.
     pub only: &'a [String],
-    /// The services of the file that have a profile.
+    /// The services that have a profile in the Compose file.
     pub behind_profile: &'a BTreeSet<String>,
 }
 
-/// The jobs that run for a deploy of `spec` as `attempt`: those that are named, and all others if the app
-/// changes. A `pre_start` command runs when its service changes.
+/// Returns the jobs that a deploy of `spec` as `attempt` must run.
+///
+/// A job that the user has named always runs. The other jobs run only if the app changes. A `pre_start` command
+/// runs when its service changes.
 pub fn due_jobs(
     record: Option<&AppRecord>,
     spec: &AppSpec,
@@ -29,7 +31,12 @@ pub fn due_jobs(
     let record = record.unwrap_or(&empty);
     let changes_app = *attempt != record.intent.desired
         && record.observed.last_good.as_ref() != Some(attempt.revision());
-    let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good)).map(with_jobs);
+    let last_good = record
+        .observed
+        .last_good
+        .as_ref()
+        .and_then(|revision| record.spec(revision))
+        .map(with_jobs);
     let spec = with_jobs(spec);
     let is_awaited_by_selection = |name: &String| {
         let mut services = spec.services.iter();
@@ -37,23 +44,30 @@ pub fn due_jobs(
             service.depends_on.contains_key(name) && (only.is_empty() || only.contains(other))
         })
     };
-    let is_due = |name: &&String| match job_kind(record, &spec, name) {
-        None | Some(JobKind::Scheduled) => false,
-        Some(_) if is_pre_start(name) => {
-            changes_app
-                && good.as_ref().and_then(|it| it.services.get(*name)) != spec.services.get(*name)
+
+    let mut due = BTreeSet::new();
+    for (name, service) in &spec.services {
+        let is_due = match job_kind(record, &spec, name) {
+            None | Some(JobKind::Scheduled) => false,
+            Some(_) if is_pre_start(name) => {
+                changes_app
+                    && last_good.as_ref().and_then(|old| old.services.get(name)) != Some(service)
+            }
+            Some(_) if only.contains(name) => true,
+            Some(_) => {
+                let has_never_run = !record.observed.job_runs.contains_key(name);
+                let is_selected = only.is_empty() && !behind_profile.contains(name);
+                changes_app && (is_selected || has_never_run || is_awaited_by_selection(name))
+            }
+        };
+        if is_due {
+            due.insert(name.clone());
         }
-        Some(_) if only.contains(name) => true,
-        Some(_) => {
-            let has_never_run = !record.observed.job_runs.contains_key(*name);
-            let is_meant = only.is_empty() && !behind_profile.contains(*name);
-            changes_app && (is_meant || has_never_run || is_awaited_by_selection(name))
-        }
-    };
-    spec.services.keys().filter(is_due).cloned().collect()
+    }
+    due
 }
 
-/// The changes that ask for one run of a job. It runs although a person has stopped the run before.
+/// Returns the changes that request one run of `job`. The job runs even if a user has stopped its previous run.
 pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [FieldChange; 2] {
     let trigger =
         JobTrigger { at, revision: revision.clone(), is_scheduled: false, follows_miss: false };
@@ -65,7 +79,7 @@ pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [Fie
 
 /// Returns the changes that keep a rollback from starting any job.
 ///
-/// A scheduled trigger stays. It expires by itself, and it is the only record of a missed run.
+/// A scheduled trigger is kept, because it expires by itself and is the only record of a missed run.
 pub fn cancel_triggers(app: &str, record: &AppRecord) -> Vec<FieldChange> {
     let requested = record.intent.job_triggers.iter().filter(|(_, trigger)| !trigger.is_scheduled);
     requested.map(|(job, _)| IntentFields(app).job_triggers().entry(job).unset()).collect()
@@ -78,7 +92,8 @@ mod tests {
 
     use super::*;
 
-    /// `web` awaits `migrate` and has a `pre_start`; `seed` and `reset` have ended by themselves.
+    /// Returns an app whose service `web` waits for `migrate` and has a `pre_start` command. `seed` and `reset` are
+    /// jobs because they have exited by themselves.
     fn app(version: &str) -> AppSpec {
         let condition = DependencyCondition::CompletedSuccessfully;
         let web = ServiceSpec {
@@ -91,13 +106,15 @@ mod tests {
             ServiceSpec { command: Some(vec![version.to_owned()]), ..ServiceSpec::default() };
         let mut spec = AppSpec::default();
         spec.services.extend([("web".to_owned(), web), ("other".to_owned(), other)]);
-        spec.services
-            .extend(["migrate", "seed", "reset"].map(|it| (it.to_owned(), ServiceSpec::default())));
+        spec.services.extend(
+            ["migrate", "seed", "reset"].map(|job| (job.to_owned(), ServiceSpec::default())),
+        );
         spec
     }
 
     fn deployed() -> AppRecord {
-        let (spec, node) = (app("1"), raptor_model::identity::testing::key(1).node_id());
+        let spec = app("1");
+        let node = raptor_model::identity::testing::key(1).node_id();
         let run = JobRun { trigger: None, node, state: JobState::Succeeded };
         AppRecord {
             intent: AppIntent {
@@ -107,9 +124,9 @@ mod tests {
             },
             observed: AppObservations {
                 last_good: Some(spec.revision()),
-                observed_jobs: ["seed", "reset"].map(|it| (it.to_owned(), true)).into(),
+                observed_jobs: ["seed", "reset"].map(|job| (job.to_owned(), true)).into(),
                 job_runs: ["migrate", "seed", "reset"]
-                    .map(|it| (it.to_owned(), [("1".to_owned(), run)].into()))
+                    .map(|job| (job.to_owned(), [("1".to_owned(), run)].into()))
                     .into(),
                 ..AppObservations::default()
             },
@@ -118,7 +135,8 @@ mod tests {
     }
 
     fn due(record: Option<&AppRecord>, version: &str, only: &[&str]) -> String {
-        let (spec, behind_profile) = (app(version), &["reset".to_owned()].into());
+        let spec = app(version);
+        let behind_profile = &["reset".to_owned()].into();
         let only: Vec<String> = only.iter().map(|name| (*name).to_owned()).collect();
         let attempt = Attempt::new(&spec.revision(), 1);
         let jobs = due_jobs(record, &spec, &attempt, Selection { only: &only, behind_profile });

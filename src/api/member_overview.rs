@@ -1,4 +1,5 @@
-//! The list of members for users. It combines the document with the observations of gossip and mesh. Pure.
+//! Builds the list of members that users see, from the document and from what gossip and the mesh have observed.
+//! Also finds members by name and reports missing members as problems. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,35 +14,38 @@ use raptor_store::document::{MemberRecord, TicketRecord};
 
 use crate::AgentError;
 
-/// A member's data in the document.
+/// What the document records about a member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AdmittedMember {
+    /// The member's name in the cluster.
     pub name: Name,
-    /// Its UDP addresses when it joined.
+    /// The UDP addresses that the member had when it joined.
     pub endpoints: Vec<SocketAddr>,
-    /// When it joined.
+    /// When the member joined the cluster.
     pub added_at: Timestamp,
+    /// Whether the member is a full member or a worker.
     pub role: Role,
 }
 
-/// What is observed of a member.
+/// What gossip and the mesh have observed about a member.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedMember<'a> {
-    /// Its status in gossip.
+    /// The member's status according to gossip, or `None` if it has not been seen yet.
     pub status: Option<Status>,
-    /// Its own facts.
+    /// The facts that the member has published about itself.
     pub facts: Option<&'a Facts>,
-    /// The first hop, if there is no direct link.
+    /// The first hop of the route to the member, if that route is not a direct link.
     pub via: Option<NodeId>,
-    /// Round-trip time of the path in milliseconds.
+    /// The round-trip time of the route to the member, in milliseconds.
     pub rtt_ms: Option<f64>,
-    /// Time since it stopped for a restart, if it announced one.
+    /// The time since the member stopped for a restart, if it announced a restart.
     pub restarting_for: Option<Duration>,
-    /// See [`Member::last_seen_at`].
+    /// When the member was last seen. See [`Member::last_seen_at`].
     pub last_seen_at: Option<Timestamp>,
 }
 
-/// One row of the list.
+/// Combines what is recorded and what is observed about the member `id` into one row of the member list. `dc` is
+/// the name of the data centre.
 pub fn member(
     id: NodeId,
     dc: &Name,
@@ -52,7 +56,8 @@ pub fn member(
     let facts = observed.facts;
     let unknown = || "-".to_owned();
     let status = observed.status.unwrap_or(Status::Booting);
-    let restarting_for = observed.restarting_for.filter(|_| status != Status::Alive);
+    let restarting_for = if status == Status::Alive { None } else { observed.restarting_for };
+
     Member {
         inside: None,
         stand_in: false,
@@ -62,16 +67,16 @@ pub fn member(
         address: id.address(),
         ipv4: None,
         role: admitted.role,
-        // It said goodbye, so it has not failed.
+        // A member that has announced its restart has not failed.
         status: match status {
             Status::Failed if restarting_for.is_some() => Status::Left,
             other => other,
         },
-        server_type: facts.map_or_else(unknown, |facts| shown(&facts.server_type)),
-        build: facts.map_or_else(unknown, |facts| shown(&facts.build)),
+        server_type: facts.map_or_else(unknown, |facts| sanitise(&facts.server_type)),
+        build: facts.map_or_else(unknown, |facts| sanitise(&facts.build)),
         protocol: facts.map_or(0, |facts| facts.protocol),
         dc: dc.clone(),
-        compute_type: facts.map_or_else(unknown, |facts| shown(&facts.compute_type)),
+        compute_type: facts.map_or_else(unknown, |facts| sanitise(&facts.compute_type)),
         endpoints: facts
             .map_or_else(|| admitted.endpoints.clone(), |facts| facts.endpoints.clone()),
         nat: facts.map_or_else(NatKind::default, |facts| facts.nat),
@@ -79,7 +84,7 @@ pub fn member(
         rtt_ms: observed.rtt_ms,
         joined_at: facts.map_or(admitted.added_at, |facts| facts.joined_at),
         labels: facts.map_or_else(Labels::new, |facts| {
-            facts.labels.iter().map(|(key, value)| (shown(key), shown(value))).collect()
+            facts.labels.iter().map(|(key, value)| (sanitise(key), sanitise(value))).collect()
         }),
         restarting_for_ms: restarting_for
             .map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
@@ -87,12 +92,18 @@ pub fn member(
     }
 }
 
-/// Finds a member by name, id or unique prefix of its id. The error names the most similar member.
+/// Finds the member that has `word` as its name, its address, its id, or a unique prefix of its id.
+///
+/// # Errors
+///
+/// Fails with [`AgentError::Conflict`] if several members match. Fails with [`AgentError::NotFound`] if none
+/// matches; the message then suggests a similar name.
 pub fn find<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentError> {
     if let Some(member) = members.iter().find(|member| member.name.as_str() == word) {
         return Ok(member);
     }
-    let fitting: Vec<&Member> = members
+
+    let matching: Vec<&Member> = members
         .iter()
         .filter(|member| {
             !word.is_empty()
@@ -101,9 +112,10 @@ pub fn find<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentEr
                     || member.attribute("id").is_some_and(|id| id.starts_with(word)))
         })
         .collect();
-    match fitting.as_slice() {
+
+    match matching.as_slice() {
         [member] => Ok(member),
-        [] => Err(AgentError::NotFound(unknown_node(members, word))),
+        [] => Err(AgentError::NotFound(unknown_member_message(members, word))),
         several => {
             let names: Vec<&str> = several.iter().map(|member| member.name.as_str()).collect();
             Err(AgentError::Conflict(format!(
@@ -114,10 +126,10 @@ pub fn find<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentEr
     }
 }
 
-/// Key in a ticket's record: when it was revoked.
-pub const REVOKED_AT: &str = "revoked_at";
+/// The key in a ticket's record that stores when the ticket was revoked.
+pub(crate) const REVOKED_AT: &str = "revoked_at";
 
-/// Why a ticket is not valid; `None` if it is.
+/// Returns why a join ticket cannot be used at `now`, or `None` if the ticket is valid.
 pub fn ticket_fault(ticket: &TicketRecord, now: Timestamp) -> Option<String> {
     if ticket.rest.contains_key(REVOKED_AT) {
         return Some("the ticket was revoked".to_owned());
@@ -125,12 +137,16 @@ pub fn ticket_fault(ticket: &TicketRecord, now: Timestamp) -> Option<String> {
     if ticket.expires_at < now {
         return Some(format!("the ticket expired at {}", ticket.expires_at));
     }
-    (ticket.uses_left == 0).then(|| "the ticket is used up".to_owned())
+    if ticket.uses_left == 0 {
+        return Some("the ticket is used up".to_owned());
+    }
+    None
 }
 
-/// A member that is not alive.
+/// A member that is not known to be alive: it is suspected, has failed, has left or has not been seen yet.
 #[derive(Debug, Clone)]
 pub struct MissingMember {
+    /// The member's row in the member list.
     pub member: Member,
     /// Whether a rule has created another machine in its place.
     pub is_replaced: bool,
@@ -151,13 +167,14 @@ impl MissingMember {
     }
 }
 
-/// The most members that one part of a message names.
+/// The maximum number of members that one part of a message names.
 const NAMES_MAX: usize = 5;
 
-/// Members that were lost within this time share one time in a message.
+/// Members that were lost less than this far apart are reported as one outage, with one time.
 const SAME_OUTAGE: Duration = Duration::from_secs(60);
 
-/// Returns the problems of `raptor status` about `missing`. All unreachable members share one problem.
+/// Returns the problems that `raptor status` shows for the `missing` members. All unreachable members share one
+/// problem.
 pub fn member_problems(missing: &[MissingMember], now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut unreachable = Vec::new();
@@ -183,12 +200,12 @@ pub fn member_problems(missing: &[MissingMember], now: Timestamp) -> Vec<Problem
         }
     }
 
-    problems.extend(outage(unreachable, now));
+    problems.extend(outage_problem(unreachable, now));
     problems
 }
 
-/// Returns `None` if `unreachable` is empty.
-fn outage(mut unreachable: Vec<&MissingMember>, now: Timestamp) -> Option<Problem> {
+/// Returns one problem that describes all `unreachable` members, or `None` if there are none.
+fn outage_problem(mut unreachable: Vec<&MissingMember>, now: Timestamp) -> Option<Problem> {
     unreachable.sort_by_key(|entry| (entry.reason(), entry.member.last_seen_at));
     let reason = unreachable.first()?.reason();
 
@@ -238,7 +255,7 @@ fn sorted_names<'a>(members: &[&'a MissingMember]) -> Vec<&'a str> {
     names
 }
 
-/// Returns the first remedy for unreachable members. It is the only one that loses nothing.
+/// Returns the advice to restart unreachable members. It comes first, because no other remedy is free of data loss.
 pub(crate) fn restart_advice(names: &[&str]) -> String {
     format!(
         "bring {} back: start the machine, or run `raptor agent start` on it (`raptor doctor` finds the \
@@ -264,8 +281,8 @@ fn removal_advice(members: &[&MissingMember]) -> String {
     }
 }
 
-/// Messages for `raptor status` about machines whose member was evicted by a user. They still run and may
-/// cost money.
+/// Returns a warning for each machine that still exists although its member was evicted. Such a machine may cost
+/// money.
 pub fn evicted_machines<'a>(
     machines: &'a MachineRecords,
     evicted: &'a BTreeMap<NodeId, MemberRecord>,
@@ -285,13 +302,14 @@ pub fn evicted_machines<'a>(
     })
 }
 
-fn unknown_node(members: &[Member], word: &str) -> String {
-    /// Minimum similarity for a suggested name (Jaro-Winkler).
-    const ALIKE: f64 = 0.75;
+/// Returns the error message for a `word` that matches no member. The message suggests the most similar name.
+fn unknown_member_message(members: &[Member], word: &str) -> String {
+    /// The minimum Jaro-Winkler similarity of a suggested name.
+    const SIMILARITY_MIN: f64 = 0.75;
     let nearest = members
         .iter()
         .map(|member| (strsim::jaro_winkler(member.name.as_str(), word), member))
-        .filter(|(alike, _)| *alike >= ALIKE)
+        .filter(|(similarity, _)| *similarity >= SIMILARITY_MIN)
         .max_by(|left, right| left.0.total_cmp(&right.0));
     match nearest {
         Some((_, member)) => {
@@ -301,9 +319,10 @@ fn unknown_node(members: &[Member], word: &str) -> String {
     }
 }
 
-/// Gives members with the same name unique names. Two members may admit machines at the same time without
-/// knowing of each other. The member that joined first keeps the name. The result only depends on the
-/// document, so all members agree on it.
+/// Renames members that have the same name, which happens when two members admit machines concurrently.
+///
+/// The member that joined first keeps the name. The result depends only on the document, so all members agree on
+/// it.
 pub fn make_names_unique(members: &mut BTreeMap<NodeId, MemberRecord>) {
     let mut by_age: Vec<NodeId> = members.keys().copied().collect();
     by_age.sort_by_key(|node| (members.get(node).map(|admission| admission.added_at), *node));
@@ -311,6 +330,7 @@ pub fn make_names_unique(members: &mut BTreeMap<NodeId, MemberRecord>) {
     if wanted.len() == members.len() {
         return;
     }
+
     let mut taken: BTreeSet<Name> = BTreeSet::new();
     for node in by_age {
         let Some(admission) = members.get_mut(&node) else { continue };
@@ -322,15 +342,15 @@ pub fn make_names_unique(members: &mut BTreeMap<NodeId, MemberRecord>) {
     }
 }
 
-/// A text from a member's facts, without characters that could control a terminal.
-fn shown(text: &str) -> String {
+/// Truncates a text from a member's facts, and removes characters that could control a terminal.
+fn sanitise(text: &str) -> String {
     printable_prefix(text, SHOWN_LENGTH_MAX)
 }
 
-/// Longest text that is shown, in characters.
+/// The maximum number of characters that are shown of a text from a member's facts.
 const SHOWN_LENGTH_MAX: usize = 100;
 
-/// A free name: `wanted`, `wanted-2`, `wanted-3`, ...
+/// Returns the first of `wanted`, `wanted-2`, `wanted-3` and so on for which `taken` returns false.
 pub fn free_name(wanted: &Name, taken: &dyn Fn(&Name) -> bool) -> Name {
     if !taken(wanted) {
         return wanted.clone();
@@ -342,13 +362,16 @@ pub fn free_name(wanted: &Name, taken: &dyn Fn(&Name) -> bool) -> Name {
         .unwrap_or_else(|| wanted.clone())
 }
 
-/// Tells the user that a member got the name `name` because `wanted` is taken; none if it is not.
+/// Returns a message which explains that a member is called `name` because `wanted` was taken. Returns `None` if
+/// the member was not renamed for that reason.
 pub fn why_renamed(wanted: &Name, name: &Name) -> Option<String> {
-    (wanted != name && is_name_of(name, wanted))
-        .then(|| format!("its name is {name}, because {wanted} is another member"))
+    if wanted == name || !is_name_of(name, wanted) {
+        return None;
+    }
+    Some(format!("its name is {name}, because {wanted} is another member"))
 }
 
-/// True if `name` is `wanted` or derived from it by [`free_name`].
+/// Returns whether `name` is `wanted`, or a numbered variant of `wanted` that [`free_name`] could return.
 pub fn is_name_of(name: &Name, wanted: &Name) -> bool {
     let numbered = name.as_str().rsplit_once('-').and_then(|(_, number)| number.parse().ok());
     name == wanted
@@ -470,7 +493,8 @@ mod tests {
             evicted: false,
             rest: serde_json::Map::default(),
         };
-        let ids: Vec<NodeId> = members(&["a", "b", "c", "d"]).iter().map(|one| one.id).collect();
+        let ids: Vec<NodeId> =
+            members(&["a", "b", "c", "d"]).iter().map(|member| member.id).collect();
         let mut admitted: BTreeMap<NodeId, MemberRecord> = [
             (ids[0], admission("box", 2)),
             (ids[1], admission("box", 1)),
@@ -488,13 +512,14 @@ mod tests {
 
     #[test]
     fn terminal_control_characters_are_removed_from_shown_text() {
-        assert_eq!(shown("head\u{1b}[2Jless\n\u{9b}1m"), "head[2Jless1m");
-        assert_eq!(shown(&"x".repeat(1000)).len(), SHOWN_LENGTH_MAX);
+        assert_eq!(sanitise("head\u{1b}[2Jless\n\u{9b}1m"), "head[2Jless1m");
+        assert_eq!(sanitise(&"x".repeat(1000)).len(), SHOWN_LENGTH_MAX);
     }
 
     #[test]
     fn member_that_announced_a_restart_has_left_and_not_failed() {
-        let (dc, node): (Name, _) = ("default".parse().unwrap(), key(1).node_id());
+        let dc: Name = "default".parse().unwrap();
+        let node = key(1).node_id();
         let admitted = AdmittedMember {
             role: Role::Full,
             name: "web-1".parse().unwrap(),

@@ -1,4 +1,5 @@
-//! The mesh as one member sees it: its links, its routes, and the reason for each route. Pure.
+//! Describes the mesh as one member sees it: its links, its routes, and the reason for each route. This module does
+//! no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -7,87 +8,90 @@ use raptor_mesh::{CostReport, LinkReport, MeshReport, RouteReport};
 use raptor_model::{LinkMode, Moment, Name, NatKind, NodeId, Status, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// `GET /v1/mesh`. The keys are stable (`raptor net links -o json`). Unknown values are null.
+/// One member's links and routes in the mesh, as `GET /v1/mesh` returns them.
+///
+/// The JSON keys are stable, because `raptor net links -o json` prints them. Unknown values are `null`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MeshView {
-    /// The member's name.
+    /// The name of the member whose view this is.
     pub node: Name,
-    /// Its node id.
+    /// The member's node id.
     pub id: NodeId,
-    /// Its mesh address.
+    /// The member's IPv6 address inside the mesh.
     pub address: Ipv6Addr,
-    /// Its endpoints.
+    /// The member's UDP addresses.
     pub endpoints: Vec<SocketAddr>,
-    /// The kind of NAT in front of it.
+    /// The kind of NAT in front of the member.
     pub nat: Option<String>,
-    /// Its link mode.
+    /// Which links the member opens and accepts.
     #[serde(default)]
     pub link_mode: LinkMode,
-    /// Its parent, if the link mode is `leaf`.
+    /// The only neighbour of the member, if its link mode is `leaf`.
     #[serde(default)]
     pub parent: Option<Name>,
-    /// Working links, by the neighbour's name.
+    /// The member's working links, sorted by the neighbour's name.
     pub links: Vec<LinkView>,
-    /// The routes to all other members, by name.
+    /// The routes to all other members, sorted by name.
     pub routes: Vec<RouteView>,
 }
 
-/// A working link.
+/// A working direct link to a neighbour in the mesh, with its statistics.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LinkView {
     /// The neighbour's name.
     pub node: Name,
-    /// Its node id.
+    /// The neighbour's node id.
     pub id: NodeId,
-    /// Its UDP address.
+    /// The neighbour's UDP address.
     pub endpoint: SocketAddr,
     /// The longest IP packet that is sent without fragmentation, in bytes.
     #[serde(default)]
     pub mtu: usize,
-    /// Smoothed round-trip time in milliseconds.
+    /// The smoothed round-trip time, in milliseconds.
     pub rtt_ms: Option<f64>,
-    /// Share of the neighbour's datagrams that is lost: 0.0 to 1.0.
+    /// The fraction of the neighbour's datagrams that are lost, from 0.0 to 1.0.
     pub loss: Option<f64>,
-    /// Mean deviation of the round-trip time in milliseconds.
+    /// The mean deviation of the round-trip time, in milliseconds.
     pub rtt_deviation_ms: Option<f64>,
-    /// The link's cost for routing in milliseconds: round-trip time, loss, and a fixed part.
+    /// The link's routing cost in milliseconds: the round-trip time, plus a penalty for loss, plus a fixed cost per
+    /// hop.
     pub cost_ms: f64,
-    /// True if one of the two members suspects that the link is dead. Routes avoid it then.
+    /// True if either member suspects that the link is dead. Routes then avoid the link.
     pub suspect: bool,
-    /// True if this machine selected the link itself.
+    /// True if this member chose to have the link, and false if only the neighbour did.
     pub wanted: bool,
     /// When the link came up.
     pub since: Timestamp,
-    /// Bytes of datagrams sent.
+    /// The total size of the datagrams sent over the link.
     pub bytes_sent: u64,
-    /// Bytes of datagrams received.
+    /// The total size of the datagrams received over the link.
     pub bytes_received: u64,
-    /// Datagrams sent.
+    /// The number of datagrams sent over the link.
     pub packets_sent: u64,
-    /// Datagrams received.
+    /// The number of datagrams received over the link.
     pub packets_received: u64,
 }
 
-/// The route to one member.
+/// The route through the mesh to one other member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RouteView {
-    /// The member's name.
+    /// The name of the destination member.
     pub node: Name,
-    /// Its node id.
+    /// The destination's node id.
     pub id: NodeId,
-    /// Its mesh address.
+    /// The destination's IPv6 address inside the mesh.
     pub address: Ipv6Addr,
-    /// Its status.
+    /// The destination's status according to gossip.
     pub status: Status,
-    /// The kind of NAT in front of it.
+    /// The kind of NAT in front of the destination.
     #[serde(default)]
     pub nat: NatKind,
-    /// Its link mode.
+    /// Which links the destination opens and accepts.
     #[serde(default)]
     pub link_mode: LinkMode,
-    /// The first hop; `None` for a direct route or no route.
+    /// The first hop, or `None` if the route is direct or there is no route.
     pub via: Option<Name>,
-    /// Number of links on the route; `None` without a route.
+    /// The number of links on the route, or `None` if there is no route.
     pub hops: Option<u32>,
     /// The route's cost in milliseconds: the sum of its links' costs.
     pub cost_ms: Option<f64>,
@@ -97,55 +101,58 @@ pub struct RouteView {
     pub reason: String,
 }
 
-/// A member, as known from outside the mesh.
+/// The details of a member that a [`MeshView`] shows but the mesh itself does not know.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MemberDetails {
-    /// Its name.
+    /// The member's name.
     pub name: Name,
-    /// Its status.
+    /// The member's status according to gossip.
     pub status: Status,
-    /// The kind of NAT in front of it.
+    /// The kind of NAT in front of the member.
     pub nat: NatKind,
-    /// Its link mode.
+    /// Which links the member opens and accepts.
     pub link_mode: LinkMode,
 }
 
-/// The time of the view, on both clocks.
+/// The current time on both the monotonic clock and the wall clock, for converting between them.
 #[derive(Debug, Clone, Copy)]
 pub struct ViewTime {
-    /// Monotonic time.
+    /// The current time on the monotonic clock.
     pub now: Moment,
-    /// Wall clock.
+    /// The current time on the wall clock.
     pub wall: Timestamp,
 }
 
-/// The input for a view.
+/// The data from which [`MeshView::new`] builds a view.
 pub struct MeshViewInput<'a> {
-    /// The report of the mesh.
+    /// The links and routes that the mesh reports.
     pub report: &'a MeshReport,
-    /// The members.
+    /// The details of every member, by node id.
     pub members: &'a BTreeMap<NodeId, MemberDetails>,
-    /// The endpoints of this machine.
+    /// The UDP addresses of this member.
     pub endpoints: &'a [SocketAddr],
-    /// Its link mode.
+    /// Which links this member opens and accepts.
     pub link_mode: LinkMode,
-    /// Its parent.
+    /// The only neighbour of this member, if its link mode is `leaf`.
     pub parent: Option<NodeId>,
-    /// The time.
+    /// The time at which the view is built.
     pub clocks: ViewTime,
 }
 
 impl MeshView {
-    /// Creates the view.
-    pub fn new(sources: &MeshViewInput<'_>) -> Self {
-        let MeshViewInput { report, members, endpoints, link_mode, parent, clocks } = *sources;
+    /// Builds the view by adding the members' names and an explanation of each route to the mesh's report.
+    pub fn new(input: &MeshViewInput<'_>) -> Self {
+        let MeshViewInput { report, members, endpoints, link_mode, parent, clocks } = *input;
+
         let mut links: Vec<LinkView> =
             report.links.iter().map(|link| link_view(link, members, clocks)).collect();
-        links.sort_by(|one, other| one.node.cmp(&other.node));
+        links.sort_by(|left, right| left.node.cmp(&right.node));
+
         let others = members.iter().filter(|(id, _)| **id != report.node);
         let mut routes: Vec<RouteView> =
-            others.map(|(id, known)| route_view(*id, known, report, members)).collect();
-        routes.sort_by(|one, other| one.node.cmp(&other.node));
+            others.map(|(id, details)| route_view(*id, details, report, members)).collect();
+        routes.sort_by(|left, right| left.node.cmp(&right.node));
+
         Self {
             node: name(report.node, members),
             id: report.node,
@@ -160,9 +167,11 @@ impl MeshView {
     }
 }
 
-/// A member's name; its shortened id if it was just evicted.
+/// Returns the name of the member `id`, or its shortened id if the member has just been evicted.
 fn name(id: NodeId, members: &BTreeMap<NodeId, MemberDetails>) -> Name {
-    members.get(&id).map_or_else(|| Name::from_hostname(&id.short()), |known| known.name.clone())
+    members
+        .get(&id)
+        .map_or_else(|| Name::from_hostname(&id.short()), |details| details.name.clone())
 }
 
 fn link_view(
@@ -193,37 +202,38 @@ fn link_view(
 
 fn route_view(
     id: NodeId,
-    known: &MemberDetails,
+    details: &MemberDetails,
     report: &MeshReport,
     members: &BTreeMap<NodeId, MemberDetails>,
 ) -> RouteView {
     let route = report.route(id);
     let link = report.links.iter().find(|link| link.peer == id);
     RouteView {
-        node: known.name.clone(),
+        node: details.name.clone(),
         id,
         address: id.address(),
-        status: known.status,
-        nat: known.nat,
-        link_mode: known.link_mode,
+        status: details.status,
+        nat: details.nat,
+        link_mode: details.link_mode,
         via: route
             .filter(|route| route.first_hop != id)
             .map(|route| name(route.first_hop, members)),
         hops: route.map(|route| route.hops),
         cost_ms: route.map(|route| route.cost_ms),
         rtt_ms: route.map(|route| route.rtt_ms),
-        reason: reason(route, link, known, members),
+        reason: reason(route, link, details, members),
     }
 }
 
+/// Explains in one sentence why the mesh uses `route` to reach a member, or why there is no route.
 fn reason(
     route: Option<&RouteReport>,
     link: Option<&LinkReport>,
-    known: &MemberDetails,
+    details: &MemberDetails,
     members: &BTreeMap<NodeId, MemberDetails>,
 ) -> String {
     let Some(route) = route else {
-        return match known.status {
+        return match details.status {
             Status::Alive | Status::Suspect => "no path: nobody has a link to it".to_owned(),
             Status::Failed => "no path: it failed".to_owned(),
             Status::Left => "no path: it left".to_owned(),
@@ -233,20 +243,23 @@ fn reason(
     if route.first_hop == route.destination {
         return "direct link".to_owned();
     }
+
     let via = name(route.first_hop, members);
     let Some(link) = link else {
-        let why = match known.link_mode {
+        let cause = match details.link_mode {
             LinkMode::Full => "no direct link",
             LinkMode::Outbound => "outbound: it accepts no links",
             LinkMode::Leaf => "leaf: it only links to its parent",
         };
-        return format!("{why}; best path through {via}");
+        return format!("{cause}; best path through {via}");
     };
     if link.cost.is_suspect {
         return format!("through {via}: the direct link seems to be dead");
     }
+
     let CostReport { total_ms, loss_ms, .. } = link.cost;
-    let (cost, loss) = (route.cost_ms, if loss_ms > 0.0 { ", including loss" } else { "" });
+    let cost = route.cost_ms;
+    let loss = if loss_ms > 0.0 { ", including loss" } else { "" };
     format!(
         "faster through {via} ({cost:.1} ms) than over the direct link ({total_ms:.1} ms{loss})"
     )
@@ -306,18 +319,21 @@ mod tests {
         let to = [(1, 1, 1), (2, 1, 2), (3, 1, 2), (5, 1, 2), (6, 1, 2), (7, 1, 2), (8, 1, 3)];
         let mut routes = to.map(|(to, hop, hops)| route(to, hop, hops)).to_vec();
         routes.sort_by_key(|route| route.destination);
-        let (nat, flood) = (NatReport::default(), AdvertisementReport::default());
+        let nat = NatReport::default();
+        let flood = AdvertisementReport::default();
         let report = MeshReport { node: id(0), links, routes, nat, sessions: Vec::new(), flood };
         let mut status = [Status::Alive; 9];
         status[4] = Status::Failed;
         let mut link_mode = [LinkMode::Full; 9];
-        (link_mode[7], link_mode[8]) = (LinkMode::Outbound, LinkMode::Leaf);
+        link_mode[7] = LinkMode::Outbound;
+        link_mode[8] = LinkMode::Leaf;
         let members =
             status.into_iter().zip(link_mode).zip(0..).map(|((status, link_mode), index)| {
                 let name = format!("m{index}").parse().unwrap();
                 (id(index), MemberDetails { name, status, nat: NatKind::Easy, link_mode })
             });
-        let (now, wall) = (Moment::at(Duration::from_secs(10)), Timestamp::from_millis(1_000_000));
+        let now = Moment::at(Duration::from_secs(10));
+        let wall = Timestamp::from_millis(1_000_000);
         let clocks = ViewTime { now, wall };
         let view = MeshView::new(&MeshViewInput {
             report: &report,

@@ -1,54 +1,55 @@
-//! The agent's metrics in the text format of Prometheus
-//! (<https://prometheus.io/docs/instrumenting/exposition_formats/>). Pure.
+//! The agent's metrics, and their rendering in the [text format of
+//! Prometheus](https://prometheus.io/docs/instrumenting/exposition_formats/).
 //!
-//! The number of lines is limited: at most one per neighbour, never one per pair of members.
+//! To limit the output, a metric has at most one sample per neighbour, and never one per pair of members.
 
 use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-/// Media type of [`render`]'s text.
+/// The HTTP content type of the text that [`render`] returns.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The kind of a metric.
+/// The Prometheus type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MetricKind {
-    /// Only increases, until the agent restarts.
+    /// A value that only increases, until the agent restarts.
     Counter,
-    /// Can go up and down.
+    /// A value that can go up and down.
     Gauge,
 }
 
-/// One value.
+/// The value of a metric for one combination of labels.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MetricSample {
-    /// The labels.
+    /// The sample's labels, as pairs of name and value.
     pub labels: Vec<(String, String)>,
-    /// The value.
+    /// The measured value, in the unit that the metric's name ends with.
     pub value: f64,
 }
 
-/// All values of one metric.
+/// One Prometheus metric with all its samples.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MetricFamily {
-    /// Starts with `raptor_` or `process_` and ends with the unit; counters end with `total`.
+    /// The metric's name. It starts with `raptor_` or `process_`, and ends with the unit, or with `total` for a
+    /// counter.
     pub name: String,
-    /// The description, as a sentence.
+    /// The sentence that describes the metric in the `# HELP` line.
     pub help: String,
-    /// The kind.
+    /// Whether the metric is a counter or a gauge.
     pub kind: MetricKind,
-    /// The values.
+    /// One sample for each combination of labels.
     pub samples: Vec<MetricSample>,
 }
 
 impl MetricFamily {
-    /// A metric without values.
+    /// Creates a metric that has no samples yet.
     pub fn new(name: &str, kind: MetricKind, help: &str) -> Self {
         Self { name: name.to_owned(), help: help.to_owned(), kind, samples: Vec::new() }
     }
 
-    /// Adds a value.
+    /// Adds a sample. `labels` are pairs of name and value.
     pub fn with(mut self, labels: &[(&str, &str)], value: f64) -> Self {
         let labels =
             labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
@@ -57,13 +58,13 @@ impl MetricFamily {
     }
 }
 
-/// Converts a count; exact up to 2^53.
+/// Converts a count to a sample's value. The conversion is exact up to 2^53.
 #[allow(clippy::cast_precision_loss)] // The format's numbers are floating-point.
 pub fn count(value: u64) -> f64 {
     value as f64
 }
 
-/// The text format. Metrics without values are omitted.
+/// Renders metrics in the text format of Prometheus. Metrics without samples are omitted.
 pub fn render(families: &[MetricFamily]) -> String {
     let mut text = String::new();
     for family in families.iter().filter(|family| !family.samples.is_empty()) {
@@ -75,13 +76,13 @@ pub fn render(families: &[MetricFamily]) -> String {
         let help = family.help.replace('\\', "\\\\").replace('\n', "\\n");
         let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
         for sample in &family.samples {
-            let _ = writeln!(text, "{name}{} {}", labels(&sample.labels), sample.value);
+            let _ = writeln!(text, "{name}{} {}", render_labels(&sample.labels), sample.value);
         }
     }
     text
 }
 
-fn labels(labels: &[(String, String)]) -> String {
+fn render_labels(labels: &[(String, String)]) -> String {
     if labels.is_empty() {
         return String::new();
     }

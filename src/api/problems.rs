@@ -1,4 +1,5 @@
-//! The cluster's list of problems, which `status`, `plan` and the web page show. Pure.
+//! Builds the cluster's list of problems, which `raptor status`, `raptor plan` and the web UI show. This module
+//! does no I/O.
 
 mod causes;
 mod jobs;
@@ -16,17 +17,18 @@ use crate::{
     UnpublishedPort,
 };
 
-/// For a port that nobody has agreed to open on a public address.
+/// The advice for a port that is closed because no user has agreed to open it on a public address.
 pub const CONSENT_REMEDY: &str =
     "`raptor deploy` asks whether to open it; `x-scope: private` at the port keeps it closed";
 
-/// For a rule whose machines could not be replaced.
+/// The advice for a rule that would be unable to replace a failed machine.
 pub const REPLACEMENT_REMEDY: &str = "add a spare host with `raptor pool add USER@HOST`, install Docker on two \
     computers, or name a cloud with `raptor scale N --compute-type TYPE`";
 
+/// The arguments of the `raptor` command that resumes the fleet's self-healing.
 const RESUME_HEALING: &str = "config set fleet.paused false";
 
-/// Returns one problem for each root cause, the worst first, and then the warnings.
+/// Returns one problem for each root cause, the worst first, followed by the warnings.
 ///
 /// `fleet` and `apps` are `None` if the agent did not send them in time.
 pub fn cluster_problems(
@@ -61,7 +63,7 @@ fn dependencies(apps: &[AppStatus]) -> Dependencies {
     dependencies
 }
 
-/// Returns the only problem that a client knows after it has lost its agent.
+/// Returns the problem that a client reports when its agent is unreachable. `why` is the connection's error.
 pub fn lost_agent(why: &str) -> Problem {
     unknown(Reason::AgentUnreachable, None, "the cluster", why)
 }
@@ -72,11 +74,13 @@ pub fn unreported_tasks(member: &Name) -> Problem {
     unknown(Reason::TasksUnknown, Some(Subject::member(member)), &what, "it does not report them")
 }
 
+/// Returns a problem which says that the state of `what` is unknown, for the reason `why`.
 fn unknown(reason: Reason, subject: Option<Subject>, what: &str, why: &str) -> Problem {
     let message = format!("the state of {what} is unknown: {why}");
     Problem::with_command(reason, subject, message, "members", "shows who answers")
 }
 
+/// Returns the problems and warnings about rules that are not met, overdue machines, and blocked fleet actions.
 fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     let problem =
         |reason, subject: Option<Subject>, message: String, remedy: Option<(&str, &str)>| {
@@ -96,8 +100,10 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
         not_met.subjects.extend(rule.unreachable.iter().map(Subject::member));
         problems.push(not_met.warning_if(rule.alive >= rule.min));
     }
-    // A rule that does not hold stands for what it waits for. Without rules, nobody has asked for anything.
-    let are_waits_news = problems.is_empty() && !fleet.rules.is_empty();
+
+    // The problem of an unmet rule already covers what that rule waits for. Without rules, no user expects the
+    // fleet to act.
+    let should_report_waits = problems.is_empty() && !fleet.rules.is_empty();
     for rule in fleet.rules.iter().filter(|rule| rule.holds()) {
         if let Some(warning) = rule.replacement_warning() {
             let message = format!("rule {}: {warning}", rule.rule);
@@ -108,6 +114,7 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
             );
         }
     }
+
     for name in &fleet.overdue {
         let message = format!("{name} has expired, but is not destroyed");
         let command = format!("destroy {name}");
@@ -119,9 +126,10 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
             remedy,
         ));
     }
+
     for wait in &fleet.waits {
         let is_planned = matches!(wait.why, BlockReason::NotExpiring | BlockReason::Expiring);
-        if wait.why == BlockReason::HasData || (are_waits_news && !is_planned) {
+        if wait.why == BlockReason::HasData || (should_report_waits && !is_planned) {
             let rule = wait.rule.as_ref().map(rule_subject);
             let waits = problem(Reason::FleetWaits, rule, wait.message.clone(), fleet_remedy(wait));
             problems.push(waits.warning());
@@ -130,7 +138,8 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     problems
 }
 
-/// A command and its effect; none if the members see to it.
+/// Returns the command that unblocks a fleet action, and a description of its effect. Returns `None` if the user
+/// need not act.
 fn fleet_remedy(wait: &BlockedAction) -> Option<(&'static str, &'static str)> {
     Some(match wait.why {
         BlockReason::Paused => (RESUME_HEALING, "resumes healing"),
@@ -183,7 +192,8 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
             let message = format!("the last deploy of {name} failed: {why}");
             let mut warning = deploy(Reason::RolledBack, message).warning();
 
-            // This warning stands for the failure of the job. The subject keeps an earlier failure from being resolved.
+            // This warning replaces the problem of the failed job. Naming the job as a subject keeps an earlier
+            // failure of that job from being reported as resolved.
             let failed_job =
                 app.services.iter().find(|service| has_failed_the_deploy(app, service));
             warning.subjects.extend(failed_job.map(|job| Subject::service(name, &job.service)));
@@ -259,7 +269,7 @@ fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
     }
 }
 
-/// The worst of its tasks stands for all of them.
+/// Returns the problem of the service's most severely troubled task, which represents all its tasks.
 fn task_problem(subject: &Subject, service: &ServiceReport) -> Option<Problem> {
     let troubled = service.tasks.iter().filter_map(|task| Some((task.severity?, task)));
     let (severity, task) = troubled.min_by_key(|(severity, _)| *severity)?;
@@ -319,7 +329,7 @@ fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
         return Remedy { text, command };
     }
 
-    // Only the program knows why it fails, so no command of raptor is certain to cure it.
+    // Only the task's own process knows why it fails, so no raptor command is certain to fix it.
     let text = format!(
         "correct the cause that `raptor {command}` shows, then run `raptor deploy`, or \
          `raptor service restart {service}` if the app has not changed"
@@ -327,6 +337,7 @@ fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
     Remedy { text, command }
 }
 
+/// Returns the problem of a long-running service that has fewer ready tasks than it should.
 fn readiness_problem(
     subject: &Subject,
     app: &AppStatus,

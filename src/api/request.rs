@@ -1,7 +1,7 @@
-//! Every request that an agent answers: its method, its path and its answer.
+//! The table of every request that an agent serves, with its HTTP method, path, response type and timeout.
 //!
-//! A request is one value. The fields that its path names go there. The others go into the query of a `GET`,
-//! and otherwise into a JSON body. `docs/api.md` describes the routes for users.
+//! A request is one value. The fields that its path template names go into the path. The other fields go into the
+//! query string of a `GET` or `PUT`, and otherwise into a JSON body. `docs/api.md` describes the routes for users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -58,43 +58,47 @@ use crate::{
     TicketRow, Update, UpgradedStream, VolumeReport, VolumeRequest, WatchRequest, WriteRequest,
 };
 
-/// A request to an agent.
+/// A request to an agent's API. The implementing type determines the route and the type of the response.
 pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// A JSON value, [`JsonLines`], an [`UpgradedStream`], or the [`Bytes`] of a file.
+    /// The type of the response: a JSON value, [`JsonLines`], an [`UpgradedStream`], or the [`Bytes`] of a file.
     type Answer;
+    /// The HTTP method of the route.
     const METHOD: Method;
     /// Whether the fields are sent in the query string instead of a JSON body.
     const USES_QUERY: bool;
-    /// `{name}` stands for the field of that name.
+    /// The path template of the route, in which `{name}` stands for the request's field of that name.
     const PATH: &'static str;
-    /// How long a caller on the agent's socket waits for the whole answer.
+    /// How long a caller on the agent's socket waits for the whole response. `None` means no limit.
     const TIMEOUT: Option<Duration>;
-    /// The `Upgrade` token, if the answer is an [`UpgradedStream`].
+    /// The value of the HTTP `Upgrade` header, if the response is an [`UpgradedStream`].
     const PROTOCOL: &'static str = "raptor-stream";
 }
 
-/// For answers that need no other machine.
+/// The timeout for requests that the agent serves without contacting another machine.
 const QUICK: Option<Duration> = Some(Duration::from_secs(10));
 
-/// For requests that involve other machines or the disk.
+/// The timeout for requests that involve other machines or the disk.
 const SLOW: Option<Duration> = Some(Duration::from_secs(60));
 
-/// For streams, and for work that grows with the size of a file.
+/// No timeout, for streams and for work that grows with the size of a file.
 const UNLIMITED: Option<Duration> = None;
 
-/// How long an agent holds back the answer to [`WatchApps`] while nothing changes.
+/// How long an agent delays its response to the long poll [`WatchApps`] while nothing changes.
 pub const WATCH_TIME: Duration = Duration::from_secs(10);
 
-/// [`WATCH_TIME`], and the time that the agent may wait for a new coordinator.
+/// The timeout for [`WatchApps`]: [`WATCH_TIME`] plus the time that the agent may wait for a new coordinator.
 const WATCH: Option<Duration> = Some(Duration::from_secs(30));
 
 /// The method and the path template of a [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
+    /// The route's HTTP method.
     pub method: Method,
+    /// The route's path template, such as `/v1/members/{node}`.
     pub path: &'static str,
 }
 
+/// Implements [`Request`] for each line of the table below, and lists all lines in [`ROUTES`].
 macro_rules! routes {
     ($(
         $method:ident $path:literal $request:ty => $answer:ty, $timeout:ident $(, $protocol:literal)?;
@@ -244,36 +248,36 @@ routes! {
     POST   "/v1/images/bring"                 BringImage => LoadReport, UNLIMITED;
 }
 
-/// The state of the agent.
+/// Requests the status of the agent, including its current problems.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetStatus;
 
-/// The metrics of the agent, its tasks and the gateway.
+/// Requests the Prometheus metrics of the agent, its tasks and its gateway.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetMetrics;
 
-/// The last result of each of the agent's controllers.
+/// Requests the status and last result of each of the agent's controllers.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListControllers;
 
 /// Stops the agent.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StopAgent {
-    /// Whether it first announces that it will not restart by itself.
+    /// Whether the agent first tells the other members that it will not restart by itself.
     #[serde(default)]
     pub leave: bool,
 }
 
-/// All members in the document.
+/// Requests the list of all members in the document.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListMembers;
 
-/// Removes a member's key from the cluster. See [`crate::ApiClient::send_eviction`].
+/// Evicts a member, so that the cluster no longer accepts its key. See [`crate::ApiClient::send_eviction`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Evict {
-    /// A name, an id, or a unique prefix of an id.
+    /// The member to evict: a name, an id, or a unique prefix of an id.
     pub node: String,
-    /// Skips the check that the member has no data left.
+    /// Whether to skip the check that the member has no data left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
     /// True if the caller destroys the member's machine next, and has not checked its disk. The member must be
@@ -282,19 +286,24 @@ pub struct Evict {
     pub destroys_machine: bool,
 }
 
-/// Lets another full member evict the member that gets this request. An agent that wrote its own eviction would exit
-/// even if nobody else had received it, and its key would stay valid.
+/// Makes the receiving member ask another full member to evict it.
+///
+/// An agent that wrote its own eviction would exit even if no other member had received the write, and its key
+/// would stay valid.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct EvictSelf {
-    /// See [`Evict::force`].
+    /// Whether to skip the check that the member has no data left.
     pub force: bool,
 }
 
-/// Shows an agent the proof of its own eviction. The fields come from its record in another member's document.
-/// The response is true if the proof is valid. The agent then removes its tasks, and exits.
+/// Sends an agent the proof of its own eviction, taken from its record in another member's document.
+///
+/// The response is true if the proof is valid. The agent then removes its tasks and exits.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DeliverEviction {
+    /// When the evicted member had joined, according to its record.
     pub added_at: Timestamp,
+    /// The proof of the eviction, as the member's record stores it.
     pub eviction_proof: Value,
 }
 
@@ -302,98 +311,104 @@ pub struct DeliverEviction {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Rejoin;
 
-/// The valid tickets.
+/// Requests the join tickets that are still valid.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListTickets;
 
-/// Makes a ticket invalid.
+/// Revokes a join ticket, so that no more machines can join with it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RevokeTicket {
+    /// The ticket's id, as `raptor ticket ls` shows it.
     pub id: String,
 }
 
-/// Which machines the members are about to create or destroy.
+/// Requests the fleet plan: which machines the members are about to create or destroy.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetFleetPlan;
 
-/// The latest upgrade, and how far each member is.
+/// Requests the latest upgrade of raptor, with the progress of each member.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetUpgrade;
 
-/// Events of the journal, oldest first.
+/// Requests events from the journal, oldest first.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ListEvents {
+    /// Limits the response to events of this kind.
     pub kind: Option<EventKind>,
+    /// Limits the response to events since this time.
     pub since: Option<Timestamp>,
-    /// Only the latest so many of those that match.
+    /// Limits the response to this many of the latest matching events.
     pub limit: Option<usize>,
 }
 
-/// The document. It is answered when all of it is on disk.
+/// Requests the document as JSON. The agent responds once everything that it returns is on disk.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct GetDocument {
     /// The top-level keys to return, joined by commas. `None` returns the whole document.
     pub sections: Option<String>,
 }
 
-/// The latest changes of the document, newest first.
+/// Requests the latest changes of the document, newest first.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetDocumentLog {
-    /// How many; 100 by default.
+    /// The maximum number of changes to return. The default is 100.
     pub limit: Option<u32>,
-    /// Leaves out the changes that do not touch the configuration.
+    /// Whether to omit the changes that do not touch the configuration.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_config: bool,
 }
 
-/// One change of the document.
+/// Requests the details of one change in the document's history.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetDocumentEntry {
-    /// Its id, or a unique prefix of it.
+    /// The change's id, or a unique prefix of that id.
     pub id: String,
 }
 
-/// The SHA-256 of all manifests and packs of project folders that the member has.
+/// Requests the SHA-256 of every manifest and pack of a project directory that the receiving member stores.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListProjectFiles;
 
-/// Who wrote what the document says now, and this member's history.
+/// Requests the authors of the document's current values, together with the receiving member's history of changes.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetAuthorship;
 
-/// The secrets that deploys of an app have stored.
+/// Requests the decrypted secrets that deploys of an app have stored.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetAppSecrets {
+    /// The name of the app.
     pub app: String,
 }
 
-/// It has no `Debug`, so that no log gets it.
+/// The response to [`GetAppSecrets`]. It does not implement `Debug`, so that the secrets cannot end up in a log.
 #[derive(Serialize, Deserialize)]
 pub struct StoredSecrets {
-    /// For the ids of new values.
+    /// The app's key, from which a deploy derives the ids of new secret values.
     pub key: String,
-    /// By name, those that the member can read.
+    /// The plain values of the secrets that the member can decrypt, by name.
     pub values: BTreeMap<String, String>,
 }
 
-/// The links and routes of the mesh.
+/// Requests a member's links and routes in the mesh.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetMesh {
-    /// The member whose view is wanted; none: the one that is asked.
+    /// The member whose view to return. `None` means the member that receives the request.
     pub node: Option<String>,
 }
 
-/// The links and routes of the member that receives this request. Unlike [`GetMesh`], it is never forwarded.
+/// Requests the links and routes of the member that receives this request. Unlike [`GetMesh`], it is never
+/// forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnMesh;
 
-/// Runs a program on the member that receives this request. The program is killed when the caller disconnects.
+/// Runs a command on the member that receives this request. The process is killed when the caller disconnects.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RunProgram {
-    /// The program and its arguments. No shell is involved.
+    /// The command and its arguments. No shell is involved.
     pub argv: Vec<String>,
+    /// How long the command may run, in milliseconds.
     pub timeout_ms: u64,
-    /// The program's standard input, as base64.
+    /// The command's standard input, as base64.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub input: String,
 }
@@ -402,23 +417,34 @@ pub struct RunProgram {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum ProgramEvent {
-    /// The member has accepted the program.
+    /// The member has accepted the command.
     Started,
-    /// Output of the program, as base64.
-    Output { stream: ExecStream, data: String },
-    /// The exit status, or 128 + N after signal N. This is the last event.
-    Exited { status: i32 },
-    /// The program never ran, or was stopped. This is the last event.
-    Failed { reason: String },
+    /// The command has written some output.
+    Output {
+        /// Whether the output went to standard output or standard error.
+        stream: ExecStream,
+        /// The bytes of the output, as base64.
+        data: String,
+    },
+    /// The command has exited. This is the last event.
+    Exited {
+        /// The exit status, or 128 + N after signal N.
+        status: i32,
+    },
+    /// The command never ran, or was stopped. This is the last event.
+    Failed {
+        /// Why the command did not run to completion.
+        reason: String,
+    },
     /// An event of a newer version, which callers skip.
     #[serde(other)]
     Unknown,
 }
 
-/// How to reach a member's `sshd`.
+/// Requests the addresses, user and host keys for logging in to a member over SSH.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetSshInfo {
-    /// A name, an id, or a unique prefix of an id.
+    /// The member to log in to: a name, an id, or a unique prefix of an id.
     pub node: String,
 }
 
@@ -429,36 +455,42 @@ pub struct OpenTerminal {
     rows: u16,
     columns: u16,
     term: String,
-    /// A JSON list, because a query has no lists.
+    /// The command and its arguments as a JSON array, because a query string cannot contain a list.
     #[serde(default)]
     argv: String,
 }
 
 impl OpenTerminal {
+    /// Creates a request for `terminal` on the member `node`, which is a name, an id, or a unique prefix of an id.
     pub fn new(node: &str, terminal: TerminalRequest) -> Self {
         let TerminalRequest { rows, columns, term, argv } = terminal;
         Self { node: node.to_owned(), rows, columns, term, argv: Value::from(argv).to_string() }
     }
 
-    /// The member and its terminal. Fails if `argv` is not a JSON list.
+    /// Returns the requested member and terminal.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `argv` is not a JSON array of strings.
     pub fn into_parts(self) -> serde_json::Result<(String, TerminalRequest)> {
         let Self { node, rows, columns, term, argv } = self;
         Ok((node, OpenOwnTerminal { rows, columns, term, argv }.into_terminal()?))
     }
 }
 
-/// Like [`OpenTerminal`], but only for the member that receives this request.
+/// Opens a terminal on the member that receives this request. Unlike [`OpenTerminal`], it is never forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenOwnTerminal {
     rows: u16,
     columns: u16,
     term: String,
-    /// A JSON list, because a query has no lists.
+    /// The command and its arguments as a JSON array, because a query string cannot contain a list.
     #[serde(default)]
     argv: String,
 }
 
 impl OpenOwnTerminal {
+    /// Creates a request for `terminal`.
     pub fn new(terminal: TerminalRequest) -> Self {
         let TerminalRequest { rows, columns, term, argv } = terminal;
         Self { rows, columns, term, argv: Value::from(argv).to_string() }
@@ -479,54 +511,60 @@ impl OpenOwnTerminal {
 /// Opens a byte stream to a TCP port of a member.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenPort {
-    /// A name, an id, or a unique prefix of an id.
+    /// The member to connect to: a name, an id, or a unique prefix of an id.
     pub node: String,
+    /// The TCP port on that member.
     pub port: u16,
 }
 
-/// Like [`OpenPort`], but only for the member that receives this request.
+/// Opens a byte stream to a TCP port of the member that receives this request. Unlike [`OpenPort`], it is never
+/// forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenOwnPort {
     /// The port, on the machine's loopback or mesh address.
     pub port: u16,
 }
 
-/// Opens a byte stream to the gateway of another member, for that of this computer.
+/// Opens a byte stream from the gateway on this host to the gateway of another member.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenGateway {
+    /// The member whose gateway to connect to.
     pub node: NodeId,
 }
 
-/// Opens a stream of datagrams between the agent and a member that UDP does not reach.
+/// Opens a stream that relays mesh datagrams between the agent and a member that is unreachable over UDP.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenRelay {
+    /// The member whose datagrams are relayed.
     pub node: NodeId,
 }
 
-/// All apps of the cluster.
+/// Requests the status of every app in the cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListApps;
 
-/// All apps, as soon as they differ from what the caller has seen, or after [`WATCH_TIME`]. See
-/// [`crate::ApiClient::wait_until`].
+/// A long poll for the status of apps. The agent responds as soon as the status differs from the version `after`,
+/// or after [`WATCH_TIME`]. See [`crate::ApiClient::wait_until`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct WatchApps {
     /// Limits the response to this app. Changes of other apps then cause no traffic.
     pub app: Option<String>,
-    /// The version of the last answer. Without it the answer comes at once.
+    /// The version in the previous response. If this is `None`, the agent responds at once.
     pub after: Option<String>,
 }
 
 /// The state of all apps, with a version that a long poll can wait on.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Versioned<T> {
-    /// A hash of `apps`, not a counter: it keeps its meaning when the agent restarts, when the coordinator
-    /// changes, and on another member.
+    /// A hash of `apps`. Unlike a counter, a hash stays valid on another member, after a restart of the agent, and
+    /// after a change of coordinator.
     pub version: String,
+    /// The state of the apps to which the version refers.
     pub apps: T,
 }
 
 impl<T: Serialize> Versioned<T> {
+    /// Wraps `apps`, and computes the version as a hash of their JSON.
     pub fn new(apps: T) -> Self {
         let mut hasher = DefaultHasher::new();
         hasher.write(&serde_json::to_vec(&apps).unwrap_or_default());
@@ -534,11 +572,11 @@ impl<T: Serialize> Versioned<T> {
     }
 }
 
-/// The certificates of all hosts that are published as `https`.
+/// Requests the status of the certificates of all host names that are published as `https`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListCertificates;
 
-/// The volumes of all members.
+/// Requests the volumes of all members.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListVolumes;
 
@@ -550,18 +588,19 @@ pub struct CreateVolume(pub VolumeRequest);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemoveVolume(pub VolumeRequest);
 
-/// The images that apps need, and who has them.
+/// Requests the images that apps need, and the members that have each image.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListImages;
 
-/// What the coordinator knows about the apps. Other members refuse it as unavailable.
+/// Requests the coordinator's reports on the apps. Any other member responds with [`AgentError::Unavailable`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct GetAppReports {
     /// Limits the response to this app.
     pub app: Option<String>,
-    /// While the reports have this version, the answer is held back for a second.
+    /// The version that the caller already has. While the reports have this version, the response is delayed for up
+    /// to a second.
     pub after: Option<String>,
-    /// If they still have it then, they are left out of the answer.
+    /// Whether the response omits the reports if they still have the version `after`.
     #[serde(default)]
     pub omits_known: bool,
 }
@@ -570,58 +609,64 @@ pub struct GetAppReports {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PollTasks;
 
+/// One member's part of the response to [`PollTasks`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PolledMember {
+    /// The member's name.
     pub name: Name,
-    /// `None` if the member has not responded.
+    /// The member's tasks, or `None` if the member has not responded.
     pub tasks: Option<Vec<TaskReport>>,
 }
 
-/// What a member runs.
+/// A long poll for the receiving member's report on its tasks.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetMemberReport {
-    /// While the report has this version, the answer is held back for some seconds.
+    /// The version that the caller already has. While the report has this version, the response is delayed for some
+    /// seconds.
     pub after: u64,
 }
 
-/// The coordinator's orders to a member. The answer is what it runs then.
+/// Sends the coordinator's orders to a member. The response is the member's report after it has taken the orders.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PerformActions {
+    /// The actions that the member should perform on its tasks.
     pub actions: Vec<TaskAction>,
-    /// The states of the document that the coordinator has taken into account. A member with another stamp may know
-    /// better, so it ignores all actions except fetches, which change no task.
+    /// The states of the document that the coordinator has taken into account. A member with another stamp may have
+    /// newer writes, so it ignores all actions except fetches, which change no task.
     pub stamps: BTreeSet<Stamp>,
 }
 
-/// The last lines that a task of the member wrote.
+/// Requests the last log lines of a task on the receiving member.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetLastLines {
+    /// The id of the task.
     pub task: String,
 }
 
-/// Like its content, but only for the tasks of the member that is asked. The response is the command alone,
-/// so that the member cannot have it run elsewhere.
+/// A [`CommandRequest`] that considers only the tasks of the receiving member. The response is only the command
+/// line, so that the member cannot make the caller run it on another member.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnCommand(pub CommandRequest);
 
-/// The log of the member's own tasks. `null` follows the lines that were there when it was asked.
+/// A [`LogsRequest`] that considers only the tasks of the receiving member. In the response, a `null` separates the
+/// existing lines from those that were written after the request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnLogs(pub LogsRequest);
 
-/// Like its content, but only for the member that is asked.
+/// A [`Survey`] of an app's data that covers only the receiving member.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SurveyMember(pub Survey);
 
-/// Renews a lease with the member that keeps the list of those who are present. The answer is that list.
+/// Renews a user's entry with the member that keeps the list of present users. The response is that list.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RenewPresence {
-    /// Random.
+    /// A random id that identifies the caller's entry.
     pub lease: String,
-    /// None ends the lease, or only asks.
+    /// The entry to add or renew. `None` removes the entry, or only reads the list if there is no entry.
     pub presence: Option<Presence>,
 }
 
-/// The volumes of the member that is asked.
+/// Requests the volumes of the member that receives this request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListOwnVolumes;
 

@@ -1,4 +1,7 @@
-//! Requests about the snapshots of volumes. One that names a `node` is passed on to that member.
+//! The requests that snapshot, restore, move and back up volumes, and those that manage leases for failover.
+//!
+//! An agent forwards a request that has a `node` field to that member. In the names of these types, a "store" is a
+//! restic repository with the snapshots that one owner takes of one app.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,27 +17,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::WriteRequest;
 
-/// The stores of all members.
+/// Requests the snapshot repositories of all members, with their snapshots.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListSnapshots;
 
+/// A list of snapshot repositories, either on the members or at a backup target.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SnapshotList {
+    /// The repositories that were found, with their snapshots.
     pub stores: Vec<StoreReport>,
-    /// The members that do not answer, and may have more.
+    /// The unreachable members, which may have more repositories.
     pub silent: Vec<Name>,
 }
 
-/// The stores of the member that is asked.
+/// Requests the snapshot repositories of the member that receives this request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListOwnSnapshots;
 
-/// Takes a snapshot of the volumes that `node` owns of an app.
+/// Takes a snapshot of those volumes of an app that one member owns.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TakeSnapshot {
+    /// The member that owns the volumes.
     pub node: NodeId,
+    /// The app whose volumes to snapshot.
     pub app: String,
+    /// Why the snapshot is taken.
     pub kind: SnapshotKind,
+    /// The name to give the snapshot.
     pub name: String,
     /// The volume that the operator has named. No size limit applies to it, and the request fails if the
     /// snapshot cannot include it.
@@ -46,7 +55,7 @@ pub struct TakeSnapshot {
 }
 
 impl TakeSnapshot {
-    /// A request that requires no particular volume.
+    /// Creates a request that requires no particular volume, and that stores the snapshot on the standbys.
     pub fn new(node: NodeId, app: &str, kind: SnapshotKind, name: &str) -> Self {
         Self {
             node,
@@ -64,11 +73,11 @@ impl TakeSnapshot {
 pub struct SnapshotReceipt {
     /// The members that have stored the snapshot.
     pub holders: Vec<NodeId>,
-    /// The volumes that the snapshot lacks, by name.
+    /// The volumes that the snapshot does not include, by name, with the reason for each.
     pub left_out: BTreeMap<DataName, LeftOut>,
 }
 
-/// Asks which members share a computer.
+/// Asks which members share a host.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetComputers;
 
@@ -79,11 +88,12 @@ pub struct GetEngineId;
 /// Asks which data must move before some members are removed, and which data would be lost.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct PlanEvacuation {
-    /// The members that go, including evicted members whose machines go.
+    /// The members to be removed, including already evicted members whose machines are to be destroyed.
     pub leaving: BTreeMap<NodeId, Name>,
-    /// Those of them whose machines are destroyed, together with any members that run inside.
+    /// The leaving members whose machines will be destroyed, together with any members that run inside those
+    /// machines.
     pub destroyed: BTreeSet<NodeId>,
-    /// Those of them whose machines no longer exist, according to their compute driver.
+    /// The leaving members whose machines no longer exist, according to their compute driver.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub vanished: BTreeSet<NodeId>,
     /// The members in [`Self::destroyed`] whose disks the caller does not check for data. The plan reports
@@ -109,12 +119,13 @@ impl PlanEvacuation {
     }
 }
 
-/// Makes a member that is about to be removed accept no data for a minute.
+/// Makes a member that is about to be removed accept no new data for a minute.
 ///
-/// The response is a conflict if the receiver or `node` itself knows that services have data on `node`. If
-/// `node` is unreachable, only the receiver's document counts. If `node` is alive, it must confirm.
+/// The response is a conflict if the receiver or `node` itself knows that services have data on `node`. If `node`
+/// is unreachable, only the receiver's document counts. If `node` is alive, it must confirm.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RefuseData {
+    /// The member that is about to be removed.
     pub node: NodeId,
 }
 
@@ -122,282 +133,366 @@ pub struct RefuseData {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetDataRefusal;
 
+/// Deletes one snapshot from a repository.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ForgetSnapshot {
+    /// The member that has the repository.
     pub node: NodeId,
+    /// The repository that contains the snapshot.
     pub store: StoreId,
+    /// The id of the snapshot to delete.
     pub id: String,
 }
 
-/// Reads all data of a store, and removes what is damaged.
+/// Verifies all data in a snapshot repository, and removes what is damaged.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CheckStore {
+    /// The member that has the repository.
     pub node: NodeId,
+    /// The repository to verify.
     pub store: StoreId,
-    /// Only asks where it is.
+    /// Whether to only return the repository's location, without verifying it.
     #[serde(default)]
     pub only_locates: bool,
 }
 
+/// The response to [`CheckStore`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StoreCheck {
-    /// The folder and the file that restic needs, on the store's member.
+    /// The repository's directory on its member, for use with restic.
     pub repository: String,
+    /// The path of the file with the repository's password, on the same member.
     pub password_file: String,
     /// The snapshots that have lost data, as [`Snapshot::label`] names them.
     pub damaged: Vec<String>,
 }
 
-/// Performs `restore` for a user, and then records the new owner of each volume that no app uses. The agent
-/// completes both steps even if the client disconnects.
+/// Restores volumes for a user, and then records the new owner of each volume that no app uses. The agent completes
+/// both steps even if the client disconnects.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RestoreVolumes {
+    /// The volumes to restore, and the member on which to restore them.
     pub restore: RestoreSnapshots,
     /// The snapshot from which all of the volumes are restored.
     pub snapshot: Snapshot,
 }
 
-/// Unpacks snapshots into volumes of `node`. What they replace is saved first, and the tasks that use it
-/// start again afterwards.
+/// Unpacks snapshots into volumes on one member. The replaced files are first saved as a snapshot, and the tasks
+/// that use the volumes are restarted afterwards.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreSnapshots {
+    /// The member on which to restore the volumes.
     pub node: NodeId,
+    /// The app to which the volumes belong.
     pub app: String,
-    /// A project directory appears once for each snapshot that provides some of its paths.
+    /// The volumes to restore. A project directory appears once for each snapshot that provides some of its paths.
     pub volumes: Vec<VolumeRestore>,
+    /// How to treat volumes that already exist on the member.
     pub mode: RestoreMode,
-    /// The backup target that has the snapshots; none: their holders do.
+    /// The backup target from which to read the snapshots. `None` reads them from the members that store them.
     #[serde(default)]
     pub from: Option<String>,
 }
 
+/// How a restore treats the volumes that already exist on its member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreMode {
+    /// Replaces the files of existing volumes.
     Replace,
-    /// Refuses if a volume exists.
+    /// Creates new volumes, and fails if one of them exists.
     Create,
-    /// Refuses if the member has become the owner meanwhile, by another recovery.
+    /// Restores volumes for their next owner. Fails if another recovery has made the member the owner in the
+    /// meantime.
     TakeOver,
-    /// Only unpacks, so that the `TakeOver` which ends a move has little to write. Without volumes, it
-    /// removes what was unpacked.
+    /// Only unpacks the files in advance, so that the `TakeOver` that completes a move has little to write. A
+    /// request without volumes removes the unpacked files.
     Stage,
 }
 
+/// One volume to restore, and the snapshot from which to restore it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct VolumeRestore {
+    /// The volume's name on the member where it is restored.
     pub name: String,
+    /// True for a Docker volume, and false for a plain directory.
     pub is_container: bool,
+    /// The repository that contains the snapshot.
     pub store: StoreId,
+    /// The member that has the repository.
     pub holder: NodeId,
+    /// The id of the snapshot to restore.
     pub snapshot: String,
     /// The volume's name in the snapshot.
     pub source: String,
-    /// Its keys in the app's record. Only these paths of a project directory are replaced. Without keys, the
-    /// whole volume is replaced.
+    /// The volume's keys in the app's record. Only these paths of a project directory are replaced. Without keys,
+    /// the whole volume is replaced.
     #[serde(default)]
     pub keys: BTreeSet<String>,
     /// Paths of a project directory that keep their files, besides those that the deployed app has there.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_paths: BTreeSet<String>,
-    /// In a recovery, [`Snapshot::computer`].
+    /// In a recovery, the identity of the host on which the snapshot was taken. See [`Snapshot::computer`].
     #[serde(default)]
     pub computer: Option<String>,
 }
 
+/// The result of restoring snapshots into volumes.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Restored {
     /// The snapshots that have the replaced files. Only a move or a recovery can create more than one.
     pub saved_as: Vec<DataName>,
+    /// Messages for the user about problems that did not stop the restore.
     pub warnings: Vec<String>,
     /// The volumes that stay as they are, because their last owner uses the same Docker engine.
     #[serde(default)]
     pub shared: BTreeSet<String>,
 }
 
-/// Starts a volume from its latest copy, with the others that its app has on the same member.
+/// Recovers a volume from its latest snapshot on another member, together with the app's other volumes that had the
+/// same owner.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RecoverVolume {
+    /// The name of the volume to recover.
     pub volume: String,
-    /// The member that gets it; none: the one that has the copy, if it fits.
+    /// The member that becomes the owner. `None` chooses the member that has the snapshot, if that member is
+    /// suitable.
     pub target: Option<NodeId>,
+    /// Whether to only return the plan, without changing anything.
     pub is_dry_run: bool,
-    /// The backup target whose copies count; none: those of the members.
+    /// The backup target from which to take the snapshots. `None` uses the snapshots on the members.
     #[serde(default)]
     pub from: Option<String>,
-    /// Who asks for it, as `USER@COMPUTER`, for the journal. `None` for an automatic failover.
+    /// The user who requests the recovery, as `USER@HOST`, for the journal. `None` for an automatic failover.
     #[serde(default)]
     pub operator: Option<String>,
 }
 
+/// The response to [`RecoverVolume`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Recovery {
+    /// Which snapshots the recovery uses, and which member becomes the owner.
     #[serde(flatten)]
     pub plan: RecoveryPlan,
+    /// The result of restoring those snapshots.
     #[serde(flatten)]
     pub restored: Restored,
 }
 
-/// An owner's request to a grantor.
+/// A volume owner's request to one of its grantors about the lease that allows the owner to run its tasks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RequestLease {
-    /// The app and the owner.
+    /// Identifies the app and the owner to which the lease applies.
     pub store: StoreId,
+    /// The lease that the request is about.
     pub lease: Lease,
+    /// What the grantor should do with the lease.
     pub action: LeaseAction,
 }
 
 /// Releases a lease before its app is removed, so that the app cannot fail over if a partition hides the removal.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SuspendFailover {
+    /// Identifies the app and the owner to which the lease applies.
     pub store: StoreId,
     /// The member that releases the lease. If it is the owner, it also requests no new lease for a minute.
     pub node: NodeId,
 }
 
-/// The witness asks the standby to agree to a failover. A refusal says why for people.
+/// The witness's request that the standby revoke an owner's lease, so that a failover can start. If the standby
+/// rejects it, the error explains why to the user.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RevokeLease {
+    /// Identifies the app and the owner to which the lease applies.
     pub store: StoreId,
+    /// The lease to revoke.
     pub lease: Lease,
-    /// The time since the witness has granted it.
+    /// The time since the witness last granted the lease.
     pub silence: Duration,
 }
 
-/// Sends the latest snapshots, project folders and local images of all apps to a backup target.
+/// Uploads the latest snapshots, project directories and local images of all apps to a backup target.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackUpVolumes {
-    /// Its name in `backup.targets`, as in the next two.
+    /// The name of the backup target in `backup.targets`.
     pub target: String,
 }
 
+/// The response to [`BackUpVolumes`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct VolumesBackedUp {
+    /// The number of bytes that were uploaded.
     pub sent_bytes: u64,
-    /// By volume, the moment whose data the target has.
+    /// The point in time of each volume's data at the backup target, by volume name.
     pub volumes: BTreeMap<String, Timestamp>,
-    /// What the target lacks, and why.
+    /// Messages that say what could not be backed up, and why.
     pub errors: Vec<String>,
-    /// Why old files could not be deleted.
+    /// Why outdated files could not be deleted from the backup target.
     pub left: Option<String>,
 }
 
-/// The stores at a backup target: of this cluster, and of those from which it was restored.
+/// Requests the snapshot repositories at a backup target. They include those of the clusters from which this
+/// cluster was restored.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListBackedUpSnapshots {
+    /// The name of the backup target in `backup.targets`.
     pub target: String,
 }
 
-/// Gets the project folders and local images that no member has from a backup target. The answer has
-/// warnings.
+/// Downloads from a backup target the project directories and local images that no member has. The response is a
+/// list of warnings.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FetchAppFiles {
+    /// The name of the backup target in `backup.targets`.
     pub target: String,
 }
 
-/// Asks the coordinator how data could move.
+/// Asks the coordinator to plan moves of data between members, without performing them.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PlanMoves {
-    /// The caller checks that the target is not drained: it may have ended that a moment ago.
-    Service { app: String, service: String, target: NodeId },
+    /// Plans the move of one service's data.
+    Service {
+        /// The name of the service's app.
+        app: String,
+        /// The service whose data should move.
+        service: String,
+        /// The member that should get the data. The caller must check that this member is not drained, because the
+        /// coordinator may not know yet that a drain has just been cancelled.
+        target: NodeId,
+    },
+    /// Plans the moves that take all data off some members.
     Drain {
-        /// A member, and the members inside its machine.
+        /// The member to drain, and the members that run inside its machine.
         sources: BTreeSet<NodeId>,
-        /// Whether the caller will skip the moves. That matters for the services without data.
+        /// Whether the caller will skip the moves. That affects the plan for the services without data.
         leaves_data: bool,
     },
-    /// Like `Drain`, but only `targets` may get the data.
-    Evacuate { source: NodeId, targets: BTreeSet<NodeId> },
+    /// Plans the moves that take all data off one member, and limits where the data may go.
+    Evacuate {
+        /// The member whose data should move.
+        source: NodeId,
+        /// The only members that may get the data.
+        targets: BTreeSet<NodeId>,
+    },
 }
 
-/// Carries out a planned move. If the caller hangs up before the services have stopped, the move ends.
+/// Performs a planned move of data. If the caller disconnects before the services have stopped, the move is
+/// cancelled.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MoveData(pub DataMove);
 
-/// Marks a member as drained, and carries out the moves in order, even if the caller hangs up. No further move
+/// Marks a member as drained, and performs the moves in order, even if the caller disconnects. No further move
 /// begins once the mark is removed. The response has the result of each move.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DrainMember {
+    /// The write that marks the member as drained in the document.
     pub mark: WriteRequest,
+    /// The moves to perform, in order.
     pub moves: Vec<DataMove>,
 }
 
+/// The result of moving volumes to another member.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Moved {
+    /// The number of bytes that were transferred.
     pub sent_bytes: u64,
-    /// From the stop of the tasks until the target may start them.
+    /// The milliseconds from stopping the tasks until the target member was allowed to start them.
     pub handover_ms: u64,
     /// The volumes that the source has deleted, because a snapshot has their last state.
     pub removed: BTreeSet<String>,
+    /// The result of restoring the volumes on the target member.
     #[serde(flatten)]
     pub restored: Restored,
 }
 
-/// Begins to use a store of the member that is asked. Nothing is deleted from it while a session is open.
+/// Opens a session on a snapshot repository of the receiving member. Nothing is deleted from the repository while a
+/// session is open.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenStore {
+    /// The repository to open.
     pub store: StoreId,
+    /// Whether to create the repository if it does not exist.
     pub may_create: bool,
 }
 
-/// It has no `Debug`, so that no log gets it.
+/// An open session on a snapshot repository. It does not implement `Debug`, so that the password cannot end up in a
+/// log.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct StoreSession {
-    /// Random. It ends after two minutes without a request.
+    /// The session's random id. The session expires after two minutes without a request.
     pub id: String,
+    /// The password that decrypts the repository.
     pub password: String,
-    /// The latest snapshot that is whole.
+    /// The latest undamaged snapshot in the repository.
     pub latest: Option<Snapshot>,
-    /// What an upload may add. `None` without [`OpenStore::may_create`], or if the disk does not report its size.
+    /// How many bytes an upload may add. `None` without [`OpenStore::may_create`], or if the disk does not report
+    /// its size.
     pub space: Option<StoreSpace>,
-    /// The present ids of snapshots, by the ids that they had before the store got a new key.
+    /// Maps the id that a snapshot had before the repository got a new key to the snapshot's current id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub new_ids: BTreeMap<String, String>,
 }
 
-/// `kind` is `config`, `key`, `index`, `snapshot` or `pack`. The answer has the id and the size of each.
+/// Lists the files of one kind in a snapshot repository. The response has the id and the size in bytes of each
+/// file.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListStoreFiles {
+    /// The id of an open [`StoreSession`].
     pub session: String,
+    /// The kind of the files: `config`, `key`, `index`, `snapshot` or `pack`.
     pub kind: String,
 }
 
+/// Downloads one file from a snapshot repository.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetStoreFile {
+    /// The id of an open [`StoreSession`].
     pub session: String,
+    /// The kind of the file: `config`, `key`, `index`, `snapshot` or `pack`.
     pub kind: String,
+    /// The file's id, as [`ListStoreFiles`] returns it.
     pub id: String,
 }
 
-/// The file is the body.
+/// Uploads one file, which is the request's body, to a snapshot repository.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PutStoreFile(pub GetStoreFile);
 
-/// The answer is what the store has got in a day, if its snapshots tell that.
+/// Closes a session on a snapshot repository. The response is the amount of data that the repository has received
+/// in a day, if its snapshots show that.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CloseStore {
+    /// The id of the [`StoreSession`] to close.
     pub session: String,
+    /// What the caller has done or found during the session.
     pub outcome: SessionOutcome,
 }
 
-/// Ages are by the owner's monotonic clock, so that its wall clock decides nothing.
+/// What a session has done to a snapshot repository.
+///
+/// Ages are measured by the owner's monotonic clock, so that a wrong wall clock has no effect.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SessionOutcome {
+    /// The session has nothing to record.
     Nothing,
-    /// Only from here on does a snapshot count.
+    /// The session has uploaded a snapshot. The snapshot only becomes valid with this outcome.
     Added {
+        /// The snapshot that was uploaded.
         snapshot: Box<Snapshot>,
+        /// The time since the snapshot was taken.
         age: Duration,
     },
-    /// The volumes were still as in the snapshot `id`.
+    /// No snapshot was needed, because the volumes still matched an existing snapshot.
     Unchanged {
+        /// The id of the snapshot that the volumes matched.
         id: String,
+        /// The time since the volumes were compared with the snapshot.
         age: Duration,
     },
-    /// The store should be checked.
+    /// The caller has found damaged data, so the repository should be verified.
     FoundDamage,
 }

@@ -4,10 +4,10 @@
 //! sends input, terminal sizes and the end of its input; the machine sends output and the exit status.
 //! Unknown kinds are skipped, so that newer versions can add some.
 
-/// Length of a frame's header, in bytes.
+/// The length of a frame's header, in bytes.
 const HEADER_LENGTH: usize = 3;
 
-/// Longest payload, in bytes.
+/// The maximum length of a frame's payload, in bytes.
 const PAYLOAD_LENGTH_MAX: usize = u16::MAX as usize;
 
 const DATA: u8 = 0;
@@ -16,49 +16,53 @@ const EXIT: u8 = 2;
 const END_OF_INPUT: u8 = 3;
 const ERROR: u8 = 4;
 
-/// A frame from the caller.
+/// A message from the client of a terminal session to the member that runs the command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClientFrame {
-    /// Input.
+    /// Bytes for the command's standard input.
     Data(Vec<u8>),
     /// The size of the caller's terminal has changed.
     Resize {
-        /// Rows.
+        /// The new height, in characters.
         rows: u16,
-        /// Columns.
+        /// The new width, in characters.
         columns: u16,
     },
-    /// The end of the input.
+    /// The client will send no more input.
     EndOfInput,
 }
 
-/// A frame from the machine.
+/// A message from the member that runs a terminal session to its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServerFrame {
-    /// Output.
+    /// Bytes that the command has written to its terminal or standard output.
     Data(Vec<u8>),
-    /// Error output of a program without a terminal.
+    /// Bytes that a command without a terminal has written to its standard error.
     Error(Vec<u8>),
-    /// The program's exit status, or 128 + N after signal N. It is the last frame.
+    /// The command's exit status, or 128 + N after signal N. This is the last frame.
     Exit(i32),
 }
 
-/// A frame whose payload has the wrong length.
+/// The error for a terminal frame whose payload has the wrong length for its kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a terminal frame of kind {kind} has the wrong length, {length} bytes")]
 pub struct FrameError {
-    /// Kind of the frame.
+    /// The kind byte in the frame's header.
     pub kind: u8,
-    /// Length of its payload.
+    /// The length of the received payload, in bytes.
     pub length: usize,
 }
 
-/// The frames of one direction.
+/// The wire encoding of a terminal session's frames, implemented once for each direction.
 pub trait TerminalFrame: Sized {
-    /// Appends the encoded frame. Long data is split into several frames.
+    /// Appends the encoded frame to `output`. Long data is split into several frames.
     fn encode(&self, output: &mut Vec<u8>);
 
-    /// Decodes a frame of `kind`; `None` for an unknown kind.
+    /// Decodes the payload of a frame. Returns `None` if `kind` is unknown.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the payload has the wrong length for `kind`.
     fn decode(kind: u8, payload: &[u8]) -> Result<Option<Self>, FrameError>;
 }
 
@@ -69,9 +73,9 @@ impl TerminalFrame for ClientFrame {
             Self::Resize { rows, columns } => {
                 let [a, b] = rows.to_be_bytes();
                 let [c, d] = columns.to_be_bytes();
-                encode_one(RESIZE, &[a, b, c, d], output);
+                encode_frame(RESIZE, &[a, b, c, d], output);
             }
-            Self::EndOfInput => encode_one(END_OF_INPUT, &[], output),
+            Self::EndOfInput => encode_frame(END_OF_INPUT, &[], output),
         }
     }
 
@@ -94,7 +98,7 @@ impl TerminalFrame for ServerFrame {
         match self {
             Self::Data(data) => encode_data(DATA, data, output),
             Self::Error(data) => encode_data(ERROR, data, output),
-            Self::Exit(status) => encode_one(EXIT, &status.to_be_bytes(), output),
+            Self::Exit(status) => encode_frame(EXIT, &status.to_be_bytes(), output),
         }
     }
 
@@ -111,12 +115,12 @@ impl TerminalFrame for ServerFrame {
 
 fn encode_data(kind: u8, data: &[u8], output: &mut Vec<u8>) {
     for piece in data.chunks(PAYLOAD_LENGTH_MAX) {
-        encode_one(kind, piece, output);
+        encode_frame(kind, piece, output);
     }
 }
 
-/// The payload is never longer than [`PAYLOAD_LENGTH_MAX`]: `encode_data` splits long data.
-fn encode_one(kind: u8, payload: &[u8], output: &mut Vec<u8>) {
+/// Appends one frame to `output`. The payload must not exceed [`PAYLOAD_LENGTH_MAX`], which `encode_data` ensures.
+fn encode_frame(kind: u8, payload: &[u8], output: &mut Vec<u8>) {
     let length = u16::try_from(payload.len()).unwrap_or(u16::MAX);
     output.push(kind);
     output.extend_from_slice(&length.to_be_bytes());
@@ -127,18 +131,23 @@ fn encode_one(kind: u8, payload: &[u8], output: &mut Vec<u8>) {
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
     buffer: Vec<u8>,
+    /// The offset in `buffer` of the first byte that has not been decoded.
     start: usize,
 }
 
 impl FrameDecoder {
-    /// Adds received bytes.
+    /// Appends received bytes to the decoder's buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.drain(..self.start);
         self.start = 0;
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next complete frame; `None` if more bytes are needed.
+    /// Decodes the next complete frame, skipping unknown kinds. Returns `None` if more bytes are needed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a frame's payload has the wrong length for its kind.
     pub fn next_frame<F: TerminalFrame>(&mut self) -> Result<Option<F>, FrameError> {
         loop {
             let rest = self.buffer.get(self.start..).unwrap_or_default();

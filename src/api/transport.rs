@@ -1,6 +1,6 @@
-//! How a request gets to an agent: its form on the wire, and the transport over a unix socket.
+//! Encodes requests as HTTP, sends them over a Unix socket, and reads streamed responses.
 //!
-//! Some answers have one JSON value per line, such as the events of `POST /v1/exec`.
+//! A streamed response, such as the events of `POST /v1/exec`, has one JSON value per line. [`JsonLines`] reads it.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -26,26 +26,33 @@ pub use reqwest::Body;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each idle connection may be a session on an SSH connection, and `sshd` allows ten.
+/// The maximum number of idle connections to an agent. Each may be a session on an SSH connection, of which `sshd`
+/// allows ten.
 const IDLE_CONNECTIONS_MAX: usize = 3;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Size of the chunks in which a file is read, in bytes.
+/// The size of the chunks in which a file is read, in bytes.
 const CHUNK_SIZE: usize = 64 * 1024;
 
-/// All but the unreserved characters of RFC 3986.
+/// The characters that are percent-encoded in a URL: all but the unreserved characters of RFC 3986.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
+/// An agent's HTTP response, whose body has not been read yet.
 pub type RawResponse = hyper::Response<Body>;
 
 /// Carries requests to one agent: over its socket, over the mesh, or within its process.
 #[async_trait]
 pub trait Transport: Send + Sync {
-    /// Returns the response whatever its status; the client reads refusals.
+    /// Sends `request`, and returns the response even if it has an error status. [`crate::ApiClient`] interprets
+    /// the status.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or does not respond in time, or if the connection breaks.
     async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError>;
 }
 
-/// A [`Request`] whose type is erased.
+/// An encoded [`Request`] of any type, ready to be sent over a [`Transport`].
 #[derive(Debug)]
 pub struct RawRequest {
     method: Method,
@@ -60,8 +67,14 @@ pub struct RawRequest {
 }
 
 impl RawRequest {
+    /// Encodes the fields of `request` into a path and either a query string or a JSON body.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`ClientError::TooLarge`] if the body exceeds [`BODY_SIZE_MAX`], or if `request` cannot be
+    /// serialised.
     pub fn new<R: Request>(request: &R) -> Result<Self, ClientError> {
-        let fields = serde_json::to_value(request).map_err(|error| bug(&error))?;
+        let fields = serde_json::to_value(request).map_err(|error| encoding_error(&error))?;
         Self::encode(R::METHOD, R::PATH, R::TIMEOUT, R::USES_QUERY, fields)
     }
 
@@ -76,14 +89,21 @@ impl RawRequest {
         let mut path_fields = Map::new();
         for segment in route.split('/') {
             let name = segment.trim_matches(['{', '*', '}']);
-            let object = fields.as_object_mut().filter(|_| name != segment);
-            let field = object.and_then(|object| object.remove(name));
-            segments.push(field.as_ref().map_or_else(|| segment.to_owned(), field_text));
-            if let Some(field) = field {
-                path_fields.insert(name.to_owned(), field);
+            let field = match fields.as_object_mut() {
+                Some(object) if name != segment => object.remove(name),
+                _ => None,
+            };
+            match field {
+                Some(field) => {
+                    segments.push(field_text(&field));
+                    path_fields.insert(name.to_owned(), field);
+                }
+                None => segments.push(segment.to_owned()),
             }
         }
-        let (mut pairs, mut body) = (Vec::new(), String::new());
+
+        let mut pairs = Vec::new();
+        let mut body = String::new();
         match fields {
             Value::Null => {}
             Value::Object(fields) if uses_query || fields.is_empty() => {
@@ -93,11 +113,15 @@ impl RawRequest {
             }
             fields => body = fields.to_string(),
         }
-        // An agent may close the connection on such a body before the caller reads the reason.
+
+        // An agent may close the connection on an oversized body before the caller can read the error, so check the
+        // size here.
         if body.len() > BODY_SIZE_MAX {
             return Err(ClientError::TooLarge { bytes: body.len() });
         }
-        let (path, query) = (segments.join("/"), pairs.join("&"));
+
+        let path = segments.join("/");
+        let query = pairs.join("&");
         Ok(Self {
             method,
             route,
@@ -110,13 +134,18 @@ impl RawRequest {
         })
     }
 
+    /// Returns whether this request has the method and route of the request type `R`.
     pub fn is<R: Request>(&self) -> bool {
         self.method == R::METHOD && self.route == R::PATH
     }
 
-    /// The request, if it is an `R` with a JSON body.
+    /// Decodes this request as an `R`. Returns `None` if it is another request, or if it has no JSON body.
     pub fn parse<R: Request>(&self) -> Option<R> {
-        let body = self.body.as_bytes().filter(|_| self.is::<R>())?;
+        if !self.is::<R>() {
+            return None;
+        }
+
+        let body = self.body.as_bytes()?;
         let mut fields: Value = serde_json::from_slice(body).ok()?;
         if let Some(fields) = fields.as_object_mut() {
             fields.extend(self.path_fields.clone());
@@ -124,16 +153,21 @@ impl RawRequest {
         serde_json::from_slice(fields.to_string().as_bytes()).ok()
     }
 
-    /// The path, with the values of its fields.
+    /// Returns the URL path, with the request's values in place of the placeholders.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// How long a caller should wait for the response. `None` if the request may take any time.
+    /// Returns how long a caller should wait for the response, or `None` if the request may take any time.
     pub fn timeout(&self) -> Option<Duration> {
         self.timeout
     }
 
+    /// Converts this request into an HTTP request with a relative URI.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the path and query do not form a valid URI, which would be a bug.
     pub fn into_http(self) -> Result<hyper::Request<Body>, ClientError> {
         self.into_http_at("")
     }
@@ -149,11 +183,11 @@ impl RawRequest {
         if let Some(protocol) = self.upgrade {
             request = request.header(CONNECTION, "Upgrade").header(UPGRADE, protocol);
         }
-        request.body(self.body).map_err(|error| bug(&error))
+        request.body(self.body).map_err(|error| encoding_error(&error))
     }
 }
 
-/// Text as a segment of a path, or as a value in a query.
+/// Percent-encodes `text` for use as a path segment or a query value in a URL.
 pub fn escape(text: &str) -> String {
     utf8_percent_encode(text, ESCAPED).to_string()
 }
@@ -162,27 +196,31 @@ fn field_text(field: &Value) -> String {
     field.as_str().map_or_else(|| escape(&field.to_string()), escape)
 }
 
-fn bug(error: &dyn std::error::Error) -> ClientError {
+fn encoding_error(error: &dyn std::error::Error) -> ClientError {
     AgentError::Bug(format!("a request cannot be encoded: {error}")).into()
 }
 
-/// A body that reads the file while it is sent.
+/// Returns an HTTP body that reads `file` while the body is sent.
 pub fn file_body(file: impl tokio::io::AsyncRead + Send + 'static) -> Body {
     Body::wrap_stream(tokio_util::io::ReaderStream::with_capacity(file, CHUNK_SIZE))
 }
 
-/// The response of a transport that has the answer itself.
+/// Returns a successful response with `answer` as its JSON body, for a transport that serves a request itself.
+///
+/// # Errors
+///
+/// Fails if `answer` cannot be serialised.
 pub fn json_response(answer: &impl Serialize) -> Result<RawResponse, ClientError> {
-    let body = serde_json::to_vec(answer).map_err(|error| bug(&error))?;
+    let body = serde_json::to_vec(answer).map_err(|error| encoding_error(&error))?;
     Ok(RawResponse::new(body.into()))
 }
 
-/// HTTP over a unix socket, with a pool of connections.
+/// A transport that sends HTTP requests over a Unix socket, with a pool of connections.
 pub(crate) struct SocketTransport {
     http: reqwest::Client,
     socket: PathBuf,
     tunnel_delay: Duration,
-    /// What the socket needs: its shortened path, and perhaps an SSH tunnel.
+    /// The resources that keep the socket reachable: its shortened path, and possibly an SSH tunnel.
     _held: (SocketPath, Box<dyn Any + Send + Sync>),
 }
 
@@ -210,11 +248,14 @@ impl SocketTransport {
 #[async_trait]
 impl Transport for SocketTransport {
     async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
-        let (path, timeout) = (request.path.clone(), request.timeout);
+        let path = request.path.clone();
+        let timeout = request.timeout;
+
         // The host name is never looked up.
         let request = reqwest::Request::try_from(request.into_http_at("http://agent")?);
-        let mut request = request.map_err(|error| bug(&error))?;
+        let mut request = request.map_err(|error| encoding_error(&error))?;
         *request.timeout_mut() = timeout.map(|timeout| timeout + self.tunnel_delay);
+
         match self.http.execute(request).await {
             Ok(response) => Ok(response.into()),
             Err(error) if error.is_connect() => Err(ClientError::Unreachable {
@@ -229,7 +270,8 @@ impl Transport for SocketTransport {
     }
 }
 
-/// TLS without root certificates: a unix socket needs none, and loading the system's takes time.
+/// Returns a TLS configuration without root certificates. A Unix socket needs none, and loading the system's
+/// certificates takes time.
 fn no_tls() -> Result<rustls::ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     Ok(rustls::ClientConfig::builder_with_provider(provider)
@@ -238,10 +280,11 @@ fn no_tls() -> Result<rustls::ClientConfig, rustls::Error> {
         .with_no_client_auth())
 }
 
-/// Longest accepted line, in bytes. 64 KiB of output are 88 KiB in base64.
+/// The default maximum length of a line, in bytes. It leaves ample space for 64 KiB of output, which is 88 KiB in
+/// base64.
 const LINE_LENGTH_MAX: usize = 1024 * 1024;
 
-/// Splits bytes into lines of limited length.
+/// A buffer that splits a byte stream into lines.
 #[derive(Debug, Default)]
 struct LineSplitter {
     buffer: Vec<u8>,
@@ -263,12 +306,13 @@ impl LineSplitter {
         self.buffer.get(start..start + length)
     }
 
+    /// Returns the number of buffered bytes that have not been returned as a line.
     fn pending(&self) -> usize {
         self.buffer.len().saturating_sub(self.start)
     }
 }
 
-/// The values of an answer, in order.
+/// A streamed response that has one JSON value of type `T` per line.
 #[derive(Debug)]
 pub struct JsonLines<T> {
     body: Body,
@@ -280,19 +324,31 @@ pub struct JsonLines<T> {
 }
 
 impl<T: DeserializeOwned> JsonLines<T> {
-    /// Reads one value from each line of `body`. Errors name `request`.
+    /// Creates a reader for the lines of `body`. `request` is the name by which errors refer to the request.
     pub fn new(body: Body, request: &'static str) -> Self {
-        let (lines, line_length_max) = (LineSplitter::default(), LINE_LENGTH_MAX);
-        Self { body, request, lines, line_length_max, silence_max: None, value: PhantomData }
+        Self {
+            body,
+            request,
+            lines: LineSplitter::default(),
+            line_length_max: LINE_LENGTH_MAX,
+            silence_max: None,
+            value: PhantomData,
+        }
     }
 
-    /// For a stream with long lines and heartbeats. It is silent while no byte arrives, so a line may take
-    /// longer than `silence_max` on a slow link.
+    /// Sets the maximum length of a line in bytes, and an idle timeout, for a stream that sends heartbeats.
+    ///
+    /// Every received byte resets the timeout, so a line may take longer than `silence_max` on a slow link.
     pub fn with_limits(self, line_length_max: usize, silence_max: Duration) -> Self {
         Self { line_length_max, silence_max: Some(silence_max), ..self }
     }
 
-    /// The next value, or `None` at the end.
+    /// Waits for the next value. Returns `None` at the end of the response.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a line is invalid, incomplete or too long, if the connection breaks, or if the idle timeout
+    /// expires.
     pub async fn next(&mut self) -> Result<Option<T>, ClientError> {
         loop {
             if let Some(line) = self.lines.next_line() {
@@ -301,10 +357,12 @@ impl<T: DeserializeOwned> JsonLines<T> {
                 }
                 return read_line(line, self.request).map(Some);
             }
+
             if self.lines.pending() > self.line_length_max {
                 let why = format!("a line is longer than {} MiB", self.line_length_max >> 20);
                 return Err(malformed(self.request, why));
             }
+
             let frame = match self.silence_max {
                 None => self.body.frame().await,
                 Some(limit) => timeout(limit, self.body.frame()).await.map_err(|_| {

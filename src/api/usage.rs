@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use raptor_model::{Name, TaskId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// How long a member keeps its history, in seconds.
+/// How long a member keeps its usage history, in seconds.
 pub const RETENTION_S: u64 = 24 * 3600;
 
 /// The resolution of a machine's history, in seconds.
@@ -16,7 +16,7 @@ pub const MACHINE_STEP_S: u64 = 60;
 /// The resolution of a service's history, in seconds.
 pub const SERVICE_STEP_S: u64 = 300;
 
-/// The most services in the history of one member.
+/// The maximum number of services in the usage history of one member.
 pub const SERVICES_MAX: usize = 64;
 
 /// Measures members and their tasks, which takes about a second.
@@ -28,98 +28,127 @@ pub struct GetUsage {
     pub app: Option<String>,
 }
 
-/// Like [`GetUsage`], but only for the member that receives this request.
+/// Measures only the member that receives this request, and its tasks. Unlike [`GetUsage`], it is never forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnUsage;
 
-/// Returns what one member has recorded about itself and about the services on it.
+/// Requests the usage history that one member has recorded of its machine and its services.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetUsageHistory {
-    /// A name, an id, or a unique prefix of an id.
+    /// The member whose history to return: a name, an id, or a unique prefix of an id.
     pub node: String,
     /// Limits the services in the response to those of this app.
     pub app: Option<String>,
-    /// How far back the response goes. The default and the maximum is 24 hours.
+    /// How far back the response goes, in milliseconds. The default and the maximum are 24 hours.
     pub since_ms: Option<u64>,
 }
 
-/// Like [`GetUsageHistory`], but only for the member that receives this request.
+/// Requests the usage history of the member that receives this request. Unlike [`GetUsageHistory`], it is never
+/// forwarded.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnUsageHistory {
+    /// Limits the services in the response to those of this app.
     pub app: Option<String>,
+    /// How far back the response goes, in milliseconds. The default and the maximum are 24 hours.
     pub since_ms: Option<u64>,
 }
 
-/// What a member or a task uses.
+/// The current CPU, memory, disk and network usage of a member or a task. An unknown value is `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Usage {
-    /// One busy core is 100 percent, as in `docker stats`.
+    /// The CPU usage. One busy core is 100 percent, as in `docker stats`.
     pub cpu_percent: Option<f64>,
-    /// `None` for a task without a limit.
+    /// The available CPU, where one core is 100 percent. `None` for a task without a limit.
     pub cpu_limit_percent: Option<f64>,
+    /// The memory in use.
     pub memory_bytes: Option<u64>,
-    /// `None` for a task without a limit.
+    /// The maximum memory that can be used. `None` for a task without a limit.
     pub memory_limit_bytes: Option<u64>,
+    /// The rate of reads from disk.
     pub disk_read_bytes_per_s: Option<u64>,
+    /// The rate of writes to disk.
     pub disk_written_bytes_per_s: Option<u64>,
+    /// The rate of incoming network traffic.
     pub network_received_bytes_per_s: Option<u64>,
+    /// The rate of outgoing network traffic.
     pub network_sent_bytes_per_s: Option<u64>,
 }
 
-/// What a whole machine uses.
+/// The resource usage of a whole machine, including its disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct MachineUsage {
+    /// The machine's CPU, memory, disk and network usage.
     #[serde(flatten)]
     pub usage: Usage,
-    /// The free space of the file system that contains raptor's home.
+    /// The free space of the file system that contains raptor's home directory.
     pub disk_free_bytes: Option<u64>,
+    /// The total size of the file system that contains raptor's home directory.
     pub disk_size_bytes: Option<u64>,
 }
 
 /// The response to [`GetOwnUsage`]. It names no member, so that no member can speak for another.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct OwnUsage {
+    /// The usage of the member's whole machine.
     pub machine: MachineUsage,
-    /// The tasks whose program is running, sorted by id.
+    /// The usage of each task whose process is running, sorted by task id.
     pub tasks: Vec<OwnTaskUsage>,
 }
 
+/// The usage of one task, as its own member reports it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OwnTaskUsage {
+    /// The task that was measured.
     pub id: TaskId,
+    /// The task's CPU, memory, disk and network usage.
     pub usage: Usage,
 }
 
 /// The response to [`GetUsage`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClusterUsage {
+    /// When the usage was measured.
     pub at: Timestamp,
+    /// The usage of each member that has responded.
     pub members: Vec<MemberUsage>,
+    /// The usage of the running tasks on the members that have responded.
     pub tasks: Vec<TaskUsage>,
-    /// The members that are missing from `members`. Their tasks are missing too.
+    /// The members that did not report their usage. They and their tasks are missing from the other lists.
     pub unreachable: Vec<UnreachableMember>,
 }
 
+/// The usage of one member's machine in a [`ClusterUsage`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MemberUsage {
+    /// The member's name.
     pub node: Name,
+    /// The usage of the member's whole machine.
     #[serde(flatten)]
     pub machine: MachineUsage,
 }
 
+/// The usage of one task in a [`ClusterUsage`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskUsage {
+    /// The task that was measured.
     pub id: TaskId,
+    /// The name of the task's app.
     pub app: String,
+    /// The name of the task's service.
     pub service: String,
+    /// The member that runs the task.
     pub node: Name,
+    /// The task's CPU, memory, disk and network usage.
     #[serde(flatten)]
     pub usage: Usage,
 }
 
+/// A member that did not report its usage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnreachableMember {
+    /// The member's name.
     pub node: Name,
+    /// Why the request to the member failed.
     pub error: String,
 }
 
@@ -127,7 +156,9 @@ pub struct UnreachableMember {
 /// most 64 services.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct UsageHistory {
+    /// The usage history of the member's whole machine.
     pub machine: UsageSeries,
+    /// The usage history of each service that has run on the member.
     pub services: Vec<ServiceHistory>,
     /// How many running services have no history, because the member records only a limited number.
     pub omitted_services: usize,
@@ -145,30 +176,45 @@ impl UsageHistory {
     }
 }
 
-/// The sum of a service's tasks on one member. It continues when those tasks are replaced.
+/// The combined usage history of a service's tasks on one member. The history continues when those tasks are
+/// replaced.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServiceHistory {
+    /// The name of the service's app.
     pub app: String,
+    /// The service's name within its app.
     pub service: String,
     /// Whether the service still ran on the member at the latest sample.
     pub is_running: bool,
+    /// The sum of the usage of the service's tasks in each interval.
     #[serde(flatten)]
     pub series: UsageSeries,
 }
 
-/// Columns of equal length. The value at index `i` is the average over the interval that begins at
-/// `start + i * step_s`. The units are those of [`Usage`].
+/// A time series of resource usage, stored as columns of equal length.
+///
+/// The value at index `i` is the average over the interval that begins at `start + i * step_s`, or `None` if it is
+/// unknown. The units are those of [`Usage`].
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct UsageSeries {
+    /// When the first interval begins.
     pub start: Timestamp,
+    /// The length of each interval, in seconds.
     pub step_s: u64,
+    /// The CPU usage in each interval. One busy core is 100 percent.
     pub cpu_percent: Vec<Option<f64>>,
+    /// The memory in use in each interval.
     pub memory_bytes: Vec<Option<u64>>,
+    /// The rate of reads from disk in each interval.
     pub disk_read_bytes_per_s: Vec<Option<u64>>,
+    /// The rate of writes to disk in each interval.
     pub disk_written_bytes_per_s: Vec<Option<u64>>,
+    /// The rate of incoming network traffic in each interval.
     pub network_received_bytes_per_s: Vec<Option<u64>>,
+    /// The rate of outgoing network traffic in each interval.
     pub network_sent_bytes_per_s: Vec<Option<u64>>,
-    /// Only machines have this column.
+    /// The free disk space in each interval. `None` in the series of a service, because only machines have this
+    /// column.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_free_bytes: Option<Vec<Option<u64>>>,
 }

@@ -1,4 +1,5 @@
-//! The changes of the document that record who owns a volume. No I/O.
+//! Computes the document changes that record which member owns a volume, and where that member's data came from.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -24,12 +25,15 @@ use crate::{deploy, fields};
 /// key of [`raptor_model::DataOwnership::volumes`].
 #[derive(Debug, Clone, Copy)]
 pub struct HistoryWriter<'a> {
+    /// The app's name.
     pub app: &'a str,
+    /// The app's current record in the document.
     pub record: &'a AppRecord,
 }
 
 impl HistoryWriter<'_> {
-    /// Gives the data to `owner`, which starts with whatever it has. Returns `None` if it is the owner.
+    /// Returns the change that makes `owner` the owner of the volume `key`, starting with whatever files it has.
+    /// Returns `None` if it is already the owner.
     pub fn set_owner(self, key: &str, owner: NodeId) -> Option<FieldChange> {
         if self.record.ownership.volumes.get(key) == Some(&owner) {
             return None;
@@ -37,8 +41,10 @@ impl HistoryWriter<'_> {
         Some(self.add_generation(key, owner, DataOrigin::Unrelated))
     }
 
-    /// Starts a generation, even if `owner` has the data already. After the end of a volume, the origin
-    /// is always [`DataOrigin::Recreated`].
+    /// Returns the change that starts a new generation of the volume `key` on `owner`, even if that member already
+    /// owns the volume.
+    ///
+    /// If the volume's history has ended, `origin` is replaced by [`DataOrigin::Recreated`].
     pub fn add_generation(self, key: &str, owner: NodeId, mut origin: DataOrigin) -> FieldChange {
         if self.record.generation(key).is_some_and(Generation::is_end) {
             origin = DataOrigin::Recreated { parent: self.current_id(key) };
@@ -63,33 +69,35 @@ impl HistoryWriter<'_> {
         self.set(&["histories", key, "generations", &generation.id()], json!(generation))
     }
 
-    /// The id of the current generation, as the parent for an [`DataOrigin`].
+    /// Returns the id of the volume's current generation, for use as the parent in a [`DataOrigin`]. The id is
+    /// empty if the volume has no history.
     pub fn current_id(self, key: &str) -> String {
         self.record.generation(key).map(Generation::id).unwrap_or_default()
     }
 
-    /// Records what has become of the files of `generation`.
+    /// Returns the change that records the result of checking the files of an old `generation` for writes that the
+    /// current generation lacks.
     pub fn set_check(self, key: &str, generation: &Generation, check: &ForkCheck) -> FieldChange {
         self.set(&["histories", key, "checks", &generation.id()], json!(check))
     }
 
-    /// Records whether `snapshot`, which has replaced the data, is a fork. Returns `None` if nothing changes.
-    pub fn set_restored(self, key: &str, snapshot: &Snapshot) -> Option<FieldChange> {
+    /// Returns the change that records whether the volume `key` has been restored from a fork. Returns `None` if
+    /// `snapshot` is not a fork and no fork is recorded.
+    pub(crate) fn set_restored(self, key: &str, snapshot: &Snapshot) -> Option<FieldChange> {
         let path = self.path(&["restored_forks", key]);
         if snapshot.kind == SnapshotKind::Fork {
             let fork =
                 RestoredFork { name: snapshot.name.clone(), generation: self.current_id(key) };
             return Some(FieldChange::Set { path, value: json!(fork) });
         }
-        self.record
-            .ownership
-            .data
-            .restored_forks
-            .contains_key(key)
-            .then_some(FieldChange::Unset { path })
+
+        if !self.record.ownership.data.restored_forks.contains_key(key) {
+            return None;
+        }
+        Some(FieldChange::Unset { path })
     }
 
-    /// Records what `holder` stores of the app after its removal.
+    /// Returns the change that records which snapshots of a removed app the member `holder` still stores.
     pub fn set_kept_snapshots(self, holder: NodeId, kept: &KeptSnapshots) -> FieldChange {
         let path = self.path(&["kept_snapshots", &holder.to_string()]);
         if *kept == KeptSnapshots::default() {
@@ -98,12 +106,13 @@ impl HistoryWriter<'_> {
         FieldChange::Set { path, value: json!(kept) }
     }
 
-    /// Replaces the list of volumes that the removal of the app has yet to delete.
+    /// Returns the change that replaces the list of volumes that the app's removal has yet to delete.
     pub fn set_pending_deletions(self, pending: &[PendingDeletion]) -> FieldChange {
         self.set(&["pending_deletions"], json!(pending))
     }
 
-    /// Saves the standbys and snapshot holders of an app whose record is about to be removed.
+    /// Returns the changes that preserve which members store snapshots of an app whose record is about to be
+    /// removed.
     pub(crate) fn keep_snapshots(self) -> Vec<FieldChange> {
         let mut holders = BTreeMap::<NodeId, KeptSnapshots>::new();
         for holder in &self.record.ownership.snapshot_holders {
@@ -121,7 +130,7 @@ impl HistoryWriter<'_> {
         self.set(&["app_removed_at"], json!(now))
     }
 
-    /// Records that the data has no owner any more.
+    /// Returns the changes that end the history of the volume `key`, so that the volume has no owner.
     pub(crate) fn end(self, key: &str) -> Vec<FieldChange> {
         let Some(history) = self.record.ownership.data.histories.get(key) else {
             return Vec::new();
@@ -140,16 +149,17 @@ impl HistoryWriter<'_> {
         changes
     }
 
-    /// The paths of a project directory share their snapshots, so they count epochs together.
+    /// Returns the epoch for a new generation of the volume `key` on `owner`. The paths of a project directory
+    /// share their snapshots, so they also share one sequence of epochs.
     fn next_epoch(self, key: &str, owner: NodeId) -> u64 {
         let name = data_name(self.app, key);
         let histories = histories_of(self.app, self.record, &name);
         let latest: Vec<&Generation> = histories.filter_map(VolumeHistory::current).collect();
 
-        // A new path joins the paths that its owner has already.
+        // A new path gets the same epoch as the paths that its owner already has.
         let own_epoch = self.record.generation(key).map(|generation| generation.epoch);
-        let beside = latest.iter().filter(|other| other.owner == owner && !other.is_end());
-        if let Some(epoch) = beside.map(|other| other.epoch).max()
+        let siblings = latest.iter().filter(|other| other.owner == owner && !other.is_end());
+        if let Some(epoch) = siblings.map(|other| other.epoch).max()
             && !self.record.ownership.volumes.contains_key(key)
             && Some(epoch) > own_epoch
         {
@@ -169,8 +179,9 @@ impl HistoryWriter<'_> {
     }
 }
 
-/// Ends the histories of the unused volumes that a deploy of `app` adopts from other apps. They would
-/// otherwise point to an outdated volume once `app` moves. `apps` includes the removed apps.
+/// Returns the changes that end other apps' histories of the unused volumes that a deploy of `app` adopts.
+///
+/// Those histories would otherwise point to an outdated volume once `app` moves. `apps` includes the removed apps.
 pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<FieldChange> {
     let used = app_volumes(apps);
     let mut changes = Vec::new();
@@ -186,12 +197,13 @@ pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<Fi
     changes
 }
 
-/// A volume with a history that no deployed app uses, as after `service rm`.
+/// A volume that still has a history although no deployed app uses it, for example after `raptor service rm`.
 pub struct KeptVolume<'a> {
+    /// The writer for the histories of the app that the volume belonged to.
     pub history: HistoryWriter<'a>,
-    /// The key in [`raptor_model::DataOwnership::volumes`].
+    /// The volume's key in [`raptor_model::DataOwnership::volumes`].
     pub key: &'a str,
-    /// `None` if the volume was deleted.
+    /// The member that owns the volume, or `None` if the volume was deleted.
     pub owner: Option<NodeId>,
 }
 
@@ -211,21 +223,25 @@ impl<'a> KeptVolume<'a> {
             }
         }
 
-        // An app whose volume another app has adopted has no more say.
+        // If another app has adopted the volume, ignore the ended history of the previous app.
         if found.iter().any(|kept| kept.owner.is_some()) {
             found.retain(|kept| kept.owner.is_some());
         }
         found
     }
 
-    /// The change that lets the next deploy use the volume on `node`. `None` if `node` is the owner.
+    /// Returns the change that makes `node` the volume's owner, so that the next deploy uses it there. Returns
+    /// `None` if `node` is already the owner.
     pub fn give_to(&self, node: NodeId, origin: DataOrigin) -> Option<FieldChange> {
-        (self.owner != Some(node)).then(|| self.history.add_generation(self.key, node, origin))
+        if self.owner == Some(node) {
+            return None;
+        }
+        Some(self.history.add_generation(self.key, node, origin))
     }
 }
 
-/// The changes that record restored forks, and restored volumes that no app uses now. `apps` includes the
-/// removed apps.
+/// Returns the changes that record a restore: which volumes now contain a fork, and which member has each restored
+/// volume that no app uses. `apps` includes the removed apps.
 pub fn restore_changes(
     apps: &AppRecords,
     machines: &MachineRecords,
@@ -268,14 +284,16 @@ pub fn restore_changes(
 /// A volume that no longer exists on a member.
 #[derive(Debug, Clone, Copy)]
 pub struct DeletedVolume<'a> {
+    /// The volume's name on the member.
     pub name: &'a str,
+    /// The member from which the volume was deleted.
     pub node: NodeId,
     /// False if the volume was already missing when the user asked to delete it.
     pub had_files: bool,
 }
 
 impl DeletedVolume<'_> {
-    /// The changes that take the volume out of the document. `apps` includes the removed apps.
+    /// Returns the changes that remove the deleted volume from the document. `apps` includes the removed apps.
     pub fn changes(self, apps: &AppRecords, machines: &MachineRecords) -> Vec<FieldChange> {
         let Self { name, node, had_files } = self;
         let mut changes = Vec::new();

@@ -1,4 +1,4 @@
-//! The stream with which a client follows the cluster.
+//! The stream of updates with which a client follows the cluster's state.
 
 use std::time::Duration;
 
@@ -8,68 +8,87 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AgentStatus, AppStatus};
 
-/// Longest time without a line.
+/// The longest time for which a watch stream sends nothing. The agent then sends an [`Update::Heartbeat`].
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// `GET /v1/watch`: the topics to follow. Each is sent at once, and again when it changes.
+/// Subscribes to updates of the cluster's state (`GET /v1/watch`). Each selected topic is sent at once, and again
+/// whenever it changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(clippy::struct_excessive_bools)] // A query has no lists.
 pub struct WatchRequest {
+    /// Whether to follow the list of members.
     pub members: bool,
+    /// Whether to follow the status of all apps.
     pub apps: bool,
-    /// The agent's status and the plan for the machines.
+    /// Whether to follow the agent's status and the fleet plan.
     pub status: bool,
+    /// Whether to follow the graph of the mesh's links.
     pub graph: bool,
-    /// How many of the latest events come first. None: events are not followed.
+    /// The number of past journal events to send before new events. `None` does not follow events at all.
     pub events: Option<usize>,
+    /// Whether to follow the list of users who are present.
     pub presence: bool,
-    /// With `activity`: this person counts as present while the stream is open.
+    /// The caller, as `USER@HOST`. If `activity` is also set, this user is listed as present while the stream is
+    /// open.
     pub operator: Option<String>,
-    /// What the person does: `chat`, `ui`, `ssh web-1`.
+    /// What the user is doing, such as `chat`, `ui` or `ssh web-1`.
     pub activity: Option<String>,
 }
 
-/// One line of the answer to a [`WatchRequest`]. All but `Events` replace what was sent before.
+/// One line of the response to a [`WatchRequest`]. Every update except `Events` replaces the previous update of its
+/// kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", content = "data", rename_all = "snake_case")]
 pub enum Update {
+    /// The current list of all members.
     Members(Vec<Member>),
+    /// The current status of all apps.
     Apps(Vec<AppStatus>),
+    /// The current status of the agent.
     Status(Box<AgentStatus>),
+    /// The current plan for creating and destroying machines.
     Plan(FleetPlan),
+    /// The current links of the mesh.
     Graph(MeshGraph),
-    /// Events that this stream has not had yet, oldest first. The first such line is sent also if empty.
+    /// The journal events that this stream has not sent yet, oldest first. The first such update is sent even if it
+    /// is empty.
     Events(Vec<Event>),
+    /// The users who are currently present.
     Presence(Vec<Presence>),
-    /// Sent while nothing else is, so that a client can tell a calm cluster from an agent that hangs.
+    /// A sign of life while nothing changes, so that a client can tell an idle cluster from a hung agent.
     Heartbeat,
 }
 
-/// A person who has a long-running command open.
+/// A user who has a long-running command open, such as the chat or an SSH session.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Presence {
-    /// `USER@COMPUTER`, as the person claims.
+    /// The user, as `USER@HOST`. The client states this value, and nothing verifies it.
     pub operator: String,
+    /// What the user is doing, such as `chat`, `ui` or `ssh web-1`.
     pub activity: String,
-    /// The member that the command talks to.
+    /// The member to which the user's command is connected.
     pub member: Name,
 }
 
 /// All links of the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct MeshGraph {
-    /// All members, also failed ones, in the order of ring 0.
+    /// All members in the order of ring 0, including failed members.
     pub ring: Vec<Name>,
+    /// The direct links between the members in `ring`.
     pub links: Vec<GraphLink>,
 }
 
-/// A link between the members with the indices `a` and `b` in [`MeshGraph::ring`].
+/// A direct link between two members in a [`MeshGraph`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GraphLink {
+    /// The index in [`MeshGraph::ring`] of the member at one end of the link.
     pub a: usize,
+    /// The index in [`MeshGraph::ring`] of the member at the other end of the link.
     pub b: usize,
+    /// The link's round-trip time in milliseconds, if it has been measured.
     pub rtt_ms: Option<f64>,
-    /// True if one of the two suspects that the link is dead.
+    /// True if either member suspects that the link is dead.
     pub suspect: bool,
 }

@@ -1,11 +1,12 @@
-//! The replicated document: the desired state of the cluster. Every member has a copy, and any can write.
+//! The replicated document, which is the desired state of the cluster. Every member has a copy, and any full member
+//! can write to it.
 //!
-//! A [`Document`] is in memory and pure: no clock, no randomness, no file. Every write is a signed
-//! [`Batch`]; the same batches give the same document in any order. Rules and formats: `docs/document.md`.
+//! A [`Document`] lives in memory, and uses no clock, randomness or files. Every write is a signed [`Batch`], and
+//! the same batches give the same document in any order. `docs/document.md` has the rules and formats.
 //!
-//! [`Document::write`] and [`Document::receive`] return batches to store. Other members get them after
-//! [`Document::commit`]; if the disk refuses them, [`Document::abort`] undoes them. The [`store`] has the
-//! files.
+//! [`Document::write`] and [`Document::receive`] apply batches and return them for the caller to save with the
+//! [`store`]. Until then, the batches are "staged". After [`Document::commit`], other members can get them. If they
+//! cannot be saved, [`Document::abort`] undoes them.
 
 mod authorship;
 mod batch;
@@ -47,7 +48,8 @@ pub use batch_sync::{
     BatchReceiver, MESSAGE_SIZE_MAX, SyncError, SyncRequest, SyncResponse, frames,
 };
 pub use changed_paths::ChangedPaths;
-pub use clock::{Hlc, LEAD_MAX, agreed};
+pub(crate) use clock::LEAD_MAX;
+pub use clock::{Hlc, agreed};
 pub use history::{HistoryEntry, LostUpdate, RecordedChange, RecordedValue, RevertError};
 pub use ipv4_addresses::Ipv4Addresses;
 pub use records::{Malformed, Records};
@@ -58,50 +60,56 @@ pub use typed_records::{
     TICKETS, TicketRecord, UPGRADES, VOLUMES,
 };
 
-/// Most bytes of batches. Writes that would exceed it are refused; what other members have is taken.
+/// The maximum total size of the document's batches, in bytes. Local writes beyond it are rejected, but batches
+/// from other members are still accepted.
 pub(crate) const DOCUMENT_SIZE_MAX: usize = 64 * 1024 * 1024;
 
+/// One member's in-memory copy of the cluster's replicated JSON document.
 pub struct Document {
     genesis: Genesis,
     cluster: ClusterId,
     me: NodeId,
     merged: MergedTree,
+    /// The batches that have been applied but are not on disk yet.
     staging: UnsavedBatches,
-    /// Every key that was ever admitted.
+    /// Every public key that was ever admitted as an author.
     admitted: BTreeMap<[u8; 32], NodeId>,
     unadmitted: UnadmittedBatches,
     authors: VersionVector,
-    /// The newest time that was written or seen.
+    /// The latest time that this member has written or seen.
     newest: Hlc,
+    /// The cached result of [`Self::digest`].
     digest: OnceLock<[u8; 32]>,
     changes: ChangedPaths,
 }
 
+/// What [`Document::receive`] has done with the batches from another member.
 #[derive(Debug, Default)]
 pub struct ReceiveResult {
-    /// New batches. Store them, then call [`Document::commit`].
+    /// The new batches that were applied. Save them to disk, then call [`Document::commit`].
     pub batches: Vec<Batch>,
-    /// Why others were refused.
+    /// One error for each batch that was rejected.
     pub refused: Vec<DocumentError>,
-    /// How many were refused because they are too far in the future. Their author keeps them; notify the
-    /// sender.
+    /// The number of batches that were ignored because they are dated too far in the future. Their author keeps
+    /// them, and the caller should notify the sender.
     pub ahead: usize,
-    /// Members that wrote without knowing an earlier write of their own: their state went back in time, or
-    /// two machines use one key.
+    /// The members that wrote a batch without knowing one of their own earlier batches. Either their disk was reset
+    /// to an older state, or two machines use the same key.
     pub reverted: BTreeSet<NodeId>,
 }
 
+/// The effects of the batches that [`Document::commit`] has confirmed as saved.
 #[derive(Debug, Default)]
 pub struct CommitResult {
-    /// One entry for each batch that changed a value, for the history.
+    /// One history entry for each batch that changed a value.
     pub entries: Vec<HistoryEntry>,
-    /// Recent writes of this member that were replaced by somebody who did not know of them.
+    /// This member's recent writes that were overwritten by a member that did not know of them.
     pub lost: Vec<LostUpdate>,
 }
 
 impl Document {
-    /// Creates the empty document of the cluster `genesis` for the member `me`. The founder may write at
-    /// once, others after a batch admits them.
+    /// Creates the empty document of the cluster `genesis` for the member `me`. The founder may write at once, and
+    /// other members after a batch has admitted them.
     pub fn new(genesis: Genesis, me: NodeId) -> Self {
         let cluster = genesis.cluster_id();
         let admitted = BTreeMap::from([(*genesis.founder.as_bytes(), genesis.founder)]);
@@ -120,11 +128,13 @@ impl Document {
         }
     }
 
+    /// Returns the record of the cluster's founding, which names the first admitted author.
     pub fn genesis(&self) -> &Genesis {
         &self.genesis
     }
 
-    /// Whether the key was ever that of a full member. Then its changes count for ever.
+    /// Returns whether `node` was ever a full member. The batches of such a member stay valid forever, even after
+    /// an eviction.
     pub fn is_admitted(&self, node: NodeId) -> bool {
         self.admitted.contains_key(node.as_bytes())
     }
@@ -134,18 +144,19 @@ impl Document {
         std::mem::replace(&mut self.changes, ChangedPaths::NOTHING)
     }
 
-    /// Call this after replacing the merged tree.
+    /// Clears the cached digest and marks all paths as changed. Call this after replacing the merged tree.
     fn invalidate_all(&mut self) {
         self.digest.take();
         self.changes = ChangedPaths::Everything;
     }
 
-    /// Whether the document has the effect of `batch`: it is there, or all of it was replaced.
+    /// Returns whether the document already reflects `batch`, because it contains the batch or has replaced all its
+    /// changes.
     pub fn covers(&self, batch: &Batch) -> bool {
         self.merged.contains(batch) || !self.would_change(batch)
     }
 
-    /// Whether something of `batch` would count.
+    /// Returns whether applying `batch` would have an effect: it admits a key, or one of its changes would win.
     fn would_change(&self, batch: &Batch) -> bool {
         let mut counts = batch.certificates().next().is_some();
         batch.visit(|path, _, change| {
@@ -154,15 +165,17 @@ impl Document {
         counts
     }
 
+    /// Returns the number of batches that still have an effect on the document.
     pub fn len(&self) -> usize {
         self.merged.len()
     }
 
+    /// Returns whether the document has no batches at all, as before a new member's first sync.
     pub fn is_empty(&self) -> bool {
         self.merged.len() == 0
     }
 
-    /// Bytes of all batches.
+    /// Returns the total size of the document's batches, in bytes.
     pub fn size(&self) -> usize {
         self.merged.size()
     }
@@ -172,21 +185,22 @@ impl Document {
         self.unadmitted.len()
     }
 
+    /// Returns whether any batches have been applied that are not on disk yet.
     pub fn is_staged(&self) -> bool {
         !self.staging.is_empty()
     }
 
-    /// The whole document. Numbers are rounded to what [`Value`] can hold.
+    /// Returns the whole document as JSON. Numbers are rounded to what [`Value`] can hold.
     pub fn value(&self) -> Value {
         self.text().to_value()
     }
 
-    /// The whole document as text, with all digits of its numbers.
+    /// Returns the whole document as JSON text, in which numbers keep all their digits.
     pub fn text(&self) -> Json {
         self.json(&FieldPath::root()).unwrap_or_else(|| Json::from_checked(EMPTY_OBJECT))
     }
 
-    /// Like [`Self::text`], but with only the top-level keys `sections`, if they are given.
+    /// Returns the document as JSON text with only the top-level keys `sections`, or the whole document for `None`.
     pub fn text_of(&self, sections: Option<&BTreeSet<String>>) -> Json {
         let Some(sections) = sections else { return self.text() };
 
@@ -199,16 +213,16 @@ impl Document {
         Json::from_checked(&format!("{{{}}}", entries.join(",")))
     }
 
-    /// The value at `path`, also inside lists.
+    /// Returns the value at `path`, which may lead into a list, or `None` if there is no such value.
     pub fn get(&self, path: &FieldPath) -> Option<Value> {
         self.json(path).map(|json| json.to_value())
     }
 
-    /// The value at `path` as text, with all digits of its numbers.
+    /// Returns the value at `path` as JSON text, in which numbers keep all their digits.
     pub fn json(&self, path: &FieldPath) -> Option<Json> {
-        let way = self.merged.way(path.keys());
-        let depth = way.len() - 1;
-        let node = *way.last()?;
+        let nodes = self.merged.nodes_along(path.keys());
+        let depth = nodes.len() - 1;
+        let node = *nodes.last()?;
         // The path leaves the tree here, so it can only lead into a list. Do not serialise a whole object to learn that.
         if depth < path.keys().len()
             && self.merged.own_value(node).is_none_or(|value| value == EMPTY_OBJECT)
@@ -216,15 +230,25 @@ impl Document {
             return None;
         }
 
-        let text = self.merged.json(node);
-        let text = text.or_else(|| path.is_root().then(|| EMPTY_OBJECT.to_owned()))?;
+        let text = match self.merged.json(node) {
+            Some(text) => text,
+            None if path.is_root() => EMPTY_OBJECT.to_owned(),
+            None => return None,
+        };
         let rest = FieldPath::from_keys(path.keys().iter().skip(depth).cloned()).ok()?;
         Json::from_checked(&text).find(&rest)
     }
 
-    /// Signs `changes` as one batch. Store it, then call [`Document::commit`]. None when the changes make no
-    /// difference; while [`Document::is_staged`], that is only true once everything before is on disk.
-    /// An error changes nothing.
+    /// Applies `changes`, and returns them as one signed batch. Save the batch to disk, then call
+    /// [`Document::commit`].
+    ///
+    /// Returns `None` if the changes make no difference. While [`Document::is_staged`] is true, that result only
+    /// holds once the earlier batches are on disk.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` is not admitted, if a change is invalid, or if the batch or the document would be too large.
+    /// The document is unchanged after an error.
     pub fn write(
         &mut self,
         key: &SecretKey,
@@ -236,50 +260,65 @@ impl Document {
         if !self.is_admitted(author) {
             return Err(DocumentError::NotAdmitted { author });
         }
+
         let time = Hlc::next(now, self.newest);
-        let plan = BatchBuilder::new(&self.merged, changes, time)?;
-        let new = plan.full_members().into_iter().filter(|node| !self.is_admitted(*node));
-        let certificates = new.map(|node| AdmissionProof::issue(node, self.cluster, key)).collect();
+        let builder = BatchBuilder::new(&self.merged, changes, time)?;
+        let new_members =
+            builder.full_members().into_iter().filter(|node| !self.is_admitted(*node));
+        let certificates =
+            new_members.map(|node| AdmissionProof::issue(node, self.cluster, key)).collect();
         let draft = UnsignedBatch {
             time,
             previous: self.authors.newest(author.as_bytes()),
             note: note.to_owned(),
             certificates,
-            changes: plan.into_changes(),
+            changes: builder.into_changes(),
         };
         if draft.changes.is_empty() {
             return Ok(None);
         }
+
         let batch = Batch::sign(&draft, self.cluster, key)?;
         let adds_values = draft.changes.iter().any(|(_, change)| change.value.is_some());
         if adds_values && self.size() + batch.bytes().len() > DOCUMENT_SIZE_MAX {
             return Err(DocumentError::Full(self.size()));
         }
+
         self.authors.add(&batch);
         self.stage(&batch, author, true);
         Ok(Some(batch))
     }
 
-    /// Applies a batch that is not on disk yet. `is_news` is false for what a newcomer takes over.
-    fn stage(&mut self, batch: &Batch, author: NodeId, is_news: bool) {
+    /// Applies a batch that is not on disk yet. `records_history` is false during a new member's first sync.
+    fn stage(&mut self, batch: &Batch, author: NodeId, records_history: bool) {
         self.admit(batch);
         self.newest = self.newest.max(batch.time());
+
         let mut outcome = CommitResult::default();
-        if is_news && author != self.me {
+        if records_history && author != self.me {
             outcome.lost = history::lost(&self.merged, batch, author, self.me);
         }
-        let recording = is_news.then(|| HistoryRecorder::start(&self.merged, batch, author));
+
+        let recorder = if records_history {
+            Some(HistoryRecorder::start(&self.merged, batch, author))
+        } else {
+            None
+        };
         self.merged.apply(batch);
-        outcome.entries.extend(recording.and_then(|recording| recording.finish(&self.merged)));
+        if let Some(entry) = recorder.and_then(|recorder| recorder.finish(&self.merged)) {
+            outcome.entries.push(entry);
+        }
+
         self.staging.add(batch.id(), outcome, self.merged.take_dropped());
         self.digest.take();
         batch.visit(|path, _, _| self.changes.insert(path));
     }
 
+    /// Admits the keys for which `batch` has certificates.
     fn admit(&mut self, batch: &Batch) {
         for certificate in batch.certificates() {
             let key = certificate.subject();
-            // A key that is not valid cannot sign anything.
+            // An invalid public key cannot sign anything, so it need not be admitted.
             if !self.admitted.contains_key(&key)
                 && let Ok(node) = NodeId::from_bytes(&key)
             {
@@ -288,28 +327,32 @@ impl Document {
         }
     }
 
-    /// Checks batches from other members. `now` is the clock to go by: see [`agreed`].
+    /// Verifies and applies batches from other members. `now` must be the time that [`agreed`] returns.
     pub fn receive(&mut self, batches: Vec<Batch>, now: Timestamp) -> ReceiveResult {
         let mut received = ReceiveResult::default();
         let horizon = Hlc::horizon(now);
-        let is_news = !self.is_empty();
+        let records_history = !self.is_empty();
+
         let mut seen = BTreeSet::new();
         let mut new = batches;
         new.retain(|batch| !self.merged.contains(batch) && seen.insert(batch.id()));
         let count = new.len();
         new.retain(|batch| batch.time() <= horizon);
         received.ahead = count - new.len();
+
         let (mut new, forged) = batch::verify(new, &self.admitted, self.cluster);
         received.refused = forged;
         new.extend(self.unadmitted.take());
         new.sort_by_key(|batch| (batch.time(), batch.id()));
-        // Who may write follows from all batches, in whatever order they came.
+
+        // A batch can admit the author of another batch, and they arrive in any order. Repeat until no more batches
+        // are accepted.
         loop {
             self.admit_certified(&new);
             let count = new.len();
             for batch in std::mem::take(&mut new) {
                 match self.admitted.get(batch.author()).copied() {
-                    Some(author) => self.accept(batch, author, is_news, &mut received),
+                    Some(author) => self.accept(batch, author, records_history, &mut received),
                     None => new.push(batch),
                 }
             }
@@ -317,6 +360,7 @@ impl Document {
                 break;
             }
         }
+
         for batch in new {
             if !self.unadmitted.insert(batch) {
                 received.refused.push(DocumentError::StrangersFull);
@@ -325,36 +369,39 @@ impl Document {
         received
     }
 
+    /// Records a verified batch of an admitted author, and stages the batch if it has an effect.
     fn accept(
         &mut self,
         batch: Batch,
         author: NodeId,
-        is_news: bool,
+        records_history: bool,
         received: &mut ReceiveResult,
     ) {
-        // A newcomer gets its own earlier writes like all others.
+        // A new member's document is empty, so it is normal for that member to receive its own earlier writes.
         let is_own_and_unknown = author == self.me
             && !self.authors.0.is_empty()
             && batch.time() > self.authors.newest(author.as_bytes());
+
         if self.authors.add(&batch) || is_own_and_unknown {
             received.reverted.insert(author);
         }
         self.newest = self.newest.max(batch.time());
-        // What is replaced already need not go to disk.
+        // A batch whose changes have all been replaced need not be saved.
         if self.would_change(&batch) {
-            self.stage(&batch, author, is_news);
+            self.stage(&batch, author, records_history);
             received.batches.push(batch);
         }
     }
 
-    /// Call this when batches are on disk, in the order in which they were returned.
+    /// Confirms that `batches` are on disk, so that other members can get them. Commit batches in the order in
+    /// which they were returned.
     pub fn commit(&mut self, batches: &[Batch]) -> CommitResult {
         self.digest.take();
         self.staging.confirm(batches)
     }
 
-    /// Undoes all batches that are not on disk, because it refused one of them. Later ones build on earlier
-    /// ones, so the store must refuse them, too.
+    /// Undoes all batches that are not on disk yet, after one of them could not be saved. Later batches build on
+    /// earlier ones, so the store must reject them too.
     pub fn abort(&mut self) {
         let stored: Vec<Batch> = self.batches().cloned().collect();
         self.staging = UnsavedBatches::default();
@@ -363,7 +410,8 @@ impl Document {
         self.restore(&stored);
     }
 
-    /// Takes over batches from this machine's disk. They were checked before they were stored.
+    /// Applies batches that were read from this machine's disk. They are not verified again, because they were
+    /// verified before they were saved.
     pub fn restore(&mut self, batches: &[Batch]) {
         for batch in batches {
             self.admit(batch);
@@ -372,7 +420,7 @@ impl Document {
             self.merged.apply(batch);
         }
         self.merged.take_dropped();
-        // The batch that admitted an author can be lost to a damaged disk.
+        // Admit all authors, because the batch that admitted an author may have been lost to disk damage.
         for author in self.authors.0.keys() {
             if let Ok(node) = NodeId::from_bytes(author) {
                 self.admitted.insert(*author, node);
@@ -381,11 +429,13 @@ impl Document {
         self.invalidate_all();
     }
 
-    /// All batches that are on disk, oldest first: what other members may get.
+    /// Returns the batches that are on disk, oldest first. Only these may be sent to other members.
     pub fn batches(&self) -> impl Iterator<Item = &Batch> {
         self.batches_between(Hlc::default(), Hlc(u64::MAX)).into_iter()
     }
 
+    /// Returns the batches on disk whose time is in `from..=to`, oldest first. They include batches that only a
+    /// staged batch has replaced.
     fn batches_between(&self, from: Hlc, to: Hlc) -> Vec<&Batch> {
         let mut batches: Vec<&Batch> = self.merged.batches(from, to).collect();
         if self.is_staged() {
@@ -397,7 +447,7 @@ impl Document {
         batches
     }
 
-    /// SHA-256 over the ids of [`Document::batches`]. Equal documents have equal digests.
+    /// Returns the SHA-256 of the ids of [`Document::batches`]. Equal documents have equal digests.
     pub fn digest(&self) -> [u8; 32] {
         *self.digest.get_or_init(|| {
             let mut hash = Sha256::new();
@@ -406,7 +456,7 @@ impl Document {
         })
     }
 
-    /// Takes over what the store read. All of it was checked before it was stored.
+    /// Applies everything that the store has read from disk. The batches were verified before they were saved.
     fn load(&mut self, snapshot: Snapshot) {
         for (author, latest) in snapshot.authors.0 {
             self.authors.merge(author, latest);
@@ -415,8 +465,9 @@ impl Document {
         self.restore(&snapshot.batches);
     }
 
-    /// What the store needs to write the document anew. It shares memory with the document. Batches that wait
-    /// for the disk are in it, so give it to the store after them.
+    /// Returns the state from which the store can rewrite the document's file. The batches are shared, not copied.
+    ///
+    /// The snapshot includes staged batches, so pass it to the store only after those batches.
     pub fn snapshot(&self) -> Snapshot {
         let batches = self.merged.batches(Hlc::default(), Hlc(u64::MAX)).cloned().collect();
         Snapshot { authors: self.authors.clone(), batches }
@@ -434,26 +485,37 @@ impl fmt::Debug for Document {
     }
 }
 
+/// Why the document has rejected a write or a received batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DocumentError {
+    /// A change is invalid, for example because it writes below a value that is not an object.
     #[error(transparent)]
     Change(#[from] FieldChangeError),
+    /// The batch is too large or malformed.
     #[error(transparent)]
     Batch(#[from] BatchError),
-    /// Signed by somebody else, or for another cluster.
+    /// The batch was signed by someone other than its author, or for another cluster.
     #[error("an update that names {author} as its author is not signed by it for this cluster")]
-    Forged { author: String },
-    /// This machine is not a member, so nobody would accept what it writes.
+    Forged {
+        /// The shortened id of the author that the batch names.
+        author: String,
+    },
+    /// This machine has never been a full member, so no member would accept its writes.
     #[error("{author:?} is not admitted to the cluster and cannot write its document")]
-    NotAdmitted { author: NodeId },
-    /// Too many batches wait for the admission of their authors.
+    NotAdmitted {
+        /// The key that tried to write.
+        author: NodeId,
+    },
+    /// A batch was dropped, because too many batches are already waiting for their authors to be admitted.
     #[error("too many updates of unknown authors wait; dropped one")]
     StrangersFull,
-    /// The document has reached its limit. Removing or replacing values still works.
+    /// The write would exceed the document's size limit. The number is the current size in bytes. Writes that only
+    /// delete values still succeed.
     #[error("the document has {0} bytes; the limit is 64 MiB")]
     Full(usize),
 }
 
+/// The document's complete state at one moment, from which [`DocumentStore::rewrite`] writes a new file.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     authors: VersionVector,

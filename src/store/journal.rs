@@ -1,7 +1,12 @@
-//! The journal: the signed events of all members. Rules and formats: `docs/journal.md`.
+//! The journal: a replicated, size-limited log of the signed events of all members. `docs/journal.md` has its rules
+//! and formats.
 //!
-//! A [`Journal`] is the index in memory, and pure. The texts are only in the file of the [`store`]. The same
-//! events give the same journal in any order, also beyond its bounds: so no member keeps what another drops.
+//! A [`Journal`] is the index in memory, and does no I/O. The events' texts are only in the file of the [`store`].
+//! The same events give the same journal in any order, even if they exceed its limits. Therefore no member keeps an
+//! event that another member drops.
+//!
+//! The events of one kind by one author form a series. When space runs out, each series is limited to a number of
+//! bytes, called the level, and loses its oldest events.
 
 mod event;
 mod exchange;
@@ -20,33 +25,42 @@ pub use store::JournalStore;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const AGE_MAX_MS: u64 = 30 * DAY_MS;
+/// The maximum total size of one author's events, in bytes.
 const AUTHOR_SIZE_MAX: usize = 1024 * 1024;
+/// The maximum total size of all events, in bytes.
 const SIZE_MAX: usize = 16 * 1024 * 1024;
 
-/// By how much a series can exceed its share: it keeps the event that crosses the line.
+/// The number of bytes by which a series can exceed its share, because it keeps the event that crosses the limit.
 const EXCESS_MAX: usize = SIGNED_SIZE_MAX + USER_WEIGHT;
 const AUTHOR_BUDGET: usize = AUTHOR_SIZE_MAX - KINDS_MAX as usize * EXCESS_MAX;
 
-/// Members still wait for user events, so their share is that of so many other kinds.
+/// How many times larger the share of user events is than that of another kind. Members may still have to run hooks
+/// for user events.
 const USER_WEIGHT: usize = 4;
 
-/// How long after a user event its hooks may start.
+/// The maximum time after a user event at which its hooks may still start.
 const HOOK_DELAY_MAX: Duration = Duration::from_millis(DAY_MS);
 
-/// Bytes of user events that one member may write in that time. Its other kinds cannot push out so many.
+/// The maximum number of bytes of user events that one member may write within [`HOOK_DELAY_MAX`]. Events of other
+/// kinds cannot displace this much.
 const USER_DAILY_MAX: usize = 256 * 1024;
 
-/// So many of the latest user events are known as handled even if they are gone: they may come again.
+/// The number of recent user events that are remembered as handled even after they were dropped, because they may
+/// arrive again.
 const HANDLED_KEPT: usize = 4096;
 
-/// Clocks that differ by less do not decide who was a member.
+/// The clock difference that is tolerated when deciding which machines were members at the time of an event, in
+/// milliseconds.
 const CLOCK_SKEW_MS: u64 = 60_000;
 
-/// Older events are dropped. It moves once a day, so that members agree on it although their clocks differ.
+/// Returns the time before which events are dropped, about 30 days before `now`.
+///
+/// The cutoff advances only once a day, so that members agree on it although their clocks differ.
 pub fn cutoff(now: Timestamp) -> Timestamp {
     Timestamp::from_millis(now.as_millis().saturating_sub(AGE_MAX_MS) / DAY_MS * DAY_MS)
 }
 
+/// The index's entry for one event.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     sequence: u64,
@@ -54,9 +68,9 @@ struct Entry {
     time: Timestamp,
     /// The hash of the event's id.
     id: u64,
-    /// How many events came before it since the start.
+    /// The number of events that were added before this one, since the journal was opened.
     arrival: u32,
-    /// Where its record is in the file.
+    /// The byte offset of the event's record in the file.
     offset: u32,
     size: u32,
 }
@@ -66,10 +80,12 @@ impl Entry {
         EventKey { sequence: self.sequence, hash: self.hash, series }
     }
 
-    /// An event from the future counts as the oldest: else it would be the latest for years.
+    /// Returns the key by which events are sorted. An event from the future sorts as the oldest, because it could
+    /// otherwise be the latest for years.
     fn rank(&self, now: Timestamp) -> (Timestamp, u64, u64) {
         let is_ahead = self.time.since(now) > LEAD_MAX;
-        (if is_ahead { Timestamp::default() } else { self.time }, self.sequence, self.hash)
+        let time = if is_ahead { Timestamp::default() } else { self.time };
+        (time, self.sequence, self.hash)
     }
 
     fn may_run_hooks(&self, now: Timestamp) -> bool {
@@ -77,9 +93,10 @@ impl Entry {
     }
 }
 
+/// The index of the events of one kind by one author.
 #[derive(Debug, Default)]
 struct Series {
-    /// By sequence number and hash.
+    /// The events, sorted by sequence number and hash.
     entries: VecDeque<Entry>,
     size: usize,
     digest: u64,
@@ -91,8 +108,8 @@ impl Series {
         self.entries.binary_search_by_key(&wanted, |entry| (entry.sequence, entry.hash))
     }
 
-    fn remove(&mut self, place: usize) {
-        if let Some(entry) = self.entries.remove(place) {
+    fn remove(&mut self, index: usize) {
+        if let Some(entry) = self.entries.remove(index) {
             self.size -= entry.size as usize;
             self.digest ^= entry.hash;
         }
@@ -103,47 +120,54 @@ impl Series {
     }
 }
 
-/// One author's series, by the number of their kind.
+/// One author's series, by the number of their event kind.
 type Kinds = BTreeMap<u8, Series>;
 
-/// Which events to list.
+/// A filter for listing the journal's events.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Selection {
+    /// Selects only events of this kind. `None` selects all kinds except notification receipts.
     pub kind: Option<EventKind>,
+    /// Selects only events from this time on.
     pub since: Option<Timestamp>,
-    /// Only the latest so many.
+    /// Selects only this many of the latest matching events.
     pub limit: Option<usize>,
-    /// Only those that are new since [`Journal::arrivals`] was this.
+    /// Selects only events that were added after [`Journal::arrivals`] returned this value.
     pub after_arrivals: u32,
 }
 
+/// The in-memory index of the journal's events. [`JournalStore`] has the events themselves.
 #[derive(Debug, Default)]
 pub struct Journal {
     authors: BTreeMap<AuthorKey, Kinds>,
     arrivals: u32,
-    /// Hashes of the ids of the user events whose hooks this member has started, oldest first.
+    /// The hashed ids of the user events whose hooks this member has started, oldest first.
     handled: Vec<u64>,
 }
 
 impl Journal {
-    /// Equal on members that have the same events.
+    /// Returns a hash of all events, which is equal on members that have the same events.
     pub fn digest(&self) -> u64 {
         self.series().fold(0, |digest, (_, series)| digest ^ series.digest)
     }
 
+    /// Returns the number of events in the journal.
     pub fn count(&self) -> usize {
         self.series().map(|(_, series)| series.entries.len()).sum()
     }
 
+    /// Returns the total size of all encoded events, in bytes.
     pub fn size(&self) -> usize {
         self.series().map(|(_, series)| series.size).sum()
     }
 
+    /// Returns how many events have been added since the journal was opened. See [`Selection::after_arrivals`].
     pub fn arrivals(&self) -> u32 {
         self.arrivals
     }
 
-    /// The header of this member's next event. `last_admission` is that of the newest member that it knows.
+    /// Builds the header for this member's next event in `series`. `last_admission` is the admission time of the
+    /// newest member that this member knows.
     pub fn header(
         &self,
         series: SeriesId,
@@ -155,7 +179,8 @@ impl Journal {
         let surely_past = Timestamp::from_millis(now.as_millis().saturating_sub(CLOCK_SKEW_MS));
         EventHeader {
             series,
-            // Not below the time: after the loss of a disk, others have higher numbers than `last`.
+            // The sequence number is at least the time, because after the loss of a disk other members know higher
+            // numbers than `last`.
             sequence: last.saturating_add(1).max(now.as_millis()),
             previous: self.get(series).map_or(0, Series::last_sequence),
             time: now,
@@ -163,41 +188,53 @@ impl Journal {
         }
     }
 
-    /// False if a new event would push out a user event that a member may still wait for.
+    /// Returns whether `event` can be added without displacing a user event whose hooks a member may still have to
+    /// run.
     pub fn has_room(&self, event: &SignedEvent) -> bool {
         let EventHeader { series, time, .. } = event.header;
-        let is_user = event.content.kind == EventKind::User;
-        let Some(own) = self.get(series).filter(|_| is_user) else { return true };
+        if event.content.kind != EventKind::User {
+            return true;
+        }
+        let Some(own) = self.get(series) else { return true };
+
         let awaited = own.entries.iter().filter(|entry| entry.may_run_hooks(time));
         let size = awaited.map(|entry| entry.size as usize).sum::<usize>() + event.bytes().len();
         size <= USER_DAILY_MAX.min(share(series.kind, self.common_level()))
     }
 
+    /// Returns the key of an event whose id is `id`, if the journal has one.
     pub fn find(&self, id: &str) -> Option<EventKey> {
         let id = hash(id.as_bytes());
-        self.entries(None).find(|(_, entry)| entry.id == id).map(|(of, entry)| entry.key(of))
+        self.entries(None)
+            .find(|(_, entry)| entry.id == id)
+            .map(|(series, entry)| entry.key(series))
     }
 
-    /// Oldest first, and of the events with the same id only the first.
+    /// Returns the keys of the events that match `selection`, oldest first. Of several events with the same id,
+    /// only the first is returned.
     pub fn select(&self, selection: &Selection, now: Timestamp) -> Vec<EventKey> {
         let is_new = |entry: &Entry| entry.arrival >= selection.after_arrivals;
-        let mut found: Vec<_> = self.entries(selection.kind).filter(|it| is_new(it.1)).collect();
+        let mut found: Vec<_> =
+            self.entries(selection.kind).filter(|(_, entry)| is_new(entry)).collect();
         if selection.kind.is_none() {
-            // These receipts are raptor's own bookkeeping.
+            // Notification receipts are raptor's own bookkeeping, and of no interest to users.
             found.retain(|(series, _)| kind_of(series.kind) != EventKind::Notification);
         }
+
         let mut ids: BTreeSet<u64> = found.iter().map(|(_, entry)| entry.id).collect();
-        for (_, earlier) in self.entries(selection.kind).filter(|it| !is_new(it.1)) {
+        for (_, earlier) in self.entries(selection.kind).filter(|(_, entry)| !is_new(entry)) {
             ids.remove(&earlier.id);
         }
+
         found.sort_unstable_by_key(|(_, entry)| entry.rank(now));
         let since = selection.since.unwrap_or_default();
         found.retain(|(_, entry)| ids.remove(&entry.id) && entry.rank(now).0 >= since);
+
         let skipped = found.len().saturating_sub(selection.limit.unwrap_or(usize::MAX));
         found.into_iter().skip(skipped).map(|(series, entry)| entry.key(series)).collect()
     }
 
-    /// The oldest user event of the last day that this member has not handled.
+    /// Returns the oldest user event of the last day whose hooks this member has not started yet.
     pub fn next_unhandled(&self, now: Timestamp) -> Option<EventKey> {
         let handled: BTreeSet<u64> = self.handled.iter().copied().collect();
         let is_due = |entry: &Entry| entry.may_run_hooks(now) && !handled.contains(&entry.id);
@@ -205,6 +242,7 @@ impl Journal {
         due.map(|(series, entry)| entry.key(series)).min()
     }
 
+    /// Forgets the handled ids whose events have been dropped, except for the latest [`HANDLED_KEPT`] ids.
     fn forget_handled(&mut self) {
         let present: BTreeSet<u64> =
             self.entries(Some(EventKind::User)).map(|(_, entry)| entry.id).collect();
@@ -238,11 +276,12 @@ impl Journal {
         series.entries.get(series.search(key).ok()?)
     }
 
-    /// [`Self::trim`] must follow.
+    /// Adds an event whose record is at `offset` in the file, unless the index has it. The caller must call
+    /// [`Self::trim`] afterwards.
     fn insert(&mut self, event: &SignedEvent, offset: u32) {
         let key @ EventKey { sequence, hash: own_hash, series } = event.key();
         let series = self.authors.entry(series.author).or_default().entry(series.kind).or_default();
-        let Err(place) = series.search(&key) else { return };
+        let Err(index) = series.search(&key) else { return };
         let entry = Entry {
             sequence,
             hash: own_hash,
@@ -252,19 +291,19 @@ impl Journal {
             offset,
             size: u32::try_from(event.bytes().len()).unwrap_or(u32::MAX),
         };
-        series.entries.insert(place, entry);
+        series.entries.insert(index, entry);
         series.size += entry.size as usize;
         series.digest ^= entry.hash;
         self.arrivals = self.arrivals.saturating_add(1);
     }
 
-    /// Returns true if any event was dropped.
+    /// Drops the events for which `is_dropped` returns true. Returns whether any event was dropped.
     fn drop_where(&mut self, is_dropped: impl Fn(&Entry) -> bool) -> bool {
         let before = self.count();
         for series in self.all_series_mut() {
-            for place in (0..series.entries.len()).rev() {
-                if is_dropped(&series.entries[place]) {
-                    series.remove(place);
+            for index in (0..series.entries.len()).rev() {
+                if is_dropped(&series.entries[index]) {
+                    series.remove(index);
                 }
             }
         }
@@ -275,12 +314,14 @@ impl Journal {
         self.count() < before
     }
 
-    /// Shortens the longest series until all fit (max-min fairness). A series keeps at least its share, so
-    /// trimming changes no level, and what is dropped once would be dropped again.
+    /// Drops the oldest events of the largest series until the journal is within its limits (max-min fairness).
+    ///
+    /// A series keeps at least its share, so trimming does not change the level. An event that was dropped once
+    /// would therefore be dropped again.
     fn trim(&mut self) {
         let common = self.common_level();
         for kinds in self.authors.values_mut() {
-            let level = level(AUTHOR_BUDGET, |level| used(kinds, level)).min(common);
+            let level = fill_level(AUTHOR_BUDGET, |level| used(kinds, level)).min(common);
             for (kind, series) in kinds {
                 while let Some(oldest) = series.entries.front()
                     && series.size - oldest.size as usize >= share(*kind, level)
@@ -291,25 +332,30 @@ impl Journal {
         }
     }
 
+    /// Returns the level at which the series of all authors together fill the journal.
     fn common_level(&self) -> usize {
         let excess = (self.series().count() * EXCESS_MAX).min(SIZE_MAX / 2);
-        level(SIZE_MAX - excess, |level| {
+        fill_level(SIZE_MAX - excess, |level| {
             self.authors.values().map(|kinds| used(kinds, level).min(AUTHOR_BUDGET)).sum()
         })
     }
 }
 
+/// Returns how many bytes a series of `kind` may keep at `level`.
 fn share(kind: u8, level: usize) -> usize {
     if kind_of(kind) == EventKind::User { level * USER_WEIGHT } else { level }
 }
 
+/// Returns how many bytes one author's series take if each is limited to its share at `level`.
 fn used(kinds: &Kinds, level: usize) -> usize {
     kinds.iter().map(|(kind, series)| series.size.min(share(*kind, level))).sum()
 }
 
-/// The lowest level at which the series fill the `budget`.
-fn level(budget: usize, used: impl Fn(usize) -> usize) -> usize {
-    let (mut low, mut high) = (1, AUTHOR_BUDGET);
+/// Finds by binary search the lowest level at which `used` reaches `budget`. Returns the highest possible level if
+/// it never does.
+fn fill_level(budget: usize, used: impl Fn(usize) -> usize) -> usize {
+    let mut low = 1;
+    let mut high = AUTHOR_BUDGET;
     if used(high) < budget {
         return high;
     }

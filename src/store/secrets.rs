@@ -1,11 +1,11 @@
-//! Encryption of secrets and backups. The files have age's format (version 1, X25519), so the program `age`
-//! can decrypt them; `docs/decisions/0012-sealing-with-age-files.md` says why raptor does not use a library
-//! for it.
+//! The encryption of secrets and backups.
 //!
-//! Pure: callers provide the randomness.
+//! Encrypted files have the format of age (version 1, X25519), so the `age` tool can decrypt them.
+//! `docs/decisions/0012-sealing-with-age-files.md` says why raptor does not use a library for it. In names, "seal"
+//! means encrypt and "open" means decrypt. This module does no I/O, and callers provide the randomness.
 //!
-//! Keys are X25519; a member uses its node key. In the document each value is encrypted with its own key, and
-//! that key for each reader.
+//! A member's X25519 key is derived from its node key. In the document, each secret value is encrypted with its own
+//! key, and that key is encrypted for each recipient.
 
 pub mod age;
 mod app_key;
@@ -28,34 +28,42 @@ use crate::secrets::age::SeededBytes;
 pub use app_key::{AppKey, FileCipher};
 pub use backup_mac::{BackupMacKey, PROOF_SECRET, PROOF_SIZE};
 
-/// Why a secret of the cluster cannot be read by its name.
+/// Why a named secret of the cluster cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VaultError {
+    /// The cluster has no secret with this name.
     #[error("there is no secret with this name")]
     Unknown,
-    /// It is encrypted for others.
+    /// This machine is not one of the secret's recipients.
     #[error("this machine has no key to decrypt it")]
     NotForUs,
+    /// This machine is a recipient, but the decryption has failed.
     #[error("it cannot be decrypted: {0}")]
     Broken(SealError),
 }
 
-/// Why encryption or decryption failed. Contains nothing of the content.
+/// Why encryption or decryption has failed. The error never reveals anything about the content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
+    /// A text is not a key in the expected format, which the string shows.
     #[error("not a key: expected {0}")]
     NotAKey(&'static str),
-    /// A weak key, which would give everybody or nobody access.
+    /// The key is weak, and would give access to everybody or to nobody.
     #[error("the key cannot be used for encryption")]
     WeakKey,
+    /// The list of recipients is empty.
     #[error("there is no recipient to encrypt it for")]
     NoRecipient,
+    /// The data is not an age file.
     #[error("this is no file that `age` has encrypted (version 1, binary)")]
     NotSealed,
+    /// The data was not encrypted for this key.
     #[error("this key does not decrypt it")]
     WrongKey,
+    /// The encrypted data has been modified or truncated.
     #[error("it was changed or is incomplete")]
     Altered,
+    /// The decrypted data is not UTF-8 text.
     #[error("its content is not UTF-8 text")]
     NoText,
 }
@@ -63,14 +71,16 @@ pub enum SealError {
 const RECIPIENT_PREFIX: Hrp = Hrp::parse_unchecked("age");
 const IDENTITY_PREFIX: Hrp = Hrp::parse_unchecked("age-secret-key-");
 
-/// Length of the longest text: a prefix, `1`, 52 characters of content and 6 of checksum.
+/// The length of the longest encoded key: the prefix, the separator `1`, 52 characters of content and 6 of
+/// checksum.
 const TEXT_LENGTH_MAX: usize = 15 + 1 + 52 + 6;
 
+/// A public X25519 key for which data can be encrypted. Its text form is `age1...`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AgeRecipient([u8; 32]);
 
 impl AgeRecipient {
-    /// A member's key: the X25519 form of its node key.
+    /// Returns the key for encrypting data for the member `node`, which is the X25519 form of its node id.
     pub fn of(node: NodeId) -> Self {
         Self(node.to_x25519())
     }
@@ -95,47 +105,53 @@ impl FromStr for AgeRecipient {
     }
 }
 
-/// The secret key, which decrypts. Wiped when dropped; `Debug` does not show it.
+/// A secret X25519 key that decrypts age files. It is wiped from memory when dropped, and `Debug` does not show it.
 #[derive(Clone)]
 pub struct AgeIdentity(Zeroizing<[u8; 32]>);
 
 impl AgeIdentity {
-    /// A member's own key.
+    /// Returns a member's decryption key, which is the X25519 form of its secret node key.
     pub fn of(key: &SecretKey) -> Self {
         Self(key.to_x25519())
     }
 
-    /// A new key. Use each seed only once.
+    /// Derives a new key from a random `seed`. Use each seed only once.
     pub fn from_seed(seed: &[u8; 32]) -> Self {
         Self(SeededBytes::new(seed).next())
     }
 
+    /// Returns the public key that belongs to this secret key.
     pub fn recipient(&self) -> AgeRecipient {
         AgeRecipient(MontgomeryPoint::mul_base_clamped(*self.0).to_bytes())
     }
 
-    /// `AGE-SECRET-KEY-1...`
+    /// Encodes this key in age's text form, `AGE-SECRET-KEY-1...`.
     pub fn to_text(&self) -> Zeroizing<String> {
         Zeroizing::new(encode(IDENTITY_PREFIX, &self.0).to_ascii_uppercase())
     }
 
-    /// Reads a key file as `age-keygen` writes it: one key, and comment lines that begin with `#`.
+    /// Parses the text of a key file as `age-keygen` writes it: one key, and comment lines that begin with `#`.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless `text` contains exactly one valid secret key.
     pub fn from_file(text: &str) -> Result<Self, SealError> {
         let lines = text.lines().map(|line| line.trim_matches(is_invisible));
         let mut keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let wrong = SealError::NotAKey("AGE-SECRET-KEY-1...");
-        let key = keys.next().ok_or(wrong)?;
+        let not_a_key = SealError::NotAKey("AGE-SECRET-KEY-1...");
+        let key = keys.next().ok_or(not_a_key)?;
         if keys.next().is_some() {
-            return Err(wrong);
+            return Err(not_a_key);
         }
-        decode(IDENTITY_PREFIX, key).map(Self).ok_or(wrong)
+        decode(IDENTITY_PREFIX, key).map(Self).ok_or(not_a_key)
     }
 
     fn secret(&self) -> &[u8] {
         self.0.as_slice()
     }
 
-    /// The shared secret of two keys (RFC 7748). An error for weak points, which give everybody the same one.
+    /// Computes the X25519 shared secret with the public key `theirs` (RFC 7748). Fails for a weak point, which
+    /// gives everybody the same secret.
     fn agree(&self, theirs: &[u8; 32]) -> Result<Zeroizing<[u8; 32]>, SealError> {
         let shared = MontgomeryPoint(*theirs).mul_clamped(*self.0).to_bytes();
         if shared == [0; 32] { Err(SealError::WeakKey) } else { Ok(Zeroizing::new(shared)) }
@@ -150,7 +166,7 @@ impl fmt::Debug for AgeIdentity {
 
 /// Encodes a key as Bech32 (BIP 173), in lower case.
 fn encode(prefix: Hrp, bytes: &[u8; 32]) -> Zeroizing<String> {
-    // It never grows, so no copy of its content stays in memory.
+    // Reserve the full length, because growing the string would leave a copy of the key in memory.
     let mut text = Zeroizing::new(String::with_capacity(TEXT_LENGTH_MAX));
     text.extend(bytes.iter().copied().bytes_to_fes().with_checksum::<Bech32>(&prefix).chars());
     text
@@ -169,20 +185,30 @@ fn decode(prefix: Hrp, text: &str) -> Option<Zeroizing<[u8; 32]>> {
     Some(key)
 }
 
-/// Longest value in bytes; longer ones are files, not secrets.
+/// The maximum size of a secret's value, in bytes.
 pub const VALUE_SIZE_MAX: usize = 64 * 1024;
 
+/// A key with which the secret values in the document can be decrypted.
 #[derive(Debug, Clone)]
 pub enum Decryptor {
+    /// A member's id and its decryption key.
     Member(NodeId, AgeIdentity),
+    /// The secret part of a recovery key.
     Recovery(AgeIdentity),
 }
 
 impl Decryptor {
+    /// Returns the decryptor of the member that has the secret node key `key`.
     pub fn member(key: &SecretKey) -> Self {
         Self::Member(key.node_id(), AgeIdentity::of(key))
     }
 
+    /// Decrypts the key with which `value` is encrypted. Pass the result to [`seal_key`] to add a recipient.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`SealError::WrongKey`] if this decryptor is not a recipient of `value`, and with other errors if
+    /// the encrypted key is damaged.
     pub fn value_key(&self, value: &EncryptedValue) -> Result<AgeIdentity, SealError> {
         let (sealed, identity) = match self {
             Self::Member(node, identity) => (value.keys.get(node), identity),
@@ -194,12 +220,22 @@ impl Decryptor {
         AgeIdentity::from_file(&text)
     }
 
+    /// Decrypts a secret value.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this decryptor is not a recipient of `value`, or if the value is damaged or is not UTF-8 text.
     pub fn open(&self, value: &EncryptedValue) -> Result<Zeroizing<String>, SealError> {
         open_text(&value.sealed, &self.value_key(value)?)
     }
 }
 
-/// Encrypts a new value for `members` and the `recovery` keys. Use a new `seed` for each call.
+/// Encrypts `text` as a secret value that `members` and the `recovery` keys can decrypt. Use a new random `seed`
+/// for each call.
+///
+/// # Errors
+///
+/// Fails if there is no recipient, or if a recipient's key is weak.
 pub fn seal(
     text: &str,
     members: impl IntoIterator<Item = NodeId>,
@@ -207,18 +243,21 @@ pub fn seal(
     now: Timestamp,
     seed: &[u8; 32],
 ) -> Result<EncryptedValue, SealError> {
-    let mut draw = SeededBytes::new(seed);
-    let key = AgeIdentity::from_seed(&draw.next());
-    let sealed = age::seal(text.as_bytes(), &[key.recipient()], &draw.next())?;
+    let mut random = SeededBytes::new(seed);
+    let key = AgeIdentity::from_seed(&random.next());
+    let sealed = age::seal(text.as_bytes(), &[key.recipient()], &random.next())?;
+
     let mut keys = BTreeMap::new();
     for node in members {
-        keys.insert(node, seal_key(&key, AgeRecipient::of(node), &draw.next())?);
+        keys.insert(node, seal_key(&key, AgeRecipient::of(node), &random.next())?);
     }
+
     let mut recoverable = BTreeMap::new();
     for recipient in recovery {
-        let sealed = seal_key(&key, *recipient, &draw.next())?;
+        let sealed = seal_key(&key, *recipient, &random.next())?;
         recoverable.insert(recipient.to_string(), sealed);
     }
+
     if keys.is_empty() && recoverable.is_empty() {
         return Err(SealError::NoRecipient);
     }
@@ -233,11 +272,17 @@ pub fn seal(
     })
 }
 
-/// Encrypts a value's key for one more reader. Use a new `seed` for each call.
+/// Encrypts a secret value's `key` for the additional recipient `to`, and returns it as base64. Use a new random
+/// `seed` for each call.
+///
+/// # Errors
+///
+/// Fails if the recipient's key is weak.
 pub fn seal_key(key: &AgeIdentity, to: AgeRecipient, seed: &[u8; 32]) -> Result<String, SealError> {
     Ok(BASE64.encode(&age::seal(key.to_text().as_bytes(), &[to], seed)?))
 }
 
+/// Decrypts an age file that is encoded as base64 and contains UTF-8 text.
 fn open_text(sealed: &str, identity: &AgeIdentity) -> Result<Zeroizing<String>, SealError> {
     let file = BASE64.decode(sealed.as_bytes()).map_err(|_| SealError::NotSealed)?;
     let bytes = age::open(&file, std::slice::from_ref(identity))?;

@@ -33,7 +33,7 @@ async fn echo_upgraded(request: axum::extract::Request) -> Response {
 }
 
 fn router(seen: Seen) -> Router {
-    let refuse = |Segment(node): Segment<String>| async move {
+    let reject = |Segment(node): Segment<String>| async move {
         let message = format!("no member {node}");
         let body = json!({"code": "not_found", "message": message, "hint": "raptor members"});
         (axum::http::StatusCode::NOT_FOUND, Json(body))
@@ -59,7 +59,7 @@ fn router(seen: Seen) -> Router {
     };
     Router::new()
         .route("/v1/status", get(|| async { "not json" }))
-        .route("/v1/members/{node}", axum::routing::delete(refuse))
+        .route("/v1/members/{node}", axum::routing::delete(reject))
         .route("/v1/document", post(write))
         .route("/v1/document/log", get(log))
         .route("/v1/exec", post(exec))
@@ -71,17 +71,17 @@ fn router(seen: Seen) -> Router {
 struct Server {
     client: ApiClient,
     seen: Seen,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 fn serve() -> Server {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("agent.sock");
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("agent.sock");
     let listener = tokio::net::UnixListener::bind(&socket).unwrap();
     let seen = Seen::default();
     let service = router(seen.clone());
     tokio::spawn(async move { axum::serve(listener, service).await });
-    Server { client: ApiClient::new(&socket).unwrap(), seen, _folder: folder }
+    Server { client: ApiClient::new(&socket).unwrap(), seen, _directory: directory }
 }
 
 #[tokio::test]
@@ -97,20 +97,20 @@ async fn api_client_escapes_node_names_and_returns_the_server_error() {
 
 #[tokio::test]
 async fn evict_is_retried_when_the_response_is_lost() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("agent.sock");
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("agent.sock");
     let listener = tokio::net::UnixListener::bind(&socket).unwrap();
     let client = ApiClient::new(&socket).unwrap();
     let gone = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-    for answers in [["", gone], [gone, ""]] {
+    for responses in [["", gone], [gone, ""]] {
         let serve = async {
-            for answer in answers {
+            for response in responses {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = [0; 1024];
                 let read = stream.read(&mut request).await.unwrap();
                 assert!(request[..read].starts_with(b"DELETE /v1/members/ann "));
-                stream.write_all(answer.as_bytes()).await.unwrap();
-                if !answer.is_empty() {
+                stream.write_all(response.as_bytes()).await.unwrap();
+                if !response.is_empty() {
                     break;
                 }
             }
@@ -118,7 +118,7 @@ async fn evict_is_retried_when_the_response_is_lost() {
         let request =
             crate::request::Evict { node: "ann".to_owned(), force: false, destroys_machine: false };
         let (evicted, ()) = tokio::join!(client.send_eviction(request), serve);
-        assert_eq!(evicted.is_ok(), answers[0].is_empty(), "{evicted:?}");
+        assert_eq!(evicted.is_ok(), responses[0].is_empty(), "{evicted:?}");
     }
 }
 
@@ -130,8 +130,8 @@ async fn response_that_is_not_json_is_reported_as_malformed() {
 
 #[tokio::test]
 async fn connecting_to_a_missing_agent_socket_reports_the_cause() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("agent.sock");
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("agent.sock");
     let error = ApiClient::new(&socket).unwrap().status().await.unwrap_err();
     let ClientError::Unreachable { why, .. } = error else { panic!("{error}") };
     assert!(why.contains("No such file"), "{why}");
@@ -183,9 +183,9 @@ async fn an_upgraded_stream_carries_bytes_both_ways() {
     for mut stream in streams {
         stream.write_all(b"hello").await.unwrap();
         stream.shutdown().await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        assert_eq!(answer, b"hello");
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        assert_eq!(response, b"hello");
     }
     let seen = server.seen.lock().unwrap();
     assert!(seen[0].contains(r#"("argv", "[\"sh\",\"-c\",\"a & b\"]")"#), "{}", seen[0]);
@@ -210,7 +210,8 @@ fn errors_keep_their_kind_on_the_wire() {
     assert_eq!(json!(AgentError::Invalid("why".to_owned())), expected);
 }
 
-/// Answers watches with these versions or errors, the last one for ever, and records their queries.
+/// A transport that responds to watch requests with a list of versions or errors, and records their queries. The
+/// last response repeats forever.
 struct ScriptedWatch {
     answers: Vec<Result<&'static str, AgentError>>,
     queries: Mutex<Vec<String>>,
@@ -226,7 +227,7 @@ impl Transport for ScriptedWatch {
     }
 }
 
-/// Waits for the third answer.
+/// Calls `wait_until` until the third successful response. Returns its result and the queries that it has sent.
 async fn watch(
     answers: Vec<Result<&'static str, AgentError>>,
 ) -> (Result<(), ClientError>, Vec<String>) {
@@ -235,7 +236,7 @@ async fn watch(
     let mut count = 0;
     let check = |_| {
         count += 1;
-        (count == 3).then_some(())
+        if count == 3 { Some(()) } else { None }
     };
     let result = client.wait_until(None, Duration::from_millis(300), check).await;
     (result, agent.queries.lock().unwrap().clone())

@@ -28,14 +28,14 @@ enum Command {
     Move,
     /// The coordinator places the volume, and accepts the desired revision.
     Accept,
-    /// The coordinator gives the desired revision up.
+    /// The coordinator marks the desired revision as failed.
     Fail,
 }
 
 /// The values of the secrets by name. These tests do not encrypt them.
 type Secrets = BTreeMap<String, String>;
 
-/// Both the command of the service and the value of its secret are `version`.
+/// Returns an app whose service has `version` both as its command and as the value of its secret.
 fn spec(version: u8, secrets: &Secrets) -> AppSpec {
     let value = version.to_string();
     let stored = secrets.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
@@ -48,7 +48,7 @@ fn spec(version: u8, secrets: &Secrets) -> AppSpec {
         .unwrap()
 }
 
-/// The writes of a command on the member `me`, in order. There are none if the command is rejected.
+/// Returns the writes that `command` makes on the member `me`, in order. A rejected command makes none.
 fn writes(
     command: Command,
     record: &AppRecord,
@@ -146,7 +146,7 @@ struct Partition {
 }
 
 impl Partition {
-    /// Both sides know the effect of `commands`.
+    /// Creates a partition whose two sides both know the effects of `commands`.
     fn after(commands: &[Command]) -> Self {
         let mut partition = Self { sides: testing::cluster(2), seconds: 1, log: Vec::new() };
         for command in commands {
@@ -244,7 +244,7 @@ impl Partition {
     }
 }
 
-/// Every revision finds the value with which it was deployed.
+/// Asserts that every revision still finds the secret value with which it was deployed.
 fn check_secrets(merged: &AppRecord, secrets: &Secrets) {
     for service in merged.all_specs().flat_map(|spec| spec.services.values()) {
         let deployed = service.command.as_ref().unwrap().first();
@@ -252,7 +252,8 @@ fn check_secrets(merged: &AppRecord, secrets: &Secrets) {
     }
 }
 
-/// The writes of each side's owner are in the current data, or raptor looks for them on a member.
+/// Asserts that the writes of each side's volume owner are either in the current data, or on a member that raptor
+/// will check.
 fn check_data(before: &[AppRecord; 2], merged: &AppRecord) {
     let leftovers = leftovers(APP, merged);
     let mut watched: BTreeSet<NodeId> = merged.ownership.volumes.values().copied().collect();

@@ -11,10 +11,11 @@ use crate::problems::RESUME_HEALING;
 /// The services and volumes that each service needs.
 pub(super) type Dependencies = BTreeMap<Subject, BTreeSet<Subject>>;
 
-/// The most remedies of consequences that one remedy repeats.
-const CURES_MAX: usize = 3;
+/// The maximum number of remedies of consequences that the remedy of an outage repeats.
+const REMEDIES_MAX: usize = 3;
 
-/// The members cannot tell a dead machine from a hung agent or a network partition, and tasks outlive their agent.
+/// The warning that precedes any advice to recover a volume. The members cannot tell a dead machine from a hung
+/// agent or a network partition, and tasks outlive their agent.
 const CHECK_BEFORE_RECOVERY: &str = "before you recover a volume, check that its machine is really down: if only \
     the agent is unreachable, the tasks there may still accept writes";
 
@@ -58,7 +59,7 @@ fn root_cause(index: usize, causes: &[Option<usize>]) -> usize {
     index
 }
 
-/// Returns whether mending `cause` is the way to mend `effect`.
+/// Returns whether `cause` explains `effect`, so that fixing `cause` is the way to fix `effect`.
 fn explains(cause: &Problem, effect: &Problem, dependencies: &Dependencies) -> bool {
     let shares = |kind| share_subject(cause, effect, kind);
     let is_needed = || {
@@ -128,7 +129,7 @@ fn needs_member(reason: Reason) -> bool {
     )
 }
 
-/// How much users notice of a problem. The worst compares as least.
+/// How much a problem affects users. The worst impact sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Impact {
     Theft,
@@ -147,6 +148,7 @@ fn impact(problem: &Problem) -> Impact {
     problem.and_consequences().map(own_impact).min().unwrap_or(Impact::Other)
 }
 
+/// Attaches `consequences` to `cause`, worst first, and mentions them in its message and remedy.
 fn with_consequences(mut cause: Problem, mut consequences: Vec<Problem>) -> Problem {
     // A service that has lost its data comes before the services that only wait for that service.
     let is_indirect = |problem: &Problem| !share_subject(&cause, problem, SubjectKind::Member);
@@ -158,7 +160,7 @@ fn with_consequences(mut cause: Problem, mut consequences: Vec<Problem>) -> Prob
         cause.message = format!("{headline}: {}", cause.message);
     }
     if cause.reason.is_outage() {
-        add_cures(&mut cause, &consequences);
+        add_remedies(&mut cause, &consequences);
     }
     Problem { consequences, ..cause }
 }
@@ -174,18 +176,18 @@ fn headline(consequences: &[Problem]) -> Option<String> {
     }
 }
 
-/// Adds the remedies of the consequences to the remedy of `outage`. Those that lose nothing come first.
-fn add_cures(outage: &mut Problem, consequences: &[Problem]) {
-    let is_harmless_cure = |problem: &&Problem| {
+/// Adds the remedies of the consequences to the remedy of `outage`. Remedies that lose no data come first.
+fn add_remedies(outage: &mut Problem, consequences: &[Problem]) {
+    let has_harmless_remedy = |problem: &&Problem| {
         problem.reason == Reason::MemberIsolated
             || problem.command.as_deref() == Some(RESUME_HEALING)
     };
-    let harmless_cures = consequences.iter().filter(is_harmless_cure);
-    let harmless_cures = harmless_cures.map(|problem| problem.remedy.clone());
+    let harmless_remedies = consequences.iter().filter(has_harmless_remedy);
+    let harmless_remedies = harmless_remedies.map(|problem| problem.remedy.clone());
 
     let recoveries = recoveries(consequences);
     if recoveries.is_empty() {
-        let steps: Vec<String> = once(outage.remedy.clone()).chain(harmless_cures).collect();
+        let steps: Vec<String> = once(outage.remedy.clone()).chain(harmless_remedies).collect();
         outage.remedy = steps.join("; ");
         return;
     }
@@ -193,12 +195,12 @@ fn add_cures(outage: &mut Problem, consequences: &[Problem]) {
     // The outage's own remedy ends with `prune`, which rejects a member whose volumes have not been recovered.
     let members: Vec<&str> = outage.names_of(SubjectKind::Member).collect();
     let mut steps = vec![restart_advice(&members)];
-    steps.extend(harmless_cures);
+    steps.extend(harmless_remedies);
     if recoveries.iter().any(|problem| problem.reason != Reason::LeaseExpired) {
         steps.push(CHECK_BEFORE_RECOVERY.to_owned());
     }
-    steps.extend(recoveries.iter().take(CURES_MAX).map(|problem| problem.remedy.clone()));
-    if recoveries.len() > CURES_MAX {
+    steps.extend(recoveries.iter().take(REMEDIES_MAX).map(|problem| problem.remedy.clone()));
+    if recoveries.len() > REMEDIES_MAX {
         steps.push("`raptor status` then names the next volumes".to_owned());
     }
     outage.remedy = steps.join("; ");
@@ -223,6 +225,6 @@ fn recoveries(consequences: &[Problem]) -> Vec<&Problem> {
     recoveries
 }
 
-fn share_subject(one: &Problem, other: &Problem, kind: SubjectKind) -> bool {
-    one.subjects.intersection(&other.subjects).any(|subject| subject.kind == kind)
+fn share_subject(first: &Problem, second: &Problem, kind: SubjectKind) -> bool {
+    first.subjects.intersection(&second.subjects).any(|subject| subject.kind == kind)
 }

@@ -1,4 +1,4 @@
-//! The problems of jobs.
+//! Reports failed, missed and paused jobs as problems, each with a remedy.
 
 use raptor_model::{JobState, Name, Problem, Reason, Subject};
 
@@ -36,7 +36,7 @@ pub(super) fn job_problem(
         return Some(unknown_outcome(subject, service, job));
     }
 
-    // This comes before a failure, whose remedy would run the job of a revision that is not ready yet.
+    // Check this before a failed run, whose remedy would run the job of a revision that is not ready yet.
     if job.is_missed && app.state == AppState::Deploying && job.state != Some(JobState::Running) {
         let what = "a scheduled run was skipped, because a deploy of its app has not finished";
         let command = format!("services {}", app.app);
@@ -106,7 +106,8 @@ fn retry_advice(name: &str, job: &JobReport) -> String {
     )
 }
 
-/// `service stop` alone would also pause the schedule, so no single command is safe to paste.
+/// Returns the advice for stopping a run that hangs. It takes two commands, because `service stop` also pauses the
+/// schedule.
 fn end_run_advice(name: &str) -> String {
     format!(
         "if the run hangs, end it with `raptor service stop {name}`, and then resume the schedule with \

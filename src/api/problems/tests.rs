@@ -1,3 +1,5 @@
+//! Tests which problems and remedies are reported for a given state of the cluster.
+
 use raptor_model::Genesis;
 use raptor_model::identity::testing::key;
 use serde_json::{Value, json};
@@ -24,7 +26,7 @@ fn task(state: &str) -> Value {
     })
 }
 
-/// An app whose service `db` is ready, but for `changes`.
+/// Returns an app with the ready service `db`. The keys of `changes` override those of that service's report.
 fn app(state: &str, changes: &Value) -> AppStatus {
     let mut service = json!({
         "service": "db", "ready": 1, "replicas": 1, "kind": "free", "published": [], "note": "",
@@ -171,7 +173,8 @@ fn silent_engine_is_named_once_and_before_its_services() {
     assert_eq!(problems[0].consequences[1].message, "shop/db is down: Docker does not answer on c");
 }
 
-/// The members `b` and `c` are dead. `db` has lost its volume on `c`, and `web` needs `db`.
+/// Returns the problems of a cluster whose members `b` and `c` are dead. The service `db` has lost its volume on
+/// `c`, and `api` depends on `db`.
 fn problems_in_an_outage(volume_problems: Vec<Problem>, others: &[AppStatus]) -> Vec<Problem> {
     let members = ["b", "c"].map(Subject::member);
     let mut agent = agent();

@@ -1,8 +1,13 @@
-//! The archive: everything needed to restore a cluster, in one encrypted file.
+//! The backup archive: everything that is needed to restore a cluster, in one encrypted file.
 //!
-//! `raptBKUP`, version u32, length of the header u32 (little-endian), header (unencrypted JSON), then an age
-//! file for the recovery keys. The age file contains: the SHA-256 of everything before it, which protects the
-//! header; a proof (`secrets/backup_mac.rs`) of that hash and the content, or zeros; and the content (JSON).
+//! The file consists of `raptBKUP`, the format version (u32), the length of the header (u32), the header as
+//! unencrypted JSON, and an age file that is encrypted for the recovery keys. Numbers are little-endian.
+//!
+//! The age file contains, in this order:
+//!
+//! 1. the SHA-256 of everything before the age file, which protects the header;
+//! 2. a MAC of that hash and the content (see `secrets/backup_mac.rs`), or zeros;
+//! 3. the content, as JSON.
 
 use std::collections::BTreeMap;
 
@@ -16,48 +21,66 @@ use crate::secrets::{AgeIdentity, AgeRecipient, BackupMacKey, PROOF_SIZE, SealEr
 
 const MAGIC: &[u8; 8] = b"raptBKUP";
 const VERSION: u32 = 3;
-const HEAD_SIZE_MAX: usize = 64 * 1024;
-const HASH: usize = 32;
+const HEADER_SIZE_MAX: usize = 64 * 1024;
+const HASH_SIZE: usize = 32;
 
-/// The clusters from whose backups a cluster was restored, and when.
+/// The clusters from whose backups a cluster was restored, each with the time of that restore.
 pub type AncestorClusters = BTreeMap<ClusterId, Timestamp>;
 
-/// The unencrypted part.
+/// The unencrypted part of a backup archive, which identifies the backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveHeader {
+    /// The name of the cluster that was backed up.
     pub cluster: Name,
+    /// The id of the cluster that was backed up.
     pub cluster_id: ClusterId,
+    /// When the backup was made.
     pub created_at: Timestamp,
+    /// The version of raptor that made the backup.
     pub build: String,
+    /// The clusters from whose backups this cluster was restored.
     #[serde(default, skip_serializing_if = "AncestorClusters::is_empty")]
     pub ancestors: AncestorClusters,
+    /// The fields that newer versions of raptor have added, which this version preserves.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
-/// The encrypted part.
+/// The encrypted part of a backup archive.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ArchiveContent {
+    /// The record of the cluster's founding, from which the cluster's id is derived.
     pub genesis: Genesis,
-    /// The document; its secrets are encrypted once more.
+    /// The cluster's document. The secrets in it stay encrypted with their own keys.
     pub document: Value,
+    /// The number of signed updates that the document had.
     pub document_updates: u64,
-    /// Files of installed modules in base64, by path below `modules/`.
+    /// The files of the installed modules as base64, by their path below `modules/`.
     pub modules: BTreeMap<String, String>,
+    /// The member that made the backup.
     pub written_by: NodeId,
+    /// The fields that newer versions of raptor have added, which this version preserves.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
+/// A decrypted backup of a cluster's document and modules.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Archive {
+    /// The metadata that can be read without a key.
     pub head: ArchiveHeader,
+    /// The data that is encrypted in the archive's file.
     pub content: ArchiveContent,
 }
 
 impl Archive {
-    /// Encrypts it for `recipients`, with a proof that the author is a trusted member. Use a new `seed` for
-    /// each call.
+    /// Encodes the archive, and encrypts its content for `recipients`. Use a new random `seed` for each call.
+    ///
+    /// With `proof`, the file also gets a MAC which proves that a trusted member wrote it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `recipients` is empty or contains a weak key, or if the archive cannot be serialised.
     pub fn seal(
         &self,
         recipients: &[AgeRecipient],
@@ -67,32 +90,44 @@ impl Archive {
         let unreadable = |error: serde_json::Error| ArchiveError::Content(error.to_string());
         let head = serde_json::to_vec(&self.head).map_err(unreadable)?;
         let length = u32::try_from(head.len()).map_err(|_| ArchiveError::NotAnArchive)?;
+
         let mut bytes = MAGIC.to_vec();
         bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&length.to_le_bytes());
         bytes.extend_from_slice(&head);
+
         let hash = Sha256::digest(&bytes);
         let content = serde_json::to_vec(&self.content).map_err(unreadable)?;
         let proven = [hash.as_slice(), &content].concat();
         let proof = proof.map_or([0; PROOF_SIZE], |key| key.prove(&proven));
         let text = [hash.as_slice(), &proof, &content].concat();
+
         bytes.extend(age::seal(&text, recipients, seed).map_err(ArchiveError::Seal)?);
         Ok(bytes)
     }
 
-    /// Decrypts an archive. Also returns whether it has a valid proof of a trusted member.
+    /// Decrypts an archive with a recovery key. Also returns whether a valid MAC proves that a trusted member wrote
+    /// it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `bytes` is not an archive of a supported version, was not encrypted for `key`, or has been
+    /// modified.
     pub fn open(bytes: &[u8], key: &AgeIdentity) -> Result<(Self, bool), ArchiveError> {
         let ArchiveParts { head, before, sealed } = split(bytes)?;
         let text = age::open(sealed, std::slice::from_ref(key)).map_err(|error| match error {
             SealError::WrongKey => ArchiveError::WrongKey,
             _ => ArchiveError::Altered,
         })?;
-        let (hash, content) = text.split_at_checked(HASH).ok_or(ArchiveError::Altered)?;
+
+        let (hash, content) = text.split_at_checked(HASH_SIZE).ok_or(ArchiveError::Altered)?;
         if hash != Sha256::digest(before).as_slice() {
             return Err(ArchiveError::Altered);
         }
+
         let (proof, content) = content.split_at_checked(PROOF_SIZE).ok_or(ArchiveError::Altered)?;
         let is_proven = BackupMacKey::of(key).proves(&[hash, content].concat(), proof);
+
         let content: ArchiveContent = serde_json::from_slice(content)
             .map_err(|error| ArchiveError::Content(error.to_string()))?;
         if content.genesis.cluster_id() != head.cluster_id {
@@ -103,40 +138,49 @@ impl Archive {
 }
 
 impl ArchiveHeader {
-    /// Reads the header without verifying it: it says which key to try.
+    /// Reads the header of an archive without verifying it, for example to find out which recovery key to try.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `bytes` does not begin with the header of an archive of a supported version.
     pub fn read(bytes: &[u8]) -> Result<Self, ArchiveError> {
         split(bytes).map(|split| split.head)
     }
 }
 
-/// The parts of an archive; `before` is everything before the `sealed` one.
+/// An archive file, split into its unencrypted and its encrypted part.
 struct ArchiveParts<'a> {
     head: ArchiveHeader,
+    /// All bytes before the encrypted part.
     before: &'a [u8],
+    /// The encrypted part, which is an age file.
     sealed: &'a [u8],
 }
 
 fn split(bytes: &[u8]) -> Result<ArchiveParts<'_>, ArchiveError> {
-    let fixed = MAGIC.len() + 8;
+    let prefix_length = MAGIC.len() + 8;
     let rest = bytes.strip_prefix(MAGIC).ok_or(ArchiveError::NotAnArchive)?;
-    let (version, rest) = number(rest)?;
+    let (version, rest) = read_u32(rest)?;
     if version != VERSION {
         return Err(ArchiveError::Version(version));
     }
-    let (length, rest) = number(rest)?;
+
+    let (length, rest) = read_u32(rest)?;
     let length = usize::try_from(length).unwrap_or(usize::MAX);
-    if length > HEAD_SIZE_MAX {
+    if length > HEADER_SIZE_MAX {
         return Err(ArchiveError::NotAnArchive);
     }
+
     let (head, sealed) = rest.split_at_checked(length).ok_or(ArchiveError::NotAnArchive)?;
     let head = serde_json::from_slice(head).map_err(|_| ArchiveError::NotAnArchive)?;
-    let before = bytes.get(..fixed + length).ok_or(ArchiveError::NotAnArchive)?;
+    let before = bytes.get(..prefix_length + length).ok_or(ArchiveError::NotAnArchive)?;
     Ok(ArchiveParts { head, before, sealed })
 }
 
-fn number(bytes: &[u8]) -> Result<(u32, &[u8]), ArchiveError> {
-    let (number, rest) = bytes.split_first_chunk::<4>().ok_or(ArchiveError::NotAnArchive)?;
-    Ok((u32::from_le_bytes(*number), rest))
+/// Reads a little-endian `u32`, and returns it with the remaining bytes.
+fn read_u32(bytes: &[u8]) -> Result<(u32, &[u8]), ArchiveError> {
+    let (read_u32, rest) = bytes.split_first_chunk::<4>().ok_or(ArchiveError::NotAnArchive)?;
+    Ok((u32::from_le_bytes(*read_u32), rest))
 }
 
 #[cfg(test)]
@@ -225,14 +269,14 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
-        /// Changes each byte in several ways, and cuts the archive at each byte.
+        /// Corrupts each byte in turn, and truncates the archive at a varying position.
         #[test]
         fn any_altered_byte_of_a_backup_is_detected(flip in 1u8..=255) {
             let (identity, bytes) = sealed();
-            for place in 0..bytes.len() {
+            for position in 0..bytes.len() {
                 let mut altered = bytes.clone();
-                altered[place] ^= flip;
-                prop_assert!(Archive::open(&altered, &identity).is_err(), "byte {}", place);
+                altered[position] ^= flip;
+                prop_assert!(Archive::open(&altered, &identity).is_err(), "byte {}", position);
             }
             let cut = usize::from(flip) * bytes.len() / 256;
             prop_assert!(Archive::open(&bytes[..cut], &identity).is_err());

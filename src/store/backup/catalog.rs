@@ -1,7 +1,8 @@
-//! Writes, verifies, reads and deletes backups.
+//! Writes, verifies, finds and prunes the backup archives at a backup target.
 //!
-//! `raptor.index.json` lists the archives of a backup target, the latest first, since some targets cannot
-//! list files. It contains only names; archives protect themselves. A lost or damaged index is rebuilt.
+//! The file `raptor.index.json` lists a target's archives, newest first, because some targets cannot list their
+//! files. The index needs no protection: it contains only names, and each archive protects itself. A lost or
+//! damaged index is rebuilt.
 
 use std::collections::BTreeSet;
 
@@ -11,83 +12,103 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::BackupStoreError;
 use crate::backup::archive::{AncestorClusters, ArchiveHeader};
-use crate::backup::store::{BackupLocation, ENDING};
+use crate::backup::store::{ARCHIVE_SUFFIX, BackupLocation};
 
-/// Largest archive, in bytes.
-pub const ARCHIVE_SIZE_MAX: u64 = 1024 * 1024 * 1024;
+/// The maximum size of an archive, in bytes.
+pub(crate) const ARCHIVE_SIZE_MAX: u64 = 1024 * 1024 * 1024;
 
-/// Most other archives to name, of each kind.
+/// The maximum number of names in [`FoundArchive::older`] and in [`FoundArchive::passed_over`].
 const OLDER_MAX: usize = 5;
 
 const INDEX: &str = "raptor.index.json";
 const INDEX_VERSION: u32 = 1;
 
-/// Most archives to read when rebuilding an index: the latest.
+/// The maximum number of archives that are read to rebuild an index. The newest archives are read first.
 const REBUILT_MAX: usize = 64;
 
-/// Archives to read at the same time for that.
-const CONCURRENT: usize = 4;
+/// The number of archives that are read concurrently to rebuild an index.
+const CONCURRENT_READS: usize = 4;
 
 const NAME_LENGTH_MAX: usize = 200;
 
+/// The result of writing a backup archive to a backup target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BackupReceipt {
+    /// The file name of the new archive.
     pub name: String,
+    /// The size of the new archive.
     pub bytes: usize,
-    /// Older ones that were deleted.
+    /// The names of the older archives that were deleted.
     pub removed: Vec<String>,
-    /// Why an older one could not be deleted. The backup itself is valid.
+    /// Why an older archive could not be deleted. The new backup is valid nevertheless.
     pub left: Option<BackupStoreError>,
 }
 
+/// A backup archive that was read from a backup target, with the names of the alternatives.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundArchive {
+    /// The archive's file name.
     pub name: String,
+    /// The archive's encrypted file.
     pub bytes: Vec<u8>,
-    /// Older ones at the same target, the latest first.
+    /// The names of a few older archives at the same target, newest first.
     pub older: Vec<String>,
-    /// The latest archive of each ancestor of its cluster that kept running after the restore.
+    /// The newest archive of each ancestor cluster that kept running after this cluster was restored from it.
     pub passed_over: Vec<String>,
 }
 
-/// Writes `archive` to `target`, verifies it, and keeps the latest `keep` archives of its cluster. A failed
-/// attempt leaves nothing behind.
+/// Writes `archive` to `target`, verifies it, and deletes all but the newest `keep` archives of its cluster.
+///
+/// If `target` names a file, only that file is written.
+///
+/// # Errors
+///
+/// Fails if the target is unreachable, rejects a write or returns different bytes, or if a newer version of raptor
+/// wrote its index. A new archive that could not be added to the index is deleted again.
 pub async fn write(
     target: &BackupLocation,
     head: &ArchiveHeader,
     archive: &[u8],
     keep: u32,
 ) -> Result<BackupReceipt, BackupStoreError> {
-    let (name, bytes) = (target.file.clone().unwrap_or_else(|| name_of(head)), archive.len());
-    let written = |removed, left| BackupReceipt { name: name.clone(), bytes, removed, left };
+    let name = target.file.clone().unwrap_or_else(|| name_of(head));
+    let receipt =
+        |removed, left| BackupReceipt { name: name.clone(), bytes: archive.len(), removed, left };
     if target.file.is_some() {
-        put(target, &name, archive).await?;
-        return Ok(written(Vec::new(), None));
+        put_verified(target, &name, archive).await?;
+        return Ok(receipt(Vec::new(), None));
     }
-    // Read the index first: if it has an unknown format, nothing is changed.
+
+    // Read the index first, so that nothing is changed if the index has an unknown format.
     let mut index = ArchiveIndex::read(target, None).await?;
     let keep = usize::try_from(keep.max(1)).unwrap_or(usize::MAX);
     let surplus = index.add(ArchiveEntry::new(name.clone(), head), keep);
-    let kept = async {
-        put(target, &name, archive).await?;
-        // Every listed archive must exist, so remove it from the list before deleting it.
+
+    let upload = async {
+        put_verified(target, &name, archive).await?;
+        // Every listed archive must exist, so write the index before deleting the surplus archives.
         index.write(target).await
     };
-    if let Err(error) = kept.await {
-        // Otherwise each attempt would leave an unlisted archive.
+    if let Err(error) = upload.await {
+        // Otherwise each failed attempt would leave an unlisted archive behind.
         let _ = target.store.delete(&name).await;
         return Err(error);
     }
-    let (removed, stay, left) = delete_archives(target, surplus).await;
-    if !stay.is_empty() {
-        index.restore(stay);
+
+    let deletion = delete_archives(target, surplus).await;
+    if !deletion.remaining.is_empty() {
+        index.restore(deletion.remaining);
         index.write(target).await?;
     }
-    Ok(written(removed, left))
+    Ok(receipt(deletion.removed, deletion.error))
 }
 
-/// Writes one file and verifies it.
-async fn put(target: &BackupLocation, name: &str, archive: &[u8]) -> Result<(), BackupStoreError> {
+/// Writes one file, and reads it back to verify it.
+async fn put_verified(
+    target: &BackupLocation,
+    name: &str,
+    archive: &[u8],
+) -> Result<(), BackupStoreError> {
     target.store.put(name, archive).await?;
     let fail = |why: &str| BackupStoreError::new(&target.title, format!("check {name}"), why);
     match target.store.get(name).await? {
@@ -97,54 +118,71 @@ async fn put(target: &BackupLocation, name: &str, archive: &[u8]) -> Result<(), 
     }
 }
 
-/// Deletes archives. Returns the names of the deleted ones, those that remain, and why.
-async fn delete_archives(
-    target: &BackupLocation,
-    mut surplus: Vec<ArchiveEntry>,
-) -> (Vec<String>, Vec<ArchiveEntry>, Option<BackupStoreError>) {
-    // The oldest first.
-    surplus.reverse();
-    let (mut removed, mut stay, mut left) = (Vec::new(), Vec::new(), None);
-    for entry in surplus {
-        // If one cannot be deleted, the others probably cannot either.
-        if left.is_none() {
-            match target.store.delete(&entry.name).await {
-                Ok(()) => {
-                    removed.push(entry.name);
-                    continue;
-                }
-                Err(error) => left = Some(error),
-            }
-        }
-        stay.push(entry);
-    }
-    (removed, stay, left)
+/// The result of [`delete_archives`].
+#[derive(Default)]
+struct Deletion {
+    /// The names of the archives that were deleted.
+    removed: Vec<String>,
+    /// The archives that still exist.
+    remaining: Vec<ArchiveEntry>,
+    /// Why the first of the remaining archives could not be deleted.
+    error: Option<BackupStoreError>,
 }
 
-/// Reads the archive that `target` names, or else the latest (of `cluster`). Without `cluster`, archives of
-/// several clusters are an error.
+/// Deletes the `surplus` archives, oldest first, and stops at the first failure.
+async fn delete_archives(target: &BackupLocation, surplus: Vec<ArchiveEntry>) -> Deletion {
+    let mut deletion = Deletion::default();
+    for entry in surplus.into_iter().rev() {
+        // If one archive cannot be deleted, the others probably cannot either.
+        if deletion.error.is_none() {
+            match target.store.delete(&entry.name).await {
+                Ok(()) => {
+                    deletion.removed.push(entry.name);
+                    continue;
+                }
+                Err(error) => deletion.error = Some(error),
+            }
+        }
+        deletion.remaining.push(entry);
+    }
+    deletion
+}
+
+/// Reads the archive that `target` names, or else the newest archive at `target`. `cluster` limits the search to
+/// clusters with that name.
+///
+/// # Errors
+///
+/// Fails if the target cannot be read, if it has no such archive, or if it has archives of several clusters and
+/// none of those clusters was restored from all the others.
 pub async fn read(
     target: &BackupLocation,
     cluster: Option<&Name>,
 ) -> Result<FoundArchive, BackupStoreError> {
     let fail = |why: String| BackupStoreError::new(&target.title, "find a backup", why);
-    let index;
-    let (name, older, passed_over) = if let Some(name) = &target.file {
-        (name.clone(), Vec::new(), Vec::new())
+
+    let mut older = Vec::new();
+    let mut passed_over = Vec::new();
+    let name = if let Some(name) = &target.file {
+        name.clone()
     } else {
-        index = ArchiveIndex::read(target, cluster).await?;
-        let found = choose(&index.archives, cluster).map_err(|several| {
+        let index = ArchiveIndex::read(target, cluster).await?;
+        let candidates = choose(&index.archives, cluster).map_err(|several| {
             let title = |entry: &&ArchiveEntry| format!("{} ({})", entry.name, entry.cluster_id);
-            let latest: Vec<String> = several.iter().map(title).collect();
-            let (count, latest) = (latest.len(), latest.join(", "));
+            let titles: Vec<String> = several.iter().map(title).collect();
+            let count = titles.len();
+            let latest = titles.join(", ");
             fail(format!("it has backups of {count} clusters; name one: {latest}"))
         })?;
-        let mut names = found.archives.into_iter().map(|entry| entry.name.clone());
+
+        let mut names = candidates.archives.into_iter().map(|entry| entry.name.clone());
         let latest = names.next().ok_or_else(|| fail("there is no backup".to_owned()))?;
-        let passed_over = found.passed_over.into_iter().take(OLDER_MAX);
-        let passed_over = passed_over.map(|entry| entry.name.clone()).collect();
-        (latest, names.take(OLDER_MAX).collect(), passed_over)
+        older = names.take(OLDER_MAX).collect();
+        passed_over =
+            candidates.passed_over.iter().take(OLDER_MAX).map(|entry| entry.name.clone()).collect();
+        latest
     };
+
     match target.store.get(&name).await? {
         Some(bytes) => Ok(FoundArchive { name, bytes, older, passed_over }),
         None if older.is_empty() => Err(fail(format!("there is no {name}"))),
@@ -152,6 +190,7 @@ pub async fn read(
     }
 }
 
+/// The content of `raptor.index.json`: the archives at a backup target, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ArchiveIndex {
     version: u32,
@@ -159,8 +198,9 @@ pub(super) struct ArchiveIndex {
     pub(super) archives: Vec<ArchiveEntry>,
 }
 
+/// The name and header of one archive in an [`ArchiveIndex`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveEntry {
+pub(super) struct ArchiveEntry {
     pub name: String,
     pub cluster: Name,
     pub cluster_id: ClusterId,
@@ -185,18 +225,19 @@ impl ArchiveEntry {
     }
 }
 
-/// The archives to restore from, where several clusters keep theirs.
+/// The archives from which a cluster can be restored, at a backup target that several clusters may share.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct RestoreCandidates<'e> {
-    /// Archives of the chosen cluster, then those of its ancestors from before it was restored; latest first.
+    /// The archives of the chosen cluster, followed by its ancestors' archives from before the restore, each newest
+    /// first.
     pub(super) archives: Vec<&'e ArchiveEntry>,
     /// The latest archive of each ancestor that kept running after the restore.
     pub(super) passed_over: Vec<&'e ArchiveEntry>,
 }
 
 impl ArchiveIndex {
-    /// Reads the target's index. If it lists no archive (of `cluster`), searches the target for archives: an
-    /// index that can be read may still be wrong.
+    /// Reads the target's index. If the index lists no archive of `cluster`, also searches the target for archives,
+    /// because a readable index may still be incomplete.
     pub(super) async fn read(
         target: &BackupLocation,
         cluster: Option<&Name>,
@@ -214,10 +255,11 @@ impl ArchiveIndex {
             Ok(index) => index,
             Err(_) => Self { version: INDEX_VERSION, archives: Vec::new() },
         };
-        // Drop names that contain a path.
+
+        // Ignore names that contain a path.
         index.archives.retain(|entry| names_in(entry.name.as_bytes()).contains(&entry.name));
         if !index.archives.iter().any(|entry| entry.is_of(cluster)) {
-            let found = find(target, &text, cluster).await;
+            let found = search_archives(target, &text, cluster).await;
             index.archives.extend(found);
         }
         index.sort();
@@ -231,12 +273,13 @@ impl ArchiveIndex {
         target.store.put(INDEX, &text).await
     }
 
-    /// Adds an archive. Removes the cluster's older ones beyond `keep` from the list and returns them.
+    /// Adds an archive to the index. Removes and returns the same cluster's archives beyond the newest `keep`.
     pub(super) fn add(&mut self, entry: ArchiveEntry, keep: usize) -> Vec<ArchiveEntry> {
         let cluster_id = entry.cluster_id;
         self.archives.retain(|known| known.name != entry.name);
         self.archives.push(entry);
         self.sort();
+
         let mut kept = 0;
         let mut surplus = Vec::new();
         self.archives.retain(|entry| {
@@ -251,7 +294,7 @@ impl ArchiveIndex {
         surplus
     }
 
-    /// Adds archives again that could not be deleted.
+    /// Adds archives back to the index after they could not be deleted.
     pub(super) fn restore(&mut self, entries: Vec<ArchiveEntry>) {
         self.archives.extend(entries);
         self.sort();
@@ -264,9 +307,11 @@ impl ArchiveIndex {
     }
 }
 
-/// Chooses one cluster where several keep their archives: the one that was restored from backups of all the
-/// others. It replaced them, even if they kept running. If no cluster replaced all others, the error has the
-/// latest archive of each, for a person to choose.
+/// Chooses the cluster to restore, among all clusters that have `archives`.
+///
+/// The chosen cluster is the one that was restored from the backups of all the others. It has replaced them, even
+/// if they kept running. If there is no such cluster, the error has the newest archive of each, so that the user
+/// can choose.
 pub(super) fn choose<'e>(
     archives: &'e [ArchiveEntry],
     cluster: Option<&Name>,
@@ -275,6 +320,7 @@ pub(super) fn choose<'e>(
     if found.is_empty() {
         return Ok(RestoreCandidates::default());
     }
+
     let mut seen = BTreeSet::new();
     let latest: Vec<&ArchiveEntry> =
         found.iter().copied().filter(|entry| seen.insert(entry.cluster_id)).collect();
@@ -290,45 +336,49 @@ pub(super) fn choose<'e>(
         successor.ancestors.get(&entry.cluster_id).is_some_and(|at| entry.created_at <= *at)
     };
     chosen.extend(others.into_iter().filter(|entry| is_before_restore(entry)));
+
     let mut passed_over = latest;
     passed_over
         .retain(|entry| entry.cluster_id != successor.cluster_id && !is_before_restore(entry));
     Ok(RestoreCandidates { archives: chosen, passed_over })
 }
 
-/// Finds archives (of `cluster`) by name, in the target's list of files and in the rest of the `damaged`
-/// index. Only names that raptor generates count: other files belong to the user.
-async fn find(
+/// Searches for archives of `cluster` in the target's file listing and in the text of a `damaged` index. Only names
+/// that raptor generates are considered, because other files belong to the user.
+async fn search_archives(
     target: &BackupLocation,
     damaged: &[u8],
     cluster: Option<&Name>,
 ) -> Vec<ArchiveEntry> {
-    // If the target cannot list files, the backup continues all the same.
+    // A target that cannot list its files must not make the backup fail.
     let listing = target.store.listing().await.unwrap_or_default();
     let mut names: Vec<String> = names_in(&listing).union(&names_in(damaged)).cloned().collect();
     names.retain(|name| cluster.is_none_or(|cluster| name.starts_with(&format!("{cluster}-"))));
-    // The end of a name is its time.
+    // A name ends with the archive's time, so this sorts the newest first.
     names.sort_by(|left, right| time_in(right).cmp(time_in(left)));
     names.truncate(REBUILT_MAX);
+
     let entries = names.into_iter().map(|name| async move {
         let head = ArchiveHeader::read(&target.store.get(&name).await.ok()??).ok()?;
-        let entry = (name == name_of(&head)).then(|| ArchiveEntry::new(name, &head));
-        entry.filter(|entry| entry.is_of(cluster))
+        if name != name_of(&head) {
+            return None;
+        }
+        Some(ArchiveEntry::new(name, &head)).filter(|entry| entry.is_of(cluster))
     });
     futures_util::stream::iter(entries)
-        .buffered(CONCURRENT)
+        .buffered(CONCURRENT_READS)
         .filter_map(std::future::ready)
         .collect()
         .await
 }
 
-/// All names of archives in a text of any format.
+/// Extracts all archive names from a text of any format, such as XML, HTML or damaged JSON.
 fn names_in(text: &[u8]) -> BTreeSet<String> {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
     let words =
         text.split(|byte| !is_plain(byte)).filter_map(|word| std::str::from_utf8(word).ok());
     words
-        .filter(|word| word.ends_with(ENDING) && word.len() <= NAME_LENGTH_MAX)
+        .filter(|word| word.ends_with(ARCHIVE_SUFFIX) && word.len() <= NAME_LENGTH_MAX)
         .map(str::to_owned)
         .collect()
 }
@@ -337,7 +387,7 @@ fn time_in(name: &str) -> &str {
     name.rsplit_once('-').map_or(name, |(_, time)| time)
 }
 
-/// `default-20261121T180000.123Z.raptor`
+/// Returns the file name for an archive with this header, such as `default-20261121T180000.123Z.raptor`.
 pub(super) fn name_of(head: &ArchiveHeader) -> String {
     let time: String = head
         .created_at
@@ -345,7 +395,7 @@ pub(super) fn name_of(head: &ArchiveHeader) -> String {
         .chars()
         .filter(|character| !"-:".contains(*character))
         .collect();
-    format!("{}-{time}{ENDING}", head.cluster)
+    format!("{}-{time}{ARCHIVE_SUFFIX}", head.cluster)
 }
 
 #[cfg(test)]
@@ -357,7 +407,7 @@ mod tests {
         let id = |nonce| ClusterId::derive(nonce, &"default".parse().unwrap());
         let restored = |(nonce, at): &(u64, u64)| (id(*nonce), Timestamp::from_millis(*at));
         ArchiveEntry {
-            name: format!("{cluster}-{created_ms}{ENDING}"),
+            name: format!("{cluster}-{created_ms}{ARCHIVE_SUFFIX}"),
             cluster: name,
             cluster_id: id(cluster),
             created_at: Timestamp::from_millis(created_ms),
@@ -388,7 +438,7 @@ mod tests {
         let chosen = |archives: Vec<ArchiveEntry>| {
             let archives = index(archives).archives;
             let names = |found: Vec<&ArchiveEntry>| -> Vec<String> {
-                found.into_iter().map(|entry| entry.name.replace(ENDING, "")).collect()
+                found.into_iter().map(|entry| entry.name.replace(ARCHIVE_SUFFIX, "")).collect()
             };
             let both =
                 |choice: RestoreCandidates<'_>| (names(choice.archives), names(choice.passed_over));

@@ -1,7 +1,7 @@
-//! Backup targets that speak HTTP: plain HTTP (`PUT`, `GET`, `DELETE`), `WebDAV`, `CouchDB` and S3. Their
-//! client has limits, follows no redirects, and sends credentials only over TLS.
+//! The backup targets that use HTTP: plain HTTP (`PUT`, `GET`, `DELETE`), `WebDAV`, `CouchDB` and S3.
 //!
-//! Requests to S3, at Amazon or a compatible service, are signed (`SigV4`):
+//! Their client has a timeout and a size limit, follows no redirects, and sends credentials only over TLS or to the
+//! local host. Requests to S3, at Amazon or a compatible service, are signed with `SigV4`:
 //! <https://docs.aws.amazon.com/AmazonS3/latest/API/Welcome.html>
 
 use std::time::Duration;
@@ -19,25 +19,27 @@ use crate::backup::BackupStoreError;
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
 use crate::backup::store::{BackupStore, Credentials, with_scheme};
 
-/// Time without any data after which a connection counts as broken.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time without any received data after which a connection counts as broken.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Longest part of a server's error message to show.
+/// The maximum number of characters that are shown of a server's error message.
 const MESSAGE_LENGTH_MAX: usize = 200;
 
+/// An HTTP client for one backup target, which all HTTP-based protocols share.
 pub(super) struct HttpStore {
     http: Client,
     base: Url,
     credentials: Option<Credentials>,
 }
 
-pub(super) struct HttpAnswer {
+pub(super) struct HttpResponse {
     pub(super) status: StatusCode,
     pub(super) body: Vec<u8>,
 }
 
 impl HttpStore {
-    /// The target at `base`, which is always a folder.
+    /// Creates a client for the directory at `base`. Fails if credentials would be sent to another host without
+    /// TLS.
     pub(super) fn open(
         mut base: Url,
         credentials: Option<Credentials>,
@@ -45,21 +47,21 @@ impl HttpStore {
         if !base.path().ends_with('/') {
             base.set_path(&format!("{}/", base.path()));
         }
-        let refuse = |why: String| BackupStoreError::new(base.as_str(), "use this address", why);
+        let reject = |why: String| BackupStoreError::new(base.as_str(), "use this address", why);
         let is_local = http::is_loopback(&base);
         if credentials.is_some() && base.scheme() != "https" && !is_local {
-            return Err(refuse(
+            return Err(reject(
                 "credentials are only sent over TLS: use an https:// address".to_owned(),
             ));
         }
 
-        let builder = http::client(is_local).map_err(|error| refuse(error.to_string()))?;
-        let builder = builder.read_timeout(SILENCE_TIMEOUT);
-        let http = builder.build().map_err(|error| refuse(error.to_string()))?;
+        let builder = http::client(is_local).map_err(|error| reject(error.to_string()))?;
+        let builder = builder.read_timeout(READ_TIMEOUT);
+        let http = builder.build().map_err(|error| reject(error.to_string()))?;
         Ok(Self { http, base, credentials })
     }
 
-    /// The target, for people.
+    /// Returns the target's address, for error messages.
     pub(super) fn place(&self) -> &str {
         self.base.as_str()
     }
@@ -72,7 +74,7 @@ impl HttpStore {
         BackupStoreError::new(self.place(), step, why)
     }
 
-    /// A request with the credentials, as a login or as a token.
+    /// Starts a request that carries the credentials, either for basic authentication or as a bearer token.
     pub(super) fn request(&self, method: Method, url: Url) -> RequestBuilder {
         let builder = self.http.request(method, url);
         match &self.credentials {
@@ -84,26 +86,27 @@ impl HttpStore {
         }
     }
 
-    /// Sends a request and returns the whole answer, whatever its status.
+    /// Sends a request, and returns the whole response even if it has an error status. `step` names the operation
+    /// in errors.
     pub(super) async fn send(
         &self,
         step: &str,
         request: RequestBuilder,
-    ) -> Result<HttpAnswer, BackupStoreError> {
+    ) -> Result<HttpResponse, BackupStoreError> {
         let failed = |error: reqwest::Error| self.fail(step, innermost(&error.without_url()));
         let response = request.send().await.map_err(failed)?;
         let status = response.status();
         let body = self.body(step, response).await?;
-        Ok(HttpAnswer { status, body })
+        Ok(HttpResponse { status, body })
     }
 
     async fn body(&self, step: &str, mut response: Response) -> Result<Vec<u8>, BackupStoreError> {
         let mut body = Vec::new();
         loop {
-            let piece = response.chunk().await;
-            match piece.map_err(|error| self.fail(step, innermost(&error.without_url())))? {
+            let chunk = response.chunk().await;
+            match chunk.map_err(|error| self.fail(step, innermost(&error.without_url())))? {
                 None => return Ok(body),
-                Some(piece) => body.extend_from_slice(&piece),
+                Some(chunk) => body.extend_from_slice(&chunk),
             }
             if u64::try_from(body.len()).unwrap_or(u64::MAX) > ARCHIVE_SIZE_MAX {
                 return Err(self.fail(step, "the answer is too large"));
@@ -111,48 +114,57 @@ impl HttpStore {
         }
     }
 
-    /// The body of a successful answer.
-    pub(super) fn accepted(
+    /// Returns the body of a successful response, or else an error with the server's message.
+    pub(super) fn success_body(
         &self,
         step: &str,
-        answer: HttpAnswer,
+        response: HttpResponse,
     ) -> Result<Vec<u8>, BackupStoreError> {
-        if answer.status.is_success() { Ok(answer.body) } else { Err(self.refused(step, &answer)) }
+        if response.status.is_success() {
+            Ok(response.body)
+        } else {
+            Err(self.status_error(step, &response))
+        }
     }
 
-    pub(super) fn refused(&self, step: &str, answer: &HttpAnswer) -> BackupStoreError {
-        let message = printable_prefix(&String::from_utf8_lossy(&answer.body), MESSAGE_LENGTH_MAX);
+    /// Builds the error for a response with an error status.
+    pub(super) fn status_error(&self, step: &str, response: &HttpResponse) -> BackupStoreError {
+        let message =
+            printable_prefix(&String::from_utf8_lossy(&response.body), MESSAGE_LENGTH_MAX);
         let detail = if message.trim().is_empty() { String::new() } else { format!(": {message}") };
-        self.fail(step, format!("the server answered {}{detail}", answer.status))
+        self.fail(step, format!("the server answered {}{detail}", response.status))
     }
 }
 
-/// Plain HTTP, or `WebDAV`, which needs folders to be created first (RFC 4918).
+/// A backup target on a plain HTTP server, or on a `WebDAV` server (RFC 4918), where directories must be created
+/// first.
 pub(super) struct WebDav {
     web: HttpStore,
-    makes_folders: bool,
+    creates_directories: bool,
 }
 
 impl WebDav {
+    /// Opens a target on a plain HTTP server.
     pub(super) fn plain(
         url: Url,
         credentials: Option<Credentials>,
     ) -> Result<Self, BackupStoreError> {
-        Ok(Self { web: HttpStore::open(url, credentials)?, makes_folders: false })
+        Ok(Self { web: HttpStore::open(url, credentials)?, creates_directories: false })
     }
 
-    /// `webdav://`, and `webdavs://` over TLS.
+    /// Opens the `WebDAV` target at a `webdav://` URL, or at a `webdavs://` URL for TLS.
     pub(super) fn open(
         url: &Url,
         credentials: Option<Credentials>,
     ) -> Result<Self, BackupStoreError> {
         let web = HttpStore::open(with_scheme(url, url.scheme() == "webdavs")?, credentials)?;
-        Ok(Self { web, makes_folders: true })
+        Ok(Self { web, creates_directories: true })
     }
 
-    /// Creates the folder of the file `name` and its parents. Errors about existing ones do not matter.
-    async fn make_folders(&self, step: &str, name: &str) -> Result<(), BackupStoreError> {
-        let place = self.web.url(name.rsplit_once('/').map_or("./", |(folder, _)| folder))?;
+    /// Creates the directory of the file `name`, and its parents. Error statuses are ignored, because the
+    /// directories may already exist.
+    async fn create_directories(&self, step: &str, name: &str) -> Result<(), BackupStoreError> {
+        let place = self.web.url(name.rsplit_once('/').map_or("./", |(directory, _)| directory))?;
         let mut path = String::from("/");
         for part in place.path().split('/').filter(|part| !part.is_empty()) {
             path.push_str(part);
@@ -172,11 +184,11 @@ impl BackupStore for WebDav {
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
         let step = format!("read {name}");
         let request = self.web.request(Method::GET, self.web.url(name)?);
-        let answer = self.web.send(&step, request).await?;
-        match answer.status {
-            status if status.is_success() => Ok(Some(answer.body)),
+        let response = self.web.send(&step, request).await?;
+        match response.status {
+            status if status.is_success() => Ok(Some(response.body)),
             StatusCode::NOT_FOUND | StatusCode::GONE => Ok(None),
-            _ => Err(self.web.refused(&step, &answer)),
+            _ => Err(self.web.status_error(&step, &response)),
         }
     }
 
@@ -184,66 +196,73 @@ impl BackupStore for WebDav {
         let step = format!("write {name}");
         let url = self.web.url(name)?;
         let put = || self.web.request(Method::PUT, url.clone()).body(bytes.to_vec());
-        let mut answer = self.web.send(&step, put()).await?;
-        let lacks_folder = [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&answer.status);
-        if lacks_folder && self.makes_folders {
-            self.make_folders(&step, name).await?;
-            answer = self.web.send(&step, put()).await?;
+        let mut response = self.web.send(&step, put()).await?;
+        let lacks_directory =
+            [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&response.status);
+        if lacks_directory && self.creates_directories {
+            self.create_directories(&step, name).await?;
+            response = self.web.send(&step, put()).await?;
         }
-        self.web.accepted(&step, answer).map(drop)
+        self.web.success_body(&step, response).map(drop)
     }
 
-    /// A plain server may answer with a page of links.
+    /// Lists the directory with `PROPFIND`, or with `GET` on a plain server, which may respond with a page of
+    /// links.
     async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
         let step = "list the backups";
-        let method = if self.makes_folders { &b"PROPFIND"[..] } else { b"GET" };
+        let method = if self.creates_directories { &b"PROPFIND"[..] } else { b"GET" };
         let method =
             Method::from_bytes(method).map_err(|error| self.web.fail(step, error.to_string()))?;
         let request = self.web.request(method, self.web.url("./")?).header("depth", "1");
-        let answer = self.web.send(step, request).await?;
-        self.web.accepted(step, answer)
+        let response = self.web.send(step, request).await?;
+        self.web.success_body(step, response)
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
         let step = format!("remove {name}");
         let request = self.web.request(Method::DELETE, self.web.url(name)?);
-        let answer = self.web.send(&step, request).await?;
-        match answer.status {
+        let response = self.web.send(&step, request).await?;
+        match response.status {
             status if status.is_success() => Ok(()),
             StatusCode::NOT_FOUND | StatusCode::GONE => Ok(()),
-            _ => Err(self.web.refused(&step, &answer)),
+            _ => Err(self.web.status_error(&step, &response)),
         }
     }
 }
 
 const ATTACHMENT: &str = "archive";
 
-/// A `CouchDB` database: one document for each backup, with the archive as attachment.
-pub struct CouchDb(HttpStore);
+/// A backup target in a `CouchDB` database. Each file is the attachment of its own `CouchDB` document.
+pub(super) struct CouchDb(HttpStore);
 
 impl CouchDb {
-    /// `couchdb://HOST:PORT/DATABASE`, and `couchdbs://` over TLS.
-    pub fn open(url: &Url, credentials: Option<Credentials>) -> Result<Self, BackupStoreError> {
+    /// Opens the database at `couchdb://HOST:PORT/DATABASE`, or at a `couchdbs://` URL for TLS.
+    pub(super) fn open(
+        url: &Url,
+        credentials: Option<Credentials>,
+    ) -> Result<Self, BackupStoreError> {
         HttpStore::open(with_scheme(url, url.scheme() == "couchdbs")?, credentials).map(Self)
     }
 
-    /// A slash would begin the name of an attachment.
+    /// Returns the URL of the `CouchDB` document `name`, followed by `rest`. Slashes in `name` are escaped, because
+    /// a slash would start the name of an attachment.
     fn document(&self, name: &str, rest: &str) -> Result<Url, BackupStoreError> {
         self.0.url(&(name.replace('/', "%2F") + rest))
     }
 
-    /// The revision of a document, which every change must name.
+    /// Fetches the current revision of a `CouchDB` document, which every change must include. Returns `None` if the
+    /// document does not exist.
     async fn revision(&self, step: &str, name: &str) -> Result<Option<String>, BackupStoreError> {
         let request = self.0.request(Method::GET, self.document(name, "")?);
-        let answer = self.0.send(step, request).await?;
-        match answer.status {
+        let response = self.0.send(step, request).await?;
+        match response.status {
             StatusCode::NOT_FOUND => Ok(None),
             status if status.is_success() => {
-                let document: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+                let document: Value = serde_json::from_slice(&response.body).unwrap_or_default();
                 let revision = document["_rev"].as_str().map(str::to_owned);
                 revision.map(Some).ok_or_else(|| self.0.fail(step, "the answer has no revision"))
             }
-            _ => Err(self.0.refused(step, &answer)),
+            _ => Err(self.0.status_error(step, &response)),
         }
     }
 }
@@ -253,11 +272,11 @@ impl BackupStore for CouchDb {
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
         let step = format!("read {name}");
         let url = self.document(name, &format!("/{ATTACHMENT}"))?;
-        let answer = self.0.send(&step, self.0.request(Method::GET, url)).await?;
-        match answer.status {
-            status if status.is_success() => Ok(Some(answer.body)),
+        let response = self.0.send(&step, self.0.request(Method::GET, url)).await?;
+        match response.status {
+            status if status.is_success() => Ok(Some(response.body)),
             StatusCode::NOT_FOUND => Ok(None),
-            _ => Err(self.0.refused(&step, &answer)),
+            _ => Err(self.0.status_error(&step, &response)),
         }
     }
 
@@ -271,15 +290,15 @@ impl BackupStore for CouchDb {
             document["_rev"] = revision.into();
         }
         let request = self.0.request(Method::PUT, self.document(name, "")?).json(&document);
-        let answer = self.0.send(&step, request).await?;
-        self.0.accepted(&step, answer).map(drop)
+        let response = self.0.send(&step, request).await?;
+        self.0.success_body(&step, response).map(drop)
     }
 
     async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
         let step = "list the backups";
-        let answer = self.0.send(step, self.0.request(Method::GET, self.0.url("_all_docs")?));
-        let answer = answer.await?;
-        self.0.accepted(step, answer)
+        let request = self.0.request(Method::GET, self.0.url("_all_docs")?);
+        let response = self.0.send(step, request).await?;
+        self.0.success_body(step, response)
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
@@ -287,15 +306,16 @@ impl BackupStore for CouchDb {
         let Some(revision) = self.revision(&step, name).await? else { return Ok(()) };
         let mut url = self.document(name, "")?;
         url.query_pairs_mut().append_pair("rev", &revision);
-        let answer = self.0.send(&step, self.0.request(Method::DELETE, url)).await?;
-        let is_gone = answer.status.is_success() || answer.status == StatusCode::NOT_FOUND;
-        if is_gone { Ok(()) } else { Err(self.0.refused(&step, &answer)) }
+        let response = self.0.send(&step, self.0.request(Method::DELETE, url)).await?;
+        let is_gone = response.status.is_success() || response.status == StatusCode::NOT_FOUND;
+        if is_gone { Ok(()) } else { Err(self.0.status_error(&step, &response)) }
     }
 }
 
 const REGION_DEFAULT: &str = "us-east-1";
 
-/// Limits for a listing that never finishes. A page has up to 1,000 names, or about 300 KB.
+/// The maximum number of pages in a listing, in case a server never sends the last page. A page has up to 1,000
+/// names, or about 300 KB.
 const LISTING_PAGES_MAX: usize = 1000;
 const LISTING_SIZE_MAX: usize = 64 << 20;
 
@@ -318,7 +338,7 @@ fn continuation_token(page: &[u8]) -> Option<String> {
     Some(token)
 }
 
-/// Encodes everything except letters, digits and `-._~`, as the signature requires.
+/// Percent-encodes everything except letters, digits and `-._~`, as `SigV4` requires.
 fn uri_encode(text: &str) -> String {
     let mut encoded = String::new();
     for byte in text.bytes() {
@@ -332,47 +352,55 @@ fn uri_encode(text: &str) -> String {
     encoded
 }
 
-pub struct S3 {
+/// A backup target in a bucket of Amazon S3 or of a compatible service.
+pub(super) struct S3 {
     web: HttpStore,
     bucket: Url,
-    /// Prefix of the names in it: the folder.
+    /// The prefix of the object names in the bucket: the target's directory with a trailing slash, or empty.
     prefix: String,
     region: String,
     credentials: sigv4::Credentials,
 }
 
 impl S3 {
-    /// `s3://BUCKET/FOLDER?region=R&endpoint=https://HOST`; the default endpoint is Amazon's.
-    pub fn open(url: &Url, credentials: Option<&Credentials>) -> Result<Self, BackupStoreError> {
-        let refuse = |why: &str| BackupStoreError::new(url.as_str(), "use this address", why);
+    /// Opens the target at `s3://BUCKET/DIRECTORY?region=R&endpoint=https://HOST`. The default endpoint is Amazon's.
+    pub(super) fn open(
+        url: &Url,
+        credentials: Option<&Credentials>,
+    ) -> Result<Self, BackupStoreError> {
+        let reject = |why: &str| BackupStoreError::new(url.as_str(), "use this address", why);
         let bucket = url.host_str().filter(|bucket| !bucket.is_empty());
-        let bucket = bucket.ok_or_else(|| refuse("it has no bucket"))?;
-        let (mut region, mut endpoint) = (REGION_DEFAULT.to_owned(), None);
+        let bucket = bucket.ok_or_else(|| reject("it has no bucket"))?;
+
+        let mut region = REGION_DEFAULT.to_owned();
+        let mut endpoint = None;
         for (key, value) in url.query_pairs() {
             match key.as_ref() {
                 "region" => region = value.into_owned(),
                 "endpoint" => endpoint = Some(value.into_owned()),
                 _ => {
-                    return Err(refuse(
+                    return Err(reject(
                         "only region=... and endpoint=... are allowed after the `?`",
                     ));
                 }
             }
         }
+
         let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-        let folder = url.path().trim_matches('/');
+        let directory = url.path().trim_matches('/');
         let parse = |text: &str| {
-            Url::parse(text.trim_end_matches('/')).map_err(|error| refuse(&error.to_string()))
+            Url::parse(text.trim_end_matches('/')).map_err(|error| reject(&error.to_string()))
         };
-        let whole = parse(&format!("{}/{bucket}", endpoint.trim_end_matches('/')))?;
-        let base = parse(&format!("{whole}/{folder}"))?;
+        let bucket_url = parse(&format!("{}/{bucket}", endpoint.trim_end_matches('/')))?;
+        let base = parse(&format!("{bucket_url}/{directory}"))?;
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
         if !base.path().bytes().all(is_plain) {
-            return Err(refuse("bucket and folder may contain only letters, digits and - . _ ~"));
+            return Err(reject("bucket and folder may contain only letters, digits and - . _ ~"));
         }
+
         let mut words = credentials.map(Credentials::reveal).unwrap_or_default().split_whitespace();
         let (Some(id), Some(secret)) = (words.next(), words.next()) else {
-            return Err(refuse(
+            return Err(reject(
                 "it needs credentials: a key's id and its secret, separated by a blank",
             ));
         };
@@ -381,8 +409,15 @@ impl S3 {
             secret: SecretString::new(secret),
             session_token: words.next().map(SecretString::new),
         };
-        let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
-        Ok(Self { web: HttpStore::open(base, None)?, bucket: whole, prefix, region, credentials })
+
+        let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
+        Ok(Self {
+            web: HttpStore::open(base, None)?,
+            bucket: bucket_url,
+            prefix,
+            region,
+            credentials,
+        })
     }
 
     async fn send(
@@ -391,7 +426,7 @@ impl S3 {
         method: Method,
         name: &str,
         body: &[u8],
-    ) -> Result<HttpAnswer, BackupStoreError> {
+    ) -> Result<HttpResponse, BackupStoreError> {
         self.send_to(step, method, self.web.url(name)?, body).await
     }
 
@@ -401,7 +436,7 @@ impl S3 {
         method: Method,
         url: Url,
         body: &[u8],
-    ) -> Result<HttpAnswer, BackupStoreError> {
+    ) -> Result<HttpResponse, BackupStoreError> {
         let host = http::host_of(&url);
         let date = sigv4::date(http::unix_seconds());
         let hash = sigv4::hash(body);
@@ -410,6 +445,7 @@ impl S3 {
         if let Some(token) = &self.credentials.session_token {
             headers.push(("x-amz-security-token", token.reveal()));
         }
+
         let signed = SignableRequest {
             method: method.as_str(),
             path: url.path(),
@@ -421,6 +457,7 @@ impl S3 {
             date: &date,
         };
         let authorization = sigv4::authorization(&self.credentials, &signed);
+
         let mut request = self.web.request(method, url.clone()).body(body.to_vec());
         for (name, value) in headers.iter().filter(|(name, _)| *name != "host") {
             request = request.header(*name, *value);
@@ -433,21 +470,21 @@ impl S3 {
 impl BackupStore for S3 {
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
         let step = format!("read {name}");
-        let answer = self.send(&step, Method::GET, name, &[]).await?;
-        match answer.status {
-            status if status.is_success() => Ok(Some(answer.body)),
+        let response = self.send(&step, Method::GET, name, &[]).await?;
+        match response.status {
+            status if status.is_success() => Ok(Some(response.body)),
             StatusCode::NOT_FOUND => Ok(None),
-            _ => Err(self.web.refused(&step, &answer)),
+            _ => Err(self.web.status_error(&step, &response)),
         }
     }
 
     async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
         let step = format!("write {name}");
-        let answer = self.send(&step, Method::PUT, name, bytes).await?;
-        self.web.accepted(&step, answer).map(drop)
+        let response = self.send(&step, Method::PUT, name, bytes).await?;
+        self.web.success_body(&step, response).map(drop)
     }
 
-    /// The XML of all pages of `ListObjectsV2`, one after the other.
+    /// Returns the concatenated XML of all pages of `ListObjectsV2`.
     async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
         let step = "list the backups";
         // The signature needs the parameters sorted by name.
@@ -457,8 +494,8 @@ impl BackupStore for S3 {
 
         let mut listing = Vec::new();
         for _ in 0..LISTING_PAGES_MAX {
-            let answer = self.send_to(step, Method::GET, url.clone(), &[]).await?;
-            let page = self.web.accepted(step, answer)?;
+            let response = self.send_to(step, Method::GET, url.clone(), &[]).await?;
+            let page = self.web.success_body(step, response)?;
             listing.extend_from_slice(&page);
 
             let Some(token) = continuation_token(&page) else { return Ok(listing) };
@@ -474,8 +511,8 @@ impl BackupStore for S3 {
 
     async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
         let step = format!("remove {name}");
-        let answer = self.send(&step, Method::DELETE, name, &[]).await?;
-        let is_gone = answer.status.is_success() || answer.status == StatusCode::NOT_FOUND;
-        if is_gone { Ok(()) } else { Err(self.web.refused(&step, &answer)) }
+        let response = self.send(&step, Method::DELETE, name, &[]).await?;
+        let is_gone = response.status.is_success() || response.status == StatusCode::NOT_FOUND;
+        if is_gone { Ok(()) } else { Err(self.web.status_error(&step, &response)) }
     }
 }

@@ -1,4 +1,5 @@
-//! Backups on an SFTP server. It uses OpenSSH's `sftp`, so the user's keys, agent and `ssh_config` apply.
+//! The backup target on an SFTP server. It runs OpenSSH's `sftp`, so the user's keys, SSH agent and `ssh_config`
+//! apply.
 
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -21,32 +22,36 @@ const CONNECT_TIMEOUT_S: u32 = 15;
 const MESSAGE_LENGTH_MAX: usize = 300;
 
 pub(super) struct Sftp {
+    /// The target's address, for error messages.
     place: String,
     host: String,
     options: Vec<String>,
     identity_file: Option<PathBuf>,
-    /// Absolute, or relative to the login's home folder.
-    folder: String,
+    /// The remote directory, either absolute or relative to the remote user's home directory.
+    directory: String,
 }
 
 impl Sftp {
-    /// `sftp://USER@HOST:PORT/FOLDER`; `/~/FOLDER` is relative to the login's home folder.
+    /// Opens the target at `sftp://USER@HOST:PORT/DIRECTORY`. A path that starts with `/~/` is relative to the
+    /// remote user's home directory.
     pub(super) fn open(url: &Url, access: StoreAccess) -> Result<Self, BackupStoreError> {
-        let refuse = |why: &str| BackupStoreError::new(url.as_str(), "use this address", why);
+        let reject = |why: &str| BackupStoreError::new(url.as_str(), "use this address", why);
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let is_word = |text: &str| {
             !text.starts_with('-')
                 && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte))
         };
         if host.is_empty() || !is_word(&host) || !is_word(url.username()) {
-            return Err(refuse("expected sftp://USER@HOST:PORT/FOLDER"));
+            return Err(reject("expected sftp://USER@HOST:PORT/FOLDER"));
         }
+
         let path = url.path();
-        let folder = path.strip_prefix("/~/").unwrap_or(path).trim_end_matches('/').to_owned();
-        // Folders are words in sftp commands, where these characters need no quotes.
-        if !folder.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
-            return Err(refuse("the folder may contain only letters, digits and / . _ -"));
+        let directory = path.strip_prefix("/~/").unwrap_or(path).trim_end_matches('/').to_owned();
+        // The directory appears unquoted in sftp commands, so allow only characters that need no quotes.
+        if !directory.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
+            return Err(reject("the folder may contain only letters, digits and / . _ -"));
         }
+
         let known_hosts = access.known_hosts.display();
         let mut options = vec![
             "BatchMode=yes".to_owned(),
@@ -58,12 +63,15 @@ impl Sftp {
             format!("ConnectTimeout={CONNECT_TIMEOUT_S}"),
             format!("UserKnownHostsFile=\"{known_hosts}\" ~/.ssh/known_hosts"),
         ];
-        options.extend(url.port().map(|port| format!("Port={port}")));
+        if let Some(port) = url.port() {
+            options.push(format!("Port={port}"));
+        }
         if !url.username().is_empty() {
             options.push(format!("User={}", url.username()));
         }
+
         let identity_file = access.identity_file;
-        Ok(Self { place: url.to_string(), host, options, identity_file, folder })
+        Ok(Self { place: url.to_string(), host, options, identity_file, directory })
     }
 
     fn fail(&self, step: &str, why: impl Into<String>) -> BackupStoreError {
@@ -71,10 +79,15 @@ impl Sftp {
     }
 
     fn path(&self, name: &str) -> String {
-        if self.folder.is_empty() { name.to_owned() } else { format!("{}/{name}", self.folder) }
+        if self.directory.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{}/{name}", self.directory)
+        }
     }
 
-    /// Runs a batch of commands and returns their output. Those that begin with `-` may fail.
+    /// Runs a batch of sftp commands and returns their output. Fails if a command fails, unless that command starts
+    /// with `-`.
     async fn batch(&self, step: &str, commands: &str) -> Result<Vec<u8>, BackupStoreError> {
         let output = self.run(step, commands).await?;
         if output.status.success() {
@@ -96,13 +109,14 @@ impl Sftp {
             command.arg("-i").arg(file);
         }
         command.arg(&self.host).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
         let mut child = command.kill_on_drop(true).spawn().map_err(failed)?;
         if let Some(mut stdin) = child.stdin.take() {
-            // If sftp ends before it has read its commands, its output says why.
+            // If sftp exits before it has read its commands, its output says why.
             let _ = stdin.write_all(commands.as_bytes()).await;
         }
-        let ended = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await;
-        ended.map_err(|_| self.fail(step, "it took longer than 10 min"))?.map_err(failed)
+        let finished = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await;
+        finished.map_err(|_| self.fail(step, "it took longer than 10 min"))?.map_err(failed)
     }
 
     fn failed_run(&self, step: &str, output: &Output) -> BackupStoreError {
@@ -112,31 +126,32 @@ impl Sftp {
         self.fail(step, lines.join("; ").chars().take(MESSAGE_LENGTH_MAX).collect::<String>())
     }
 
-    /// Creates a private folder for one transfer.
-    fn scratch(&self, step: &str) -> Result<TemporaryFolder, BackupStoreError> {
-        let name = format!("raptor-sftp-{}-{}", std::process::id(), fresh());
+    /// Creates a private temporary directory for one transfer.
+    fn scratch(&self, step: &str) -> Result<TemporaryDirectory, BackupStoreError> {
+        let name = format!("raptor-sftp-{}-{}", std::process::id(), next_unique_number());
         let path = std::env::temp_dir().join(name);
         files::create_folder(&path).map_err(|error| self.fail(step, error.to_string()))?;
-        Ok(TemporaryFolder(path))
+        Ok(TemporaryDirectory(path))
     }
 }
 
-fn fresh() -> u64 {
+/// Returns a number that is unique within this process.
+fn next_unique_number() -> u64 {
     use std::sync::atomic::{AtomicU64, Ordering};
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// Removed when dropped.
-struct TemporaryFolder(PathBuf);
+/// A temporary directory that is removed when this value is dropped.
+struct TemporaryDirectory(PathBuf);
 
-impl TemporaryFolder {
+impl TemporaryDirectory {
     fn file(&self) -> PathBuf {
         self.0.join("f")
     }
 }
 
-impl Drop for TemporaryFolder {
+impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
@@ -173,18 +188,19 @@ impl BackupStore for Sftp {
         let file = scratch.file();
         let written = files::write_atomic(&file, bytes);
         written.map_err(|error| self.fail(&step, error.to_string()))?;
+
         let path = self.path(name);
         let mut batch = String::new();
-        let mut above = String::new();
+        let mut ancestor = String::new();
         for part in path.split_inclusive('/').filter(|part| part.ends_with('/')) {
-            above.push_str(part);
-            let made = above.trim_end_matches('/');
+            ancestor.push_str(part);
+            let made = ancestor.trim_end_matches('/');
             if !made.is_empty() {
                 batch.extend(["-mkdir ", made, "\n"]);
             }
         }
-        // Upload under another name, then rename, so that a file is always complete. A plain rename does
-        // not replace.
+        // Upload under a temporary name and then rename, so that the file is never incomplete. Remove the old file
+        // first, because a plain rename does not replace it.
         let file = quoted(&file);
         let put = ["put ", &file, " ", &path, ".new\n-rm ", &path, "\n"];
         batch.extend(put.into_iter().chain(["rename ", &path, ".new ", &path, "\n"]));
@@ -192,8 +208,8 @@ impl BackupStore for Sftp {
     }
 
     async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
-        let folder = if self.folder.is_empty() { "." } else { &self.folder };
-        self.batch("list the backups", &format!("ls -1 {folder}\n")).await
+        let directory = if self.directory.is_empty() { "." } else { &self.directory };
+        self.batch("list the backups", &format!("ls -1 {directory}\n")).await
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {

@@ -1,5 +1,5 @@
-//! The interface of backup targets, which store files by name; their addresses and credentials; and the
-//! simplest one, a folder of this computer.
+//! The interface of backup targets, which store files by name, and the parsing of their addresses and credentials.
+//! This file also has the simplest target, a local directory.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -16,57 +16,74 @@ use crate::backup::catalog::ARCHIVE_SIZE_MAX;
 use crate::backup::http_store::{CouchDb, S3, WebDav};
 use crate::backup::sftp::Sftp;
 
-pub const ENDING: &str = ".raptor";
+/// The suffix of an archive's file name.
+pub(crate) const ARCHIVE_SUFFIX: &str = ".raptor";
 
-/// The supported URL schemes; a path means a folder or file on this computer.
+/// The URL schemes that a backup target's address can have. An address without a scheme is a local path.
 pub(crate) const SCHEMES: [&str; 8] =
     ["http", "https", "webdav", "webdavs", "s3", "sftp", "couchdb", "couchdbs"];
 
-/// A name may have folders, separated by `/`, which are created as needed.
+/// A backup target: a place that stores files by name.
+///
+/// A name may include directories, separated by `/`, which are created as needed. Every method fails if the target
+/// is unreachable or rejects the operation.
 #[async_trait]
 pub trait BackupStore: Send + Sync {
-    /// Reads a file; none if it does not exist.
+    /// Reads the file `name`. Returns `None` if it does not exist.
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError>;
-    /// Writes a file; replaces one of the same name.
+    /// Writes the file `name`, replacing any existing file of that name.
     async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError>;
     /// Deletes a file. A missing file is not an error.
     async fn delete(&self, name: &str) -> Result<(), BackupStoreError>;
-    /// A text in any format that contains the names of the files; empty if the target cannot list them.
+    /// Returns a text in any format that contains the names of the target's files. The text is empty if the target
+    /// cannot list them.
     async fn listing(&self) -> Result<Vec<u8>, BackupStoreError>;
 }
 
+/// An opened backup target, and optionally one archive in it.
 pub struct BackupLocation {
-    /// The address, for people.
+    /// The address as the user gave it, for messages.
     pub title: String,
+    /// The client that reads and writes the target's files.
     pub store: Box<dyn BackupStore>,
-    /// The archive in the address; none if the address is only a folder.
+    /// The name of the archive at the end of the address, or `None` if the address names only a directory.
     pub file: Option<String>,
 }
 
+/// The credentials and SSH files that are needed to access a backup target.
 #[derive(Debug, Clone, Default)]
 pub struct StoreAccess {
+    /// The credentials for a target that uses HTTP, including S3.
     pub credentials: Option<Credentials>,
-    /// raptor's own file of known SSH host keys.
+    /// raptor's own file of known SSH host keys, for an SFTP target.
     pub known_hosts: PathBuf,
+    /// The private SSH key for an SFTP target. `None` leaves the choice to the user's SSH configuration.
     pub identity_file: Option<PathBuf>,
 }
 
-/// Opens the target at `address`. Connects to nothing yet. An address with a password is refused.
+/// Opens the backup target at `address`, which is a URL or a local path. This does not connect yet.
+///
+/// # Errors
+///
+/// Fails if the address is malformed, has an unknown scheme or contains a password, or if credentials are missing
+/// for S3 or would be sent without TLS.
 pub fn open(address: &str, access: StoreAccess) -> Result<BackupLocation, BackupStoreError> {
-    let refuse = |why: &str| BackupStoreError::new(address, "use this address", why);
+    let reject = |why: &str| BackupStoreError::new(address, "use this address", why);
     if !address.contains("://") {
-        let (folder, file) = split_name(address);
-        let folder = if folder.is_empty() { "." } else { folder };
-        let store = Box::new(FolderStore::new(PathBuf::from(folder)));
+        let (directory, file) = split_name(address);
+        let directory = if directory.is_empty() { "." } else { directory };
+        let store = Box::new(DirectoryStore::new(PathBuf::from(directory)));
         return Ok(BackupLocation { title: address.to_owned(), store, file });
     }
-    let url = Url::parse(address).map_err(|error| refuse(&error.to_string()))?;
+
+    let url = Url::parse(address).map_err(|error| reject(&error.to_string()))?;
     if url.password().is_some() {
         // Do not repeat the address: it contains a password.
         let place = url.host_str().unwrap_or_default();
         let why = "an address must not contain a password; put it into a secret or a file";
         return Err(BackupStoreError::new(place, "use this address", why));
     }
+
     let (path, file) = split_name(url.path());
     let mut place = url.clone();
     place.set_path(path);
@@ -79,24 +96,24 @@ pub fn open(address: &str, access: StoreAccess) -> Result<BackupLocation, Backup
         "sftp" => Box::new(Sftp::open(&place, access)?),
         other => {
             let known = SCHEMES.join(", ");
-            return Err(refuse(&format!("{other:?} is not a path and not one of {known}")));
+            return Err(reject(&format!("{other:?} is not a path and not one of {known}")));
         }
     };
     Ok(BackupLocation { title: address.to_owned(), store, file })
 }
 
-/// Splits a path into its folder and the archive in it.
+/// Splits a path into its directory and, if the path ends with one, the name of an archive.
 fn split_name(path: &str) -> (&str, Option<String>) {
     match path.rsplit_once('/') {
-        Some((folder, name)) if name.ends_with(ENDING) => {
-            (if folder.is_empty() { "/" } else { folder }, Some(name.to_owned()))
+        Some((directory, name)) if name.ends_with(ARCHIVE_SUFFIX) => {
+            (if directory.is_empty() { "/" } else { directory }, Some(name.to_owned()))
         }
-        None if path.ends_with(ENDING) => ("", Some(path.to_owned())),
+        None if path.ends_with(ARCHIVE_SUFFIX) => ("", Some(path.to_owned())),
         _ => (path, None),
     }
 }
 
-/// Replaces the scheme by `https`, or by `http` if not `is_secure`.
+/// Returns `url` with the scheme `https` if `is_secure`, and otherwise with `http`.
 pub(super) fn with_scheme(url: &Url, is_secure: bool) -> Result<Url, BackupStoreError> {
     let text = url.as_str();
     let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
@@ -105,18 +122,18 @@ pub(super) fn with_scheme(url: &Url, is_secure: bool) -> Result<Url, BackupStore
         .map_err(|error| BackupStoreError::new(text, "use this address", error.to_string()))
 }
 
-/// Credentials as one text. Wiped when dropped, and `Debug` does not show them.
+/// The credentials for a backup target. They are wiped from memory when dropped, and `Debug` does not show them.
 #[derive(Clone)]
 pub struct Credentials(Zeroizing<String>);
 
 impl Credentials {
-    /// `USER:PASSWORD`, a bearer token, or, for S3, the key's id, its secret and possibly a session token,
-    /// separated by blanks.
+    /// Creates credentials from `USER:PASSWORD` or from a bearer token. For S3, `text` is the access key id, its
+    /// secret and optionally a session token, separated by spaces.
     pub fn new(text: &str) -> Self {
         Self(Zeroizing::new(text.trim_matches(is_invisible).to_owned()))
     }
 
-    /// Login and password, if the text has this form.
+    /// Returns the user and the password, if the credentials have the form `USER:PASSWORD`.
     pub(super) fn pair(&self) -> Option<(&str, &str)> {
         self.0.split_once(':')
     }
@@ -132,20 +149,27 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-pub(super) struct FolderStore(PathBuf);
+/// A backup target that is a directory on this host.
+pub(super) struct DirectoryStore(PathBuf);
 
-impl FolderStore {
+impl DirectoryStore {
     pub(super) fn new(path: PathBuf) -> Self {
         Self(path)
     }
 
-    /// Others may write to the folder. A link there would lead out of it, and a pipe would never end.
+    /// Returns the path of the file `name`. For a name with directories, fails if a component is neither a file nor
+    /// a directory.
+    ///
+    /// Other users may be able to write to the target. A symbolic link there could lead outside it, and reading a
+    /// pipe would never finish.
     async fn path(&self, name: &str) -> Result<PathBuf, BackupStoreError> {
         let mut path = self.0.clone();
         for part in name.split('/') {
             path.push(part);
             let found = tokio::fs::symlink_metadata(&path).await;
-            if name.contains('/') && found.is_ok_and(|it| !it.is_dir() && !it.is_file()) {
+            if name.contains('/')
+                && found.is_ok_and(|metadata| !metadata.is_dir() && !metadata.is_file())
+            {
                 return Err(self.fail(format!("use {name}"))(format!(
                     "{part} is no plain file or folder"
                 )));
@@ -161,9 +185,10 @@ impl FolderStore {
 }
 
 #[async_trait]
-impl BackupStore for FolderStore {
+impl BackupStore for DirectoryStore {
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
-        let (path, fail) = (self.path(name).await?, self.fail(format!("read {name}")));
+        let path = self.path(name).await?;
+        let fail = self.fail(format!("read {name}"));
         let work = move || files::read_bounded(&path, ARCHIVE_SIZE_MAX);
         match spawn_blocking(work).await {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
@@ -174,14 +199,21 @@ impl BackupStore for FolderStore {
     }
 
     async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
-        let (folder, path, bytes) = (self.0.clone(), self.path(name).await?, bytes.to_vec());
+        let directory = self.0.clone();
+        let path = self.path(name).await?;
+        let bytes = bytes.to_vec();
         let fail = self.fail(format!("write {name}"));
         let work = move || {
-            let parent = path.parent().unwrap_or(&folder);
+            let parent = path.parent().unwrap_or(&directory);
             if !parent.exists() {
                 files::create_folder(parent)?;
-                let mut above = parent.ancestors().skip(1).take_while(|it| it.starts_with(&folder));
-                above.try_for_each(files::sync_folder)?;
+                for ancestor in parent
+                    .ancestors()
+                    .skip(1)
+                    .take_while(|ancestor| ancestor.starts_with(&directory))
+                {
+                    files::sync_folder(ancestor)?;
+                }
             }
             files::write_atomic(&path, &bytes)
         };
@@ -220,21 +252,22 @@ mod tests {
 
     #[test]
     fn backup_address_names_a_folder_or_one_backup_in_it() {
-        for (path, folder, file) in [
+        for (path, directory, file) in [
             ("/a/b", "/a/b", None),
             ("/a/b/", "/a/b/", None),
             ("/a/x.raptor", "/a", Some("x.raptor")),
             ("x.raptor", "", Some("x.raptor")),
             ("/x.raptor", "/", Some("x.raptor")),
         ] {
-            assert_eq!(split_name(path), (folder, file.map(str::to_owned)), "{path}");
+            assert_eq!(split_name(path), (directory, file.map(str::to_owned)), "{path}");
         }
     }
 
     #[tokio::test]
     async fn link_in_a_folder_of_volumes_is_not_followed() {
-        let [target, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let store = FolderStore::new(target.path().to_owned());
+        let target = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::new(target.path().to_owned());
         store.put("volumes/a/config", b"one").await.unwrap();
         std::os::unix::fs::symlink(other.path(), target.path().join("volumes/b")).unwrap();
         assert!(store.put("volumes/b/config", b"two").await.is_err());

@@ -21,52 +21,52 @@ use crate::backup::store::{self, BackupLocation, Credentials, StoreAccess};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// With a login.
+    /// A plain HTTP server that requires basic authentication.
     Plain,
-    /// With a token, and folders that must be created first.
+    /// A `WebDAV` server that requires a bearer token, and on which directories must be created first.
     WebDav,
     S3,
     Couch,
 }
 
-/// The files of a server by path, and the invalid requests that it got.
+/// The state of a test server: its files by path, and the invalid requests that it has received.
 #[derive(Debug, Default)]
-struct Held {
+struct ServerState {
     files: BTreeMap<String, Vec<u8>>,
     revisions: BTreeMap<String, u64>,
-    wrong: Vec<String>,
-    /// Changes the files that it gets.
-    is_rotten: bool,
-    /// Refuses to delete files.
+    invalid_requests: Vec<String>,
+    /// Whether the server corrupts the files that it receives.
+    corrupts_files: bool,
+    /// Whether the server rejects the deletion of files.
     is_append_only: bool,
 }
 
 const S3_LISTING: &str = "delimiter=%2F&list-type=2&prefix=place%2F";
 
-type Shared = (Kind, Arc<Mutex<Held>>);
+type Shared = (Kind, Arc<Mutex<ServerState>>);
 
-async fn serve(kind: Kind) -> (std::net::SocketAddr, Arc<Mutex<Held>>) {
-    let held = Arc::new(Mutex::new(Held::default()));
+async fn serve(kind: Kind) -> (std::net::SocketAddr, Arc<Mutex<ServerState>>) {
+    let state = Arc::new(Mutex::new(ServerState::default()));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Router::new()
-        .fallback(answer)
+        .fallback(respond)
         .layer(axum::extract::DefaultBodyLimit::disable())
-        .with_state((kind, Arc::clone(&held)));
+        .with_state((kind, Arc::clone(&state)));
     tokio::spawn(async move { axum::serve(listener, router).await });
-    (address, held)
+    (address, state)
 }
 
-async fn answer(
-    State((kind, held)): State<Shared>,
+async fn respond(
+    State((kind, state)): State<Shared>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let mut held = lock(&held);
+    let mut state = lock(&state);
     if !is_authorised(kind, &method, &uri, &headers, &body) {
-        held.wrong.push(format!("{method} {uri} is not signed as it should be"));
+        state.invalid_requests.push(format!("{method} {uri} is not signed as it should be"));
         return StatusCode::FORBIDDEN.into_response();
     }
     let path = uri.path().to_owned();
@@ -76,24 +76,24 @@ async fn answer(
             return "<Key>other</Key><NextContinuationToken>a/+&amp;=</NextContinuationToken>"
                 .into_response();
         }
-        let paths: Vec<&str> = held.files.keys().map(String::as_str).collect();
+        let paths: Vec<&str> = state.files.keys().map(String::as_str).collect();
         return format!("<{}>", paths.join("><")).into_response();
     }
-    if method == Method::DELETE && held.is_append_only {
+    if method == Method::DELETE && state.is_append_only {
         return StatusCode::FORBIDDEN.into_response();
     }
     match kind {
-        Kind::Couch => couch(&mut held, &method, &uri, &body),
+        Kind::Couch => couch(&mut state, &method, &uri, &body),
         Kind::WebDav if method.as_str() == "MKCOL" => {
-            let known = held.files.insert(path, Vec::new()).is_some();
+            let known = state.files.insert(path, Vec::new()).is_some();
             let status = if known { StatusCode::METHOD_NOT_ALLOWED } else { StatusCode::CREATED };
             status.into_response()
         }
-        _ => plain(kind, &mut held, &method, path, &body),
+        _ => plain(kind, &mut state, &method, path, &body),
     }
 }
 
-/// Whether the request asks for a list of all files, in the way of each protocol.
+/// Returns whether the request is the protocol's way of listing all files.
 fn is_listing(kind: Kind, method: &Method, uri: &Uri) -> bool {
     match kind {
         Kind::Plain => method == Method::GET && uri.path().ends_with('/'),
@@ -146,42 +146,50 @@ fn is_authorised(
     }
 }
 
-fn plain(kind: Kind, held: &mut Held, method: &Method, path: String, body: &[u8]) -> Response {
+fn plain(
+    kind: Kind,
+    state: &mut ServerState,
+    method: &Method,
+    path: String,
+    body: &[u8],
+) -> Response {
     match *method {
-        Method::GET => match held.files.get(&path) {
+        Method::GET => match state.files.get(&path) {
             Some(bytes) => bytes.clone().into_response(),
             None => StatusCode::NOT_FOUND.into_response(),
         },
         Method::PUT => {
-            let folder = path.rsplit_once('/').map(|(folder, _)| format!("{folder}/"));
-            if kind == Kind::WebDav && !folder.is_some_and(|path| held.files.contains_key(&path)) {
+            let directory = path.rsplit_once('/').map(|(directory, _)| format!("{directory}/"));
+            if kind == Kind::WebDav
+                && !directory.is_some_and(|path| state.files.contains_key(&path))
+            {
                 return StatusCode::CONFLICT.into_response();
             }
             let mut bytes = body.to_vec();
-            if held.is_rotten {
+            if state.corrupts_files {
                 bytes.pop();
             }
-            held.files.insert(path, bytes);
+            state.files.insert(path, bytes);
             StatusCode::CREATED.into_response()
         }
         Method::DELETE => {
-            held.files.remove(&path);
+            state.files.remove(&path);
             StatusCode::NO_CONTENT.into_response()
         }
         _ => StatusCode::METHOD_NOT_ALLOWED.into_response(),
     }
 }
 
-/// Documents with an attachment and revisions, like `CouchDB`.
-fn couch(held: &mut Held, method: &Method, uri: &Uri, body: &[u8]) -> Response {
+/// Serves a request like `CouchDB`, with documents that have revisions and an attachment.
+fn couch(state: &mut ServerState, method: &Method, uri: &Uri, body: &[u8]) -> Response {
     let path = uri.path();
     if let (Some(document), &Method::GET) = (path.strip_suffix("/archive"), method) {
-        return match held.files.get(document) {
+        return match state.files.get(document) {
             Some(bytes) => bytes.clone().into_response(),
             None => StatusCode::NOT_FOUND.into_response(),
         };
     }
-    let revision = held.revisions.get(path).copied();
+    let revision = state.revisions.get(path).copied();
     let revision_id = revision.map(|revision| format!("{revision}-x"));
     match *method {
         Method::GET => match revision_id {
@@ -196,8 +204,8 @@ fn couch(held: &mut Held, method: &Method, uri: &Uri, body: &[u8]) -> Response {
                 return StatusCode::CONFLICT.into_response();
             }
             let data = document["_attachments"]["archive"]["data"].as_str().unwrap_or_default();
-            held.files.insert(path.to_owned(), BASE64.decode(data.as_bytes()).unwrap());
-            held.revisions.insert(path.to_owned(), revision.unwrap_or_default() + 1);
+            state.files.insert(path.to_owned(), BASE64.decode(data.as_bytes()).unwrap());
+            state.revisions.insert(path.to_owned(), revision.unwrap_or_default() + 1);
             StatusCode::CREATED.into_response()
         }
         Method::DELETE => {
@@ -205,8 +213,8 @@ fn couch(held: &mut Held, method: &Method, uri: &Uri, body: &[u8]) -> Response {
             if uri.query() != expected.as_deref() {
                 return StatusCode::CONFLICT.into_response();
             }
-            held.files.remove(path);
-            held.revisions.remove(path);
+            state.files.remove(path);
+            state.revisions.remove(path);
             StatusCode::OK.into_response()
         }
         _ => StatusCode::METHOD_NOT_ALLOWED.into_response(),
@@ -232,7 +240,7 @@ fn head(created_ms: u64) -> ArchiveHeader {
     }
 }
 
-/// An archive with only a readable header.
+/// Returns an archive that has a valid header and arbitrary content.
 fn archive(created_ms: u64) -> Vec<u8> {
     let head = serde_json::to_vec(&head(created_ms)).unwrap();
     let length = u32::try_from(head.len()).unwrap().to_le_bytes();
@@ -241,7 +249,7 @@ fn archive(created_ms: u64) -> Vec<u8> {
 
 /// Writes three backups and keeps two, then finds the latest, even without the index.
 async fn writes_keeps_and_finds(kind: Kind, address: &str, credentials: &str, prefix: &str) {
-    let (server, held) = serve(kind).await;
+    let (server, state) = serve(kind).await;
     let address = address.replace("HOST", &server.to_string());
     let target = open(&address, credentials);
     let empty = catalog::read(&target, None).await.unwrap_err();
@@ -255,17 +263,21 @@ async fn writes_keeps_and_finds(kind: Kind, address: &str, credentials: &str, pr
     let one = open(&address.replacen("place", &format!("place/{}", found.name), 1), credentials);
     assert_eq!(catalog::read(&one, None).await.unwrap().bytes, found.bytes);
     let index = format!("{prefix}raptor.index.json");
-    let known = held.lock().unwrap().files.insert(index.clone(), b"{\"vers".to_vec());
+    let known = state.lock().unwrap().files.insert(index.clone(), b"{\"vers".to_vec());
     assert!(known.is_some(), "{kind:?}: there is no {index}");
     assert_eq!(catalog::read(&target, None).await.unwrap(), found, "{kind:?}");
     let written = catalog::write(&target, &head(4), &archive(4), 2).await.unwrap();
     assert_eq!(written.removed.len(), 1, "{kind:?} {written:?}");
-    let (files, wrong) = {
-        let held = held.lock().unwrap();
-        let names = held.files.keys().filter(|path| !path.ends_with('/')).cloned();
-        (names.collect::<Vec<String>>(), held.wrong.clone())
+    let (files, invalid_requests) = {
+        let state = state.lock().unwrap();
+        let names = state.files.keys().filter(|path| !path.ends_with('/')).cloned();
+        (names.collect::<Vec<String>>(), state.invalid_requests.clone())
     };
-    assert_eq!((files.len(), wrong), (3, Vec::new()), "{kind:?}: two and their index: {files:?}");
+    assert_eq!(
+        (files.len(), invalid_requests),
+        (3, Vec::new()),
+        "{kind:?}: two and their index: {files:?}"
+    );
     assert!(files.iter().all(|path| path.starts_with(prefix)), "{files:?}");
     let name = "volumes/a/data/0b";
     target.store.put(name, b"pack").await.unwrap();
@@ -304,42 +316,42 @@ async fn backups_can_be_stored_in_couchdb_with_revisions() {
 
 #[tokio::test]
 async fn backup_fails_when_the_stored_file_differs_from_the_written_one() {
-    let (server, held) = serve(Kind::Plain).await;
-    held.lock().unwrap().is_rotten = true;
+    let (server, state) = serve(Kind::Plain).await;
+    state.lock().unwrap().corrupts_files = true;
     let target = open(&format!("http://{server}/place"), "me:pass:word");
     let error = catalog::write(&target, &head(1), b"archive", 2).await.unwrap_err();
     assert!(error.to_string().contains("the stored file differs from the written one"), "{error}");
-    let left: Vec<String> = held.lock().unwrap().files.keys().cloned().collect();
+    let left: Vec<String> = state.lock().unwrap().files.keys().cloned().collect();
     assert!(left.is_empty(), "a failed attempt left files: {left:?}");
 }
 
 #[tokio::test]
 async fn backup_succeeds_when_old_backups_cannot_be_deleted() {
-    let (server, held) = serve(Kind::Plain).await;
-    held.lock().unwrap().is_append_only = true;
+    let (server, state) = serve(Kind::Plain).await;
+    state.lock().unwrap().is_append_only = true;
     let target = open(&format!("http://{server}/place"), "me:pass:word");
     for day in 1..=3 {
         let written = catalog::write(&target, &head(day), &archive(day), 1).await.unwrap();
         let left = written.left.map(|error| error.to_string()).unwrap_or_default();
         assert_eq!((written.removed.len(), left.contains("403")), (0, day > 1), "{left}");
     }
-    held.lock().unwrap().is_append_only = false;
+    state.lock().unwrap().is_append_only = false;
     let written = catalog::write(&target, &head(4), &archive(4), 1).await.unwrap();
     assert_eq!((written.removed.len(), written.left), (3, None));
 }
 
 #[tokio::test]
 async fn rebuilt_backup_index_ignores_files_that_a_user_added() {
-    let folder = tempfile::tempdir().unwrap();
-    let target = store::open(folder.path().to_str().unwrap(), StoreAccess::default()).unwrap();
-    std::fs::write(folder.path().join("before-upgrade.raptor"), archive(1)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let target = store::open(directory.path().to_str().unwrap(), StoreAccess::default()).unwrap();
+    std::fs::write(directory.path().join("before-upgrade.raptor"), archive(1)).unwrap();
     for day in 2..=3 {
         catalog::write(&target, &head(day), &archive(day), 1).await.unwrap();
-        std::fs::write(folder.path().join("raptor.index.json"), "").unwrap();
+        std::fs::write(directory.path().join("raptor.index.json"), "").unwrap();
     }
-    assert!(folder.path().join("before-upgrade.raptor").exists());
+    assert!(directory.path().join("before-upgrade.raptor").exists());
     assert_eq!(
-        std::fs::read_dir(folder.path()).unwrap().count(),
+        std::fs::read_dir(directory.path()).unwrap().count(),
         3,
         "its own file, one backup, and the index"
     );
@@ -347,14 +359,14 @@ async fn rebuilt_backup_index_ignores_files_that_a_user_added() {
 
 #[tokio::test]
 async fn backups_are_found_when_the_index_does_not_list_them() {
-    let folder = tempfile::tempdir().unwrap();
-    let target = store::open(folder.path().to_str().unwrap(), StoreAccess::default()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let target = store::open(directory.path().to_str().unwrap(), StoreAccess::default()).unwrap();
     for day in 1..=2 {
         catalog::write(&target, &head(day), &archive(day), 5).await.unwrap();
     }
     let cluster: Name = "default".parse().unwrap();
     let found = catalog::read(&target, None).await.unwrap();
-    let list = folder.path().join("raptor.index.json");
+    let list = directory.path().join("raptor.index.json");
     let of_another = std::fs::read_to_string(&list).unwrap().replace("\"default\"", "\"other\"");
     for index in ["{\"version\":1,\"archives\":[]}", "{\"version\":1}", &of_another] {
         std::fs::write(&list, index).unwrap();

@@ -1,3 +1,5 @@
+//! Tests the merging, expiry and limits of the ban list.
+
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
@@ -28,7 +30,7 @@ fn ban(list: &mut BanList, address: IpAddr, ttl: Duration, now: Timestamp) {
     list.write((address, Origin::Person), ttl, "me", "", now);
 }
 
-/// Sends `to` what it lacks, as agents do. Returns the number of entries.
+/// Sends `to` the entries of `from` that it may lack, as agents do. Returns the number of entries sent.
 fn repair(from: &mut BanList, clock: Timestamp, to: &mut BanList, now: Timestamp) -> usize {
     from.expire(clock);
     to.expire(now);
@@ -90,14 +92,16 @@ fn program_neither_shortens_nor_ends_the_bans_of_others() {
 
 #[test]
 fn removal_wins_over_a_member_that_returns_with_a_ban_from_a_wrong_clock() {
-    let (mut away, mut here) = (BanList::default(), BanList::default());
+    let mut away = BanList::default();
+    let mut here = BanList::default();
     let ahead = START.after(DAY * 400);
     ban(&mut away, visitor(1), DAY, ahead);
     repair(&mut away, ahead, &mut here, START);
     assert_eq!(here.enforced(&own(), START)[&visitor(1)], START.after(DAY));
     ban(&mut here, visitor(1), HOUR, START);
     ban(&mut here, visitor(1), Duration::ZERO, START);
-    let (ahead, now) = (ahead.after(HOUR * 23), START.after(HOUR * 23));
+    let ahead = ahead.after(HOUR * 23);
+    let now = START.after(HOUR * 23);
     repair(&mut away, ahead, &mut here, now);
     repair(&mut here, now, &mut away, ahead);
     assert_eq!((here.bans(now).count(), away.bans(ahead).count()), (0, 0));
@@ -115,7 +119,8 @@ fn clock_that_is_set_back_prolongs_a_ban_by_its_ttl_at_most() {
 
 #[test]
 fn entries_beyond_the_limits_are_refused() {
-    let (mut hostile, mut list) = (BanList::default(), BanList::default());
+    let mut hostile = BanList::default();
+    let mut list = BanList::default();
     ban(&mut hostile, visitor(1), TTL_MAX + HOUR, START);
     hostile.write((visitor(2), Origin::Person), HOUR, "", &"x".repeat(1_000), START);
     list.merge(hostile.take_unsent(), START, START);
@@ -124,17 +129,18 @@ fn entries_beyond_the_limits_are_refused() {
 
 #[test]
 fn ten_thousand_bans_are_sent_once_and_leave_nothing() {
-    let (mut one, mut other) = (BanList::default(), BanList::default());
+    let mut sender_list = BanList::default();
+    let mut other = BanList::default();
     for number in 0..10_000 {
-        one.write((visitor(number), jail("sshd")), HOUR, "", "", START);
+        sender_list.write((visitor(number), jail("sshd")), HOUR, "", "", START);
     }
-    other.merge(one.take_unsent(), START, START);
+    other.merge(sender_list.take_unsent(), START, START);
     assert_eq!(other.enforced(&own(), START).len(), 10_000);
-    assert_eq!(repair(&mut one, START, &mut other, START), 0);
-    ban(&mut one, visitor(10_000), HOUR, START);
-    assert_eq!(one.take_unsent().len(), 1);
-    assert!((1..100).contains(&repair(&mut one, START, &mut other, START)));
-    assert_eq!(one.digest(), other.digest());
+    assert_eq!(repair(&mut sender_list, START, &mut other, START), 0);
+    ban(&mut sender_list, visitor(10_000), HOUR, START);
+    assert_eq!(sender_list.take_unsent().len(), 1);
+    assert!((1..100).contains(&repair(&mut sender_list, START, &mut other, START)));
+    assert_eq!(sender_list.digest(), other.digest());
     other.expire(START.after(HOUR));
     assert!(other.entries.is_empty() && other.unsent.is_empty());
 }
@@ -158,7 +164,8 @@ fn flood_pushes_out_only_the_oldest_bans_of_programs() {
 }
 
 proptest! {
-    /// Each step is a member, an address, a ttl in hours (0 removes), and whom the member then tells.
+    /// Each step has a member, an address, a TTL in hours (0 lifts the ban), and the member that is then sent the
+    /// list.
     #[test]
     fn members_with_different_clocks_agree_after_any_history(
         skews in prop::array::uniform3(0..100u32),
@@ -172,8 +179,9 @@ proptest! {
         };
         for (member, address, hours, told) in steps {
             clocks = clocks.map(|clock| clock.after(HOUR / 3));
-            // Each has an operator of its own. Decision 23 says what happens with equal entries.
-            let (key, by) = ((visitor(address), Origin::Person), member.to_string());
+// Each member has its own operator. Decision 23 says what happens with equal entries.
+let key = (visitor(address), Origin::Person);
+let by = member.to_string();
             lists[member].write(key, HOUR * hours, &by, "", clocks[member]);
             if told < 3 {
                 tell(&mut lists, clocks, member, told);

@@ -1,6 +1,6 @@
-//! Who wrote what the document says now (decision 36).
+//! Finds out which member wrote each current value of the document, for the review after a theft (decision 36).
 //!
-//! The signed batches tell the authors, so a thief cannot hide a change by filling the history.
+//! The authors come from the signed batches, so a thief cannot hide a change by flooding the history.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::document::{Document, Hlc, MEMBERS};
 
-/// What members write by themselves, and what opens no way in. `*` is any key; all below a path counts too.
+/// Patterns of the paths that members write routinely, and that give nobody access.
+///
+/// A pattern has one word for each key. `*` matches any key, and `|` separates alternatives. Everything below a
+/// matching path also matches.
 const ROUTINE: [&str; 9] = [
     "volumes * kept_snapshots",
     "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
@@ -22,48 +25,60 @@ const ROUTINE: [&str; 9] = [
     "cluster|version",
 ];
 
-/// The same for a value that replaces none. To move data, a change must replace one.
+/// Patterns of the paths at which adding a value is routine. Replacing a value there is not, because that could
+/// move data.
 const ROUTINE_ADDITIONS: [&str; 2] =
     ["apps * unnamed_volumes", "machines * machine|node|left_data|module_data"];
 
-/// The same for removals.
+/// Patterns of the paths at which deleting a value is routine.
 const ROUTINE_REMOVALS: [&str; 3] =
     ["apps * revisions|deploys *", "secrets * values *", "tickets|machines|ssh_keys *"];
 
-/// A value, or a removal, that no later change has replaced.
+/// A write or deletion of one value that no later change has replaced, with its author.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthoredChange {
+    /// The keys that lead from the document's root to the value.
     pub path: Vec<String>,
+    /// True if the value was deleted, and false if it was set.
     pub is_removal: bool,
+    /// The member that signed the change.
     pub author: NodeId,
-    /// The id of its write, as in the history.
+    /// The id of the write that contains the change, as the history shows it.
     pub id: String,
-    /// By its author's clock.
+    /// When the change was written, by its author's clock.
     pub time: Timestamp,
+    /// The author's note about the purpose of the write.
     pub note: String,
 }
 
+/// The authors of the document's current values.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Authorship {
-    /// The oldest first.
+    /// The changes that are still in effect, oldest first.
     pub changes: Vec<AuthoredChange>,
 }
 
+/// Returns whether `path` or one of its ancestors matches any of `patterns`. [`ROUTINE`] describes the syntax.
 fn matches(patterns: &[&str], path: &[&str]) -> bool {
     patterns.iter().any(|pattern| {
         let mut keys = path.iter();
         pattern.split(' ').all(|choices| {
-            keys.next().is_some_and(|key| choices == "*" || choices.split('|').any(|it| it == *key))
+            keys.next().is_some_and(|key| {
+                choices == "*" || choices.split('|').any(|choice| choice == *key)
+            })
         })
     })
 }
 
 impl Document {
-    /// Without the routine work of members.
-    pub fn authored(&self, is_meant: impl Fn(&NodeId) -> bool) -> Vec<AuthoredChange> {
+    /// Returns the changes still in effect whose author satisfies `is_selected`, oldest first. The routine writes
+    /// of members are omitted.
+    pub fn authored(&self, is_selected: impl Fn(&NodeId) -> bool) -> Vec<AuthoredChange> {
         let mut found = Vec::new();
         for batch in self.merged.batches(Hlc::default(), Hlc(u64::MAX)) {
-            let Some(author) = self.admitted.get(batch.author()).filter(|it| is_meant(it)) else {
+            let Some(author) =
+                self.admitted.get(batch.author()).filter(|author| is_selected(author))
+            else {
                 continue;
             };
             batch.visit(|path, _, change| {
@@ -89,9 +104,11 @@ impl Document {
 }
 
 impl Authorship {
-    /// The members whose records `node` has written, those whose records these have written, and so on.
+    /// Returns `node`, the members whose records it has written, the members whose records those have written, and
+    /// so on.
     pub fn descendants(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let (mut found, mut waiting) = (BTreeSet::from([node]), vec![node]);
+        let mut found = BTreeSet::from([node]);
+        let mut waiting = vec![node];
         while let Some(author) = waiting.pop() {
             let own = self.changes.iter().filter(|change| change.author == author);
             let admitted = own.filter_map(|change| match change.path.as_slice() {

@@ -1,15 +1,14 @@
-//! Batches: changes that were written together, signed by their author. Members store and forward them
-//! unchanged.
+//! The encoding and verification of batches. A batch is a set of changes that were written together and signed by
+//! their author. Members store and forward batches unchanged.
 //!
-//! Layout: `version u8 | signature 64 | author 32 | time u64 | previous u64 | note | certificates |
-//! changes`. The signature covers the version, the cluster's id, and everything after it. See
-//! `docs/document.md`.
+//! Layout: `version u8 | signature 64 | author 32 | time u64 | previous u64 | note | certificates | changes`.
+//! The signature covers the version, the cluster's id, and everything after the signature. See `docs/document.md`.
 //!
-//! The certificates in a batch admit authors: they are the permission to write, signed by somebody who has
-//! it.
+//! A certificate in a batch admits a new author. It is a permission to write, signed by an author who already has
+//! that permission.
 //!
-//! Every read is checked against the bytes that are left, so no field can make a reader reserve more memory
-//! than it was sent.
+//! Every length is checked against the remaining bytes, so no field can make a reader allocate more memory than the
+//! size of the message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,16 +22,16 @@ use sha2::{Digest, Sha256};
 use crate::document::clock::Hlc;
 use crate::document::{Document, DocumentError};
 
-/// Largest encoded batch in bytes.
+/// The maximum size of an encoded batch, in bytes.
 pub const BATCH_SIZE_MAX: usize = 1024 * 1024;
 
 pub(crate) const BATCH_VERSION: u8 = 2;
 
-pub const CHANGES_MAX: usize = 65_536;
+pub(crate) const CHANGES_MAX: usize = 65_536;
 
 const CERTIFICATES_MAX: usize = 1_024;
 
-/// Longest note in characters; the rest is cut off.
+/// The maximum length of a batch's note, in characters. A longer note is truncated when the batch is signed.
 const NOTE_LENGTH_MAX: usize = 500;
 
 const SIGNED_START: usize = 1 + Signature::LENGTH;
@@ -42,10 +41,10 @@ const HAS_VALUE: u8 = 1;
 const HAS_BIRTH: u8 = 2;
 const HAS_SAW: u8 = 4;
 
-/// The value of an object without keys, which is a leaf.
+/// The JSON of an object without keys, which is the only kind of object that is stored as a leaf.
 pub(super) const EMPTY_OBJECT: &str = "{}";
 
-/// Identifies a batch: the first 16 bytes of the SHA-256 of all its bytes. Written in hexadecimal.
+/// The id of a batch: the first 16 bytes of the SHA-256 of its encoding. It is displayed in hexadecimal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchId(pub(super) [u8; 16]);
 
@@ -61,48 +60,59 @@ impl fmt::Debug for BatchId {
     }
 }
 
+/// Why a batch cannot be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
+    /// The batch has this many bytes, which exceeds [`BATCH_SIZE_MAX`].
     #[error("the update has {0} bytes; the limit is 1 MiB")]
     TooLarge(usize),
+    /// The batch has this many changes, which exceeds the limit.
     #[error("the update has {0} changes; the limit is 65536")]
     TooMany(usize),
+    /// The batch has this format version, which this build cannot read.
     #[error("the update has format version {0}; this build reads version 2")]
     Version(u8),
+    /// The batch violates the format in the way that the text describes.
     #[error("the update is malformed: {0}")]
     Malformed(&'static str),
 }
 
+/// The content of a batch before it is encoded and signed.
 #[derive(Debug, Clone, Default)]
 pub(super) struct UnsignedBatch {
     pub(super) time: Hlc,
-    /// Time of the author's batch before this one; 0 when there is none.
+    /// The time of the author's previous batch, or 0 if there is none.
     pub(super) previous: Hlc,
     pub(super) note: String,
     pub(super) certificates: Vec<AdmissionProof>,
-    /// Sorted by path, each path once.
+    /// The changes with their paths, sorted by path. Each path appears once.
     pub(super) changes: Vec<(Vec<String>, UnsignedChange)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct UnsignedChange {
-    /// A leaf; none deletes.
+    /// The new value, which is never an object with keys. `None` deletes the path.
     pub(super) value: Option<Json>,
+    /// The birth of the record that is changed. See [`super::merged_tree::LwwTimestamp`].
     pub(super) birth: Hlc,
-    /// The newest change at or below the path that the author knew.
+    /// The time of the newest change at or below the path that the author knew, or `None` if the author knew of
+    /// none.
     pub(super) saw: Option<Hlc>,
 }
 
 /// One change of a batch, without its path.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ChangeBody<'b> {
+    /// The new value as JSON, or `None` for a deletion.
     pub(super) value: Option<&'b str>,
-    /// Birth of the record that is changed; none when it equals the batch's time.
+    /// The birth of the record that is changed, or `None` if it equals the batch's time.
     pub(super) birth: Option<Hlc>,
-    /// Milliseconds between the newest change that the author knew at or below the path, and the batch.
+    /// The age in milliseconds, at the batch's time, of the newest change at or below the path that the author
+    /// knew.
     pub(super) saw: Option<u64>,
 }
 
+/// One signed, atomic write to the document, in its encoded form. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Batch {
     id: BatchId,
@@ -110,6 +120,7 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Encodes `draft`, and signs it with `key` for `cluster`. Fails if the batch would be too large or malformed.
     pub(super) fn sign(
         draft: &UnsignedBatch,
         cluster: ClusterId,
@@ -118,6 +129,7 @@ impl Batch {
         if draft.changes.len() > CHANGES_MAX {
             return Err(BatchError::TooMany(draft.changes.len()));
         }
+
         let mut body = Vec::new();
         body.extend_from_slice(key.node_id().as_bytes());
         body.extend_from_slice(&draft.time.0.to_le_bytes());
@@ -127,6 +139,7 @@ impl Batch {
         for certificate in &draft.certificates {
             body.extend_from_slice(certificate.as_bytes());
         }
+
         put_count(&mut body, draft.changes.len());
         let mut before: &[String] = &[];
         for (path, change) in &draft.changes {
@@ -137,16 +150,21 @@ impl Batch {
             put_change(&mut body, draft.time, change);
             before = path;
         }
+
         let signature = key.sign(SigningDomain::Document, &signed_message(cluster, &body));
         let mut bytes = Vec::with_capacity(SIGNED_START + body.len());
         bytes.push(BATCH_VERSION);
         bytes.extend_from_slice(&signature.to_bytes());
         bytes.append(&mut body);
-        // This also refuses what other members would refuse.
+        // Decoding applies the same checks as the other members will.
         Self::decode(&bytes)
     }
 
-    /// Checks the format. It does not check the signature: see [`Batch::is_signed_by`].
+    /// Parses and validates an encoded batch. This does not verify the signature.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `bytes` is too large, has an unknown format version, or is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, BatchError> {
         if bytes.len() > BATCH_SIZE_MAX {
             return Err(BatchError::TooLarge(bytes.len()));
@@ -160,38 +178,42 @@ impl Batch {
         Ok(Self { id: id_of(bytes), bytes: bytes.into() })
     }
 
-    /// Whether `author` signed this batch for `cluster`, and is the author that it names. The admission
-    /// certificates in it must be signed, too.
-    pub fn is_signed_by(&self, author: NodeId, cluster: ClusterId) -> bool {
-        let (Some(signature), Some(body)) =
-            (self.bytes.get(1..).and_then(<[u8]>::first_chunk), self.bytes.get(SIGNED_START..))
-        else {
+    /// Returns whether the batch names `author` and has that author's signature for `cluster`. All admission
+    /// certificates in the batch must have valid signatures too.
+    pub(crate) fn is_signed_by(&self, author: NodeId, cluster: ClusterId) -> bool {
+        let Some(signature) = self.bytes.get(1..).and_then(<[u8]>::first_chunk) else {
             return false;
         };
+        let Some(body) = self.bytes.get(SIGNED_START..) else { return false };
+
         let message = signed_message(cluster, body);
         author.as_bytes() == self.author()
             && author.verify(SigningDomain::Document, &message, &Signature::from_bytes(*signature))
             && self.certificates().all(|certificate| certificate.is_signed(cluster))
     }
 
+    /// Returns the hash that identifies this batch on all members.
     pub fn id(&self) -> BatchId {
         self.id
     }
 
+    /// Returns the batch's encoding, as it is stored and sent.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
+    /// Returns the public key that the batch names as its author.
     pub fn author(&self) -> &[u8; 32] {
         const NOBODY: &[u8; 32] = &[0; 32];
         self.bytes.get(SIGNED_START..).and_then(<[u8]>::first_chunk).unwrap_or(NOBODY)
     }
 
+    /// Returns when the batch was written, on the hybrid logical clock.
     pub fn time(&self) -> Hlc {
         Hlc(self.number(AUTHOR_END))
     }
 
-    /// Time of the author's batch before this one.
+    /// Returns the time of the author's previous batch, or 0 if there is none.
     pub fn previous(&self) -> Hlc {
         Hlc(self.number(AUTHOR_END + 8))
     }
@@ -205,32 +227,33 @@ impl Batch {
         Reader::new(self.bytes.get(AUTHOR_END + 16..).unwrap_or_default())
     }
 
+    /// Returns the author's note about the purpose of the write.
     pub fn note(&self) -> &str {
         self.after_times().text().unwrap_or_default()
     }
 
-    /// Who may write from now on: see `docs/decisions/0001-admission-is-monotone.md`.
+    /// Returns the certificates that admit new authors. See `docs/decisions/0001-admission-is-monotone.md`.
     pub(super) fn certificates(&self) -> impl Iterator<Item = AdmissionProof> {
         let mut reader = self.after_times();
         let count = reader.text().and_then(|_| reader.count(AdmissionProof::LENGTH)).unwrap_or(0);
         (0..count).map_while(move |_| reader.array().map(AdmissionProof::from_bytes))
     }
 
-    /// Calls `visit` with the path, the place and the content of each change, in the order of their paths.
+    /// Calls `visit` with the path, the byte offset and the content of each change, in the order of their paths.
     pub(super) fn visit(&self, mut visit: impl FnMut(&[&str], u32, ChangeBody<'_>)) {
         let mut reader = self.after_times();
         let _ = reader.text();
         let certificates = reader.count(AdmissionProof::LENGTH).unwrap_or(0);
         let _ = reader.take(certificates * AdmissionProof::LENGTH);
-        let _ = read_changes(&self.bytes, reader, |path, place, change| {
-            visit(path, place, change);
+        let _ = read_changes(&self.bytes, reader, |path, offset, change| {
+            visit(path, offset, change);
             Ok(())
         });
     }
 
-    /// The change at a place that [`Batch::visit`] gave.
-    pub(super) fn change(&self, place: u32) -> Option<ChangeBody<'_>> {
-        read_change(&mut Reader::new(self.bytes.get(place as usize..)?)).ok()
+    /// Decodes the change at a byte offset that [`Batch::visit`] has reported.
+    pub(super) fn change(&self, offset: u32) -> Option<ChangeBody<'_>> {
+        read_change(&mut Reader::new(self.bytes.get(offset as usize..)?)).ok()
     }
 }
 
@@ -247,7 +270,8 @@ fn id_of(bytes: &[u8]) -> BatchId {
     BatchId(id)
 }
 
-/// The cluster is signed and not sent: a batch is not valid in another cluster.
+/// Returns the bytes that a batch's signature covers. They include the cluster's id, so that the batch is invalid
+/// in any other cluster.
 fn signed_message(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
     [&[BATCH_VERSION], cluster.as_bytes().as_slice(), body].concat()
 }
@@ -296,6 +320,7 @@ fn read_changes<'b>(
     if count > CHANGES_MAX {
         return Err(BatchError::TooMany(count));
     }
+
     let mut path: Vec<&str> = Vec::new();
     for _ in 0..count {
         let shared = reader.varint().and_then(|shared| usize::try_from(shared).ok());
@@ -304,6 +329,7 @@ fn read_changes<'b>(
         if added == 0 || shared + added > DEPTH_MAX {
             return Err(BatchError::Malformed("a path has no key of its own, or over 64 keys"));
         }
+
         let replaced = path.get(shared).copied();
         path.truncate(shared);
         for _ in 0..added {
@@ -313,16 +339,19 @@ fn read_changes<'b>(
             }
             path.push(key);
         }
-        // So each path is there once, and sharing is always complete.
+        // Requiring strictly ascending keys ensures that each path appears once, and shares the longest possible
+        // prefix with the previous path.
         if replaced.is_some_and(|replaced| path.get(shared).is_none_or(|key| *key <= replaced)) {
             return Err(BatchError::Malformed("its paths are not sorted"));
         }
-        let place = u32::try_from(bytes.len() - reader.left()).unwrap_or(u32::MAX);
-        visit(&path, place, read_change(&mut reader)?)?;
+
+        let offset = u32::try_from(bytes.len() - reader.left()).unwrap_or(u32::MAX);
+        visit(&path, offset, read_change(&mut reader)?)?;
     }
     if reader.left() > 0 { Err(BatchError::Malformed("bytes follow its end")) } else { Ok(()) }
 }
 
+/// Checks everything about an encoded batch except its version and its signatures.
 fn check(bytes: &[u8]) -> Result<(), BatchError> {
     let mut reader = Reader::new(bytes);
     reader.take(AUTHOR_END).ok_or(TRUNCATED)?;
@@ -330,14 +359,17 @@ fn check(bytes: &[u8]) -> Result<(), BatchError> {
     if reader.u64().ok_or(TRUNCATED)? >= time {
         return Err(BatchError::Malformed("it is not later than its author's batch before"));
     }
+
     if reader.text().ok_or(TRUNCATED)?.chars().count() > NOTE_LENGTH_MAX {
         return Err(BatchError::Malformed("its note has over 500 characters"));
     }
+
     let certificates = reader.count(AdmissionProof::LENGTH).ok_or(TRUNCATED)?;
     if certificates > CERTIFICATES_MAX {
         return Err(BatchError::Malformed("it admits over 1024 keys"));
     }
     reader.take(certificates * AdmissionProof::LENGTH).ok_or(TRUNCATED)?;
+
     read_changes(bytes, reader, |path, _, change| {
         if change.birth.is_some_and(|birth| birth.0 >= time) {
             return Err(BatchError::Malformed("a record is not older than a change to it"));
@@ -351,13 +383,14 @@ fn check(bytes: &[u8]) -> Result<(), BatchError> {
     })
 }
 
-/// Says that `issuer` admits `subject`. It has no time: it stays valid when the batch that carried it is
-/// replaced because its author's clock was wrong.
+/// A signed certificate with which an admitted author, the issuer, admits another key, the subject.
+///
+/// A certificate has no time, so it stays valid when its batch is replaced because the author's clock was wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AdmissionProof([u8; Self::LENGTH]);
 
 impl AdmissionProof {
-    /// Two keys and a signature.
+    /// The size of a certificate in bytes: the subject's key, the issuer's key and the signature.
     pub(super) const LENGTH: usize = 32 + 32 + Signature::LENGTH;
 
     pub(super) fn issue(subject: NodeId, cluster: ClusterId, key: &SecretKey) -> Self {
@@ -384,7 +417,7 @@ impl AdmissionProof {
         part
     }
 
-    /// The admitted public key.
+    /// Returns the public key that this certificate admits.
     pub(super) fn subject(&self) -> [u8; 32] {
         self.part(0)
     }
@@ -408,8 +441,8 @@ fn message(cluster: ClusterId, subject: &[u8; 32]) -> Vec<u8> {
 }
 
 impl Document {
-    /// Admits authors of `batches` whose own batches have the certificates for it. This is so after somebody
-    /// has dated back the batch that admitted them.
+    /// Admits the unknown authors of `batches` who prove their admission with certificates in their own batches.
+    /// This happens after a member has re-dated the batch that admitted it.
     pub(super) fn admit_certified(&mut self, batches: &[Batch]) {
         let unknown: BTreeSet<&[u8; 32]> = batches
             .iter()
@@ -428,7 +461,7 @@ impl Document {
         }
     }
 
-    /// Whether a chain of `certificates` leads from somebody who is admitted to `author`.
+    /// Returns whether a chain of `certificates` leads from an admitted key to `author`.
     fn is_certified(&self, author: &[u8; 32], certificates: &[AdmissionProof]) -> bool {
         let mut reached = BTreeSet::new();
         loop {
@@ -446,11 +479,14 @@ impl Document {
     }
 }
 
-/// Fewer signatures than this are checked on the caller's thread: some 60 microseconds each.
-const SHARE_MIN: usize = 64;
+/// The minimum number of signatures for which another thread is worth starting. One signature takes about 60
+/// microseconds.
+const SIGNATURES_PER_THREAD_MIN: usize = 64;
 
-/// Separates the batches that their authors signed from the errors of the others, on all cores: a newcomer
-/// has thousands to check. `known` are keys that were checked before.
+/// Verifies the signatures of `batches`. Returns the valid batches, and an error for each of the others.
+///
+/// Many batches are verified on all cores, because a new member receives thousands. `known` has the public keys
+/// that have already been parsed.
 pub(super) fn verify(
     batches: Vec<Batch>,
     known: &BTreeMap<[u8; 32], NodeId>,
@@ -461,16 +497,16 @@ pub(super) fn verify(
         let author = author.or_else(|| NodeId::from_bytes(batch.author()).ok());
         author.is_some_and(|author| batch.is_signed_by(author, cluster))
     };
-    let signed: Vec<bool> = if batches.len() <= SHARE_MIN {
+    let signed: Vec<bool> = if batches.len() <= SIGNATURES_PER_THREAD_MIN {
         batches.iter().map(is_signed).collect()
     } else {
-        // This reads several cgroup files, so a single write must not get here.
+        // Asking for the number of cores reads several cgroup files, which is too slow to do for a single write.
         let threads = thread::available_parallelism().map_or(1, usize::from);
-        let share = batches.len().div_ceil(threads).max(SHARE_MIN);
+        let chunk_size = batches.len().div_ceil(threads).max(SIGNATURES_PER_THREAD_MIN);
         thread::scope(|scope| {
             let check = |part: &[Batch]| part.iter().map(is_signed).collect::<Vec<bool>>();
             let parts: Vec<_> = batches
-                .chunks(share)
+                .chunks(chunk_size)
                 .map(|part| (part.len(), scope.spawn(move || check(part))))
                 .collect();
             let join = |(length, part): (usize, thread::ScopedJoinHandle<'_, Vec<bool>>)| {
@@ -479,7 +515,9 @@ pub(super) fn verify(
             parts.into_iter().flat_map(join).collect()
         })
     };
-    let (mut valid, mut forged) = (Vec::new(), Vec::new());
+
+    let mut valid = Vec::new();
+    let mut forged = Vec::new();
     for (batch, is_signed) in batches.into_iter().zip(signed) {
         if is_signed {
             valid.push(batch);
@@ -491,7 +529,7 @@ pub(super) fn verify(
     (valid, forged)
 }
 
-/// Bytes that are read from the front. All methods return nothing when too few are left.
+/// A cursor that reads binary data from the front of a slice. Its methods return `None` if too few bytes remain.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reader<'b> {
     rest: &'b [u8],
@@ -502,6 +540,7 @@ impl<'b> Reader<'b> {
         Self { rest: bytes }
     }
 
+    /// Returns the number of bytes that have not been read.
     pub(crate) fn left(&self) -> usize {
         self.rest.len()
     }
@@ -526,8 +565,8 @@ impl<'b> Reader<'b> {
         self.array().map(|bytes| u64::from_le_bytes(*bytes))
     }
 
-    /// A number in groups of 7 bits, lowest first (LEB128). Longer forms than needed are refused, so that
-    /// equal content has equal bytes.
+    /// Reads an unsigned LEB128 number. An encoding that is longer than necessary is rejected, so that equal
+    /// content has equal bytes.
     pub(super) fn varint(&mut self) -> Option<u64> {
         let mut number = 0u64;
         for shift in (0..64).step_by(7) {
@@ -544,12 +583,14 @@ impl<'b> Reader<'b> {
         None
     }
 
-    /// The number of parts that follow, each of at least `size` bytes.
+    /// Reads the number of items that follow. Returns `None` if that many items of at least `size` bytes do not fit
+    /// into the remaining bytes.
     pub(super) fn count(&mut self, size: usize) -> Option<usize> {
         let count = usize::try_from(self.varint()?).ok()?;
         (count <= self.left() / size.max(1)).then_some(count)
     }
 
+    /// Reads a UTF-8 string that is prefixed with its length.
     pub(super) fn text(&mut self) -> Option<&'b str> {
         let length = self.count(1)?;
         std::str::from_utf8(self.take(length)?).ok()

@@ -1,5 +1,7 @@
-//! Turns changes into a batch: only what differs from what is visible is written, so that what others write
-//! into the same object at the same time is kept. [`is_always_written`] names the exceptions.
+//! Turns a list of changes into the changes of a batch.
+//!
+//! Only values that differ from the current document are written, so that concurrent writes to other keys of the
+//! same object survive. [`is_always_written`] has the exceptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,18 +13,18 @@ use crate::document::clock::Hlc;
 use crate::document::merged_tree::{MergedTree, TreeNode};
 use crate::document::typed_records::{self, APPS, DRAINED, MEMBERS, SECRETS, VOLUMES};
 
-/// The part of the document that a write can see and change.
+/// A mutable copy of the part of the document that a write reads and changes.
 #[derive(Debug, Clone, Default)]
 struct WorkingCopy {
-    /// The leaf at this place.
+    /// The value that was written at this node itself.
     own: Option<Json>,
     birth: Hlc,
-    /// The newest change here that others made.
+    /// The time of the latest change at this node before the current write.
     newest: Option<Hlc>,
     below: BTreeMap<String, WorkingCopy>,
 }
 
-/// What a place shows.
+/// What a reader of the document sees at one path.
 #[derive(Debug, PartialEq)]
 enum VisibleValue {
     Nothing,
@@ -31,6 +33,7 @@ enum VisibleValue {
 }
 
 impl WorkingCopy {
+    /// Copies `node` and everything below it.
     fn copy(merged: &MergedTree, node: TreeNode) -> Self {
         let mut copy = Self::at(merged, node);
         for (name, child) in merged.children(node) {
@@ -39,9 +42,9 @@ impl WorkingCopy {
         copy
     }
 
-    /// A node without what is below it.
+    /// Copies `node` without its children.
     fn at(merged: &MergedTree, node: TreeNode) -> Self {
-        let Some((batch, change)) = node.change.and_then(|place| merged.change(place)) else {
+        let Some((batch, change)) = node.change.and_then(|location| merged.change(location)) else {
             return Self::default();
         };
         Self {
@@ -52,25 +55,25 @@ impl WorkingCopy {
         }
     }
 
-    /// Copies the subtree at `path`, and the values on the way to it.
+    /// Adds the subtree at `path` to this working copy, together with the values of its ancestors.
     fn take(&mut self, merged: &MergedTree, path: &[String]) {
-        let way = merged.way(path);
+        let nodes = merged.nodes_along(path);
         let mut here = self;
         for (depth, key) in path.iter().enumerate() {
-            let Some(node) = way.get(depth + 1) else { return };
+            let Some(node) = nodes.get(depth + 1) else { return };
             if depth + 1 == path.len() {
                 here.below.insert(key.clone(), Self::copy(merged, *node));
                 return;
             }
             here = here.below.entry(key.clone()).or_insert_with(|| {
-                let mut on_the_way = Self::at(merged, *node);
-                if on_the_way.own.as_ref().is_some_and(|own| !is_empty(own))
+                let mut ancestor = Self::at(merged, *node);
+                if ancestor.own.as_ref().is_some_and(|own| !is_empty_object(own))
                     && merged.json(*node).is_some_and(|json| json.starts_with('{'))
                 {
-                    // Somebody wrote below this value without knowing it: an object is visible.
-                    on_the_way.own = Some(Json::from_checked(EMPTY_OBJECT));
+                    // Another member has concurrently written below this value, so readers see an object.
+                    ancestor.own = Some(Json::from_checked(EMPTY_OBJECT));
                 }
-                on_the_way
+                ancestor
             });
         }
     }
@@ -79,17 +82,20 @@ impl WorkingCopy {
         path.iter().try_fold(self, |here, key| here.below.get(key))
     }
 
-    fn shown(&self) -> VisibleValue {
-        if self.below.values().any(|below| below.shown() != VisibleValue::Nothing) {
+    /// Returns what a reader sees at this node. Visible children take precedence over the node's own value.
+    fn visible_value(&self) -> VisibleValue {
+        if self.below.values().any(|below| below.visible_value() != VisibleValue::Nothing) {
             return VisibleValue::Object;
         }
         self.own.clone().map_or(VisibleValue::Nothing, VisibleValue::Leaf)
     }
 
+    /// Returns the latest birth at or below this node.
     fn youngest(&self) -> Hlc {
         self.below.values().map(Self::youngest).fold(self.birth, Hlc::max)
     }
 
+    /// Returns the time of the latest change at or below this node before the current write.
     fn newest(&self) -> Option<Hlc> {
         self.below.values().map(Self::newest).fold(self.newest, Option::max)
     }
@@ -109,10 +115,11 @@ impl WorkingCopy {
     }
 }
 
-fn is_empty(json: &Json) -> bool {
+fn is_empty_object(json: &Json) -> bool {
     json.as_str() == EMPTY_OBJECT
 }
 
+/// Computes the changes that one write must put into its batch.
 pub(super) struct BatchBuilder {
     time: Hlc,
     working_copy: WorkingCopy,
@@ -120,7 +127,8 @@ pub(super) struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Works out what `changes` mean for a batch at `time`, applied one after the other.
+    /// Applies `changes` in order to a working copy of `merged`, and collects the resulting changes for a batch at
+    /// `time`.
     pub(super) fn new(
         merged: &MergedTree,
         changes: &[FieldChange],
@@ -130,41 +138,49 @@ impl BatchBuilder {
         for change in changes {
             change.check()?;
             let keys = change.path().keys();
-            working_copy.take(merged, keys.get(..extent(keys)).unwrap_or(keys));
+            working_copy.take(merged, keys.get(..subtree_depth(keys)).unwrap_or(keys));
         }
-        let mut plan = Self { time, working_copy, changes: BTreeMap::new() };
+
+        let mut builder = Self { time, working_copy, changes: BTreeMap::new() };
         let changes: Vec<&FieldChange> =
-            changes.iter().filter(|change| !plan.is_for_removed_app(change, changes)).collect();
+            changes.iter().filter(|change| !builder.is_for_removed_app(change, changes)).collect();
         for change in changes {
             let keys = change.path().keys();
-            let birth = plan.birth_for(keys);
+            let birth = builder.birth_for(keys);
             match change.json() {
                 Some(json) => {
-                    plan.prepare_parents(keys, birth)?;
-                    plan.put(keys.to_vec(), &json, birth);
+                    builder.prepare_parents(keys, birth)?;
+                    builder.put(keys.to_vec(), &json, birth);
                 }
-                None if is_always_written(keys) || plan.shown(keys) != VisibleValue::Nothing => {
-                    plan.emit(keys.to_vec(), None, birth);
+                None if is_always_written(keys)
+                    || builder.visible_value(keys) != VisibleValue::Nothing =>
+                {
+                    builder.emit(keys.to_vec(), None, birth);
                 }
                 None => {}
             }
         }
-        Ok(plan)
+        Ok(builder)
     }
 
-    /// Whether `change` was planned before its app was removed. The removal beats the change, as it
-    /// would on another member. Only a write that sets `created_at` brings the app back.
+    /// Returns whether `change` was planned before its app was removed.
+    ///
+    /// The removal then wins over the change, as it would on another member. Only a write that sets `created_at`
+    /// brings the app back.
     fn is_for_removed_app(&self, change: &FieldChange, write: &[FieldChange]) -> bool {
         let Some(app) = enclosing_app(change.path().keys()) else { return false };
         let creates_app = |other: &FieldChange| {
             let field = other.path().keys().strip_prefix(app);
             field.is_some_and(|field| field.is_empty() || field == ["created_at"])
         };
-        self.working_copy.find(app).is_some_and(|record| record.shown() == VisibleValue::Nothing)
+        self.working_copy
+            .find(app)
+            .is_some_and(|record| record.visible_value() == VisibleValue::Nothing)
             && !write.iter().any(creates_app)
     }
 
-    /// A change inside a record has the record's birth; all others have that of the batch.
+    /// Returns the birth for a change at `keys`. A change inside a record has the record's birth, and any other
+    /// change has the batch's time.
     fn birth_for(&self, keys: &[String]) -> Hlc {
         if let Some(app) = enclosing_app(keys) {
             // The birth of an app is the time of its last removal, or zero. Two members that create the
@@ -179,24 +195,24 @@ impl BatchBuilder {
             return self.time;
         };
         match self.working_copy.find(path) {
-            Some(record) if record.shown() != VisibleValue::Nothing => record.youngest(),
+            Some(record) if record.visible_value() != VisibleValue::Nothing => record.youngest(),
             _ => self.time,
         }
     }
 
-    fn shown(&self, path: &[String]) -> VisibleValue {
-        self.working_copy.find(path).map_or(VisibleValue::Nothing, WorkingCopy::shown)
+    fn visible_value(&self, path: &[String]) -> VisibleValue {
+        self.working_copy.find(path).map_or(VisibleValue::Nothing, WorkingCopy::visible_value)
     }
 
-    /// Makes sure that only objects are above `path`. Null gives way.
+    /// Checks that all ancestors of `path` are objects or missing. An ancestor that is `null` is deleted.
     fn prepare_parents(&mut self, path: &[String], birth: Hlc) -> Result<(), FieldChangeError> {
         for depth in 1..path.len() {
             let above = &path[..depth];
-            match self.shown(above) {
+            match self.visible_value(above) {
                 VisibleValue::Leaf(json) if json.as_str() == "null" => {
                     self.emit(above.to_vec(), None, birth);
                 }
-                VisibleValue::Leaf(json) if !is_empty(&json) => {
+                VisibleValue::Leaf(json) if !is_empty_object(&json) => {
                     let path = FieldPath::from_keys(above.iter().cloned()).unwrap_or_default();
                     return Err(FieldChangeError::NotAnObject {
                         path,
@@ -209,23 +225,26 @@ impl BatchBuilder {
         Ok(())
     }
 
+    /// Sets `path` to `json`. An object is split into one change for each leaf that differs, and one deletion for
+    /// each key that it lacks.
     fn put(&mut self, path: Vec<String>, json: &Json, birth: Hlc) {
-        let shown = self.shown(&path);
+        let visible = self.visible_value(&path);
         let Some(members) = json.members().filter(|members| !members.is_empty()) else {
-            if is_always_written(&path) || shown != VisibleValue::Leaf(json.clone()) {
+            if is_always_written(&path) || visible != VisibleValue::Leaf(json.clone()) {
                 self.emit(path, Some(json.clone()), birth);
             }
             return;
         };
+
         let below = |key: &String| path.iter().chain([key]).cloned().collect::<Vec<String>>();
-        match shown {
-            VisibleValue::Leaf(old) if !is_empty(&old) => {
+        match visible {
+            VisibleValue::Leaf(old) if !is_empty_object(&old) => {
                 self.emit(path.clone(), Some(Json::from_checked(EMPTY_OBJECT)), birth);
             }
             VisibleValue::Object => {
                 let known = self.working_copy.find(&path).map(|here| &here.below);
                 let surplus = known.into_iter().flatten().filter(|(key, below)| {
-                    !members.contains_key(*key) && below.shown() != VisibleValue::Nothing
+                    !members.contains_key(*key) && below.visible_value() != VisibleValue::Nothing
                 });
                 let surplus: Vec<_> = surplus.map(|(key, _)| below(key)).collect();
                 for path in surplus {
@@ -239,7 +258,8 @@ impl BatchBuilder {
         }
     }
 
-    /// Adds a change. It replaces earlier ones at or below its path.
+    /// Adds a change to the batch and to the working copy. The change replaces earlier changes at or below its
+    /// path.
     fn emit(&mut self, path: Vec<String>, value: Option<Json>, birth: Hlc) {
         let mut here = &mut self.working_copy;
         for key in &path {
@@ -247,6 +267,7 @@ impl BatchBuilder {
         }
         let saw = here.newest();
         *here = WorkingCopy { own: value.clone(), birth, newest: saw, below: BTreeMap::new() };
+
         let replaced = self.changes.range(path.clone()..);
         let replaced: Vec<_> = replaced
             .take_while(|(other, _)| other.starts_with(&path))
@@ -258,7 +279,7 @@ impl BatchBuilder {
         self.changes.insert(path, UnsignedChange { value, birth, saw });
     }
 
-    /// The full members that are written here.
+    /// Returns the full members whose records this write changes.
     pub(super) fn full_members(&self) -> Vec<NodeId> {
         let keys =
             self.changes.keys().filter(|path| path.first().is_some_and(|key| key == MEMBERS));
@@ -277,7 +298,7 @@ impl BatchBuilder {
     }
 }
 
-/// The path of the app that contains `keys`.
+/// Returns the path of the app that contains the path `keys`, or `None` if `keys` is not inside an app.
 fn enclosing_app(keys: &[String]) -> Option<&[String]> {
     match keys {
         [section, _app, _field, ..] if section == APPS => keys.get(..2),
@@ -285,9 +306,10 @@ fn enclosing_app(keys: &[String]) -> Option<&[String]> {
     }
 }
 
-/// Whether a change is written even if it makes no difference on this member. `service start` must beat
-/// an earlier `service stop` that has not arrived yet, and an object that is written in part would be
-/// left incomplete by a concurrent deletion.
+/// Returns whether a change at `keys` is written even if it makes no difference on this member.
+///
+/// For example, `service start` must win over an earlier `service stop` that has not arrived yet. Also, a
+/// concurrent deletion would leave a partly written object incomplete.
 fn is_always_written(keys: &[String]) -> bool {
     match keys {
         // A new value must not outlive the fields that say who may read it.
@@ -297,8 +319,9 @@ fn is_always_written(keys: &[String]) -> bool {
     }
 }
 
-/// How many keys of a path lead to what a write must know: a whole record for a change inside one.
-fn extent(keys: &[String]) -> usize {
+/// Returns how many leading keys of a path select the subtree that a write must read. For a change inside a record,
+/// that subtree is the whole record.
+fn subtree_depth(keys: &[String]) -> usize {
     let is_member_or_app = keys.first().is_some_and(|key| key == MEMBERS || key == APPS);
     let depth = if is_member_or_app { Some(2) } else { typed_records::record_depth(keys) };
     depth.map_or(keys.len(), |depth| depth.min(keys.len()))

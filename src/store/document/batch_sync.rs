@@ -1,18 +1,17 @@
-//! Set reconciliation: two members find out which batches the other lacks, in two round trips.
+//! Set reconciliation: two members find out in two round trips which batches the other lacks.
 //!
-//! | step | message | made by |
+//! | sender | message | built by |
 //! |---|---|---|
-//! | client | offer: clock, digest of all batches | [`Document::offer`] |
-//! | server | empty if equal, else a summary: fingerprints of ranges of time | [`Document::summarise`] |
-//! | client | request: for each range that differs, short ids of its batches | [`Document::request`] |
-//! | server | wanted: short ids of what it lacks; frames of what the client lacks | [`Document::answer`] |
-//! | client | frames of what the server wanted | [`Document::wanted`] |
+//! | client | offer: its clock, and the digest of all its batches | [`Document::offer`] |
+//! | server | summary: a fingerprint for each time range, or empty if the digests are equal | [`Document::summarise`] |
+//! | client | request: the short ids of its batches in each range that differs | [`Document::request`] |
+//! | server | the short ids that it wants, and frames of the batches that the client lacks | [`Document::answer`] |
+//! | client | frames of the batches that the server wants | [`Document::wanted`] |
 //!
-//! Each step only reads the document. Both sides apply what they got in one step, after the last frame.
-//! Fingerprints and short ids depend on a salt of this exchange, so nobody can prepare two batches that are
-//! taken for one.
+//! Each step only reads the document. Both sides apply the received batches at once, after the last frame.
+//! Fingerprints and short ids depend on a random salt, so an attacker cannot prepare two batches that collide.
 //!
-//! A received batch may have to wait: for the admission of its author, or for the disk.
+//! This file also has the queues in which a batch waits for its author's admission, or for the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,51 +22,59 @@ use crate::document::batch::{Batch, BatchError, BatchId, Reader, put_count, put_
 use crate::document::clock::Hlc;
 use crate::document::{CommitResult, DOCUMENT_SIZE_MAX, Document};
 
-/// Largest message in bytes.
+/// The maximum size of one message of the sync protocol, in bytes.
 pub const MESSAGE_SIZE_MAX: usize = 4 * 1024 * 1024;
 
-/// Batches are sent in messages of about this size, so that a slow link makes progress within a time limit.
+/// The approximate size in bytes of a message that carries batches. It is small enough for a slow link to make
+/// progress within a timeout.
 const FRAME_SIZE: usize = 512 * 1024;
 
-/// Most bytes of batches that one exchange takes in. A document can exceed its limit when two members were
-/// apart and both wrote much.
+/// The maximum number of bytes of batches that one exchange accepts. It is above the document's limit, because both
+/// sides of a network partition may have written a lot.
 const EXCHANGE_SIZE_MAX: usize = 2 * DOCUMENT_SIZE_MAX;
 
-/// Most short ids in one message. The next exchange continues.
+/// The maximum number of short ids in one message. The next exchange handles the remaining ranges.
 const SHORT_IDS_MAX: usize = 500_000;
 
 const FINGERPRINT_LENGTH: usize = 8;
 
 const SHORT_ID_LENGTH: usize = 6;
 
-/// Why an exchange ends early. Nothing is applied then.
+/// Why a sync of the document with another member has failed. No received batch is applied then.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SyncError {
+    /// A message from the other member violates the protocol.
     #[error("the other member's document cannot be read: its message is malformed")]
     Malformed,
+    /// The other member has sent more batches than one exchange accepts.
     #[error("the other member sends over 128 MiB of updates")]
     TooLarge,
-    /// A batch cannot be read. A newer version may have written it; skipping it would make members differ.
+    /// A batch cannot be decoded, perhaps because a newer version wrote it. Skipping it would make the members
+    /// diverge.
     #[error("cannot take over the other member's document: {0}")]
     Batch(#[from] BatchError),
 }
 
+/// The client's second message of a sync, as [`Document::request`] builds it.
 #[derive(Debug)]
 pub struct SyncRequest {
+    /// The encoded message, which lists the client's batches in the time ranges that differ.
     pub message: Vec<u8>,
-    /// Batches that the other member does not take yet, because they are too far ahead of its clock.
+    /// The number of the client's batches that the server does not accept yet, because they are too far ahead of
+    /// its clock.
     pub ahead: usize,
 }
 
+/// The server's response to a [`SyncRequest`].
 #[derive(Debug)]
 pub struct SyncResponse {
-    /// The message that lists what the server lacks.
+    /// The encoded message that lists the batches which the server lacks.
     pub wanted: Vec<u8>,
-    /// What the client lacks; send it as [`frames`].
+    /// The batches that the client lacks. Send them as [`frames`].
     pub batches: Vec<Batch>,
 }
 
-/// A range of time, both ends included, and short ids of batches in it.
+/// An inclusive range of time, with the short ids of batches in that range.
 #[derive(Debug, PartialEq)]
 struct SyncRange {
     from: Hlc,
@@ -76,25 +83,33 @@ struct SyncRange {
 }
 
 impl Document {
-    /// The client's first message. Send it every few seconds.
+    /// Builds the client's first message of a sync, which has its clock and its digest. Send it every few seconds.
     pub fn offer(&self, now: Timestamp) -> Vec<u8> {
         [now.as_millis().to_le_bytes().as_slice(), &self.digest()].concat()
     }
 
-    /// Answers an offer: an empty message when both have the same. `salt` is a random number.
+    /// Builds the server's response to an `offer`: fingerprints of its batches by time range, or an empty message
+    /// if both documents are equal. `salt` must be random.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `offer` is malformed.
     pub fn summarise(&self, offer: &[u8], now: Timestamp, salt: u64) -> Result<Vec<u8>, SyncError> {
         let mut reader = Reader::new(offer);
-        let theirs = reader.u64().map(Timestamp::from_millis);
-        let (Some(theirs), Some(digest), 0) = (theirs, reader.array::<32>(), reader.left()) else {
+        let their_clock = reader.u64().map(Timestamp::from_millis).ok_or(SyncError::Malformed)?;
+        let digest = reader.array::<32>().ok_or(SyncError::Malformed)?;
+        if reader.left() > 0 {
             return Err(SyncError::Malformed);
-        };
+        }
         if *digest == self.digest() {
             return Ok(Vec::new());
         }
-        // What one of both would refuse is not compared: it would be sent again each time.
-        let horizon = Hlc::horizon(now.min(theirs));
+
+        // Leave out the batches that are too far ahead for either side. They would be rejected and sent again each time.
+        let horizon = Hlc::horizon(now.min(their_clock));
         let mut starts = vec![Hlc::default()];
-        let (mut last, mut count) = (Hlc::default(), 0);
+        let mut last = Hlc::default();
+        let mut count = 0;
         let batches = self.batches_between(Hlc::default(), horizon);
         let length = range_length(batches.len());
         for batch in batches {
@@ -105,6 +120,7 @@ impl Document {
             count += 1;
             last = batch.time();
         }
+
         let mut message = Vec::new();
         message.extend_from_slice(&salt.to_le_bytes());
         message.extend_from_slice(&horizon.0.to_le_bytes());
@@ -116,13 +132,19 @@ impl Document {
         Ok(message)
     }
 
+    /// Compares the server's `summary` with this document, and builds the client's request for the time ranges that
+    /// differ.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `summary` is malformed.
     pub fn request(&self, summary: &[u8]) -> Result<SyncRequest, SyncError> {
         let mut reader = Reader::new(summary);
-        let (Some(salt), Some(horizon)) = (reader.u64(), reader.u64().map(Hlc)) else {
-            return Err(SyncError::Malformed);
-        };
+        let salt = reader.u64().ok_or(SyncError::Malformed)?;
+        let horizon = reader.u64().map(Hlc).ok_or(SyncError::Malformed)?;
         let count = reader.count(8 + FINGERPRINT_LENGTH).ok_or(SyncError::Malformed)?;
-        let (mut starts, mut fingerprints) = (Vec::new(), Vec::new());
+        let mut starts = Vec::new();
+        let mut fingerprints = Vec::new();
         for _ in 0..count {
             let start = reader.u64().map(Hlc).ok_or(SyncError::Malformed)?;
             if starts.last().is_some_and(|last| start <= *last) || start > horizon {
@@ -131,7 +153,9 @@ impl Document {
             starts.push(start);
             fingerprints.push(reader.array().ok_or(SyncError::Malformed)?);
         }
-        let (mut differing, mut id_count) = (Vec::new(), 0);
+
+        let mut differing = Vec::new();
+        let mut id_count = 0;
         for ((from, to), theirs) in ranges(&starts, horizon).zip(fingerprints) {
             if self.fingerprint(salt, from, to) == *theirs {
                 continue;
@@ -147,11 +171,17 @@ impl Document {
             }
             differing.push(SyncRange { from, to, ids });
         }
+
         let ahead = self.batches_between(Hlc(horizon.0.saturating_add(1)), Hlc(u64::MAX)).len();
         Ok(SyncRequest { message: write_ranges(salt, &differing), ahead })
     }
 
-    /// The server's answer to a request.
+    /// Builds the server's response to the client's `request`: the batches that the client lacks, and the ids of
+    /// those that the server lacks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `request` is malformed.
     pub fn answer(&self, request: &[u8]) -> Result<SyncResponse, SyncError> {
         let (salt, mut ranges) = read_ranges(request)?;
         let mut batches = Vec::new();
@@ -166,7 +196,11 @@ impl Document {
         Ok(SyncResponse { wanted: write_ranges(salt, &ranges), batches })
     }
 
-    /// The batches that the server wanted; send them as [`frames`].
+    /// Returns the batches that the server has asked for in the message `wanted`. Send them as [`frames`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if `wanted` is malformed.
     pub fn wanted(&self, wanted: &[u8]) -> Result<Vec<Batch>, SyncError> {
         let (salt, ranges) = read_ranges(wanted)?;
         let mut batches = Vec::new();
@@ -192,8 +226,10 @@ impl Document {
         fingerprint
     }
 
-    /// Whether an author of `batches` wrote others before them that are not known here. Then compare the
-    /// documents instead of applying them: the earlier ones may be lost, and belong to the same work.
+    /// Returns whether an author of `batches` has written earlier batches that this document has not seen.
+    ///
+    /// The caller should then run a full sync instead of applying `batches`. The earlier batches may have been lost
+    /// in transit, and may belong to the same operation.
     pub fn lacks_earlier(&self, batches: &[Batch]) -> bool {
         let mut batches: Vec<&Batch> = batches.iter().collect();
         batches.sort_by_key(|batch| batch.time());
@@ -208,13 +244,15 @@ impl Document {
     }
 }
 
-/// How many batches share a fingerprint, so that a summary is as long as the request for two ranges: the
-/// first has 16 bytes a range, the second 6 bytes a batch. A changed value differs in two: the old and the
-/// new batch.
+/// Returns how many of `count` batches share one fingerprint.
+///
+/// The result makes a summary as long as the request for two ranges. A summary takes 16 bytes per range, and a
+/// request 6 bytes per batch. One changed value makes two ranges differ: those of the old and of the new batch.
 fn range_length(count: usize) -> usize {
     (count * 4 / 3).isqrt().max(1)
 }
 
+/// Turns the ascending `starts` of time ranges into inclusive ranges, the last of which ends at `horizon`.
 fn ranges(starts: &[Hlc], horizon: Hlc) -> impl Iterator<Item = (Hlc, Hlc)> {
     let ends = starts.iter().skip(1).map(|next| Hlc(next.0 - 1)).chain([horizon]);
     starts.iter().copied().zip(ends)
@@ -244,14 +282,16 @@ fn write_ranges(salt: u64, ranges: &[SyncRange]) -> Vec<u8> {
     message
 }
 
+/// Decodes a message of [`write_ranges`] into its salt and its ranges.
 fn read_ranges(message: &[u8]) -> Result<(u64, Vec<SyncRange>), SyncError> {
     let mut reader = Reader::new(message);
     let mut read = || {
         let salt = reader.u64()?;
         let mut ranges: Vec<SyncRange> = Vec::new();
         for _ in 0..reader.count(17)? {
-            let (from, to) = (Hlc(reader.u64()?), Hlc(reader.u64()?));
-            // Sorted and apart, so that no batch is looked at twice.
+            let from = Hlc(reader.u64()?);
+            let to = Hlc(reader.u64()?);
+            // The ranges must be sorted and disjoint, so that no batch is examined twice.
             if from > to || ranges.last().is_some_and(|last| from <= last.to) {
                 return None;
             }
@@ -259,7 +299,10 @@ fn read_ranges(message: &[u8]) -> Result<(u64, Vec<SyncRange>), SyncError> {
             let ids = (0..count).map(|_| read_short_id(&mut reader)).collect::<Option<_>>()?;
             ranges.push(SyncRange { from, to, ids });
         }
-        (reader.left() == 0).then_some((salt, ranges))
+        if reader.left() > 0 {
+            return None;
+        }
+        Some((salt, ranges))
     };
     read().ok_or(SyncError::Malformed)
 }
@@ -270,8 +313,10 @@ fn read_short_id(reader: &mut Reader<'_>) -> Option<u64> {
     Some(u64::from_le_bytes(short))
 }
 
-/// Messages with batches: whether more follow (1 or 0), then each batch with its length. There is always a
-/// last one, even without batches. A push is such a sequence, too.
+/// Encodes `batches` as a sequence of messages of limited size, for a sync or a push.
+///
+/// A message starts with 1 if more messages follow, and otherwise with 0. Then comes each batch with its length.
+/// There is always at least one message, even without batches.
 pub fn frames(batches: &[Batch]) -> impl Iterator<Item = Vec<u8>> {
     let mut rest = Some(batches);
     std::iter::from_fn(move || {
@@ -288,11 +333,14 @@ pub fn frames(batches: &[Batch]) -> impl Iterator<Item = Vec<u8>> {
             put_varint(&mut frame, batch.bytes().len() as u64);
             frame.extend_from_slice(batch.bytes());
         }
-        rest = (!later.is_empty()).then_some(later);
+        if !later.is_empty() {
+            rest = Some(later);
+        }
         Some(frame)
     })
 }
 
+/// Collects the batches from the messages that [`frames`] has encoded.
 #[derive(Debug, Default)]
 pub struct BatchReceiver {
     batches: Vec<Batch>,
@@ -300,7 +348,12 @@ pub struct BatchReceiver {
 }
 
 impl BatchReceiver {
-    /// Adds a frame. True when more follow. After an error the exchange has failed as a whole.
+    /// Decodes the batches in one frame. Returns true if more frames follow.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the frame or one of its batches is malformed, or if the exchange has become too large. The whole
+    /// exchange must then be abandoned.
     pub fn add(&mut self, frame: &[u8]) -> Result<bool, SyncError> {
         self.size = self.size.saturating_add(frame.len());
         if self.size > EXCHANGE_SIZE_MAX {
@@ -308,10 +361,11 @@ impl BatchReceiver {
         }
         let mut reader = Reader::new(frame);
         let more = reader.byte().filter(|more| *more <= 1).ok_or(SyncError::Malformed)?;
-        // A frame that announces more and has nothing could be repeated for ever.
+        // An empty frame that announces more frames could be repeated forever.
         if more == 1 && reader.left() == 0 {
             return Err(SyncError::Malformed);
         }
+
         while reader.left() > 0 {
             let length = reader.count(1).ok_or(SyncError::Malformed)?;
             let bytes = reader.take(length).ok_or(SyncError::Malformed)?;
@@ -320,28 +374,30 @@ impl BatchReceiver {
         Ok(more == 1)
     }
 
+    /// Returns all received batches, in the order of their arrival.
     pub fn into_batches(self) -> Vec<Batch> {
         self.batches
     }
 }
 
-/// Times of an author's newest batch, and of the one before it.
+/// The time of an author's newest batch, and the time of that author's previous batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LatestBatchTimes {
     pub(super) time: Hlc,
     pub(super) previous: Hlc,
 }
 
-/// The newest batch of each author, by public key. It shows when an author's state went back in time: a disk
-/// image or a reverted snapshot.
+/// The times of each author's newest batch, by public key. They reveal when an author's disk was reset to an older
+/// state, for example from a disk image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct VersionVector(pub(super) BTreeMap<[u8; 32], LatestBatchTimes>);
 
 impl VersionVector {
-    /// Records a batch. True when its author wrote it without knowing a batch of its own that is known here.
+    /// Records a batch. Returns true if its author has forked its own history, by writing a batch without knowing
+    /// one of its earlier batches.
     ///
-    /// Honest authors never do, in whatever order and with whatever gaps their batches arrive: each batch
-    /// names the time of the one before.
+    /// Each batch names the time of its author's previous batch. An author with an intact disk therefore never
+    /// causes this, even if its batches arrive out of order or with gaps.
     pub(super) fn add(&mut self, batch: &Batch) -> bool {
         let new = LatestBatchTimes { time: batch.time(), previous: batch.previous() };
         let Some(known) = self.0.get_mut(batch.author()) else {
@@ -353,22 +409,24 @@ impl VersionVector {
         newer.previous < older.time && older.time < newer.time
     }
 
+    /// Records `latest` for `author`, unless a newer batch of that author is already known.
     pub(super) fn merge(&mut self, author: [u8; 32], latest: LatestBatchTimes) {
         let known = self.0.entry(author).or_insert(latest);
         *known = latest.max(*known);
     }
 
+    /// Returns the time of the newest known batch of `author`, or 0 if there is none.
     pub(super) fn newest(&self, author: &[u8; 32]) -> Hlc {
         self.0.get(author).map_or(Hlc::default(), |latest| latest.time)
     }
 }
 
-const BYTES_MAX: usize = 2 * 1024 * 1024;
+const UNADMITTED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-const COUNT_MAX: usize = 1024;
+const UNADMITTED_COUNT_MAX: usize = 1024;
 
-/// Signed batches whose author's admission has not arrived, in limited memory. Keys cost nothing, so somebody
-/// may create many.
+/// The verified batches whose author has not been admitted yet. Their number and size are limited, because anyone
+/// can create any number of keys.
 #[derive(Debug, Default)]
 pub(super) struct UnadmittedBatches {
     batches: Vec<Batch>,
@@ -376,10 +434,10 @@ pub(super) struct UnadmittedBatches {
 }
 
 impl UnadmittedBatches {
-    /// Adds a batch; false when there is no room.
+    /// Adds a batch. Returns false if the queue is full.
     pub(super) fn insert(&mut self, batch: Batch) -> bool {
         let size = batch.bytes().len();
-        if self.batches.len() >= COUNT_MAX || self.bytes + size > BYTES_MAX {
+        if self.batches.len() >= UNADMITTED_COUNT_MAX || self.bytes + size > UNADMITTED_BYTES_MAX {
             return false;
         }
         if !self.batches.contains(&batch) {
@@ -389,7 +447,7 @@ impl UnadmittedBatches {
         true
     }
 
-    /// Takes out everything, to check it again.
+    /// Removes and returns all batches, so that their authors can be checked again.
     pub(super) fn take(&mut self) -> Vec<Batch> {
         self.bytes = 0;
         std::mem::take(&mut self.batches)
@@ -401,15 +459,17 @@ impl UnadmittedBatches {
     }
 }
 
-/// Batches that have an effect here but are not on disk yet, in order. Nobody else gets them, and they are
-/// undone if the disk refuses them.
+/// The batches that have been applied locally but are not on disk yet, in order. No other member gets them, and
+/// they are undone if they cannot be saved.
 #[derive(Debug, Default)]
 pub(super) struct UnsavedBatches {
+    /// The sequence number of each unsaved batch.
     numbers: BTreeMap<BatchId, u64>,
-    /// What each of them changed.
+    /// What each unsaved batch has changed, by sequence number.
     outcomes: BTreeMap<u64, CommitResult>,
     next: u64,
-    /// Batches that a waiting one has replaced, with its number. They come back if the disk refuses it.
+    /// The batches that an unsaved batch has replaced, each with the sequence number of that unsaved batch. They
+    /// take effect again if it cannot be saved.
     replaced: Vec<(u64, Batch)>,
 }
 
@@ -421,7 +481,7 @@ impl UnsavedBatches {
         self.next += 1;
     }
 
-    /// These batches are on disk, and all before them. Returns what they changed.
+    /// Records that `batches` and all earlier batches are on disk. Returns what `batches` have changed.
     pub(super) fn confirm(&mut self, batches: &[Batch]) -> CommitResult {
         let mut committed = CommitResult::default();
         let mut last = None;
@@ -444,7 +504,7 @@ impl UnsavedBatches {
         self.numbers.contains_key(&id)
     }
 
-    /// Batches that are on disk and were replaced by waiting ones.
+    /// Returns the batches that are on disk but have been replaced by unsaved batches.
     pub(super) fn replaced(&self) -> impl Iterator<Item = &Batch> {
         let batches = self.replaced.iter().map(|(_, batch)| batch);
         batches.filter(|batch| !self.contains(batch.id()))
@@ -480,7 +540,7 @@ mod tests {
             for index in order.iter().take(kept) {
                 prop_assert!(!authors.add(&batches[*index]));
             }
-            // Put back to `fork`, and on from there.
+            // The author's disk is reset to the batch `fork`, and the author continues from there.
             let forked = draft(&key(1), Hlc(times[fork]), Hlc(other));
             for pair in [[&batches[fork + 1], &forked], [&forked, &batches[fork + 1]]] {
                 let mut authors = VersionVector::default();

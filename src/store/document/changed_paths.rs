@@ -1,8 +1,9 @@
-//! The paths that writes have touched.
+//! Tracks which paths of the document have been written, so that readers need to parse only those again.
 
 use std::collections::BTreeMap;
 
-/// Longer paths are cut to this many keys. The deepest reader asks about `apps.<app>.revisions.<revision>`.
+/// The number of keys to which longer paths are truncated. The deepest path that a reader asks about is
+/// `apps.<app>.revisions.<revision>`.
 const DEPTH_MAX: usize = 4;
 
 /// The paths at which a document may differ from an earlier state, as a prefix tree.

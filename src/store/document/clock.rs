@@ -1,4 +1,4 @@
-//! The hybrid logical clock (HLC) that dates all writes, and the repair of what a member wrote while its
+//! The hybrid logical clock (HLC) that dates all writes, and the re-dating of batches that a member wrote while its
 //! clock was ahead.
 
 use std::collections::BTreeMap;
@@ -10,63 +10,73 @@ use crate::document::batch::{Batch, UnsignedBatch, UnsignedChange};
 use crate::document::merged_tree::MergedTree;
 use crate::document::{Document, DocumentError};
 
-/// How far ahead of the clock a batch may be. Those beyond wait at their author until they are due.
-pub const LEAD_MAX: Duration = Duration::from_secs(10 * 60);
+/// How far ahead of the local clock a received batch may be dated. A later batch stays with its author until its
+/// time has come.
+pub(crate) const LEAD_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Clocks that differ by less count as equal.
-const TOLERATED: Duration = Duration::from_secs(5 * 60);
+/// The largest difference from the neighbours' clocks at which a member still uses its own clock.
+const SKEW_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// Bits of the counter, for writes within one millisecond.
+/// The number of bits of the counter that orders writes within one millisecond.
 const COUNTER_BITS: u32 = 16;
 
-/// A time of the HLC: milliseconds since 1970 in the upper 48 bits, a counter in the lower 16.
+/// A timestamp of the hybrid logical clock. The upper 48 bits are milliseconds since 1970, and the lower 16 bits
+/// are a counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Hlc(pub(super) u64);
 
 impl Hlc {
-    /// The first time of a millisecond.
+    /// Returns the first timestamp within the millisecond `time`.
     pub fn at(time: Timestamp) -> Self {
         Self(time.as_millis().min(u64::MAX >> COUNTER_BITS) << COUNTER_BITS)
     }
 
-    /// The time for a new write at `now`: later than all that was seen.
+    /// Returns the timestamp for a new write at `now`. It is later than `newest_seen`, even if the local clock is
+    /// behind.
     pub fn next(now: Timestamp, newest_seen: Self) -> Self {
         Self::at(now).max(Self(newest_seen.0.saturating_add(1)))
     }
 
-    /// The latest time that is accepted at `now`.
+    /// Returns the latest timestamp that a received batch may have at `now`.
     pub(crate) fn horizon(now: Timestamp) -> Self {
         Self::at(now.after(LEAD_MAX))
     }
 
-    /// The wall-clock part.
+    /// Returns the wall-clock part of this timestamp, without the counter.
     pub fn timestamp(self) -> Timestamp {
         Timestamp::from_millis(self.0 >> COUNTER_BITS)
     }
 }
 
-/// The clock to go by: the median of the own one and the neighbours', or the own one if it is close to that.
-/// A computer without a battery starts in 1970 and would refuse everything that others wrote. So two members
-/// go by the later clock.
+/// Returns the time that a member should use: the median of its `own` clock and its neighbours' clocks, or `own` if
+/// that is close to the median.
+///
+/// A host without a clock battery starts in 1970, and would reject all batches of other members. Therefore, of two
+/// clocks, the later one is the median.
 pub fn agreed(own: Timestamp, neighbours: Vec<Timestamp>) -> Timestamp {
     let mut clocks = neighbours;
     clocks.push(own);
     clocks.sort_unstable();
     let median = clocks.get(clocks.len() / 2).copied().unwrap_or(own);
     let difference = own.since(median).max(median.since(own));
-    if difference <= TOLERATED { own } else { median }
+    if difference <= SKEW_MAX { own } else { median }
 }
 
 impl Document {
-    /// Number of batches that are too far in the future for other members.
+    /// Returns the number of batches that are dated too far after `now` for other members to accept them.
     pub(crate) fn ahead_count(&self, now: Timestamp) -> usize {
         self.merged.batches(Hlc(Hlc::horizon(now).0.saturating_add(1)), Hlc(u64::MAX)).count()
     }
 
-    /// Replaces the batches from the future by new ones, dated back by the error of the clock. Call it when
-    /// the clock is right again: `now` must agree with the neighbours' clocks. Members with a right clock
-    /// have not taken the old ones. Write [`Document::snapshot`] to disk before anything else; returns
-    /// whether there is a need. An error changes nothing.
+    /// Replaces the batches that are dated too far in the future with new batches, dated back by the clock's error.
+    /// Returns whether any batch was replaced.
+    ///
+    /// Call this once `now` agrees with the neighbours' clocks again. Members with a correct clock have not
+    /// accepted the old batches. After `true`, write [`Document::snapshot`] to disk before anything else.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` is not admitted, or if a re-dated batch is invalid. The document is unchanged after an error.
     pub fn redate(&mut self, key: &SecretKey, now: Timestamp) -> Result<bool, DocumentError> {
         let author = key.node_id();
         if self.is_staged() || self.ahead_count(now) == 0 {
@@ -75,9 +85,11 @@ impl Document {
         if !self.is_admitted(author) {
             return Err(DocumentError::NotAdmitted { author });
         }
+
         let horizon = Hlc::horizon(now);
         let newest = self.batches().last().map_or(horizon, Batch::time);
-        let error = newest.0.saturating_sub(Hlc::at(now).0);
+        let clock_error = newest.0.saturating_sub(Hlc::at(now).0);
+
         let mut kept = MergedTree::default();
         let mut previous = Hlc::default();
         for batch in self.merged.batches(Hlc::default(), horizon) {
@@ -87,16 +99,18 @@ impl Document {
             }
         }
         for batch in self.batches().filter(|batch| batch.author() == author.as_bytes()) {
-            // The last one before the clock went wrong may be replaced already.
-            previous = previous
-                .max(Some(batch.previous()).filter(|time| *time <= horizon).unwrap_or_default());
+            // The last batch from before the clock went wrong may already have been replaced.
+            if batch.previous() <= horizon {
+                previous = previous.max(batch.previous());
+            }
         }
-        // A record's birth is the time of the batch that created it.
+
+        // A record's birth is the time of the batch that created it, so births must be re-dated too.
         let mut births = BTreeMap::new();
         let mut last = previous;
         for batch in self.merged.batches(Hlc(horizon.0.saturating_add(1)), Hlc(u64::MAX)) {
-            let back = Hlc(batch.time().0.saturating_sub(error));
-            let time = back.max(Hlc(last.0.saturating_add(1)));
+            let corrected = Hlc(batch.time().0.saturating_sub(clock_error));
+            let time = corrected.max(Hlc(last.0.saturating_add(1)));
             births.insert(batch.time(), time);
             let mut draft = UnsignedBatch {
                 time,
@@ -115,6 +129,7 @@ impl Document {
             kept.apply(&Batch::sign(&draft, self.cluster, key)?);
             last = time;
         }
+
         kept.take_dropped();
         self.merged = kept;
         self.newest = last.max(Hlc::at(now));

@@ -1,5 +1,5 @@
-//! The document against its specification: any order, duplication, loss and partition gives what [`fold`]
-//! says.
+//! Tests the document against its specification: after any reordering, duplication, loss and partition, it equals
+//! what [`fold`] computes.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,11 @@ use serde_json::{Map, Value, json};
 use super::*;
 use crate::document::testing::{admission, empty, set, transfer, unset};
 
-/// Every batch whose effect a member has, also those that were replaced since.
+/// Every batch that a member has applied, including those that have since been replaced.
 type KnownBatches = BTreeMap<BatchId, Batch>;
 
-/// The specification: a change counts unless a newer one exists at its path or above.
+/// Computes the document by its specification: a change is in effect unless a newer change exists at its path or
+/// above.
 fn fold(known: &KnownBatches) -> Value {
     let mut newest: BTreeMap<Vec<String>, (LwwTimestamp, Option<Value>)> = BTreeMap::new();
     for batch in known.values() {
@@ -33,9 +34,12 @@ fn fold(known: &KnownBatches) -> Value {
             .all(|depth| newest.get(&path[..depth]).is_none_or(|above| above.0 <= *stamp))
     };
     let mut tree = json!({});
-    // Sorted by path: what is above comes first.
+    // The map is sorted by path, so ancestors come first.
     for (path, (stamp, value)) in &newest {
-        let Some(value) = value.as_ref().filter(|_| counts(path, stamp)) else { continue };
+        if !counts(path, stamp) {
+            continue;
+        }
+        let Some(value) = value else { continue };
         let (last, parents) = path.split_last().unwrap();
         let mut here = &mut tree;
         for key in parents {
@@ -49,23 +53,30 @@ fn fold(known: &KnownBatches) -> Value {
     tree
 }
 
+/// The content of a member's disk at one moment.
+#[derive(Clone)]
+struct DiskImage {
+    snapshot: Snapshot,
+    known: KnownBatches,
+}
+
 struct Member {
     key: SecretKey,
     document: Document,
-    /// What is on disk, or was.
+    /// The batches that are or were on disk.
     known: KnownBatches,
-    /// What waits for the disk.
+    /// The batches that have been applied but not saved.
     staged: Vec<Batch>,
-    disk: (Snapshot, KnownBatches),
-    /// Disks of the past.
-    images: Vec<(Snapshot, KnownBatches)>,
+    disk: DiskImage,
+    /// The earlier contents of the disk.
+    images: Vec<DiskImage>,
 }
 
 impl Member {
     fn new(number: u64) -> Self {
         let key = key(number);
         let document = empty(&key);
-        let disk = (document.snapshot(), KnownBatches::new());
+        let disk = DiskImage { snapshot: document.snapshot(), known: KnownBatches::new() };
         Self {
             key,
             document,
@@ -83,7 +94,7 @@ impl Member {
         self.flush(usize::MAX);
     }
 
-    /// The disk takes the first `count` waiting batches and refuses the others.
+    /// Saves the first `count` staged batches, and simulates a disk failure for the others.
     fn flush(&mut self, count: usize) {
         let count = count.min(self.staged.len());
         self.document.commit(&self.staged[..count]);
@@ -107,13 +118,13 @@ impl Member {
     }
 
     fn save(&mut self) {
-        self.images.push(std::mem::replace(
-            &mut self.disk,
-            (self.document.snapshot(), self.known.clone()),
-        ));
+        let image = DiskImage { snapshot: self.document.snapshot(), known: self.known.clone() };
+        self.images.push(std::mem::replace(&mut self.disk, image));
     }
 
-    fn load(&mut self, (mut snapshot, known): (Snapshot, KnownBatches), seed: usize) {
+    /// Restarts the member from `image`, whose batches are reordered according to `seed`.
+    fn load(&mut self, image: DiskImage, seed: usize) {
+        let DiskImage { mut snapshot, known } = image;
         let count = snapshot.batches.len().max(1);
         snapshot.batches.rotate_left(seed % count);
         if seed.is_multiple_of(2) {
@@ -130,13 +141,13 @@ impl Member {
 #[derive(Debug, Clone)]
 enum ScenarioStep {
     Write(usize, Vec<FieldChange>),
-    /// How many waiting batches of a member the disk takes.
+    /// A member saves this many of its staged batches, and fails to save the rest.
     Flush(usize, usize),
     /// Some batches of one member reach another, in any order.
     Push(usize, usize, usize),
     Exchange(usize, usize),
     Crash(usize, usize),
-    /// The disk of a member is put back to an older image.
+    /// A member's disk is reset to an older image.
     Revert(usize, usize),
     Wait(u64),
 }
@@ -174,27 +185,30 @@ fn change() -> impl Strategy<Value = FieldChange> {
 }
 
 fn step() -> impl Strategy<Value = ScenarioStep> {
-    let who = 0..4usize;
+    let member_index = 0..4usize;
     prop_oneof![
-        6 => (who.clone(), prop::collection::vec(change(), 1..4))
-            .prop_map(|(who, changes)| ScenarioStep::Write(who, changes)),
-        3 => (who.clone(), 0..9usize).prop_map(|(who, count)| ScenarioStep::Flush(who, count)),
-        3 => (who.clone(), who.clone(), any::<usize>()).prop_map(|(a, b, n)| ScenarioStep::Push(a, b, n)),
-        2 => (who.clone(), who.clone()).prop_map(|(a, b)| ScenarioStep::Exchange(a, b)),
-        1 => (who.clone(), any::<usize>()).prop_map(|(who, seed)| ScenarioStep::Crash(who, seed)),
-        1 => (who, any::<usize>()).prop_map(|(who, seed)| ScenarioStep::Revert(who, seed)),
+        6 => (member_index.clone(), prop::collection::vec(change(), 1..4))
+            .prop_map(|(member_index, changes)| ScenarioStep::Write(member_index, changes)),
+        3 => (member_index.clone(), 0..9usize).prop_map(|(member_index, count)| ScenarioStep::Flush(member_index, count)),
+        3 => (member_index.clone(), member_index.clone(), any::<usize>()).prop_map(|(a, b, n)| ScenarioStep::Push(a, b, n)),
+        2 => (member_index.clone(), member_index.clone()).prop_map(|(a, b)| ScenarioStep::Exchange(a, b)),
+        1 => (member_index.clone(), any::<usize>()).prop_map(|(member_index, seed)| ScenarioStep::Crash(member_index, seed)),
+        1 => (member_index, any::<usize>()).prop_map(|(member_index, seed)| ScenarioStep::Revert(member_index, seed)),
         2 => (0..200_000u64).prop_map(ScenarioStep::Wait),
     ]
 }
 
 fn meet(members: &mut [Member], a: usize, b: usize, now: Timestamp) {
     let (low, high) = members.split_at_mut(a.max(b));
-    let (one, other) = (&mut low[a.min(b)], &mut high[0]);
-    // Others only get what is on disk.
-    let exchanged = transfer(&one.document, &other.document, now);
-    let known = (one.known.clone(), other.known.clone());
+    let client = &mut low[a.min(b)];
+    let server = &mut high[0];
+
+    // Other members only get what is on disk.
+    let exchanged = transfer(&client.document, &server.document, now);
+    let client_known = client.known.clone();
+    let server_known = server.known.clone();
     for (to, batches, known) in
-        [(one, exchanged.to_client, known.1), (other, exchanged.to_server, known.0)]
+        [(client, exchanged.to_client, server_known), (server, exchanged.to_server, client_known)]
     {
         to.flush(usize::MAX);
         to.know(known.into_values());
@@ -203,11 +217,12 @@ fn meet(members: &mut [Member], a: usize, b: usize, now: Timestamp) {
 }
 
 fn write(member: &mut Member, changes: &[FieldChange], now: Timestamp) {
-    let before = (member.document.value(), member.document.digest());
+    let value_before = member.document.value();
+    let digest_before = member.document.digest();
     let written = member.document.write(&member.key, now, "", changes);
-    assert_eq!(member.document.digest(), before.1, "others see it before it is on disk");
+    assert_eq!(member.document.digest(), digest_before, "others see it before it is on disk");
     let Ok(Some(batch)) = written else {
-        assert_eq!(member.document.value(), before.0);
+        assert_eq!(member.document.value(), value_before);
         return;
     };
     member.staged.push(batch);
@@ -227,17 +242,17 @@ fn run(steps: Vec<ScenarioStep>) {
     for other in 1..4 {
         meet(&mut members, 0, other, now);
     }
-    // No disk goes back to before its member was admitted.
+    // No disk is reset to a state from before its member was admitted.
     for member in &mut members {
         member.images.clear();
     }
     for step in steps {
         match step {
-            ScenarioStep::Flush(who, count) => members[who].flush(count),
-            ScenarioStep::Write(who, changes) => {
+            ScenarioStep::Flush(member_index, count) => members[member_index].flush(count),
+            ScenarioStep::Write(member_index, changes) => {
                 // Clocks differ by up to two minutes.
-                let skewed = Timestamp::from_millis(now.as_millis() + who as u64 * 40_000);
-                write(&mut members[who], &changes, skewed);
+                let skewed = Timestamp::from_millis(now.as_millis() + member_index as u64 * 40_000);
+                write(&mut members[member_index], &changes, skewed);
             }
             ScenarioStep::Push(from, to, seed) => {
                 let mut batches: Vec<Batch> = members[from].document.batches().cloned().collect();
@@ -250,14 +265,15 @@ fn run(steps: Vec<ScenarioStep>) {
             }
             ScenarioStep::Exchange(a, b) if a != b => meet(&mut members, a, b, now),
             ScenarioStep::Exchange(..) => {}
-            ScenarioStep::Crash(who, seed) => {
-                let disk = members[who].disk.clone();
-                members[who].load(disk, seed);
+            ScenarioStep::Crash(member_index, seed) => {
+                let disk = members[member_index].disk.clone();
+                members[member_index].load(disk, seed);
             }
-            ScenarioStep::Revert(who, seed) => {
-                let count = members[who].images.len();
-                if let Some(image) = members[who].images.get(seed % count.max(1)).cloned() {
-                    members[who].load(image, seed);
+            ScenarioStep::Revert(member_index, seed) => {
+                let count = members[member_index].images.len();
+                if let Some(image) = members[member_index].images.get(seed % count.max(1)).cloned()
+                {
+                    members[member_index].load(image, seed);
                 }
             }
             ScenarioStep::Wait(millis) => now = Timestamp::from_millis(now.as_millis() + millis),
@@ -275,13 +291,14 @@ fn run(steps: Vec<ScenarioStep>) {
     }
 }
 
-/// Number of random histories: 1,000, or what `RAPTOR_DOCUMENT_HISTORIES` says (`just simulate`).
+/// Returns the number of random histories to test: 1,000, or the value of `RAPTOR_DOCUMENT_HISTORIES` (see `just
+/// simulate`).
 fn histories() -> u32 {
     let asked = std::env::var("RAPTOR_DOCUMENT_HISTORIES").ok();
     asked.and_then(|count| count.parse().ok()).unwrap_or(1_000)
 }
 
-/// Each core tries a share of them.
+/// The histories are divided among all cores.
 #[test]
 fn every_history_gives_what_the_specification_says() {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);

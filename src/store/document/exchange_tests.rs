@@ -1,3 +1,5 @@
+//! Tests the size and the robustness of the messages with which two members sync their documents.
+
 use serde_json::json;
 
 use super::*;
@@ -5,7 +7,7 @@ use crate::document::testing::{at, empty, exchange, meet, pair, set, write, writ
 
 #[test]
 fn one_difference_in_many_batches_is_found_with_few_bytes() {
-    let (ka, mut a, kb, mut b) = pair();
+    let (key_a, mut a, key_b, mut b) = pair();
     let mut previous = Hlc::at(at(2));
     let batches: Vec<Batch> = (0..20_000u64)
         .map(|index| {
@@ -15,7 +17,7 @@ fn one_difference_in_many_batches_is_found_with_few_bytes() {
             let changes = vec![(vec!["config".to_owned(), format!("k{index}")], change)];
             let draft = UnsignedBatch { time, previous, changes, ..UnsignedBatch::default() };
             previous = time;
-            Batch::sign(&draft, a.cluster, &ka).unwrap()
+            Batch::sign(&draft, a.cluster, &key_a).unwrap()
         })
         .collect();
     for document in [&mut a, &mut b] {
@@ -23,7 +25,7 @@ fn one_difference_in_many_batches_is_found_with_few_bytes() {
         document.commit(&received.batches);
     }
     assert_eq!(exchange(&mut a, &mut b, at(9)), 40);
-    write_at(&mut b, &kb, 9, &[set("config.k77", 2)]);
+    write_at(&mut b, &key_b, 9, &[set("config.k77", 2)]);
     let sent = exchange(&mut a, &mut b, at(9));
     assert!(sent < 5_000, "{sent}");
     assert_eq!(a.digest(), b.digest());
@@ -31,10 +33,10 @@ fn one_difference_in_many_batches_is_found_with_few_bytes() {
 
 #[test]
 fn long_documents_travel_in_several_messages() {
-    let (ka, mut a, _, mut b) = pair();
+    let (key_a, mut a, _, mut b) = pair();
     for index in 0..9 {
         let text = "x".repeat(1_000_000);
-        write(&mut a, &ka, &[set(&format!("config.k{index}"), text)]);
+        write(&mut a, &key_a, &[set(&format!("config.k{index}"), text)]);
     }
     let batches: Vec<Batch> = a.batches().cloned().collect();
     let sizes: Vec<usize> = frames(&batches).map(|frame| frame.len()).collect();
@@ -44,9 +46,9 @@ fn long_documents_travel_in_several_messages() {
 
 #[test]
 fn no_message_of_a_member_panics() {
-    let (ka, mut a, ..) = pair();
-    write(&mut a, &ka, &[set("config.a", json!({"b": [1, "x", 2.5]}))]);
-    let offer = empty(&ka).offer(at(9));
+    let (key_a, mut a, ..) = pair();
+    write(&mut a, &key_a, &[set("config.a", json!({"b": [1, "x", 2.5]}))]);
+    let offer = empty(&key_a).offer(at(9));
     let summary = a.summarise(&offer, at(9), 1).unwrap();
     let request = a.request(&summary).unwrap().message;
     let frame = frames(&a.batches().cloned().collect::<Vec<_>>()).next().unwrap();
@@ -54,9 +56,9 @@ fn no_message_of_a_member_panics() {
         |(which, tail, flips)| {
             let valid = [&offer, &summary, &request, &frame][usize::from(*which % 4)];
             let mut bytes = valid.clone();
-            for (place, mask) in flips {
-                let place = usize::from(*place) % bytes.len();
-                bytes[place] ^= mask;
+            for (position, mask) in flips {
+                let position = usize::from(*position) % bytes.len();
+                bytes[position] ^= mask;
             }
             bytes.extend_from_slice(tail);
             for bytes in [&bytes, tail] {

@@ -1,5 +1,5 @@
-//! Which member has which IPv4 address, and which one the next gets (decision 28). It follows from the
-//! document alone, so all members agree. Pure.
+//! Assigns IPv4 addresses in the mesh to members (decision 28). The assignment depends only on the document, so all
+//! members agree on it.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -9,21 +9,24 @@ use serde_json::json;
 
 use crate::document::{CONFIG, Document, MEMBERS, MemberRecord};
 
+/// The assignment of the mesh's IPv4 addresses to members, with the changes that repair conflicts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ipv4Addresses {
+    /// The range from which members get their addresses.
     pub range: Ipv4Range,
-    /// The members that have a valid address.
+    /// The address of each member that has a valid address.
     pub members: BTreeMap<NodeId, Ipv4Addr>,
-    /// Every address that was ever given out, with the oldest admission that has or had it.
+    /// Every address that was ever assigned, with the earliest-admitted member that has or had it.
     pub owners: BTreeMap<Ipv4Addr, NodeId>,
-    /// Gives an address to the members without a valid one, as far as the range lasts.
+    /// The document changes that assign an address to each member without a valid one, while free addresses last.
     pub corrections: Vec<FieldChange>,
-    /// The members for which it does not.
+    /// The members that get no address, because the range is exhausted.
     pub left_out: Vec<NodeId>,
 }
 
 impl Document {
-    /// An invalid setting is ignored, as everywhere in the configuration.
+    /// Returns the configured range of the mesh's IPv4 addresses, or the default if the setting is missing or
+    /// invalid.
     pub fn ipv4_range(&self) -> Ipv4Range {
         let setting = self.get(&FieldPath::root().join(CONFIG).join("mesh").join("ipv4_range"));
         setting.and_then(|text| text.as_str()?.parse().ok()).unwrap_or_default()
@@ -31,17 +34,20 @@ impl Document {
 }
 
 impl Ipv4Addresses {
-    /// `admissions` must include the evicted members.
+    /// Computes the assignment from the members' records. `admissions` must include the evicted members, whose
+    /// addresses are never reused.
     pub fn new(range: Ipv4Range, admissions: &BTreeMap<NodeId, MemberRecord>) -> Self {
         let mut by_age: Vec<_> = admissions.iter().collect();
         by_age.sort_by_key(|(node, record)| (record.added_at, **node));
+
         let mut all = Self { range, ..Self::default() };
         for (node, record) in &by_age {
             for address in record.ipv4.iter().chain(&record.former_ipv4) {
                 all.owners.entry(*address).or_insert(**node);
             }
         }
-        let mut next = all.clone();
+
+        let mut with_corrections = all.clone();
         for (node, record) in by_age.into_iter().filter(|(_, record)| !record.evicted) {
             let is_valid = |address: &Ipv4Addr| {
                 range.contains(*address) && all.owners.get(address) == Some(node)
@@ -50,27 +56,35 @@ impl Ipv4Addresses {
                 all.members.insert(*node, address);
                 continue;
             }
-            // After one search in vain the others would be, too.
-            let free = || all.left_out.is_empty().then(|| next.free_address(*node)).flatten();
-            let Some(address) = record.former_ipv4.iter().copied().find(is_valid).or_else(free)
-            else {
+
+            let mut address = record.former_ipv4.iter().copied().find(is_valid);
+            // Once one search has found no free address, further searches would fail too.
+            if address.is_none() && all.left_out.is_empty() {
+                address = with_corrections.free_address(*node);
+            }
+            let Some(address) = address else {
                 all.left_out.push(*node);
                 continue;
             };
-            next.owners.insert(address, *node);
+
+            with_corrections.owners.insert(address, *node);
             let mut former = record.former_ipv4.clone();
             former.extend(record.ipv4);
             former.remove(&address);
             let path = FieldPath::root().join(MEMBERS).join(node.to_string());
             let set = |key: &str, value| FieldChange::Set { path: path.join(key), value };
             all.corrections.push(set("ipv4", json!(address)));
-            all.corrections.extend(record.ipv4.map(|_| set("former_ipv4", json!(former))));
+            if record.ipv4.is_some() {
+                all.corrections.push(set("former_ipv4", json!(former)));
+            }
         }
         all
     }
 
-    /// An address that nobody has had. The search begins at a place that follows from the key, so that
-    /// members who admit at the same time rarely choose the same one.
+    /// Returns an address for `node` that no member has ever had, or `None` if the range is exhausted.
+    ///
+    /// The search starts at a position that is derived from the member's key, so that concurrent admissions rarely
+    /// choose the same address.
     pub fn free_address(&self, node: NodeId) -> Option<Ipv4Addr> {
         let [.., a, b, c, d] = node.address().octets();
         let mut hosts = self.range.hosts(u32::from_be_bytes([a, b, c, d]));
@@ -86,20 +100,22 @@ mod tests {
 
     use super::*;
 
-    /// Records in the order of their admission.
+    /// Completes `records` as member records that were admitted in this order. Returns the members' ids and their
+    /// records.
     fn admitted(records: Vec<Value>) -> (Vec<NodeId>, BTreeMap<NodeId, MemberRecord>) {
-        let mut all = (Vec::new(), BTreeMap::new());
+        let mut nodes = Vec::new();
+        let mut members = BTreeMap::new();
         for (number, mut record) in (0u8..).zip(records) {
             record["name"] = json!("m");
             record["added_at"] = json!(Timestamp::from_millis(number.into()));
             let node = key(number.into()).node_id();
-            all.0.push(node);
-            all.1.insert(node, serde_json::from_value(record).unwrap());
+            nodes.push(node);
+            members.insert(node, serde_json::from_value(record).unwrap());
         }
-        all
+        (nodes, members)
     }
 
-    /// Applies the corrections, after which there must be no more.
+    /// Applies the corrections to `records`, and asserts that no further corrections are needed.
     fn settle(range: &str, records: &mut BTreeMap<NodeId, MemberRecord>) -> Ipv4Addresses {
         let range = range.parse().unwrap();
         for change in Ipv4Addresses::new(range, records).corrections {
@@ -120,7 +136,7 @@ mod tests {
         let before = Ipv4Addresses::new("10.9.0.0/30".parse().unwrap(), &records);
         assert_eq!(before.members, [(nodes[0], [10, 9, 0, 1].into())].into());
         let after = settle("10.9.0.0/30", &mut records).members;
-        assert_eq!([after[&nodes[0]], after[&nodes[1]]].map(|it| it.octets()[3]), [1, 2]);
+        assert_eq!([after[&nodes[0]], after[&nodes[1]]].map(|address| address.octets()[3]), [1, 2]);
     }
 
     #[test]

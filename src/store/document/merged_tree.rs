@@ -1,8 +1,8 @@
-//! The merged batches: which of their changes count, by path.
+//! The tree of all changes that are currently in effect, merged from the document's batches.
 //!
-//! A change counts unless one with a greater stamp stands at its path or above. This depends only on the set
-//! of batches, not on their order. A batch of which nothing counts is dropped: whatever it could hide is also
-//! hidden by what hides it.
+//! A change is in effect unless a change with a greater [`LwwTimestamp`] exists at its path or above. This depends
+//! only on the set of batches, and not on their order. A batch that has no change in effect is dropped, because
+//! whatever it could override is also overridden by the changes that replaced it.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -12,10 +12,13 @@ use crate::document::batch::{Batch, BatchId, ChangeBody};
 use crate::document::changed_paths::ChangedPaths;
 use crate::document::clock::Hlc;
 
-/// Decides between two changes: the greater one counts. Birth is first, so removing a record beats a
-/// change to it by somebody who did not know. The author and the id only decide between equal times.
+/// The "last writer wins" priority of a change. Of two conflicting changes, the greater one is in effect.
+///
+/// The birth is compared first, so that the removal of a record wins over a concurrent change inside that record.
+/// The author and the id only break ties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LwwTimestamp {
+    /// The time at which the changed record was created, or the batch's time for a change outside a record.
     pub(super) birth: Hlc,
     pub(super) time: Hlc,
     pub(super) author: [u8; 32],
@@ -30,14 +33,14 @@ impl LwwTimestamp {
     }
 }
 
-/// Where a change is: its batch's slot, and the place in that batch.
+/// The location of a change: the slot of its batch, and its byte offset in that batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChangeLocation {
     slot: u32,
     offset: NonZeroU32,
 }
 
-/// A place in the tree. One without a change has nodes below it.
+/// One path in the merged tree. A node that has no change of its own always has children.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TreeNode {
     id: u32,
@@ -49,69 +52,79 @@ const ROOT: TreeNode = TreeNode { id: 0, change: None };
 #[derive(Debug)]
 struct StoredBatch {
     batch: Batch,
-    /// How many of its changes count. One more for a batch with certificates: admissions are never forgotten.
+    /// The number of the batch's changes that are in effect, plus one if it has certificates. Admissions are never
+    /// dropped.
     live: u32,
 }
 
-/// All batches that count, and the tree of their changes.
+/// The batches that still have an effect, and a tree of their changes by path.
 #[derive(Debug, Default)]
 pub(super) struct MergedTree {
-    /// By the id of the node above, and the number of the key. One flat map takes less memory than a map in
-    /// each node: most nodes are leaves.
+    /// The nodes by their parent's id and their interned key. One flat map takes less memory than a map in each
+    /// node, because most nodes are leaves.
     nodes: BTreeMap<(u32, u32), TreeNode>,
     names: StringInterner,
     node_count: u32,
     free_nodes: Vec<u32>,
     slots: Vec<Option<StoredBatch>>,
     free_slots: Vec<u32>,
+    /// The slot of each batch, ordered by the batch's time and id.
     order: BTreeMap<(Hlc, BatchId), u32>,
     size: usize,
-    /// Batches that were dropped since [`MergedTree::take_dropped`].
+    /// The batches that were dropped since the last call of [`MergedTree::take_dropped`].
     dropped: Vec<Batch>,
 }
 
 impl MergedTree {
-    /// Adds a batch. False when it is there already, or nothing of it counts.
+    /// Merges a batch into the tree. Returns false if the tree already has the batch, or if the batch has no
+    /// effect.
     pub(super) fn apply(&mut self, batch: &Batch) -> bool {
         let key = (batch.time(), batch.id());
         if self.order.contains_key(&key) {
             return false;
         }
+
         let live = u32::from(batch.certificates().next().is_some());
-        let held = Some(StoredBatch { batch: batch.clone(), live });
+        let stored = Some(StoredBatch { batch: batch.clone(), live });
         let next = u32::try_from(self.slots.len()).unwrap_or(u32::MAX);
         let slot = self.free_slots.pop().unwrap_or(next);
         match self.slots.get_mut(slot as usize) {
-            Some(place) => *place = held,
-            None => self.slots.push(held),
+            Some(free) => *free = stored,
+            None => self.slots.push(stored),
         }
         self.order.insert(key, slot);
         self.size += batch.bytes().len();
+
         batch.visit(|path, offset, change| {
             if let Some(offset) = NonZeroU32::new(offset) {
                 self.put(path, ChangeLocation { slot, offset }, &LwwTimestamp::of(batch, &change));
             }
         });
-        let counts = self.held(slot).is_some_and(|held| held.live > 0);
-        if !counts {
+
+        let has_effect = self.stored(slot).is_some_and(|stored| stored.live > 0);
+        if !has_effect {
             self.drop_batch(slot);
         }
-        counts
+        has_effect
     }
 
-    fn put(&mut self, path: &[&str], place: ChangeLocation, stamp: &LwwTimestamp) {
+    /// Stores a change at `path` unless a newer change overrides it, and removes the older changes that it
+    /// overrides.
+    fn put(&mut self, path: &[&str], location: ChangeLocation, stamp: &LwwTimestamp) {
         if !self.would_count(path, stamp) {
             return;
         }
-        let (mut key, mut node) = ((0, 0), ROOT);
+
+        let mut key = (0, 0);
+        let mut node = ROOT;
         for name in path {
-            (key, node) = self.ensure(node.id, name);
+            (key, node) = self.get_or_insert_child(node.id, name);
         }
         if let Some(found) = self.nodes.get_mut(&key) {
-            found.change = Some(place);
+            found.change = Some(location);
         }
-        if let Some(held) = self.slots.get_mut(place.slot as usize).and_then(Option::as_mut) {
-            held.live += 1;
+        if let Some(stored) = self.slots.get_mut(location.slot as usize).and_then(Option::as_mut) {
+            stored.live += 1;
         }
         if let Some(old) = node.change {
             self.release(old.slot);
@@ -119,12 +132,16 @@ impl MergedTree {
         self.remove_older_below(node.id, stamp);
     }
 
-    /// Whether nothing newer stands at `path` or above.
+    /// Returns whether a change at `path` with priority `stamp` would take effect, because no newer change exists
+    /// at that path or above.
     pub(super) fn would_count(&self, path: &[&str], stamp: &LwwTimestamp) -> bool {
         let mut node = ROOT;
         for name in path {
             let Some(next) = self.child(node, name) else { return true };
-            if next.change.is_some_and(|place| self.stamp(place).is_some_and(|old| old > *stamp)) {
+            if next
+                .change
+                .is_some_and(|location| self.stamp(location).is_some_and(|old| old > *stamp))
+            {
                 return false;
             }
             node = next;
@@ -132,13 +149,14 @@ impl MergedTree {
         true
     }
 
-    fn ensure(&mut self, parent: u32, name: &str) -> ((u32, u32), TreeNode) {
+    /// Returns the child `name` of the node `parent`, with its key in `nodes`. A missing child is created.
+    fn get_or_insert_child(&mut self, parent: u32, name: &str) -> ((u32, u32), TreeNode) {
         if let Some(number) = self.names.find(name)
             && let Some(node) = self.nodes.get(&(parent, number))
         {
             return ((parent, number), *node);
         }
-        let key = (parent, self.names.take(name));
+        let key = (parent, self.names.intern(name));
         let id = self.free_nodes.pop().unwrap_or_else(|| {
             self.node_count += 1;
             self.node_count
@@ -148,13 +166,14 @@ impl MergedTree {
         (key, node)
     }
 
+    /// Removes all changes below `parent` that are older than `stamp`, and the nodes that become empty.
     fn remove_older_below(&mut self, parent: u32, stamp: &LwwTimestamp) {
         let range = self.nodes.range((parent, 0)..=(parent, u32::MAX));
         let below: Vec<((u32, u32), TreeNode)> = range.map(|(key, node)| (*key, *node)).collect();
         for (key, node) in below {
             self.remove_older_below(node.id, stamp);
             let is_older =
-                |place: &ChangeLocation| self.stamp(*place).is_none_or(|old| old < *stamp);
+                |location: &ChangeLocation| self.stamp(*location).is_none_or(|old| old < *stamp);
             let old = node.change.filter(is_older);
             if let Some(old) = old {
                 self.release(old.slot);
@@ -172,48 +191,53 @@ impl MergedTree {
         }
     }
 
+    /// Records that one change of the batch in `slot` has been overridden. Drops the batch if that was its last
+    /// change in effect.
     fn release(&mut self, slot: u32) {
-        let Some(held) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else { return };
-        held.live -= 1;
-        if held.live == 0 {
+        let Some(stored) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else {
+            return;
+        };
+        stored.live -= 1;
+        if stored.live == 0 {
             self.drop_batch(slot);
         }
     }
 
     fn drop_batch(&mut self, slot: u32) {
-        let Some(held) = self.slots.get_mut(slot as usize).and_then(Option::take) else { return };
-        self.order.remove(&(held.batch.time(), held.batch.id()));
-        self.size -= held.batch.bytes().len();
+        let Some(stored) = self.slots.get_mut(slot as usize).and_then(Option::take) else { return };
+        self.order.remove(&(stored.batch.time(), stored.batch.id()));
+        self.size -= stored.batch.bytes().len();
         self.free_slots.push(slot);
-        self.dropped.push(held.batch);
+        self.dropped.push(stored.batch);
     }
 
-    /// Takes the batches of which nothing counts.
+    /// Returns the batches that have lost all their effect since the last call.
     pub(super) fn take_dropped(&mut self) -> Vec<Batch> {
         std::mem::take(&mut self.dropped)
     }
 
-    fn held(&self, slot: u32) -> Option<&StoredBatch> {
+    fn stored(&self, slot: u32) -> Option<&StoredBatch> {
         self.slots.get(slot as usize)?.as_ref()
     }
-
-    // ---- reading ----
 
     pub(super) fn contains(&self, batch: &Batch) -> bool {
         self.order.contains_key(&(batch.time(), batch.id()))
     }
 
+    /// Returns the batches whose time is in `from..=to`, oldest first.
     pub(super) fn batches(&self, from: Hlc, to: Hlc) -> impl Iterator<Item = &Batch> {
-        let ids = (BatchId([0; 16]), BatchId([0xff; 16]));
-        let range = (from <= to).then(|| self.order.range((from, ids.0)..=(to, ids.1)));
-        range.into_iter().flatten().filter_map(|(_, slot)| Some(&self.held(*slot)?.batch))
+        let first = (from, BatchId([0; 16]));
+        let last = (to, BatchId([0xff; 16]));
+        // `BTreeMap::range` panics if the range is reversed.
+        let range = if from <= to { Some(self.order.range(first..=last)) } else { None };
+        range.into_iter().flatten().filter_map(|(_, slot)| Some(&self.stored(*slot)?.batch))
     }
 
     pub(super) fn len(&self) -> usize {
         self.order.len()
     }
 
-    /// Bytes of all batches.
+    /// Returns the total size of all batches, in bytes.
     pub(super) fn size(&self) -> usize {
         self.size
     }
@@ -226,6 +250,7 @@ impl MergedTree {
         self.nodes.range((node.id, 0)..=(node.id, u32::MAX)).next().is_some()
     }
 
+    /// Returns the children of `node` with their keys, sorted by key.
     pub(super) fn children(&self, node: TreeNode) -> Vec<(&str, TreeNode)> {
         let range = self.nodes.range((node.id, 0)..=(node.id, u32::MAX));
         let mut children: Vec<_> =
@@ -234,28 +259,28 @@ impl MergedTree {
         children
     }
 
-    /// The nodes on the way to `path`, as far as there are any. The root comes first.
-    pub(super) fn way<K: AsRef<str>>(&self, path: &[K]) -> Vec<TreeNode> {
-        let mut way = vec![ROOT];
+    /// Returns the root, followed by the node for each key of `path` for as long as those nodes exist.
+    pub(super) fn nodes_along<K: AsRef<str>>(&self, path: &[K]) -> Vec<TreeNode> {
+        let mut nodes = vec![ROOT];
         for key in path {
-            let next = way.last().and_then(|node| self.child(*node, key.as_ref()));
+            let next = nodes.last().and_then(|node| self.child(*node, key.as_ref()));
             let Some(next) = next else { break };
-            way.push(next);
+            nodes.push(next);
         }
-        way
+        nodes
     }
 
     pub(super) fn find<K: AsRef<str>>(&self, path: &[K]) -> Option<TreeNode> {
-        self.way(path).get(path.len()).copied()
+        self.nodes_along(path).get(path.len()).copied()
     }
 
-    pub(super) fn change(&self, place: ChangeLocation) -> Option<(&Batch, ChangeBody<'_>)> {
-        let batch = &self.held(place.slot)?.batch;
-        Some((batch, batch.change(place.offset.get())?))
+    pub(super) fn change(&self, location: ChangeLocation) -> Option<(&Batch, ChangeBody<'_>)> {
+        let batch = &self.stored(location.slot)?.batch;
+        Some((batch, batch.change(location.offset.get())?))
     }
 
-    pub(super) fn stamp(&self, place: ChangeLocation) -> Option<LwwTimestamp> {
-        self.change(place).map(|(batch, change)| LwwTimestamp::of(batch, &change))
+    pub(super) fn stamp(&self, location: ChangeLocation) -> Option<LwwTimestamp> {
+        self.change(location).map(|(batch, change)| LwwTimestamp::of(batch, &change))
     }
 
     /// Appends the JSON at `node`: the object of its children, or else its own value. Returns false if it has neither.
@@ -300,11 +325,13 @@ impl MergedTree {
         fields.retain(|(name, _)| *name != omitted);
 
         let mut out = String::new();
-        self.write_object(fields, &mut out).then_some(out)
+        if self.write_object(fields, &mut out) { Some(out) } else { None }
     }
 
-    /// Returns the keys of a top-level `section` that `changes`, the changes of that section, may have affected.
-    /// After [`ChangedPaths::Everything`], keys that no longer exist are missing.
+    /// Returns the keys of the top-level `section` that may have changed. `changes` are the changes below that
+    /// section.
+    ///
+    /// For [`ChangedPaths::Everything`], the result has only the keys that still exist.
     pub(super) fn changed_keys<'a>(
         &'a self,
         section: &str,
@@ -325,17 +352,18 @@ impl MergedTree {
 
     pub(super) fn json(&self, node: TreeNode) -> Option<String> {
         let mut out = String::new();
-        self.write_json(node, &mut out).then_some(out)
+        if self.write_json(node, &mut out) { Some(out) } else { None }
     }
 }
 
-/// The keys of the document, each stored once: ten thousand machines have the same ten fields. A number is
-/// free again when nothing uses it.
+/// A reference-counted table that stores each distinct key of the document once, and identifies it by a number. For
+/// example, ten thousand machines have the same ten field names.
 #[derive(Debug, Default)]
 pub(super) struct StringInterner {
     numbers: BTreeMap<Arc<str>, u32>,
-    /// By number: the text, and how often it is used.
+    /// The text and the reference count of each key, indexed by its number.
     texts: Vec<(Arc<str>, u32)>,
+    /// The numbers that are no longer in use.
     free: Vec<u32>,
 }
 
@@ -348,8 +376,8 @@ impl StringInterner {
         self.texts.get(number as usize).map_or("", |(text, _)| text)
     }
 
-    /// The number of `text`, which is used once more.
-    pub(super) fn take(&mut self, text: &str) -> u32 {
+    /// Returns the number of `text`, and increments its reference count. A new text is added.
+    pub(super) fn intern(&mut self, text: &str) -> u32 {
         let known = self.find(text);
         let next = u32::try_from(self.texts.len()).unwrap_or(u32::MAX);
         let number = known.or_else(|| self.free.pop()).unwrap_or(next);
@@ -357,7 +385,7 @@ impl StringInterner {
             let text: Arc<str> = text.into();
             self.numbers.insert(Arc::clone(&text), number);
             match self.texts.get_mut(number as usize) {
-                Some(place) => *place = (text, 0),
+                Some(entry) => *entry = (text, 0),
                 None => self.texts.push((text, 0)),
             }
         }
@@ -367,6 +395,7 @@ impl StringInterner {
         number
     }
 
+    /// Decrements the reference count of the key `number`, and frees the number when the count reaches zero.
     pub(super) fn release(&mut self, number: u32) {
         let Some((text, uses)) = self.texts.get_mut(number as usize) else { return };
         *uses -= 1;

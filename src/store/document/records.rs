@@ -21,12 +21,13 @@ use super::{
     RETIRED, REVOKED_SSH_KEYS, SECRETS, TICKETS, TicketRecord, VOLUMES,
 };
 
-/// The field of an app that holds its revisions.
+/// The key in an app's record under which its revisions are stored.
 const REVISIONS: &str = "revisions";
 
 /// Why a record is invalid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Malformed {
+    /// The parser's error message.
     pub reason: String,
     /// Whether a required field is missing.
     pub lacks_field: bool,
@@ -51,7 +52,9 @@ impl From<serde_json::Error> for Malformed {
 pub struct Records {
     /// All members, including evicted members.
     pub members: Arc<BTreeMap<NodeId, MemberRecord>>,
+    /// The machines, by the id of their machine request.
     pub machines: Arc<MachineRecords>,
+    /// The tombstones of destroyed machines, by the id of their machine request.
     pub tombstones: Arc<Tombstones>,
     /// The tickets by id, including expired tickets.
     pub tickets: Arc<BTreeMap<String, TicketRecord>>,
@@ -59,7 +62,9 @@ pub struct Records {
     pub host_keys: Arc<BTreeMap<String, Vec<String>>>,
     /// Public SSH keys that machines must reject, by their digest.
     pub revoked_ssh_keys: Arc<BTreeMap<String, String>>,
+    /// The encrypted secrets, by name.
     pub secrets: Arc<SecretRecords>,
+    /// The records of TLS certificates, by host name.
     pub certificates: Arc<CertificateRecords>,
     /// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their data.
     pub apps: Arc<AppRecords>,
@@ -99,7 +104,7 @@ impl Records {
         parser.parsed_count
     }
 
-    /// Identifies the writes on which plans for services depend.
+    /// Returns a hash of the writes on which the plans for services depend.
     pub fn stamp(&self) -> Stamp {
         self.stamps.combined()
     }
@@ -198,7 +203,8 @@ impl Parser<'_> {
         Some(AppRecord::read(&json))
     }
 
-    /// Returns `None` unless the app has revisions and all of them are strings.
+    /// Reads the revisions of `app`, reusing the unchanged ones from `previous`. Returns `None` if there are none,
+    /// or if one is not a string.
     fn read_revisions(
         &mut self,
         app: &str,
@@ -216,7 +222,7 @@ impl Parser<'_> {
                 revisions.insert(name.into(), serde_json::from_str(&json).ok()?);
             }
         }
-        (!revisions.is_empty()).then_some(revisions)
+        if revisions.is_empty() { None } else { Some(revisions) }
     }
 }
 
@@ -229,8 +235,8 @@ enum KeyError<Key, ParseError> {
     NotCanonical(Key),
 }
 
-/// Accepts only the canonical spelling of a key. If two spellings named one record, the order of the writes would
-/// decide which of them counts, and members would disagree.
+/// Parses the key of a record, accepting only its canonical spelling. If two spellings named one record, the order
+/// of the writes would decide between them, and members would disagree.
 fn parse_key<Key: FromStr + Display>(text: &str) -> Result<Key, KeyError<Key, Key::Err>> {
     let key: Key = text.parse().map_err(KeyError::Malformed)?;
     if key.to_string() != text {

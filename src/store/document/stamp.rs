@@ -12,8 +12,8 @@ use super::{APPS, ChangedPaths, DRAINED, MEMBERS, SECRETS, VOLUMES};
 /// The sections that decide which tasks must run.
 const SECTIONS: [&str; 5] = [APPS, DRAINED, MEMBERS, SECRETS, VOLUMES];
 
-/// The fields of an app that only repeat what members have reported. If they counted, every placement would make
-/// all members report again.
+/// The fields of an app that only repeat what members have reported. If the stamp included them, every placement
+/// would make all members report again.
 const OBSERVED_FIELDS: [&str; 3] = ["nodes", "slots", "unready"];
 
 /// Hashes the ids of the writes on which plans for services depend. Each record has its own hash, so that a write

@@ -1,4 +1,4 @@
-//! Test vectors for other implementations: `tests/vectors/document.json`.
+//! Checks the document against `tests/vectors/document.json`, which has test vectors for other implementations.
 
 use raptor_model::identity::testing::key;
 use serde::Deserialize;
@@ -18,7 +18,7 @@ struct TestVectors {
     refused: Vec<InvalidVector>,
 }
 
-/// Writes and the document that any order of them gives.
+/// A set of writes, and the document that results from applying them in any order.
 #[derive(Deserialize)]
 struct HistoryVector {
     writes: Vec<VectorWrite>,
@@ -27,9 +27,9 @@ struct HistoryVector {
 
 #[derive(Deserialize)]
 struct VectorWrite {
-    /// Authors are compared like their keys.
+    /// The author's number, from 1. Authors with higher numbers have greater keys.
     author: usize,
-    /// Milliseconds.
+    /// The time of the write, in milliseconds since 1970.
     time: u64,
     changes: Vec<WriteChange>,
 }
@@ -37,7 +37,7 @@ struct VectorWrite {
 #[derive(Deserialize)]
 struct WriteChange {
     path: Vec<String>,
-    /// None is a deletion.
+    /// The new value, or `None` for a deletion.
     #[serde(default, deserialize_with = "present")]
     value: Option<Value>,
     birth: u64,
@@ -54,7 +54,7 @@ struct EncodingVector {
     changes: Vec<(Vec<String>, Option<Value>)>,
 }
 
-/// Bytes that every implementation must refuse.
+/// An encoded batch that every implementation must reject.
 #[derive(Deserialize)]
 struct InvalidVector {
     hex: String,
@@ -85,7 +85,7 @@ fn any_order_gives_the_value_of_the_vectors() {
                 (change.path.clone(), UnsignedChange { value, birth: hlc(change.birth), saw: None })
             };
             let mut changes: Vec<_> = write.changes.iter().map(change).collect();
-            changes.sort_by(|(one, _), (other, _)| one.cmp(other));
+            changes.sort_by(|(left, _), (right, _)| left.cmp(right));
             let draft =
                 UnsignedBatch { time: hlc(write.time), changes, ..UnsignedBatch::default() };
             Batch::sign(&draft, genesis(&key(1)).cluster_id(), &keys[write.author - 1]).unwrap()
@@ -96,7 +96,7 @@ fn any_order_gives_the_value_of_the_vectors() {
             for batch in &batches {
                 merged.apply(batch);
             }
-            let json = merged.json(merged.way::<&str>(&[])[0]);
+            let json = merged.json(merged.nodes_along::<&str>(&[])[0]);
             let value =
                 json.map_or(Value::Object(Map::new()), |text| serde_json::from_str(&text).unwrap());
             assert_eq!(value, history.value, "history {index}");

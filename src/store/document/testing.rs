@@ -13,11 +13,12 @@ use crate::document::typed_records::MEMBERS;
 
 pub use raptor_model::identity::testing::key;
 
+/// Returns the genesis of a test cluster that `founder` has founded.
 pub fn genesis(founder: &SecretKey) -> Genesis {
     Genesis { founder: founder.node_id(), nonce: 1, name: "test".parse().unwrap() }
 }
 
-/// The empty document of the cluster that `key(1)` founded.
+/// Returns the empty document of the member `me` in the cluster that `key(1)` founded.
 pub fn empty(me: &SecretKey) -> Document {
     Document::new(genesis(&key(1)), me.node_id())
 }
@@ -30,6 +31,7 @@ pub fn unset(path: &str) -> FieldChange {
     FieldChange::Unset { path: path.parse().unwrap() }
 }
 
+/// Returns the change that adds `node` as a full member.
 pub fn admission(node: NodeId) -> FieldChange {
     let path = FieldPath::from_keys([MEMBERS.to_owned(), node.to_string()]).unwrap();
     let added_at = Timestamp::from_millis(0);
@@ -38,7 +40,7 @@ pub fn admission(node: NodeId) -> FieldChange {
     FieldChange::Set { path, value }
 }
 
-/// Writes at a time in seconds, and applies it.
+/// Writes and commits `changes` at `seconds` after 1970. Returns `None` if they make no difference.
 pub fn write_at(
     document: &mut Document,
     key: &SecretKey,
@@ -46,23 +48,25 @@ pub fn write_at(
     changes: &[FieldChange],
 ) -> Option<Batch> {
     let now = Timestamp::from_millis(seconds * 1000);
-    let batch = document.write(key, now, "test", changes).unwrap();
-    batch.inspect(|batch| drop(document.commit(std::slice::from_ref(batch))))
+    let batch = document.write(key, now, "test", changes).unwrap()?;
+    document.commit(std::slice::from_ref(&batch));
+    Some(batch)
 }
 
-/// Writes at one fixed time.
+/// Writes and commits `changes` at a fixed time. Returns `None` if they make no difference.
 pub fn write(document: &mut Document, key: &SecretKey, changes: &[FieldChange]) -> Option<Batch> {
     write_at(document, key, 1, changes)
 }
 
-/// Applies to `to` everything that it lacks from `from`.
+/// Applies all committed batches of `from` to `to`, and commits them.
 pub fn sync(from: &Document, to: &mut Document) {
     let received = to.receive(from.batches().cloned().collect(), Timestamp::from_millis(1 << 47));
     assert_eq!((received.refused, received.ahead), (Vec::new(), 0));
     to.commit(&received.batches);
 }
 
-/// A signed batch with one change and these times.
+/// Returns a signed batch at `time` with one arbitrary change. `previous` is the time of the author's previous
+/// batch.
 pub fn draft(key: &SecretKey, previous: Hlc, time: Hlc) -> Batch {
     let value = Some(Json::from_checked("1"));
     let change = UnsignedChange { value, birth: time, saw: None };
@@ -71,15 +75,15 @@ pub fn draft(key: &SecretKey, previous: Hlc, time: Hlc) -> Batch {
     Batch::sign(&draft, genesis(key).cluster_id(), key).unwrap()
 }
 
-/// What an exchange brings.
+/// The batches that a sync has transferred in each direction.
 pub struct Exchanged {
     pub to_client: Vec<Batch>,
     pub to_server: Vec<Batch>,
-    /// Bytes that were sent besides the batches.
+    /// The number of bytes that were sent in addition to the batches.
     pub overhead: usize,
 }
 
-/// The messages of a whole exchange.
+/// Runs the sync protocol between two documents, and returns the transferred batches without applying them.
 pub fn transfer(client: &Document, server: &Document, now: Timestamp) -> Exchanged {
     let offer = client.offer(now);
     let summary = server.summarise(&offer, now, 7).unwrap();
@@ -99,7 +103,8 @@ pub fn transfer(client: &Document, server: &Document, now: Timestamp) -> Exchang
     Exchanged { to_client: carry(&answer.batches), to_server: carry(&wanted), overhead }
 }
 
-/// A whole exchange; what each side gets is on disk at once. Returns the bytes besides the batches.
+/// Syncs two documents, and commits what each side receives. Returns the number of bytes sent in addition to the
+/// batches.
 pub fn exchange(client: &mut Document, server: &mut Document, now: Timestamp) -> usize {
     let exchanged = transfer(client, server, now);
     for (to, batches) in [(server, exchanged.to_server), (client, exchanged.to_client)] {
@@ -110,7 +115,7 @@ pub fn exchange(client: &mut Document, server: &mut Document, now: Timestamp) ->
     exchanged.overhead
 }
 
-/// Equal documents of `count` machines, which are all admitted.
+/// Returns the keys and the equal documents of `count` members, which are all admitted.
 pub fn cluster(count: u64) -> Vec<(SecretKey, Document)> {
     let keys: Vec<SecretKey> = (1..=count).map(key).collect();
     let mut members: Vec<(SecretKey, Document)> =
@@ -124,6 +129,7 @@ pub fn cluster(count: u64) -> Vec<(SecretKey, Document)> {
     members
 }
 
+/// Returns the key and the document of each of two admitted members.
 pub fn pair() -> (SecretKey, Document, SecretKey, Document) {
     let mut both = cluster(2);
     let (second_key, second) = both.pop().unwrap();
@@ -135,6 +141,7 @@ pub fn at(seconds: u64) -> Timestamp {
     Timestamp::from_millis(seconds * 1000)
 }
 
+/// Syncs two documents, and asserts that they are equal afterwards.
 pub fn meet(a: &mut Document, b: &mut Document) {
     exchange(a, b, at(1 << 30));
     assert_eq!((a.value(), a.digest()), (b.value(), b.digest()));

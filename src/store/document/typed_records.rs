@@ -9,61 +9,67 @@ use serde_json::{Map, Value};
 
 use crate::document::Document;
 
-/// Top-level key of the members, by node id.
+/// The document's top-level key for the members, by node id.
 pub const MEMBERS: &str = "members";
-/// Top-level key of the machines, by machine request id.
+/// The document's top-level key for the machines, by the id of their machine request.
 pub const MACHINES: &str = "machines";
-/// Top-level key of the tombstones of destroyed machines, by machine request id.
+/// The document's top-level key for the tombstones of destroyed machines, by the id of their machine request.
 pub const RETIRED: &str = "retired";
-/// Top-level key of the tickets, by id.
+/// The document's top-level key for the join tickets, by id.
 pub const TICKETS: &str = "tickets";
-/// Top-level key of the known SSH host keys, by host.
+/// The document's top-level key for the known SSH host keys, by host.
 pub const HOST_KEYS: &str = "host_keys";
-/// Top-level key of the encrypted secrets, by name.
+/// The document's top-level key for the encrypted secrets, by name.
 pub const SECRETS: &str = "secrets";
 
-/// Top-level key of the public SSH keys that new machines accept, by their owner.
+/// The document's top-level key for the public SSH keys that new machines accept, by the key's owner.
 pub const SSH_KEYS: &str = "ssh_keys";
-/// Top-level key of the public SSH keys that machines must not accept any more, by a digest.
+/// The document's top-level key for the revoked public SSH keys, by digest.
 pub const REVOKED_SSH_KEYS: &str = "revoked_ssh_keys";
 
-/// Top-level key of the recovery keys, by public key.
+/// The document's top-level key for the recovery keys, by public key.
 pub const RECOVERY: &str = "recovery";
 
-/// Top-level key that is set while the recovery key may be deleted at the end of the cluster.
+/// The document's top-level key for the flag that allows the recovery key to be deleted when the cluster is
+/// destroyed.
 pub const THROWAWAY: &str = "throwaway";
 
-/// Top-level key of the results of backups, by target name.
+/// The document's top-level key for the result of the last backup, by the name of the backup target.
 pub const BACKUPS: &str = "backups";
 
-/// Top-level key of the clusters from whose backups this one was restored: time by cluster id.
+/// The document's top-level key for the clusters from whose backups this cluster was restored. It maps each
+/// cluster's id to the time of the restore.
 pub const ANCESTORS: &str = "ancestors";
 
-/// Top-level key that is set until the `raptor restore` that created this cluster has finished.
+/// The document's top-level key that exists until the `raptor restore` that created this cluster has finished.
 pub const RESTORING: &str = "restoring";
 
-/// Top-level key of the configuration's last layer.
+/// The document's top-level key for the cluster-wide settings, which are the last layer of the configuration.
 pub const CONFIG: &str = "config";
 
-/// Top-level key of the apps, by name.
+/// The document's top-level key for the apps, by name.
 pub const APPS: &str = "apps";
 
-/// Top-level key of the histories of volumes, by the name of their app. They outlive the app.
+/// The document's top-level key for the histories of volumes, by the name of their app. The histories outlive the
+/// app.
 pub const VOLUMES: &str = "volumes";
 
-/// Top-level key of the members whose tasks must go to others, by id. Each value says since when.
+/// The document's top-level key for the drained members, whose tasks must move to other members. It maps each node
+/// id to when and by whom the member was drained.
 pub const DRAINED: &str = "drained";
 
-/// Top-level key of the orders of certificates, by host.
+/// The document's top-level key for the records of TLS certificates, by host name.
 pub const CERTIFICATES: &str = "certificates";
 
-/// Top-level key of the upgrades, by id. The latest one counts.
+/// The document's top-level key for the upgrades of raptor, by id. Only the latest upgrade is in effect.
 pub const UPGRADES: &str = "upgrades";
 
-/// For a path inside a record that is created once under a random id: how many keys lead to the record.
+/// Returns the number of keys that lead to the record which contains `path`, if that record is created once under a
+/// random id. Returns `None` for any other path.
 ///
-/// Changes inside such a record are dated by its birth first, so they cannot bring it back after its removal.
-/// This must never include names that people choose: two members can create the same one apart.
+/// Changes inside such a record are ordered by the record's birth first, so they cannot bring it back after its
+/// removal. This must never cover names that users choose, because two members can create the same name
+/// concurrently.
 pub(super) fn record_depth(path: &[String]) -> Option<usize> {
     let depth = match path.first()?.as_str() {
         MACHINES | RETIRED | TICKETS => 2,
@@ -71,62 +77,76 @@ pub(super) fn record_depth(path: &[String]) -> Option<usize> {
         SECRETS if path.get(2).is_some_and(|key| key == "values") => 4,
         _ => return None,
     };
-    (depth < path.len()).then_some(depth)
+    if depth < path.len() { Some(depth) } else { None }
 }
 
-/// The member of a record in [`MEMBERS`] if it may write the document.
+/// Parses the `key` and the JSON `record` of an entry in [`MEMBERS`]. Returns the member's id if it is a full
+/// member that has not been evicted.
 pub(super) fn full_member(key: &str, record: &str) -> Option<NodeId> {
     let admission: MemberRecord = serde_json::from_str(record).ok()?;
     let may_write = admission.role == Role::Full && !admission.evicted;
-    key.parse().ok().filter(|_| may_write)
+    if !may_write {
+        return None;
+    }
+    key.parse().ok()
 }
 
+/// The document's record of one member, at `members.<node id>`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
+    /// The name under which the member was admitted.
     pub name: Name,
+    /// Whether the member is a full member or a worker.
     #[serde(default)]
     pub role: Role,
-    /// UDP addresses at which it was first reached.
+    /// The UDP addresses at which the member was first reached.
     #[serde(default)]
     pub endpoints: Vec<SocketAddr>,
+    /// When the member was admitted to the cluster.
     pub added_at: Timestamp,
-    /// The address that it was given. [`super::Ipv4Addresses`] says whether it is valid.
+    /// The member's IPv4 address in the mesh. [`super::Ipv4Addresses`] decides whether the address is valid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv4: Option<Ipv4Addr>,
-    /// Those that it had before, which nobody else may get.
+    /// The member's previous IPv4 addresses, which no other member may get.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_ipv4: BTreeSet<Ipv4Addr>,
-    /// Whether it was evicted. The record stays, so that its writes can still be attributed.
+    /// Whether the member was evicted. Its record is kept, so that its writes can still be attributed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub evicted: bool,
-    /// Whether a thief has its key. It is evicted for good.
+    /// Whether the member's key has been stolen. Such a member is evicted permanently.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stolen: bool,
-    /// The ids of those writes of a stolen member that a person has looked at.
+    /// The ids of a stolen member's writes that an operator has reviewed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub reviewed: BTreeSet<String>,
+    /// All other fields of the record, such as those that newer versions have added.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
-/// `tickets.<id>`: a ticket, with which machines can join.
+/// The document's record of a ticket with which machines can join, at `tickets.<id>`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketRecord {
-    /// The ticket's public key. Only holders of its secret key may send a join request.
+    /// The ticket's public key. A join request is only accepted from a machine that has the matching secret key.
     pub key: NodeId,
+    /// When the ticket stops being valid.
     pub expires_at: Timestamp,
-    /// How often it may still be used.
+    /// How many more machines can join with the ticket.
     pub uses_left: u32,
-    /// The role of the machines that join with it.
+    /// The role of the machines that join with the ticket.
     #[serde(default)]
     pub role: Role,
+    /// The member that created the ticket.
     pub created_by: NodeId,
+    /// When the ticket was created.
     pub created_at: Timestamp,
+    /// All other fields of the record, such as the time of a revocation.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
 impl Document {
+    /// Returns the public keys of the cluster's recovery keys.
     pub fn recovery_keys(&self) -> BTreeSet<String> {
         match self.get(&FieldPath::root().join(RECOVERY)) {
             Some(Value::Object(keys)) => keys.into_iter().map(|(key, _)| key).collect(),
@@ -134,7 +154,8 @@ impl Document {
         }
     }
 
-    /// The configuration's last layer; an empty object when nothing is set.
+    /// Returns the cluster-wide settings, which are the last layer of the configuration. The result is an empty
+    /// object if nothing is set.
     pub fn config_layer(&self) -> Value {
         match self.get(&FieldPath::root().join(CONFIG)) {
             Some(layer @ Value::Object(_)) => layer,
@@ -142,7 +163,7 @@ impl Document {
         }
     }
 
-    /// The members whose tasks must go to others.
+    /// Returns the drained members, whose tasks must move to other members.
     pub fn drained(&self) -> BTreeSet<NodeId> {
         let drained = self.get(&FieldPath::root().join(DRAINED));
         let nodes = drained.as_ref().and_then(Value::as_object).into_iter().flatten();

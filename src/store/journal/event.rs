@@ -1,4 +1,5 @@
-//! An event as members sign, store and send it. The format is in `docs/journal.md`.
+//! The signed encoding of a journal event, in which members store and send it. `docs/journal.md` describes the
+//! format.
 
 use raptor_model::identity::{Signature, SigningDomain};
 use raptor_model::{ClusterId, EVENT_SIZE_MAX, EventKind, NewEvent, NodeId, SecretKey, Timestamp};
@@ -8,15 +9,15 @@ use crate::document::Reader;
 
 const VERSION: u8 = 1;
 
-/// It leaves room for fields of newer versions.
+/// The maximum size of an encoded event, in bytes. It leaves space for fields that newer versions may add.
 pub(super) const SIGNED_SIZE_MAX: usize = 5 * 1024;
 
 const ID_LENGTH_MAX: usize = 64;
 
-/// The length of a text that is absent.
+/// The length value that marks an optional field as absent.
 const ABSENT: u16 = u16::MAX;
 
-/// The place of a kind is its number in the format.
+/// The event kinds that this version knows. A kind's index is its number in the encoding.
 const KINDS: [EventKind; 14] = [
     EventKind::Note,
     EventKind::User,
@@ -34,29 +35,34 @@ const KINDS: [EventKind; 14] = [
     EventKind::Notification,
 ];
 
-/// How many kinds there can be, with those of newer versions.
+/// The maximum number of event kinds, including those that newer versions may add.
 pub(super) const KINDS_MAX: u8 = 16;
 
-/// A member's public key, before it is known to be one.
+/// The public key that an event names as its author. The bytes have not been checked to be a valid key.
 pub type AuthorKey = [u8; 32];
 
-/// Why an event is refused.
+/// Why a journal event is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EventError {
+    /// The event exceeds the size limit.
     #[error("the event is too large: its texts may have {EVENT_SIZE_MAX} bytes together")]
     Oversized,
+    /// The event is malformed in the way that the text describes.
     #[error("the event is not valid: {0}")]
     Invalid(&'static str),
+    /// The signature is not that of the event's author for this cluster.
     #[error("the event's signature is wrong, or for another cluster")]
     Forged,
+    /// The event's author has never been a full member.
     #[error("only full members can write events")]
     Unauthorized,
 }
 
 impl EventError {
+    /// A short label for each kind of error, in the order of [`Self::reason`].
     pub const REASONS: [&str; 4] = ["oversized", "invalid", "forged", "unauthorized"];
 
-    /// Its place in [`Self::REASONS`].
+    /// Returns the index of this error's label in [`Self::REASONS`].
     pub fn reason(self) -> usize {
         match self {
             Self::Oversized => 0,
@@ -67,14 +73,21 @@ impl EventError {
     }
 }
 
-/// The events of one kind by one author. They push out only each other.
+/// Identifies a series, which is the events of one kind by one author. Events only displace events of their own
+/// series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeriesId {
+    /// The member that has written the events.
     pub author: AuthorKey,
     pub(super) kind: u8,
 }
 
 impl SeriesId {
+    /// Returns the id of the series of `author`'s events of `kind`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this version has no number for `kind`, as for [`EventKind::Unknown`].
     pub fn new(author: NodeId, kind: EventKind) -> Result<Self, EventError> {
         let known = (0..).zip(KINDS).find(|(_, known)| *known == kind);
         let (kind, _) = known.ok_or(EventError::Invalid("this version does not know its kind"))?;
@@ -86,7 +99,8 @@ pub(super) fn kind_of(number: u8) -> EventKind {
     KINDS.get(usize::from(number)).copied().unwrap_or(EventKind::Unknown)
 }
 
-/// Identifies a signed event. The sequence number alone does not: a restored disk may use one again.
+/// Identifies one signed event. It includes a hash, because a member with a restored disk may reuse a sequence
+/// number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventKey {
     pub(super) sequence: u64,
@@ -94,26 +108,38 @@ pub struct EventKey {
     pub(super) series: SeriesId,
 }
 
+/// The signed metadata of a journal event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventHeader {
+    /// The event's author and kind.
     pub series: SeriesId,
+    /// A number that increases with each event of the author.
     pub sequence: u64,
-    /// The sequence number of the event before it in its series; 0 if there is none.
+    /// The sequence number of the previous event in the same series, or 0 if there is none.
     pub previous: u64,
+    /// When the event was written, by its author's clock.
     pub time: Timestamp,
-    /// Machines that were admitted until then were members when it was written.
+    /// The machines that were admitted up to this time count as having been members when the event was written.
     pub members_until: Timestamp,
 }
 
+/// A journal event together with its signed encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedEvent {
+    /// The event's author, kind, position and time.
     pub header: EventHeader,
+    /// The event's id and texts.
     pub content: NewEvent,
     hash: u64,
     bytes: Vec<u8>,
 }
 
 impl SignedEvent {
+    /// Encodes an event, and signs it with `key` for `cluster`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `content` is too large, has an invalid id, or lacks a text that its kind requires.
     pub fn sign(
         key: &SecretKey,
         cluster: ClusterId,
@@ -121,6 +147,7 @@ impl SignedEvent {
         content: &NewEvent,
     ) -> Result<Self, EventError> {
         check(content)?;
+
         let EventHeader { series, sequence, previous, time, members_until } = *header;
         let mut bytes = [&[VERSION][..], &series.author, &[series.kind]].concat();
         for number in [sequence, previous, time.as_millis(), members_until.as_millis()] {
@@ -132,12 +159,17 @@ impl SignedEvent {
         if let Some(detail) = detail_json(content) {
             put_field(&mut bytes, Some(&detail));
         }
+
         let message = [cluster.as_bytes().as_slice(), &bytes].concat();
         bytes.extend(key.sign(SigningDomain::Journal, &message).to_bytes());
         Self::decode(&bytes)
     }
 
-    /// The signature is not checked.
+    /// Parses and validates an encoded event. This does not verify the signature.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the event is too large or malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, EventError> {
         if bytes.len() > SIGNED_SIZE_MAX {
             return Err(EventError::Oversized);
@@ -156,10 +188,12 @@ impl SignedEvent {
         })
     }
 
+    /// Returns the key under which the journal's index has this event.
     pub fn key(&self) -> EventKey {
         EventKey { sequence: self.header.sequence, hash: self.hash, series: self.header.series }
     }
 
+    /// Returns the event's encoding including its signature, as it is stored and sent.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -179,10 +213,13 @@ fn check(content: &NewEvent) -> Result<(), EventError> {
     if text_size + detail_size > EVENT_SIZE_MAX {
         return Err(EventError::Oversized);
     }
+
     let id = &content.id;
-    if id.is_empty() || id.len() > ID_LENGTH_MAX || !id.bytes().all(|it| it.is_ascii_graphic()) {
+    if id.is_empty() || id.len() > ID_LENGTH_MAX || !id.bytes().all(|byte| byte.is_ascii_graphic())
+    {
         return Err(EventError::Invalid("its id must be 1 to 64 visible ASCII characters"));
     }
+
     match content.kind {
         EventKind::Note if content.text.is_empty() => {
             Err(EventError::Invalid("a note needs a text"))
@@ -194,7 +231,7 @@ fn check(content: &NewEvent) -> Result<(), EventError> {
     }
 }
 
-/// What follows the known fields belongs to newer versions.
+/// Reads the fields that this version knows. Any further bytes belong to newer versions, and are ignored.
 fn read_fields(reader: &mut Reader<'_>) -> Option<(EventHeader, NewEvent)> {
     reader.byte().filter(|version| *version == VERSION)?;
     let header = EventHeader {
@@ -204,6 +241,7 @@ fn read_fields(reader: &mut Reader<'_>) -> Option<(EventHeader, NewEvent)> {
         time: Timestamp::from_millis(reader.u64()?),
         members_until: Timestamp::from_millis(reader.u64()?),
     };
+
     let mut field = || match u16::from_le_bytes(*reader.array()?) {
         ABSENT => Some(None),
         length => String::from_utf8(reader.take(length.into())?.to_vec()).ok().map(Some),
@@ -231,7 +269,7 @@ fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
     out.extend(field.unwrap_or_default());
 }
 
-/// Events as one message.
+/// Encodes `events` as one message for another member, which [`crate::journal::Journal::screen`] reads.
 pub fn pack(events: &[SignedEvent]) -> Vec<u8> {
     let mut message = Vec::new();
     for event in events {
@@ -240,8 +278,10 @@ pub fn pack(events: &[SignedEvent]) -> Vec<u8> {
     message
 }
 
+/// Decodes each event in a message of [`pack`], without verifying the signatures.
 pub(super) fn unpack(message: &[u8]) -> Vec<Result<SignedEvent, EventError>> {
-    let (mut reader, mut events) = (Reader::new(message), Vec::new());
+    let mut reader = Reader::new(message);
+    let mut events = Vec::new();
     while reader.left() > 0 {
         let length = reader.array().map(|length| u16::from_le_bytes(*length));
         let Some(bytes) = length.and_then(|length| reader.take(length.into())) else {

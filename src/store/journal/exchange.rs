@@ -1,4 +1,5 @@
-//! The messages with which a member gets the events that it lacks, and the check of what arrives.
+//! The sync protocol with which a member fetches the journal events that it lacks, and the verification of received
+//! events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +19,13 @@ fn put_series(out: &mut Vec<u8>, series: SeriesId, number: u64) {
     out.extend(number.to_le_bytes());
 }
 
+/// Returns a reader for the content of `message`, or `None` if the message has another protocol version.
 fn open(message: &[u8]) -> Option<Reader<'_>> {
     message.strip_prefix(&[VERSION]).map(Reader::new)
 }
 
 impl Journal {
-    /// The digest of each series.
+    /// Builds the message that lists the digest of each series. Another member passes it to [`Self::request`].
     pub fn summary(&self) -> Vec<u8> {
         let mut summary = vec![VERSION];
         for (id, series) in self.series() {
@@ -32,18 +34,23 @@ impl Journal {
         summary
     }
 
-    /// Names the series that differ from another member's `summary`, and the events that this one has of
-    /// them. It asks for nothing that it would refuse. `None` if the summary is not valid.
+    /// Builds a request for the series that differ from another member's `summary`, listing the events that this
+    /// journal already has of them. Returns `None` if the summary is malformed.
+    ///
+    /// The request excludes events before `cutoff`, and authors for which `writer` returns `None`, because those
+    /// events would be rejected.
     pub fn request(
         &self,
         summary: &[u8],
         cutoff: Timestamp,
         writer: impl Fn(&AuthorKey) -> Option<NodeId>,
     ) -> Option<Vec<u8>> {
-        let (mut reader, mut digests) = (open(summary)?, BTreeMap::new());
+        let mut reader = open(summary)?;
+        let mut digests = BTreeMap::new();
         while reader.left() > 0 {
             digests.insert(read_series(&mut reader)?, reader.u64()?);
         }
+
         let mut request = vec![VERSION];
         request.extend(cutoff.as_millis().to_le_bytes());
         for (id, digest) in digests {
@@ -57,24 +64,31 @@ impl Journal {
         Some(request)
     }
 
-    /// The events that the sender of a `request` lacks, oldest first. `None` if the request is not valid.
+    /// Returns the keys of the events that the sender of `request` lacks, oldest first. Returns `None` if the
+    /// request is malformed.
     pub fn lacking(&self, request: &[u8]) -> Option<Vec<EventKey>> {
         let mut reader = open(request)?;
         let cutoff = Timestamp::from_millis(reader.u64()?);
-        let (mut asked, mut keys) = (BTreeSet::new(), Vec::new());
+
+        let mut asked = BTreeSet::new();
+        let mut keys = Vec::new();
         while reader.left() > 0 {
             let id = read_series(&mut reader).filter(|id| asked.insert(*id))?;
             let held = (0..reader.u64()?).map(|_| reader.u64()).collect::<Option<BTreeSet<_>>>()?;
             let entries = self.get(id).into_iter().flat_map(|series| &series.entries);
-            let lacked = entries.filter(|it| it.time >= cutoff && !held.contains(&it.hash));
+            let lacked =
+                entries.filter(|entry| entry.time >= cutoff && !held.contains(&entry.hash));
             keys.extend(lacked.map(|entry| entry.key(id)));
         }
         keys.sort_unstable();
         Some(keys)
     }
 
-    /// The new events in a `message` of another member, and why others are refused. `writer` knows the keys
-    /// that may write, or could before they were evicted.
+    /// Verifies the events in a `message` from another member. Returns the valid new events, and an error for each
+    /// rejected event.
+    ///
+    /// Events that are already known or older than `cutoff` are skipped. `writer` returns the node id for a key
+    /// that may write events, or that could before its eviction.
     pub fn screen(
         &self,
         message: &[u8],
@@ -82,22 +96,24 @@ impl Journal {
         cutoff: Timestamp,
         writer: impl Fn(&AuthorKey) -> Option<NodeId>,
     ) -> (Vec<SignedEvent>, Vec<EventError>) {
-        let (mut new, mut refused) = (Vec::new(), Vec::new());
+        let mut new = Vec::new();
+        let mut rejected = Vec::new();
         for event in unpack(message) {
             match event {
                 Ok(event) if event.header.time < cutoff || self.entry(&event.key()).is_some() => {}
                 Ok(event) => match writer(&event.header.series.author) {
                     Some(author) if event.is_signed_by(author, cluster) => new.push(event),
-                    Some(_) => refused.push(EventError::Forged),
-                    None => refused.push(EventError::Unauthorized),
+                    Some(_) => rejected.push(EventError::Forged),
+                    None => rejected.push(EventError::Unauthorized),
                 },
-                Err(error) => refused.push(error),
+                Err(error) => rejected.push(error),
             }
         }
-        (new, refused)
+        (new, rejected)
     }
 
-    /// True if one of the `events` follows an event that has not arrived.
+    /// Returns whether one of `events` follows an event of its series that has not arrived, so that a full sync is
+    /// needed.
     pub fn lacks_earlier(&self, events: &[SignedEvent]) -> bool {
         let mut arrived = BTreeSet::new();
         events.iter().any(|event| {

@@ -1,5 +1,6 @@
-//! The journal's file: records as the document has them, appended, and written anew when many are dropped.
-//! Every call waits for the disk.
+//! Stores the journal's events in an append-only file, which is compacted when many events have been dropped.
+//!
+//! The file has the same record format as the document's files. Every call blocks until the disk has finished.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -17,93 +18,119 @@ use crate::document::store::record::{FRAME_LENGTH, ScannedRecord, put, record_at
 use crate::journal::event::{SIGNED_SIZE_MAX, hash};
 use crate::journal::{Entry, EventKey, Journal, SIZE_MAX, SignedEvent};
 
+/// The kind of a record that contains an event.
 const EVENT: u8 = 1;
 
-/// The file is written anew when dropped events take this much, and a quarter of what the others take.
+/// The minimum number of bytes that dropped events must take before the file is compacted. They must also take a
+/// quarter as much as the remaining events.
 const WASTE_MIN: usize = 64 * 1024;
 
+/// The journal's file on disk, together with its index in memory.
 #[derive(Debug)]
 pub struct JournalStore {
-    folder: PathBuf,
+    directory: PathBuf,
     path: PathBuf,
-    /// Names the user events whose hooks were started. It is a file of its own: lost events come back from
-    /// other members, and their hooks must not run again.
+    /// The file with the hashed ids of the user events whose hooks were started. It is separate from the events,
+    /// because lost events come back from other members, and their hooks must not run again.
     handled_path: PathBuf,
     journal: Journal,
-    /// Bytes up to the end of the last complete record.
+    /// The offset of the end of the last complete record.
     length: usize,
     must_rewrite: bool,
     has_found_damage: bool,
 }
 
 impl JournalStore {
-    /// Writes nothing, so it works on a full disk. Damage to a record costs that one.
-    pub fn open(folder: &Path, cluster: ClusterId) -> Result<Self, FileError> {
+    /// Opens the journal of `cluster` in `directory`, and builds its index. Damaged records are skipped.
+    ///
+    /// This writes nothing, so it works on a full disk.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an existing file cannot be read, or is implausibly large.
+    pub fn open(directory: &Path, cluster: ClusterId) -> Result<Self, FileError> {
         // A crash may have left the temporary file of a rewrite.
-        for file in fs::read_dir(folder).into_iter().flatten().flatten() {
+        for file in fs::read_dir(directory).into_iter().flatten().flatten() {
             if file.file_name().as_encoded_bytes().starts_with(b".") {
                 let _ = fs::remove_file(file.path());
             }
         }
-        let path = folder.join(format!("events-{cluster}"));
-        let handled_path = folder.join(format!("handled-{cluster}"));
+
+        let path = directory.join(format!("events-{cluster}"));
+        let handled_path = directory.join(format!("handled-{cluster}"));
         let bytes = read_or_empty(&path)?;
-        let (mut journal, mut place, mut length) = (Journal::default(), 0, 0);
         let handled = read_or_empty(&handled_path)?;
+        let mut journal = Journal::default();
         journal.handled.extend(handled.as_chunks().0.iter().map(|id| u64::from_le_bytes(*id)));
+
+        let mut position = 0;
+        let mut length = 0;
         let mut is_damaged = false;
-        while place < bytes.len() {
-            // Asking for a record at each byte of a hole would take very long.
-            if bytes[place..].starts_with(&[0; 8]) {
-                place += 1;
+        while position < bytes.len() {
+            // Skip runs of zeros, because looking for a record at each of their bytes would take very long.
+            if bytes[position..].starts_with(&[0; 8]) {
+                position += 1;
                 continue;
             }
-            match record_at(&bytes, place) {
+            match record_at(&bytes, position) {
                 ScannedRecord::Record { kind, content, end } => {
                     if let (EVENT, Ok(event)) = (kind, SignedEvent::decode(content)) {
-                        journal.insert(&event, offset(place));
+                        journal.insert(&event, offset(position));
                     }
-                    is_damaged |= place > length;
-                    (place, length) = (end, end);
+                    is_damaged |= position > length;
+                    position = end;
+                    length = end;
                 }
                 ScannedRecord::CutOff => break,
-                ScannedRecord::Damaged => (place, is_damaged) = (place + 1, true),
+                ScannedRecord::Damaged => {
+                    position += 1;
+                    is_damaged = true;
+                }
             }
         }
         journal.trim();
-        let (folder, must_rewrite) = (folder.to_owned(), is_damaged);
+
         Ok(Self {
-            folder,
+            directory: directory.to_owned(),
             path,
             handled_path,
             journal,
             length,
-            must_rewrite,
+            must_rewrite: is_damaged,
             has_found_damage: is_damaged,
         })
     }
 
+    /// Returns the index of the stored events.
     pub fn journal(&self) -> &Journal {
         &self.journal
     }
 
-    /// True if records were lost since the last call.
+    /// Returns whether damaged records have been found since the last call.
     pub fn take_damage(&mut self) -> bool {
         std::mem::take(&mut self.has_found_damage)
     }
 
-    /// Returns those of the `events` that are within the bounds. After an error none is in the journal.
+    /// Appends `events` to the file and adds them to the index. Returns those that were not immediately dropped
+    /// because of the journal's size limits.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be compacted or written. None of the events is then in the journal.
     pub fn add(&mut self, mut events: Vec<SignedEvent>) -> Result<Vec<SignedEvent>, FileError> {
         if events.is_empty() {
             return Ok(events);
         }
         self.compact()?;
-        let (mut records, mut offsets) = (Vec::new(), Vec::new());
+
+        let mut records = Vec::new();
+        let mut offsets = Vec::new();
         for event in &events {
             offsets.push(offset(self.length + records.len()));
             put(&mut records, EVENT, event.bytes());
         }
         self.append(&records)?;
+
         for (event, offset) in events.iter().zip(offsets) {
             self.journal.insert(event, offset);
         }
@@ -112,24 +139,38 @@ impl JournalStore {
         Ok(events)
     }
 
-    /// Events that were dropped meanwhile are left out. Damaged ones are dropped, so that they come again.
+    /// Reads the events with the given `keys` from disk, omitting those that have been dropped in the meantime.
+    ///
+    /// A damaged event is omitted and dropped from the index, so that the next sync fetches it again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be opened or read.
     pub fn read(&mut self, keys: &[EventKey]) -> Result<Vec<SignedEvent>, FileError> {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
         let file = self.file()?;
-        let (mut events, mut damaged) = (Vec::new(), BTreeSet::new());
+        let mut events = Vec::new();
+        let mut damaged = BTreeSet::new();
         for entry in keys.iter().filter_map(|key| self.journal.entry(key)) {
             match read_event(&file, entry).map_err(FileError::new("read", &self.path))? {
                 Some(event) => events.push(event),
-                None => drop(damaged.insert(entry.hash)),
+                None => {
+                    damaged.insert(entry.hash);
+                }
             }
         }
         self.drop_damaged(&damaged);
         Ok(events)
     }
 
-    /// After this, [`Journal::next_unhandled`] never returns an event with that id again.
+    /// Records on disk that the hooks of the user event `id` were started, so that [`Journal::next_unhandled`] does
+    /// not return it again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file of handled events cannot be written. The event then remains unhandled.
     pub fn mark_handled(&mut self, id: &str) -> Result<(), FileError> {
         let id = hash(id.as_bytes());
         self.journal.forget_handled();
@@ -140,16 +181,24 @@ impl JournalStore {
         Ok(())
     }
 
-    /// Drops the events before `cutoff`, also from the disk.
+    /// Drops the events that are older than `cutoff` from the index and from the file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be rewritten. The events are still dropped from the index.
     pub fn expire(&mut self, cutoff: Timestamp) -> Result<(), FileError> {
         self.must_rewrite |= self.journal.drop_where(|entry| entry.time < cutoff);
         self.compact()
     }
 
-    /// Tries whether the disk would take an event.
+    /// Checks that the disk can store another event, by appending zeros of the maximum size of an event.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be written, for example because the disk is full.
     pub fn probe(&mut self) -> Result<(), FileError> {
         self.append(&[0; SIGNED_SIZE_MAX])?;
-        // Zeros at the end of the file count as nothing.
+        // Zeros at the end of the file are ignored, and the next append overwrites them.
         self.length -= SIGNED_SIZE_MAX;
         Ok(())
     }
@@ -157,22 +206,25 @@ impl JournalStore {
     fn drop_damaged(&mut self, hashes: &BTreeSet<u64>) {
         if !hashes.is_empty() {
             self.journal.drop_where(|entry| hashes.contains(&entry.hash));
-            (self.must_rewrite, self.has_found_damage) = (true, true);
+            self.must_rewrite = true;
+            self.has_found_damage = true;
         }
     }
 
+    /// Opens the journal's file, and creates it and its directory if necessary.
     fn file(&self) -> Result<File, FileError> {
         if !self.path.exists() {
-            create_folder(&self.folder)?;
-            sync_folder(self.folder.parent().unwrap_or(&self.folder))?;
+            create_folder(&self.directory)?;
+            sync_folder(self.directory.parent().unwrap_or(&self.directory))?;
             write_atomic(&self.path, &[])?;
         }
         open_or_create(&self.path).map_err(FileError::new("open", &self.path))
     }
 
     fn append(&mut self, records: &[u8]) -> Result<(), FileError> {
-        let (file, end) = (self.file()?, self.length as u64);
-        // What follows the last complete record was never acknowledged.
+        let file = self.file()?;
+        let end = self.length as u64;
+        // Any bytes after the last complete record were never acknowledged, so they can be discarded.
         let written = file.set_len(end).and_then(|()| file.write_all_at(records, end));
         if let Err(error) = written.and_then(|()| flush(&file, Flush::Data)) {
             let _ = file.set_len(end);
@@ -182,30 +234,38 @@ impl JournalStore {
         Ok(())
     }
 
+    /// Rewrites the file without the dropped events, if they waste enough space or if a rewrite is pending.
     fn compact(&mut self) -> Result<(), FileError> {
         let needed = self.journal.size() + self.journal.count() * FRAME_LENGTH;
         if !self.must_rewrite && self.length <= needed + WASTE_MIN.max(needed / 4) {
             return Ok(());
         }
+
         let file = self.file()?;
-        let (mut bytes, mut offsets) = (Vec::with_capacity(needed), Vec::new());
+        let mut bytes = Vec::with_capacity(needed);
+        let mut offsets = Vec::new();
         let mut damaged = BTreeSet::new();
         for (_, entry) in self.journal.entries(None) {
             offsets.push(offset(bytes.len()));
             match read_event(&file, entry).map_err(FileError::new("read", &self.path))? {
                 Some(event) => put(&mut bytes, EVENT, event.bytes()),
-                None => drop(damaged.insert(entry.hash)),
+                None => {
+                    damaged.insert(entry.hash);
+                }
             }
         }
-        // It may fail after the file was replaced. Then the old offsets count as damage.
+
+        // The write may fail after it has replaced the file. The old offsets are then treated as damage.
         self.must_rewrite = true;
         write_atomic(&self.path, &bytes)?;
+
         let entries = self.journal.all_series_mut().flat_map(|series| &mut series.entries);
         for (entry, offset) in entries.zip(offsets) {
             entry.offset = offset;
         }
         self.drop_damaged(&damaged);
-        (self.length, self.must_rewrite) = (bytes.len(), false);
+        self.length = bytes.len();
+        self.must_rewrite = false;
         Ok(())
     }
 }
@@ -217,11 +277,11 @@ fn read_or_empty(path: &Path) -> Result<Vec<u8>, FileError> {
     }
 }
 
-fn offset(place: usize) -> u32 {
-    u32::try_from(place).unwrap_or(u32::MAX)
+fn offset(position: usize) -> u32 {
+    u32::try_from(position).unwrap_or(u32::MAX)
 }
 
-/// `None` if the record is damaged.
+/// Reads the event of `entry` from `file`. Returns `None` if its record is damaged.
 fn read_event(file: &File, entry: &Entry) -> io::Result<Option<SignedEvent>> {
     let mut record = vec![0; FRAME_LENGTH + entry.size as usize];
     match file.read_exact_at(&mut record, entry.offset.into()) {

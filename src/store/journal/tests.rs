@@ -1,3 +1,5 @@
+//! Tests the journal's convergence, size limits, storage and verification of events.
+
 use std::fs;
 use std::path::PathBuf;
 
@@ -12,14 +14,13 @@ fn cluster() -> ClusterId {
     ClusterId::derive(1, &"test".parse().unwrap())
 }
 
-/// The keys 1 to 4 may write.
+/// Returns the node id of `author` if it is one of the test keys 1 to 4, which may write events.
 fn writer(author: &AuthorKey) -> Option<NodeId> {
     (1..=4).map(|number| key(number).node_id()).find(|node| node.as_bytes() == author)
 }
 
 fn content(kind: EventKind, id: &str, size: usize) -> NewEvent {
-    let (id, subject, text) = (id.to_owned(), "s".to_owned(), "x".repeat(size));
-    NewEvent::new(id, kind, subject, text)
+    NewEvent::new(id.to_owned(), kind, "s".to_owned(), "x".repeat(size))
 }
 
 fn sign(journal: &Journal, author: u64, now: Timestamp, content: &NewEvent) -> SignedEvent {
@@ -28,7 +29,7 @@ fn sign(journal: &Journal, author: u64, now: Timestamp, content: &NewEvent) -> S
     SignedEvent::sign(&key(author), cluster(), &header, content).unwrap()
 }
 
-/// Writes into the index alone.
+/// Signs an event, and adds it to the index without storing it.
 fn write(journal: &mut Journal, author: u64, now: Timestamp, content: &NewEvent) -> SignedEvent {
     let event = sign(journal, author, now, content);
     journal.insert(&event, 0);
@@ -66,19 +67,19 @@ impl Random {
 
 struct Member {
     number: u64,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     store: JournalStore,
 }
 
 impl Member {
     fn new(number: u64) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let store = JournalStore::open(folder.path(), cluster()).unwrap();
-        Self { number, folder, store }
+        let directory = tempfile::tempdir().unwrap();
+        let store = JournalStore::open(directory.path(), cluster()).unwrap();
+        Self { number, directory, store }
     }
 
     fn path(&self) -> PathBuf {
-        self.folder.path().join(format!("events-{}", cluster()))
+        self.directory.path().join(format!("events-{}", cluster()))
     }
 
     fn file(&self) -> Vec<u8> {
@@ -87,7 +88,7 @@ impl Member {
 
     fn restart_with(&mut self, file: &[u8]) {
         fs::write(self.path(), file).unwrap();
-        self.store = JournalStore::open(self.folder.path(), cluster()).unwrap();
+        self.store = JournalStore::open(self.directory.path(), cluster()).unwrap();
     }
 
     fn write(&mut self, now: Timestamp, content: &NewEvent) -> SignedEvent {
@@ -105,7 +106,8 @@ impl Member {
         self.events().into_iter().map(|event| event.content.id).collect()
     }
 
-    /// The connection breaks after `limit` events. Returns how many were sent.
+    /// Fetches missing events from `other` over a connection that breaks after `limit` events. Returns how many
+    /// events were sent.
     fn pull(&mut self, other: &mut Self, cutoff: Timestamp, limit: usize) -> usize {
         let summary = other.store.journal().summary();
         let request = self.store.journal().request(&summary, cutoff, writer).unwrap();
@@ -129,21 +131,21 @@ fn members_agree_and_fall_silent_after_losses_splits_restarts_and_restored_disks
         let mut copy = Vec::new();
         for step in 0..60 {
             // In the first half, members 0 and 1 do not reach 2 and 3.
-            let one = random.below(4);
-            let other = if step < 30 { one ^ 1 } else { (one + 1 + random.below(3)) % 4 };
-            let [member, other] = members.get_disjoint_mut([one, other]).unwrap();
+            let index = random.below(4);
+            let other = if step < 30 { index ^ 1 } else { (index + 1 + random.below(3)) % 4 };
+            let [member, other] = members.get_disjoint_mut([index, other]).unwrap();
             match random.below(10) {
                 0..=3 => drop(member.pull(other, cutoff(NOW), random.below(400))),
                 4 => {
                     let file = member.file();
                     member.restart_with(&file[..file.len().saturating_sub(random.below(9000))]);
                 }
-                5 if one == 0 => {
+                5 if index == 0 => {
                     let earlier = std::mem::replace(&mut copy, member.file());
                     member.restart_with(&earlier);
                 }
                 _ => {
-                    // The clock stands still, so a restored member uses its numbers again.
+                    // The clock stands still, so a restored member reuses its sequence numbers.
                     let mut own = journal_of(&member.events());
                     let number = member.number;
                     let burst = (0..150).map(|_| write(&mut own, number, NOW, &random.content()));
@@ -156,8 +158,8 @@ fn members_agree_and_fall_silent_after_losses_splits_restarts_and_restored_disks
         assert!(expected.size() > AUTHOR_SIZE_MAX * 2, "seed {seed} does not reach the bounds");
         members.push(Member::new(5));
         for round in 0..3 {
-            for one in 0..5 {
-                let [member, other] = members.get_disjoint_mut([(one + 1) % 5, one]).unwrap();
+            for index in 0..5 {
+                let [member, other] = members.get_disjoint_mut([(index + 1) % 5, index]).unwrap();
                 let sent = member.pull(other, cutoff(NOW), usize::MAX);
                 assert!(round < 2 || sent == 0, "seed {seed}");
             }
@@ -180,7 +182,8 @@ fn events_before_and_after_a_restored_disk_are_both_kept_although_they_share_a_n
 
 #[test]
 fn same_events_give_the_same_full_journal_in_any_order() {
-    let (mut random, mut events) = (Random(0), Vec::new());
+    let mut random = Random(0);
+    let mut events = Vec::new();
     for author in 1..=32 {
         let mut own = Journal::default();
         let count = if author <= 4 { 3 } else { 150 + random.below(400) };
@@ -193,8 +196,8 @@ fn same_events_give_the_same_full_journal_in_any_order() {
     }
     assert!(events[..12].iter().all(|quiet| whole.entry(&quiet.key()).is_some()));
     for _ in 0..4 {
-        for place in 1..events.len() {
-            events.swap(place, random.below(place + 1));
+        for position in 1..events.len() {
+            events.swap(position, random.below(position + 1));
         }
         let mut journal = Journal::default();
         for (pass, chunk) in [20 + random.below(300), 50].into_iter().enumerate() {
@@ -236,7 +239,8 @@ fn flood_pushes_out_only_its_own_kind_and_user_events_are_refused_before_they_ar
 
 #[test]
 fn file_stays_small_and_old_events_leave_it_for_good() {
-    let (mut member, mut late) = (Member::new(1), Member::new(2));
+    let mut member = Member::new(1);
+    let mut late = Member::new(2);
     let mut own = Journal::default();
     for burst in 0..40 {
         let event = |id| content(EventKind::Exec, &format!("{burst}-{id}"), 4000);
@@ -278,7 +282,7 @@ fn torn_write_costs_only_itself_and_damage_only_its_record() {
     member.restart_with(&damaged);
     assert_eq!(member.ids(), ["a", "c"]);
     assert!(member.store.take_damage());
-    // While the agent runs.
+    // The file is damaged while the agent is running.
     member.restart_with(&file);
     fs::write(member.path(), damaged).unwrap();
     assert_eq!(member.ids(), ["a", "c"]);
@@ -297,7 +301,7 @@ fn event_that_the_disk_refuses_is_not_in_the_journal() {
     assert_eq!(member.ids(), ["a"]);
 }
 
-/// The event with `change` applied to its signed part, signed by key 1.
+/// Applies `change` to the signed part of `event`, signs the result with key 1, and returns it as a message.
 fn changed(event: &SignedEvent, change: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = event.bytes()[..event.bytes().len() - 64].to_vec();
     change(&mut bytes);
@@ -308,7 +312,8 @@ fn changed(event: &SignedEvent, change: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
 
 #[test]
 fn forged_oversized_and_foreign_events_are_refused_and_those_of_newer_versions_kept() {
-    let (journal, note) = (Journal::default(), content(EventKind::Note, "a", 1));
+    let journal = Journal::default();
+    let note = content(EventKind::Note, "a", 1);
     let screen = |message: &[u8]| journal.screen(message, cluster(), cutoff(NOW), writer);
     let good = sign(&journal, 1, NOW, &note);
     let other_cluster = ClusterId::derive(2, &"test".parse().unwrap());
@@ -330,7 +335,8 @@ fn forged_oversized_and_foreign_events_are_refused_and_those_of_newer_versions_k
         bytes[33] = KINDS_MAX - 1;
         bytes.extend(b"a new field");
     });
-    let (mut member, mut next) = (Member::new(2), Member::new(3));
+    let mut member = Member::new(2);
+    let mut next = Member::new(3);
     member.store.add(screen(&newer).0).unwrap();
     next.pull(&mut member, cutoff(NOW), usize::MAX);
     assert_eq!(pack(&next.events()), newer);
@@ -394,10 +400,10 @@ fn decoders_never_panic() {
     let request = Journal::default().request(&journal.summary(), NOW, writer).unwrap();
     let valid = [pack(&[event]), journal.summary(), request];
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
-        let place = usize::from(bytes.first().copied().unwrap_or(0));
+        let position = usize::from(bytes.first().copied().unwrap_or(0));
         let mutated = valid.iter().map(|valid| {
-            let rest = valid.get(place + bytes.len()..).unwrap_or_default();
-            [&valid[..place.min(valid.len())], bytes, rest].concat()
+            let rest = valid.get(position + bytes.len()..).unwrap_or_default();
+            [&valid[..position.min(valid.len())], bytes, rest].concat()
         });
         for message in mutated.chain([bytes.to_vec()]) {
             assert_eq!(journal.screen(&message, cluster(), NOW, writer).0, []);

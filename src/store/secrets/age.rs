@@ -1,10 +1,11 @@
-//! Encrypts and decrypts age files, version 1, with X25519 keys. <https://age-encryption.org/v1>
+//! Encrypts and decrypts age files (version 1) with X25519 keys. The specification is at
+//! <https://age-encryption.org/v1>.
 //!
-//! A header does not name recipients: each has a stanza with the file's key, which only that recipient can
-//! decrypt. Stanzas of other types are ignored, as the format requires.
+//! The header does not name the recipients. It has one stanza for each, with a copy of the file's key that only
+//! this recipient can decrypt. Stanzas of other types are ignored, as the format requires.
 //!
-//! The payload is in chunks of 64 KiB. The nonce of each contains its number and whether it is the last
-//! (STREAM).
+//! The payload is encrypted in chunks of 64 KiB. The nonce of each chunk contains the chunk's number and whether it
+//! is the last chunk (the STREAM construction).
 
 use data_encoding::BASE64_NOPAD;
 use ring::{aead, hkdf, hmac};
@@ -15,15 +16,19 @@ use crate::secrets::{AgeIdentity, AgeRecipient, SealError};
 const VERSION_LINE: &str = "age-encryption.org/v1\n";
 const X25519: &str = "X25519";
 const PURPOSE: &[u8] = b"age-encryption.org/v1/X25519";
-const NONCE: usize = 16;
+const NONCE_SIZE: usize = 16;
 
-/// Characters in a full line of a stanza's body.
-const LINE: usize = 64;
+/// The number of characters in a full line of a stanza's body.
+const LINE_LENGTH: usize = 64;
 
-/// Longest header to read: 10,000 recipients.
+/// The maximum size of a header that is read, in bytes. It is enough for 10,000 recipients.
 const HEADER_SIZE_MAX: usize = 2 * 1024 * 1024;
 
-/// Encrypts `text` for `recipients`. Use a new `seed` for each call.
+/// Encrypts `text` as an age file that each of `recipients` can decrypt. Use a new random `seed` for each call.
+///
+/// # Errors
+///
+/// Fails if `recipients` is empty or contains a weak key.
 pub fn seal(
     text: &[u8],
     recipients: &[AgeRecipient],
@@ -32,77 +37,94 @@ pub fn seal(
     if recipients.is_empty() {
         return Err(SealError::NoRecipient);
     }
-    let mut draw = SeededBytes::new(seed);
-    let file_key = draw.next::<16>();
+
+    let mut random = SeededBytes::new(seed);
+    let file_key = random.next::<16>();
     let mut header = VERSION_LINE.to_owned();
     for recipient in recipients {
-        let once = AgeIdentity::from_seed(&draw.next());
-        let share = once.recipient();
-        let shared = once.agree(recipient.as_bytes())?;
+        let ephemeral = AgeIdentity::from_seed(&random.next());
+        let share = ephemeral.recipient();
+        let shared = ephemeral.agree(recipient.as_bytes())?;
         let key = wrapping_key(&shared, share.as_bytes(), recipient);
         let cipher = Cipher::new(&key).ok_or(SealError::WeakKey)?;
         let body = cipher.seal([0; 12], file_key.as_slice()).ok_or(SealError::WeakKey)?;
-        let (share, body) = (BASE64_NOPAD.encode(share.as_bytes()), BASE64_NOPAD.encode(&body));
+        let share = BASE64_NOPAD.encode(share.as_bytes());
+        let body = BASE64_NOPAD.encode(&body);
         for part in ["-> ", X25519, " ", &share, "\n", &body, "\n"] {
             header.push_str(part);
         }
     }
+
     header.push_str("---");
     let mac = hmac::sign(&header_key(&file_key), header.as_bytes());
     for part in [" ", &BASE64_NOPAD.encode(mac.as_ref()), "\n"] {
         header.push_str(part);
     }
-    let nonce = draw.next::<NONCE>();
+
+    let nonce = random.next::<NONCE_SIZE>();
     let cipher = payload_cipher(&file_key, nonce.as_slice()).ok_or(SealError::WeakKey)?;
     let payload = seal_payload(&cipher, text).ok_or(SealError::WeakKey)?;
     Ok([header.as_bytes(), nonce.as_slice(), &payload].concat())
 }
 
+/// Decrypts an age file with the first of `identities` that is one of its recipients.
+///
+/// # Errors
+///
+/// Fails if `file` is not an age file, was not encrypted for any of `identities`, or has been modified or
+/// truncated.
 pub fn open(file: &[u8], identities: &[AgeIdentity]) -> Result<Zeroizing<Vec<u8>>, SealError> {
     let header = Header::read(file).ok_or(SealError::NotSealed)?;
     let file_key = header.file_key(identities)?;
-    // Compares in constant time.
+    // `verify` compares in constant time.
     hmac::verify(&header_key(&file_key), header.signed, &header.mac)
         .map_err(|_| SealError::Altered)?;
-    let (nonce, payload) = header.rest.split_at_checked(NONCE).ok_or(SealError::Altered)?;
+    let (nonce, payload) = header.rest.split_at_checked(NONCE_SIZE).ok_or(SealError::Altered)?;
     let cipher = payload_cipher(&file_key, nonce).ok_or(SealError::Altered)?;
     open_payload(&cipher, payload)
 }
 
-/// One recipient's part of a header, of the only supported type.
+/// The part of an age header that is meant for one X25519 recipient.
 struct Stanza {
+    /// The sender's ephemeral public key.
     share: [u8; 32],
+    /// The file's key, encrypted for the recipient.
     body: [u8; 32],
 }
 
 struct Header<'a> {
     stanzas: Vec<Stanza>,
-    /// The part that the MAC protects.
+    /// The bytes of the header that the MAC covers.
     signed: &'a [u8],
     mac: [u8; 32],
+    /// The bytes after the header: the nonce and the payload.
     rest: &'a [u8],
 }
 
 impl<'a> Header<'a> {
     fn read(file: &'a [u8]) -> Option<Self> {
-        let mut lines = HeaderLines { file, place: 0 };
+        let mut lines = HeaderLines { file, position: 0 };
         if lines.next()? != VERSION_LINE.trim_end() {
             return None;
         }
         let mut stanzas = Vec::new();
         loop {
-            let start = lines.place;
+            let start = lines.position;
             let line = lines.next()?;
             if let Some(mac) = line.strip_prefix("--- ") {
                 let signed = file.get(..start + "---".len())?;
-                let rest = file.get(lines.place..)?;
-                return Some(Self { stanzas, signed, mac: fixed(mac)?, rest });
+                let rest = file.get(lines.position..)?;
+                return Some(Self { stanzas, signed, mac: decode_32_bytes(mac)?, rest });
             }
+
             let mut words = line.strip_prefix("-> ")?.split(' ');
-            let (kind, share, more) = (words.next()?, words.next(), words.next());
+            let kind = words.next()?;
+            let share = words.next();
+            let more = words.next();
             let body = lines.body()?;
             if kind == X25519 {
-                let (share, body) = (fixed(share?)?, fixed(&body)?);
+                let share = decode_32_bytes(share?)?;
+                let body = decode_32_bytes(&body)?;
                 if more.is_some() {
                     return None;
                 }
@@ -111,6 +133,7 @@ impl<'a> Header<'a> {
         }
     }
 
+    /// Decrypts the file's key with the first of `identities` that has a stanza in this header.
     fn file_key(&self, identities: &[AgeIdentity]) -> Result<Zeroizing<[u8; 16]>, SealError> {
         for identity in identities {
             let recipient = identity.recipient();
@@ -130,38 +153,41 @@ impl<'a> Header<'a> {
     }
 }
 
-/// The lines of a header; ends at the length limit, or where it is not text.
+/// A reader for the lines of an age header. It stops at [`HEADER_SIZE_MAX`], or at a line that is not ASCII.
 struct HeaderLines<'a> {
     file: &'a [u8],
-    place: usize,
+    position: usize,
 }
 
 impl<'a> HeaderLines<'a> {
     fn next(&mut self) -> Option<&'a str> {
-        let rest = self.file.get(self.place..self.file.len().min(HEADER_SIZE_MAX))?;
+        let rest = self.file.get(self.position..self.file.len().min(HEADER_SIZE_MAX))?;
         let length = rest.iter().position(|byte| *byte == b'\n')?;
-        self.place += length + 1;
+        self.position += length + 1;
         let line = rest.get(..length)?;
-        line.is_ascii().then(|| std::str::from_utf8(line).ok()).flatten()
+        if !line.is_ascii() {
+            return None;
+        }
+        std::str::from_utf8(line).ok()
     }
 
-    /// A stanza's body: full lines, and a shorter one at the end.
+    /// Reads a stanza's body, which consists of any number of full lines and one shorter line.
     fn body(&mut self) -> Option<String> {
         let mut body = String::new();
         loop {
             let line = self.next()?;
             body.push_str(line);
             match line.len() {
-                LINE => {}
-                shorter if shorter < LINE => return Some(body),
+                LINE_LENGTH => {}
+                shorter if shorter < LINE_LENGTH => return Some(body),
                 _ => return None,
             }
         }
     }
 }
 
-/// Decodes 32 bytes; refuses non-canonical base64.
-fn fixed(digits: &str) -> Option<[u8; 32]> {
+/// Decodes exactly 32 bytes from canonical base64 without padding.
+fn decode_32_bytes(digits: &str) -> Option<[u8; 32]> {
     BASE64_NOPAD.decode(digits.as_bytes()).ok()?.try_into().ok()
 }
 
@@ -179,8 +205,9 @@ fn payload_cipher(file_key: &[u8; 16], nonce: &[u8]) -> Option<Cipher> {
 }
 
 pub(super) const CHUNK_SIZE: usize = 64 * 1024;
-pub(super) const TAG: usize = 16;
+pub(super) const TAG_SIZE: usize = 16;
 
+/// A ChaCha20-Poly1305 key.
 pub(super) struct Cipher(aead::LessSafeKey);
 
 impl Cipher {
@@ -189,16 +216,17 @@ impl Cipher {
         Some(Self(aead::LessSafeKey::new(key)))
     }
 
-    /// Use each nonce only once.
+    /// Encrypts `text` and appends the authentication tag. Use each nonce only once.
     pub(super) fn seal(&self, nonce: [u8; 12], text: &[u8]) -> Option<Vec<u8>> {
-        // With room for the tag, so that no copy of the plain text stays in memory when it grows.
-        let mut bytes = Vec::with_capacity(text.len() + TAG);
+        // Reserve space for the tag, because growing the vector would leave a copy of the plaintext in memory.
+        let mut bytes = Vec::with_capacity(text.len() + TAG_SIZE);
         bytes.extend_from_slice(text);
         let nonce = aead::Nonce::assume_unique_for_key(nonce);
         self.0.seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut bytes).ok()?;
         Some(bytes)
     }
 
+    /// Verifies and decrypts `sealed`. Returns `None` if the key or nonce is wrong, or if the data was modified.
     pub(super) fn open(&self, nonce: [u8; 12], sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let mut bytes = Zeroizing::new(sealed.to_vec());
         let nonce = aead::Nonce::assume_unique_for_key(nonce);
@@ -208,7 +236,7 @@ impl Cipher {
     }
 }
 
-/// The number of a chunk, 11 bytes, and whether it is the last.
+/// Returns the nonce of a payload chunk: its number in 11 big-endian bytes, and one byte that marks the last chunk.
 pub(super) fn nonce(number: u64, is_last: bool) -> [u8; 12] {
     let mut nonce = [0; 12];
     nonce[3..11].copy_from_slice(&number.to_be_bytes());
@@ -217,7 +245,7 @@ pub(super) fn nonce(number: u64, is_last: bool) -> [u8; 12] {
 }
 
 pub(super) fn seal_payload(cipher: &Cipher, text: &[u8]) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len() + (text.len() / CHUNK_SIZE + 1) * TAG);
+    let mut out = Vec::with_capacity(text.len() + (text.len() / CHUNK_SIZE + 1) * TAG_SIZE);
     let all_chunks: Vec<&[u8]> =
         if text.is_empty() { vec![text] } else { text.chunks(CHUNK_SIZE).collect() };
     let last = all_chunks.len() - 1;
@@ -233,8 +261,8 @@ pub(super) fn open_payload(
     sealed: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, SealError> {
     let mut out = Zeroizing::new(Vec::with_capacity(sealed.len()));
-    let count = sealed.len().div_ceil(CHUNK_SIZE + TAG);
-    for (index, chunk) in sealed.chunks(CHUNK_SIZE + TAG).enumerate() {
+    let count = sealed.len().div_ceil(CHUNK_SIZE + TAG_SIZE);
+    for (index, chunk) in sealed.chunks(CHUNK_SIZE + TAG_SIZE).enumerate() {
         let is_last = index + 1 == count;
         let number = u64::try_from(index).map_err(|_| SealError::Altered)?;
         let text = cipher.open(nonce(number, is_last), chunk).ok_or(SealError::Altered)?;
@@ -247,15 +275,15 @@ pub(super) fn open_payload(
     if count == 0 { Err(SealError::Altered) } else { Ok(out) }
 }
 
-/// Derives many random bytes from one seed: HKDF-SHA-256 with a counter as info. Only someone with the seed
-/// can predict them.
+/// A deterministic generator of random bytes from one seed, using HKDF-SHA-256 with a counter as the info. Its
+/// output is unpredictable without the seed.
 pub(super) struct SeededBytes {
     key: hkdf::Prk,
     counter: u64,
 }
 
 impl SeededBytes {
-    /// Use each seed only once.
+    /// Creates a generator from a random `seed`. Use each seed only once.
     pub(super) fn new(seed: &[u8; 32]) -> Self {
         let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"raptor/1 draw");
         Self { key: salt.extract(seed), counter: 0 }
@@ -267,7 +295,7 @@ impl SeededBytes {
     }
 }
 
-/// HKDF with SHA-256 (RFC 5869).
+/// Derives `N` bytes from `secret` with HKDF-SHA-256 (RFC 5869). `purpose` is the HKDF info.
 pub(super) fn hkdf<const N: usize>(
     secret: &[u8],
     salt: &[u8],
@@ -276,7 +304,7 @@ pub(super) fn hkdf<const N: usize>(
     expand(&hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret), purpose)
 }
 
-/// At most 255 * 32 bytes (RFC 5869); no caller needs more than 32.
+/// Runs the expand step of HKDF. `N` must be at most 255 * 32 (RFC 5869), and no caller needs more than 32.
 fn expand<const N: usize>(key: &hkdf::Prk, purpose: &[u8]) -> Zeroizing<[u8; N]> {
     struct Length(usize);
     impl hkdf::KeyType for Length {

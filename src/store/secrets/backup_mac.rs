@@ -1,6 +1,8 @@
-//! Proves that a trusted member wrote a backup: a MAC with a key derived from the secret recovery key.
-//! Members have that key as a secret. Anybody with only the public recovery key can encrypt a backup, but
-//! cannot create this proof. The same key encrypts what members must read again from a backup target.
+//! The MAC which proves that a trusted member wrote a backup.
+//!
+//! The MAC's key is derived from the secret recovery key, and members have it as a secret. Anybody who has the
+//! public recovery key can encrypt a backup, but cannot compute this MAC. The same key also encrypts the files that
+//! members must be able to read back from a backup target.
 
 use data_encoding::BASE64;
 use ring::hmac;
@@ -11,31 +13,36 @@ use crate::secrets::{AgeIdentity, SealError};
 
 pub use raptor_model::secret::PROOF_SECRET;
 
-/// Length of a proof in bytes.
+/// The size of a backup's MAC, in bytes.
 pub const PROOF_SIZE: usize = 32;
 
-/// The key of the MAC. Wiped when dropped.
+/// The key that authenticates backups, and encrypts files at a backup target. It is wiped from memory when dropped.
 #[derive(Clone)]
 pub struct BackupMacKey(Zeroizing<[u8; 32]>);
 
 impl BackupMacKey {
+    /// Derives the key from the secret part of a `recovery` key with HKDF.
     pub fn of(recovery: &AgeIdentity) -> Self {
         Self(hkdf(recovery.secret(), b"raptor/1", b"backup proof"))
     }
 
+    /// Encodes this key as base64, so that it can be stored as a secret.
     pub fn to_text(&self) -> Zeroizing<String> {
         Zeroizing::new(BASE64.encode(self.0.as_slice()))
     }
 
-    /// Reads the result of [`BackupMacKey::to_text`]; none for anything else.
+    /// Parses the result of [`BackupMacKey::to_text`]. Returns `None` for any other text.
     pub fn from_text(text: &str) -> Option<Self> {
         let bytes = Zeroizing::new(BASE64.decode(text.trim().as_bytes()).ok()?);
         let mut key = Zeroizing::new([0; 32]);
-        (bytes.len() == key.len()).then(|| key.copy_from_slice(&bytes))?;
+        if bytes.len() != key.len() {
+            return None;
+        }
+        key.copy_from_slice(&bytes);
         Some(Self(key))
     }
 
-    /// HMAC-SHA-256 of `message`.
+    /// Returns the HMAC-SHA-256 of `message`.
     pub fn prove(&self, message: &[u8]) -> [u8; PROOF_SIZE] {
         let tag = hmac::sign(&self.key(), message);
         let mut proof = [0; PROOF_SIZE];
@@ -43,17 +50,27 @@ impl BackupMacKey {
         proof
     }
 
-    /// Whether `proof` is valid for `message`. Takes constant time.
+    /// Returns whether `proof` is the MAC of `message`. The comparison takes constant time.
     pub fn proves(&self, message: &[u8], proof: &[u8]) -> bool {
         hmac::verify(&self.key(), message, proof).is_ok()
     }
 
-    /// Encrypts a file so that it opens only under this `name`. Use a new `salt` for each call.
+    /// Encrypts `text` as a file that can only be decrypted under the same `name`. Use a new random `salt` for each
+    /// call.
+    ///
+    /// # Errors
+    ///
+    /// Fails only if the cipher rejects the derived key or the data.
     pub fn seal(&self, name: &str, text: &[u8], salt: &[u8; 32]) -> Result<Vec<u8>, SealError> {
         let payload = seal_payload(&self.cipher(name, salt)?, text).ok_or(SealError::WeakKey)?;
         Ok([salt.as_slice(), &payload].concat())
     }
 
+    /// Decrypts a file that [`Self::seal`] has encrypted under `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file was encrypted with another key or name, or has been modified or truncated.
     pub fn open(&self, name: &str, file: &[u8]) -> Result<Zeroizing<Vec<u8>>, SealError> {
         let (salt, payload) = file.split_first_chunk().ok_or(SealError::Altered)?;
         open_payload(&self.cipher(name, salt)?, payload)
@@ -81,7 +98,8 @@ mod tests {
 
     #[test]
     fn proof_key_is_derived_from_the_secret_key_and_proves_one_message() {
-        let (ours, other) = (AgeIdentity::from_seed(&[1; 32]), AgeIdentity::from_seed(&[2; 32]));
+        let ours = AgeIdentity::from_seed(&[1; 32]);
+        let other = AgeIdentity::from_seed(&[2; 32]);
         let key = BackupMacKey::of(&ours);
         let again = BackupMacKey::from_text(&key.to_text()).unwrap();
         let proof = again.prove(b"message");
@@ -95,7 +113,8 @@ mod tests {
 
     #[test]
     fn file_at_a_backup_target_opens_only_whole_and_under_its_own_name() {
-        let [key, other] = [1, 2].map(|it| BackupMacKey::of(&AgeIdentity::from_seed(&[it; 32])));
+        let [key, other] =
+            [1, 2].map(|byte| BackupMacKey::of(&AgeIdentity::from_seed(&[byte; 32])));
         let file = key.seal("shop", b"rows", &[7; 32]).unwrap();
         assert_eq!(key.open("shop", &file).unwrap().as_slice(), b"rows");
         assert!(key.open("blog", &file).is_err() && other.open("shop", &file).is_err());

@@ -1,3 +1,5 @@
+//! Tests the encryption of secrets, and its compatibility with files from the `age` tool.
+
 use std::collections::BTreeSet;
 
 use data_encoding::BASE64;
@@ -7,7 +9,7 @@ use raptor_model::identity::testing::key;
 
 use crate::secrets::{self, AgeIdentity, AgeRecipient, Decryptor, SealError, age};
 
-/// Created with age 1.1.1: a key, a file encrypted for it, and an empty one for it and another key.
+/// A key file from age 1.1.1. `AGE_HELLO` is encrypted for this key, and `AGE_EMPTY` for this key and another.
 const AGE_KEY: &str = "# created: 2026-11-21T17:42:06Z
 # public key: age16kzwh4mp4n3efxl0nc58txhuxpef6asv5w02eu0uxf68e96hkdgsy5sjjj
 AGE-SECRET-KEY-1NV5UFRNEFX32MQJGES6VD8WN4UFTAUDNY403UP58W0DYEZTZ7J9SCY3W4Y
@@ -16,8 +18,8 @@ const AGE_PUBLIC: &str = "age16kzwh4mp4n3efxl0nc58txhuxpef6asv5w02eu0uxf68e96hkd
 const AGE_HELLO: &str = "YWdlLWVuY3J5cHRpb24ub3JnL3YxCi0+IFgyNTUxOSBPcWpYb09aNCtxWlkxamlocUNpNEN0cjJaOVhUcTBac29IR0VSZXkwV0VVCkRsNW1VQ1JtMWRMV2RMVG9YYXQzU3BXZ3l2QjlJTmFqallOSVg5M1dQQXMKLS0tIFE1SGZNQ0ZreXhIN2JlYmIvd2liRXJ2S2V1aHFtMTdjZ09QRDZQcnF5R2MKeGdH0YAXAUXak/aV7BN/FioZ8O0YgJSt7qVSi1CUuKBRfzsmJg==";
 const AGE_EMPTY: &str = "YWdlLWVuY3J5cHRpb24ub3JnL3YxCi0+IFgyNTUxOSBlNHNWZEsvODBLV3d5U1YwcVpQWEhrRUoyQXQ1ZzdIeVNSRW5yZTkrdFNzCmRIVm9kSndtc1hsNC9sR0V5V3Q5MW5yb00waE53b3gwdlFJVXlqWUpLNncKLT4gWDI1NTE5IGNqdHZacWNFYVNHczFxM1pGb3BGZHVkZEhmUllITHVzZTdheEhKdWVmRDQKMnZld2VzVEpxeEpMczhoOGtGdG8yakc3a0JMRW5nVVRyMXdOTjhsc0RoawotLS0gb2psS25jMTZ5MEFpODNBbXBpWHQvRXdsS05yQWhkU3QvVHRjYUdTbjg5TQoisnQtN65neGys6tAzvLUjGKBcHJ2VejxtkJIk4bGl9Q==";
 
-/// Size of an encrypted chunk of a payload.
-const PIECE: usize = 64 * 1024 + 16;
+/// The size of one encrypted chunk of a payload, in bytes.
+const CHUNK_SIZE: usize = 64 * 1024 + 16;
 
 fn identity(number: u8) -> AgeIdentity {
     AgeIdentity::from_seed(&[number; 32])
@@ -98,13 +100,13 @@ fn adding_a_stanza_of_another_kind_breaks_the_mac() {
 fn altered_and_truncated_encrypted_files_are_rejected() {
     let text: Vec<u8> = (0..200).collect();
     let file = age::seal(&text, &[identity(1).recipient()], &[1; 32]).unwrap();
-    for place in 0..file.len() {
+    for position in 0..file.len() {
         for bit in [0x01, 0x20, 0x80] {
             let mut altered = file.clone();
-            altered[place] ^= bit;
-            assert!(age::open(&altered, &[identity(1)]).is_err(), "byte {place} ^ {bit}");
+            altered[position] ^= bit;
+            assert!(age::open(&altered, &[identity(1)]).is_err(), "byte {position} ^ {bit}");
         }
-        assert!(age::open(&file[..place], &[identity(1)]).is_err(), "cut at {place}");
+        assert!(age::open(&file[..position], &[identity(1)]).is_err(), "cut at {position}");
     }
     let mut longer = file;
     longer.push(0);
@@ -119,19 +121,19 @@ fn encrypted_chunks_cannot_be_removed_or_swapped() {
     let last = end - (200_000 - 3 * 65_536) - 16;
     let cut = &file[..last];
     assert!(age::open(cut, &[identity(1)]).is_err(), "the last chunk is missing");
-    let first = last - 3 * PIECE;
+    let first = last - 3 * CHUNK_SIZE;
     let mut exchanged = file.clone();
-    exchanged[first..first + 2 * PIECE].rotate_left(PIECE);
+    exchanged[first..first + 2 * CHUNK_SIZE].rotate_left(CHUNK_SIZE);
     assert!(age::open(&exchanged, &[identity(1)]).is_err(), "two chunks were swapped");
 }
 
 #[test]
 fn secret_is_decrypted_only_by_its_readers_and_the_recovery_key() {
     let recovery = identity(9);
-    let holders = [key(1).node_id(), key(2).node_id()];
+    let recipients = [key(1).node_id(), key(2).node_id()];
     let sealed = |text: &str| {
         let to = [recovery.recipient()];
-        secrets::seal(text, holders, &to, Timestamp::from_millis(1), &[4; 32]).unwrap()
+        secrets::seal(text, recipients, &to, Timestamp::from_millis(1), &[4; 32]).unwrap()
     };
     let mut value = sealed("s3cret\n");
     assert!(!serde_json::to_string(&value).unwrap().contains("s3cret"));
@@ -143,13 +145,13 @@ fn secret_is_decrypted_only_by_its_readers_and_the_recovery_key() {
         assert_eq!(opener.open(&value).unwrap().as_str(), "s3cret\n");
     }
     assert_eq!(Decryptor::member(&key(3)).open(&value), Err(SealError::WrongKey));
-    // Any reader can give a new member access to the value's key.
+    // Any recipient can give a new member access to the value's key.
     let value_key = Decryptor::member(&key(1)).value_key(&value).unwrap();
     let newcomer = key(3).node_id();
     let sealed = secrets::seal_key(&value_key, AgeRecipient::of(newcomer), &[5; 32]).unwrap();
     value.keys.insert(newcomer, sealed);
     assert_eq!(Decryptor::member(&key(3)).open(&value).unwrap().as_str(), "s3cret\n");
-    // Another member's line under one's own id gives no access.
+    // Copying another member's encrypted key under one's own id gives no access.
     let stolen = value.keys[&key(1).node_id()].clone();
     value.keys.insert(key(4).node_id(), stolen);
     assert_eq!(Decryptor::member(&key(4)).open(&value), Err(SealError::WrongKey));

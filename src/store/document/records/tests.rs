@@ -1,3 +1,5 @@
+//! Tests that incremental updates of [`Records`] are cheap, and equal to parsing the whole document.
+
 use proptest::prelude::*;
 use proptest::sample::select;
 use raptor_model::FieldChange;
@@ -50,7 +52,7 @@ enum Event {
     Sync,
 }
 
-/// Valid and invalid values at, above and inside records.
+/// Generates changes with valid and invalid values at, above and inside records.
 fn any_change() -> impl Strategy<Value = FieldChange> {
     let member = key(7).node_id().to_string();
     let mut paths = [
