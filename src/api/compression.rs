@@ -28,14 +28,14 @@ const LEVEL: u32 = 2;
 
 /// Reads and compresses the next chunk of `file`. Returns `None` at the end of the file.
 async fn compress_next(file: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
-    let mut piece = Vec::with_capacity(CHUNK_SIZE);
-    if AsyncReadExt::take(file, CHUNK_SIZE as u64).read_to_end(&mut piece).await? == 0 {
+    let mut chunk = Vec::with_capacity(CHUNK_SIZE);
+    if AsyncReadExt::take(file, CHUNK_SIZE as u64).read_to_end(&mut chunk).await? == 0 {
         return Ok(None);
     }
 
     let work = spawn_blocking(move || {
         let mut frame = Vec::new();
-        let mut encoder = DeflateEncoder::new(piece.as_slice(), Compression::new(LEVEL));
+        let mut encoder = DeflateEncoder::new(chunk.as_slice(), Compression::new(LEVEL));
         encoder.read_to_end(&mut frame).map(|_| Some(frame))
     });
     work.await.map_err(io::Error::other)?
@@ -44,12 +44,12 @@ async fn compress_next(file: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
 /// Decompresses one frame. Fails if the frame expands to more than [`CHUNK_SIZE`] bytes.
 async fn decompress(frame: Bytes) -> io::Result<Bytes> {
     let work = spawn_blocking(move || -> io::Result<Bytes> {
-        let mut piece = Vec::with_capacity(CHUNK_SIZE);
-        DeflateDecoder::new(&frame[..]).take(CHUNK_SIZE as u64 + 1).read_to_end(&mut piece)?;
-        if piece.len() > CHUNK_SIZE {
+        let mut chunk = Vec::with_capacity(CHUNK_SIZE);
+        DeflateDecoder::new(&frame[..]).take(CHUNK_SIZE as u64 + 1).read_to_end(&mut chunk)?;
+        if chunk.len() > CHUNK_SIZE {
             return Err(io::Error::other("a compressed piece is larger than it may be"));
         }
-        Ok(piece.into())
+        Ok(chunk.into())
     });
     work.await.map_err(io::Error::other)?
 }
@@ -57,9 +57,9 @@ async fn decompress(frame: Bytes) -> io::Result<Bytes> {
 /// Returns an HTTP body that reads and compresses `file` while the body is sent.
 pub fn compressed_body(file: impl AsyncRead + Unpin + Send + 'static) -> Body {
     Body::wrap_stream(try_unfold(file, |mut file| async move {
-        let Some(piece) = compress_next(&mut file).await? else { return Ok(None) };
+        let Some(chunk) = compress_next(&mut file).await? else { return Ok(None) };
         let mut frame = Vec::<u8>::new();
-        write_frame(&mut frame, &piece).await.map_err(io::Error::other)?;
+        write_frame(&mut frame, &chunk).await.map_err(io::Error::other)?;
         Ok::<_, io::Error>(Some((frame, file)))
     }))
 }
@@ -87,9 +87,9 @@ mod tests {
         // The chunks of a connection do not end where frames end.
         let chunks: Vec<io::Result<Bytes>> =
             sent.chunks(1_000).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
-        let pieces: Vec<Bytes> =
+        let output: Vec<Bytes> =
             decompressed(futures_util::stream::iter(chunks)).try_collect().await?;
-        Ok(pieces.concat())
+        Ok(output.concat())
     }
 
     #[tokio::test]

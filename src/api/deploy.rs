@@ -144,7 +144,8 @@ pub fn deploy_changes(
     node: NodeId,
     deploy: &Deploy,
 ) -> (Attempt, Vec<FieldChange>) {
-    let (app, revision) = (spec.name.as_str(), spec.revision());
+    let app = spec.name.as_str();
+    let revision = spec.revision();
     let attempt = attempt_name(record, &revision);
     let mut discarded_scale = record.map(AppRecord::scale_of_last_good).unwrap_or_default();
     discarded_scale.retain(|service, _| resets_scale(spec, service));

@@ -179,8 +179,8 @@ fn split(bytes: &[u8]) -> Result<ArchiveParts<'_>, ArchiveError> {
 
 /// Reads a little-endian `u32`, and returns it with the remaining bytes.
 fn read_u32(bytes: &[u8]) -> Result<(u32, &[u8]), ArchiveError> {
-    let (read_u32, rest) = bytes.split_first_chunk::<4>().ok_or(ArchiveError::NotAnArchive)?;
-    Ok((u32::from_le_bytes(*read_u32), rest))
+    let (number, rest) = bytes.split_first_chunk::<4>().ok_or(ArchiveError::NotAnArchive)?;
+    Ok((u32::from_le_bytes(*number), rest))
 }
 
 #[cfg(test)]

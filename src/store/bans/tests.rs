@@ -129,18 +129,18 @@ fn entries_beyond_the_limits_are_refused() {
 
 #[test]
 fn ten_thousand_bans_are_sent_once_and_leave_nothing() {
-    let mut sender_list = BanList::default();
+    let mut sender = BanList::default();
     let mut other = BanList::default();
     for number in 0..10_000 {
-        sender_list.write((visitor(number), jail("sshd")), HOUR, "", "", START);
+        sender.write((visitor(number), jail("sshd")), HOUR, "", "", START);
     }
-    other.merge(sender_list.take_unsent(), START, START);
+    other.merge(sender.take_unsent(), START, START);
     assert_eq!(other.enforced(&own(), START).len(), 10_000);
-    assert_eq!(repair(&mut sender_list, START, &mut other, START), 0);
-    ban(&mut sender_list, visitor(10_000), HOUR, START);
-    assert_eq!(sender_list.take_unsent().len(), 1);
-    assert!((1..100).contains(&repair(&mut sender_list, START, &mut other, START)));
-    assert_eq!(sender_list.digest(), other.digest());
+    assert_eq!(repair(&mut sender, START, &mut other, START), 0);
+    ban(&mut sender, visitor(10_000), HOUR, START);
+    assert_eq!(sender.take_unsent().len(), 1);
+    assert!((1..100).contains(&repair(&mut sender, START, &mut other, START)));
+    assert_eq!(sender.digest(), other.digest());
     other.expire(START.after(HOUR));
     assert!(other.entries.is_empty() && other.unsent.is_empty());
 }
