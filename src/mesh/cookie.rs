@@ -13,6 +13,7 @@ use rand::rngs::StdRng;
 use raptor_model::{ClusterId, Moment, NodeId};
 use ring::{aead, hmac};
 use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
 use crate::core::{Mesh, SessionIndexOwner};
@@ -83,7 +84,7 @@ impl CookieChecker {
         let is_proven = self
             .secrets
             .iter()
-            .any(|secret| cookie_mac(&cookie(secret, source), covered).as_slice() == proof);
+            .any(|secret| cookie_mac(&cookie(secret, source), covered).ct_eq(proof).into());
         if is_proven {
             let is_allowed = self.take_from_source(now, source) && self.proven.take(now);
             return if is_allowed { InitiationVerdict::Read } else { InitiationVerdict::Drop };

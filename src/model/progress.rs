@@ -59,4 +59,8 @@ impl Progress for AnnotatedProgress {
     fn warn(&self, warning: &str) {
         self.progress.warn(warning);
     }
+
+    fn hide(&self, is_hidden: bool) {
+        self.progress.hide(is_hidden);
+    }
 }

@@ -9,6 +9,9 @@ use std::io::{BufRead, BufReader};
 /// The code of the TCP state `LISTEN` in the tables.
 const LISTEN: &str = "0A";
 
+/// The address `::1` as the tables show it.
+const IPV6_LOOPBACK: &str = "00000000000000000000000001000000";
+
 /// One socket from a table in `/proc/net`.
 pub struct Socket {
     /// The local port of the socket.
@@ -27,7 +30,7 @@ impl Socket {
         let (address, port) = fields.get(1)?.split_once(':')?;
         // Addresses are numbers in the byte order of this machine; 127.0.0.1 is `0100007F`.
         let is_loopback =
-            (address.len() == 8 && address.ends_with("7F")) || address.ends_with("01000000");
+            (address.len() == 8 && address.ends_with("7F")) || address == IPV6_LOOPBACK;
         Some(Self {
             port: u16::from_str_radix(port, 16).ok()?,
             is_loopback,
@@ -96,8 +99,9 @@ mod tests {
         let table = "  sl  local_address remote_address st
    0: 00000000000000000000000000000000:0050 00000000000000000000000000000000:0000 0A 0
    1: 00000000000000000000000001000000:0051 00000000000000000000000000000000:0000 0A 0
+   2: B80D0120000000000000000001000000:0052 00000000000000000000000000000000:0000 0A 0
 ";
-        assert_eq!(listening(table), [80]);
+        assert_eq!(listening(table), [80, 82]);
     }
 
     /// A busy server leaves thousands of closed connections. Reading them would hold up the agent.

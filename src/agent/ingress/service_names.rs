@@ -347,15 +347,19 @@ impl ServiceNames {
                 .map_err(|error| FileError::new("read", &self.file)(error.into()))?;
         }
 
-        let numbers = self.numbers.entry(bridge.to_owned()).or_default();
+        // A number must not be used before it is on disk, or another agent could give it to another service.
+        let mut updated = self.numbers.clone();
+        let numbers = updated.entry(bridge.to_owned()).or_default();
         if let Some(number) = numbers.get(service) {
             return Ok(*number);
         }
         let number = numbers.values().max().map_or(FIRST_NUMBER, |last| last + 1);
         numbers.insert(service.to_owned(), number);
-        let text = serde_json::to_vec(&self.numbers)
+
+        let text = serde_json::to_vec(&updated)
             .map_err(|error| FileError::new("write", &self.file)(error.into()))?;
         files::write_atomic(&self.file, &text)?;
+        self.numbers = updated;
         Ok(number)
     }
 }

@@ -494,9 +494,10 @@ pub(crate) struct CloudSettings {
     pub image: String,
     /// The id of the private network (a VPC or a subnet) to which the machines are attached.
     pub network: Option<String>,
-    /// The id of the firewall or security group to which the machines are assigned.
+    /// The id of the firewall or security group to which the machines are assigned. For DigitalOcean, apply the
+    /// firewall to one of the `tags` instead.
     pub firewall: Option<String>,
-    /// Whether the machines get an IPv6 address.
+    /// Whether the machines get an IPv6 address. Linode always assigns one. On EC2, this requires `network`.
     pub ipv6: bool,
     /// The tags that the machines get at the provider, in addition to raptor's own tags.
     pub tags: Vec<String>,

@@ -232,6 +232,7 @@ impl Validator {
                 "plugin" => self.check_parameters::<PluginSettings>(name, parameters),
                 cloud if CLOUDS.contains(&cloud) => {
                     self.check_parameters::<CloudSettings>(name, parameters);
+                    self.check_firewall(name, cloud, parameters);
                 }
                 "" => {
                     let what = format!("the driver is missing: one of {}", DRIVERS.join(", "));
@@ -243,6 +244,16 @@ impl Validator {
                     self.check_name(&path, "driver", other, &drivers);
                 }
             }
+        }
+    }
+
+    /// Rejects a firewall that the driver cannot apply, because the user would believe that it protects the machines.
+    fn check_firewall(&mut self, name: &str, driver: &str, parameters: &Map<String, Value>) {
+        let has_firewall = parameters.get("firewall").is_some_and(|firewall| !firewall.is_null());
+        if driver == "digitalocean" && has_firewall {
+            let message = "DigitalOcean cannot assign a firewall to a new machine; apply the firewall to a tag, \
+                           and add that tag to `tags`";
+            self.reject(&["compute_types", name, "firewall"], message.to_owned());
         }
     }
 

@@ -22,6 +22,14 @@ fn error_message(text: &str) -> String {
 }
 
 #[test]
+fn firewall_is_rejected_where_it_would_have_no_effect() {
+    load_text(r#"{"compute_types": {"hetzner": {"firewall": "7"}}}"#).unwrap();
+
+    let message = error_message(r#"{"compute_types": {"digitalocean": {"firewall": "7"}}}"#);
+    assert!(message.contains("apply the firewall to a tag"), "{message}");
+}
+
+#[test]
 fn empty_configuration_is_valid() {
     let directory = tempfile::tempdir().unwrap();
     let loaded = load(&Home::new(directory.path()), None, None).unwrap();
