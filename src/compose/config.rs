@@ -1,58 +1,66 @@
-//! The files as one, as `docker compose config` prints them: merged, with their variables filled in, and
-//! without the services whose profile is not active. Compose reads it to the same values.
+//! Renders the merged Compose files as `docker compose config` does: with variables substituted, and without
+//! the services of inactive profiles. Docker Compose reads the output to the same values as the input.
 //!
-//! Unlike there, paths stay relative to the project's folder. An absolute one would be the machine's.
+//! Unlike in Compose's output, paths stay relative to the project directory, because raptor treats an absolute
+//! path as a path on the member.
 
 use std::collections::BTreeSet;
 
 use raptor_model::ServiceSpec;
 use serde_json::{Number, Value as Json, json};
 
-use crate::fields::Notes;
-use crate::load::{below, join, parent};
+use crate::fields::Diagnostics;
+use crate::load::{join, parent, relative_to};
 use crate::read::Reader;
-use crate::yaml::{Node, Place, Value};
+use crate::yaml::{Location, Node, Value};
 
-/// Lists in which an item may be repeated. In all others, a later file replaces what an earlier one has.
+/// The keys of lists that may contain duplicates. In other lists, a later item replaces an earlier duplicate.
 const SEQUENCES: [&str; 6] =
     ["command", "entrypoint", "post_start", "pre_start", "pre_stop", "test"];
 
-/// Words that some parsers of YAML do not take for text.
+/// Words that some YAML parsers read as a boolean or null unless they are quoted.
 const RESERVED: [&str; 9] = ["false", "n", "no", "null", "off", "on", "true", "y", "yes"];
 
+/// Converts YAML nodes to JSON, rewriting paths and escaping `$`.
 struct Printer<'r> {
-    notes: &'r Notes,
-    folder: &'r str,
+    diagnostics: &'r Diagnostics,
+    /// The project directory, to which all printed paths are relative.
+    directory: &'r str,
 }
 
-pub(super) fn of(reader: &Reader<'_>) -> Json {
-    let (app, printer) =
-        (&reader.reading.app, Printer { notes: &reader.notes, folder: &reader.request.folder });
+/// Returns the merged configuration of the app that `reader` has read.
+pub(super) fn render(reader: &Reader<'_>) -> Json {
+    let app = &reader.reading.app;
+    let printer = Printer { diagnostics: &reader.diagnostics, directory: &reader.request.folder };
+
     let keys = reader.root.iter().filter(|(key, _)| *key != "version");
     let mut root: Json =
         keys.map(|(key, node)| (key, printer.value(node, &[key.as_str()]))).collect();
     root["name"] = json!(app.name);
+
     if let Some(services) = root.get_mut("services").and_then(Json::as_object_mut) {
         services.retain(|name, service| {
-            app.services.get(name).map(|spec| complete(service, spec)).is_some()
+            let Some(spec) = app.services.get(name) else { return false };
+            inline_resolved_values(service, spec);
+            true
         });
     }
     root
 }
 
-/// Puts in what other files and the person's variables give to a service.
-fn complete(service: &mut Json, spec: &ServiceSpec) {
+/// Replaces `env_file` and `label_file` by their resolved values, and removes dependencies on inactive services.
+fn inline_resolved_values(service: &mut Json, spec: &ServiceSpec) {
     let Json::Object(service) = service else { return };
     for (key, file, pairs) in
         [("environment", "env_file", &spec.environment), ("labels", "label_file", &spec.labels)]
     {
         if service.remove(file).is_some() || service.contains_key(key) {
-            // A name without a value stays so if the person has no such variable.
+            // A name without a value stays null if the user has no such environment variable.
             let mut all = match service.remove(key) {
                 Some(Json::Object(map)) => map,
                 Some(Json::Array(items)) => {
                     let names =
-                        items.iter().filter_map(Json::as_str).filter(|it| !it.contains('='));
+                        items.iter().filter_map(Json::as_str).filter(|item| !item.contains('='));
                     names.map(|name| (name.to_owned(), Json::Null)).collect()
                 }
                 _ => serde_json::Map::new(),
@@ -71,20 +79,24 @@ fn escape(text: &str) -> String {
 }
 
 impl Printer<'_> {
-    /// `keys` lead to the node. The items of a list have those of the list.
+    /// Converts `node` to JSON. `keys` is the path from the root to the node; list items share their list's path.
     fn value(&self, node: &Node, keys: &[&str]) -> Json {
         match &node.value {
             Value::Null => Json::Null,
             Value::Bool(flag) => json!(flag),
             Value::Number(text) => {
-                let number = text.parse::<Number>().ok().filter(|it| it.to_string() == *text);
+                let number =
+                    text.parse::<Number>().ok().filter(|number| number.to_string() == *text);
                 number.map_or_else(|| json!(text), Json::Number)
             }
-            Value::Text(text) => json!(escape(&self.text(text, node.place, keys))),
+            Value::Text(text) => json!(escape(&self.text(text, node.location, keys))),
             Value::List(items) => {
-                let (mut seen, mut kept) = (BTreeSet::new(), Vec::new());
+                let mut seen = BTreeSet::new();
+                let mut kept = Vec::new();
                 for item in items.iter().rev().map(|item| self.value(item, keys)) {
-                    if identity(&item, keys).is_none_or(|identity| seen.insert(identity)) {
+                    if deduplication_key(&item, keys)
+                        .is_none_or(|deduplication_key| seen.insert(deduplication_key))
+                    {
                         kept.push(item);
                     }
                 }
@@ -93,7 +105,10 @@ impl Printer<'_> {
             Value::Map(map) => {
                 let mut object = serde_json::Map::new();
                 if matches!(keys, ["services", _, "build"]) {
-                    object.insert("context".to_owned(), json!(escape(&self.path(".", node.place))));
+                    object.insert(
+                        "context".to_owned(),
+                        json!(escape(&self.path(".", node.location))),
+                    );
                 }
                 for (key, inner) in map {
                     object
@@ -104,14 +119,15 @@ impl Printer<'_> {
         }
     }
 
-    fn text(&self, text: &str, place: Place, keys: &[&str]) -> String {
+    /// Returns `text`, rewritten relative to the project directory if the key at `keys` holds a path.
+    fn text(&self, text: &str, location: Location, keys: &[&str]) -> String {
         let is_relative = !text.starts_with(['/', '~']) && !text.contains(':');
         match (keys, text.split_once(':')) {
             (["services", _, "volumes"], Some((source, rest))) if source.starts_with('.') => {
-                format!("{}:{rest}", self.path(source, place))
+                format!("{}:{rest}", self.path(source, location))
             }
             (["services", _, "volumes", "source"], _) if text.starts_with('.') => {
-                self.path(text, place)
+                self.path(text, location)
             }
             (
                 ["services", _, "build"]
@@ -119,41 +135,44 @@ impl Printer<'_> {
                 | ["services", _, "build", "additional_contexts", _]
                 | ["configs" | "secrets", _, "file"],
                 _,
-            ) if is_relative => self.path(text, place),
+            ) if is_relative => self.path(text, location),
             _ => text.to_owned(),
         }
     }
 
-    /// A path as the project's first file would write it. `include` and `extends` bring other folders.
-    fn path(&self, written: &str, place: Place) -> String {
-        let path = join(self.notes.folder(place), written);
-        let (mut folder, mut steps) = (self.folder, Vec::new());
-        while path != folder && below(folder, &path).is_none() {
-            folder = parent(folder);
+    /// Makes a path relative to the project directory. Files from `include` and `extends` have other base directories.
+    fn path(&self, written: &str, location: Location) -> String {
+        let path = join(self.diagnostics.directory(location), written);
+        let mut directory = self.directory;
+        let mut steps = Vec::new();
+        while path != directory && relative_to(directory, &path).is_none() {
+            directory = parent(directory);
             steps.push("..");
         }
         if steps.is_empty() {
             steps.push(".");
         }
-        steps.extend(below(folder, &path));
+        steps.extend(relative_to(directory, &path));
         steps.join("/")
     }
 }
 
-/// What two items of a list have in common if the later one replaces the earlier one.
-fn identity(item: &Json, keys: &[&str]) -> Option<String> {
-    let is_free = keys.iter().any(|key| key.starts_with("x-"));
+/// Returns the key by which a list item is deduplicated, or `None` if the list at `keys` allows duplicates.
+fn deduplication_key(item: &Json, keys: &[&str]) -> Option<String> {
+    let is_extension = keys.iter().any(|key| key.starts_with("x-"));
     let text = item.as_str();
     let part = match *keys.last()? {
-        key if is_free || SEQUENCES.contains(&key) => return None,
+        key if is_extension || SEQUENCES.contains(&key) => return None,
         "volumes" => item["target"].as_str().or_else(|| text?.split(':').take(2).last()),
-        "annotations" | "args" | "labels" | "sysctls" => text.and_then(|it| it.split('=').next()),
+        "annotations" | "args" | "labels" | "sysctls" => {
+            text.and_then(|pair| pair.split('=').next())
+        }
         _ => None,
     };
     Some(part.map_or_else(|| item.to_string(), str::to_owned))
 }
 
-/// A value as YAML in the block style.
+/// Formats a JSON value as block-style YAML, with a trailing newline.
 pub fn to_yaml(value: &Json) -> String {
     lines(value).join("\n") + "\n"
 }
@@ -186,7 +205,7 @@ fn lines(value: &Json) -> Vec<String> {
     all
 }
 
-/// A text, in quotes unless it can mean nothing else.
+/// Formats a string as a YAML scalar, quoting it unless every parser would read it as that string.
 fn scalar(text: &str) -> String {
     let is_plain = (text.starts_with(|first: char| first.is_ascii_alphabetic() || first == '/')
         || text.starts_with("./")
@@ -197,7 +216,7 @@ fn scalar(text: &str) -> String {
     if is_plain {
         return text.to_owned();
     }
-    // JSON leaves these as they are. YAML refuses them, or takes them for the end of a line.
+    // JSON leaves these characters unescaped, but YAML rejects them or treats them as line breaks.
     let shown = |character: char| match character {
         '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}' => {
             format!("\\u{:04x}", u32::from(character))

@@ -1,4 +1,4 @@
-//! `deploy`, `restart` and `scale`: how many tasks, where, and what happens when they end or change.
+//! Reads `deploy`, `restart` and `scale`: a service's replicas, placement, restart policy and update policy.
 
 use raptor_model::service::{
     Constraint, ConstraintSubject, FailureAction, Placement, Replicas, RestartCondition,
@@ -7,7 +7,7 @@ use raptor_model::service::{
 use raptor_model::{Role, Selector, ServiceSpec};
 
 use crate::engine_options::gpus;
-use crate::fields::Notes;
+use crate::fields::Diagnostics;
 use crate::yaml::{Map, Node};
 
 const KEYS: &[&str] = &[
@@ -22,51 +22,52 @@ const KEYS: &[&str] = &[
     "update_config",
 ];
 
-const ROLES: &str = "Write `worker`, or `manager` for a full member";
+const ROLE_ADVICE: &str = "Write `worker`, or `manager` for a full member";
 
-pub(super) fn read(service: &Map, spec: &mut ServiceSpec, notes: &mut Notes) {
+/// Reads `restart`, `scale`, `x-machines` and the `deploy` section of a service into `spec`.
+pub(super) fn read(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diagnostics) {
     if let Some(node) = service.get("restart").filter(|node| !node.is_null()) {
-        spec.restart = restart(node, notes);
+        spec.restart = read_restart(node, diagnostics);
     }
     if let Some(node) = service.get("scale") {
-        spec.replicas = notes.number(node).map_or(Replicas::Unset, Replicas::Count);
+        spec.replicas = diagnostics.number(node).map_or(Replicas::Unset, Replicas::Count);
     }
-    machines(service, spec, notes);
-    let Some(map) = service.get("deploy").and_then(|node| notes.section(node, KEYS)) else {
+    read_machines(service, spec, diagnostics);
+    let Some(map) = service.get("deploy").and_then(|node| diagnostics.section(node, KEYS)) else {
         return;
     };
     if let Some(node) = map.get("replicas") {
-        spec.replicas = notes.number(node).map_or(Replicas::Unset, Replicas::Count);
+        spec.replicas = diagnostics.number(node).map_or(Replicas::Unset, Replicas::Count);
     }
     let modes =
         [("replicated", false), ("replicated-job", false), ("global", true), ("global-job", true)];
-    if map.get("mode").and_then(|node| notes.word(node, &modes)) == Some(true) {
+    if map.get("mode").and_then(|node| diagnostics.word(node, &modes)) == Some(true) {
         spec.replicas = Replicas::Global;
     }
     if let Some(node) = map.get("placement") {
-        placement(node, &mut spec.placement, notes);
+        read_placement(node, &mut spec.placement, diagnostics);
     }
     if let Some(node) = map.get("resources") {
-        resources(node, spec, notes);
+        read_resources(node, spec, diagnostics);
     }
     if let Some(node) = map.get("restart_policy") {
-        spec.restart = restart_policy(node, notes);
+        spec.restart = read_restart_policy(node, diagnostics);
         let is_endless = spec.restart.condition == RestartCondition::Always;
         if is_endless
             && spec.runtime != Runtime::Process
             && spec.restart.max_attempts.take().is_some()
         {
             let reason = "`max_attempts` is ignored: the engine counts only failures";
-            notes.warn(node.place, reason, "Write `condition: on-failure`");
+            diagnostics.warn(node.location, reason, "Write `condition: on-failure`");
         }
     }
     if let Some(node) = map.get("update_config") {
-        spec.update = update(node, notes);
+        spec.update = read_update(node, diagnostics);
     }
 }
 
-/// `no`, `always`, `unless-stopped`, `on-failure`, `on-failure:3`.
-fn restart(node: &Node, notes: &mut Notes) -> RestartPolicy {
+/// Parses `restart`: `no`, `always`, `unless-stopped`, `on-failure` or `on-failure:3`.
+fn read_restart(node: &Node, diagnostics: &mut Diagnostics) -> RestartPolicy {
     let text = node.text().unwrap_or_default();
     let (word, attempts) = text.split_once(':').unwrap_or((text, ""));
     let condition = match word {
@@ -76,15 +77,15 @@ fn restart(node: &Node, notes: &mut Notes) -> RestartPolicy {
         "always" | "unless-stopped" => RestartCondition::Always,
         _ => {
             let advice = "Use `no`, `on-failure`, `always` or `unless-stopped`";
-            notes.refuse(node.place, format!("unknown `restart: {text}`"), advice);
+            diagnostics.reject(node.location, format!("unknown `restart: {text}`"), advice);
             RestartCondition::OnFailure
         }
     };
     RestartPolicy { condition, max_attempts: attempts.parse().ok(), ..RestartPolicy::default() }
 }
 
-fn restart_policy(node: &Node, notes: &mut Notes) -> RestartPolicy {
-    // Compose takes the words of `restart`, too.
+fn read_restart_policy(node: &Node, diagnostics: &mut Diagnostics) -> RestartPolicy {
+    // Compose also accepts the values of `restart` here.
     let conditions = [
         ("none", RestartCondition::Never),
         ("on-failure", RestartCondition::OnFailure),
@@ -94,18 +95,18 @@ fn restart_policy(node: &Node, notes: &mut Notes) -> RestartPolicy {
         ("unless-stopped", RestartCondition::Always),
     ];
     let known = ["condition", "delay", "max_attempts", "window"];
-    let Some(map) = notes.section(node, &known) else { return RestartPolicy::default() };
-    let condition = map.get("condition").and_then(|node| notes.word(node, &conditions));
-    let attempts: Option<u32> = map.get("max_attempts").and_then(|node| notes.number(node));
+    let Some(map) = diagnostics.section(node, &known) else { return RestartPolicy::default() };
+    let condition = map.get("condition").and_then(|node| diagnostics.word(node, &conditions));
+    let attempts: Option<u32> = map.get("max_attempts").and_then(|node| diagnostics.number(node));
     RestartPolicy {
         condition: condition.unwrap_or(RestartCondition::Always),
-        delay_ms: map.get("delay").and_then(|node| notes.duration_ms(node)),
+        delay_ms: map.get("delay").and_then(|node| diagnostics.duration_ms(node)),
         max_attempts: attempts.filter(|attempts| *attempts > 0),
-        window_ms: map.get("window").and_then(|node| notes.duration_ms(node)),
+        window_ms: map.get("window").and_then(|node| diagnostics.duration_ms(node)),
     }
 }
 
-fn update(node: &Node, notes: &mut Notes) -> UpdatePolicy {
+fn read_update(node: &Node, diagnostics: &mut Diagnostics) -> UpdatePolicy {
     let orders = [("start-first", UpdateOrder::StartFirst), ("stop-first", UpdateOrder::StopFirst)];
     let actions = [
         ("rollback", FailureAction::Rollback),
@@ -113,49 +114,56 @@ fn update(node: &Node, notes: &mut Notes) -> UpdatePolicy {
         ("continue", FailureAction::Continue),
     ];
     let known = ["delay", "failure_action", "max_failure_ratio", "monitor", "order", "parallelism"];
-    let Some(map) = notes.section(node, &known) else { return UpdatePolicy::default() };
-    let parallelism = map.get("parallelism").and_then(|node| notes.number(node));
-    let action = map.get("failure_action").and_then(|node| notes.word(node, &actions));
+    let Some(map) = diagnostics.section(node, &known) else { return UpdatePolicy::default() };
+    let parallelism = map.get("parallelism").and_then(|node| diagnostics.number(node));
+    let action = map.get("failure_action").and_then(|node| diagnostics.word(node, &actions));
     UpdatePolicy {
-        order: map.get("order").and_then(|node| notes.word(node, &orders)),
+        order: map.get("order").and_then(|node| diagnostics.word(node, &orders)),
         parallelism: parallelism.unwrap_or(1),
-        delay_ms: map.get("delay").and_then(|node| notes.duration_ms(node)).unwrap_or(0),
-        monitor_ms: map.get("monitor").and_then(|node| notes.duration_ms(node)),
+        delay_ms: map.get("delay").and_then(|node| diagnostics.duration_ms(node)).unwrap_or(0),
+        monitor_ms: map.get("monitor").and_then(|node| diagnostics.duration_ms(node)),
         failure_action: action.unwrap_or_default(),
     }
 }
 
-/// `x-machines: [a, b]`.
-fn machines(service: &Map, spec: &mut ServiceSpec, notes: &mut Notes) {
+/// Reads `x-machines: [a, b]`, which restricts the service to the named members.
+fn read_machines(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diagnostics) {
     if let Some(node) = service.get("x-machines") {
-        spec.placement.members.extend(notes.strings(node));
+        spec.placement.members.extend(diagnostics.strings(node));
     }
 }
 
-/// `workers` or `ingress_workers` in `x-raptor`: `true` for all, or a selector such as `zone=edge`.
-pub(super) fn workers(node: &Node, notes: &mut Notes) -> Option<Selector> {
-    match notes.text(node)?.as_str() {
+/// Parses `workers` or `ingress_workers` in `x-raptor`: `true` for all workers, or a selector such as `zone=edge`.
+/// Returns `None` for `false` or an invalid selector.
+pub(super) fn workers(node: &Node, diagnostics: &mut Diagnostics) -> Option<Selector> {
+    match diagnostics.text(node)?.as_str() {
         "true" => Some(Selector::default()),
         "false" => None,
         text => match text.parse::<Selector>() {
             Ok(selector) => Some(selector),
             Err(error) => {
-                notes.refuse(node.place, error.to_string(), "Write `true` for all workers");
+                diagnostics.reject(
+                    node.location,
+                    error.to_string(),
+                    "Write `true` for all workers",
+                );
                 None
             }
         },
     }
 }
 
-fn placement(node: &Node, placement: &mut Placement, notes: &mut Notes) {
+fn read_placement(node: &Node, placement: &mut Placement, diagnostics: &mut Diagnostics) {
     let known = ["constraints", "max_replicas_per_node", "preferences"];
-    let Some(map) = notes.section(node, &known) else { return };
+    let Some(map) = diagnostics.section(node, &known) else { return };
     if let Some(node) = map.get("max_replicas_per_node") {
-        placement.max_per_member = notes.number(node).unwrap_or(0);
+        placement.max_per_member = diagnostics.number(node).unwrap_or(0);
     }
     if let Some(node) = map.get("constraints") {
         for item in node.items() {
-            placement.constraints.extend(constraint(item, notes));
+            if let Some(constraint) = constraint(item, diagnostics) {
+                placement.constraints.push(constraint);
+            }
         }
     }
     if let Some(node) = map.get("preferences") {
@@ -165,20 +173,20 @@ fn placement(node: &Node, placement: &mut Placement, notes: &mut Notes) {
                 placement.spread.push(label.to_owned());
             } else {
                 let advice = "Write `spread: node.labels.LABEL`";
-                notes.warn(item.place, "this preference is ignored", advice);
+                diagnostics.warn(item.location, "this preference is ignored", advice);
             }
         }
     }
 }
 
-/// `node.labels.zone == home`.
-fn constraint(node: &Node, notes: &mut Notes) -> Option<Constraint> {
-    let text = notes.text(node)?;
+/// Parses a placement constraint such as `node.labels.zone == home`. Returns `None` if it is ignored or invalid.
+fn constraint(node: &Node, diagnostics: &mut Diagnostics) -> Option<Constraint> {
+    let text = diagnostics.text(node)?;
     let (subject, negated, value) = match (text.split_once("=="), text.split_once("!=")) {
         (Some((subject, value)), _) => (subject.trim(), false, value.trim()),
         (None, Some((subject, value))) => (subject.trim(), true, value.trim()),
         (None, None) => {
-            notes.warn(node.place, format!("{text:?} is ignored"), "Write `==` or `!=`");
+            diagnostics.warn(node.location, format!("{text:?} is ignored"), "Write `==` or `!=`");
             return None;
         }
     };
@@ -200,18 +208,25 @@ fn constraint(node: &Node, notes: &mut Notes) -> Option<Constraint> {
                 "manager" | "full" => Role::Full,
                 "worker" => Role::Worker,
                 _ => {
-                    notes.refuse(node.place, format!("unknown role {value:?}"), ROLES);
+                    diagnostics.reject(
+                        node.location,
+                        format!("unknown role {value:?}"),
+                        ROLE_ADVICE,
+                    );
                     return None;
                 }
             };
             let role = if role.is_worker() == negated { Role::Full } else { Role::Worker };
-            let (subject, value) = (ConstraintSubject::Role, role.to_string());
-            return Some(Constraint { subject, negated: false, value });
+            return Some(Constraint {
+                subject: ConstraintSubject::Role,
+                negated: false,
+                value: role.to_string(),
+            });
         }
         _ => {
             let Some(label) = subject.strip_prefix("node.labels.") else {
                 let advice = "Use node.labels.LABEL, node.name, node.id or node.platform.arch";
-                notes.warn(node.place, format!("`{subject}` is ignored"), advice);
+                diagnostics.warn(node.location, format!("`{subject}` is ignored"), advice);
                 return None;
             };
             ConstraintSubject::Label(label.to_owned())
@@ -220,35 +235,37 @@ fn constraint(node: &Node, notes: &mut Notes) -> Option<Constraint> {
     Some(Constraint { subject, negated, value })
 }
 
-fn resources(node: &Node, spec: &mut ServiceSpec, notes: &mut Notes) {
-    let Some(map) = notes.section(node, &["limits", "reservations"]) else { return };
+fn read_resources(node: &Node, spec: &mut ServiceSpec, diagnostics: &mut Diagnostics) {
+    let Some(map) = diagnostics.section(node, &["limits", "reservations"]) else { return };
     let limits = ["cpus", "memory", "pids"];
-    if let Some(limits) = map.get("limits").and_then(|node| notes.section(node, &limits)) {
-        let cpus = limits.get("cpus").and_then(|node| notes.text(node));
-        let memory = limits.get("memory").and_then(|node| notes.bytes(node));
-        let pids = limits.get("pids").and_then(|node| notes.text(node));
-        add_flag(spec, "--cpus=", cpus);
-        add_flag(spec, "--memory=", memory.map(|bytes| bytes.to_string()));
-        add_flag(spec, "--pids-limit=", pids);
+    if let Some(limits) = map.get("limits").and_then(|node| diagnostics.section(node, &limits)) {
+        let cpus = limits.get("cpus").and_then(|node| diagnostics.text(node));
+        let memory = limits.get("memory").and_then(|node| diagnostics.bytes(node));
+        let pids = limits.get("pids").and_then(|node| diagnostics.text(node));
+        set_flag(spec, "--cpus=", cpus);
+        set_flag(spec, "--memory=", memory.map(|bytes| bytes.to_string()));
+        set_flag(spec, "--pids-limit=", pids);
     }
     let known = ["cpus", "devices", "generic_resources", "memory"];
-    let Some(reserved) = map.get("reservations").and_then(|node| notes.section(node, &known))
+    let Some(reserved) = map.get("reservations").and_then(|node| diagnostics.section(node, &known))
     else {
         return;
     };
     if let Some(node) = reserved.get("memory") {
-        spec.reserved_memory_bytes = notes.bytes(node).unwrap_or(0);
-        let bytes = (spec.runtime != Runtime::Process).then_some(spec.reserved_memory_bytes);
-        add_flag(spec, "--memory-reservation=", bytes.map(|bytes| bytes.to_string()));
+        spec.reserved_memory_bytes = diagnostics.bytes(node).unwrap_or(0);
+        if spec.runtime != Runtime::Process {
+            let bytes = spec.reserved_memory_bytes.to_string();
+            set_flag(spec, "--memory-reservation=", Some(bytes));
+        }
     }
     if let Some(node) = reserved.get("devices") {
-        let gpus = gpus(node, notes);
+        let gpus = gpus(node, diagnostics);
         spec.engine_options.extend(gpus.into_iter().map(|gpus| format!("--gpus={gpus}")));
     }
 }
 
-/// Adds a flag over the one of an older key, such as `mem_limit`.
-fn add_flag(spec: &mut ServiceSpec, flag: &str, value: Option<String>) {
+/// Sets an engine flag, replacing the value from a legacy key such as `mem_limit`. Does nothing for `None`.
+fn set_flag(spec: &mut ServiceSpec, flag: &str, value: Option<String>) {
     let Some(value) = value else { return };
     spec.engine_options.retain(|option| !option.starts_with(flag));
     spec.engine_options.push(format!("{flag}{value}"));

@@ -1,135 +1,202 @@
-//! Keys that are accepted and do not work as written. Each gets a warning.
+//! Warns about Compose keys that raptor accepts but ignores or treats differently.
 
 use raptor_model::service::Runtime;
 
-use crate::fields::Notes;
+use crate::fields::Diagnostics;
 use crate::read::Reader;
 use crate::yaml::{Node, Value};
 
-/// The keys, the values that need no warning, and what the warning says after the key. In a key, `*` is each
-/// item of a list or map.
-type Difference = (&'static [&'static str], &'static [&'static str], &'static str);
+/// Compose keys that share one warning because raptor ignores them or treats them differently.
+struct Difference {
+    /// Dotted paths of the keys. `*` matches every item of a list or map.
+    keys: &'static [&'static str],
+    /// The values that work as in Compose, and so need no warning.
+    supported_values: &'static [&'static str],
+    /// The warning's text after the key's name. Anything after the first sentence is advice.
+    message: &'static str,
+}
 
 const SERVICE: &[Difference] = &[
-    (&["cpu_count", "cpu_percent"], &[], "is ignored: it is for Windows. Use `cpus`"),
-    (&["pull_refresh_after"], &[], "is ignored: each deploy asks the registry"),
-    (
-        &["post_start"],
-        &[],
-        "stops no deploy: if it fails or takes over 60 s, the agent only logs it",
-    ),
-    (&["deploy.mode"], &["replicated", "global"], "is read without `-job`, as in Compose"),
-    (&["deploy.endpoint_mode"], &["vip"], "is ignored: a service's name has one address"),
-    (&["deploy.labels"], &[], "is ignored, as in Compose. Use `labels`"),
-    (&["deploy.rollback_config"], &[], "is ignored: rollbacks follow `update_config`"),
-    (&["deploy.update_config.max_failure_ratio"], &["0"], "is ignored: the first failure counts"),
-    (
-        &["deploy.resources.reservations.cpus", "deploy.resources.reservations.generic_resources"],
-        &[],
-        "is ignored. Use labels and `placement`",
-    ),
-    (
-        &["build.secrets.*.uid", "build.secrets.*.gid", "build.secrets.*.mode"],
-        &[],
-        "is ignored. Set it in the Dockerfile, at `RUN --mount`",
-    ),
-    (
-        &[
+    Difference {
+        keys: &["cpu_count", "cpu_percent"],
+        supported_values: &[],
+        message: "is ignored: it is for Windows. Use `cpus`",
+    },
+    Difference {
+        keys: &["pull_refresh_after"],
+        supported_values: &[],
+        message: "is ignored: each deploy asks the registry",
+    },
+    Difference {
+        keys: &["post_start"],
+        supported_values: &[],
+        message: "stops no deploy: if it fails or takes over 60 s, the agent only logs it",
+    },
+    Difference {
+        keys: &["deploy.mode"],
+        supported_values: &["replicated", "global"],
+        message: "is read without `-job`, as in Compose",
+    },
+    Difference {
+        keys: &["deploy.endpoint_mode"],
+        supported_values: &["vip"],
+        message: "is ignored: a service's name has one address",
+    },
+    Difference {
+        keys: &["deploy.labels"],
+        supported_values: &[],
+        message: "is ignored, as in Compose. Use `labels`",
+    },
+    Difference {
+        keys: &["deploy.rollback_config"],
+        supported_values: &[],
+        message: "is ignored: rollbacks follow `update_config`",
+    },
+    Difference {
+        keys: &["deploy.update_config.max_failure_ratio"],
+        supported_values: &["0"],
+        message: "is ignored: the first failure counts",
+    },
+    Difference {
+        keys: &[
+            "deploy.resources.reservations.cpus",
+            "deploy.resources.reservations.generic_resources",
+        ],
+        supported_values: &[],
+        message: "is ignored. Use labels and `placement`",
+    },
+    Difference {
+        keys: &["build.secrets.*.uid", "build.secrets.*.gid", "build.secrets.*.mode"],
+        supported_values: &[],
+        message: "is ignored. Set it in the Dockerfile, at `RUN --mount`",
+    },
+    Difference {
+        keys: &[
             "networks.*.ipv4_address",
             "networks.*.ipv6_address",
             "networks.*.link_local_ips",
             "networks.*.mac_address",
         ],
-        &[],
-        "is ignored. Use the service's name, which never changes",
-    ),
-    (
-        &[
+        supported_values: &[],
+        message: "is ignored. Use the service's name, which never changes",
+    },
+    Difference {
+        keys: &[
             "networks.*.driver_opts",
             "networks.*.gw_priority",
             "networks.*.interface_name",
             "networks.*.priority",
         ],
-        &[],
-        "is ignored: the engine sets up the interfaces",
-    ),
+        supported_values: &[],
+        message: "is ignored: the engine sets up the interfaces",
+    },
 ];
 
-const CONTAINER: &[Difference] = &[(
-    &["deploy.restart_policy.delay", "deploy.restart_policy.window"],
-    &[],
-    "is ignored for containers, as in Compose",
-)];
+const CONTAINER: &[Difference] = &[Difference {
+    keys: &["deploy.restart_policy.delay", "deploy.restart_policy.window"],
+    supported_values: &[],
+    message: "is ignored for containers, as in Compose",
+}];
 
-const PROCESS: &[Difference] = &[(
-    &["image", "build", "pull_policy", "labels", "label_file", "pre_start.*.image"],
-    &[],
-    "is ignored for a process",
-)];
+const PROCESS: &[Difference] = &[Difference {
+    keys: &["image", "build", "pull_policy", "labels", "label_file", "pre_start.*.image"],
+    supported_values: &[],
+    message: "is ignored for a process",
+}];
 
 const NETWORK: &[Difference] = &[
-    (&["driver"], &["bridge", "default"], "is ignored: the network is a bridge on each member"),
-    (&["driver_opts"], &[], "is ignored: the bridge has the engine's defaults"),
-    (&["enable_ipv4"], &["true"], "is ignored: the network has IPv4 addresses"),
-    (&["enable_ipv6"], &["false"], "is ignored: the network has only IPv4 addresses"),
-    (&["ipam"], &[], "is ignored: raptor chooses the addresses. Use the services' names"),
+    Difference {
+        keys: &["driver"],
+        supported_values: &["bridge", "default"],
+        message: "is ignored: the network is a bridge on each member",
+    },
+    Difference {
+        keys: &["driver_opts"],
+        supported_values: &[],
+        message: "is ignored: the bridge has the engine's defaults",
+    },
+    Difference {
+        keys: &["enable_ipv4"],
+        supported_values: &["true"],
+        message: "is ignored: the network has IPv4 addresses",
+    },
+    Difference {
+        keys: &["enable_ipv6"],
+        supported_values: &["false"],
+        message: "is ignored: the network has only IPv4 addresses",
+    },
+    Difference {
+        keys: &["ipam"],
+        supported_values: &[],
+        message: "is ignored: raptor chooses the addresses. Use the services' names",
+    },
 ];
 
 const FILES: &[Difference] = &[
-    (
-        &[
+    Difference {
+        keys: &[
             "secrets.*.driver",
             "secrets.*.driver_opts",
             "secrets.*.template_driver",
             "configs.*.template_driver",
         ],
-        &[],
-        "is ignored: the value is used as it is",
-    ),
-    (&["configs.*.external"], &["false"], "is ignored: the cluster keeps no configs"),
+        supported_values: &[],
+        message: "is ignored: the value is used as it is",
+    },
+    Difference {
+        keys: &["configs.*.external"],
+        supported_values: &["false"],
+        message: "is ignored: the cluster keeps no configs",
+    },
 ];
 
-/// Warns about the services that run, and about the networks that they use.
+/// Adds warnings about unsupported keys in the active services, their networks, and all secrets and configs.
 pub(super) fn warn(reader: &mut Reader<'_>) {
-    let (root, app, notes) = (reader.root, &reader.reading.app, &mut reader.notes);
+    let root = reader.root;
+    let app = &reader.reading.app;
+    let diagnostics = &mut reader.diagnostics;
     let find = |section: &str, name: &str| root.get(section).and_then(|node| node.get(name));
     for (name, service) in &app.services {
         let Some(node) = find("services", name) else { continue };
         let of_runtime = if service.runtime == Runtime::Process { PROCESS } else { CONTAINER };
         for differences in [SERVICE, of_runtime] {
-            check(differences, &|key| node.get(key), notes);
+            check(differences, &|key| node.get(key), diagnostics);
         }
     }
     for node in app.networks.keys().filter_map(|name| find("networks", name)) {
-        check(NETWORK, &|key| node.get(key), notes);
+        check(NETWORK, &|key| node.get(key), diagnostics);
     }
-    check(FILES, &|key| root.get(key), notes);
+    check(FILES, &|key| root.get(key), diagnostics);
 }
 
+/// Warns about each of `differences` that is present. `get` looks up the first segment of a key's path.
 fn check<'n>(
     differences: &[Difference],
     get: &dyn Fn(&str) -> Option<&'n Node>,
-    notes: &mut Notes,
+    diagnostics: &mut Diagnostics,
 ) {
-    for (keys, quiet, text) in differences {
-        let (reason, advice) = text.split_once(". ").unwrap_or((*text, ""));
+    for Difference { keys, supported_values, message } in differences {
+        let (reason, advice) = message.split_once(". ").unwrap_or((*message, ""));
         for key in *keys {
             let mut names = key.split('.');
             let first: Vec<&Node> = names.next().and_then(get).into_iter().collect();
             let found = names.fold(first, |nodes, name| {
-                nodes.into_iter().flat_map(|node| below(node, name)).collect()
+                nodes.into_iter().flat_map(|node| children(node, name)).collect()
             });
             let shown = key.rsplit("*.").next().unwrap_or(key);
             for node in found {
-                if !node.is_null() && !node.text().is_some_and(|text| quiet.contains(&text)) {
-                    notes.warn(node.place, format!("`{shown}` {reason}"), advice);
+                if !node.is_null()
+                    && !node.text().is_some_and(|text| supported_values.contains(&text))
+                {
+                    diagnostics.warn(node.location, format!("`{shown}` {reason}"), advice);
                 }
             }
         }
     }
 }
 
-fn below<'n>(node: &'n Node, name: &str) -> Vec<&'n Node> {
+/// Returns the child of `node` with the key `name`, or all its children if `name` is `*`.
+fn children<'n>(node: &'n Node, name: &str) -> Vec<&'n Node> {
     match (name, &node.value) {
         ("*", Value::Map(map)) => map.values().collect(),
         ("*", _) => node.items().iter().collect(),

@@ -1,4 +1,4 @@
-//! Files with variables (`.env`, `env_file`), with the quoting rules of Compose.
+//! Parses environment files (`.env`, `env_file`) with the quoting rules of Docker Compose.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ pub(super) struct DotenvError {
     pub reason: String,
 }
 
-/// Reads the lines `KEY=VALUE` of a text. `outer` knows the variables that go before those of the file.
+/// Parses the `KEY=VALUE` lines of an environment file. In substitutions, a variable that `outer` returns takes
+/// precedence over one that the file defines.
 pub(super) fn parse(
     text: &str,
     outer: &dyn Fn(&str) -> Option<String>,
@@ -22,7 +23,7 @@ pub(super) fn parse(
     while lines.next_statement() {
         let (key, has_value) = lines.key()?;
         if !has_value {
-            // `KEY` alone takes the value from outside.
+            // A bare `KEY` inherits its value from the outer environment.
             if let Some(value) = outer(&key) {
                 found.insert(key, value);
             }
@@ -32,8 +33,10 @@ pub(super) fn parse(
         let (value, is_template) = lines.value()?;
         let value = if is_template {
             let lookup = |name: &str| outer(name).or_else(|| found.get(name).cloned());
-            interpolate(&value, &lookup, &mut Vec::new())
-                .map_err(|error| DotenvError { line, reason: describe(&error, &value) })?
+            interpolate(&value, &lookup, &mut Vec::new()).map_err(|error| DotenvError {
+                line,
+                reason: describe_template_error(&error, &value),
+            })?
         } else {
             value
         };
@@ -42,7 +45,8 @@ pub(super) fn parse(
     Ok(found)
 }
 
-pub(super) fn describe(error: &TemplateError, text: &str) -> String {
+/// Returns the message for the user about an error in the template `text`.
+pub(super) fn describe_template_error(error: &TemplateError, text: &str) -> String {
     match error {
         TemplateError::Syntax => {
             format!("{text:?} is not a valid template; a `$` that is just text is written `$$`")
@@ -56,8 +60,10 @@ pub(super) fn describe(error: &TemplateError, text: &str) -> String {
     }
 }
 
+/// A cursor over the text of an environment file.
 struct Lines<'t> {
     text: &'t str,
+    /// The suffix of `text` that has not been parsed yet.
     rest: &'t str,
 }
 
@@ -71,7 +77,7 @@ impl Lines<'_> {
         Err(DotenvError { line: self.line(), reason })
     }
 
-    /// Skips empty lines and comments. False at the end.
+    /// Skips empty lines and comments. Returns `false` at the end of the file.
     fn next_statement(&mut self) -> bool {
         loop {
             self.rest = self.rest.trim_start();
@@ -82,7 +88,7 @@ impl Lines<'_> {
         }
     }
 
-    /// The key, and whether a value follows.
+    /// Consumes a variable's name. Returns the name, and whether a value follows it.
     fn key(&mut self) -> Result<(String, bool), DotenvError> {
         if let Some(after) = self.rest.strip_prefix("export")
             && after.starts_with([' ', '\t'])
@@ -108,7 +114,7 @@ impl Lines<'_> {
         Ok((key, has_value))
     }
 
-    /// The value, and whether variables in it are replaced.
+    /// Consumes a value. Returns the value, and whether it needs variable substitution (it is not single-quoted).
     fn value(&mut self) -> Result<(String, bool), DotenvError> {
         let quote = match self.rest.as_bytes().first() {
             Some(b'"') => '"',
@@ -123,9 +129,9 @@ impl Lines<'_> {
         };
         let mut value = String::new();
         let mut escaped = false;
-        for (place, character) in self.rest.char_indices().skip(1) {
+        for (offset, character) in self.rest.char_indices().skip(1) {
             if character == quote && !escaped {
-                self.rest = &self.rest[place + 1..];
+                self.rest = &self.rest[offset + 1..];
                 let is_template = quote == '"';
                 return Ok((if is_template { unescape(&value) } else { value }, is_template));
             }
@@ -143,13 +149,13 @@ impl Lines<'_> {
     }
 }
 
-/// Replaces `\n` and the like. `\$` becomes `$$`, so that it is no variable.
+/// Expands escape sequences such as `\n`. `\$` becomes `$$`, so that substitution leaves a literal `$`.
 fn unescape(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(place) = rest.find('\\') {
-        result.push_str(&rest[..place]);
-        rest = &rest[place + 1..];
+    while let Some(offset) = rest.find('\\') {
+        result.push_str(&rest[..offset]);
+        rest = &rest[offset + 1..];
         let Some(character) = rest.chars().next() else {
             result.push('\\');
             break;
@@ -187,7 +193,7 @@ mod tests {
         (name == "OUTER").then(|| "out".to_owned())
     }
 
-    /// Recorded from `docker-compose config`.
+    /// The expected values were recorded from `docker-compose config`.
     #[test]
     fn values_are_those_of_compose() {
         let text = concat!(

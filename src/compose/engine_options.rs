@@ -1,14 +1,15 @@
-//! Keys that are only passed on: each becomes a flag of `docker run`.
+//! Translates the Compose keys that raptor does not interpret into flags of `docker run`.
 
 use raptor_model::service::SECCOMP_FLAG;
 
-use crate::fields::Notes;
+use crate::fields::Diagnostics;
 use crate::load::join;
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Value};
 
+/// The syntax in which a key's value is written as a `docker run` flag.
 #[derive(Clone, Copy, PartialEq)]
-enum Form {
+enum FlagSyntax {
     /// `--flag=VALUE`.
     Text,
     /// `--flag`, if true.
@@ -29,72 +30,72 @@ enum Form {
     Gpus,
 }
 
-/// Key, flag and form, in the order of the flags.
-const FLAGS: &[(&str, &str, Form)] = &[
-    ("annotations", "annotation", Form::Pairs),
-    ("cap_add", "cap-add", Form::Each),
-    ("cap_drop", "cap-drop", Form::Each),
-    ("cgroup", "cgroupns", Form::Text),
-    ("cgroup_parent", "cgroup-parent", Form::Text),
-    ("cpu_period", "cpu-period", Form::Text),
-    ("cpu_quota", "cpu-quota", Form::Text),
-    ("cpu_rt_period", "cpu-rt-period", Form::Text),
-    ("cpu_rt_runtime", "cpu-rt-runtime", Form::Text),
-    ("cpu_shares", "cpu-shares", Form::Text),
-    ("cpus", "cpus", Form::Text),
-    ("cpuset", "cpuset-cpus", Form::Text),
-    ("device_cgroup_rules", "device-cgroup-rule", Form::Each),
-    ("devices", "device", Form::Devices),
-    ("dns", "dns", Form::Each),
-    ("dns_opt", "dns-option", Form::Each),
-    ("dns_search", "dns-search", Form::Each),
-    ("domainname", "domainname", Form::Text),
-    ("extra_hosts", "add-host", Form::Hosts),
-    ("gpus", "gpus", Form::Gpus),
-    ("group_add", "group-add", Form::Each),
-    ("hostname", "hostname", Form::Text),
-    ("init", "init", Form::Switch),
-    ("ipc", "ipc", Form::Text),
-    ("isolation", "isolation", Form::Text),
-    ("mac_address", "mac-address", Form::Text),
-    ("mem_limit", "memory", Form::Bytes),
-    ("mem_reservation", "memory-reservation", Form::Bytes),
-    ("mem_swappiness", "memory-swappiness", Form::Text),
-    ("memswap_limit", "memory-swap", Form::Bytes),
-    ("oom_kill_disable", "oom-kill-disable", Form::Switch),
-    ("oom_score_adj", "oom-score-adj", Form::Text),
-    ("pid", "pid", Form::Text),
-    ("pids_limit", "pids-limit", Form::Text),
-    ("platform", "platform", Form::Text),
-    ("privileged", "privileged", Form::Switch),
-    ("read_only", "read-only", Form::Switch),
-    ("runtime", "runtime", Form::Text),
-    ("security_opt", "security-opt", Form::Each),
-    ("shm_size", "shm-size", Form::Bytes),
-    ("stdin_open", "interactive", Form::Switch),
-    ("storage_opt", "storage-opt", Form::Pairs),
-    ("sysctls", "sysctl", Form::Pairs),
-    ("tty", "tty", Form::Switch),
-    ("ulimits", "ulimit", Form::Limits),
-    ("user", "user", Form::Text),
-    ("userns_mode", "userns", Form::Text),
-    ("uts", "uts", Form::Text),
-    ("working_dir", "workdir", Form::Text),
+/// Each Compose key with its `docker run` flag and that flag's syntax. Flags are emitted in this order.
+const FLAGS: &[(&str, &str, FlagSyntax)] = &[
+    ("annotations", "annotation", FlagSyntax::Pairs),
+    ("cap_add", "cap-add", FlagSyntax::Each),
+    ("cap_drop", "cap-drop", FlagSyntax::Each),
+    ("cgroup", "cgroupns", FlagSyntax::Text),
+    ("cgroup_parent", "cgroup-parent", FlagSyntax::Text),
+    ("cpu_period", "cpu-period", FlagSyntax::Text),
+    ("cpu_quota", "cpu-quota", FlagSyntax::Text),
+    ("cpu_rt_period", "cpu-rt-period", FlagSyntax::Text),
+    ("cpu_rt_runtime", "cpu-rt-runtime", FlagSyntax::Text),
+    ("cpu_shares", "cpu-shares", FlagSyntax::Text),
+    ("cpus", "cpus", FlagSyntax::Text),
+    ("cpuset", "cpuset-cpus", FlagSyntax::Text),
+    ("device_cgroup_rules", "device-cgroup-rule", FlagSyntax::Each),
+    ("devices", "device", FlagSyntax::Devices),
+    ("dns", "dns", FlagSyntax::Each),
+    ("dns_opt", "dns-option", FlagSyntax::Each),
+    ("dns_search", "dns-search", FlagSyntax::Each),
+    ("domainname", "domainname", FlagSyntax::Text),
+    ("extra_hosts", "add-host", FlagSyntax::Hosts),
+    ("gpus", "gpus", FlagSyntax::Gpus),
+    ("group_add", "group-add", FlagSyntax::Each),
+    ("hostname", "hostname", FlagSyntax::Text),
+    ("init", "init", FlagSyntax::Switch),
+    ("ipc", "ipc", FlagSyntax::Text),
+    ("isolation", "isolation", FlagSyntax::Text),
+    ("mac_address", "mac-address", FlagSyntax::Text),
+    ("mem_limit", "memory", FlagSyntax::Bytes),
+    ("mem_reservation", "memory-reservation", FlagSyntax::Bytes),
+    ("mem_swappiness", "memory-swappiness", FlagSyntax::Text),
+    ("memswap_limit", "memory-swap", FlagSyntax::Bytes),
+    ("oom_kill_disable", "oom-kill-disable", FlagSyntax::Switch),
+    ("oom_score_adj", "oom-score-adj", FlagSyntax::Text),
+    ("pid", "pid", FlagSyntax::Text),
+    ("pids_limit", "pids-limit", FlagSyntax::Text),
+    ("platform", "platform", FlagSyntax::Text),
+    ("privileged", "privileged", FlagSyntax::Switch),
+    ("read_only", "read-only", FlagSyntax::Switch),
+    ("runtime", "runtime", FlagSyntax::Text),
+    ("security_opt", "security-opt", FlagSyntax::Each),
+    ("shm_size", "shm-size", FlagSyntax::Bytes),
+    ("stdin_open", "interactive", FlagSyntax::Switch),
+    ("storage_opt", "storage-opt", FlagSyntax::Pairs),
+    ("sysctls", "sysctl", FlagSyntax::Pairs),
+    ("tty", "tty", FlagSyntax::Switch),
+    ("ulimits", "ulimit", FlagSyntax::Limits),
+    ("user", "user", FlagSyntax::Text),
+    ("userns_mode", "userns", FlagSyntax::Text),
+    ("uts", "uts", FlagSyntax::Text),
+    ("working_dir", "workdir", FlagSyntax::Text),
 ];
 
 pub(super) fn keys() -> impl Iterator<Item = &'static str> {
     FLAGS.iter().map(|(key, _, _)| *key)
 }
 
-/// The flags for the keys of a service.
-pub(super) fn read(service: &Map, notes: &mut Notes) -> Vec<String> {
+/// Returns the `docker run` flags for the pass-through keys of a service.
+pub(super) fn read(service: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
     let mut flags = Vec::new();
-    for (key, flag, form) in FLAGS {
-        // Compose takes empty text as no value.
+    for (key, flag, syntax) in FLAGS {
+        // Compose treats an empty string as unset.
         let is_set = |node: &&Node| !node.is_null() && node.text() != Some("");
         let Some(node) = service.get(*key).filter(is_set) else { continue };
-        if *form == Form::Switch {
-            if notes.flag(node) == Some(true) {
+        if *syntax == FlagSyntax::Switch {
+            if diagnostics.flag(node) == Some(true) {
                 flags.push(format!("--{flag}"));
             }
             continue;
@@ -103,22 +104,26 @@ pub(super) fn read(service: &Map, notes: &mut Notes) -> Vec<String> {
             && node.text().is_some_and(|text| text.contains(':'));
         if shares_container {
             let reason = format!("`{key}` of another container is not supported");
-            notes.refuse(node.place, reason, "Remove the line, or run both in one container");
+            diagnostics.reject(
+                node.location,
+                reason,
+                "Remove the line, or run both in one container",
+            );
             continue;
         }
-        for value in values(node, *form, notes) {
+        for value in values(node, *syntax, diagnostics) {
             let flag = format!("--{flag}={value}");
             if !flags.contains(&flag) {
                 flags.push(flag);
             }
         }
     }
-    flags.extend(logging(service, notes));
-    flags.extend(block_io(service, notes));
+    flags.extend(logging_flags(service, diagnostics));
+    flags.extend(block_io_flags(service, diagnostics));
     flags
 }
 
-/// Replaces the path of a seccomp profile by its text, because members do not have the file.
+/// Replaces the path of a seccomp profile in `flags` by the file's contents, because members do not have the file.
 pub(super) fn inline_seccomp(reader: &mut Reader<'_>, service: &Map, flags: &mut [String]) {
     let Some(node) = service.get("security_opt") else { return };
     for item in node.items() {
@@ -127,54 +132,57 @@ pub(super) fn inline_seccomp(reader: &mut Reader<'_>, service: &Map, flags: &mut
         let Some(path) = path.filter(|path| !["unconfined", "builtin"].contains(path)) else {
             continue;
         };
-        let reason = match reader.files.read(&join(reader.notes.folder(item.place), path)) {
-            Ok(Some(text)) if text.trim_start().starts_with('{') => {
-                let profile: String = text.lines().map(str::trim).collect();
-                let written = format!("--security-opt={option}");
-                if let Some(flag) = flags.iter_mut().find(|flag| **flag == written) {
-                    *flag = format!("{SECCOMP_FLAG}{profile}");
+        let reason =
+            match reader.files.read(&join(reader.diagnostics.directory(item.location), path)) {
+                Ok(Some(text)) if text.trim_start().starts_with('{') => {
+                    let profile: String = text.lines().map(str::trim).collect();
+                    let written = format!("--security-opt={option}");
+                    if let Some(flag) = flags.iter_mut().find(|flag| **flag == written) {
+                        *flag = format!("{SECCOMP_FLAG}{profile}");
+                    }
+                    continue;
                 }
-                continue;
-            }
-            Ok(Some(_)) => format!("{path} is not a seccomp profile in JSON"),
-            Ok(None) => format!("the file {path} is not there"),
-            Err(reason) => format!("{path}: {reason}"),
-        };
-        reader.notes.refuse(item.place, reason, "");
+                Ok(Some(_)) => format!("{path} is not a seccomp profile in JSON"),
+                Ok(None) => format!("the file {path} is not there"),
+                Err(reason) => format!("{path}: {reason}"),
+            };
+        reader.diagnostics.reject(item.location, reason, "");
     }
 }
 
-fn values(node: &Node, form: Form, notes: &mut Notes) -> Vec<String> {
-    match form {
-        Form::Switch => Vec::new(),
-        Form::Text => notes.text(node).into_iter().collect(),
+fn values(node: &Node, syntax: FlagSyntax, diagnostics: &mut Diagnostics) -> Vec<String> {
+    match syntax {
+        FlagSyntax::Switch => Vec::new(),
+        FlagSyntax::Text => diagnostics.text(node).into_iter().collect(),
         // -1 stands for no limit.
-        Form::Bytes if node.text() == Some("-1") => vec!["-1".to_owned()],
-        Form::Bytes => notes.bytes(node).map(|bytes| bytes.to_string()).into_iter().collect(),
-        Form::Each => notes.strings(node),
-        Form::Pairs => notes
+        FlagSyntax::Bytes if node.text() == Some("-1") => vec!["-1".to_owned()],
+        FlagSyntax::Bytes => {
+            diagnostics.bytes(node).map(|bytes| bytes.to_string()).into_iter().collect()
+        }
+        FlagSyntax::Each => diagnostics.strings(node),
+        FlagSyntax::Pairs => diagnostics
             .plain_pairs(node)
             .into_iter()
             .map(|(key, value)| format!("{key}={value}"))
             .collect(),
-        Form::Hosts => hosts(node, notes),
-        Form::Limits => limits(node, notes),
-        Form::Devices => devices(node, notes),
-        Form::Gpus => gpus(node, notes),
+        FlagSyntax::Hosts => read_hosts(node, diagnostics),
+        FlagSyntax::Limits => read_limits(node, diagnostics),
+        FlagSyntax::Devices => read_devices(node, diagnostics),
+        FlagSyntax::Gpus => gpus(node, diagnostics),
     }
 }
 
-fn hosts(node: &Node, notes: &mut Notes) -> Vec<String> {
+fn read_hosts(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
     let mut hosts = Vec::new();
     if let Value::Map(map) = &node.value {
         for (host, addresses) in map {
-            for address in notes.strings(addresses) {
+            for address in diagnostics.strings(addresses) {
                 hosts.push(format!("{host}:{address}"));
             }
         }
         return hosts;
     }
-    for host in notes.strings(node) {
+    for host in diagnostics.strings(node) {
         // Both `host=address` and `host:address` are in use.
         hosts.push(match host.split_once('=') {
             Some((name, address)) => format!("{name}:{}", address.trim_matches(['[', ']'])),
@@ -184,20 +192,22 @@ fn hosts(node: &Node, notes: &mut Notes) -> Vec<String> {
     hosts
 }
 
-fn limits(node: &Node, notes: &mut Notes) -> Vec<String> {
-    let Some(map) = notes.section(node, &node.map().map_or(Vec::new(), names)) else {
+fn read_limits(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
+    let Some(map) = diagnostics.section(node, &node.map().map_or(Vec::new(), names)) else {
         return Vec::new();
     };
     let mut limits = Vec::new();
     for (name, limit) in map {
         let value = match (limit.get("soft"), limit.get("hard")) {
-            (Some(soft), Some(hard)) => notes
+            (Some(soft), Some(hard)) => diagnostics
                 .text(soft)
-                .and_then(|soft| notes.text(hard).map(|hard| format!("{soft}:{hard}"))),
-            (Some(only), None) | (None, Some(only)) => notes.text(only),
-            (None, None) => notes.text(limit),
+                .and_then(|soft| diagnostics.text(hard).map(|hard| format!("{soft}:{hard}"))),
+            (Some(only), None) | (None, Some(only)) => diagnostics.text(only),
+            (None, None) => diagnostics.text(limit),
         };
-        limits.extend(value.map(|value| format!("{name}={value}")));
+        if let Some(value) = value {
+            limits.push(format!("{name}={value}"));
+        }
     }
     limits
 }
@@ -206,23 +216,27 @@ fn names(map: &Map) -> Vec<&str> {
     map.keys().map(String::as_str).collect()
 }
 
-fn devices(node: &Node, notes: &mut Notes) -> Vec<String> {
+fn read_devices(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
     let mut devices: Vec<String> = Vec::new();
     let mut add = |device: String| {
-        // A later file replaces what an earlier one put at the same place.
+        // A device from a later file replaces an earlier device with the same target.
         let target = |device: &str| device.split(':').take(2).last().map(str::to_owned);
         devices.retain(|other| target(other) != target(&device));
         devices.push(device);
     };
     for item in node.items() {
         if item.map().is_none() {
-            notes.text(item).into_iter().for_each(&mut add);
+            if let Some(device) = diagnostics.text(item) {
+                add(device);
+            }
             continue;
         }
-        let Some(map) = notes.section(item, &["source", "target", "permissions"]) else { continue };
+        let Some(map) = diagnostics.section(item, &["source", "target", "permissions"]) else {
+            continue;
+        };
         let field = |key: &str| map.get(key).and_then(Node::text);
         let Some(source) = field("source") else {
-            notes.refuse(item.place, "a device needs a `source`", "");
+            diagnostics.reject(item.location, "a device needs a `source`", "");
             continue;
         };
         let target = field("target").unwrap_or(source);
@@ -232,38 +246,42 @@ fn devices(node: &Node, notes: &mut Notes) -> Vec<String> {
     devices
 }
 
-/// `gpus: all`, or descriptions as in `deploy.resources.reservations.devices`.
-pub(super) fn gpus(node: &Node, notes: &mut Notes) -> Vec<String> {
+/// Returns the values for `--gpus`, from `gpus: all` or from a list like `deploy.resources.reservations.devices`.
+pub(super) fn gpus(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
     if node.text().is_some() {
-        return notes.text(node).into_iter().collect();
+        return diagnostics.text(node).into_iter().collect();
     }
     let mut gpus = Vec::new();
     for item in node.items() {
         let known = ["driver", "count", "device_ids", "capabilities", "options"];
-        let Some(map) = notes.section(item, &known) else { continue };
+        let Some(map) = diagnostics.section(item, &known) else { continue };
         let mut parts = Vec::new();
         if let Some(driver) = map.get("driver").and_then(Node::text) {
             parts.push(format!("driver={driver}"));
         }
         if let Some(ids) = map.get("device_ids") {
-            parts.push(format!("\"device={}\"", notes.strings(ids).join(",")));
+            parts.push(format!("\"device={}\"", diagnostics.strings(ids).join(",")));
         } else {
             let count = map.get("count").and_then(Node::text).unwrap_or("all");
             parts.push(format!("count={count}"));
         }
         if let Some(capabilities) = map.get("capabilities") {
-            parts.push(format!("\"capabilities={}\"", notes.strings(capabilities).join(",")));
+            parts.push(format!("\"capabilities={}\"", diagnostics.strings(capabilities).join(",")));
         }
         if let Some(options) = map.get("options") {
-            parts.push(format!("\"options={}\"", values(options, Form::Pairs, notes).join(",")));
+            parts.push(format!(
+                "\"options={}\"",
+                values(options, FlagSyntax::Pairs, diagnostics).join(",")
+            ));
         }
         gpus.push(parts.join(","));
     }
     gpus
 }
 
-fn logging(service: &Map, notes: &mut Notes) -> Vec<String> {
-    let Some(map) = service.get("logging").and_then(|n| notes.section(n, &["driver", "options"]))
+fn logging_flags(service: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
+    let Some(map) =
+        service.get("logging").and_then(|node| diagnostics.section(node, &["driver", "options"]))
     else {
         return Vec::new();
     };
@@ -271,13 +289,13 @@ fn logging(service: &Map, notes: &mut Notes) -> Vec<String> {
     let mut flags: Vec<String> =
         driver.iter().map(|driver| format!("--log-driver={driver}")).collect();
     if let Some(options) = map.get("options") {
-        let options = notes.plain_pairs(options).into_iter();
+        let options = diagnostics.plain_pairs(options).into_iter();
         flags.extend(options.map(|(key, value)| format!("--log-opt={key}={value}")));
     }
     flags
 }
 
-fn block_io(service: &Map, notes: &mut Notes) -> Vec<String> {
+fn block_io_flags(service: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
     const LIMITS: [(&str, &str, &str); 5] = [
         ("device_read_bps", "device-read-bps", "rate"),
         ("device_read_iops", "device-read-iops", "rate"),
@@ -287,7 +305,8 @@ fn block_io(service: &Map, notes: &mut Notes) -> Vec<String> {
     ];
     let mut known = vec!["weight"];
     known.extend(LIMITS.map(|(key, _, _)| key));
-    let Some(map) = service.get("blkio_config").and_then(|node| notes.section(node, &known)) else {
+    let Some(map) = service.get("blkio_config").and_then(|node| diagnostics.section(node, &known))
+    else {
         return Vec::new();
     };
     let weight = map.get("weight").and_then(Node::text);

@@ -1,5 +1,5 @@
-//! The keys that a Compose file may have. Reads single values (texts, durations, sizes, commands), and
-//! collects what is wrong with them.
+//! Lists the keys that a Compose file may contain, parses single values (strings, durations, sizes, commands),
+//! and collects the warnings and errors about them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,16 +7,18 @@ use std::rc::Rc;
 use std::str::FromStr;
 
 use crate::dotenv::Variables;
-use crate::yaml::{Map, Node, Place, Value};
+use crate::yaml::{Location, Map, Node, Value};
 
-/// A warning or a refusal about a line of a file.
+/// A warning or an error about a line of a Compose file or environment file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
+    /// The file's path, relative to the project directory if the file is inside it.
     pub file: String,
-    /// The line, from 1; 0 for the whole file.
+    /// The line number, starting at 1. It is 0 if the finding concerns the whole file.
     pub line: u32,
+    /// A description of the problem, without a final full stop.
     pub reason: String,
-    /// What to do; empty if there is nothing to do.
+    /// A suggestion for how to fix the problem. Empty if there is no suggestion.
     pub advice: String,
 }
 
@@ -34,56 +36,61 @@ impl fmt::Display for Finding {
     }
 }
 
-/// A file that was read, and what its values refer to.
+/// A loaded file, with the context in which its paths and variables are resolved.
 #[derive(Debug)]
 pub(super) struct Source {
-    /// Its name in findings.
+    /// The file name that warnings and errors show.
     pub name: String,
-    /// Where its relative paths begin.
-    pub folder: String,
-    /// The variables of its templates.
+    /// The directory against which the file's relative paths are resolved.
+    pub directory: String,
+    /// The variables that `${NAME}` in this file can refer to.
     pub variables: Rc<Variables>,
 }
 
-/// All files, and what there is to say about them.
+/// The loaded files, and the warnings and errors found in them so far.
+///
+/// The methods that parse a [`Node`] record an error and return `None` or an empty value if the node is invalid.
+/// Reading then continues, so that the user sees all errors at once.
 #[derive(Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct Diagnostics {
     pub sources: Vec<Source>,
     pub warnings: BTreeSet<Finding>,
     pub refusals: BTreeSet<Finding>,
 }
 
-impl Notes {
-    pub(super) fn warn(&mut self, place: Place, reason: impl Into<String>, advice: &str) {
-        let finding = self.finding(place, reason.into(), advice);
+impl Diagnostics {
+    pub(super) fn warn(&mut self, location: Location, reason: impl Into<String>, advice: &str) {
+        let finding = self.finding(location, reason.into(), advice);
         self.warnings.insert(finding);
     }
 
-    pub(super) fn refuse(&mut self, place: Place, reason: impl Into<String>, advice: &str) {
-        let finding = self.finding(place, reason.into(), advice);
+    /// Records an error, which prevents the deploy. `advice` may be empty.
+    pub(super) fn reject(&mut self, location: Location, reason: impl Into<String>, advice: &str) {
+        let finding = self.finding(location, reason.into(), advice);
         self.refusals.insert(finding);
     }
 
-    fn finding(&self, place: Place, reason: String, advice: &str) -> Finding {
-        let file = self.sources.get(place.source).map(|source| source.name.clone());
+    fn finding(&self, location: Location, reason: String, advice: &str) -> Finding {
+        let file = self.sources.get(location.source).map(|source| source.name.clone());
         Finding {
             file: file.unwrap_or_default(),
-            line: place.line,
+            line: location.line,
             reason,
             advice: advice.to_owned(),
         }
     }
 
-    /// The folder where the relative paths of a value begin.
-    pub(super) fn folder(&self, place: Place) -> &str {
-        self.sources.get(place.source).map_or("/", |source| &source.folder)
+    /// Returns the directory against which a relative path written at `place` is resolved.
+    pub(super) fn directory(&self, location: Location) -> &str {
+        self.sources.get(location.source).map_or("/", |source| &source.directory)
     }
 
-    /// A variable, as the file of this value sees it.
-    pub(super) fn variable(&self, place: Place, name: &str) -> Option<String> {
-        self.sources.get(place.source)?.variables.get(name).cloned()
+    /// Looks up the variable `name` in the environment of the file that contains `place`.
+    pub(super) fn variable(&self, location: Location, name: &str) -> Option<String> {
+        self.sources.get(location.source)?.variables.get(name).cloned()
     }
 
+    /// Records the error "expected `what`, found ..." for `node`, and returns `None`.
     fn expected<T>(&mut self, node: &Node, what: &str) -> Option<T> {
         let found = match &node.value {
             Value::List(_) => "a list".to_owned(),
@@ -91,7 +98,7 @@ impl Notes {
             Value::Null => "nothing".to_owned(),
             _ => format!("{:?}", node.text().unwrap_or_default()),
         };
-        self.refuse(node.place, format!("expected {what}, found {found}"), "");
+        self.reject(node.location, format!("expected {what}, found {found}"), "");
         None
     }
 
@@ -118,7 +125,7 @@ impl Notes {
         }
     }
 
-    /// One of the given words.
+    /// Parses an enumeration: returns the value that `words` pairs with the node's text, or records an error.
     pub(super) fn word<T: Copy>(&mut self, node: &Node, words: &[(&str, T)]) -> Option<T> {
         let text = node.text().unwrap_or_default();
         if let Some((_, value)) = words.iter().find(|(word, _)| *word == text) {
@@ -128,7 +135,7 @@ impl Notes {
         self.expected(node, &format!("one of {}", list.join(", ")))
     }
 
-    /// Permissions: octal as text, any number as such.
+    /// Parses file permissions. A string is read as octal, and a YAML number is used as it is.
     pub(super) fn mode(&mut self, node: &Node) -> Option<u32> {
         let mode = match &node.value {
             Value::Number(number) => number.parse().ok(),
@@ -155,7 +162,7 @@ impl Notes {
         }
     }
 
-    /// A list of texts, or one text.
+    /// Parses a list of strings. A single string counts as a list of one item, and null as an empty list.
     pub(super) fn strings(&mut self, node: &Node) -> Vec<String> {
         match &node.value {
             Value::List(items) => items.iter().filter_map(|item| self.text(item)).collect(),
@@ -164,8 +171,8 @@ impl Notes {
         }
     }
 
-    /// A map, or a list of `KEY=VALUE`. None: a key without a value.
-    pub(super) fn pairs(&mut self, node: &Node) -> BTreeMap<String, (Option<String>, Place)> {
+    /// Parses a map, or a list of `KEY=VALUE` strings, keeping the location of each entry.
+    pub(super) fn pairs(&mut self, node: &Node) -> BTreeMap<String, PairValue> {
         let mut pairs = BTreeMap::new();
         match &node.value {
             Value::Null => {}
@@ -173,19 +180,28 @@ impl Notes {
                 for item in items {
                     let Some(text) = self.text(item) else { continue };
                     match text.split_once('=') {
-                        Some((key, value)) => {
-                            pairs.insert(key.to_owned(), (Some(value.to_owned()), item.place))
+                        Some((key, value)) => pairs.insert(
+                            key.to_owned(),
+                            PairValue { value: Some(value.to_owned()), location: item.location },
+                        ),
+                        None => {
+                            pairs.insert(text, PairValue { value: None, location: item.location })
                         }
-                        None => pairs.insert(text, (None, item.place)),
                     };
                 }
             }
             Value::Map(map) => {
                 for (key, value) in map {
                     if value.is_null() {
-                        pairs.insert(key.clone(), (None, value.place));
+                        pairs.insert(
+                            key.clone(),
+                            PairValue { value: None, location: value.location },
+                        );
                     } else if let Some(text) = self.text(value) {
-                        pairs.insert(key.clone(), (Some(text), value.place));
+                        pairs.insert(
+                            key.clone(),
+                            PairValue { value: Some(text), location: value.location },
+                        );
                     }
                 }
             }
@@ -196,13 +212,13 @@ impl Notes {
         pairs
     }
 
-    /// The same for readers that need no places; a key without a value becomes empty text.
+    /// Parses a map, or a list of `KEY=VALUE` strings. A key without a value gets an empty string.
     pub(super) fn plain_pairs(&mut self, node: &Node) -> BTreeMap<String, String> {
         let pairs = self.pairs(node).into_iter();
-        pairs.map(|(key, (value, _))| (key, value.unwrap_or_default())).collect()
+        pairs.map(|(key, pair)| (key, pair.value.unwrap_or_default())).collect()
     }
 
-    /// A command: a list, or one text that is split into words. None for null.
+    /// Parses a command: a list of arguments, or a string that is split into words. Returns `None` for null.
     pub(super) fn command(&mut self, node: &Node) -> Option<Vec<String>> {
         match &node.value {
             Value::Null => None,
@@ -212,7 +228,7 @@ impl Notes {
                 let (words, ignored) = split_words(&text);
                 if !ignored.is_empty() {
                     let reason = format!("Compose ignores `{ignored}`, and so does raptor");
-                    self.warn(node.place, reason, "No shell runs this: write `sh -c \"...\"`");
+                    self.warn(node.location, reason, "No shell runs this: write `sh -c \"...\"`");
                 }
                 Some(words)
             }
@@ -220,7 +236,14 @@ impl Notes {
     }
 }
 
-/// `1h30m`, `1.5s`, `100ms`, `1d`.
+/// The value of one entry in a section such as `environment`, with its location.
+pub(super) struct PairValue {
+    /// The text after `=`, or `None` for a bare `KEY`.
+    pub value: Option<String>,
+    pub location: Location,
+}
+
+/// Parses a duration such as `1h30m`, `1.5s`, `100ms` or `1d` into milliseconds.
 pub(super) fn parse_duration(text: &str) -> Option<u64> {
     const UNITS: [(&str, f64); 9] = [
         ("ns", 1e-6),
@@ -250,10 +273,10 @@ pub(super) fn parse_duration(text: &str) -> Option<u64> {
         total += number * factor;
         rest = &rest[end..];
     }
-    whole(total)
+    round_to_u64(total)
 }
 
-/// `1.5g`, `512mb`, `1024`.
+/// Parses a size such as `1.5g`, `512mb` or `1024` into bytes. All units are powers of 1024.
 pub(super) fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let end = text.find(|character: char| !character.is_ascii_digit() && character != '.');
@@ -268,23 +291,26 @@ pub(super) fn parse_bytes(text: &str) -> Option<u64> {
         "p" | "pb" | "pib" => 5,
         _ => return None,
     };
-    whole(number * 1024f64.powi(power))
+    round_to_u64(number * 1024f64.powi(power))
 }
 
-/// A number that is exact enough as an integer.
+/// Rounds to the nearest integer. Returns `None` if `number` is negative or too large to be exact in an `f64`.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked")]
-fn whole(number: f64) -> Option<u64> {
+fn round_to_u64(number: f64) -> Option<u64> {
     (0.0..9e15).contains(&number).then(|| number.round() as u64)
 }
 
-/// The words, and what Compose leaves out: a shell operator ends the command.
+/// Splits a command line into words as Docker Compose does, honouring quotes and backslashes.
+///
+/// An unquoted shell operator (`;`, `&`, `|`, `<` or `>`) terminates the command. Returns the words, and the
+/// ignored remainder from that operator on, which is empty if there is no operator.
 pub fn split_words(text: &str) -> (Vec<String>, &str) {
     let mut words = Vec::new();
     let mut word = String::new();
     let mut started = false;
     let mut quote = None;
     let mut escaped = false;
-    for (place, character) in text.char_indices() {
+    for (offset, character) in text.char_indices() {
         if escaped {
             word.push(match character {
                 't' => '\t',
@@ -296,10 +322,16 @@ pub fn split_words(text: &str) -> (Vec<String>, &str) {
         }
         match (quote, character) {
             (Some('\''), '\\') => word.push('\\'),
-            (_, '\\') => (escaped, started) = (true, true),
+            (_, '\\') => {
+                escaped = true;
+                started = true;
+            }
             (Some(open), close) if open == close => quote = None,
             (Some(_), inner) => word.push(inner),
-            (None, '\'' | '"') => (quote, started) = (Some(character), true),
+            (None, '\'' | '"') => {
+                quote = Some(character);
+                started = true;
+            }
             (None, ' ' | '\t' | '\r' | '\n') => {
                 if started {
                     words.push(std::mem::take(&mut word));
@@ -307,13 +339,13 @@ pub fn split_words(text: &str) -> (Vec<String>, &str) {
                 started = false;
             }
             (None, ';' | '&' | '|' | '<' | '>') => {
-                // `2>` is one operator.
-                let number =
+                // The digit in `2>` belongs to the operator, not to the command.
+                let is_descriptor =
                     character == '>' && word.starts_with(|first: char| first.is_ascii_digit());
-                if started && !number {
+                if started && !is_descriptor {
                     words.push(word);
                 }
-                return (words, &text[place..]);
+                return (words, &text[offset..]);
             }
             (None, other) => {
                 word.push(other);
@@ -331,7 +363,7 @@ pub(super) const TOP: &[&str] = &[
     "configs", "include", "models", "name", "networks", "secrets", "services", "version", "volumes",
 ];
 
-/// Keys of a service that `engine_options` does not know.
+/// The valid keys of a service, in addition to those that `engine_options` passes through to Docker.
 pub(super) const SERVICE: &[&str] = &[
     "attach",
     "blkio_config",
@@ -381,8 +413,8 @@ pub(super) const SERVICE: &[&str] = &[
 
 pub(super) const COPY_POLICY: &[&str] = &["copies", "every", "pause", "failover"];
 
-impl Notes {
-    /// Refuses keys that nobody knows. Those that begin with `x-` are free.
+impl Diagnostics {
+    /// Records an error for each key of `map` that is not in `known`. Extension keys (`x-...`) are always allowed.
     pub(super) fn check_keys(&mut self, map: &Map, known: &[&str]) {
         for (key, node) in map {
             if known.contains(&key.as_str()) || key.starts_with("x-") {
@@ -395,17 +427,18 @@ impl Notes {
                 }
                 None => String::new(),
             };
-            self.refuse(node.place, format!("unknown key `{key}`"), &advice);
+            self.reject(node.location, format!("unknown key `{key}`"), &advice);
         }
     }
 
-    /// The keys of a map, after they were checked. Null is an empty map; anything else is refused.
+    /// Returns `node` as a map, after recording an error for each key that is not in `known`.
+    /// Returns `None` for null, and also, with an error, for any other value that is not a map.
     pub(super) fn section<'n>(&mut self, node: &'n Node, known: &[&str]) -> Option<&'n Map> {
         if node.is_null() {
             return None;
         }
         let Some(map) = node.map() else {
-            self.refuse(node.place, "expected a map here", "");
+            self.reject(node.location, "expected a map here", "");
             return None;
         };
         self.check_keys(map, known);
@@ -413,10 +446,10 @@ impl Notes {
     }
 }
 
-/// The known word that was probably meant.
+/// Returns the entry of `known` that `word` is most likely a typo of, by Jaro-Winkler similarity.
 pub(super) fn similar<'k>(word: &str, known: &[&'k str]) -> Option<&'k str> {
     let scored = known.iter().map(|known| (strsim::jaro_winkler(word, known), *known));
-    let best = scored.max_by(|(one, _), (other, _)| one.total_cmp(other));
+    let best = scored.max_by(|(left, _), (right, _)| left.total_cmp(right));
     best.filter(|(score, _)| *score > 0.85).map(|(_, known)| known)
 }
 
@@ -451,7 +484,7 @@ mod tests {
         }
     }
 
-    /// Recorded from `docker-compose config`.
+    /// The expected values were recorded from `docker-compose config`.
     #[test]
     fn words_are_those_of_compose() {
         for (text, words, rest) in [

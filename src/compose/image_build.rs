@@ -1,19 +1,21 @@
-//! `build`.
+//! Translates a service's `build` section into the arguments of `docker build`.
 
 use crate::engine_options;
+use crate::fields::PairValue;
 use crate::load::join;
 use crate::read::Reader;
-use crate::yaml::{Map, Node, Place};
+use crate::yaml::{Location, Map, Node};
 
+/// The inputs of `docker build` for one service's image.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Build {
-    /// The folder with the sources, or an address.
+    /// The build context: an absolute path or a URL.
     pub context: String,
-    /// The text of the Dockerfile, if the Compose file contains it.
+    /// The contents of `dockerfile_inline`, or `None` if the Dockerfile is a separate file.
     pub dockerfile: Option<String>,
-    /// Flags of `docker build`.
+    /// Additional flags for `docker build`, such as `--target=release`.
     pub options: Vec<String>,
-    /// Whether the file also names an image, which counts if it is there or can be pulled.
+    /// Whether to build only if the service's `image` is neither present nor can be pulled.
     pub is_fallback: bool,
 }
 
@@ -50,23 +52,23 @@ const KEYS: &[&str] = &[
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
     if node.text().is_some() {
         let context = context(reader, node);
-        check_links(reader, &join(&context, DOCKERFILE), node.place);
+        check_links(reader, &join(&context, DOCKERFILE), node.location);
         return Some(Build { context, ..Build::default() });
     }
-    let map = reader.notes.section(node, KEYS)?;
+    let map = reader.diagnostics.section(node, KEYS)?;
     let context = match map.get("context") {
         Some(node) => context(reader, node),
-        None => reader.notes.folder(node.place).to_owned(),
+        None => reader.diagnostics.directory(node.location).to_owned(),
     };
-    let dockerfile = map.get("dockerfile_inline").and_then(|node| reader.notes.text(node));
+    let dockerfile = map.get("dockerfile_inline").and_then(|node| reader.diagnostics.text(node));
     let mut build = Build { context, dockerfile, ..Build::default() };
-    if let Some(dockerfile) = map.get("dockerfile").and_then(|node| reader.notes.text(node)) {
-        let is_address = build.context.contains("://");
-        let path = if is_address { dockerfile } else { join(&build.context, &dockerfile) };
-        check_links(reader, &path, node.place);
+    if let Some(dockerfile) = map.get("dockerfile").and_then(|node| reader.diagnostics.text(node)) {
+        let is_url = build.context.contains("://");
+        let path = if is_url { dockerfile } else { join(&build.context, &dockerfile) };
+        check_links(reader, &path, node.location);
         build.options.push(format!("--file={path}"));
     } else if build.dockerfile.is_none() {
-        check_links(reader, &join(&build.context, DOCKERFILE), node.place);
+        check_links(reader, &join(&build.context, DOCKERFILE), node.location);
     }
     build.options.extend(flags(reader, map));
     if let Some(node) = map.get("secrets") {
@@ -75,34 +77,43 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
     Some(build)
 }
 
-/// Docker follows the links in the paths that it is given, though not those inside a context.
-fn check_links(reader: &mut Reader<'_>, path: &str, place: Place) {
+/// Records an error if a symlink leads `path` out of the project directory. Docker follows symlinks in the paths
+/// on its command line, though not those inside a build context.
+fn check_links(reader: &mut Reader<'_>, path: &str, location: Location) {
     if let Err(reason) = reader.files.check_links(&reader.request.folder, path) {
-        reader.notes.refuse(place, format!("{path}: {reason}"), "");
+        reader.diagnostics.reject(location, format!("{path}: {reason}"), "");
     }
 }
 
-/// The absolute path of something that Docker reads. An address stays as it is.
-fn source(reader: &mut Reader<'_>, written: &str, place: Place) -> String {
+/// Returns the absolute, symlink-checked path of a build input. A URL or `service:` reference is left unchanged.
+fn resolve_input(reader: &mut Reader<'_>, written: &str, location: Location) -> String {
     if written.contains("://") || written.starts_with("git@") || written.starts_with("service:") {
         return written.to_owned();
     }
-    let path = join(reader.notes.folder(place), written);
-    check_links(reader, &path, place);
+    let path = join(reader.diagnostics.directory(location), written);
+    check_links(reader, &path, location);
     path
 }
 
-/// `--secret=id=NAME,src=FILE`, or `env=VARIABLE`. No value appears on the command line.
+/// Returns a `--secret` flag for each build secret. The flags name a file or a variable, so that no secret value
+/// appears on the command line.
 fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
     let mut flags = Vec::new();
     let declared = reader.root.get("secrets");
     for item in node.items() {
-        let Some(key) = reader.notes.text(item.get("source").unwrap_or(item)) else { continue };
+        let Some(key) = reader.diagnostics.text(item.get("source").unwrap_or(item)) else {
+            continue;
+        };
         let id = item.get("target").and_then(Node::text).unwrap_or(&key);
         let secret = declared.and_then(|declared| declared.get(&key));
         let field = |name: &str| secret.and_then(|secret| secret.get(name));
-        if let Some((node, path)) = field("file").and_then(|node| Some((node, node.text()?))) {
-            flags.push(format!("--secret=id={id},src={}", source(reader, path, node.place)));
+        if let Some(node) = field("file")
+            && let Some(path) = node.text()
+        {
+            flags.push(format!(
+                "--secret=id={id},src={}",
+                resolve_input(reader, path, node.location)
+            ));
             continue;
         }
         let variable = field("environment").and_then(Node::text);
@@ -110,39 +121,43 @@ fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
             flags.push(format!("--secret=id={id},env={name}"));
         } else {
             let advice = "Declare it with `file: PATH`, or with a variable of your shell";
-            reader.notes.refuse(item.place, format!("the secret {key} has no value here"), advice);
+            reader.diagnostics.reject(
+                item.location,
+                format!("the secret {key} has no value here"),
+                advice,
+            );
         }
     }
     flags
 }
 
 fn context(reader: &mut Reader<'_>, node: &Node) -> String {
-    let text = reader.notes.text(node).unwrap_or_default();
-    source(reader, &text, node.place)
+    let text = reader.diagnostics.text(node).unwrap_or_default();
+    resolve_input(reader, &text, node.location)
 }
 
 fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
     let mut flags = Vec::new();
     for (key, flag) in [("additional_contexts", "build-context"), ("ssh", "ssh")] {
         let Some(node) = map.get(key) else { continue };
-        for (name, path) in reader.notes.plain_pairs(node) {
+        for (name, path) in reader.diagnostics.plain_pairs(node) {
             flags.push(if path.is_empty() {
                 format!("--{flag}={name}")
             } else {
-                format!("--{flag}={name}={}", source(reader, &path, node.place))
+                format!("--{flag}={name}={}", resolve_input(reader, &path, node.location))
             });
         }
     }
-    let notes = &mut reader.notes;
+    let diagnostics = &mut reader.diagnostics;
     if let Some(node) = map.get("args") {
-        for (key, (value, place)) in notes.pairs(node) {
-            // An argument without a value is the person's variable.
-            if let Some(value) = value.or_else(|| notes.variable(place, &key)) {
+        for (key, PairValue { value, location }) in diagnostics.pairs(node) {
+            // An argument without a value takes the user's environment variable of the same name.
+            if let Some(value) = value.or_else(|| diagnostics.variable(location, &key)) {
                 flags.push(format!("--build-arg={key}={value}"));
             }
         }
     }
-    let labels = map.get("labels").map(|node| notes.plain_pairs(node)).unwrap_or_default();
+    let labels = map.get("labels").map(|node| diagnostics.plain_pairs(node)).unwrap_or_default();
     flags.extend(labels.into_iter().map(|(key, value)| format!("--label={key}={value}")));
     for (key, flag) in [
         ("cache_from", "cache-from"),
@@ -156,10 +171,10 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
         ("tags", "tag"),
         ("target", "target"),
     ] {
-        let values = map.get(key).map(|node| notes.strings(node)).unwrap_or_default();
+        let values = map.get(key).map(|node| diagnostics.strings(node)).unwrap_or_default();
         flags.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
     }
-    let platforms = map.get("platforms").map(|node| notes.strings(node)).unwrap_or_default();
+    let platforms = map.get("platforms").map(|node| diagnostics.strings(node)).unwrap_or_default();
     if !platforms.is_empty() {
         flags.push(format!("--platform={}", platforms.join(",")));
     }
@@ -169,13 +184,13 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
         ("pull", "--pull"),
     ];
     for (key, flag) in switches {
-        if map.get(key).and_then(|node| notes.flag(node)) == Some(true) {
+        if map.get(key).and_then(|node| diagnostics.flag(node)) == Some(true) {
             flags.push(flag.to_owned());
         }
     }
-    // These have the same names for `docker run`.
+    // `docker build` and `docker run` have the same flags for these keys.
     let shared = ["extra_hosts", "shm_size", "ulimits"];
     let shared = shared.iter().filter_map(|key| Some(((*key).to_owned(), map.get(*key)?.clone())));
-    flags.extend(engine_options::read(&shared.collect(), notes));
+    flags.extend(engine_options::read(&shared.collect(), diagnostics));
     flags
 }

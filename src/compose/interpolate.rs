@@ -1,17 +1,17 @@
-//! Variables in texts: `$A`, `${A}`, `${A:-default}`, `${A-default}`, `${A:?message}`, `${A?message}`,
+//! Substitutes variables in strings: `$A`, `${A}`, `${A:-default}`, `${A-default}`, `${A:?message}`, `${A?message}`,
 //! `${A:+other}`, `${A+other}` and `$$`.
 
 const DEPTH_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TemplateError {
-    /// Something like `${A B}`.
+    /// The template is malformed, such as `${A B}`, or nested too deeply.
     Syntax,
-    /// `${A:?message}` without a value.
+    /// A variable that is marked as required, as in `${A:?message}`, has no value.
     Required { variable: String, message: String },
 }
 
-/// Replaces all variables in `text`. Those that are not set become empty and are added to `unset`.
+/// Substitutes all variables in `text`. An unset variable becomes an empty string, and its name is added to `unset`.
 pub(super) fn interpolate(
     text: &str,
     lookup: &dyn Fn(&str) -> Option<String>,
@@ -39,7 +39,7 @@ fn substitute(
             rest = after;
         } else if let Some(after) = rest.strip_prefix('{') {
             let end = closing_brace(after).ok_or(TemplateError::Syntax)?;
-            result.push_str(&braced(&after[..end], lookup, unset, depth)?);
+            result.push_str(&evaluate_braced(&after[..end], lookup, unset, depth)?);
             rest = &after[end + 1..];
         } else {
             let end = name_length(rest);
@@ -56,8 +56,8 @@ fn substitute(
     Ok(result)
 }
 
-/// The value of what is between `${` and `}`.
-fn braced(
+/// Evaluates `inner`, the expression between `${` and `}`.
+fn evaluate_braced(
     inner: &str,
     lookup: &dyn Fn(&str) -> Option<String>,
     unset: &mut Vec<String>,
@@ -111,7 +111,7 @@ fn name_length(text: &str) -> usize {
     }
 }
 
-/// Where the `}` is that closes a `{` right before `text`.
+/// Returns the offset in `text` of the `}` that matches a `{` immediately before `text`.
 fn closing_brace(text: &str) -> Option<usize> {
     let mut open = 1usize;
     text.bytes().position(|byte| {
@@ -139,7 +139,7 @@ mod tests {
         }
     }
 
-    /// The values are those of `docker-compose config`.
+    /// The expected values were recorded from `docker-compose config`.
     #[test]
     fn variables_have_the_values_that_compose_gives_them() {
         for (text, expected) in [

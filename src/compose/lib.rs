@@ -1,10 +1,21 @@
-//! Reads Compose files: `read` turns them into an [`AppSpec`], with everything that a person should know and
-//! all reasons to refuse them at once.
+//! Turns Docker Compose files into an [`AppSpec`].
 //!
-//! The values are those of Docker Compose. What it does that looks wrong (`0440` without quotes is 288) is
-//! done here as well, because people's files depend on it.
+//! [`read()`] is the entry point. It takes a [`Request`] and returns a [`Reading`], which holds the app together
+//! with all warnings and errors, so that the user can fix everything in one go. The crate performs no I/O: the
+//! caller provides the files through [`ProjectFiles`].
 //!
-//! It must not do I/O: the caller provides the files, through [`ProjectFiles`].
+//! Values are interpreted exactly as Docker Compose does, including its surprises (an unquoted `0440` is 288),
+//! because existing files depend on them.
+//!
+//! # Tour
+//!
+//! 1. `load` finds the files and merges them into one tree, resolving `include` and `extends`. It uses `yaml` to
+//!    parse them, and `dotenv` and `interpolate` for variables.
+//! 2. `read` walks the tree, and checks the rules that involve several services. `resources` reads the top-level
+//!    volumes, networks, configs and secrets.
+//! 3. `service` reads one service, with help from `deploy`, `ports`, `mounts`, `project_paths`, `image_build` and
+//!    `engine_options`. `fields` parses single values and collects the findings.
+//! 4. `differences` warns about keys that raptor ignores, and `config` renders the merged file.
 
 mod config;
 mod deploy;
@@ -35,42 +46,51 @@ pub use fields::{Finding, split_words};
 pub use image_build::Build;
 pub use read::{find_app, read};
 
-/// What to read, and the person's surroundings.
+/// The Compose project to read, with the user's command-line options and environment.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
-    /// The Compose files. Later ones override earlier ones. Empty: `compose.yaml`, and what Compose reads
-    /// with it, in the folder or in the next one above.
+    /// The Compose files; later files override earlier ones. If empty, raptor uses `COMPOSE_FILE`, or else searches
+    /// the directory and its ancestors for `compose.yaml` and its override file.
     pub files: Vec<String>,
-    /// The folder, an absolute path. Relative paths in the files begin here.
+    /// The absolute path of the directory against which relative paths are resolved.
     pub folder: String,
-    /// The app's name; none: the files' `name:`, else the folder's.
+    /// The app's name. `None` means `COMPOSE_PROJECT_NAME`, else the files' `name:`, else the directory's name.
     pub app: Option<String>,
-    /// Files with variables; empty: `.env` in the folder, if it is there.
+    /// The environment files to load. If empty, raptor uses `COMPOSE_ENV_FILES`, or else an optional `.env`.
     pub env_files: Vec<String>,
-    /// The person's environment variables. They go before those of files.
+    /// The user's environment variables, which take precedence over those from environment files.
     pub variables: BTreeMap<String, String>,
-    /// Active profiles, besides those in `COMPOSE_PROFILES`.
+    /// The Compose profiles to activate, in addition to those in `COMPOSE_PROFILES`.
     pub profiles: BTreeSet<String>,
-    /// Services that the person has named. Their profiles are active, too.
+    /// The services that the user named on the command line. Naming a service activates its profiles.
     pub services: Vec<String>,
 }
 
-/// Why a file of the project cannot be used. The caller adds the path to the message.
+/// The reason why a project file cannot be used. The message omits the path, which the caller adds.
 #[derive(Debug, thiserror::Error)]
 pub enum ProjectFileError {
+    /// The operating system could not read the file.
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// The file exceeds the size limit.
     #[error("it is larger than {} MiB", limit_bytes >> 20)]
-    TooLarge { limit_bytes: u64 },
+    TooLarge {
+        /// The largest file size that is accepted.
+        limit_bytes: u64,
+    },
+    /// A symlink in the path points outside the project directory.
     #[error(
         "a link leads out of the project folder, to {}; if you mean that, name it in the Compose file, or \
          with -f or --env-file",
         target.display()
     )]
-    LinkEscapes { target: PathBuf },
+    LinkEscapes {
+        /// The path that the symlink resolves to.
+        target: PathBuf,
+    },
 }
 
-/// Access to the person's files. All paths are absolute.
+/// Read access to the files of the user's Compose project. All paths are absolute.
 pub trait ProjectFiles {
     /// Returns the text of a file, or `None` if there is no such file.
     ///
@@ -79,44 +99,57 @@ pub trait ProjectFiles {
     /// Fails if the file cannot be read, is not UTF-8, or is too large.
     fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError>;
 
-    /// The same for the file of a secret. Only real files have an owner, and may be binary.
+    /// Returns the contents and permissions of a secret's file, or `None` if there is no such file.
+    ///
+    /// The default implementation reads text and reports no owner. A real file system also allows binary contents.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or is too large.
     fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, ProjectFileError> {
         Ok(self.read(path)?.map(SecretFile::from))
     }
 
-    /// Fails if a link that came with the project leads `path` out of its `folder`.
-    fn check_links(&self, _folder: &str, _path: &str) -> Result<(), ProjectFileError> {
+    /// Checks that no symlink in the project directory leads `path` out of that directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProjectFileError::LinkEscapes`] if a symlink does so.
+    fn check_links(&self, _directory: &str, _path: &str) -> Result<(), ProjectFileError> {
         Ok(())
     }
 }
 
-/// What a file means.
+/// The result of reading a Compose project: the app, the work to do before deploying it, and all findings.
 #[derive(Debug, Default)]
 pub struct Reading {
-    /// The app. It is only complete if nothing was refused.
+    /// The app that the files describe. It is incomplete unless `refusals` is empty.
     pub app: AppSpec,
-    /// Its services that have a profile.
+    /// The names of the app's services that are included only because one of their profiles is active.
     pub behind_profile: BTreeSet<String>,
-    /// The project's folder, an absolute path.
+    /// The absolute path of the project directory.
     pub folder: String,
-    /// Its Compose files.
+    /// The absolute paths of the project's Compose files, in the order in which they were merged.
     pub files: Vec<String>,
-    /// Images to build before the deploy, by service.
+    /// The images to build before the deploy, keyed by service name.
     pub builds: BTreeMap<String, Build>,
     /// Secrets to store in the cluster before the deploy.
     pub secrets: Vec<NewSecret>,
-    /// What works differently here, or not at all, and does no harm.
+    /// Warnings about settings that raptor ignores or treats differently. They do not prevent the deploy.
     pub warnings: Vec<Finding>,
-    /// Why the files cannot be deployed. All reasons at once.
+    /// All errors that prevent the deploy, sorted by file and line.
     pub refusals: Vec<Finding>,
-    /// All files as one, as `docker compose config` prints it.
+    /// The merged configuration of all files, as `docker compose config` prints it.
     pub config: serde_json::Value,
 }
 
+/// The contents and permissions of the file that provides a secret's value.
 pub struct SecretFile {
+    /// The file's bytes, which are wiped from memory when dropped.
     pub content: Zeroizing<Vec<u8>>,
+    /// The file's Unix permission bits, such as `0o440`.
     pub mode: u32,
-    /// Its user and group.
+    /// The file's user ID and group ID, or `None` if the value does not come from a real file.
     pub owner: Option<(u32, u32)>,
 }
 
@@ -127,11 +160,12 @@ impl From<String> for SecretFile {
     }
 }
 
-/// A secret whose value comes from the person's files or variables.
+/// A secret to store in the cluster, whose value comes from the user's files or environment variables.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NewSecret {
-    /// Its name in the cluster.
+    /// The name under which the cluster stores the secret, derived from the app's name and the secret's key.
     pub name: String,
+    /// The unencrypted value. Binary contents for a task are encoded in base64.
     pub value: Zeroizing<String>,
 }
 

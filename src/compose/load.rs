@@ -1,89 +1,104 @@
-//! From files to one tree: variables, `include`, `extends`, and Compose's rules for merging a later file over
-//! an earlier one.
+//! Loads Compose files into one tree: substitutes variables, resolves `include` and `extends`, and merges later
+//! files over earlier ones by Compose's rules.
 //!
-//! It also decides which files belong to a project, and where its folder is.
+//! This module also finds the files that belong to a project, and the project directory.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use crate::dotenv::{self, Variables};
-use crate::fields::{Notes, Source};
+use crate::fields::{Diagnostics, Source};
 use crate::interpolate::{TemplateError, interpolate};
-use crate::yaml::{self, Map, MergeTag, NODES_MAX, Node, Place, Value};
+use crate::yaml::{self, Location, Map, MergeTag, NODES_MAX, Node, Value};
 use crate::{ProjectFiles, Request};
 
 pub(super) use raptor_model::manifest::join;
 
 const FILES_MAX: usize = 200;
-/// What to do with a file that is elsewhere.
-const COPY_IT: &str = "Copy it to this computer, and write its path";
+/// The advice shown when `include` or `extends` refers to a remote file.
+const REMOTE_FILE_ADVICE: &str = "Copy it to this computer, and write its path";
 const EXTENDS_MAX: usize = 32;
 
+/// Reads, interpolates and merges the Compose files of one request.
 pub(super) struct Loader<'r> {
     files: &'r dyn ProjectFiles,
     request: &'r Request,
-    pub notes: Notes,
-    /// Variables that were reported as not set.
+    pub diagnostics: Diagnostics,
+    /// The unset variables that already have a warning, so that each is reported only once.
     unset: BTreeSet<String>,
-    /// How many values `extends` and `include` may still copy.
+    /// The number of YAML nodes that `extends` and `include` may still copy.
     budget: usize,
 }
 
+/// The context in which a file is loaded. Each `include` has a context of its own.
 #[derive(Clone)]
 struct Project {
-    folder: String,
+    directory: String,
     variables: Rc<Variables>,
-    /// The files that include this one.
+    /// The chain of files whose `include` led to this project, used to detect cycles.
     including: Vec<String>,
 }
 
-/// The services of one file, for `extends`.
+/// The services of one file, among which `extends` looks up a base service.
 struct Siblings<'s> {
     path: &'s str,
     project: &'s Project,
     services: &'s Map,
 }
 
+/// An environment file to load.
+struct EnvFile {
+    path: String,
+    /// Whether it is an error if the file is missing.
+    required: bool,
+}
+
 impl<'r> Loader<'r> {
     pub(super) fn new(files: &'r dyn ProjectFiles, request: &'r Request) -> Self {
-        let (notes, unset) = (Notes::default(), BTreeSet::new());
-        let mut loader = Self { files, request, notes, unset, budget: 10 * NODES_MAX };
-        // What concerns the whole app belongs to its first file.
+        let mut loader = Self {
+            files,
+            request,
+            diagnostics: Diagnostics::default(),
+            unset: BTreeSet::new(),
+            budget: 10 * NODES_MAX,
+        };
+
+        // Findings about the whole app use `Place::default()`, so the first Compose file must be source 0.
         let usual = join(&request.folder, FILE_NAMES[0]);
         let first = request.files.first().unwrap_or(&usual);
-        let place = loader.source(first, &request.folder, &Rc::default());
+        let location = loader.register_source(first, &request.folder, &Rc::default());
         if request.files.is_empty() {
             let advice = "Change to the app's folder, or name the file: raptor deploy FILE";
-            loader.notes.refuse(place, "this folder has no such file", advice);
+            loader.diagnostics.reject(location, "this folder has no such file", advice);
         }
         loader
     }
 
-    /// The person's variables and those of the files that belong to the project.
+    /// Returns the user's environment variables, merged over those from the project's environment files.
     pub(super) fn variables(&mut self) -> Variables {
         let request = self.request;
-        self.read_variables(&variable_files(request), &request.folder, &request.variables)
+        self.read_variables(&env_files_of(request), &request.folder, &request.variables)
     }
 
-    /// `outer`, and what the files add to it. The flag says whether a file must be there.
+    /// Loads the given environment files and returns their variables, overridden by those in `outer`.
     fn read_variables(
         &mut self,
-        paths: &[(String, bool)],
-        folder: &str,
+        env_files: &[EnvFile],
+        directory: &str,
         outer: &Variables,
     ) -> Variables {
         let mut found = Variables::new();
-        for (path, required) in paths {
-            let place = self.source(path, folder, &Rc::default());
+        for EnvFile { path, required } in env_files {
+            let location = self.register_source(path, directory, &Rc::default());
             let text = match self.files.read(path) {
                 Ok(Some(text)) => text,
                 Ok(None) if !required => continue,
                 Ok(None) => {
-                    self.notes.refuse(place, "there is no such file", "");
+                    self.diagnostics.reject(location, "there is no such file", "");
                     continue;
                 }
                 Err(error) => {
-                    self.notes.refuse(place, error.to_string(), "");
+                    self.diagnostics.reject(location, error.to_string(), "");
                     continue;
                 }
             };
@@ -91,7 +106,11 @@ impl<'r> Loader<'r> {
             match dotenv::parse(&text, &lookup) {
                 Ok(more) => found.extend(more),
                 Err(error) => {
-                    self.notes.refuse(Place { line: error.line, ..place }, error.reason, "");
+                    self.diagnostics.reject(
+                        Location { line: error.line, ..location },
+                        error.reason,
+                        "",
+                    );
                 }
             }
         }
@@ -99,11 +118,12 @@ impl<'r> Loader<'r> {
         found
     }
 
-    /// The `name:` of the files, which templates in them may use.
+    /// Returns the last top-level `name:` in the Compose files. It is read before the rest of the files, because
+    /// they may refer to it as `${COMPOSE_PROJECT_NAME}`.
     pub(super) fn name(&mut self, variables: &Variables) -> Option<String> {
         let names = self.request.files.iter().filter_map(|path| {
             let text = self.files.read(path).ok()??;
-            // A mistake on another line does not make it another app.
+            // If the file is invalid, parse only this line: a syntax error elsewhere must not change the app's name.
             let line = text.lines().find(|line| line.starts_with("name:")).unwrap_or_default();
             let documents = yaml::parse(&text, 0).or_else(|_| yaml::parse(line, 0)).ok()?;
             let name = documents.iter().filter_map(|node| node.get("name")?.text()).next_back()?;
@@ -112,64 +132,75 @@ impl<'r> Loader<'r> {
         names.last()
     }
 
-    /// All files as one tree. None if one cannot be read.
+    /// Loads all Compose files and merges them into one tree. Returns `None` if any file cannot be loaded.
     pub(super) fn load(&mut self, variables: &Rc<Variables>) -> Option<Node> {
-        let Request { files, folder, .. } = self.request;
+        let files = &self.request.files;
+        let directory = &self.request.folder;
         let variables = Rc::clone(variables);
-        let project = Project { folder: folder.clone(), variables, including: Vec::new() };
+        let project = Project { directory: directory.clone(), variables, including: Vec::new() };
         if files.is_empty() { None } else { self.load_files(files, &project) }
     }
 
     fn load_files(&mut self, paths: &[String], project: &Project) -> Option<Node> {
-        let mut whole = Node::new(Value::Map(Map::new()), Place::default());
+        let mut whole = Node::new(Value::Map(Map::new()), Location::default());
         for path in paths {
             for document in self.documents(path, project)? {
-                let place = document.place;
+                let location = document.location;
                 let document = self.include(document, path, project)?;
                 let document = self.extend_all(document, path, project)?;
                 whole = match merge(whole, document, &[]) {
                     Ok(merged) => merged,
-                    Err(mismatch) => {
-                        self.notes.refuse(mismatch.place, mismatch.reason, "");
+                    Err(error) => {
+                        self.diagnostics.reject(error.location, error.reason, "");
                         return None;
                     }
                 };
-                whole.place = place;
+                whole.location = location;
                 strip_resets(&mut whole);
             }
         }
         Some(whole)
     }
 
-    fn source(&mut self, path: &str, folder: &str, variables: &Rc<Variables>) -> Place {
-        let name = shown(&self.request.folder, path);
+    /// Registers a file for use in findings, and returns the location that stands for the whole file.
+    fn register_source(
+        &mut self,
+        path: &str,
+        directory: &str,
+        variables: &Rc<Variables>,
+    ) -> Location {
+        let name = display_path(&self.request.folder, path);
         let variables = Rc::clone(variables);
-        self.notes.sources.push(Source { name, folder: folder.to_owned(), variables });
-        Place { source: self.notes.sources.len() - 1, line: 0 }
+        self.diagnostics.sources.push(Source { name, directory: directory.to_owned(), variables });
+        Location { source: self.diagnostics.sources.len() - 1, line: 0 }
     }
 
-    /// The documents of a file, with the values of their variables.
+    /// Parses a file into its YAML documents and substitutes their variables. Returns `None` after recording an error.
     fn documents(&mut self, path: &str, project: &Project) -> Option<Vec<Node>> {
-        let place = self.source(path, &project.folder, &project.variables);
-        if place.source > FILES_MAX {
-            self.notes.refuse(place, "the app has more than 200 files", "");
+        let location = self.register_source(path, &project.directory, &project.variables);
+        if location.source > FILES_MAX {
+            self.diagnostics.reject(location, "the app has more than 200 files", "");
             return None;
         }
         let text = match self.files.read(path) {
             Ok(Some(text)) => text,
             Ok(None) => {
-                self.notes.refuse(place, "there is no such file", "");
+                self.diagnostics.reject(location, "there is no such file", "");
                 return None;
             }
             Err(error) => {
-                self.notes.refuse(place, error.to_string(), "");
+                self.diagnostics.reject(location, error.to_string(), "");
                 return None;
             }
         };
-        let mut documents = match yaml::parse(&text, place.source) {
+        let mut documents = match yaml::parse(&text, location.source) {
             Ok(documents) => documents,
             Err(error) => {
-                self.notes.refuse(Place { line: error.line, ..place }, error.reason, "");
+                self.diagnostics.reject(
+                    Location { line: error.line, ..location },
+                    error.reason,
+                    "",
+                );
                 return None;
             }
         };
@@ -177,25 +208,33 @@ impl<'r> Loader<'r> {
         for document in &mut documents {
             if document.map().is_none() {
                 let reason = "this is not a Compose file: it has no keys at the top";
-                self.notes.refuse(document.place, reason, "");
+                self.diagnostics.reject(document.location, reason, "");
                 return None;
             }
-            self.complete(document, &project.variables);
+            self.substitute_variables(document, &project.variables);
         }
         Some(documents)
     }
 
-    /// Replaces the variables in all texts.
-    fn complete(&mut self, node: &mut Node, variables: &Variables) {
-        let place = node.place;
+    /// Substitutes the variables in every string below `node`, and warns about unset variables.
+    fn substitute_variables(&mut self, node: &mut Node, variables: &Variables) {
+        let location = node.location;
         match &mut node.value {
-            Value::List(items) => items.iter_mut().for_each(|item| self.complete(item, variables)),
-            Value::Map(map) => map.values_mut().for_each(|value| self.complete(value, variables)),
+            Value::List(items) => {
+                for item in items {
+                    self.substitute_variables(item, variables);
+                }
+            }
+            Value::Map(map) => {
+                for value in map.values_mut() {
+                    self.substitute_variables(value, variables);
+                }
+            }
             Value::Text(text) if text.contains('$') => {
                 let mut unset = Vec::new();
                 let lookup = |name: &str| variables.get(name).cloned();
                 match interpolate(text, &lookup, &mut unset) {
-                    Ok(complete) => *text = complete,
+                    Ok(substituted) => *text = substituted,
                     Err(error) => {
                         let advice = match &error {
                             TemplateError::Required { variable, .. } => {
@@ -203,13 +242,17 @@ impl<'r> Loader<'r> {
                             }
                             TemplateError::Syntax => String::new(),
                         };
-                        self.notes.refuse(place, dotenv::describe(&error, text), &advice);
+                        self.diagnostics.reject(
+                            location,
+                            dotenv::describe_template_error(&error, text),
+                            &advice,
+                        );
                     }
                 }
                 for name in unset {
                     if self.unset.insert(name.clone()) {
                         let reason = format!("the variable {name} is not set, so it is empty");
-                        self.notes.warn(place, reason, "Set it in `.env`");
+                        self.diagnostics.warn(location, reason, "Set it in `.env`");
                     }
                 }
             }
@@ -217,51 +260,61 @@ impl<'r> Loader<'r> {
         }
     }
 
-    /// Adds what `include` names. Values of the document itself win.
+    /// Merges the files that `document` lists under `include` into it. The document's own values take precedence.
     fn include(&mut self, mut document: Node, path: &str, project: &Project) -> Option<Node> {
         let Value::Map(map) = &mut document.value else { return Some(document) };
         let Some(include) = map.remove("include") else { return Some(document) };
         let mut including = project.including.clone();
         including.push(path.to_owned());
+
         for item in include.items() {
             let listed = item.get("path").unwrap_or(item);
-            let paths = self.notes.strings(listed);
+            let paths = self.diagnostics.strings(listed);
             if let Some(remote) = paths.iter().find(|path| is_remote(path)) {
-                self.notes.refuse(item.place, format!("{remote} is not a local file"), COPY_IT);
+                self.diagnostics.reject(
+                    item.location,
+                    format!("{remote} is not a local file"),
+                    REMOTE_FILE_ADVICE,
+                );
                 return None;
             }
-            let paths: Vec<String> = paths.iter().map(|path| join(&project.folder, path)).collect();
+            let paths: Vec<String> =
+                paths.iter().map(|path| join(&project.directory, path)).collect();
             let Some(first) = paths.first() else { continue };
             if paths.iter().any(|path| including.contains(path)) {
-                self.notes.refuse(item.place, "this file includes itself", "");
+                self.diagnostics.reject(item.location, "this file includes itself", "");
                 return None;
             }
-            let folder = match item.get("project_directory").and_then(Node::text) {
-                Some(folder) => join(&project.folder, folder),
+
+            let directory = match item.get("project_directory").and_then(Node::text) {
+                Some(directory) => join(&project.directory, directory),
                 None => parent(first).to_owned(),
             };
             let env_files = match item.get("env_file") {
-                Some(files) => self.notes.strings(files),
+                Some(files) => self.diagnostics.strings(files),
                 None => Vec::new(),
             };
-            let mut env_files: Vec<(String, bool)> =
-                env_files.iter().map(|path| (join(&project.folder, path), true)).collect();
+            let mut env_files: Vec<EnvFile> = env_files
+                .iter()
+                .map(|path| EnvFile { path: join(&project.directory, path), required: true })
+                .collect();
             if env_files.is_empty() {
-                env_files.push((join(&folder, ".env"), false));
+                env_files.push(EnvFile { path: join(&directory, ".env"), required: false });
             }
-            let variables = self.read_variables(&env_files, &folder, &project.variables);
+            let variables = self.read_variables(&env_files, &directory, &project.variables);
             let variables = Rc::new(variables);
-            let included = Project { folder, variables, including: including.clone() };
+
+            let included = Project { directory, variables, including: including.clone() };
             let mut included = self.load_files(&paths, &included)?;
             if let Value::Map(map) = &mut included.value {
                 map.retain(|key, _| !["name", "version"].contains(&key.as_str()));
             }
-            self.spend(item.place, included.size())?;
-            let place = document.place;
+            self.charge_budget(item.location, included.size())?;
+            let location = document.location;
             document = match merge(included, document, &[]) {
-                Ok(merged) => Node { place, ..merged },
-                Err(mismatch) => {
-                    self.notes.refuse(mismatch.place, mismatch.reason, "");
+                Ok(merged) => Node { location, ..merged },
+                Err(error) => {
+                    self.diagnostics.reject(error.location, error.reason, "");
                     return None;
                 }
             };
@@ -269,7 +322,7 @@ impl<'r> Loader<'r> {
         Some(document)
     }
 
-    /// Completes every service that has `extends`.
+    /// Resolves `extends` in every service of `document`.
     fn extend_all(&mut self, mut document: Node, path: &str, project: &Project) -> Option<Node> {
         let Some(services) = document.get("services").and_then(Node::map) else {
             return Some(document);
@@ -290,6 +343,8 @@ impl<'r> Loader<'r> {
         Some(document)
     }
 
+    /// Returns the service `name` merged over the service that it extends. `chain` holds the file path and name of
+    /// each service visited so far, to detect cycles.
     fn extend(
         &mut self,
         name: &str,
@@ -297,27 +352,32 @@ impl<'r> Loader<'r> {
         chain: &mut Vec<(String, String)>,
     ) -> Option<Node> {
         let mut service = siblings.services.get(name)?.clone();
-        self.spend(service.place, service.size())?;
+        self.charge_budget(service.location, service.size())?;
         let Value::Map(map) = &mut service.value else { return Some(service) };
         let Some(extends) = map.remove("extends") else { return Some(service) };
-        let place = extends.place;
+        let location = extends.location;
         let link = (siblings.path.to_owned(), name.to_owned());
         if chain.contains(&link) || chain.len() >= EXTENDS_MAX {
-            self.notes.refuse(place, format!("the service {name} extends itself"), "");
+            self.diagnostics.reject(location, format!("the service {name} extends itself"), "");
             return None;
         }
         chain.push(link);
-        let base_name = self.notes.text(extends.get("service").unwrap_or(&extends))?;
+
+        let base_name = self.diagnostics.text(extends.get("service").unwrap_or(&extends))?;
         let base = match extends.get("file").and_then(Node::text) {
-            None => self.find_base(&base_name, siblings, place, chain)?,
+            None => self.find_base(&base_name, siblings, location, chain)?,
             Some(file) if is_remote(file) => {
-                self.notes.refuse(place, format!("{file} is not a local file"), COPY_IT);
+                self.diagnostics.reject(
+                    location,
+                    format!("{file} is not a local file"),
+                    REMOTE_FILE_ADVICE,
+                );
                 return None;
             }
             Some(file) => {
-                let path = join(&siblings.project.folder, file);
+                let path = join(&siblings.project.directory, file);
                 let project =
-                    Project { folder: parent(&path).to_owned(), ..siblings.project.clone() };
+                    Project { directory: parent(&path).to_owned(), ..siblings.project.clone() };
                 let services =
                     self.documents(&path, &project)?.into_iter().find_map(
                         |document| match document.value {
@@ -327,13 +387,14 @@ impl<'r> Loader<'r> {
                     );
                 let services = services.as_ref().and_then(Node::map).cloned().unwrap_or_default();
                 let siblings = Siblings { path: &path, project: &project, services: &services };
-                self.find_base(&base_name, &siblings, place, chain)?
+                self.find_base(&base_name, &siblings, location, chain)?
             }
         };
+
         match merge(base, service, &["services", name]) {
             Ok(merged) => Some(merged),
-            Err(mismatch) => {
-                self.notes.refuse(mismatch.place, mismatch.reason, "");
+            Err(error) => {
+                self.diagnostics.reject(error.location, error.reason, "");
                 None
             }
         }
@@ -343,62 +404,65 @@ impl<'r> Loader<'r> {
         &mut self,
         name: &str,
         siblings: &Siblings<'_>,
-        place: Place,
+        location: Location,
         chain: &mut Vec<(String, String)>,
     ) -> Option<Node> {
         if siblings.services.contains_key(name) {
             return self.extend(name, siblings, chain);
         }
-        let file = shown(&self.request.folder, siblings.path);
-        self.notes.refuse(place, format!("there is no service {name} in {file}"), "");
+        let file = display_path(&self.request.folder, siblings.path);
+        self.diagnostics.reject(location, format!("there is no service {name} in {file}"), "");
         None
     }
 
-    /// Counts copied values, so that a small file cannot fill the memory.
-    fn spend(&mut self, place: Place, nodes: usize) -> Option<()> {
-        let left = self.budget.checked_sub(nodes);
-        if left.is_none() {
-            self.notes.refuse(place, "the app has more than 1,000,000 values", "");
-        }
-        self.budget = left?;
+    /// Charges copied nodes to the budget, so that a small file cannot exhaust memory. Records an error and returns
+    /// `None` if the budget is exceeded.
+    fn charge_budget(&mut self, location: Location, nodes: usize) -> Option<()> {
+        let Some(left) = self.budget.checked_sub(nodes) else {
+            self.diagnostics.reject(location, "the app has more than 1,000,000 values", "");
+            return None;
+        };
+        self.budget = left;
         Some(())
     }
 }
 
-/// Whether Compose would download a file first.
+/// Returns whether `path` is a URL or Git repository, which Compose would download.
 fn is_remote(path: &str) -> bool {
     path.contains("://") || path.starts_with("git@") || path.starts_with("github.com/")
 }
 
-/// The name of a file in findings.
-fn shown(folder: &str, path: &str) -> String {
-    below(folder, path).unwrap_or(path).to_owned()
+/// Returns `path` as warnings and errors show it: relative to the given directory if it is inside.
+fn display_path(directory: &str, path: &str) -> String {
+    relative_to(directory, path).unwrap_or(path).to_owned()
 }
 
-pub(super) struct Mismatch {
-    pub place: Place,
+/// An error from merging two values of incompatible types, such as a scalar over a list.
+pub(super) struct MergeError {
+    pub location: Location,
     pub reason: String,
 }
 
-enum Rule {
-    /// Maps are merged, lists are joined, the later scalar wins.
+/// The way in which the values of one key in two Compose files are combined.
+enum MergeRule {
+    /// Maps are merged, lists are concatenated, and a later scalar replaces an earlier one.
     Merge,
     Replace,
-    /// `KEY=VALUE`: both become lists. The reader takes the last value of a key.
+    /// Both values become lists of `KEY=VALUE` and are concatenated. The last value of a key wins when it is read.
     Pairs,
-    /// Names, as a list or as a map with settings.
+    /// Both values become maps from a name to its settings, even if written as a list of names, and are merged.
     Names,
-    /// `build: FOLDER` is `build: {context: FOLDER}`.
+    /// The short form `build: DIRECTORY` is expanded to `build: {context: DIRECTORY}` before merging.
     Build,
-    /// Options are merged only if the driver is the same.
+    /// Logging options are merged unless the two files name different logging drivers.
     Logging,
 }
 
-fn rule(path: &[&str]) -> Rule {
+fn rule(path: &[&str]) -> MergeRule {
     match path {
         ["services", _, "command" | "entrypoint"]
         | ["services", _, "healthcheck", "test"]
-        | ["services", _, "ulimits", _] => Rule::Replace,
+        | ["services", _, "ulimits", _] => MergeRule::Replace,
         [
             "services",
             _,
@@ -407,25 +471,25 @@ fn rule(path: &[&str]) -> Rule {
         ]
         | ["services", _, "deploy", "labels"]
         | ["services", _, "build", "args" | "additional_contexts" | "extra_hosts" | "labels"]
-        | ["networks" | "volumes", _, "labels"] => Rule::Pairs,
-        ["services", _, "depends_on" | "networks" | "models"] => Rule::Names,
-        ["services", _, "build"] => Rule::Build,
-        ["services", _, "logging"] => Rule::Logging,
-        _ => Rule::Merge,
+        | ["networks" | "volumes", _, "labels"] => MergeRule::Pairs,
+        ["services", _, "depends_on" | "networks" | "models"] => MergeRule::Names,
+        ["services", _, "build"] => MergeRule::Build,
+        ["services", _, "logging"] => MergeRule::Logging,
+        _ => MergeRule::Merge,
     }
 }
 
-/// Merges `later` over `earlier`. `path` is where both are.
-pub(super) fn merge(earlier: Node, later: Node, path: &[&str]) -> Result<Node, Mismatch> {
+/// Merges `later` over `earlier`. `path` is the sequence of keys that leads to both nodes, and selects the rule.
+pub(super) fn merge(earlier: Node, later: Node, path: &[&str]) -> Result<Node, MergeError> {
     let (earlier, later) = match rule(path) {
-        Rule::Replace => return Ok(later),
-        Rule::Pairs => (as_list(earlier), as_list(later)),
-        Rule::Names => (as_names(earlier), as_names(later)),
-        Rule::Build => (as_build(earlier), as_build(later)),
-        Rule::Logging if has_other_driver(&earlier, &later) => return Ok(later),
-        Rule::Logging | Rule::Merge => (earlier, later),
+        MergeRule::Replace => return Ok(later),
+        MergeRule::Pairs => (as_list(earlier), as_list(later)),
+        MergeRule::Names => (as_names(earlier), as_names(later)),
+        MergeRule::Build => (as_build(earlier), as_build(later)),
+        MergeRule::Logging if has_other_driver(&earlier, &later) => return Ok(later),
+        MergeRule::Logging | MergeRule::Merge => (earlier, later),
     };
-    let place = later.place;
+    let location = later.location;
     let value = match (earlier.value, later.value) {
         (earlier, Value::Null) => earlier,
         (Value::Map(earlier), Value::Map(later)) => Value::Map(merge_maps(earlier, later, path)?),
@@ -435,14 +499,14 @@ pub(super) fn merge(earlier: Node, later: Node, path: &[&str]) -> Result<Node, M
         }
         (Value::Map(_) | Value::List(_), _) => {
             let reason = format!("{} cannot replace a list or map", path.join("."));
-            return Err(Mismatch { place, reason });
+            return Err(MergeError { location, reason });
         }
         (_, later) => later,
     };
-    Ok(Node::new(value, place))
+    Ok(Node::new(value, location))
 }
 
-fn merge_maps(mut earlier: Map, later: Map, path: &[&str]) -> Result<Map, Mismatch> {
+fn merge_maps(mut earlier: Map, later: Map, path: &[&str]) -> Result<Map, MergeError> {
     for (key, node) in later {
         let merged = match (node.tag, earlier.remove(&key)) {
             (Some(MergeTag::Reset), _) => continue,
@@ -454,7 +518,7 @@ fn merge_maps(mut earlier: Map, later: Map, path: &[&str]) -> Result<Map, Mismat
     Ok(earlier)
 }
 
-/// Removes what is marked `!reset` and did not meet anything.
+/// Removes the values tagged `!reset` that remain after merging because there was nothing to reset.
 pub(super) fn strip_resets(node: &mut Node) {
     match &mut node.value {
         Value::List(items) => {
@@ -470,33 +534,33 @@ pub(super) fn strip_resets(node: &mut Node) {
 }
 
 fn as_list(node: Node) -> Node {
-    let place = node.place;
+    let location = node.location;
     let items = match node.value {
         Value::List(_) | Value::Null => return node,
         Value::Map(map) => map
             .into_iter()
             .map(|(key, node)| {
                 let text = node.text().map_or(key.clone(), |value| format!("{key}={value}"));
-                Node::new(Value::Text(text), node.place)
+                Node::new(Value::Text(text), node.location)
             })
             .collect(),
         _ => vec![node],
     };
-    Node::new(Value::List(items), place)
+    Node::new(Value::List(items), location)
 }
 
 fn as_names(node: Node) -> Node {
     let Value::List(items) = &node.value else { return node };
     let names = items
         .iter()
-        .filter_map(|item| Some((item.text()?.to_owned(), Node::new(Value::Null, item.place))));
-    Node::new(Value::Map(names.collect()), node.place)
+        .filter_map(|item| Some((item.text()?.to_owned(), Node::new(Value::Null, item.location))));
+    Node::new(Value::Map(names.collect()), node.location)
 }
 
 fn as_build(node: Node) -> Node {
-    let place = node.place;
+    let location = node.location;
     match node.value {
-        Value::Text(_) => Node::new(Value::Map([("context".to_owned(), node)].into()), place),
+        Value::Text(_) => Node::new(Value::Map([("context".to_owned(), node)].into()), location),
         _ => node,
     }
 }
@@ -509,10 +573,10 @@ fn has_other_driver(earlier: &Node, later: &Node) -> bool {
     }
 }
 
-/// The file of an app, best first.
+/// The default names of a project's Compose file, in order of preference.
 pub(super) const FILE_NAMES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-/// What is read over it, if it is there.
+/// The default names of the optional override file, which is merged over the Compose file.
 const OVERRIDE_NAMES: [&str; 4] = [
     "compose.override.yaml",
     "compose.override.yml",
@@ -520,8 +584,10 @@ const OVERRIDE_NAMES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 
-/// The request with all its files, as absolute paths: those that it names, else those in `COMPOSE_FILE`, else
-/// the usual names in its folder or in the next one above. The folder of the first file is the project's.
+/// Returns a copy of `request` whose `files` are the absolute paths of the project's Compose files.
+///
+/// If the request names no files, they come from `COMPOSE_FILE`, or else from a search for the default names in
+/// its directory and that directory's ancestors. The first file's directory then becomes the project directory.
 pub(super) fn locate(request: &Request, files: &dyn ProjectFiles) -> Request {
     let mut request = request.clone();
     let start = request.folder.clone();
@@ -530,64 +596,71 @@ pub(super) fn locate(request: &Request, files: &dyn ProjectFiles) -> Request {
         request.files = absolute(&request.files);
         return request;
     }
+
     let outer = request.variables.clone();
     let mut variables = Variables::new();
-    for (path, _) in variable_files(&request) {
-        // The loader reads them again, and says what is wrong with them.
+    for EnvFile { path, .. } in env_files_of(&request) {
+        // Errors are ignored here, because the loader reads these files again and reports them.
         let text = files.read(&path).ok().flatten().unwrap_or_default();
         let lookup = |name: &str| outer.get(name).cloned();
         variables.extend(dotenv::parse(&text, &lookup).unwrap_or_default());
     }
     variables.extend(outer);
+
     let listed = variables.get("COMPOSE_FILE").map_or("", String::as_str);
     let separator = variables.get("COMPOSE_PATH_SEPARATOR").map_or(":", String::as_str);
     let listed = listed.split(separator).filter(|name| !name.is_empty()).map(str::to_owned);
     request.files = absolute(&listed.collect::<Vec<_>>());
     if request.files.is_empty() {
-        request.files = usual_files(&start, files);
+        request.files = find_default_files(&start, files);
     }
-    let folder = request.files.first().map_or(start.as_str(), |first| parent(first));
-    if folder != start {
-        // `.env` where the person is counts more than the one of the project.
-        (request.folder, request.variables) = (folder.to_owned(), variables);
+
+    let directory = request.files.first().map_or(start.as_str(), |first| parent(first));
+    if directory != start {
+        let project_directory = directory.to_owned();
+        // The `.env` in the user's working directory takes precedence over the one in the project directory.
+        request.folder = project_directory;
+        request.variables = variables;
     }
     request
 }
 
-/// The files with variables, and whether they must be there.
-pub(super) fn variable_files(request: &Request) -> Vec<(String, bool)> {
+/// Returns the environment files of a request: those it names, else `COMPOSE_ENV_FILES`, else an optional `.env`.
+fn env_files_of(request: &Request) -> Vec<EnvFile> {
     let listed = request.variables.get("COMPOSE_ENV_FILES").map_or("", String::as_str);
     let listed = listed.split(',').filter(|name| !name.is_empty()).map(str::to_owned);
     let named: Vec<String> =
         if request.env_files.is_empty() { listed.collect() } else { request.env_files.clone() };
     if named.is_empty() {
-        return vec![(join(&request.folder, ".env"), false)];
+        return vec![EnvFile { path: join(&request.folder, ".env"), required: false }];
     }
-    named.iter().map(|path| (join(&request.folder, path), true)).collect()
+    named.iter().map(|path| EnvFile { path: join(&request.folder, path), required: true }).collect()
 }
 
-/// The first of the usual names, and the first override beside it.
-fn usual_files(start: &str, files: &dyn ProjectFiles) -> Vec<String> {
-    let mut folder = start;
+/// Searches `start` and its ancestors for a Compose file with a default name. Returns its path, followed by that
+/// of the override file beside it, if any. The result is empty if no file is found.
+fn find_default_files(start: &str, files: &dyn ProjectFiles) -> Vec<String> {
+    let mut directory = start;
     loop {
-        let exists = |name: &&str| !matches!(files.read(&join(folder, name)), Ok(None));
+        let exists = |name: &&str| !matches!(files.read(&join(directory, name)), Ok(None));
         let first = |names: &[&'static str]| names.iter().copied().find(exists);
         if let Some(name) = first(&FILE_NAMES) {
             let names = std::iter::once(name).chain(first(&OVERRIDE_NAMES));
-            return names.map(|name| join(folder, name)).collect();
+            return names.map(|name| join(directory, name)).collect();
         }
-        if folder == "/" {
+        if directory == "/" {
             return Vec::new();
         }
-        folder = parent(folder);
+        directory = parent(directory);
     }
 }
 
 pub(super) fn parent(path: &str) -> &str {
-    path.rsplit_once('/').map_or("/", |(folder, _)| if folder.is_empty() { "/" } else { folder })
+    path.rsplit_once('/')
+        .map_or("/", |(directory, _)| if directory.is_empty() { "/" } else { directory })
 }
 
-/// The path below a folder; none if it is not in there.
-pub(super) fn below<'p>(folder: &str, path: &'p str) -> Option<&'p str> {
-    path.strip_prefix(folder.trim_end_matches('/'))?.strip_prefix('/')
+/// Returns `path` relative to the given directory, or `None` if it is not strictly inside that directory.
+pub(super) fn relative_to<'p>(directory: &str, path: &'p str) -> Option<&'p str> {
+    path.strip_prefix(directory.trim_end_matches('/'))?.strip_prefix('/')
 }

@@ -1,4 +1,4 @@
-//! `ports`, in Compose's short and long form, and `x-ports`, in uncloud's.
+//! Parses `ports` in Compose's short and long syntax, and `x-ports` in the syntax of uncloud.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,15 +7,15 @@ use raptor_model::exposure::{PortLimits, Scope, is_public};
 use raptor_model::route_options::{AddressRange, BasicAuth, RouteOptions};
 use raptor_model::service::{HttpRoute, OwnCertificate, PortProtocol, PublishedPort};
 
-use crate::fields::{Notes, similar};
+use crate::fields::{Diagnostics, similar};
 use crate::read::Reader;
 use crate::resources::route_secret;
-use crate::yaml::{Map, Node, Place};
+use crate::yaml::{Location, Map, Node};
 
 const GRAMMAR: &str = "Write [ADDRESS:][PUBLISHED:]PORT[/tcp or /udp], such as \"8080:80\"";
 const HTTP_GRAMMAR: &str = "Write HOST:PORT/https, such as app.example.com:8000/https";
 
-/// The long form of `x-ports`.
+/// The valid keys of an `x-ports` entry in the long syntax.
 const ROUTE_KEYS: [&str; 7] = [
     "route",
     "allow",
@@ -26,46 +26,56 @@ const ROUTE_KEYS: [&str; 7] = [
     "strip_prefix",
 ];
 
-/// Most ports of one service, counting those that are written twice.
+/// The maximum number of ports of one service, counting duplicates.
 pub(super) const PORTS_MAX: usize = 65_536;
 
-/// The ports of a service, each once.
-pub(super) fn read(node: &Node, notes: &mut Notes) -> Vec<PublishedPort> {
+/// A published port as parsed from one entry of `ports`.
+struct ParsedPort {
+    port: PublishedPort,
+    /// Whether the entry offered a range of host ports for one target, of which `port` uses the first.
+    has_choice: bool,
+}
+
+/// Parses a service's `ports` section, expanding ranges and removing duplicates.
+pub(super) fn read(node: &Node, diagnostics: &mut Diagnostics) -> Vec<PublishedPort> {
     let mut ports: Vec<PublishedPort> = Vec::new();
     let mut known = BTreeSet::new();
     let mut left = PORTS_MAX;
     for item in node.items() {
         let found = if item.map().is_some() {
-            long(item, notes).into_iter().collect()
+            parse_long_syntax(item, diagnostics).into_iter().collect()
         } else {
-            let Some(text) = notes.text(item) else { continue };
-            match short(&text) {
+            let Some(text) = diagnostics.text(item) else { continue };
+            match parse_short_syntax(&text) {
                 Ok(found) => found,
                 Err(reason) => {
-                    notes.refuse(item.place, format!("port {text:?}: {reason}"), GRAMMAR);
+                    diagnostics.reject(item.location, format!("port {text:?}: {reason}"), GRAMMAR);
                     continue;
                 }
             }
         };
         left = left.saturating_sub(found.len());
         if left == 0 {
-            notes.refuse(item.place, "the service has too many ports", "");
+            diagnostics.reject(item.location, "the service has too many ports", "");
             break;
         }
-        for (port, has_choice) in found {
+        for ParsedPort { port, has_choice } in found {
             if has_choice {
-                choice(item.place, &port, notes);
+                warn_of_port_choice(item.location, &port, diagnostics);
             }
             if known.insert(port.clone()) {
                 ports.push(port);
             }
         }
     }
-    join_families(ports, &known)
+    merge_dual_stack(ports, &known)
 }
 
-/// `0.0.0.0:80:80` and `[::]:80:80` together are one socket.
-fn join_families(ports: Vec<PublishedPort>, known: &BTreeSet<PublishedPort>) -> Vec<PublishedPort> {
+/// Merges ports published on both `0.0.0.0` and `[::]` into one dual-stack port. `known` is `ports` as a set.
+fn merge_dual_stack(
+    ports: Vec<PublishedPort>,
+    known: &BTreeSet<PublishedPort>,
+) -> Vec<PublishedPort> {
     let [ipv4, ipv6] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].map(Some);
     let join = |port: PublishedPort| {
         let at = |host_ip| PublishedPort { host_ip, ..port.clone() };
@@ -78,8 +88,8 @@ fn join_families(ports: Vec<PublishedPort>, known: &BTreeSet<PublishedPort>) -> 
     ports.into_iter().filter_map(join).collect()
 }
 
-/// The keys `mode`, `x-machines` and `x-scope` of a port in its long form.
-pub(super) fn limits(map: &Map, notes: &mut Notes) -> PortLimits {
+/// Reads where a port may be reached, from the keys `mode`, `x-machines` and `x-scope` of its long syntax.
+pub(super) fn limits(map: &Map, diagnostics: &mut Diagnostics) -> PortLimits {
     let scopes = [
         ("loopback", Scope::Loopback),
         ("mesh", Scope::Mesh),
@@ -91,22 +101,22 @@ pub(super) fn limits(map: &Map, notes: &mut Notes) -> PortLimits {
         match key.as_str() {
             "mode" => {
                 let modes = [("ingress", false), ("host", true)];
-                limits.is_host_mode = notes.word(node, &modes) == Some(true);
+                limits.is_host_mode = diagnostics.word(node, &modes) == Some(true);
             }
-            "x-scope" => limits.scope = notes.word(node, &scopes),
+            "x-scope" => limits.scope = diagnostics.word(node, &scopes),
             "x-machines" => {
-                limits.members.extend(notes.strings(node));
+                limits.members.extend(diagnostics.strings(node));
                 if limits.members.is_empty() {
-                    notes.refuse(node.place, "`x-machines` names no member", "");
+                    diagnostics.reject(node.location, "`x-machines` names no member", "");
                 }
             }
-            // Other programs have their own keys, but a misspelt limit would leave the port open.
+            // Other tools have their own `x-` keys, but ignoring a misspelt limit would leave the port open.
             other => {
                 let own =
-                    other.strip_prefix("x-").and_then(|it| similar(it, &["machines", "scope"]));
+                    other.strip_prefix("x-").and_then(|name| similar(name, &["machines", "scope"]));
                 if let Some(own) = own {
                     let advice = format!("Did you mean `x-{own}`?");
-                    notes.refuse(node.place, format!("unknown key `{other}`"), &advice);
+                    diagnostics.reject(node.location, format!("unknown key `{other}`"), &advice);
                 }
             }
         }
@@ -114,14 +124,14 @@ pub(super) fn limits(map: &Map, notes: &mut Notes) -> PortLimits {
     limits
 }
 
-fn choice(place: Place, port: &PublishedPort, notes: &mut Notes) {
+fn warn_of_port_choice(location: Location, port: &PublishedPort, diagnostics: &mut Diagnostics) {
     let first = port.published.unwrap_or_default();
     let reason = format!("the first port of the range is used: {first}");
-    notes.warn(place, reason, "All replicas share one published port");
+    diagnostics.warn(location, reason, "All replicas share one published port");
 }
 
-/// `[ADDRESS:][PUBLISHED[-LAST]:]PORT[-LAST][/PROTOCOL]`. The flag says that any port of a range would do.
-fn short(text: &str) -> Result<Vec<(PublishedPort, bool)>, &'static str> {
+/// Parses the short syntax `[ADDRESS:][PUBLISHED[-LAST]:]PORT[-LAST][/PROTOCOL]` into one entry per target port.
+fn parse_short_syntax(text: &str) -> Result<Vec<ParsedPort>, &'static str> {
     let (rest, protocol) = match text.rsplit_once('/') {
         Some((rest, protocol)) => (rest, parse_protocol(protocol)?),
         None => (text, PortProtocol::Tcp),
@@ -139,18 +149,26 @@ fn short(text: &str) -> Result<Vec<(PublishedPort, bool)>, &'static str> {
     };
     if ["", "0"].contains(&published) {
         return Ok((first_target..=last_target)
-            .map(|target| (port(None, target), false))
+            .map(|target| ParsedPort { port: port(None, target), has_choice: false })
             .collect());
     }
     let (first, last) = range(published)?;
     if first_target == last_target {
-        return Ok(vec![(port(Some(first), first_target), last > first)]);
+        return Ok(vec![ParsedPort {
+            port: port(Some(first), first_target),
+            has_choice: last > first,
+        }]);
     }
     if last - first != last_target - first_target {
         return Err("both ranges must have the same length");
     }
     let ports = (first..=last).zip(first_target..=last_target);
-    Ok(ports.map(|(published, target)| (port(Some(published), target), false)).collect())
+    Ok(ports
+        .map(|(published, target)| ParsedPort {
+            port: port(Some(published), target),
+            has_choice: false,
+        })
+        .collect())
 }
 
 fn parse_protocol(text: &str) -> Result<PortProtocol, &'static str> {
@@ -161,7 +179,7 @@ fn parse_protocol(text: &str) -> Result<PortProtocol, &'static str> {
     }
 }
 
-/// An address, IPv6 with or without brackets.
+/// Parses an IP address; brackets around an IPv6 address are optional. Returns `None` for an empty string.
 fn parse_address(text: &str) -> Result<Option<IpAddr>, &'static str> {
     let plain = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     if plain.is_empty() {
@@ -179,17 +197,18 @@ fn parse_port(text: &str) -> Result<u16, &'static str> {
 
 fn range(text: &str) -> Result<(u16, u16), &'static str> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (parse_port(first)?, parse_port(last)?);
+    let first = parse_port(first)?;
+    let last = parse_port(last)?;
     if last < first { Err("the range ends before it begins") } else { Ok((first, last)) }
 }
 
-/// `{target: 80, published: "8080", host_ip: 127.0.0.1, protocol: tcp}`.
-fn long(item: &Node, notes: &mut Notes) -> Option<(PublishedPort, bool)> {
+/// Parses the long syntax of a port, such as `{target: 80, published: "8080", host_ip: 127.0.0.1, protocol: tcp}`.
+fn parse_long_syntax(item: &Node, diagnostics: &mut Diagnostics) -> Option<ParsedPort> {
     let known = ["name", "mode", "host_ip", "target", "published", "protocol", "app_protocol"];
-    let map = notes.section(item, &known)?;
-    let limits = limits(map, notes);
+    let map = diagnostics.section(item, &known)?;
+    let limits = limits(map, diagnostics);
     let proxy_protocol =
-        map.get("x-proxy-protocol").and_then(|node| notes.flag(node)).unwrap_or(false);
+        map.get("x-proxy-protocol").and_then(|node| diagnostics.flag(node)).unwrap_or(false);
     let field = |key: &str| map.get(key).and_then(Node::text);
     let parse = || {
         let target = parse_port(field("target").ok_or("a port needs a `target`")?)?;
@@ -208,53 +227,65 @@ fn long(item: &Node, notes: &mut Notes) -> Option<(PublishedPort, bool)> {
         if proxy_protocol && (is_http || protocol == PortProtocol::Udp) {
             return Err("`x-proxy-protocol` is for plain TCP ports");
         }
-        Ok((
-            PublishedPort { host_ip, published, target, protocol, http, limits, proxy_protocol },
-            has_choice,
-        ))
+        let port =
+            PublishedPort { host_ip, published, target, protocol, http, limits, proxy_protocol };
+        Ok(ParsedPort { port, has_choice })
     };
     match parse() {
-        Ok((port, has_choice)) => {
+        Ok(ParsedPort { port, has_choice }) => {
             if port.limits.scope == Some(Scope::Private) && port.host_ip.is_some_and(is_public) {
                 let reason = "nobody reaches this port: `x-scope: private` closes public addresses";
-                notes.warn(item.place, reason, "Remove `x-scope`, or name a private address");
+                diagnostics.warn(
+                    item.location,
+                    reason,
+                    "Remove `x-scope`, or name a private address",
+                );
             }
-            Some((port, has_choice))
+            Some(ParsedPort { port, has_choice })
         }
         Err(reason) => {
             let reason: &str = reason;
-            notes.refuse(item.place, reason, GRAMMAR);
+            diagnostics.reject(item.location, reason, GRAMMAR);
             None
         }
     }
 }
 
-/// `x-ports`: `[HOST[/PATH]:][PUBLISHED:]PORT[/http, /https, /tcp or /udp]`, or Compose's short form with
-/// `@host` at its end. The long form has that as `route`, and options beside it. Adds them to `ports`.
+/// Parses a service's `x-ports` section and adds its entries to `ports`.
+///
+/// An entry is `[HOST[/PATH]:][PUBLISHED:]PORT[/http, /https, /tcp or /udp]`, or Compose's short syntax followed
+/// by `@host`. In the long syntax, an entry is a map with that string under `route`, and options beside it.
 pub(super) fn read_routes(reader: &mut Reader<'_>, node: &Node, ports: &mut Vec<PublishedPort>) {
     for item in node.items() {
-        let long = item.map().and_then(|_| reader.notes.section(item, &ROUTE_KEYS));
+        let long = item.map().and_then(|_| reader.diagnostics.section(item, &ROUTE_KEYS));
         if long.is_some_and(|map| !map.contains_key("route")) {
-            reader.notes.refuse(item.place, "this entry of `x-ports` has no `route`", HTTP_GRAMMAR);
+            reader.diagnostics.reject(
+                item.location,
+                "this entry of `x-ports` has no `route`",
+                HTTP_GRAMMAR,
+            );
             continue;
         }
-        let Some(text) = reader.notes.text(item.get("route").unwrap_or(item)) else { continue };
+        let Some(text) = reader.diagnostics.text(item.get("route").unwrap_or(item)) else {
+            continue;
+        };
         let mut found: Result<Vec<_>, _> = match text.strip_suffix("@host") {
             Some(text) => {
                 let limits = PortLimits { is_host_mode: true, ..PortLimits::default() };
-                let on_host = |(port, _)| PublishedPort { limits: limits.clone(), ..port };
-                short(text).map(|ports| ports.into_iter().map(on_host).collect())
+                let on_host =
+                    |parsed: ParsedPort| PublishedPort { limits: limits.clone(), ..parsed.port };
+                parse_short_syntax(text).map(|ports| ports.into_iter().map(on_host).collect())
             }
-            None => route(&text).map(|port| vec![port]),
+            None => parse_route(&text).map(|port| vec![port]),
         };
         if let (Ok(found), Some(map)) = (&mut found, long) {
-            let given = limits(map, &mut reader.notes);
+            let given = limits(map, &mut reader.diagnostics);
             for port in found {
                 port.limits =
                     PortLimits { is_host_mode: port.limits.is_host_mode, ..given.clone() };
             }
             if map.contains_key("x-proxy-protocol") {
-                reader.notes.refuse(item.place, "`x-proxy-protocol` is for `ports`", "");
+                reader.diagnostics.reject(item.location, "`x-proxy-protocol` is for `ports`", "");
             }
         }
         let (found, advice) = match (found, long) {
@@ -262,15 +293,24 @@ pub(super) fn read_routes(reader: &mut Reader<'_>, node: &Node, ports: &mut Vec<
             (found, _) => (found, HTTP_GRAMMAR),
         };
         if let Err(reason) = found.and_then(|found| add_routes(ports, found)) {
-            reader.notes.refuse(item.place, format!("port {text:?}: {reason}"), advice);
+            reader.diagnostics.reject(item.location, format!("port {text:?}: {reason}"), advice);
         }
     }
-    warn_of_other_entrances(node.place, ports, &mut reader.notes);
+    warn_of_unrestricted_access(node.location, ports, &mut reader.diagnostics);
 }
 
-/// What the requests of a route have in common, but for their path.
-fn origin(port: &PublishedPort) -> Option<(bool, &str, Option<u16>)> {
-    port.http.as_ref().map(|http| (http.https, http.host.as_str(), port.published))
+/// The scheme, host name and port of an HTTP route: everything that selects the route except the path.
+#[derive(PartialEq)]
+struct Origin<'p> {
+    https: bool,
+    host: &'p str,
+    published: Option<u16>,
+}
+
+/// Returns the origin of an HTTP route, or `None` for a plain TCP or UDP port.
+fn origin(port: &PublishedPort) -> Option<Origin<'_>> {
+    let http = port.http.as_ref()?;
+    Some(Origin { https: http.https, host: &http.host, published: port.published })
 }
 
 fn add_routes(
@@ -283,7 +323,8 @@ fn add_routes(
                 continue;
             }
             let mut others = ports.iter().filter(|other| origin(other) == origin(&port));
-            let is_same = |it: &HttpRoute| it.path == http.path && !it.options.is_exact_port;
+            let is_same =
+                |route: &HttpRoute| route.path == http.path && !route.options.is_exact_port;
             if others.any(|other| other.http.as_ref().is_some_and(is_same)) {
                 return Err("another entry has the same host and path");
             }
@@ -293,27 +334,35 @@ fn add_routes(
     Ok(())
 }
 
-/// Options hold for one route. Other paths of its host are open on purpose; other ports are easily missed,
-/// and so is a route that strips its path: it leads to every path of the task.
-fn warn_of_other_entrances(place: Place, ports: &[PublishedPort], notes: &mut Notes) {
+/// Warns if a target port that one route restricts with `allow` or `basic_auth` is also reachable without them.
+///
+/// Other paths of the same origin are assumed to be open on purpose. Other origins are easy to overlook, and so
+/// is a route with `strip_prefix`, which reaches every path of the task.
+fn warn_of_unrestricted_access(
+    location: Location,
+    ports: &[PublishedPort],
+    diagnostics: &mut Diagnostics,
+) {
     let has = |port: &PublishedPort, test: fn(&RouteOptions) -> bool| {
         port.http.as_ref().is_some_and(|http| test(&http.options))
     };
     let restricted: Vec<_> =
-        ports.iter().filter(|it| has(it, RouteOptions::is_restricted)).collect();
+        ports.iter().filter(|port| has(port, RouteOptions::is_restricted)).collect();
     let is_open = |port: &&PublishedPort| {
         !has(port, |options| options.redirect_to.is_some())
-            && restricted.iter().any(|it| (it.target, it.protocol) == (port.target, port.protocol))
-            && (restricted.iter().all(|it| origin(it) != origin(port))
+            && restricted
+                .iter()
+                .any(|other| other.target == port.target && other.protocol == port.protocol)
+            && (restricted.iter().all(|other| origin(other) != origin(port))
                 || has(port, |options| options.strip_prefix && !options.is_restricted()))
     };
     if let Some(PublishedPort { target, .. }) = ports.iter().find(is_open) {
         let reason = format!("port {target} is also published without `allow` and `basic_auth`");
-        notes.warn(place, reason, "Visitors can go round them there");
+        diagnostics.warn(location, reason, "Visitors can go round them there");
     }
 }
 
-/// The route with the options of its long form, and the one that `redirect_www` adds.
+/// Applies the long-syntax options in `map` to the route in `ports`, and adds the route for `redirect_www`, if set.
 fn with_options(
     reader: &mut Reader<'_>,
     map: &Map,
@@ -323,9 +372,11 @@ fn with_options(
         let has_options = ROUTE_KEYS[1..].iter().any(|key| map.contains_key(*key));
         return if has_options { Err("only http and https have options") } else { Ok(ports) };
     };
+
     let mut secret = |key: &str| map.get(key).and_then(|node| route_secret(reader, node));
-    let (chain, key, logins) =
-        (secret("certificate"), secret("certificate_key"), secret("basic_auth"));
+    let chain = secret("certificate");
+    let key = secret("certificate_key");
+    let logins = secret("basic_auth");
     http.certificate = match (chain, key) {
         (None, None) => None,
         (Some(chain), key) if http.https => {
@@ -334,19 +385,22 @@ fn with_options(
         _ => return Err("a certificate needs https, and the key `certificate`"),
     };
     http.options.basic_auth = logins.map(|secret| BasicAuth { secret, ..BasicAuth::default() });
-    let notes = &mut reader.notes;
+
+    let diagnostics = &mut reader.diagnostics;
     if let Some(node) = map.get("allow") {
-        for text in notes.strings(node) {
-            let range = text
-                .parse::<AddressRange>()
-                .map_err(|error| notes.refuse(node.place, error.to_string(), ""));
-            http.options.allow.extend(range);
+        for text in diagnostics.strings(node) {
+            match text.parse::<AddressRange>() {
+                Ok(range) => http.options.allow.push(range),
+                Err(error) => diagnostics.reject(node.location, error.to_string(), ""),
+            }
         }
         if node.items().is_empty() {
             return Err("`allow` names nobody");
         }
     }
-    let mut flag = |key: &str| map.get(key).and_then(|node| notes.flag(node)).unwrap_or(false);
+
+    let mut flag =
+        |key: &str| map.get(key).and_then(|node| diagnostics.flag(node)).unwrap_or(false);
     http.options.strip_prefix = flag("strip_prefix");
     if http.options.strip_prefix && http.path.trim_matches('/').is_empty() {
         return Err("`strip_prefix` needs a path, as in example.org/api:8000/https");
@@ -365,16 +419,17 @@ fn with_options(
     Ok(ports)
 }
 
-fn route(text: &str) -> Result<PublishedPort, &'static str> {
-    let (place, target) = text.rsplit_once(':').unwrap_or(("", text));
+/// Parses one route of `x-ports`, such as `app.example.com/api:8000/https`.
+fn parse_route(text: &str) -> Result<PublishedPort, &'static str> {
+    let (prefix, target) = text.rsplit_once(':').unwrap_or(("", text));
     let (target, scheme) = target.split_once('/').unwrap_or((target, ""));
     let target = parse_port(target)?;
-    let (host, published) = match place.rsplit_once(':') {
+    let (host, published) = match prefix.rsplit_once(':') {
         Some((host, published)) => (host, Some(parse_port(published)?)),
-        None if place.is_empty() => ("", None),
-        None => match parse_port(place) {
+        None if prefix.is_empty() => ("", None),
+        None => match parse_port(prefix) {
             Ok(port) => ("", Some(port)),
-            Err(_) => (place, None),
+            Err(_) => (prefix, None),
         },
     };
     let protocol = if scheme == "udp" { PortProtocol::Udp } else { PortProtocol::Tcp };
@@ -393,14 +448,16 @@ fn route(text: &str) -> Result<PublishedPort, &'static str> {
     if !host.bytes().all(is_name) {
         return Err("the part before the port is no host name");
     }
-    if path.contains(['?', '#', ';', '\\']) || path.split('/').any(|it| [".", ".."].contains(&it)) {
+    if path.contains(['?', '#', ';', '\\'])
+        || path.split('/').any(|segment| [".", ".."].contains(&segment))
+    {
         return Err("a path has no `?`, `#`, `;`, `\\`, `.` or `..`");
     }
     if https == Some(true) && (host.is_empty() || host.parse::<IpAddr>().is_ok()) {
         return Err("https needs a host name, for which the certificate is");
     }
     let http = https.map(|https| HttpRoute {
-        // With a dot at its end, a private name would not be known as one.
+        // With a trailing dot, a private host name would not be recognised as private.
         host: host.trim_end_matches('.').to_ascii_lowercase(),
         path: path.to_owned(),
         https,
@@ -421,7 +478,7 @@ mod tests {
         format!("{address}{}:{target}/{protocol}", published.unwrap_or_default())
     }
 
-    /// Recorded from `docker-compose config`.
+    /// The expected values were recorded from `docker-compose config`.
     #[test]
     fn short_ports_are_those_of_compose() {
         for (text, expected) in [
@@ -436,12 +493,15 @@ mod tests {
             ("127.0.0.1::99", "127.0.0.1 0:99/tcp"),
             ("0.0.0.0:80:80", "0.0.0.0 80:80/tcp"),
         ] {
-            let ports: Vec<String> =
-                short(text).unwrap().iter().map(|(port, _)| print(port)).collect();
+            let ports: Vec<String> = parse_short_syntax(text)
+                .unwrap()
+                .iter()
+                .map(|parsed| print(&parsed.port))
+                .collect();
             assert_eq!(ports.join(" "), expected, "{text}");
         }
         for text in ["", "a", "1:2:3:4", "80:80/sctp", "70000", "8000-8001:1-5", "5-4"] {
-            assert!(short(text).is_err(), "{text}");
+            assert!(parse_short_syntax(text).is_err(), "{text}");
         }
     }
 
@@ -455,7 +515,7 @@ mod tests {
             ("a.org/api:8080:80/http", "a.org", "/api", Some(8080), 80, Some(false)),
             ("8080:80/tcp", "", "", Some(8080), 80, None),
         ] {
-            let port = route(text).unwrap();
+            let port = parse_route(text).unwrap();
             assert_eq!((port.published, port.target), (published, target), "{text}");
             let http = https.map(|https| HttpRoute {
                 host: host.into(),
@@ -466,14 +526,14 @@ mod tests {
             assert_eq!(port.http, http, "{text}");
         }
         for text in ["a.org:80/tcp", "a b:80", "a.org", "80/ftp", "80/https", "10.0.0.1:80/https"] {
-            assert!(route(text).is_err(), "{text}");
+            assert!(parse_route(text).is_err(), "{text}");
         }
     }
 
     proptest! {
         #[test]
         fn arbitrary_ports_never_panic(text in "[0-9a:/.@\\[\\]-]{0,20}") {
-            let _ = (short(&text), route(&text));
+            let _ = (parse_short_syntax(&text), parse_route(&text));
         }
     }
 }

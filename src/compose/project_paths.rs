@@ -1,83 +1,86 @@
-//! Paths of the project folder. Here they are only named: the deploy reads what is there.
+//! Resolves mounts of paths in the project directory. This module only records the paths; the deploy reads and
+//! uploads their contents.
 
 use raptor_model::manifest::{mark_written, project_paths, writable_paths};
 use raptor_model::service::{MountSource, Replicas, paths_overlap};
 
-use crate::load::{below, join, parent};
+use crate::load::{join, parent, relative_to};
 use crate::read::Reader;
-use crate::yaml::{Map, Place};
+use crate::yaml::{Location, Map};
 
-/// Whether a path as written is the same wherever the project folder is.
+/// Returns whether a path from a Compose file is independent of the project directory: it starts with `/` or `~`.
 pub(super) fn is_absolute(written: &str) -> bool {
     written.starts_with(['/', '~'])
 }
 
-/// The absolute form of a path that is written at `place`.
-pub(super) fn absolute(reader: &Reader<'_>, written: &str, place: Place) -> String {
+/// Resolves a path that appears at `place` in a Compose file to an absolute path, expanding `~`.
+pub(super) fn absolute(reader: &Reader<'_>, written: &str, location: Location) -> String {
     let Some(rest) = written.strip_prefix('~') else {
-        return join(reader.notes.folder(place), written);
+        return join(reader.diagnostics.directory(location), written);
     };
-    let home = reader.notes.variable(place, "HOME").unwrap_or_else(|| "/root".to_owned());
+    let home = reader.diagnostics.variable(location, "HOME").unwrap_or_else(|| "/root".to_owned());
     join("/", &format!("{home}/{rest}"))
 }
 
-/// The absolute `path` as a path of the project folder.
+/// Returns the mount source for the absolute `path`, expressed relative to the project directory.
 pub(super) fn source(reader: &Reader<'_>, path: &str, is_written: bool) -> MountSource {
-    let folder = join("/", &reader.request.folder);
-    let (mut base, mut levels) = (folder.as_str(), Vec::new());
-    while path != base && below(base, path).is_none() && base != "/" {
+    let directory = join("/", &reader.request.folder);
+    let mut base = directory.as_str();
+    let mut levels = Vec::new();
+    while path != base && relative_to(base, path).is_none() && base != "/" {
         base = parent(base);
         levels.push("..");
     }
     if levels.is_empty() {
         levels.push(".");
     }
-    levels.extend(below(base, path).filter(|rest| !rest.is_empty()));
+    levels.extend(relative_to(base, path).filter(|rest| !rest.is_empty()));
     MountSource::Project { path: levels.join("/"), digest: String::new(), is_written }
 }
 
-/// Refuses a path at which there is nothing. A folder cannot be read as text, but it is there.
-pub(super) fn require(reader: &mut Reader<'_>, path: &str, written: &str, place: Place) {
+/// Records an error if nothing exists at `path`. Read errors are ignored, because `path` may be a directory.
+pub(super) fn require(reader: &mut Reader<'_>, path: &str, written: &str, location: Location) {
     if matches!(reader.files.read(path), Ok(None)) {
-        reader.notes.refuse(place, format!("the file {written} is not there"), "");
+        reader.diagnostics.reject(location, format!("the file {written} is not there"), "");
     }
 }
 
-/// What one service writes, all that mount it must see.
-pub(super) fn share(reader: &mut Reader<'_>, nodes: &Map) {
+/// Marks a project path as written in every service that mounts it if any service can write to it, so that all of
+/// them see the same data. Also warns about mounts that will not behave as they do under Compose.
+pub(super) fn share_written_paths(reader: &mut Reader<'_>, nodes: &Map) {
     let written = writable_paths(&reader.reading.app);
-    let folder = &reader.request.folder;
+    let directory = &reader.request.folder;
     for (name, service) in &mut reader.reading.app.services {
         mark_written(service, &written);
         let node = nodes.get(name).map(|node| node.get("volumes").unwrap_or(node));
-        let place = node.map(|node| node.place).unwrap_or_default();
+        let location = node.map(|node| node.location).unwrap_or_default();
         let has_replicas = matches!(service.replicas, Replicas::Count(2..) | Replicas::Global);
         for mount in project_paths(service) {
             let path = mount.path;
             if has_replicas && mount.is_written && !mount.read_only {
                 let reason =
                     format!("{name} may write {path}, so it runs only on the member that has it");
-                reader.notes.warn(place, reason, "Add `:ro` if the service only reads it");
+                reader.diagnostics.warn(location, reason, "Add `:ro` if the service only reads it");
             }
             if !mount.read_only && (path == ".." || path.starts_with("../")) {
                 let reason = format!(
                     "{name} writes this app's own copy of {path}, which other apps do not see"
                 );
-                reader.notes.warn(
-                    place,
+                reader.diagnostics.warn(
+                    location,
                     reason,
                     "Use an absolute path to share it, or add `:ro` if the service only reads it",
                 );
             }
-            // A member keeps `..` beside `.`, not above it.
+            // A member stores `..` beside `.` rather than above it, so the two do not overlap there.
             let is_apart = |other: &&String| {
-                paths_overlap(&join(folder, path), &join(folder, other))
+                paths_overlap(&join(directory, path), &join(directory, other))
                     && !paths_overlap(path, other)
             };
             if let Some(other) = written.iter().find(is_apart) {
                 let reason = format!("{path} does not show what is written to {other}");
-                reader.notes.warn(
-                    place,
+                reader.diagnostics.warn(
+                    location,
                     reason,
                     "Move the Compose file to the folder that has both",
                 );

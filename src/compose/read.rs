@@ -1,5 +1,7 @@
-//! From the tree of all files to the app: what concerns several services, and the plain form of a single one
-//! (`{name, provider, params, requires, restart}`, as JSON).
+//! Turns the merged tree into an app, and checks the rules that involve several services.
+//!
+//! This module also reads the single-service format, a JSON object with the keys `name`, `provider`, `params`,
+//! `requires` and `restart`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -8,74 +10,81 @@ use raptor_model::ServiceSpec;
 use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
 
 use crate::dotenv::Variables;
-use crate::fields::{self, Notes};
+use crate::fields::{self, Diagnostics};
 use crate::load::{Loader, join, locate};
-use crate::yaml::{Map, Node, Place};
+use crate::yaml::{Location, Map, Node};
 use crate::{
     ProjectFileError, ProjectFiles, Reading, Request, SecretFile, config, differences, mounts,
     project_paths, resources, service,
 };
 
-/// How to start services that have a profile.
+/// The advice shown when a needed service belongs to an inactive profile.
 const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
-/// Longest name of an app or service: it becomes a part of file names.
+/// The maximum length of an app's or service's name, which becomes part of file names.
 const NAME_LENGTH_MAX: usize = 100;
 
+/// The state shared by the functions that turn the merged tree into a [`Reading`].
 pub(super) struct Reader<'r> {
     pub files: &'r dyn ProjectFiles,
     pub request: &'r Request,
-    pub notes: Notes,
-    /// The whole tree, for what services refer to.
+    pub diagnostics: Diagnostics,
+    /// The top-level map of the merged files, in which services look up volumes, networks, configs and secrets.
     pub root: &'r Map,
     pub reading: Reading,
-    /// Names that `links` give to other services.
+    /// The pairs of service name and alias from `links`, which are applied after all services have been read.
     pub link_aliases: Vec<(String, String)>,
 }
 
-/// Reads only what the Compose files name: one link in a pull request must not publish a person's key.
-struct Confined<'f> {
+/// Project files that cannot be read through a symlink that leaves the project directory. Otherwise, a symlink
+/// added by a pull request could publish the user's private key.
+struct ConfinedFiles<'f> {
     files: &'f dyn ProjectFiles,
-    folder: String,
-    /// The files that the person has named, wherever they lead.
+    directory: String,
+    /// The files that the user named explicitly, which are exempt from the symlink check.
     named: Vec<String>,
 }
 
-impl ProjectFiles for Confined<'_> {
+impl ProjectFiles for ConfinedFiles<'_> {
     fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
-        self.check_links(&self.folder, path)?;
+        self.check_links(&self.directory, path)?;
         self.files.read(path)
     }
 
     fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, ProjectFileError> {
-        self.check_links(&self.folder, path)?;
+        self.check_links(&self.directory, path)?;
         self.files.read_secret(path)
     }
 
-    fn check_links(&self, folder: &str, path: &str) -> Result<(), ProjectFileError> {
-        if self.named.iter().any(|it| it == path) {
+    fn check_links(&self, directory: &str, path: &str) -> Result<(), ProjectFileError> {
+        if self.named.iter().any(|named| named == path) {
             Ok(())
         } else {
-            self.files.check_links(folder, path)
+            self.files.check_links(directory, path)
         }
     }
 }
 
-/// The request with all its files, and the access to its project.
-fn confine<'f>(request: &Request, files: &'f dyn ProjectFiles) -> (Request, Confined<'f>) {
+/// Locates the project's Compose files. Returns the completed request, and file access confined to the project.
+fn confine<'f>(request: &Request, files: &'f dyn ProjectFiles) -> (Request, ConfinedFiles<'f>) {
     let named = request.files.iter().chain(&request.env_files);
     let named = named.map(|name| join(&request.folder, name)).collect();
-    let files = Confined { files, folder: request.folder.clone(), named };
+    let files = ConfinedFiles { files, directory: request.folder.clone(), named };
     let request = locate(request, &files);
-    let folder = request.folder.clone();
-    (request, Confined { folder, ..files })
+    let directory = request.folder.clone();
+    (request, ConfinedFiles { directory, ..files })
 }
 
+/// Reads a Compose project into an app.
+///
+/// Invalid files do not stop the reading: all errors are collected in [`Reading::refusals`], which the caller must
+/// check before it uses the app.
 pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
     let mut variables = loader.variables();
     let name = find_name(request, &mut loader, &variables);
     variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
+
     let mut profiles = request.profiles.clone();
     let more = variables.get("COMPOSE_PROFILES").map_or("", String::as_str).split(',');
     profiles.extend(more.filter(|name| !name.is_empty()).map(str::to_owned));
@@ -83,50 +92,61 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     let root = loader.load(&Rc::new(variables));
     let services = root.as_ref().and_then(|root| root.get("services"));
     for wanted in request.services.iter().filter_map(|name| services?.get(name)?.get("profiles")) {
-        profiles.extend(loader.notes.strings(wanted));
+        profiles.extend(loader.diagnostics.strings(wanted));
     }
-    let mut notes = std::mem::take(&mut loader.notes);
+
+    let mut diagnostics = std::mem::take(&mut loader.diagnostics);
     let mut reading = Reading::default();
     reading.app.name.clone_from(&name);
     reading.folder.clone_from(&request.folder);
     reading.files.clone_from(&request.files);
     if name.is_empty() {
         let reason = "the app has no name, and the folder's has no letter that a name may have";
-        notes.refuse(Place::default(), reason, "Add `name: NAME`, or: raptor deploy --app NAME");
+        diagnostics.reject(
+            Location::default(),
+            reason,
+            "Add `name: NAME`, or: raptor deploy --app NAME",
+        );
     }
+
     if let Some(root) = root.as_ref().and_then(Node::map) {
         let link_aliases = Vec::new();
-        let mut reader = Reader { files, request, notes, root, reading, link_aliases };
-        if is_seed(root) {
-            read_seed(&mut reader);
+        let mut reader = Reader { files, request, diagnostics, root, reading, link_aliases };
+        if is_single_service_format(root) {
+            read_single_service(&mut reader);
         } else {
             reader.read(&profiles);
         }
-        reader.reading.config = config::of(&reader);
-        (notes, reading) = (reader.notes, reader.reading);
+        reader.reading.config = config::render(&reader);
+        diagnostics = reader.diagnostics;
+        reading = reader.reading;
     }
-    reading.warnings = notes.warnings.into_iter().collect();
-    reading.refusals = notes.refusals.into_iter().collect();
+
+    reading.warnings = diagnostics.warnings.into_iter().collect();
+    reading.refusals = diagnostics.refusals.into_iter().collect();
     reading
 }
 
-/// The name that [`read`] would give the app, whatever else is wrong with it. None if there is no file.
+/// Returns the name that [`read()`] would give the app, even if its files are invalid. Returns `None` if there is no
+/// Compose file and the request does not name an app.
 pub fn find_app(request: &Request, files: &dyn ProjectFiles) -> Option<String> {
     let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
     let variables = loader.variables();
-    let is_named = !request.files.is_empty() || request.app.is_some();
-    is_named.then(|| find_name(request, &mut loader, &variables))
+    if request.files.is_empty() && request.app.is_none() {
+        return None;
+    }
+    Some(find_name(request, &mut loader, &variables))
 }
 
 fn find_name(request: &Request, loader: &mut Loader<'_>, variables: &Variables) -> String {
-    let folder = request.folder.rsplit('/').next().unwrap_or_default();
+    let directory = request.folder.rsplit('/').next().unwrap_or_default();
     let named = request.app.clone().or_else(|| variables.get("COMPOSE_PROJECT_NAME").cloned());
     let named = named.filter(|name| !name.is_empty()).or_else(|| loader.name(variables));
-    app_name(named.as_deref().filter(|name| !name.is_empty()).unwrap_or(folder))
+    app_name(named.as_deref().filter(|name| !name.is_empty()).unwrap_or(directory))
 }
 
-/// The name that Compose would give a project: lower-case letters, digits, `-` and `_`.
+/// Normalises a project name as Compose does, keeping only lower-case letters, digits, `-` and `_`.
 fn app_name(text: &str) -> String {
     let allowed = |character: &char| {
         character.is_ascii_lowercase()
@@ -140,41 +160,50 @@ fn app_name(text: &str) -> String {
 impl Reader<'_> {
     fn read(&mut self, profiles: &BTreeSet<String>) {
         let root = self.root;
-        self.notes.check_keys(root, fields::TOP);
+        self.diagnostics.check_keys(root, fields::TOP);
         if let Some(models) = root.get("models") {
-            self.notes.refuse(models.place, "`models` is not supported", "Run it as a service");
+            self.diagnostics.reject(
+                models.location,
+                "`models` is not supported",
+                "Run it as a service",
+            );
         }
         resources::read_volumes(self);
         resources::read_networks(self);
+
         let node = root.get("services").filter(|node| node.map().is_none_or(|map| !map.is_empty()));
         let Some(node) = node.filter(|node| !node.is_null()) else {
             let reason = "there are no services in the file";
-            self.notes.refuse(Place::default(), reason, "Add them below `services:`");
+            self.diagnostics.reject(Location::default(), reason, "Add them below `services:`");
             return;
         };
-        let Some(services) = self.notes.section(node, &all(node)) else { return };
+        let Some(services) = self.diagnostics.section(node, &key_names(node)) else { return };
+
         let mut inactive = BTreeSet::new();
         for (name, node) in services {
-            let wanted = node.get("profiles").map(|node| self.notes.strings(node));
+            let wanted = node.get("profiles").map(|node| self.diagnostics.strings(node));
             let wanted = wanted.unwrap_or_default();
             let is_active = wanted.is_empty()
                 || profiles.contains("*")
                 || wanted.iter().any(|profile| profiles.contains(profile));
             if is_active {
-                check_name(&mut self.notes, name, node.place);
+                check_name(&mut self.diagnostics, name, node.location);
                 let service = service::read(self, name, node);
                 self.reading.app.services.insert(name.clone(), service);
-                self.reading.behind_profile.extend((!wanted.is_empty()).then(|| name.clone()));
+                if !wanted.is_empty() {
+                    self.reading.behind_profile.insert(name.clone());
+                }
             } else {
                 inactive.insert(name.as_str());
             }
         }
         if self.reading.app.services.is_empty() {
             let reason = "all services have a profile that is not active";
-            self.notes.refuse(node.place, reason, CHOOSE_PROFILE);
+            self.diagnostics.reject(node.location, reason, CHOOSE_PROFILE);
         }
+
         mounts::read_volumes_from(self, services);
-        project_paths::share(self, services);
+        project_paths::share_written_paths(self, services);
         read_shared_networks(self, services);
         self.check_container_names(services);
         for (service, alias) in std::mem::take(&mut self.link_aliases) {
@@ -189,13 +218,13 @@ impl Reader<'_> {
         differences::warn(self);
     }
 
-    /// Dependencies must exist, and must not form a cycle.
+    /// Records errors for dependency cycles and missing required dependencies, and drops dependencies that are missing.
     fn check_dependencies(&mut self, nodes: &Map, inactive: &BTreeSet<&str>) {
         let names: BTreeSet<String> = self.reading.app.services.keys().cloned().collect();
-        let place = |name: &str| {
+        let location = |name: &str| {
             let node = nodes.get(name);
             let node = node.and_then(|node| node.get("depends_on").or(Some(node)));
-            node.map(|node| node.place).unwrap_or_default()
+            node.map(|node| node.location).unwrap_or_default()
         };
         for (name, service) in &mut self.reading.app.services {
             service.depends_on.retain(|other, dependency| {
@@ -206,28 +235,28 @@ impl Reader<'_> {
                     } else {
                         (format!("{name} needs {other}, which does not exist"), "")
                     };
-                    self.notes.refuse(place(name), reason, advice);
+                    self.diagnostics.reject(location(name), reason, advice);
                 }
                 names.contains(other)
             });
         }
         if let Some(name) = find_cycle(&self.reading.app.services) {
             let reason = format!("{name} depends on itself through `depends_on`");
-            self.notes.refuse(place(&name), reason, "Remove one of the dependencies");
+            self.diagnostics.reject(location(&name), reason, "Remove one of the dependencies");
         }
     }
 
-    /// A name must lead to one service only.
+    /// Records an error if two services have the same `container_name`.
     fn check_container_names(&mut self, nodes: &Map) {
         let mut known = BTreeMap::new();
         for name in self.reading.app.services.keys() {
-            let node = nodes.get(name).and_then(|node| node.get("container_name"));
-            let Some((node, text)) = node.and_then(|node| Some((node, node.text()?))) else {
+            let Some(node) = nodes.get(name).and_then(|node| node.get("container_name")) else {
                 continue;
             };
+            let Some(text) = node.text() else { continue };
             if let Some(other) = known.insert(text, name) {
                 let reason = format!("{other} and {name} have the same `container_name`");
-                self.notes.refuse(node.place, reason, "Change one of them");
+                self.diagnostics.reject(node.location, reason, "Change one of them");
             }
         }
     }
@@ -238,7 +267,7 @@ impl Reader<'_> {
             if let (Some(node), Replicas::Count(2..) | Replicas::Global) = (node, service.replicas)
             {
                 let reason = "all replicas share the name in `container_name`";
-                self.notes.warn(node.place, reason, "");
+                self.diagnostics.warn(node.location, reason, "");
             }
         }
     }
@@ -261,21 +290,22 @@ impl Reader<'_> {
     }
 }
 
-/// The names in a map: all are known.
-fn all(node: &Node) -> Vec<&str> {
+/// Returns the keys of a map node, or an empty list for any other node.
+fn key_names(node: &Node) -> Vec<&str> {
     node.map().map_or(Vec::new(), |map| map.keys().map(String::as_str).collect())
 }
 
-fn check_name(notes: &mut Notes, name: &str, place: Place) {
+fn check_name(diagnostics: &mut Diagnostics, name: &str, location: Location) {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let has_start = name.starts_with(|first: char| first.is_ascii_alphanumeric());
     if !has_start || name.len() > NAME_LENGTH_MAX || !name.bytes().all(is_allowed) {
         let reason = format!("{name:?} is not a name for a service");
         let advice = "Use letters, digits, `.`, `_` and `-`, and begin with a letter or digit";
-        notes.refuse(place, reason, advice);
+        diagnostics.reject(location, reason, advice);
     }
 }
 
+/// Returns a service that is part of a `depends_on` cycle or depends on one, or `None` if there is no cycle.
 fn find_cycle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
     let mut left: BTreeMap<&String, BTreeSet<&String>> = services
         .iter()
@@ -296,12 +326,12 @@ fn find_cycle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
     }
 }
 
-/// Whether a service names another one as its network.
+/// Returns whether a `network_mode` value joins the network namespace of another service or container.
 pub(super) fn is_shared_network(mode: &str) -> bool {
     mode.starts_with("service:") || mode.starts_with("container:")
 }
 
-/// Finds the service whose network each service uses.
+/// Resolves `network_mode: service:NAME` and `container:NAME`, and makes each such service depend on its target.
 pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
     let names: Vec<String> = reader.reading.app.services.keys().cloned().collect();
     let text = |service: &str, key: &str| services.get(service)?.get(key).and_then(Node::text);
@@ -309,8 +339,8 @@ pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
         let Some(mode) = text(name, "network_mode").filter(|mode| is_shared_network(mode)) else {
             continue;
         };
-        let place = services.get(name).and_then(|service| service.get("network_mode"));
-        let place = place.map(|node| node.place).unwrap_or_default();
+        let location = services.get(name).and_then(|service| service.get("network_mode"));
+        let location = location.map(|node| node.location).unwrap_or_default();
         let is_meant = |other: &&String| match mode.split_once(':') {
             Some(("service", meant)) => meant == *other,
             Some((_, container)) => text(other, "container_name") == Some(container),
@@ -319,65 +349,72 @@ pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
         let Some(other) = names.iter().find(is_meant) else {
             let advice = "Without this line, the service has a network of its own";
             let reason = format!("`network_mode: {mode}` is no service of this app");
-            reader.notes.refuse(place, reason, advice);
+            reader.diagnostics.reject(location, reason, advice);
             continue;
         };
         if !service.ports.is_empty() {
             let reason = format!("{name} has the network of {other}, and so its ports");
-            reader.notes.refuse(place, reason, &format!("Move `ports` to {other}"));
+            reader.diagnostics.reject(location, reason, &format!("Move `ports` to {other}"));
         }
         if service.cloud_metadata {
             let reason = format!("{name} has the network of {other}, and reaches what that does");
-            reader.notes.refuse(place, reason, &format!("Move `cloud_metadata` to {other}"));
+            reader.diagnostics.reject(
+                location,
+                reason,
+                &format!("Move `cloud_metadata` to {other}"),
+            );
         }
         service.expose.clear();
-        // A new task of the other service has a new network.
+        // Replacing the other service's task replaces its network namespace, so this service must restart too.
         service.depends_on.entry(other.clone()).or_default().restart = true;
         service.network_of = Some(other.clone());
     }
 }
 
-const SEED_KEYS: &[&str] = &["name", "params", "provider", "requires", "restart"];
+const SINGLE_SERVICE_KEYS: &[&str] = &["name", "params", "provider", "requires", "restart"];
 
-/// Whether a text is one service in the plain form, and no Compose file.
-pub(super) fn is_seed(root: &Map) -> bool {
+/// Returns whether the file is in raptor's single-service format (a top-level `provider`) rather than Compose's.
+pub(super) fn is_single_service_format(root: &Map) -> bool {
     !root.contains_key("services") && root.contains_key("provider")
 }
 
-pub(super) fn read_seed(reader: &mut Reader<'_>) {
+pub(super) fn read_single_service(reader: &mut Reader<'_>) {
     let root = reader.root;
-    let notes = &mut reader.notes;
-    notes.check_keys(root, SEED_KEYS);
+    let diagnostics = &mut reader.diagnostics;
+    diagnostics.check_keys(root, SINGLE_SERVICE_KEYS);
     let mut spec = ServiceSpec::default();
     spec.networks.insert("default".to_owned());
-    let place = root.get("provider").map(|node| node.place).unwrap_or_default();
+    let location = root.get("provider").map(|node| node.location).unwrap_or_default();
     let params = root.get("params").and_then(Node::map);
     let param = |key: &str| params.and_then(|params| params.get(key));
     match root.get("provider").and_then(Node::text) {
         Some("docker") => {
-            let image = param("image").and_then(|node| notes.text(node)).unwrap_or_default();
+            let image = param("image").and_then(|node| diagnostics.text(node)).unwrap_or_default();
             if image.is_empty() {
-                notes.refuse(
-                    place,
+                diagnostics.reject(
+                    location,
                     "the service has no image",
                     "Add \"params\": {\"image\": NAME}",
                 );
             }
             spec.runtime = Runtime::Docker { image, pull: PullPolicy::default() };
             let arguments = param("args").or_else(|| param("command"));
-            spec.command = arguments.and_then(|node| notes.command(node));
+            spec.command = arguments.and_then(|node| diagnostics.command(node));
         }
         Some("process" | "bash") => {
-            (spec.runtime, spec.drops_root) = (Runtime::Process, true);
-            let user = param("user").and_then(|node| notes.text(node));
-            spec.engine_options.extend(user.map(|user| format!("--user={user}")));
-            spec.command = shell_command(&param, notes);
+            spec.runtime = Runtime::Process;
+            spec.drops_root = true;
+            if let Some(user) = param("user").and_then(|node| diagnostics.text(node)) {
+                spec.engine_options.push(format!("--user={user}"));
+            }
+            spec.command = shell_command(&param, diagnostics);
             if spec.command.is_none() {
-                notes.refuse(place, "the process has no command", "Add it to `params`");
+                diagnostics.reject(location, "the process has no command", "Add it to `params`");
             }
         }
-        _ => notes.refuse(place, "unknown provider", "Use `docker` or `process`"),
+        _ => diagnostics.reject(location, "unknown provider", "Use `docker` or `process`"),
     }
+
     let conditions = [
         ("none", RestartCondition::Never),
         ("no", RestartCondition::Never),
@@ -386,27 +423,33 @@ pub(super) fn read_seed(reader: &mut Reader<'_>) {
         ("always", RestartCondition::Always),
     ];
     let restart = root.get("restart").filter(|node| !node.is_null());
-    let condition = restart.and_then(|node| notes.word(node, &conditions));
+    let condition = restart.and_then(|node| diagnostics.word(node, &conditions));
     spec.restart.condition = condition.unwrap_or_default();
     if let Some(node) = root.get("requires") {
-        for name in notes.strings(node) {
+        for name in diagnostics.strings(node) {
             let reason = format!("{name} belongs to another app: the service does not wait for it");
-            notes.warn(node.place, reason, "Put both into one Compose file with `depends_on`");
+            diagnostics.warn(
+                node.location,
+                reason,
+                "Put both into one Compose file with `depends_on`",
+            );
         }
     }
+
     let name = root.get("name").and_then(Node::text).unwrap_or("main").to_owned();
     reader.reading.app.networks.entry("default".to_owned()).or_default();
     reader.reading.app.services.insert(name, spec);
 }
 
-/// The command of a process, run by a shell, as `bash` did.
+/// Returns the command of a process in the single-service format. A string is run by `/bin/sh -c`, and a list is
+/// run directly.
 fn shell_command<'n>(
     param: &dyn Fn(&str) -> Option<&'n Node>,
-    notes: &mut Notes,
+    diagnostics: &mut Diagnostics,
 ) -> Option<Vec<String>> {
     let node = ["command", "cmd", "script", "args"].iter().find_map(|key| param(key))?;
     if node.text().is_none() {
-        return notes.command(node);
+        return diagnostics.command(node);
     }
-    Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), notes.text(node)?])
+    Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), diagnostics.text(node)?])
 }

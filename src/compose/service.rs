@@ -1,5 +1,5 @@
-//! One service: its runtime, environment, networks, dependencies and health check, and `x-raptor` for what
-//! Compose has no key for.
+//! Reads one service: its runtime, environment, networks, dependencies and health check, and raptor's own
+//! settings under `x-raptor`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,103 +10,122 @@ use raptor_model::service::{
 };
 use raptor_model::{HashKey, Schedule, ServiceSpec};
 
-use crate::fields::{self, Notes};
+use crate::fields::{self, Diagnostics, PairValue};
 use crate::load::join;
 use crate::read::{self, Reader};
-use crate::yaml::{Map, Node, Place, Value};
+use crate::yaml::{Location, Map, Node, Value};
 use crate::{Build, deploy, dotenv, engine_options, image_build, mounts, ports};
 
-/// Keys that cannot work here, and what to do instead.
-const REFUSED: [(&str, &str); 4] = [
+/// The service keys that raptor rejects, each with advice on what to do instead.
+const UNSUPPORTED_KEYS: [(&str, &str); 4] = [
     ("credential_spec", "It is for Windows"),
     ("external_links", "Put both into one app, or into one `external` network"),
     ("models", "Run the model as a service"),
     ("use_api_socket", "Mount /var/run/docker.sock"),
 ];
 
+/// Reads the service `name` from its node. Warnings and errors are recorded in `reader`.
 pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceSpec {
     let known: Vec<&str> = fields::SERVICE.iter().copied().chain(engine_options::keys()).collect();
     let mut spec = ServiceSpec::default();
-    let Some(map) = reader.notes.section(node, &known) else {
-        reader.notes.refuse(node.place, format!("the service {name} is empty"), "Add an `image`");
+    let Some(map) = reader.diagnostics.section(node, &known) else {
+        reader.diagnostics.reject(
+            node.location,
+            format!("the service {name} is empty"),
+            "Add an `image`",
+        );
         return spec;
     };
-    for (key, advice) in REFUSED {
+    for (key, advice) in UNSUPPORTED_KEYS {
         if let Some(node) = map.get(key).filter(|node| !node.is_null()) {
-            reader.notes.refuse(node.place, format!("`{key}` is not supported"), advice);
+            reader.diagnostics.reject(node.location, format!("`{key}` is not supported"), advice);
         }
     }
-    spec.environment = environment(reader, map);
-    spec.engine_options = engine_options::read(map, &mut reader.notes);
+
+    spec.environment = read_environment(reader, map);
+    spec.engine_options = engine_options::read(map, &mut reader.diagnostics);
     engine_options::inline_seccomp(reader, map, &mut spec.engine_options);
     if let Some(node) = map.get("command") {
-        spec.command = reader.notes.command(node);
+        spec.command = reader.diagnostics.command(node);
     }
     if let Some(node) = map.get("entrypoint") {
-        spec.entrypoint = reader.notes.command(node);
+        spec.entrypoint = reader.diagnostics.command(node);
     }
-    runtime(reader, name, node, map, &mut spec);
-    labels(reader, map, &mut spec);
-    networks(reader, name, map, &mut spec);
+    read_runtime(reader, name, node, map, &mut spec);
+    read_labels(reader, map, &mut spec);
+
+    read_networks(reader, name, map, &mut spec);
     if let Some(node) = map.get("ports") {
-        spec.ports = ports::read(node, &mut reader.notes);
+        spec.ports = ports::read(node, &mut reader.diagnostics);
     }
     if let Some(node) = map.get("x-ports") {
         ports::read_routes(reader, node, &mut spec.ports);
     }
     if let Some(node) = map.get("expose") {
-        spec.expose = expose(node, spec.runtime == Runtime::Process, &mut reader.notes);
+        spec.expose = read_expose(node, spec.runtime == Runtime::Process, &mut reader.diagnostics);
     }
     close_internal_ports(reader, map, &mut spec);
+
     mounts::read(reader, map, &mut spec);
-    dependencies(reader, map, &mut spec);
+    read_dependencies(reader, map, &mut spec);
     for (key, commands) in [
         ("pre_start", &mut spec.pre_start),
         ("post_start", &mut spec.post_start),
         ("pre_stop", &mut spec.pre_stop),
     ] {
         if let Some(node) = map.get(key) {
-            *commands = lifecycle(reader, node, key == "pre_start");
+            *commands = read_lifecycle(reader, node, key == "pre_start");
         }
     }
     if let Some(node) = map.get("healthcheck") {
-        spec.healthcheck = read_healthcheck(node, &mut reader.notes);
+        spec.healthcheck = read_healthcheck(node, &mut reader.diagnostics);
     }
     if let Some(node) = map.get("stop_signal") {
-        spec.stop_signal = reader.notes.text(node);
+        spec.stop_signal = reader.diagnostics.text(node);
     }
     if let Some(node) = map.get("stop_grace_period") {
-        spec.stop_grace_ms = reader.notes.duration_ms(node);
+        spec.stop_grace_ms = reader.diagnostics.duration_ms(node);
     }
-    deploy::read(map, &mut spec, &mut reader.notes);
-    read_x_raptor(map, &mut spec, &mut reader.notes);
+    deploy::read(map, &mut spec, &mut reader.diagnostics);
+    read_x_raptor(map, &mut spec, &mut reader.diagnostics);
+
     if spec.runtime == Runtime::Process {
-        drop_engine_options(&mut spec, node.place, &mut reader.notes);
-        warn_of_default_user(&spec, node.place, &mut reader.notes);
-        if let Some((mount, why)) = spec.misplaced_process_mount() {
-            reader.notes.refuse(node.place, format!("the mount at {:?}: {why}", mount.target), "");
+        drop_engine_options(&mut spec, node.location, &mut reader.diagnostics);
+        warn_of_default_user(&spec, node.location, &mut reader.diagnostics);
+        if let Some((mount, reason)) = spec.misplaced_process_mount() {
+            reader.diagnostics.reject(
+                node.location,
+                format!("the mount at {:?}: {reason}", mount.target),
+                "",
+            );
         }
     }
-    warn_of_privileges(node, &spec, &mut reader.notes);
-    leave_own_ports(node, &mut spec, &mut reader.notes);
+    warn_of_privileges(node, &spec, &mut reader.diagnostics);
+    unpublish_host_bound_ports(node, &mut spec, &mut reader.diagnostics);
     if spec.has_local_data() && spec.update_order() == UpdateOrder::StartFirst {
         let reason = format!("two tasks of {name} write the same data during an update");
-        reader.notes.warn(node.place, reason, "Remove `order: start-first` if it is a database");
+        reader.diagnostics.warn(
+            node.location,
+            reason,
+            "Remove `order: start-first` if it is a database",
+        );
     }
     spec
 }
 
-fn warn_of_privileges(service: &Node, spec: &ServiceSpec, notes: &mut Notes) {
+fn warn_of_privileges(service: &Node, spec: &ServiceSpec, diagnostics: &mut Diagnostics) {
     let commands = spec.pre_start.iter().chain(&spec.post_start).chain(&spec.pre_stop);
-    let mut flags = commands.flat_map(|it| &it.engine_options).chain(&spec.engine_options);
+    let mut flags =
+        commands.flat_map(|command| &command.engine_options).chain(&spec.engine_options);
     if flags.any(|flag| flag == "--privileged") {
-        let place = service.get("privileged").unwrap_or(service).place;
+        let location = service.get("privileged").unwrap_or(service).location;
         let advice = "`cap_add` and `devices` give single rights";
-        notes.warn(place, format!("`privileged` {}", mounts::COMMANDS_ALL), advice);
+        diagnostics.warn(location, format!("`privileged` {}", mounts::ROOT_ACCESS_WARNING), advice);
     }
 }
 
-fn drop_engine_options(spec: &mut ServiceSpec, place: Place, notes: &mut Notes) {
+/// Removes the Docker flags that do not apply to a process, and warns about them. Only the service's `--user` stays.
+fn drop_engine_options(spec: &mut ServiceSpec, location: Location, diagnostics: &mut Diagnostics) {
     let mut flags: Vec<String> =
         spec.engine_options.extract_if(.., |flag| !flag.starts_with("--user=")).collect();
     for command in spec.pre_start.iter_mut().chain(&mut spec.post_start).chain(&mut spec.pre_stop) {
@@ -114,12 +133,13 @@ fn drop_engine_options(spec: &mut ServiceSpec, place: Place, notes: &mut Notes) 
     }
     flags.dedup();
     if !flags.is_empty() {
-        notes.warn(place, format!("a process ignores {}", flags.join(" ")), "");
+        diagnostics.warn(location, format!("a process ignores {}", flags.join(" ")), "");
     }
 }
 
-/// Volumes are given to the user of a process. Paths of the machine and of the project keep their owners.
-fn warn_of_default_user(spec: &ServiceSpec, place: Place, notes: &mut Notes) {
+/// Warns if a process without `user` writes to a host or project path. Such paths keep their owner, whereas
+/// volumes are handed to the process's user.
+fn warn_of_default_user(spec: &ServiceSpec, location: Location, diagnostics: &mut Diagnostics) {
     let is_path = |mount: &&Mount| !matches!(mount.source, MountSource::Volume { .. });
     let written = spec.mounts.iter().filter(is_path).find(|mount| mount.is_local_data());
     if let (Some(mount), None) = (written, spec.user()) {
@@ -127,22 +147,28 @@ fn warn_of_default_user(spec: &ServiceSpec, place: Place, notes: &mut Notes) {
             "where the agent is root, the process runs as nobody, who may be unable to write {}",
             mount.target
         );
-        notes.warn(place, reason, "Name its owner in `user`, or use a named volume");
+        diagnostics.warn(location, reason, "Name its owner in `user`, or use a named volume");
     }
 }
 
-/// `image`, `build` or `provider`: exactly one kind of runtime.
-fn runtime(reader: &mut Reader<'_>, name: &str, node: &Node, map: &Map, spec: &mut ServiceSpec) {
+/// Sets the service's runtime: a process if it has `provider`, and otherwise a container from `image` or `build`.
+fn read_runtime(
+    reader: &mut Reader<'_>,
+    name: &str,
+    node: &Node,
+    map: &Map,
+    spec: &mut ServiceSpec,
+) {
     if let Some(provider) = map.get("provider") {
-        process(reader, provider, spec);
+        read_process(reader, provider, spec);
         return;
     }
-    let image = map.get("image").and_then(|node| reader.notes.text(node));
-    let pull = map.get("pull_policy").and_then(|node| pull_policy(node, &mut reader.notes));
+    let image = map.get("image").and_then(|node| reader.diagnostics.text(node));
+    let pull = map.get("pull_policy").and_then(|node| pull_policy(node, &mut reader.diagnostics));
     let built = map.get("build").and_then(|node| image_build::read(reader, node));
     if image.is_none() && built.is_none() {
         let reason = format!("the service {name} has no `image`");
-        reader.notes.refuse(node.place, reason, "Add `image: NAME` or `build: FOLDER`");
+        reader.diagnostics.reject(node.location, reason, "Add `image: NAME` or `build: FOLDER`");
     }
     let is_fallback =
         image.is_some() && map.get("pull_policy").and_then(Node::text) != Some("build");
@@ -153,17 +179,17 @@ fn runtime(reader: &mut Reader<'_>, name: &str, node: &Node, map: &Map, spec: &m
     spec.runtime = Runtime::Docker { image, pull: pull.unwrap_or_default() };
 }
 
-fn pull_policy(node: &Node, notes: &mut Notes) -> Option<PullPolicy> {
-    let text = notes.text(node)?;
+fn pull_policy(node: &Node, diagnostics: &mut Diagnostics) -> Option<PullPolicy> {
+    let text = diagnostics.text(node)?;
     match text.as_str() {
         "missing" | "if_not_present" | "build" => Some(PullPolicy::Missing),
         "never" => Some(PullPolicy::Never),
-        // Every deploy is a good time for what is fetched now and then.
+        // Periodic pull policies are approximated by pulling on every deploy.
         "always" | "daily" | "weekly" | "refresh" => Some(PullPolicy::Always),
         text if text.starts_with("every_") => Some(PullPolicy::Always),
         _ => {
             let advice = "Use `always`, `missing` or `never`";
-            notes.refuse(node.place, format!("unknown `pull_policy: {text}`"), advice);
+            diagnostics.reject(node.location, format!("unknown `pull_policy: {text}`"), advice);
             None
         }
     }
@@ -172,9 +198,11 @@ fn pull_policy(node: &Node, notes: &mut Notes) -> Option<PullPolicy> {
 /// The options of a `provider` that raptor itself reads.
 const PROCESS_OPTIONS: [&str; 3] = ["command", "env", "files"];
 
-/// `provider: {type: process, options: {command, env, files}}`. Any other type names a runtime plug-in.
-fn process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
-    (spec.runtime, spec.drops_root) = (Runtime::Process, true);
+/// Reads `provider: {type: process, options: {command, env, files}}`. Any other type names a runtime plug-in.
+fn read_process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
+    spec.runtime = Runtime::Process;
+    spec.drops_root = true;
+
     let kind = node.get("type").and_then(Node::text).unwrap_or_default();
     if kind != "process" {
         if kind != "docker" {
@@ -183,37 +211,38 @@ fn process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
         if spec.plugin.is_none() {
             let advice =
                 "Write `type: process` or the name of a runtime plug-in; containers need `image`";
-            reader.notes.refuse(node.place, format!("unknown provider {kind:?}"), advice);
+            reader.diagnostics.reject(node.location, format!("unknown provider {kind:?}"), advice);
             return;
         }
     }
 
-    let Some(map) = reader.notes.section(node, &["type", "options"]) else { return };
+    let Some(map) = reader.diagnostics.section(node, &["type", "options"]) else { return };
     let options = match map.get("options").and_then(Node::map) {
         Some(options) if spec.plugin.is_some() => {
-            spec.environment.extend(plugin_options(options, &mut reader.notes));
+            spec.environment.extend(plugin_options(options, &mut reader.diagnostics));
             Some(options)
         }
-        _ => map.get("options").and_then(|node| reader.notes.section(node, &PROCESS_OPTIONS)),
+        _ => map.get("options").and_then(|node| reader.diagnostics.section(node, &PROCESS_OPTIONS)),
     };
     let option = |key: &str| options.and_then(|options| options.get(key));
     if let Some(node) = option("command") {
-        spec.command = reader.notes.command(node);
+        spec.command = reader.diagnostics.command(node);
     }
     if let Some(node) = option("env") {
-        spec.environment.extend(reader.notes.plain_pairs(node));
+        spec.environment.extend(reader.diagnostics.plain_pairs(node));
     }
     if let Some(node) = option("files") {
         spec.mounts.extend(mounts::process_files(reader, node));
     }
     if spec.plugin.is_none() && spec.command.as_ref().is_none_or(Vec::is_empty) {
         let advice = "Add `options: {command: ...}` to `provider`";
-        reader.notes.refuse(node.place, "the process has no command", advice);
+        reader.diagnostics.reject(node.location, "the process has no command", advice);
     }
 }
 
-/// A plug-in gets its options as environment variables, so they are sealed and may refer to secrets.
-fn plugin_options(options: &Map, notes: &mut Notes) -> BTreeMap<String, String> {
+/// Converts a plug-in's options to `RAPTOR_OPTION_*` environment variables. Like other variables, they are stored
+/// encrypted and may refer to secrets.
+fn plugin_options(options: &Map, diagnostics: &mut Diagnostics) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     for (key, node) in options {
         if PROCESS_OPTIONS.contains(&key.as_str()) || key.starts_with("x-") {
@@ -224,16 +253,16 @@ fn plugin_options(options: &Map, notes: &mut Notes) -> BTreeMap<String, String> 
         if suffix.is_empty()
             || !suffix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         {
-            notes.refuse(
-                node.place,
+            diagnostics.reject(
+                node.location,
                 format!("invalid option {key:?}"),
                 "Use letters, digits, - and _",
             );
-        } else if let Some(value) = notes.text(node)
+        } else if let Some(value) = diagnostics.text(node)
             && variables.insert(format!("RAPTOR_OPTION_{suffix}"), value).is_some()
         {
-            notes.refuse(
-                node.place,
+            diagnostics.reject(
+                node.location,
                 format!("two options would both be RAPTOR_OPTION_{suffix}"),
                 "Rename one",
             );
@@ -242,22 +271,26 @@ fn plugin_options(options: &Map, notes: &mut Notes) -> BTreeMap<String, String> 
     variables
 }
 
-/// `env_file`, and over it `environment`.
-fn environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
-    let own = map.get("environment").map(|node| reader.notes.pairs(node)).unwrap_or_default();
+/// Returns a service's environment variables: those from `env_file`, overridden by those in `environment`.
+fn read_environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
+    let own = map.get("environment").map(|node| reader.diagnostics.pairs(node)).unwrap_or_default();
     let mut result = match map.get("env_file") {
         Some(node) => read_files(reader, node, &own_values(&own)),
         None => BTreeMap::new(),
     };
-    for (key, (value, place)) in own {
+    for (key, PairValue { value, location }) in own {
         if value.as_ref().is_some_and(|value| value.starts_with(SECRET_REFERENCE))
             && !map.contains_key("provider")
         {
             let reason = format!("the secret in {key} is visible in `docker inspect`");
-            reader.notes.warn(place, reason, "Use `secrets:` if the program can read files");
+            reader.diagnostics.warn(
+                location,
+                reason,
+                "Use `secrets:` if the program can read files",
+            );
         }
-        // `KEY` alone takes the person's variable. Without one it removes what `env_file` set.
-        match value.or_else(|| reader.notes.variable(place, &key)) {
+        // A bare `KEY` takes the user's variable. If that is unset, it removes the value from `env_file`.
+        match value.or_else(|| reader.diagnostics.variable(location, &key)) {
             Some(value) => result.insert(key, value),
             None => result.remove(&key),
         };
@@ -265,12 +298,14 @@ fn environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
     result
 }
 
-fn own_values<P>(pairs: &BTreeMap<String, (Option<String>, P)>) -> BTreeMap<String, String> {
-    let values = pairs.iter().filter_map(|(key, (value, _))| Some((key.clone(), value.clone()?)));
+/// Returns the entries of `pairs` that have a value.
+fn own_values(pairs: &BTreeMap<String, PairValue>) -> BTreeMap<String, String> {
+    let values = pairs.iter().filter_map(|(key, pair)| Some((key.clone(), pair.value.clone()?)));
     values.collect()
 }
 
-/// Files of `KEY=VALUE` lines: paths, or `{path, required, format}`.
+/// Loads the `KEY=VALUE` files listed in `env_file` or `label_file`, each as a path or `{path, required, format}`.
+/// Substitutions in the files can also refer to the variables in `own`.
 fn read_files(
     reader: &mut Reader<'_>,
     node: &Node,
@@ -279,19 +314,23 @@ fn read_files(
     let mut found = BTreeMap::new();
     for item in node.items() {
         let path_node = item.get("path").unwrap_or(item);
-        let Some(path) = reader.notes.text(path_node) else { continue };
-        let required = item.get("required").and_then(|node| reader.notes.flag(node));
-        let full = join(reader.notes.folder(item.place), &path);
+        let Some(path) = reader.diagnostics.text(path_node) else { continue };
+        let required = item.get("required").and_then(|node| reader.diagnostics.flag(node));
+        let full = join(reader.diagnostics.directory(item.location), &path);
         let text = match reader.files.read(&full) {
             Ok(Some(text)) => text,
             Ok(None) if required == Some(false) => continue,
             Ok(None) => {
                 let advice = "Create it, or write `{path: ..., required: false}`";
-                reader.notes.refuse(item.place, format!("the file {path} is not there"), advice);
+                reader.diagnostics.reject(
+                    item.location,
+                    format!("the file {path} is not there"),
+                    advice,
+                );
                 continue;
             }
             Err(reason) => {
-                reader.notes.refuse(item.place, format!("{path}: {reason}"), "");
+                reader.diagnostics.reject(item.location, format!("{path}: {reason}"), "");
                 continue;
             }
         };
@@ -302,29 +341,30 @@ fn read_files(
             found.extend(pairs.map(|(key, value)| (key.trim().to_owned(), value.to_owned())));
             continue;
         }
-        let lookup =
-            |name: &str| reader.notes.variable(item.place, name).or_else(|| own.get(name).cloned());
+        let lookup = |name: &str| {
+            reader.diagnostics.variable(item.location, name).or_else(|| own.get(name).cloned())
+        };
         match dotenv::parse(&text, &lookup) {
             Ok(more) => found.extend(more),
             Err(error) => {
                 let reason = format!("{path}, line {}: {}", error.line, error.reason);
-                reader.notes.refuse(item.place, reason, "");
+                reader.diagnostics.reject(item.location, reason, "");
             }
         }
     }
     found
 }
 
-fn labels(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
+fn read_labels(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     if let Some(node) = map.get("label_file") {
         spec.labels = read_files(reader, node, &BTreeMap::new());
     }
     let Some(node) = map.get("labels") else { return };
-    spec.labels.extend(reader.notes.plain_pairs(node));
-    warn_of_proxy_labels(&spec.labels, node.place, reader);
+    spec.labels.extend(reader.diagnostics.plain_pairs(node));
+    warn_of_proxy_labels(&spec.labels, node.location, reader);
 }
 
-/// The keys of a service in one network.
+/// The valid keys of one entry in a service's `networks` map.
 const NETWORK_KEYS: &[&str] = &[
     "aliases",
     "driver_opts",
@@ -337,28 +377,38 @@ const NETWORK_KEYS: &[&str] = &[
     "priority",
 ];
 
-/// Docker publishes nothing of a container that has only internal networks, or none. The gateway stands for a
-/// proxy in such a network, so routes with a host name work.
+/// Unpublishes the ports of a container that has no networks or only internal ones, as Docker does. Routes with a
+/// host name stay, because the gateway acts like a reverse proxy attached to such a network.
 fn close_internal_ports(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
-    let is_internal = |key| reader.reading.app.networks.get(key).is_some_and(|it| it.internal);
+    let is_internal =
+        |key| reader.reading.app.networks.get(key).is_some_and(|network| network.internal);
     let is_cut_off = spec.runtime != Runtime::Process
         && spec.network_mode != NetworkMode::Host
         && spec.network_keys().all(is_internal);
-    let Some(node) = map.get("ports").filter(|node| is_cut_off && !node.items().is_empty()) else {
+    let Some(node) = map.get("ports") else { return };
+    if !is_cut_off || node.items().is_empty() {
         return;
-    };
+    }
+
     let reason =
         "`ports` opens nothing, as under Compose: the service has no network with a way out";
-    reader.notes.warn(node.place, reason, "Add a network that is not `internal`");
+    reader.diagnostics.warn(node.location, reason, "Add a network that is not `internal`");
     let is_plain =
-        |port: &mut PublishedPort| port.http.as_ref().is_none_or(|it| it.host.is_empty());
+        |port: &mut PublishedPort| port.http.as_ref().is_none_or(|http| http.host.is_empty());
     let closed = spec.ports.extract_if(.., is_plain);
-    spec.expose.extend(closed.filter(|it| it.protocol == PortProtocol::Tcp).map(|it| it.target));
+    spec.expose
+        .extend(closed.filter(|port| port.protocol == PortProtocol::Tcp).map(|port| port.target));
 }
 
-/// A task that listens on a port of the machine leaves no room there for the gateway. Compose discards all
-/// `ports` of such a container. A limit on the port would not hold, so that is refused.
-fn leave_own_ports(service: &Node, spec: &mut ServiceSpec, notes: &mut Notes) {
+/// Unpublishes each port that the task itself binds on the host, because the gateway cannot bind it too.
+///
+/// Compose discards all `ports` of such a container. Restrictions on such a port could not be enforced, so they
+/// are errors.
+fn unpublish_host_bound_ports(
+    service: &Node,
+    spec: &mut ServiceSpec,
+    diagnostics: &mut Diagnostics,
+) {
     if !spec.owns_host_port() {
         return;
     }
@@ -372,25 +422,27 @@ fn leave_own_ports(service: &Node, spec: &mut ServiceSpec, notes: &mut Notes) {
             || port.limits.scope.is_some_and(|scope| scope != Scope::Public);
         if is_plain && !is_limited {
             let reason = format!("the service opens {number} itself, and only where it runs");
-            notes.warn(service.place, reason, advice);
+            diagnostics.warn(service.location, reason, advice);
         } else {
             let reason = format!("the service opens {number} itself, so its settings cannot hold");
-            notes.refuse(service.place, reason, advice);
+            diagnostics.reject(service.location, reason, advice);
         }
-        spec.expose.extend((port.protocol == PortProtocol::Tcp).then_some(port.target));
+        if port.protocol == PortProtocol::Tcp {
+            spec.expose.insert(port.target);
+        }
     }
 }
 
-fn networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut ServiceSpec) {
-    let notes = &mut reader.notes;
+fn read_networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut ServiceSpec) {
+    let diagnostics = &mut reader.diagnostics;
     if let Some(node) = map.get("container_name") {
-        spec.aliases.extend(notes.text(node));
+        spec.aliases.extend(diagnostics.text(node));
     } else if spec.runtime != Runtime::Process {
         // Compose's name for the first container.
         spec.aliases.insert(format!("{}-{service}-1", reader.reading.app.name));
     }
     if let Some(node) = map.get("network_mode") {
-        spec.network_mode = network_mode(node, notes);
+        spec.network_mode = network_mode(node, diagnostics);
         let is_shared = node.text().is_some_and(read::is_shared_network);
         if spec.network_mode != NetworkMode::App || is_shared {
             return;
@@ -400,14 +452,14 @@ fn networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut Servic
         Some((Value::Map(networks), _)) => {
             for (name, node) in networks {
                 spec.networks.insert(name.clone());
-                let Some(settings) = notes.section(node, NETWORK_KEYS) else { continue };
+                let Some(settings) = diagnostics.section(node, NETWORK_KEYS) else { continue };
                 if let Some(aliases) = settings.get("aliases") {
                     let known = spec.network_aliases.entry(name.clone()).or_default();
-                    known.extend(notes.strings(aliases));
+                    known.extend(diagnostics.strings(aliases));
                 }
             }
         }
-        Some((_, node)) => spec.networks.extend(notes.strings(node)),
+        Some((_, node)) => spec.networks.extend(diagnostics.strings(node)),
         None => {}
     }
     if spec.networks.is_empty() {
@@ -416,18 +468,22 @@ fn networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut Servic
     let declared = &reader.reading.app.networks;
     for name in &spec.networks {
         if name != "default" && !declared.contains_key(name) {
-            let place = map.get("networks").map(|node| node.place).unwrap_or_default();
+            let location = map.get("networks").map(|node| node.location).unwrap_or_default();
             let reason = format!("the network {name} is not declared");
-            notes.refuse(place, reason, "Add it below `networks:` at the top level");
+            diagnostics.reject(location, reason, "Add it below `networks:` at the top level");
         }
     }
 }
 
-fn network_mode(node: &Node, notes: &mut Notes) -> NetworkMode {
-    let mode = notes.text(node).unwrap_or_default();
+fn network_mode(node: &Node, diagnostics: &mut Diagnostics) -> NetworkMode {
+    let mode = diagnostics.text(node).unwrap_or_default();
     match mode.as_str() {
         "host" => {
-            notes.warn(node.place, "`network_mode: host`: its ports are the machine's", "");
+            diagnostics.warn(
+                node.location,
+                "`network_mode: host`: its ports are the machine's",
+                "",
+            );
             NetworkMode::Host
         }
         "none" => NetworkMode::None,
@@ -435,56 +491,66 @@ fn network_mode(node: &Node, notes: &mut Notes) -> NetworkMode {
         mode if read::is_shared_network(mode) => NetworkMode::App,
         _ => {
             let advice = "Without this line, the service has a network of its own";
-            notes.refuse(node.place, format!("`network_mode: {mode}` is not supported"), advice);
+            diagnostics.reject(
+                node.location,
+                format!("`network_mode: {mode}` is not supported"),
+                advice,
+            );
             NetworkMode::App
         }
     }
 }
 
-fn expose(node: &Node, is_process: bool, notes: &mut Notes) -> BTreeSet<u16> {
+fn read_expose(node: &Node, is_process: bool, diagnostics: &mut Diagnostics) -> BTreeSet<u16> {
     let mut ports = BTreeSet::new();
     let mut left = ports::PORTS_MAX;
     for item in node.items() {
-        let text = notes.text(item).unwrap_or_default();
+        let text = diagnostics.text(item).unwrap_or_default();
         let range = text.split('/').next().unwrap_or_default();
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         match (first.parse::<u16>(), last.parse::<u16>()) {
             (Ok(_), Ok(_)) if text.ends_with("/udp") && is_process => {
                 let reason =
                     format!("`expose` does not let other services reach {text} of a process");
-                notes.warn(item.place, reason, "Publish it in `ports`, such as at 127.0.0.1");
+                diagnostics.warn(
+                    item.location,
+                    reason,
+                    "Publish it in `ports`, such as at 127.0.0.1",
+                );
             }
-            // Containers reach every port of each other. Only those of TCP say when a task is ready.
+            // Containers can reach all ports of each other anyway, and only TCP ports are used for readiness checks.
             (Ok(_), Ok(_)) if text.ends_with("/udp") => {}
             (Ok(first), Ok(last)) => {
                 left = left.saturating_sub((first..=last).len());
                 if left == 0 {
-                    notes.refuse(item.place, "the service has too many ports", "");
+                    diagnostics.reject(item.location, "the service has too many ports", "");
                     break;
                 }
                 ports.extend(first..=last);
             }
-            _ => notes.refuse(item.place, format!("{text:?} is not a port"), ""),
+            _ => diagnostics.reject(item.location, format!("{text:?} is not a port"), ""),
         }
     }
     ports
 }
 
-fn dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
+fn read_dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     const CONDITIONS: [(&str, DependencyCondition); 3] = [
         ("service_started", DependencyCondition::Started),
         ("service_healthy", DependencyCondition::Healthy),
         ("service_completed_successfully", DependencyCondition::CompletedSuccessfully),
     ];
-    let notes = &mut reader.notes;
+    let diagnostics = &mut reader.diagnostics;
     match map.get("depends_on").map(|node| (&node.value, node)) {
         Some((Value::Map(others), _)) => {
             for (name, node) in others {
                 let mut dependency = Dependency::default();
-                if let Some(map) = notes.section(node, &["condition", "restart", "required"]) {
-                    let condition = map.get("condition").and_then(|n| notes.word(n, &CONDITIONS));
+                if let Some(map) = diagnostics.section(node, &["condition", "restart", "required"])
+                {
+                    let condition =
+                        map.get("condition").and_then(|node| diagnostics.word(node, &CONDITIONS));
                     dependency.condition = condition.unwrap_or_default();
-                    let mut flag = |key: &str| map.get(key).and_then(|node| notes.flag(node));
+                    let mut flag = |key: &str| map.get(key).and_then(|node| diagnostics.flag(node));
                     dependency.restart = flag("restart").unwrap_or(false);
                     dependency.required = flag("required").unwrap_or(true);
                 }
@@ -492,12 +558,12 @@ fn dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
             }
         }
         Some((_, node)) => {
-            let names = notes.strings(node).into_iter();
+            let names = diagnostics.strings(node).into_iter();
             spec.depends_on.extend(names.map(|name| (name, Dependency::default())));
         }
         None => {}
     }
-    let links = map.get("links").map(|node| notes.strings(node)).unwrap_or_default();
+    let links = map.get("links").map(|node| diagnostics.strings(node)).unwrap_or_default();
     for link in links {
         let (name, alias) = link.split_once(':').unwrap_or((&link, &link));
         let dependency = Dependency { restart: true, ..Dependency::default() };
@@ -508,39 +574,45 @@ fn dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     }
 }
 
-/// Only a command with a container of its own can have another image.
-fn lifecycle(reader: &mut Reader<'_>, node: &Node, has_container: bool) -> Vec<LifecycleCommand> {
+/// Parses the hooks in `pre_start`, `post_start` or `pre_stop`. `has_container` says that each hook runs in its own
+/// container, and so may set `image`.
+fn read_lifecycle(
+    reader: &mut Reader<'_>,
+    node: &Node,
+    has_container: bool,
+) -> Vec<LifecycleCommand> {
     let mut known = vec!["command", "environment", "privileged", "user", "working_dir"];
     if has_container {
         known.extend(["image", "per_replica"]);
     }
-    let notes = &mut reader.notes;
+    let diagnostics = &mut reader.diagnostics;
     let mut commands = Vec::new();
     for item in node.items() {
-        let Some(map) = notes.section(item, &known) else { continue };
+        let Some(map) = diagnostics.section(item, &known) else { continue };
         if let Some(node) = map.get("per_replica")
-            && notes.flag(node) == Some(true)
+            && diagnostics.flag(node) == Some(true)
         {
-            notes.warn(node.place, "`per_replica` is ignored: the command runs once", "");
+            diagnostics.warn(node.location, "`per_replica` is ignored: the command runs once", "");
         }
-        let command = map.get("command").and_then(|node| notes.command(node)).unwrap_or_default();
-        let image = map.get("image").and_then(|node| notes.text(node));
+        let command =
+            map.get("command").and_then(|node| diagnostics.command(node)).unwrap_or_default();
+        let image = map.get("image").and_then(|node| diagnostics.text(node));
         if command.is_empty() && image.is_none() {
-            notes.refuse(item.place, "this needs a `command`", "");
+            diagnostics.reject(item.location, "this needs a `command`", "");
         }
-        let pairs = map.get("environment").map(|node| notes.plain_pairs(node));
+        let pairs = map.get("environment").map(|node| diagnostics.plain_pairs(node));
         let environment = pairs.unwrap_or_default();
-        let engine_options = engine_options::read(map, notes);
+        let engine_options = engine_options::read(map, diagnostics);
         commands.push(LifecycleCommand { command, image, environment, engine_options });
     }
     commands
 }
 
-pub(super) fn read_healthcheck(node: &Node, notes: &mut Notes) -> Healthcheck {
+pub(super) fn read_healthcheck(node: &Node, diagnostics: &mut Diagnostics) -> Healthcheck {
     let known =
         ["disable", "interval", "retries", "start_interval", "start_period", "test", "timeout"];
-    let Some(map) = notes.section(node, &known) else { return Healthcheck::default() };
-    let mut duration = |key: &str| map.get(key).and_then(|node| notes.duration_ms(node));
+    let Some(map) = diagnostics.section(node, &known) else { return Healthcheck::default() };
+    let mut duration = |key: &str| map.get(key).and_then(|node| diagnostics.duration_ms(node));
     let mut healthcheck = Healthcheck {
         interval_ms: duration("interval"),
         timeout_ms: duration("timeout"),
@@ -549,21 +621,21 @@ pub(super) fn read_healthcheck(node: &Node, notes: &mut Notes) -> Healthcheck {
         retries: None,
         test: HealthTest::Default,
     };
-    healthcheck.retries = map.get("retries").and_then(|node| notes.number(node));
+    healthcheck.retries = map.get("retries").and_then(|node| diagnostics.number(node));
     if let Some(node) = map.get("test") {
-        healthcheck.test = health_test(node, notes);
+        healthcheck.test = health_test(node, diagnostics);
     }
-    if map.get("disable").and_then(|node| notes.flag(node)) == Some(true) {
+    if map.get("disable").and_then(|node| diagnostics.flag(node)) == Some(true) {
         healthcheck.test = HealthTest::Disabled;
     }
     healthcheck
 }
 
-fn health_test(node: &Node, notes: &mut Notes) -> HealthTest {
+fn health_test(node: &Node, diagnostics: &mut Diagnostics) -> HealthTest {
     if !matches!(node.value, Value::List(_)) {
-        return notes.text(node).map_or(HealthTest::Default, HealthTest::Shell);
+        return diagnostics.text(node).map_or(HealthTest::Default, HealthTest::Shell);
     }
-    let mut words = notes.strings(node).into_iter();
+    let mut words = diagnostics.strings(node).into_iter();
     match words.next().as_deref() {
         None => HealthTest::Default,
         Some("NONE") => HealthTest::Disabled,
@@ -571,17 +643,17 @@ fn health_test(node: &Node, notes: &mut Notes) -> HealthTest {
         Some("CMD-SHELL") => HealthTest::Shell(words.next().unwrap_or_default()),
         Some(_) => {
             let advice = "Begin the list with CMD or CMD-SHELL, or write one text";
-            notes.refuse(node.place, "`test` begins with an unknown word", advice);
+            diagnostics.reject(node.location, "`test` begins with an unknown word", advice);
             HealthTest::Default
         }
     }
 }
 
-/// `x-raptor: {schedule: "0 3 * * *", exclusive: true, health: "http:/up"}` at a service.
-pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut Notes) {
+/// Reads raptor's own settings of a service, such as `x-raptor: {schedule: "0 3 * * *", exclusive: true}`.
+pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diagnostics) {
     for (key, advice) in [("x-caddy", "Use `x-ports`"), ("x-pre_deploy", "Use `pre_start`")] {
         if let Some(node) = service.get(key) {
-            notes.warn(node.place, format!("`{key}` is ignored"), advice);
+            diagnostics.warn(node.location, format!("`{key}` is ignored"), advice);
         }
     }
     let known = [
@@ -595,14 +667,17 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut N
         "timezone",
         "workers",
     ];
-    let Some(map) = service.get("x-raptor").and_then(|node| notes.section(node, &known)) else {
+    let Some(map) = service.get("x-raptor").and_then(|node| diagnostics.section(node, &known))
+    else {
         return;
     };
-    let mut flag = |key: &str| map.get(key).and_then(|node| notes.flag(node)).unwrap_or(false);
-    (spec.exclusive, spec.cloud_metadata) = (flag("exclusive"), flag("cloud_metadata"));
-    spec.hash_key = hash_key(map, spec, notes);
-    spec.schedule = schedule(map, notes);
-    let mut workers = |key| map.get(key).and_then(|node| crate::deploy::workers(node, notes));
+    let mut flag =
+        |key: &str| map.get(key).and_then(|node| diagnostics.flag(node)).unwrap_or(false);
+    spec.exclusive = flag("exclusive");
+    spec.cloud_metadata = flag("cloud_metadata");
+    spec.hash_key = read_hash_key(map, spec, diagnostics);
+    spec.schedule = read_schedule(map, diagnostics);
+    let mut workers = |key| map.get(key).and_then(|node| crate::deploy::workers(node, diagnostics));
     spec.placement.workers = workers("workers");
     spec.placement.ingress_workers = workers("ingress_workers");
     if let Some(node) = map.get("health") {
@@ -610,78 +685,91 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut N
             Some(path) if path.starts_with('/') => {
                 spec.healthcheck.test = HealthTest::Http(path.to_owned());
             }
-            _ => notes.refuse(node.place, "expected `health: \"http:/PATH\"`", ""),
+            _ => diagnostics.reject(node.location, "expected `health: \"http:/PATH\"`", ""),
         }
     }
 }
 
-/// `schedule: "0 3 * * *"`, and perhaps `timezone: Europe/Berlin`.
-fn schedule(map: &Map, notes: &mut Notes) -> Option<Schedule> {
+/// Parses `schedule: "0 3 * * *"` and its optional `timezone`. Returns `None` if the service has no schedule.
+fn read_schedule(map: &Map, diagnostics: &mut Diagnostics) -> Option<Schedule> {
     let zone = map.get("timezone");
     let Some(node) = map.get("schedule") else {
-        notes.refuse(zone?.place, "`timezone` has no effect by itself", "Add `schedule`");
+        diagnostics.reject(zone?.location, "`timezone` has no effect by itself", "Add `schedule`");
         return None;
     };
-    let schedule =
-        Schedule { cron: notes.text(node)?, timezone: zone.and_then(|zone| notes.text(zone)) };
+    let schedule = Schedule {
+        cron: diagnostics.text(node)?,
+        timezone: zone.and_then(|zone| diagnostics.text(zone)),
+    };
     if let Err(error) = schedule.check() {
         let advice = "Write minute, hour, day, month and weekday, such as \"0 3 * * *\", and a \
                       zone such as Europe/Berlin";
-        notes.refuse(node.place, error.to_string(), advice);
+        diagnostics.reject(node.location, error.to_string(), advice);
     }
     Some(schedule)
 }
 
-/// `balance: hash`, and perhaps `hash_key: header:X-User`.
-fn hash_key(map: &Map, spec: &ServiceSpec, notes: &mut Notes) -> Option<HashKey> {
+/// Parses `balance: hash` and its optional `hash_key`. Returns `None` if `balance` is absent or the key is invalid.
+fn read_hash_key(map: &Map, spec: &ServiceSpec, diagnostics: &mut Diagnostics) -> Option<HashKey> {
     let key = map.get("hash_key");
     let Some(balance) = map.get("balance") else {
-        notes.refuse(key?.place, "`hash_key` has no effect by itself", "Add `balance: hash`");
+        diagnostics.reject(
+            key?.location,
+            "`hash_key` has no effect by itself",
+            "Add `balance: hash`",
+        );
         return None;
     };
-    let method = notes.text(balance)?;
+    let method = diagnostics.text(balance)?;
     if method != "hash" {
         let advice = "Write `balance: hash`; without `balance`, the least busy task gets a request";
-        notes.refuse(balance.place, format!("unknown `balance: {method}`"), advice);
+        diagnostics.reject(balance.location, format!("unknown `balance: {method}`"), advice);
     } else if spec.ports.iter().all(|port| port.http.is_none()) {
         let reason =
             "`balance: hash` works only on the HTTP routes of `x-ports`, and there is none";
-        notes.refuse(
-            balance.place,
+        diagnostics.reject(
+            balance.location,
             reason,
             "Add one, such as x-ports: [\"example.org:8000/http\"]",
         );
     }
     let Some(key) = key else { return Some(HashKey::default()) };
-    let parsed = notes.text(key)?.parse::<HashKey>();
+    let parsed = diagnostics.text(key)?.parse::<HashKey>();
     let advice = "Use `path`, `uri`, `client`, `header:NAME` or `cookie:NAME`";
-    parsed.inspect_err(|error| notes.refuse(key.place, error.to_string(), advice)).ok()
+    parsed.inspect_err(|error| diagnostics.reject(key.location, error.to_string(), advice)).ok()
 }
 
-/// Nobody reads the labels for Traefik or Caddy here, so this names the `x-ports` line that does the same. An
-/// app with a proxy of its own needs none.
+/// Warns that Traefik or Caddy labels have no effect, and suggests the equivalent `x-ports` entry. There is no
+/// warning if the app runs that reverse proxy itself.
 pub(super) fn warn_of_proxy_labels(
     labels: &BTreeMap<String, String>,
-    place: Place,
+    location: Location,
     reader: &mut Reader<'_>,
 ) {
-    let Some((proxy, host, port)) = proxy_route(labels) else { return };
-    let program = proxy.trim_end_matches(['.', '*']);
+    let Some(ProxyRoute { label_pattern: proxy, host, port }) = proxy_route(labels) else { return };
+    let image_name = proxy.trim_end_matches(['.', '*']);
     let services = reader.root.get("services").and_then(Node::map).into_iter().flatten();
     let mut images = services.filter_map(|(_, service)| service.get("image")?.text());
-    if images.any(|image| image.contains(program)) {
+    if images.any(|image| image.contains(image_name)) {
         return;
     }
     let host = host.unwrap_or("HOST");
     let port = port.unwrap_or("PORT");
     let advice = format!("The same: x-ports: [\"{host}:{port}/https\"]");
-    reader.notes.warn(place, format!("no proxy reads the labels `{proxy}` here"), &advice);
+    reader.diagnostics.warn(location, format!("no proxy reads the labels `{proxy}` here"), &advice);
 }
 
-type Route<'l> = (&'static str, Option<&'l str>, Option<&'l str>);
+/// The route that a service's Traefik or Caddy labels describe.
+#[derive(Debug, PartialEq)]
+struct ProxyRoute<'l> {
+    /// The pattern that matches the reverse proxy's labels, such as `traefik.*`.
+    label_pattern: &'static str,
+    host: Option<&'l str>,
+    port: Option<&'l str>,
+}
 
-fn proxy_route(labels: &BTreeMap<String, String>) -> Option<Route<'_>> {
-    // The value of the first key with this beginning and end.
+fn proxy_route(labels: &BTreeMap<String, String>) -> Option<ProxyRoute<'_>> {
+    // Returns the value of the first label with this prefix and suffix.
     let value = |start: &str, end: &str| {
         let mut found = labels.iter().filter(|(key, _)| key.starts_with(start));
         found.find(|(key, _)| key.ends_with(end)).map(|(_, value)| value.as_str())
@@ -693,14 +781,14 @@ fn proxy_route(labels: &BTreeMap<String, String>) -> Option<Route<'_>> {
         let rule = value("traefik.http.routers.", ".rule");
         let host = rule.and_then(|rule| rule.split_once("Host(")?.1.split(['`', '"', '\'']).nth(1));
         let port = value("traefik.http.services.", ".loadbalancer.server.port");
-        return Some(("traefik.*", host, port));
+        return Some(ProxyRoute { label_pattern: "traefik.*", host, port });
     }
     let host = labels.get("caddy")?;
     let upstream = value("caddy.", "reverse_proxy");
     let port = upstream.and_then(|text| {
         text.split(|character: char| !character.is_ascii_digit()).find(|part| !part.is_empty())
     });
-    Some(("caddy*", Some(host), port))
+    Some(ProxyRoute { label_pattern: "caddy*", host: Some(host), port })
 }
 
 #[cfg(test)]
@@ -717,9 +805,19 @@ mod tests {
             ("traefik.http.routers.web.rule", "Host(`a.org`) && PathPrefix(`/x`)"),
             ("traefik.http.services.web.loadbalancer.server.port", "8000"),
         ]);
-        assert_eq!(proxy_route(&traefik), Some(("traefik.*", Some("a.org"), Some("8000"))));
+        assert_eq!(
+            proxy_route(&traefik),
+            Some(ProxyRoute {
+                label_pattern: "traefik.*",
+                host: Some("a.org"),
+                port: Some("8000")
+            })
+        );
         let caddy = labels(&[("caddy", "a.org"), ("caddy.reverse_proxy", "{{upstreams 80}}")]);
-        assert_eq!(proxy_route(&caddy), Some(("caddy*", Some("a.org"), Some("80"))));
+        assert_eq!(
+            proxy_route(&caddy),
+            Some(ProxyRoute { label_pattern: "caddy*", host: Some("a.org"), port: Some("80") })
+        );
         assert_eq!(proxy_route(&labels(&[("team", "web")])), None);
     }
 }

@@ -1,3 +1,5 @@
+//! Tests that read whole Compose projects from memory.
+
 mod compose_values;
 mod config;
 mod keys;

@@ -1,51 +1,53 @@
-//! From YAML text to a tree of nodes, each with its place: anchors, merge keys and the tags of Compose.
-//! Bounded, whatever the text is.
+//! Parses YAML into a tree of nodes that know their file and line. Supports anchors, merge keys (`<<`) and
+//! Compose's tags. The size and depth of the tree are bounded for any input.
 //!
-//! Plain scalars are resolved and printed as Compose does: `0440` is 288, `1.10` is `1.1`, `no` is text.
-//! Dates without quotes are points in time in YAML, and Compose prints them as Go does.
+//! Plain scalars are resolved and printed as Compose does: `0440` is 288, `1.10` is `1.1`, and `no` is a string.
+//! Unquoted dates are YAML timestamps, which Compose prints in Go's format.
 
 use std::collections::BTreeMap;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, Tag};
 
 const DEPTH_MAX: usize = 64;
-/// Most values in one file, with those that aliases repeat.
+/// The maximum number of YAML nodes in one file, including the copies that aliases create.
 pub(super) const NODES_MAX: usize = 100_000;
-/// Largest file, and most text that aliases may repeat.
+/// The maximum size in bytes of a file, and also of all the text that its aliases repeat.
 const TEXT_SIZE_MAX: usize = 4 * 1024 * 1024;
 
-/// Compose lets a line between brackets or quotes begin anywhere, and many files close them at the column of
-/// the key. The parser is strict: where it gives one of these errors, the line is indented. That changes no
-/// value.
+/// The parser's messages for an under-indented line between brackets.
+///
+/// Compose accepts any indentation between brackets or quotes, and many files close them at the column of the key.
+/// Our parser is strict, so raptor indents the offending line and parses again. This does not change any value.
 const FLOW_INDENTATION: [&str; 2] =
     [": invalid indentation", ": invalid indentation in flow construct"];
-/// This error names the place of the first quote.
+/// The parser's message for an under-indented line between quotes. The error points at the opening quote.
 const QUOTE_INDENTATION: &str = ": invalid indentation in quoted scalar";
-/// Deeper than any sensible line.
+/// The padding added to an under-indented line. It is deeper than any realistic nesting.
 const INDENTATION: &str = "                                                                ";
-/// Most lines of a file to indent. Each costs another pass.
+/// The maximum number of indentation repairs per file. Each repair parses the whole file again.
 const INDENTED_LINES_MAX: usize = 200;
 
+/// The file and line at which a value was written. The default refers to the first Compose file as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Place {
-    /// The file, as a position in the loader's list.
+pub(super) struct Location {
+    /// The index of the file in `Diagnostics::sources`.
     pub source: usize,
     pub line: u32,
 }
 
-/// A value and its place. For the value of a key, this is the place of the key.
+/// A YAML value with its location. A value in a map has the location of its key.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Node {
     pub value: Value,
-    pub place: Place,
+    pub location: Location,
     pub tag: Option<MergeTag>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MergeTag {
-    /// `!reset`: it removes the key.
+    /// `!reset` removes the key that an earlier file defined.
     Reset,
-    /// `!override`: it replaces the value instead of being merged with it.
+    /// `!override` replaces an earlier file's value instead of being merged with it.
     Override,
 }
 
@@ -63,11 +65,11 @@ pub(super) enum Value {
 pub(super) type Map = BTreeMap<String, Node>;
 
 impl Node {
-    pub(super) fn new(value: Value, place: Place) -> Self {
-        Self { value, place, tag: None }
+    pub(super) fn new(value: Value, location: Location) -> Self {
+        Self { value, location, tag: None }
     }
 
-    /// The text of a scalar, as Compose puts it into a variable; none for null, lists and maps.
+    /// Returns a scalar as the string that Compose would put into a variable, or `None` for null, lists and maps.
     pub(super) fn text(&self) -> Option<&str> {
         match &self.value {
             Value::Bool(true) => Some("true"),
@@ -89,7 +91,7 @@ impl Node {
         self.value == Value::Null
     }
 
-    /// The items of a list; nothing for null, and one item for anything else.
+    /// Returns the items of a list. Null counts as an empty list, and any other value as a list of one item.
     pub(super) fn items(&self) -> &[Self] {
         match &self.value {
             Value::List(items) => items,
@@ -98,7 +100,7 @@ impl Node {
         }
     }
 
-    /// How many values it contains, itself included.
+    /// Returns the number of nodes in this tree, including the node itself.
     pub(super) fn size(&self) -> usize {
         1 + match &self.value {
             Value::List(items) => items.iter().map(Self::size).sum(),
@@ -111,12 +113,12 @@ impl Node {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct YamlError {
     pub line: u32,
-    /// In characters, from 0.
+    /// The column of the error, counted in characters from 0.
     column: usize,
     pub reason: String,
 }
 
-/// All documents of a text.
+/// Parses all YAML documents in `text`. `source` is the file's index, which is stored in each node's location.
 pub(super) fn parse(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
     if text.len() > TEXT_SIZE_MAX {
         let reason = "the file is larger than 4 MiB".to_owned();
@@ -133,7 +135,7 @@ pub(super) fn parse(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
     result
 }
 
-/// The text with more indentation where the parser found too little; none if that is not the error.
+/// Returns `text` with the indentation repaired where `error` points, or `None` if it is no indentation error.
 fn indent(text: &str, error: &YamlError) -> Option<String> {
     let start = line_start(text, error.line)?;
     if error.reason.ends_with(QUOTE_INDENTATION) {
@@ -144,14 +146,18 @@ fn indent(text: &str, error: &YamlError) -> Option<String> {
         return Some([before, &quoted, after].concat());
     }
     let is_flow = FLOW_INDENTATION.iter().any(|reason| error.reason.ends_with(reason));
-    is_flow.then(|| [&text[..start], INDENTATION, &text[start..]].concat())
+    if !is_flow {
+        return None;
+    }
+    Some([&text[..start], INDENTATION, &text[start..]].concat())
 }
 
-/// The length of a quoted text, with its quotes. None if it does not end.
+/// Returns the length in bytes of the quoted string that starts `text`, including the quotes, or `None` if there is
+/// no complete quoted string.
 fn quoted_length(text: &str) -> Option<usize> {
     let quote = text.chars().next().filter(|quote| ['"', '\''].contains(quote))?;
     let mut characters = text.char_indices().skip(1).peekable();
-    while let Some((place, character)) = characters.next() {
+    while let Some((offset, character)) = characters.next() {
         let is_next = |next: Option<&(usize, char)>| next.is_some_and(|(_, next)| *next == quote);
         match character {
             '\\' if quote == '"' => {
@@ -160,7 +166,7 @@ fn quoted_length(text: &str) -> Option<usize> {
             '\'' if quote == character && is_next(characters.peek()) => {
                 characters.next();
             }
-            _ if quote == character => return Some(place + 1),
+            _ if quote == character => return Some(offset + 1),
             _ => {}
         }
     }
@@ -169,7 +175,7 @@ fn quoted_length(text: &str) -> Option<usize> {
 
 fn line_start(text: &str, line: u32) -> Option<usize> {
     let before = usize::try_from(line).ok()?.checked_sub(1)?;
-    let ends = text.match_indices('\n').map(|(place, _)| place + 1);
+    let ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
     std::iter::once(0).chain(ends).nth(before)
 }
 
@@ -191,6 +197,7 @@ fn line(line: usize) -> u32 {
     u32::try_from(line).unwrap_or(u32::MAX)
 }
 
+/// Assembles the parser's events into trees, and enforces the limits on size and depth.
 #[derive(Default)]
 struct Builder {
     source: usize,
@@ -201,7 +208,7 @@ struct Builder {
     repeated_text: usize,
 }
 
-/// A value that aliases can repeat, and what each repetition costs.
+/// A value with a YAML anchor, and how much each alias of it counts towards the limits on size and depth.
 struct Anchor {
     node: Node,
     nodes: usize,
@@ -209,11 +216,11 @@ struct Anchor {
     depth: usize,
 }
 
-/// A list or map that is not complete.
+/// A list or map whose end the parser has not reached yet.
 struct Frame {
     anchor: usize,
     tag: Option<MergeTag>,
-    place: Place,
+    location: Location,
     content: Content,
 }
 
@@ -222,15 +229,15 @@ enum Content {
     Map {
         map: Map,
         /// The key whose value comes next.
-        key: Option<(String, Place)>,
-        /// Values of `<<`.
+        key: Option<(String, Location)>,
+        /// The values of the map's merge keys (`<<`), which are applied when the map is complete.
         merged: Vec<Node>,
     },
 }
 
 impl Builder {
     fn add(&mut self, event: Event<'_>, span: Span) -> Result<(), YamlError> {
-        let place = Place { source: self.source, line: line(span.start.line()) };
+        let location = Location { source: self.source, line: line(span.start.line()) };
         match event {
             Event::Nothing
             | Event::StreamStart
@@ -239,36 +246,36 @@ impl Builder {
             | Event::DocumentEnd => Ok(()),
             Event::Alias(anchor) => {
                 let Some(known) = self.anchors.get(&anchor) else {
-                    return fail(place, "an alias refers to the value that contains it");
+                    return fail(location, "an alias refers to the value that contains it");
                 };
                 let too_deep = self.open.len() + known.depth > DEPTH_MAX;
-                let node = Node { place, ..known.node.clone() };
-                self.count(place, known.nodes, known.text, too_deep)?;
-                self.put(node, place)
+                let node = Node { location, ..known.node.clone() };
+                self.count(location, known.nodes, known.text, too_deep)?;
+                self.put(node, location)
             }
             Event::Scalar(text, style, anchor, tag) => {
                 let tag = tag.as_deref();
                 let is_text = style != ScalarStyle::Plain
                     || tag.is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
-                // Only a plain `<<` merges.
+                // Only an unquoted `<<` is a merge key.
                 if style == ScalarStyle::Plain && text == "<<" && self.expects_key() {
-                    return self.put_key("<<".to_owned(), place);
+                    return self.put_key("<<".to_owned(), location);
                 }
                 if self.expects_key() {
                     if text == "<<" {
-                        return fail(place, "the key \"<<\" is reserved");
+                        return fail(location, "the key \"<<\" is reserved");
                     }
-                    return self.put_key(text.into_owned(), place);
+                    return self.put_key(text.into_owned(), location);
                 }
                 let value = if is_text { Value::Text(text.into_owned()) } else { resolve(&text) };
-                self.finish(Node { value, place, tag: merge_tag(tag) }, anchor)
+                self.finish(Node { value, location, tag: merge_tag(tag) }, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
-                self.open(anchor, tag.as_deref(), place, Content::List(Vec::new()))
+                self.open(anchor, tag.as_deref(), location, Content::List(Vec::new()))
             }
             Event::MappingStart(anchor, tag) => {
                 let content = Content::Map { map: Map::new(), key: None, merged: Vec::new() };
-                self.open(anchor, tag.as_deref(), place, content)
+                self.open(anchor, tag.as_deref(), location, content)
             }
             Event::SequenceEnd | Event::MappingEnd => self.close(),
         }
@@ -276,7 +283,7 @@ impl Builder {
 
     fn count(
         &mut self,
-        place: Place,
+        location: Location,
         nodes: usize,
         text: usize,
         too_deep: bool,
@@ -284,10 +291,13 @@ impl Builder {
         self.nodes += nodes;
         self.repeated_text += text;
         if too_deep {
-            return fail(place, "nested deeper than 64 levels");
+            return fail(location, "nested deeper than 64 levels");
         }
         if self.nodes > NODES_MAX || self.repeated_text > TEXT_SIZE_MAX {
-            return fail(place, "the file has more than 100,000 values, counting those of aliases");
+            return fail(
+                location,
+                "the file has more than 100,000 values, counting those of aliases",
+            );
         }
         Ok(())
     }
@@ -300,14 +310,14 @@ impl Builder {
         &mut self,
         anchor: usize,
         tag: Option<&Tag>,
-        place: Place,
+        location: Location,
         content: Content,
     ) -> Result<(), YamlError> {
         if self.expects_key() {
-            return fail(place, "a key must be plain text");
+            return fail(location, "a key must be plain text");
         }
-        self.count(place, 0, 0, self.open.len() >= DEPTH_MAX)?;
-        self.open.push(Frame { anchor, tag: merge_tag(tag), place, content });
+        self.count(location, 0, 0, self.open.len() >= DEPTH_MAX)?;
+        self.open.push(Frame { anchor, tag: merge_tag(tag), location, content });
         Ok(())
     }
 
@@ -322,46 +332,46 @@ impl Builder {
                 Value::Map(map)
             }
         };
-        self.finish(Node { value, place: frame.place, tag: frame.tag }, frame.anchor)
+        self.finish(Node { value, location: frame.location, tag: frame.tag }, frame.anchor)
     }
 
-    /// Stores a complete value, and remembers it if it has an anchor.
+    /// Adds a complete value to its parent, and remembers it for aliases if it has an anchor (`anchor` is not 0).
     fn finish(&mut self, node: Node, anchor: usize) -> Result<(), YamlError> {
-        let place = node.place;
-        self.count(place, 1, 0, false)?;
+        let location = node.location;
+        self.count(location, 1, 0, false)?;
         if anchor > 0 {
-            let (text, depth) = weigh(&node);
+            let Weight { text_bytes: text, depth } = weigh(&node);
             let nodes = node.size();
-            // The copy that is kept costs as much as one that is used.
-            self.count(place, nodes, text, false)?;
+            // The copy that is kept for aliases uses as much memory as an alias does.
+            self.count(location, nodes, text, false)?;
             self.anchors.insert(anchor, Anchor { node: node.clone(), nodes, text, depth });
         }
-        self.put(node, place)
+        self.put(node, location)
     }
 
-    fn put_key(&mut self, text: String, place: Place) -> Result<(), YamlError> {
+    fn put_key(&mut self, text: String, location: Location) -> Result<(), YamlError> {
         if let Some(Frame { content: Content::Map { map, key, .. }, .. }) = self.open.last_mut() {
             if let Some(first) = map.get(&text) {
-                let line = first.place.line;
-                return fail(place, &format!("the key {text:?} is already on line {line}"));
+                let line = first.location.line;
+                return fail(location, &format!("the key {text:?} is already on line {line}"));
             }
-            *key = Some((text, place));
+            *key = Some((text, location));
         }
         Ok(())
     }
 
-    fn put(&mut self, node: Node, place: Place) -> Result<(), YamlError> {
+    fn put(&mut self, node: Node, location: Location) -> Result<(), YamlError> {
         match self.open.last_mut().map(|frame| &mut frame.content) {
             None => self.documents.push(node),
             Some(Content::List(items)) => items.push(node),
             Some(Content::Map { map, key, merged }) => match key.take() {
                 Some((name, _)) if name == "<<" => merged.push(node),
-                Some((name, place)) => {
-                    map.insert(name, Node { place, ..node });
+                Some((name, location)) => {
+                    map.insert(name, Node { location, ..node });
                 }
                 None => match node.text() {
-                    Some(text) => return self.put_key(text.to_owned(), place),
-                    None => return fail(place, "a key must be plain text"),
+                    Some(text) => return self.put_key(text.to_owned(), location),
+                    None => return fail(location, "a key must be plain text"),
                 },
             },
         }
@@ -369,7 +379,7 @@ impl Builder {
     }
 }
 
-/// Adds what `<<` names to a map. Its own keys win, and those of earlier maps.
+/// Adds the entries of a `<<` merge key's value to `map`. Keys that are already present take precedence.
 fn merge_keys(map: &mut Map, node: Node) -> Result<(), YamlError> {
     match node.value {
         Value::Map(other) => {
@@ -380,35 +390,46 @@ fn merge_keys(map: &mut Map, node: Node) -> Result<(), YamlError> {
         Value::List(items) => {
             for item in items {
                 if !matches!(item.value, Value::Map(_)) {
-                    return fail(item.place, "`<<` can only merge maps");
+                    return fail(item.location, "`<<` can only merge maps");
                 }
                 merge_keys(map, item)?;
             }
         }
-        _ => return fail(node.place, "`<<` can only merge maps"),
+        _ => return fail(node.location, "`<<` can only merge maps"),
     }
     Ok(())
 }
 
-/// The bytes of text in a node, and its depth.
-fn weigh(node: &Node) -> (usize, usize) {
-    let below = |nodes: &mut dyn Iterator<Item = (usize, &Node)>| {
-        nodes.fold((0, 0), |(text, depth), (key, node)| {
-            let (more, deeper) = weigh(node);
-            (text + key + more, depth.max(deeper))
-        })
+/// The size of a YAML tree, as far as it counts towards the parser's limits.
+struct Weight {
+    /// The total length of all keys and scalars.
+    text_bytes: usize,
+    /// The number of nested lists and maps; 0 for a scalar.
+    depth: usize,
+}
+
+fn weigh(node: &Node) -> Weight {
+    let mut total = Weight { text_bytes: 0, depth: 1 };
+    let mut add = |key_bytes: usize, child: &Node| {
+        let weight = weigh(child);
+        total.text_bytes += key_bytes + weight.text_bytes;
+        total.depth = total.depth.max(weight.depth + 1);
     };
+
     match &node.value {
         Value::List(items) => {
-            let (text, depth) = below(&mut items.iter().map(|item| (0, item)));
-            (text, depth + 1)
+            for item in items {
+                add(0, item);
+            }
         }
         Value::Map(map) => {
-            let (text, depth) = below(&mut map.iter().map(|(key, node)| (key.len(), node)));
-            (text, depth + 1)
+            for (key, child) in map {
+                add(key.len(), child);
+            }
         }
-        _ => (node.text().map_or(0, str::len), 0),
+        _ => return Weight { text_bytes: node.text().map_or(0, str::len), depth: 0 },
     }
+    total
 }
 
 fn merge_tag(tag: Option<&Tag>) -> Option<MergeTag> {
@@ -419,11 +440,11 @@ fn merge_tag(tag: Option<&Tag>) -> Option<MergeTag> {
     }
 }
 
-fn fail<T>(place: Place, reason: &str) -> Result<T, YamlError> {
-    Err(YamlError { line: place.line, column: 0, reason: reason.to_owned() })
+fn fail<T>(location: Location, reason: &str) -> Result<T, YamlError> {
+    Err(YamlError { line: location.line, column: 0, reason: reason.to_owned() })
 }
 
-/// The value of a scalar without quotes.
+/// Interprets an unquoted scalar as null, a boolean, a number, a timestamp or a string, as Compose does.
 pub(super) fn resolve(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
@@ -470,11 +491,14 @@ fn float(text: &str) -> Option<String> {
     let looks_right = text.len() - mantissa.len() <= 1
         && mantissa.bytes().any(|byte| byte.is_ascii_digit())
         && mantissa.bytes().all(|byte| byte.is_ascii_digit() || b".eE+-".contains(&byte));
-    let value: f64 = looks_right.then(|| text.parse().ok())??;
+    if !looks_right {
+        return None;
+    }
+    let value: f64 = text.parse().ok()?;
     value.is_finite().then(|| print_float(value))
 }
 
-/// Prints as Go does: the fewest digits, with an exponent below 1e-4 and from 1e6.
+/// Formats a float as Go does: with the fewest digits, and with an exponent below 1e-4 and from 1e6.
 fn print_float(value: f64) -> String {
     let scientific = format!("{value:e}");
     let Some((mantissa, exponent)) = scientific.split_once('e') else { return scientific };
@@ -486,15 +510,21 @@ fn print_float(value: f64) -> String {
     format!("{mantissa}e{sign}{:02}", exponent.abs())
 }
 
-/// `2024-01-01` becomes `2024-01-01 00:00:00 +0000 UTC`. None if the text is no date.
+/// Formats a YAML timestamp as Go does: `2024-01-01` becomes `2024-01-01 00:00:00 +0000 UTC`. Returns `None` if
+/// `text` is not a timestamp.
 pub(super) fn print_timestamp(text: &str) -> Option<String> {
     let (year, rest) = text.split_once('-')?;
     let (month, rest) = rest.split_once('-')?;
     let end = rest.find(|character: char| !character.is_ascii_digit()).unwrap_or(rest.len());
     let (day, rest) = rest.split_at(end);
-    let (year, month, day) = (number(year, 4, 4)?, number(month, 1, 2)?, number(day, 1, 2)?);
-    let is_date = (1..=12).contains(&month) && (1..=days(year, month)).contains(&day);
-    let date = is_date.then(|| format!("{year:04}-{month:02}-{day:02}"))?;
+    let year = number(year, 4, 4)?;
+    let month = number(month, 1, 2)?;
+    let day = number(day, 1, 2)?;
+    if !(1..=12).contains(&month) || !(1..=days_in_month(year, month)).contains(&day) {
+        return None;
+    }
+
+    let date = format!("{year:04}-{month:02}-{day:02}");
     let Some(separator) = rest.chars().next() else {
         return Some(format!("{date} 00:00:00 +0000 UTC"));
     };
@@ -506,15 +536,17 @@ pub(super) fn print_timestamp(text: &str) -> Option<String> {
         ' ' => (&rest[1..], "+0000 UTC".to_owned()),
         _ => return None,
     };
-    Some(format!("{date} {} {zone}", clock(time)?))
+    Some(format!("{date} {} {zone}", print_time_of_day(time)?))
 }
 
-/// `21:59:43.10` without needless zeros.
-fn clock(text: &str) -> Option<String> {
+/// Normalises a time of day such as `21:59:43.10`, removing trailing zeros from the fraction.
+fn print_time_of_day(text: &str) -> Option<String> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let mut parts = whole.split(':');
     let mut part = |limit: u32| number(parts.next()?, 1, 2).filter(|part| *part < limit);
-    let (hour, minute, second) = (part(24)?, part(60)?, part(60)?);
+    let hour = part(24)?;
+    let minute = part(60)?;
+    let second = part(60)?;
     number(fraction, 1, 9)?;
     let fraction = fraction.trim_end_matches('0');
     let point = if fraction.is_empty() { "" } else { "." };
@@ -522,26 +554,27 @@ fn clock(text: &str) -> Option<String> {
     is_complete.then(|| format!("{hour:02}:{minute:02}:{second:02}{point}{fraction}"))
 }
 
-/// `Z` or `-05:00`.
+/// Converts a UTC offset such as `Z` or `-05:00` to Go's format, such as `+0000 UTC` or `-0500 -0500`.
 fn zone(text: &str) -> Option<String> {
     if text == "Z" || text == "+00:00" || text == "-00:00" {
         return Some("+0000 UTC".to_owned());
     }
     let (sign, rest) = text.split_at_checked(1)?;
     let (hours, minutes) = rest.split_once(':')?;
-    let (hours, minutes) = (number(hours, 2, 2)?, number(minutes, 2, 2)?);
+    let hours = number(hours, 2, 2)?;
+    let minutes = number(minutes, 2, 2)?;
     let offset = format!("{sign}{hours:02}{minutes:02}");
     (hours <= 24 && minutes < 60).then(|| format!("{offset} {offset}"))
 }
 
-/// A number of so many digits.
+/// Parses a decimal number that has between `digits_min` and `digits_max` digits.
 fn number(text: &str, digits_min: usize, digits_max: usize) -> Option<u32> {
     let is_number = (digits_min..=digits_max).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_digit());
     if is_number { text.parse().ok() } else { None }
 }
 
-fn days(year: u32, month: u32) -> u32 {
+fn days_in_month(year: u32, month: u32) -> u32 {
     match month {
         2 if year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400)) => {
             29
@@ -558,7 +591,7 @@ mod tests {
 
     use super::*;
 
-    /// Recorded from `docker-compose config`.
+    /// The expected values were recorded from `docker-compose config`.
     #[test]
     fn numbers_are_printed_as_compose_prints_them() {
         for (text, printed) in [
@@ -585,7 +618,7 @@ mod tests {
         }
     }
 
-    /// Recorded from `docker-compose config`.
+    /// The expected values were recorded from `docker-compose config`.
     #[test]
     fn dates_are_printed_as_compose_prints_them() {
         for (text, printed) in [

@@ -1,8 +1,8 @@
-//! Runtime `docker`: a task is a container. Its name is made from the task's id, so that the engine itself
-//! prevents two for one task.
+//! The `docker` runtime, which runs each task as a container. A container's name is derived from its task's ID, so
+//! the engine itself prevents two containers for one task.
 //!
-//! The client program creates containers and pulls images, because users configure it; everything else goes
-//! through the engine's socket (`docs/decisions/0002-docker-through-its-cli.md`).
+//! The Docker CLI creates containers and pulls images, because users configure it. Everything else goes through the
+//! engine's API socket (`docs/decisions/0002-docker-through-its-cli.md`).
 
 mod archive;
 mod arguments;
@@ -50,26 +50,28 @@ pub use images::{
     DockerImages, FailedCopy, Image, ImageCopyError, ImageRequest, ImageSource, NamedLocks, Stage,
 };
 
-/// Pause before events are asked for again after the engine has gone.
-const EVENTS_PAUSE: Duration = Duration::from_millis(500);
+/// The delay before resubscribing to the engine's events after the connection was lost.
+const EVENTS_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// For people, fetching, creating and starting are one step.
-const START: &str = "start its container";
+/// The step named in errors from fetching, creating or starting a container, which users see as one step.
+const START_STEP: &str = "start its container";
 
+/// The configuration of a [`DockerRuntime`].
 #[derive(Debug, Clone)]
 pub struct DockerRuntimeSettings {
-    /// The client program.
+    /// The name or path of the Docker CLI binary.
     pub program: String,
-    /// The member: others on this computer may use the same engine.
+    /// The ID of this member, with which its containers are labelled. Several members on a host may share an engine.
     pub node: NodeId,
-    /// The home of its agent. Whoever removes it finds the containers by this path.
+    /// The agent's home directory. Containers are labelled with this path, so that they can be found and removed
+    /// together with the directory.
     pub home: PathBuf,
     /// The file that is locked while networks are created. Members that share an engine must use the same
     /// path. The file and its directory are created when they are needed.
     pub network_lock: PathBuf,
 }
 
-/// The runtime `docker`. It looks for an engine when it is first used.
+/// The runtime that runs tasks as Docker or Podman containers. It connects to the engine on first use.
 #[derive(Clone)]
 pub struct DockerRuntime {
     shared: Arc<Shared>,
@@ -78,7 +80,7 @@ pub struct DockerRuntime {
 struct Shared {
     client: DockerClient,
     images: DockerImages,
-    /// The other members, as a source of images.
+    /// Copies images from other members if no registry provides them.
     source: Option<Arc<dyn ImageSource>>,
     node: NodeId,
     home: PathBuf,
@@ -91,13 +93,13 @@ struct Shared {
     /// The result of the latest listing. Unlike `containers`, it is never locked during a request to the engine.
     summaries: std::sync::Mutex<Vec<ContainerSummary>>,
     events: Arc<Events>,
-    /// Locked while networks are created: the engine takes two of the same name at once.
+    /// Held while networks are created, because the engine accepts concurrent requests for the same network name.
     networks: Mutex<()>,
-    /// Extends the lock `networks` to the other members that use the engine.
+    /// The lock file that extends the `networks` lock to the other members that share the engine.
     network_lock: PathBuf,
 }
 
-/// The needed parts of `GET /volumes/NAME`.
+/// The fields that raptor uses from the engine's response to `GET /volumes/NAME`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Volume {
@@ -106,11 +108,13 @@ struct Volume {
 }
 
 impl DockerRuntime {
+    /// Creates a runtime that gets missing images only from registries.
     pub fn new(settings: &DockerRuntimeSettings) -> Self {
         Self::with_images(settings, DockerImages::new(&settings.program), None)
     }
 
-    /// Makes the runtime with `images` of the same engine. Other members give what no registry gives.
+    /// Creates a runtime that manages images through `images`, which must use the same engine. If no registry
+    /// provides an image, the runtime copies it from `source`.
     pub fn with_images(
         settings: &DockerRuntimeSettings,
         images: DockerImages,
@@ -153,9 +157,9 @@ impl DockerRuntime {
         let path = format!("/networks?filters={}", encode(&filters));
         for Network { id } in engine.get::<Vec<Network>>(&path).await?.unwrap_or_default() {
             let path = format!("/networks/{id}");
-            let answer = engine.call(Method::DELETE, &path, None).await?;
-            if ![in_use, StatusCode::NOT_FOUND].contains(&answer.status()) {
-                answer.done("remove a network").await?;
+            let response = engine.call(Method::DELETE, &path, None).await?;
+            if ![in_use, StatusCode::NOT_FOUND].contains(&response.status()) {
+                response.done("remove a network").await?;
             }
         }
         Ok(())
@@ -166,6 +170,7 @@ impl DockerRuntime {
         self.shared.profile.get_or_try_init(|| engine.profile()).await.copied()
     }
 
+    /// Returns the engine. The first call connects to it and starts following its events in the background.
     async fn engine(&self) -> Result<&Engine, DockerError> {
         let find = async || {
             let engine = self.shared.client.engine().await?.clone();
@@ -173,10 +178,11 @@ impl DockerRuntime {
             let followed = engine.clone();
             spawn(async move {
                 while let Some(shared) = weak.upgrade() {
-                    let (node, events) = (shared.node, Arc::clone(&shared.events));
+                    let node = shared.node;
+                    let events = Arc::clone(&shared.events);
                     drop(shared);
                     events.follow(&followed, node).await;
-                    sleep(EVENTS_PAUSE).await;
+                    sleep(EVENTS_RECONNECT_DELAY).await;
                 }
             });
             Ok(engine)
@@ -196,17 +202,21 @@ impl DockerRuntime {
         Ok(())
     }
 
-    /// Not `docker run`: it would start the container whenever it gets that far, also if the task is not
-    /// wanted any more, or its agent is dead.
+    /// Creates the task's container without starting it, unless it already exists.
+    ///
+    /// `docker run` is avoided because it would start the container eventually, even if the task was cancelled or the
+    /// agent died in the meantime.
     async fn create_container(&self, spec: &TaskSpec) -> Result<(), TaskCause> {
         let name = self.container(&spec.id);
         let path = format!("/containers/{name}/json");
         if self.engine().await?.get::<Container>(&path).await?.is_some() {
             return Ok(());
         }
+
         let found = self.shared.images.fetched(image_request(spec)?.image).await?;
-        // Not before: a task without an image must leave nothing behind.
-        self.create_networks((spec.cluster, spec.id.app()), &arguments::networks(spec)).await?;
+        // Create networks only after finding the image, so that a task without an image leaves nothing behind.
+        self.create_networks(spec.cluster, spec.id.app(), &arguments::networks(spec)).await?;
+
         let readiness = arguments::readiness(spec, found.healthcheck().as_ref());
         let profile = self.profile().await?;
         let mut container =
@@ -217,6 +227,7 @@ impl DockerRuntime {
             let name = self.container_of(spec.id.app(), service).await?;
             container.arguments.insert(0, format!("--network=container:{name}"));
         }
+
         let _profiles = seccomp::write_profiles(&mut container.arguments, &spec.service)?;
         self.check_external_volumes(spec).await?;
         if profile.is_podman {
@@ -225,14 +236,14 @@ impl DockerRuntime {
         self.run_create(&container).await.map_err(TaskCause::of_create)
     }
 
-    /// The newest container of a service, whose network another service uses.
+    /// Returns the name of the newest running container of `service`, so that another container can join its network.
     async fn container_of(&self, app: &str, service: &str) -> Result<String, TaskCause> {
         let tasks = self.list_tasks().await?;
-        let is_it = |task: &&TaskStatus| {
+        let is_candidate = |task: &&TaskStatus| {
             let is_running = task.phase == TaskPhase::Running;
             is_running && task.id.app() == app && task.id.service() == service
         };
-        match tasks.iter().filter(is_it).max_by_key(|task| task.id.serial()) {
+        match tasks.iter().filter(is_candidate).max_by_key(|task| task.id.serial()) {
             Some(task) => Ok(self.container(&task.id)),
             None => Err(TaskCause::Settings {
                 path: "network_mode".to_owned(),
@@ -252,10 +263,11 @@ impl DockerRuntime {
 
     /// Connects a new container to its other networks and starts it.
     async fn start_container(&self, spec: &TaskSpec) -> Result<(), DockerError> {
-        let (engine, name) = (self.engine().await?, self.container(&spec.id));
+        let engine = self.engine().await?;
+        let name = self.container(&spec.id);
         let found = engine.get::<Container>(&format!("/containers/{name}/json")).await?;
         if found.is_some_and(|container| !container.is_new()) {
-            // The engine would run a job again.
+            // Starting a container that has already run would repeat a finished job.
             return Ok(());
         }
         self.connect_networks(spec).await?;
@@ -264,15 +276,16 @@ impl DockerRuntime {
     }
 
     async fn connect_networks(&self, spec: &TaskSpec) -> Result<(), DockerError> {
-        let (engine, name) = (self.engine().await?, self.container(&spec.id));
+        let engine = self.engine().await?;
+        let name = self.container(&spec.id);
         for network in arguments::networks(spec).iter().skip(1) {
             let path = format!("/networks/{}/connect", network.name);
             let endpoint = json!({"Aliases": arguments::aliases(spec, &network.key)});
             let body = json!({"Container": name, "EndpointConfig": endpoint});
-            let answer = engine.call(Method::POST, &path, Some(&body)).await?;
-            // An agent that died may have connected it already.
-            if answer.status() != StatusCode::FORBIDDEN {
-                answer.done(format!("connect to the network {}", network.name)).await?;
+            let response = engine.call(Method::POST, &path, Some(&body)).await?;
+            // The engine returns 403 if a previous agent already connected the container before it died.
+            if response.status() != StatusCode::FORBIDDEN {
+                response.done(format!("connect to the network {}", network.name)).await?;
             }
         }
         Ok(())
@@ -310,7 +323,8 @@ impl DockerRuntime {
         let engine = self.engine().await?;
         // An unsupported engine must not look usable to the scheduler.
         self.profile().await?;
-        // Held to the end: an older answer must not end the health checks of a newer container.
+
+        // Hold the lock until the end, so that an older listing cannot cancel the health checks of a newer container.
         let mut cache = shared.containers.lock().await;
         let containers = cache.list(engine, shared.node, &shared.events).await?;
         *lock(&shared.summaries) = containers.iter().filter_map(Container::summary).collect();
@@ -318,21 +332,25 @@ impl DockerRuntime {
         if !shared.has_adopted.swap(true, Ordering::Relaxed) {
             shared.health.adopt().await;
         }
-        let (mut tasks, started_at) = (Vec::new(), engine.started_at());
+
+        let mut tasks = Vec::new();
+        let started_at = engine.started_at();
         for mut container in containers {
             let health = shared.health.health(&container);
             if let Some(pid) = container.network_process() {
                 container.open_ports = shared.open_ports.lock().await.of(pid, health).await;
             }
             if let Some(started_at) = started_at {
-                container.note_engine_start(started_at);
+                container.mark_exit_before_engine_start(started_at);
             }
             if container.task().is_some_and(|task| shared.events.was_signalled(&task)) {
-                container.note_signal();
+                container.mark_stopped_by_signal();
             }
-            tasks.extend(container.status(health));
+            if let Some(status) = container.status(health) {
+                tasks.push(status);
+            }
         }
-        tasks.sort_by(|one, other| one.id.cmp(&other.id));
+        tasks.sort_by(|left, right| left.id.cmp(&right.id));
         Ok(tasks)
     }
 }
@@ -354,13 +372,13 @@ fn image_request(spec: &TaskSpec) -> Result<ImageRequest<'_>, TaskCause> {
 #[async_trait]
 impl TaskRuntime for DockerRuntime {
     async fn fetch(&self, spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskError> {
-        self.fetch_image(spec, stage).await.map_err(TaskError::new(spec.id.clone(), START))
+        self.fetch_image(spec, stage).await.map_err(TaskError::new(spec.id.clone(), START_STEP))
     }
 
     async fn image_volumes(&self, spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
-        let request = image_request(spec).map_err(TaskError::new(spec.id.clone(), START))?;
+        let request = image_request(spec).map_err(TaskError::new(spec.id.clone(), START_STEP))?;
         let image = self.shared.images.fetched(request.image).await;
-        image.map(Image::volumes).map_err(TaskError::new(spec.id.clone(), START))
+        image.map(Image::volumes).map_err(TaskError::new(spec.id.clone(), START_STEP))
     }
 
     async fn volume_labels(&self, name: &str) -> Result<Option<Labels>, TaskError> {
@@ -382,28 +400,29 @@ impl TaskRuntime for DockerRuntime {
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
         match self.create_container(spec).await {
-            // Another call for the same task was faster.
+            // If the name is taken, a concurrent call has already created this task's container.
             Ok(()) | Err(TaskCause::Docker(DockerError::NameTaken)) => Ok(()),
-            Err(cause) => Err(TaskError::new(spec.id.clone(), START)(cause)),
+            Err(cause) => Err(TaskError::new(spec.id.clone(), START_STEP)(cause)),
         }
     }
 
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
-        self.start_container(spec).await.map_err(TaskError::new(spec.id.clone(), START))
+        self.start_container(spec).await.map_err(TaskError::new(spec.id.clone(), START_STEP))
     }
 
     async fn resume(&self, id: &TaskId) -> Result<(), TaskError> {
         let path = format!("/containers/{}/start", self.container(id));
         let start = async {
-            let answer = self.engine().await?.call(Method::POST, &path, None).await?;
-            answer.done("start the container").await.map(drop)
+            let response = self.engine().await?.call(Method::POST, &path, None).await?;
+            response.done("start the container").await.map(drop)
         };
-        start.await.map_err(TaskError::new(id.clone(), START))
+        start.await.map_err(TaskError::new(id.clone(), START_STEP))
     }
 
     async fn attach_command(&self, spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
-        self.connect_networks(spec).await.map_err(TaskError::new(spec.id.clone(), START))?;
-        let (program, container) = (self.shared.client.program(), self.container(&spec.id));
+        self.connect_networks(spec).await.map_err(TaskError::new(spec.id.clone(), START_STEP))?;
+        let program = self.shared.client.program();
+        let container = self.container(&spec.id);
         Ok([program, "start", "--attach", "--interactive", &container].map(str::to_owned).into())
     }
 
@@ -411,11 +430,11 @@ impl TaskRuntime for DockerRuntime {
         let seconds = grace.as_millis().div_ceil(1000);
         let path = format!("/containers/{}/stop?t={seconds}", self.container(id));
         let stop = async {
-            let answer = self.engine().await?.call_within(grace, Method::POST, &path).await?;
-            if answer.status() == StatusCode::NOT_FOUND {
+            let response = self.engine().await?.call_within(grace, Method::POST, &path).await?;
+            if response.status() == StatusCode::NOT_FOUND {
                 return Ok(());
             }
-            answer.done("stop the container").await.map(drop)
+            response.done("stop the container").await.map(drop)
         };
         stop.await.map_err(TaskError::new(id.clone(), "stop its container"))
     }
@@ -423,12 +442,12 @@ impl TaskRuntime for DockerRuntime {
     async fn remove(&self, id: &TaskId) -> Result<(), TaskError> {
         let path = format!("/containers/{}?force=true&v=true", self.container(id));
         let remove = async {
-            let answer = self.engine().await?.call(Method::DELETE, &path, None).await?;
+            let response = self.engine().await?.call(Method::DELETE, &path, None).await?;
             // The engine may be removing it already.
-            if [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&answer.status()) {
+            if [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&response.status()) {
                 return Ok(());
             }
-            answer.done("remove the container").await.map(drop)
+            response.done("remove the container").await.map(drop)
         };
         remove.await.map_err(TaskError::new(id.clone(), "remove its container"))
     }
@@ -460,7 +479,7 @@ impl TaskRuntime for DockerRuntime {
         key: &str,
     ) -> Result<Option<ContainerNetwork>, TaskError> {
         let network = arguments::app_network(cluster, &app.name, &app.networks, key);
-        let found = self.find_network((cluster, &app.name), &network).await;
+        let found = self.find_network(cluster, &app.name, &network).await;
         found.map_err(TaskError::new(None, "create the app's networks"))
     }
 
@@ -494,7 +513,8 @@ impl TaskRuntime for DockerRuntime {
 
     fn logs(&self, id: &TaskId, query: LogQuery) -> mpsc::Receiver<LogLine> {
         let (sender, receiver) = mpsc::channel(LOG_QUEUE);
-        let (runtime, name) = (self.clone(), self.container(id));
+        let runtime = self.clone();
+        let name = self.container(id);
         spawn(async move {
             let read =
                 async { logs::send_lines(runtime.engine().await?, &name, query, &sender).await };
@@ -506,7 +526,8 @@ impl TaskRuntime for DockerRuntime {
     }
 
     fn exec_command(&self, id: &TaskId, argv: &[String], has_terminal: bool) -> Vec<String> {
-        let (container, tty) = (self.container(id), format!("--tty={has_terminal}"));
+        let container = self.container(id);
+        let tty = format!("--tty={has_terminal}");
         let words = [self.shared.client.program(), "exec", "--interactive", &tty, &container];
         words.into_iter().map(str::to_owned).chain(argv.iter().cloned()).collect()
     }

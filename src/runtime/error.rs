@@ -1,4 +1,4 @@
-//! Errors of runtimes, and what to do next.
+//! The errors of task runtimes, with hints on how to fix them.
 
 use std::fmt;
 
@@ -7,25 +7,36 @@ use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
 use raptor_sys::files::FileError;
 
+/// A failed operation of a runtime: the task, the step that failed, and the cause.
 #[derive(Debug, thiserror::Error)]
 pub struct TaskError {
+    /// The affected task, or `None` if the operation did not concern a single task.
     pub task: Option<TaskId>,
-    /// The step as an infinitive: `start its container`.
+    /// The failed step, phrased to follow "could not", such as `start its container`.
     pub step: &'static str,
+    /// The underlying error.
     #[source]
     pub cause: Box<TaskCause>,
 }
 
+/// The underlying cause of a [`TaskError`].
 #[derive(Debug, thiserror::Error)]
 pub enum TaskCause {
-    /// The service asks for something that cannot be done here. `path` is the setting or a mount's target.
+    /// The service's settings cannot be applied on this member.
     #[error("{path}: {message}")]
-    Settings { path: String, message: String },
-    /// The engine rejects the mount of [`crate::BOOT_MARKER`], because it sees other files than the agent.
+    Settings {
+        /// The name of the offending setting, or the target of the offending mount.
+        path: String,
+        /// An explanation for the user of why the setting cannot be applied.
+        message: String,
+    },
+    /// The engine cannot mount [`crate::BOOT_MARKER`], because it sees a different file system from the agent's.
     #[error(transparent)]
     BootMarkerHidden(DockerError),
+    /// The container engine is unreachable or rejected a request.
     #[error(transparent)]
     Docker(#[from] DockerError),
+    /// A file operation or a command failed on the member.
     #[error(transparent)]
     System(#[from] SystemError),
 }
@@ -48,6 +59,7 @@ impl TaskCause {
 }
 
 impl TaskError {
+    /// Returns a function for `map_err` that wraps a cause in an error about `task` and `step`.
     pub fn new<C: Into<TaskCause>>(
         task: impl Into<Option<TaskId>>,
         step: &'static str,
@@ -56,6 +68,7 @@ impl TaskError {
         move |cause| Self { task, step, cause: Box::new(cause.into()) }
     }
 
+    /// Returns advice for the user on how to fix the error.
     pub fn hint(&self) -> String {
         match &*self.cause {
             TaskCause::Settings { path, .. } => format!("correct {path} in the service's settings"),

@@ -1,4 +1,4 @@
-//! Tasks for tests.
+//! Builds task specifications for tests.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Repeats the health check of a task, and finds out whether its port accepts connections.
+//! Health monitoring for all runtimes: repeats a task's health check, or tests whether its ports accept connections.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,21 +9,21 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A new task is checked often, so that it is ready soon; the pauses grow with its age.
+/// The shortest delay between checks of a new task. The delay grows with the task's age, so a fast task is ready soon.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// Longest pause before the first success.
+/// The longest delay between checks of a task that has never been healthy.
 const START_INTERVAL: Duration = Duration::from_secs(1);
-/// Docker's defaults.
+/// The default delay between health checks. This and the next two defaults are Docker's.
 const INTERVAL: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRIES: u32 = 3;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to look whether a ready task still listens.
+/// How often to check that a ready task still listens on its port.
 const PORT_INTERVAL: Duration = Duration::from_secs(8);
-/// It must fail several times in a row, because a server may close its port to reload.
+/// The number of consecutive failed port checks that make a task unready. A server may close its port briefly to reload.
 const PORT_FAILURES: u32 = 4;
 const PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The first line of an answer, such as `HTTP/1.1 200 OK`.
+/// The length of an HTTP status line up to the end of the status code, as in `HTTP/1.1 200`.
 const STATUS_LENGTH: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,18 +48,18 @@ impl HealthSchedule {
         }
     }
 
-    /// Pause before the next check of a task that has run for `age` and was never healthy.
+    /// Returns the delay before the next check of a task that has run for `age` and has never been healthy.
     fn start_pause(&self, age: Duration) -> Duration {
         (age / 8).max(PAUSE_MIN).min(self.start_interval)
     }
 
-    /// How long after its start a task may stay without a success. Docker needs as long for its failures.
+    /// Returns how long a new task may fail its checks before it is unhealthy. Docker's retries take the same time.
     fn start_timeout(&self) -> Duration {
         self.start_period + self.interval * self.retries
     }
 }
 
-/// Repeats `check` for ever, and reports each change.
+/// Runs `check` on `schedule` forever, and calls `notify` whenever the task's health changes.
 pub(super) async fn monitor<F: Future<Output = bool>>(
     schedule: HealthSchedule,
     check: impl Fn() -> F,
@@ -93,10 +93,10 @@ pub(super) async fn monitor<F: Future<Output = bool>>(
     }
 }
 
-/// Reports for ever whether a task without a health check has a port that accepts.
+/// Monitors a task that has no health check, and reports it as healthy while one of its ports accepts connections.
 ///
-/// Connections fill the logs of some servers. So a ready task gets one only if `is_listening`, which looks
-/// at its sockets, finds none.
+/// Some servers log every connection. Once a task is ready, raptor therefore connects (`is_accepting`) only if
+/// inspecting the task's sockets (`is_listening`) finds no listener.
 pub(super) async fn monitor_ports<A: Future<Output = bool>, L: Future<Output = bool>>(
     is_accepting: impl Fn() -> A,
     is_listening: impl Fn() -> L,
@@ -110,7 +110,7 @@ pub(super) async fn monitor_ports<A: Future<Output = bool>, L: Future<Output = b
             sleep(if failures == 0 { PORT_INTERVAL } else { PORT_RETRY_INTERVAL }).await;
             failures = if is_listening().await || is_accepting().await { 0 } else { failures + 1 };
         }
-        // As before its first success, the task waits for a port; no health check has failed.
+        // Report `Starting` rather than `Unhealthy`: no health check has failed, and the task is again waiting for a port.
         notify(Health::Starting);
     }
 }
@@ -122,13 +122,13 @@ pub(super) async fn until_ready<F: Future<Output = bool>>(check: impl Fn() -> F)
     }
 }
 
-pub(super) async fn accepts(address: SocketAddr) -> bool {
+pub(super) async fn accepts_connections(address: SocketAddr) -> bool {
     matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
 }
 
-/// Whether `GET path` at `address` gives a status below 400.
-pub(super) async fn answers_http(address: SocketAddr, path: &str) -> bool {
-    let ask = async {
+/// Returns whether an HTTP `GET` of `path` at `address` gets a status below 400.
+pub(super) async fn responds_to_http(address: SocketAddr, path: &str) -> bool {
+    let fetch_status = async {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!(
             "GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: raptor\r\nConnection: close\r\n\r\n"
@@ -138,7 +138,7 @@ pub(super) async fn answers_http(address: SocketAddr, path: &str) -> bool {
         stream.read_exact(&mut status).await?;
         std::io::Result::Ok(status)
     };
-    ask.await.is_ok_and(|status| {
+    fetch_status.await.is_ok_and(|status| {
         status.starts_with(b"HTTP/1.") && (b'1'..b'4').contains(&status[STATUS_LENGTH - 3])
     })
 }
@@ -151,7 +151,8 @@ mod tests {
 
     use super::*;
 
-    /// The changes within `limit`, each with its second, of a task whose check succeeds in `healthy` seconds.
+    /// Returns the second and value of each health change within `limit` seconds. `is_healthy` gives the check's result
+    /// for each second.
     async fn changes(
         check: Healthcheck,
         limit: u64,
@@ -194,7 +195,8 @@ mod tests {
         let start = Instant::now();
         let seconds = || start.elapsed().as_secs();
         let is_open = || !matches!(seconds(), 7..=9 | 30..=59);
-        let (mut seen, connections) = (Vec::new(), RefCell::new(0));
+        let mut seen = Vec::new();
+        let connections = RefCell::new(0);
         let connect = || async {
             *connections.borrow_mut() += u32::from(is_open());
             is_open()
@@ -208,7 +210,7 @@ mod tests {
 
     #[tokio::test]
     async fn http_check_needs_a_status_below_400() {
-        for (answer, is_ok) in [
+        for (response, is_ok) in [
             ("HTTP/1.1 204 No Content\r\n\r\n", true),
             ("HTTP/1.0 302 Found\r\n\r\n", true),
             ("HTTP/1.1 503 Service Unavailable\r\n\r\n", false),
@@ -222,10 +224,10 @@ mod tests {
                 let mut request = [0; 14];
                 stream.read_exact(&mut request).await.unwrap();
                 assert_eq!(&request, b"GET /up HTTP/1");
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             };
-            let (found, ()) = tokio::join!(answers_http(address, "/up"), serve);
-            assert_eq!(found, is_ok, "{answer}");
+            let (found, ()) = tokio::join!(responds_to_http(address, "/up"), serve);
+            assert_eq!(found, is_ok, "{response}");
         }
     }
 }

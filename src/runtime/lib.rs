@@ -1,11 +1,19 @@
-//! Runtimes, which run the tasks of services: as containers or as supervised processes.
+//! Runs the tasks of services on one member, as containers or as supervised processes.
 //!
-//! Tasks outlive the agent. A runtime records a task before it starts it and finds it again by label or
-//! folder, so that an agent that died starts nothing twice. Runtimes decide nothing: they know
-//! neither the document nor the other members.
+//! Tasks outlive the agent. A runtime records each task before starting it, and finds it again by its container's
+//! labels or by its directory, so that a restarted agent starts nothing twice. Runtimes make no scheduling decisions,
+//! and know neither the document nor the other members.
+//!
+//! # Tour
+//!
+//! - [`TaskRuntime`] is the interface that the agent uses. Its methods fail with a [`TaskError`].
+//! - [`DockerRuntime`] implements it for Docker and Podman. [`DockerImages`] pulls, exports and imports images.
+//! - [`ProcessRuntime`], in [`process`], implements it with one supervisor process for each task.
+//! - [`restart`] applies restart policies. The private modules `health` and `oom` monitor readiness and recognise
+//!   out-of-memory kills for both runtimes.
 
 mod docker;
-pub mod error;
+mod error;
 mod health;
 mod oom;
 pub mod process;
@@ -31,48 +39,51 @@ pub use docker::{
 pub use error::{TaskCause, TaskError};
 pub use process::{ProcessRuntime, ProcessSettings};
 
-/// How long a program may take to stop if its service says nothing. Compose has the same default.
+/// How long a task may take to exit after its stop signal, unless it sets `stop_grace_period`. This is Compose's default.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
-/// Where a container mounts the file without which the engine cannot start it after a boot.
+/// The path in a container of a bind-mounted file that a reboot deletes. Without the file, the engine cannot restart
+/// the container by itself.
 pub const BOOT_MARKER: &str = "/dev/.raptor-boot";
 
-/// The beginning of the name that the file of [`BOOT_MARKER`] has on the host.
+/// The prefix of the host file name that is mounted at [`BOOT_MARKER`].
 pub const BOOT_MARKER_PREFIX: &str = "raptor-boot";
 
-/// Like [`BOOT_MARKER`], for [`TaskSpec::lease`], which is removed when the lease expires.
+/// The path in a container at which [`TaskSpec::lease`] is mounted. That file is deleted when the volume lease expires,
+/// which keeps the engine from restarting the container.
 pub const LEASE_MARKER: &str = "/dev/.raptor-lease";
 
 /// The exit code that a shell and Docker report for `SIGKILL`.
 const EXIT_KILLED: i32 = 128 + 9;
 
-/// Why a task does not run while that file is missing.
+/// The exit reason of a task that cannot run because its member does not hold the lease on its volumes.
 pub const NO_LEASE: &str = "its member has no lease on its data";
 
-/// In the path of each secret's file. They are in memory, so the engine misses them after a boot, too.
+/// A substring of the host path of every secret file. Secrets are kept in memory, so an engine error that mentions
+/// this path indicates a reboot.
 const SECRETS_PATH: &str = "/services/memory/";
 
-/// Lines that wait for a slow reader.
+/// The number of log lines that are buffered for a slow reader.
 const LOG_QUEUE: usize = 256;
 
-/// Runs tasks. Each call can be repeated.
+/// Starts, stops and observes the tasks of one member. All methods are idempotent.
 ///
-/// A task begins in three steps, so that its owner can take it back until the last one: [`Self::fetch`],
-/// [`Self::create`], [`Self::start`]. Only the first may be dropped halfway. An engine finishes what it has
-/// begun although its client is gone, so that the caller of the others would not know what is left.
+/// A task starts in three steps, and can be cancelled until the last: [`Self::fetch`], [`Self::create`] and
+/// [`Self::start`]. Only the future of `fetch` may be dropped before it completes. An engine finishes an operation
+/// even if its client is gone, so after dropping one of the others the caller would not know what is left.
 #[async_trait]
 pub trait TaskRuntime: Send + Sync {
-    /// Gets what a task needs from elsewhere, such as its image. This can take hours.
+    /// Downloads what the task needs, such as its image. This can take hours.
     async fn fetch(&self, _spec: &TaskSpec, _stage: Stage<'_>) -> Result<(), TaskError> {
         Ok(())
     }
 
-    /// Where the image of a task, once it is fetched, asks for volumes.
+    /// Returns the paths that the task's image declares with `VOLUME`. The image must have been fetched.
     async fn image_volumes(&self, _spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
         Ok(Vec::new())
     }
 
-    /// None if its engine lacks the volume.
+    /// Returns the labels of the engine's volume `name`, or `None` if there is no such volume.
     async fn volume_labels(&self, _name: &str) -> Result<Option<Labels>, TaskError> {
         Ok(None)
     }
@@ -85,40 +96,41 @@ pub trait TaskRuntime: Send + Sync {
         Ok(None)
     }
 
-    /// Whether a read-only mount also protects the file systems that are mounted below its source.
+    /// Returns whether a read-only mount also protects the file systems that are mounted below its source.
     async fn is_read_only_recursive(&self) -> Result<bool, TaskError> {
         Ok(false)
     }
 
-    /// Sets a task up. Nothing of it runs, also after a reboot.
+    /// Prepares a task without starting it. The task does not run until [`Self::start`] is called, even after a reboot.
     async fn create(&self, _spec: &TaskSpec) -> Result<(), TaskError> {
         Ok(())
     }
 
-    /// Starts a task's program, once for each id. After an error it may run all the same.
+    /// Starts a task, at most once for each task ID. The task may be running even if this returns an error.
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError>;
 
-    /// Starts the program of a task that has ended, in the same container. Processes are replaced instead.
+    /// Restarts an exited task in its existing container. This does nothing for process tasks, which are replaced instead.
     async fn resume(&self, _id: &TaskId) -> Result<(), TaskError> {
         Ok(())
     }
 
-    /// Stops a task, and waits until it has ended. After `grace` its whole process group is killed. The
-    /// task and its log stay.
+    /// Stops a task and waits until it has exited, killing its whole process group after `grace`. The task's record and
+    /// log are kept.
     async fn stop(&self, id: &TaskId, grace: Duration) -> Result<(), TaskError>;
 
-    /// Removes a task with its log. One that runs is killed.
+    /// Removes a task and its log, killing the task first if it is running.
     async fn remove(&self, id: &TaskId) -> Result<(), TaskError>;
 
-    /// All tasks of this member, also those that an earlier agent started.
+    /// Returns the status of all tasks of this member, including those that an earlier agent started.
     async fn list(&self) -> Result<Vec<TaskStatus>, TaskError>;
 
-    /// A question that costs nothing, and that even a busy runtime answers.
+    /// Checks that the runtime is reachable, with a request so cheap that even a busy engine responds.
     async fn ping(&self) -> Result<(), TaskError> {
         Ok(())
     }
 
-    /// How a task's program ended last, for runtimes that start it again too quickly for a listing.
+    /// Returns a task's most recent exit, if the runtime records it. An engine can restart a task so quickly that
+    /// [`Self::list`] never shows the exit.
     fn last_exit(&self, _id: &TaskId) -> Option<TaskExit> {
         None
     }
@@ -128,29 +140,31 @@ pub trait TaskRuntime: Send + Sync {
         Vec::new()
     }
 
-    /// Changes when the phase or health of a task does. Ports that a program opens cause no event.
+    /// Returns a receiver that is notified when a task's phase or health changes, but not when a task opens a port.
     fn changes(&self) -> watch::Receiver<()>;
 
-    /// The lines that a task wrote, the oldest first. Ends when there are no more; nothing for an unknown
-    /// task.
+    /// Streams the task's log lines that match `query`, oldest first. The channel closes after the last line, and yields
+    /// nothing for an unknown task.
     fn logs(&self, id: &TaskId, query: LogQuery) -> mpsc::Receiver<LogLine>;
 
-    /// The command that runs `argv` inside a task. It contains no secrets.
+    /// Returns the command line that runs `argv` inside a task. The command line contains no secrets.
     fn exec_command(&self, id: &TaskId, argv: &[String], has_terminal: bool) -> Vec<String>;
 
-    /// The command that runs a `post_start` or `pre_stop` inside a task.
+    /// Returns the command line that runs a `post_start` or `pre_stop` hook inside a task.
     fn lifecycle_command(&self, id: &TaskId, command: &LifecycleCommand) -> Vec<String> {
-        let variables = command.environment.iter().map(|(key, value)| format!("{key}={value}"));
-        let program = (!command.environment.is_empty()).then(|| "env".to_owned());
-        let argv: Vec<String> =
-            program.into_iter().chain(variables).chain(command.command.iter().cloned()).collect();
+        let mut argv = Vec::new();
+        if !command.environment.is_empty() {
+            argv.push("env".to_owned());
+            argv.extend(command.environment.iter().map(|(key, value)| format!("{key}={value}")));
+        }
+        argv.extend(command.command.iter().cloned());
         self.exec_command(id, &argv, false)
     }
 
-    /// Instead of [`Self::start`], for a one-off task: the command that runs its program with the caller's
-    /// input and output. It contains no secrets.
+    /// Returns the command line that runs a one-off task attached to the caller's input and output. Use this instead of
+    /// [`Self::start`]. The command line contains no secrets.
     async fn attach_command(&self, spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
-        // A supervisor passes no input on. So the task only waits, and the program runs in it.
+        // A supervisor does not forward input, so start a task that only sleeps, and run the real command inside it.
         let mut idle = spec.clone();
         let command = idle.service.command.replace(vec!["sleep".to_owned(), i32::MAX.to_string()]);
         let argv =
@@ -159,8 +173,8 @@ pub trait TaskRuntime: Send + Sync {
         Ok(self.exec_command(&spec.id, &argv, false))
     }
 
-    /// The app's network `key`, which is created if it is not there. None if the gateway can have no
-    /// addresses in it.
+    /// Returns the app's network `key`, creating it if necessary. Returns `None` if the gateway cannot have addresses in
+    /// that network.
     async fn shared_network(
         &self,
         _cluster: ClusterId,
@@ -170,26 +184,27 @@ pub trait TaskRuntime: Send + Sync {
         Ok(None)
     }
 
-    /// The bridges of the apps' networks in which no task asks for the cloud's metadata.
+    /// Returns the bridge interfaces of the app networks in which no task is allowed to reach the cloud's metadata service.
     async fn bridges_without_metadata(&self) -> Result<BTreeSet<String>, TaskError> {
         Ok(BTreeSet::new())
     }
 
-    /// The file of this machine that is a task's `/etc/hosts`.
+    /// Returns the host path of the file that a task sees as `/etc/hosts`, or `None` if the runtime manages no such file.
     async fn hosts_file(&self, _id: &TaskId) -> Result<Option<std::path::PathBuf>, TaskError> {
         Ok(None)
     }
 
-    /// Removes the networks of an app that has no tasks left here. Those that other members on this computer
-    /// use stay.
+    /// Removes the networks of an app that has no tasks left on this member, except those that other members on the same
+    /// host still use.
     async fn remove_networks(&self, _cluster: ClusterId, _app: &str) -> Result<(), TaskError> {
         Ok(())
     }
 }
 
-/// What is needed to measure the container of a task.
+/// The facts about a task's container that are needed to measure its resource usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerSummary {
+    /// The task that runs in the container.
     pub task: TaskId,
     /// The engine's id of the container, which is part of the name of its cgroup.
     pub id: String,
@@ -197,18 +212,24 @@ pub struct ContainerSummary {
     pub pid: Option<u32>,
     /// False if the container uses the network of the host or of another container.
     pub has_own_network: bool,
+    /// The container's memory limit, or `None` if it is unlimited.
     pub memory_limit_bytes: Option<u64>,
 }
 
+/// Identifies one of a member's two task runtimes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RuntimeKind {
+    /// Tasks run as supervised processes, directly on the host.
     Process,
+    /// Tasks run as Docker or Podman containers.
     Docker,
 }
 
 impl RuntimeKind {
+    /// Every kind of runtime, for iterating over them.
     pub const ALL: [Self; 2] = [Self::Process, Self::Docker];
 
+    /// Returns the kind of runtime that runs the tasks of `service`.
     pub fn of(service: &ServiceSpec) -> Self {
         match service.runtime {
             Runtime::Docker { .. } => Self::Docker,
@@ -217,13 +238,17 @@ impl RuntimeKind {
     }
 }
 
+/// The task runtimes of one member, one for each [`RuntimeKind`].
 #[derive(Clone)]
 pub struct Runtimes {
+    /// The runtime for services that run as plain processes.
     pub process: Arc<dyn TaskRuntime>,
+    /// The runtime for services that run as containers.
     pub docker: Arc<dyn TaskRuntime>,
 }
 
 impl Runtimes {
+    /// Returns the runtime of the given kind.
     pub fn get(&self, kind: RuntimeKind) -> &Arc<dyn TaskRuntime> {
         match kind {
             RuntimeKind::Process => &self.process,
@@ -232,7 +257,7 @@ impl Runtimes {
     }
 }
 
-/// The name of the volume `key`, as Compose names it: `APP_KEY`, unless it has a name of its own.
+/// Returns the name of the volume `key` as Compose would: its explicit name, else `KEY` if external, else `APP_KEY`.
 fn volume_name(spec: &TaskSpec, key: &str) -> String {
     let volume = spec.volumes.get(key);
     let own = volume.and_then(|volume| volume.name.clone());
@@ -241,8 +266,8 @@ fn volume_name(spec: &TaskSpec, key: &str) -> String {
     own.unwrap_or_else(composed)
 }
 
-/// The name of the network `key`. Two clusters on one computer may have an app of the same name, whose
-/// services must not meet.
+/// Returns the engine's name for the network `key`. The default name includes the cluster ID, because two clusters on
+/// one host may have apps of the same name, which must stay isolated.
 fn network_name(
     cluster: ClusterId,
     app: &str,
@@ -256,11 +281,12 @@ fn network_name(
     })
 }
 
-/// A longer line becomes several. Escaped as JSON it may be six times as long, and members accept 1 MiB.
+/// The maximum length of a log line in bytes; longer lines are split. JSON escaping can make a line six times as long,
+/// and members accept messages of up to 1 MiB.
 pub(crate) const LINE_LENGTH_MAX: usize = 128 * 1024;
 
-/// Takes the first part off a line that is too long. It never cuts a UTF-8 character in two.
-pub(crate) fn take_overlong(line: &mut Vec<u8>) -> Option<Vec<u8>> {
+/// Removes and returns the first part of `line` if the line exceeds [`LINE_LENGTH_MAX`]. Never splits a UTF-8 character.
+pub(crate) fn split_off_overlong(line: &mut Vec<u8>) -> Option<Vec<u8>> {
     if line.len() <= LINE_LENGTH_MAX {
         return None;
     }

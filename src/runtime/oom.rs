@@ -26,7 +26,7 @@ pub(crate) fn exit_after_oom_kill(code: Option<i32>, limit_bytes: Option<u64>) -
     }
 }
 
-/// Tells whether the kernel has killed a process task for lack of memory.
+/// Detects whether the kernel has killed a process task for lack of memory.
 ///
 /// A process task has no cgroup, and the kernel's log needs privileges. But the kernel counts its OOM kills, so a
 /// `SIGKILL` just after that counter has increased almost certainly came from the OOM killer. The fields are the counts

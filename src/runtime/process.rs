@@ -1,7 +1,7 @@
-//! Runtime `process`: a task is a supervised process on the machine itself, without Docker or root.
+//! The `process` runtime, which runs each task as a supervised process on the host. It needs neither Docker nor root.
 //!
-//! Each task has a folder and a supervisor, a process of its own. The agent starts a supervisor again when it
-//! was killed; the program goes on meanwhile.
+//! Each task has a directory and a separate supervisor process. If the supervisor is killed, the task keeps running,
+//! and the agent starts a new supervisor.
 
 mod checks;
 mod folder;
@@ -42,35 +42,38 @@ use crate::{LOG_QUEUE, TaskCause, TaskRuntime};
 
 pub use logs::read_log;
 
-pub(crate) use checks::targets;
+pub(crate) use checks::declared_ports;
 pub use folder::TaskFolder;
-pub(crate) use folder::missing;
+pub(crate) use folder::missing_content;
 pub use plugin::enabled_plugins;
 pub use supervisor::supervise;
 
-/// First pause before a supervisor that failed is started again. It doubles each time.
+/// The initial delay before a failed supervisor is restarted. The delay doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// After running this long, the pause starts again at the minimum.
-const SETTLED: Duration = Duration::from_secs(10);
-/// How long a supervisor in a unit of systemd may take to start.
+/// How long a supervisor must run for its restart delay to be reset to the minimum.
+const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
+/// How long a supervisor in a systemd unit may take to start.
 const UNIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a supervisor may take to write the end of its task after the grace period.
+/// How long after the grace period a supervisor may take to record that its task has exited.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often to check besides waiting for messages of supervisors.
+/// How often to poll a stopping task's state, in case a notification from its supervisor is lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Where the runtime `process` keeps its tasks, and how it starts supervisors.
+/// The configuration of a [`ProcessRuntime`].
 #[derive(Debug, Clone)]
 pub struct ProcessSettings {
+    /// The directory that contains one subdirectory for each task.
     pub tasks: PathBuf,
+    /// The directory that contains one subdirectory for each named volume.
     pub volumes: PathBuf,
-    /// The raptor program. `/proc/self/exe` also works after its file was replaced.
+    /// The raptor binary that runs as supervisor. `/proc/self/exe` works even after the file has been replaced.
     pub program: PathBuf,
-    /// Whether supervisors get units of their own, because systemd ends everything in the agent's unit.
+    /// Whether each supervisor gets its own systemd unit. Otherwise systemd would kill it when the agent's unit stops.
     pub through_systemd: bool,
 }
 
+/// The runtime that runs tasks as plain processes, each watched by a supervisor that outlives the agent.
 #[derive(Debug, Clone)]
 pub struct ProcessRuntime {
     shared: Arc<Shared>,
@@ -84,8 +87,12 @@ struct Shared {
 }
 
 impl ProcessRuntime {
-    /// Opens the runtime, and takes over the tasks that an earlier agent started. There must be only one for
-    /// each folder.
+    /// Opens the runtime, and adopts the tasks that an earlier agent started. Only one runtime may be open for each
+    /// tasks directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the tasks directory cannot be created or read, or if the notification socket in it cannot be bound.
     pub fn open(settings: &ProcessSettings) -> Result<Self, TaskError> {
         let failed = TaskError::new::<SystemError>;
         let step = "open the tasks' folder";
@@ -94,12 +101,14 @@ impl ProcessRuntime {
         let socket = listen_for_changes(&settings.tasks).map_err(io)?;
         TaskFolder::clean(&settings.tasks).map_err(io)?;
         let tasks = TaskFolder::all(&settings.tasks).map_err(io)?;
+
         let (changes, _) = watch::channel(());
         let shared = Shared { settings: settings.clone(), changes, watched: Mutex::default() };
         let runtime = Self { shared: Arc::new(shared) };
-        for (id, folder) in tasks {
-            runtime.watch(id, folder);
+        for (id, directory) in tasks {
+            runtime.watch(id, directory);
         }
+
         let weak = Arc::downgrade(&runtime.shared);
         spawn(async move {
             let mut message = [0; 1];
@@ -111,17 +120,17 @@ impl ProcessRuntime {
         Ok(runtime)
     }
 
-    fn folder(&self, id: &TaskId) -> TaskFolder {
+    fn directory(&self, id: &TaskId) -> TaskFolder {
         TaskFolder::of(&self.shared.settings.tasks, id)
     }
 
-    /// Keeps a supervisor running until the task has ended for good.
-    fn watch(&self, id: TaskId, folder: TaskFolder) {
+    /// Spawns a background loop that keeps the task supervised until it has exited for good, unless one is running.
+    fn watch(&self, id: TaskId, directory: TaskFolder) {
         let mut watched = lock(&self.shared.watched);
         if watched.insert(id.clone()) {
             let shared = Arc::clone(&self.shared);
             spawn(async move {
-                shared.keep_supervised(&folder).await;
+                shared.keep_supervised(&directory).await;
                 lock(&shared.watched).remove(&id);
                 shared.changes.send_replace(());
             });
@@ -130,19 +139,19 @@ impl ProcessRuntime {
 
     async fn stop_task(&self, id: &TaskId, grace: Duration) -> Result<(), TaskError> {
         let step = "stop its process";
-        let folder = self.folder(id);
+        let directory = self.directory(id);
         let mut changes = self.shared.changes.subscribe();
-        if !folder.exists() || folder.state().is_final() {
+        if !directory.exists() || directory.state().is_final() {
             return Ok(());
         }
-        folder.request_stop(grace).map_err(TaskError::new(id.clone(), step))?;
+        directory.request_stop(grace).map_err(TaskError::new(id.clone(), step))?;
         let deadline = Instant::now() + grace + STOP_TIMEOUT;
-        while folder.exists() && !folder.state().is_final() {
+        while directory.exists() && !directory.state().is_final() {
             if Instant::now() >= deadline {
-                let pid = folder.state().program.map_or(0, |program| program.pid);
+                let pid = directory.state().program.map_or(0, |program| program.pid);
                 return Err(TaskError::new(id.clone(), step)(SystemError::DoesNotEnd { pid }));
             }
-            // The runtime keeps the sender.
+            // Only the timeout can fail here, because the runtime keeps the sender alive.
             let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
         }
         Ok(())
@@ -150,43 +159,43 @@ impl ProcessRuntime {
 }
 
 impl Shared {
-    async fn keep_supervised(&self, folder: &TaskFolder) {
+    async fn keep_supervised(&self, directory: &TaskFolder) {
         let mut pause = PAUSE_MIN;
-        while folder.exists() && !folder.state().is_final() {
+        while directory.exists() && !directory.state().is_final() {
             let started = Instant::now();
-            if let Some(pid) = folder.supervisor() {
+            if let Some(pid) = directory.supervisor() {
                 let pid = pid.as_raw_nonzero().get();
                 let start_ticks = ProcessStat::read(pid).map_or(0, |process| process.start_ticks);
-                program::wait_for_end(pid, start_ticks).await;
-            } else if folder.awaits_secrets() {
+                program::wait_for_exit(pid, start_ticks).await;
+            } else if directory.awaits_secrets() {
                 sleep(PAUSE_MIN).await;
                 continue;
-            } else if let Err(error) = self.start_supervisor(folder).await {
-                let folder = folder.path().display();
-                tracing::warn!(%error, %folder, "cannot supervise a task; trying again");
+            } else if let Err(error) = self.start_supervisor(directory).await {
+                let directory = directory.path().display();
+                tracing::warn!(%error, folder = %directory, "cannot supervise a task; trying again");
             }
-            if folder.state().is_final() {
+            if directory.state().is_final() {
                 return;
             }
-            pause = if started.elapsed() >= SETTLED { PAUSE_MIN } else { pause };
+            pause = if started.elapsed() >= STABLE_RUN_TIME { PAUSE_MIN } else { pause };
             sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
     }
 
-    /// Starts a supervisor. If it is a child of this process, waits until it ends.
-    async fn start_supervisor(&self, folder: &TaskFolder) -> io::Result<()> {
+    /// Starts a supervisor. Without systemd, the supervisor is a child process, and this waits until it exits.
+    async fn start_supervisor(&self, directory: &TaskFolder) -> io::Result<()> {
         let ProcessSettings { program, through_systemd, .. } = &self.settings;
         let mut command = if *through_systemd {
-            let mut command = unit(folder)?.command();
-            command.arg(program_file(program));
+            let mut command = unit(directory)?.command();
+            command.arg(installed_binary(program));
             command
         } else {
             let mut command = Command::new(program);
             command.as_std_mut().arg0("raptor");
             command
         };
-        command.args(["agent", "task", "supervise"]).arg(folder.path()).current_dir("/");
+        command.args(["agent", "task", "supervise"]).arg(directory.path()).current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let status = command.spawn()?.wait().await?;
         if !status.success() {
@@ -194,7 +203,7 @@ impl Shared {
         }
         if *through_systemd {
             let has_started = || {
-                let has_started = folder.supervisor().is_some() || folder.state().is_final();
+                let has_started = directory.supervisor().is_some() || directory.state().is_final();
                 std::future::ready(has_started.then_some(()))
             };
             retry_until(UNIT_TIMEOUT, Duration::from_millis(5), has_started).await;
@@ -203,64 +212,90 @@ impl Shared {
     }
 }
 
-/// The tasks in the folder `tasks` whose program runs, each with its process group.
+/// Returns the specification and process group ID of each running task in the directory `tasks`.
+///
+/// # Errors
+///
+/// Fails if `tasks` exists but cannot be read.
 pub fn running_tasks(tasks: &Path) -> io::Result<Vec<(TaskSpec, i32)>> {
-    let running = |folder: TaskFolder| {
-        let program = folder.state().program?;
-        ProcessStat::read(program.pid).filter(|it| it.start_ticks == program.start_ticks)?;
-        Some((folder.spec().ok()?, program.pid))
-    };
-    let all = if tasks.exists() { TaskFolder::all(tasks)? } else { [].into() };
-    Ok(all.into_values().filter_map(running).collect())
+    if !tasks.exists() {
+        return Ok(Vec::new());
+    }
+
+    let mut running = Vec::new();
+    for directory in TaskFolder::all(tasks)?.into_values() {
+        if let Some(program) = directory.state().program
+            && ProcessStat::read(program.pid)
+                .is_some_and(|stat| stat.start_ticks == program.start_ticks)
+            && let Ok(spec) = directory.spec()
+        {
+            running.push((spec, program.pid));
+        }
+    }
+    Ok(running)
 }
 
-/// All processes of the tasks that run under `lease`. On a full disk a task's state may name an earlier
-/// program, so the children of its supervisor count, too.
+/// Returns the PIDs of all processes of the tasks that run under the lease file `lease`, except their supervisors.
+///
+/// On a full disk, a task's recorded state may name an earlier process, so the supervisor's descendants count too.
 pub fn leased_processes(tasks: &Path, lease: &Path) -> BTreeSet<i32> {
     let is_leased = |spec: &TaskSpec| spec.lease.as_deref() == Some(lease);
-    let folders = TaskFolder::all(tasks).unwrap_or_default().into_values();
-    let folders = folders.filter(|folder| folder.spec().is_ok_and(|spec| is_leased(&spec)));
-    let supervisors: Vec<i32> =
-        folders.filter_map(|it| Some(it.supervisor()?.as_raw_nonzero().get())).collect();
-    let programs =
-        running_tasks(tasks).unwrap_or_default().into_iter().filter(|it| is_leased(&it.0));
-    let groups: Vec<i32> = programs.map(|(_, group)| group).chain(supervisors.clone()).collect();
+
+    let mut supervisors = Vec::new();
+    for directory in TaskFolder::all(tasks).unwrap_or_default().into_values() {
+        if directory.spec().is_ok_and(|spec| is_leased(&spec))
+            && let Some(pid) = directory.supervisor()
+        {
+            supervisors.push(pid.as_raw_nonzero().get());
+        }
+    }
+
+    let mut groups = Vec::new();
+    for (spec, group) in running_tasks(tasks).unwrap_or_default() {
+        if is_leased(&spec) {
+            groups.push(group);
+        }
+    }
+    groups.extend(&supervisors);
+
     families(&groups).into_iter().filter(|pid| !supervisors.contains(pid)).collect()
 }
 
-/// The program's file, which systemd and people can start.
-fn program_file(program: &Path) -> PathBuf {
+/// Resolves the raptor binary to its installed path, which systemd and other processes can execute.
+fn installed_binary(program: &Path) -> PathBuf {
     installed_program(program).unwrap_or_else(|_| program.to_owned())
 }
 
-fn unit(folder: &TaskFolder) -> io::Result<SystemdRun> {
-    // The unit of a killed supervisor still holds its program.
+fn unit(directory: &TaskFolder) -> io::Result<SystemdRun> {
+    // Use a random name, because the unit of a killed supervisor still exists while its task runs.
     let number = getrandom::u32().map_err(io::Error::other)?;
-    let name = folder.path().file_name().unwrap_or_default().to_string_lossy();
+    let name = directory.path().file_name().unwrap_or_default().to_string_lossy();
     Ok(SystemdRun::new(&format!("raptor-task-{name}-{number:08x}.service"), UnitRole::Workload)
         .option("--description=a task of raptor")
-        // The supervisor stops its program itself. A program whose supervisor was killed goes on.
+        // The supervisor stops the task itself, and the task must keep running if only the supervisor is killed.
         .property("KillMode=process")
         .property("User=root"))
 }
 
-/// Replaces this process by `argv`, run as a part of the task in `folder`: with its user, environment and
-/// working folder. Returns only if that fails.
-pub fn exec(folder: &Path, argv: &[String]) -> io::Error {
-    let folder = TaskFolder::new(folder);
+/// Replaces this process by `argv`, running with the user, environment and working directory of the task in the given
+/// task directory. Returns only on failure.
+pub fn exec(directory: &Path, argv: &[String]) -> io::Error {
+    let directory = TaskFolder::new(directory);
     let run = || -> io::Result<Infallible> {
-        let spec = folder.spec()?;
+        let spec = directory.spec()?;
         let user = User::of(&spec.service)?;
-        // The supervisor of a one-off task may not have come that far.
-        folder.copy_files(&spec)?;
-        user.iter().try_for_each(|user| user.admit(&folder, &spec))?;
+        // The supervisor of a one-off task may not have prepared the files yet.
+        directory.copy_files(&spec)?;
+        if let Some(user) = &user {
+            user.grant_access(&directory, &spec)?;
+        }
 
         let mut argv = argv.to_vec();
         let _binary =
             if spec.service.plugin.is_some() { plugin::pass_own_binary(&mut argv)? } else { None };
-        let ports = folder.state().ports;
+        let ports = directory.state().ports;
         let mut command =
-            program::command(&folder, &spec, &ports, user.as_ref(), PluginAction::Exec, &argv)?;
+            program::command(&directory, &spec, &ports, user.as_ref(), PluginAction::Exec, &argv)?;
         command.envs(std::env::var_os("TERM").map(|term| ("TERM", term)));
         run_as(user.as_ref(), || Err(command.exec()))
     };
@@ -271,14 +306,15 @@ pub fn exec(folder: &Path, argv: &[String]) -> io::Error {
 #[async_trait]
 impl TaskRuntime for ProcessRuntime {
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
-        // The folder is not made in `create`: the next agent starts whatever has one.
-        let mut folder = self.folder(&spec.id);
-        if !folder.exists() {
+        // The directory is created here and not in `create`, because a restarted agent starts every task that has one.
+        let mut directory = self.directory(&spec.id);
+        if !directory.exists() {
             let ProcessSettings { tasks, volumes, .. } = &self.shared.settings;
-            folder = TaskFolder::create(tasks, spec, |work| folder::prepare(work, volumes, spec))
-                .map_err(TaskError::new::<TaskCause>(spec.id.clone(), "start its process"))?;
+            directory =
+                TaskFolder::create(tasks, spec, |work| folder::prepare(work, volumes, spec))
+                    .map_err(TaskError::new::<TaskCause>(spec.id.clone(), "start its process"))?;
         }
-        self.watch(spec.id.clone(), folder);
+        self.watch(spec.id.clone(), directory);
         Ok(())
     }
 
@@ -288,16 +324,16 @@ impl TaskRuntime for ProcessRuntime {
 
     async fn remove(&self, id: &TaskId) -> Result<(), TaskError> {
         self.stop_task(id, Duration::ZERO).await?;
-        self.folder(id).remove().map_err(TaskError::new(id.clone(), "remove its folder"))
+        self.directory(id).remove().map_err(TaskError::new(id.clone(), "remove its folder"))
     }
 
     async fn list(&self) -> Result<Vec<TaskStatus>, TaskError> {
         let tasks = &self.shared.settings.tasks;
-        let folders = TaskFolder::all(tasks).map_err(|source| {
+        let directories = TaskFolder::all(tasks).map_err(|source| {
             TaskError::new(None, "list the tasks")(SystemError::io("read", tasks, source))
         })?;
-        // One that is being removed has no record.
-        Ok(folders.values().filter_map(|folder| folder.status().ok()).collect())
+        // Skip tasks that are being removed, whose `task.json` is already gone.
+        Ok(directories.values().filter_map(|directory| directory.status().ok()).collect())
     }
 
     fn changes(&self) -> watch::Receiver<()> {
@@ -306,19 +342,19 @@ impl TaskRuntime for ProcessRuntime {
 
     fn logs(&self, id: &TaskId, query: LogQuery) -> mpsc::Receiver<LogLine> {
         let (sender, receiver) = mpsc::channel(LOG_QUEUE);
-        let folder = self.folder(id);
+        let directory = self.directory(id);
         spawn(async move {
-            if let Err(error) = send_lines(&folder, query, &sender).await {
-                tracing::debug!(%error, folder = %folder.path().display(), "cannot read a log");
+            if let Err(error) = send_lines(&directory, query, &sender).await {
+                tracing::debug!(%error, folder = %directory.path().display(), "cannot read a log");
             }
         });
         receiver
     }
 
     fn exec_command(&self, id: &TaskId, argv: &[String], _has_terminal: bool) -> Vec<String> {
-        let program = program_file(&self.shared.settings.program).display().to_string();
-        let folder = self.folder(id).path().display().to_string();
-        let words = [program.as_str(), "agent", "task", "exec", &folder, "--"];
+        let program = installed_binary(&self.shared.settings.program).display().to_string();
+        let directory = self.directory(id).path().display().to_string();
+        let words = [program.as_str(), "agent", "task", "exec", &directory, "--"];
         words.into_iter().map(str::to_owned).chain(argv.iter().cloned()).collect()
     }
 }

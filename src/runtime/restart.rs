@@ -1,27 +1,28 @@
-//! Decides whether a program that ended is started again, and when.
+//! Applies a restart policy: decides whether a task that has exited is restarted, and after what delay.
 
 use std::time::Duration;
 
 use raptor_model::service::{RestartCondition, RestartPolicy};
 use raptor_model::time::backoff;
 
-/// Time before the first restart. It doubles with each early end.
+/// The delay before the first restart. It doubles with each consecutive early exit.
 const DELAY_MIN: Duration = Duration::from_millis(500);
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// After running this long, the delay starts again at the minimum. Docker has the same limit.
-const SETTLED: Duration = Duration::from_secs(10);
+/// How long a task must run for its restart delay to be reset to the minimum. Docker uses the same value.
+const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 
+/// The restart history of one task, from which its backoff delay and remaining attempts are computed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestartCounter {
-    /// Restarts that count against the limit.
+    /// The number of restarts that count towards the policy's `max_attempts`.
     attempts: u32,
-    /// Early ends in a row.
-    early_ends: u32,
+    /// The number of consecutive runs that were shorter than [`STABLE_RUN_TIME`].
+    early_exits: u32,
 }
 
 impl RestartCounter {
-    /// How long to wait before the restart; none: the task has ended for good. `code` is the exit status,
-    /// none if nobody knows it.
+    /// Records an exit, and returns the delay before the restart, or `None` if the task must not be restarted.
+    /// `code` is the exit code, or `None` if it is unknown, which counts as a failure.
     pub fn next(
         &mut self,
         policy: &RestartPolicy,
@@ -40,8 +41,9 @@ impl RestartCounter {
             return None;
         }
         self.attempts += 1;
-        self.early_ends = if ran_for >= SETTLED { 0 } else { self.early_ends.saturating_add(1) };
-        let delay = backoff(DELAY_MIN, DELAY_MAX, self.early_ends.saturating_sub(1));
+        self.early_exits =
+            if ran_for >= STABLE_RUN_TIME { 0 } else { self.early_exits.saturating_add(1) };
+        let delay = backoff(DELAY_MIN, DELAY_MAX, self.early_exits.saturating_sub(1));
         Some(policy.delay_ms.map_or(delay, Duration::from_millis))
     }
 }
@@ -80,7 +82,7 @@ mod tests {
         let mut next = |ran_for| counter.next(&policy, None, ran_for).unwrap().as_millis();
         let delays: Vec<u128> = (0..9).map(|_| next(EARLY)).collect();
         assert_eq!(delays, [500, 1000, 2000, 4000, 8000, 16_000, 32_000, 60_000, 60_000]);
-        assert_eq!([next(SETTLED), next(EARLY), next(EARLY)], [500, 500, 1000]);
+        assert_eq!([next(STABLE_RUN_TIME), next(EARLY), next(EARLY)], [500, 500, 1000]);
     }
 
     #[test]

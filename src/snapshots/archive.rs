@@ -1,4 +1,4 @@
-//! Compares scanned volumes with the trees of a store, and writes the trees and chunks that the store lacks.
+//! Compares scanned volumes with the trees of a repository, and writes the trees and chunks that the repository lacks.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -15,13 +15,13 @@ use sha2::{Digest as _, Sha256};
 use crate::capture::{NodeReader, OpenNode, Phase};
 use crate::chunks::{Chunk, Chunks};
 use crate::error::{Failure, SnapshotError};
-use crate::listing::Stamp;
+use crate::listing::FileStamp;
 use crate::packs::Packs;
 use crate::scan::{Directory, Entry, ScannedVolume, State};
 use crate::shadow::Shadow;
 use crate::tree_blob::{TREE_PREFIX, TreeReader, TreeWriter};
 
-/// Sets the entries that are the same as in the tree `id` to [`State::Stored`], at any depth.
+/// Compares `directory` recursively with the restic tree `id`, and marks each unchanged entry as [`State::Stored`].
 pub(crate) fn compare(
     directory: &mut Directory,
     id: Id,
@@ -41,17 +41,21 @@ pub(crate) fn compare(
             continue;
         };
 
-        if Stamp::from(&node).fingerprint() == entry.fingerprint
+        if FileStamp::from(&node).fingerprint() == entry.fingerprint
             && node.content.iter().flatten().all(|chunk| packs.has_chunk(**chunk))
         {
             entry.state = State::Stored;
         }
-        subtrees.extend(entry.directory.as_mut().zip(node.subtree));
+        if let Some(inner) = &mut entry.directory
+            && let Some(subtree) = node.subtree
+        {
+            subtrees.push((inner, subtree));
+        }
     }
     directory.stored = Some(id);
     directory.content_hash = hash.finalize().into();
 
-    // Only one tree is open at a time, however deep the directories are.
+    // Close this tree before descending, so that only one is in memory however deep the directories are.
     drop(tree);
     for (inner, subtree) in subtrees {
         compare(inner, *subtree, packs)?;
@@ -67,7 +71,7 @@ fn hash_content(hash: &mut Sha256, node: &Node) -> Result<(), SnapshotError> {
     Ok(())
 }
 
-/// Writes the volumes, which are sorted by name, and returns the id of the tree that contains them.
+/// Writes the volumes to the repository, and returns the ID of the root tree. `volumes` must be sorted by name.
 ///
 /// Captured entries are read from the shadow, and changed entries from the volume itself. Afterwards, the
 /// entries that had settled are [`State::Stored`], and the others are [`State::Changed`].
@@ -104,7 +108,7 @@ struct Archiver<'a> {
     packs: &'a mut Packs,
     reader: NodeReader<'a>,
     shadow: &'a Shadow,
-    /// The ids of chunks of zeros by their length, so that each is hashed once.
+    /// The IDs of all-zero chunks, keyed by length in bytes, so that each is hashed only once.
     zero_chunks: BTreeMap<usize, Id>,
 }
 
@@ -191,13 +195,14 @@ impl Archiver<'_> {
         if read.is_settled {
             entry.state = State::Stored;
         } else {
-            // No restore sets this time. It equals no other, so the next snapshot reads the file again.
+            // The file may still change unnoticed. Record a ctime that matches no real one, so that the next snapshot reads it
+            // again. A restore never sets the ctime.
             node.meta.ctime = Some(Timestamp::now());
         }
         Ok(Some(node))
     }
 
-    /// Returns `None` if the file ends before `length`.
+    /// Stores the first `length` bytes of `file` and returns the IDs of their chunks, or `None` if the file is shorter.
     fn write_chunks(
         &mut self,
         path: &Path,
@@ -208,7 +213,7 @@ impl Archiver<'_> {
         let mut ids = Vec::new();
         loop {
             let id = match chunks.next_chunk() {
-                // `rustic_core` cannot tell a chunk from a tree with the same bytes.
+                // Split this chunk, because `rustic_core` cannot tell a chunk from a tree with the same bytes.
                 Ok(Some(Chunk::Data(data))) if data.starts_with(TREE_PREFIX) => {
                     ids.push(self.packs.add_chunk(&data[..1])?.into());
                     self.packs.add_chunk(&data[1..])?
@@ -233,14 +238,14 @@ impl Archiver<'_> {
     }
 }
 
-/// Whether the directory's own entries differ from its stored tree.
+/// Returns whether the directory's direct entries differ from its tree in the repository.
 pub(crate) fn needs_new_tree(directory: &Directory) -> bool {
     directory.stored.is_none()
         || directory.has_removals
         || directory.entries.iter().any(|entry| !matches!(entry.state, State::Stored))
 }
 
-/// Skips ahead to the node `name`.
+/// Advances `tree` to the node called `name` and returns that node. Fails if the tree has no such node.
 fn find_node(tree: Option<&mut TreeReader>, name: &OsStr) -> Result<Node, SnapshotError> {
     if let Some(tree) = tree {
         while let Some(node) = tree.next_node()? {

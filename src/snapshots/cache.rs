@@ -1,4 +1,4 @@
-//! Keeps local copies of a store's index files and tree packs, which every snapshot reads.
+//! Keeps local copies of a repository's index files and tree packs, which every snapshot reads.
 //!
 //! The files are not synced, so a power cut can truncate them. Each is therefore checked against the hash in
 //! its name before a process uses it for the first time. Any failure here is only a cache miss.
@@ -14,7 +14,7 @@ use raptor_sys::files::{create_folder, sha256};
 use raptor_sys::sync::lock;
 use rustic_core::Id;
 
-use crate::room::Room;
+use crate::room::SpaceGuard;
 
 pub(crate) struct Cache {
     directory: PathBuf,
@@ -49,7 +49,7 @@ impl Cache {
         let mut verified = lock(&self.verified);
         verified.remove(id);
         if create_folder(&self.directory).is_ok()
-            && Room::on(&self.directory).take(content.len()).is_ok()
+            && SpaceGuard::on(&self.directory).take(content.len()).is_ok()
         {
             let _ = fs::write(self.directory.join(id.to_hex()), content);
         }

@@ -1,8 +1,8 @@
-//! Finds one moment of volumes that programs go on writing, on a file system without snapshots.
+//! Captures a point-in-time state of volumes that are being written, on file systems without native snapshots.
 //!
-//! The files that have changed are copied into the *shadow*, a local folder, while their writers run. Then
-//! the writers pause, and only the blocks that differ since are copied again. All other files are in the
-//! store already. If a pass finds no change, nobody has to pause.
+//! Changed files are first copied into the *shadow*, a local directory, while their writers keep running. The writers
+//! are then paused, and only the blocks that have changed since are copied again. All other files are already in the
+//! repository. If a pass finds no change, no pause is needed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,52 +15,68 @@ use raptor_sys::os::syncfs;
 use rustic_core::jiff::Timestamp;
 
 use crate::chunks::FILE_LENGTH_MAX;
-use crate::error::{Failure, SnapshotError, shown};
-use crate::listing::{Stamp, VolumeRoot, is_gone, plain_node};
+use crate::error::{Failure, SnapshotError, display_path};
+use crate::listing::{FileStamp, VolumeRoot, is_removed, plain_node};
 use crate::scan::{Directory, Entry, ReadNode, ScannedVolume, State};
 use crate::shadow::Shadow;
 use crate::watch::{Watch, open_inodes};
 
-/// A write sets a file's time before it changes the bytes, and some file systems count whole seconds. So a
-/// file that has changed this recently may change again under the same time.
+/// How long a file must be unchanged before it has *settled*, which means that any later write changes its timestamps.
+///
+/// A write updates the timestamps before the contents, and some file systems count only whole seconds. A file that
+/// changed more recently may therefore change again without getting a new timestamp.
 pub(crate) const SETTLING_TIME: Duration = Duration::from_millis(1100);
 
-/// After the first pass, one repeats what had not settled, and the next can find no change.
+/// The number of extra passes to try before pausing: one to reread unsettled files, and one that may find no change.
 const REPEATED_PASSES: usize = 2;
 
-/// With more changed files, flushing the whole file system is cheaper than flushing each.
+/// The most files to flush one by one. For more files, flushing the whole file system is cheaper.
 const SINGLE_FLUSHES_MAX: usize = 200;
 
-/// With fewer files, looking at all of them is as fast as listing the open files of the writers.
+/// The number of files from which a volume is watched with fanotify. Below that, scanning all files is as fast as
+/// listing the writers' open files.
 pub(crate) const WATCHED_FILES_MIN: usize = 10_000;
 
-/// Stops and continues the programs that write the volumes.
+/// Pauses and resumes the processes that write to the volumes of a snapshot.
 pub trait Writers {
-    /// Returns when none of them runs. They go on by themselves after their limit.
+    /// Pauses all writers, and returns once none is running. They resume by themselves when their time limit expires.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a writer cannot be paused, in which case the snapshot fails.
     fn pause(&mut self) -> Result<(), SnapshotError>;
 
-    /// The ids of all paused processes. If they are unknown, the pause has to look at every file.
+    /// Returns the PIDs of all paused processes, or `None` if they are unknown. Without them, every file has to be
+    /// scanned during the pause.
     fn paused_processes(&self) -> Option<BTreeSet<i32>> {
         None
     }
 
+    /// Resumes the writers, and reports whether they stayed paused until this call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the writers cannot be resumed, or if it is unknown whether they stayed paused.
     fn resume(&mut self) -> Result<Pause, SnapshotError>;
 }
 
+/// The outcome of pausing the writers of a snapshot's volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Pause {
+    /// The writers stayed paused until they were resumed, for this long in total.
     Lasted(Duration),
-    /// The writers went on before they were asked to.
+    /// The pause reached its time limit and the writers resumed early, so the captured files may be inconsistent.
     Expired,
 }
 
-/// When the volumes were as the snapshot shows them.
+/// The point in time that a snapshot shows, and how long the writers were paused to capture it.
 pub(crate) struct CapturePoint {
     pub(crate) at: Instant,
     pub(crate) pause: Duration,
 }
 
-/// Captures every entry that the store lacks, so that all entries are of one moment.
+/// Copies every entry that the repository lacks into the shadow, so that all entries reflect the same point in time.
+/// The writers are paused only if the volumes keep changing.
 pub(crate) fn capture(
     volumes: &mut [ScannedVolume],
     writers: &mut dyn Writers,
@@ -70,14 +86,14 @@ pub(crate) fn capture(
     let mut capture = Capture { volumes, watches, slowest: None };
     let no_inodes = BTreeSet::new();
 
-    // This pass compares with a moment long ago, and may have seen half of a change since.
+    // The first pass cannot prove consistency: it compares with a much older scan, and may have seen half of a change.
     capture.pass(Phase::Running, None)?;
     if capture.volumes.iter().any(|volume| volume.count(|entry| !entry.is_settled()) > 0) {
         std::thread::sleep(SETTLING_TIME);
     }
 
     for _ in 0..REPEATED_PASSES {
-        // The watches can show that a volume is busy. Only a look at every file shows that it is not.
+        // A watch can show that a volume is busy, but only a scan of every file shows that it is idle.
         if is_watched && capture.pass(Phase::Running, Some(&no_inodes))? {
             continue;
         }
@@ -89,7 +105,7 @@ pub(crate) fn capture(
 
     writers.pause()?;
     let at = Instant::now();
-    // The open files are listed before the events are read, so a file that is closed in between is in both.
+    // List the open files before reading the events, so that a file that is closed in between appears in both.
     let processes = if is_watched { writers.paused_processes() } else { None };
     let open = processes.as_ref().and_then(open_inodes);
     let passed = capture.pass(Phase::Halted, open.as_ref());
@@ -108,21 +124,21 @@ fn watch(volume: &ScannedVolume) -> Option<Watch> {
     if !volume.trusts_times || volume.count(|_| true) < WATCHED_FILES_MIN {
         return None;
     }
-    // Without a watch, the pause only takes longer.
+    // Ignore errors, because without a watch the pause merely takes longer.
     Watch::start(&volume.root.handle).ok()
 }
 
-/// What the writers do while files are read.
+/// The state of a volume's writers while its files are read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     Running,
-    /// They are paused or stopped, so no file may change.
+    /// The writers are paused or stopped, so any change to a file is an error.
     Halted,
 }
 
 struct Capture<'a> {
     volumes: &'a mut [ScannedVolume],
-    /// One for each volume.
+    /// The fanotify watch of each volume, in the order of `volumes`. `None` means that the volume is not watched.
     watches: Vec<Option<Watch>>,
     /// The name of the volume that took the most time in the last pass.
     slowest: Option<String>,
@@ -131,7 +147,7 @@ struct Capture<'a> {
 impl Capture<'_> {
     /// Brings the entries and the shadow up to date, and returns whether anything was out of date.
     ///
-    /// `unreported` has the inodes that may have changed without an event. If it is `None`, any may have.
+    /// `unreported` holds the inodes that may have changed without a watch event. If it is `None`, every file is scanned.
     fn pass(&mut self, phase: Phase, unreported: Option<&BTreeSet<u64>>) -> Result<bool, Failure> {
         let mut has_changed = false;
         let mut longest = Duration::ZERO;
@@ -180,7 +196,7 @@ fn copy_changed(
         if let Some(file) = file {
             shadow.copy(&path, &file, read.node.meta.size)?;
             let after = rustix::fs::fstat(&file).map_err(SnapshotError::file("read", &path))?;
-            if Stamp::from(&after).fingerprint() != entry.fingerprint {
+            if FileStamp::from(&after).fingerprint() != entry.fingerprint {
                 reader.tolerate_change(&path)?;
                 continue;
             }
@@ -192,11 +208,11 @@ fn copy_changed(
 
 pub(crate) struct OpenNode {
     pub(crate) read: ReadNode,
-    /// Set for a regular file that is not empty.
+    /// The open file to read the contents from. It is `None` unless the node is a non-empty regular file.
     pub(crate) file: Option<File>,
 }
 
-/// Opens changed files, and decides whether they have settled.
+/// Opens the changed files of a volume, and decides whether each has settled (see [`SETTLING_TIME`]).
 pub(crate) struct NodeReader<'a> {
     root: &'a VolumeRoot,
     phase: Phase,
@@ -206,7 +222,7 @@ pub(crate) struct NodeReader<'a> {
 }
 
 impl<'a> NodeReader<'a> {
-    /// `count` is the number of files that will be read. They must have been scanned before this call.
+    /// Creates a reader for `count` changed files, which must have been scanned before this call.
     pub(crate) fn new(
         root: &'a VolumeRoot,
         phase: Phase,
@@ -224,18 +240,18 @@ impl<'a> NodeReader<'a> {
     pub(crate) fn tolerate_change(&self, path: &Path) -> Result<(), SnapshotError> {
         match self.phase {
             Phase::Running => Ok(()),
-            Phase::Halted => Err(SnapshotError::Unpaused(shown(path))),
+            Phase::Halted => Err(SnapshotError::Unpaused(display_path(path))),
         }
     }
 
-    /// Returns `None` if a running writer has removed the file since the scan.
+    /// Opens the file of a scanned entry and reads its metadata. Returns `None` if a running writer has removed the file.
     pub(crate) fn open(
         &self,
         path: &Path,
         entry: &Entry,
     ) -> Result<Option<OpenNode>, SnapshotError> {
         let opened = match self.try_open(path, entry) {
-            Err(error) if is_gone(&error) => None,
+            Err(error) if is_removed(&error) => None,
             opened => opened.map_err(SnapshotError::file("read", path))?,
         };
         if opened.is_none() {
@@ -251,7 +267,7 @@ impl<'a> NodeReader<'a> {
         } else {
             self.root.special_node(path)?
         };
-        let stamp = Stamp::from(&node);
+        let stamp = FileStamp::from(&node);
         if stamp.kind != entry.kind || stamp.size > FILE_LENGTH_MAX {
             return Ok(None);
         }
@@ -263,7 +279,7 @@ impl<'a> NodeReader<'a> {
             file = None;
         }
 
-        // A program writes to a mapped page unnoticed until the page has been flushed.
+        // Flush the file, because writes to a dirty memory-mapped page do not update its timestamps.
         if is_settled
             && !self.is_flushed
             && let Some(file) = &file

@@ -18,7 +18,7 @@ const CHUNK_BYTES: u64 = CHUNK_SIZE as u64;
 /// The largest chunk that restic itself writes.
 const ZERO_CHUNK_SIZE_MAX: usize = 8 << 20;
 
-/// Even the holes of a longer file need more chunk ids than the copier should hold in memory.
+/// The largest file that a snapshot can hold (4 TiB). Even if sparse, a larger file has too many chunk IDs for memory.
 pub(crate) const FILE_LENGTH_MAX: u64 = 4 << 40;
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
@@ -26,7 +26,7 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|block| *block == ZEROS[..block.len()])
 }
 
-/// The length of the chunk at the start of `range`.
+/// Returns the length of the chunk that begins at `range.start`: [`CHUNK_SIZE`], or less if the range is shorter.
 pub(crate) fn chunk_length(range: Range<u64>) -> usize {
     usize::try_from(range.end - range.start).map_or(CHUNK_SIZE, |rest| rest.min(CHUNK_SIZE))
 }
@@ -46,16 +46,16 @@ pub(crate) fn next_extent(file: &File, range: Range<u64>) -> Range<u64> {
 
 pub(crate) enum Chunk<'a> {
     Data(&'a [u8]),
-    /// This many zero bytes. It is a power of two, so a store has only a few different chunks of zeros.
+    /// A run of this many zero bytes. The length is a power of two, so a repository has only a few distinct zero chunks.
     Zeros(usize),
 }
 
 pub(crate) struct Chunks<'a> {
     file: &'a File,
     length: u64,
-    /// Where the next chunk starts.
+    /// The file offset at which the next chunk starts.
     offset: u64,
-    /// Where the bytes in `data` start. Everything from `offset` up to here is zero.
+    /// The file offset of the bytes in `data`. Everything between `offset` and this offset is zero.
     data_offset: u64,
     data: Vec<u8>,
     extent: Range<u64>,
@@ -78,7 +78,7 @@ impl<'a> Chunks<'a> {
             return Ok(Some(Chunk::Data(&self.data)));
         }
 
-        // Aligned runs keep their places when a write splits a hole elsewhere.
+        // Align the runs of zeros, so that they stay the same when a write splits the hole elsewhere.
         let mut size = ZERO_CHUNK_SIZE_MAX;
         while !self.offset.is_multiple_of(size as u64)
             || self.offset + size as u64 > self.data_offset
@@ -93,7 +93,7 @@ impl<'a> Chunks<'a> {
     fn read_next_data(&mut self) -> io::Result<()> {
         self.data_offset = self.offset;
         loop {
-            // Small files need this, too. On ext4 a seek waits for a write in progress, and a read does not.
+            // Do not skip the seek for small files. On ext4, a seek waits for a write in progress, and a read does not.
             // A stalled write has set the file's times long ago, so nothing else would reveal it.
             if self.data_offset >= self.extent.end {
                 self.extent = next_extent(self.file, self.data_offset..self.length);

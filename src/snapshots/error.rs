@@ -1,3 +1,5 @@
+//! The errors of taking, unpacking and maintaining snapshots.
+
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
@@ -7,41 +9,66 @@ use raptor_model::snapshot::LeftOut;
 use rustic_core::RusticError;
 use serde::{Deserialize, Serialize};
 
-/// A container chooses the names of its files, and they end up in `status`.
+/// The maximum length of a path or cause in an error. Containers choose their file names, and errors appear in `status`.
 const TEXT_LENGTH_MAX: usize = 200;
 
-/// It crosses from the process that copies to the agent, so its causes are text.
+/// An error from taking, unpacking or maintaining a snapshot.
+///
+/// Causes are strings, because the error is serialised from the child process that does the work to the agent.
 #[derive(Debug, Clone, PartialEq, thiserror::Error, Serialize, Deserialize)]
 pub enum SnapshotError {
+    /// An operation on a local file failed.
     #[error("cannot {step} {path}: {cause}")]
-    File { step: String, path: String, cause: String },
+    File {
+        /// The failed operation as a verb, such as `read`.
+        step: String,
+        /// The file's path, shortened and made printable.
+        path: String,
+        /// The operating system's error message.
+        cause: String,
+    },
+    /// The local disk that contains this path has too little free space.
     #[error("the disk with {0} has too little room")]
     NoRoom(String),
+    /// The member that keeps the repository has too little free space for the upload.
     #[error(
         "the upload needs about {}, and the receiving member has {} for snapshots",
         decimal_size(*needed_bytes),
         decimal_size(*free_bytes)
     )]
-    DoesNotFit { needed_bytes: u64, free_bytes: u64 },
+    DoesNotFit {
+        /// The estimated size of the volume's upload.
+        needed_bytes: u64,
+        /// The space that the repository has left for this volume.
+        free_bytes: u64,
+    },
+    /// The listing of this directory exceeds the size limit of a restic tree.
     #[error(
         "the directory {0} holds too much for a snapshot; spread its files over subdirectories"
     )]
     ExceedsFormat(String),
+    /// The volume with this name was deleted or moved while the snapshot was taken.
     #[error("{0} was deleted meanwhile")]
     Deleted(String),
+    /// The writers' pause expired before all changes had been captured.
     #[error("{}", LeftOut::PauseTooShort { needed_ms: *needed_ms }.with_remedy())]
-    PauseTooShort { needed_ms: u64 },
+    PauseTooShort {
+        /// How long capturing the changes took.
+        needed_ms: u64,
+    },
+    /// The file at this path changed although all of the volume's tasks were paused or stopped.
     #[error("{0} changed although no task ran; a program outside the tasks may write it")]
     Unpaused(String),
-    /// The store's files cannot be reached or written.
+    /// The repository is unreachable, or its files cannot be read or written.
     #[error("{0}")]
     Unavailable(String),
-    /// They can, and are not what they should be.
+    /// The repository is reachable, but its data is missing or corrupt.
     #[error("the store is damaged: {0}")]
     Damaged(String),
 }
 
-pub(crate) fn shown(path: &Path) -> String {
+/// Formats a path for an error message: printable, and at most [`TEXT_LENGTH_MAX`] long.
+pub(crate) fn display_path(path: &Path) -> String {
     printable_prefix(&path.to_string_lossy(), TEXT_LENGTH_MAX)
 }
 
@@ -57,7 +84,7 @@ impl SnapshotError {
     pub(crate) fn file<E: Into<io::Error>>(step: &str, path: &Path) -> impl FnOnce(E) -> Self {
         move |error| Self::File {
             step: step.to_owned(),
-            path: shown(path),
+            path: display_path(path),
             cause: error.into().to_string(),
         }
     }
@@ -69,7 +96,7 @@ impl From<Box<RusticError>> for SnapshotError {
     }
 }
 
-/// Why an attempt to take a snapshot has failed.
+/// A failed attempt to take a snapshot, with the volume that is to blame, if any.
 pub(crate) struct Failure {
     /// The volume whose size or content is the cause. The other volumes can be copied without it.
     pub(crate) volume: Option<String>,

@@ -1,4 +1,4 @@
-//! The files of a store, in restic's layout. They are encrypted, and each is named by its SHA-256.
+//! Accesses the files of a repository, in restic's layout. The files are encrypted, and each is named by its SHA-256.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -9,18 +9,24 @@ use raptor_sys::files::{create_folder, read_bounded, sha256, sync_folder, write_
 use rustic_core::FileType;
 use serde::{Deserialize, Serialize};
 
+/// The type of a file in a restic repository, which determines the subdirectory that holds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FileKind {
+    /// The repository's single configuration file, which is the only file not named by its hash.
     Config,
+    /// A copy of the repository's master key, encrypted with a password.
     Key,
+    /// An index that tells which pack holds each chunk or directory tree.
     Index,
+    /// The record of one snapshot, which refers to its root directory tree.
     Snapshot,
+    /// A bundle of encrypted file chunks or directory trees.
     Pack,
 }
 
 impl FileKind {
-    fn folder(self) -> &'static str {
+    fn subdirectory(self) -> &'static str {
         match self {
             Self::Config => "",
             Self::Key => "keys",
@@ -30,17 +36,21 @@ impl FileKind {
         }
     }
 
-    /// Where a repository has this file. Fails unless `id` is one.
+    /// Returns the path of the file `id` of this kind, relative to the repository's root.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless `id` consists of 64 lower-case hexadecimal digits. The ID of the configuration file is ignored.
     pub fn path(self, id: &str) -> io::Result<String> {
         match self {
             Self::Config => Ok("config".to_owned()),
             _ if !is_id(id) => Err(io::Error::new(ErrorKind::InvalidInput, "no id of a file")),
-            Self::Pack => Ok(format!("{}/{}/{id}", self.folder(), &id[..2])),
-            _ => Ok(format!("{}/{id}", self.folder())),
+            Self::Pack => Ok(format!("{}/{}/{id}", self.subdirectory(), &id[..2])),
+            _ => Ok(format!("{}/{id}", self.subdirectory())),
         }
     }
 
-    /// Whether `content` is that of the file `id`. Nothing tells that of the config.
+    /// Returns whether `content` matches the hash `id`. Always `true` for the configuration file, which has no hash.
     pub fn is_whole(self, id: &str, content: &[u8]) -> bool {
         self == Self::Config || id_of(content) == id
     }
@@ -58,23 +68,43 @@ impl From<FileType> for FileKind {
     }
 }
 
-/// A store on this machine or another. Ids are 64 hexadecimal digits; that of the config means nothing.
+/// Access to the files of a local or remote restic repository.
+///
+/// A file's ID is its SHA-256 as 64 hexadecimal digits. The ID of the configuration file is ignored.
 pub trait StoreFiles: Send + Sync + 'static {
-    /// The id and the size of each.
+    /// Returns the ID and the size in bytes of each file of the given kind.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the repository is unreachable or cannot be listed.
     fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>>;
 
-    /// Fails with [`ErrorKind::NotFound`] if the store answers, and lacks the file.
+    /// Returns the complete contents of a file.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`ErrorKind::NotFound`] only if the repository is reachable and lacks the file. Any other error means
+    /// that the repository is unavailable.
     fn read(&self, kind: FileKind, id: &str) -> io::Result<Bytes>;
 
-    /// The file is on disk when this returns.
+    /// Writes a file durably: it is on disk when this returns.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the repository is unreachable or full, or if it rejects `content` because it does not match `id`.
     fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()>;
 
-    /// Only the member that keeps a store deletes from it.
+    /// Deletes a file. Only the member that keeps a repository may delete from it.
+    ///
+    /// # Errors
+    ///
+    /// The default implementation always fails with [`ErrorKind::PermissionDenied`].
     fn remove(&self, _kind: FileKind, _id: &str) -> io::Result<()> {
         Err(ErrorKind::PermissionDenied.into())
     }
 }
 
+/// Returns the ID that restic gives to `content`: its SHA-256 in hexadecimal.
 pub(crate) fn id_of(content: &[u8]) -> String {
     // Reading a slice cannot fail.
     sha256(content).unwrap_or_default()
@@ -84,24 +114,26 @@ fn is_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
+/// A restic repository in a local directory.
 #[derive(Debug, Clone)]
 pub struct StoreFolder(pub PathBuf);
 
 impl StoreFolder {
-    /// Packs have 4 MiB, but the list of a huge folder is never cut in two.
+    /// The maximum size of a repository file in bytes. Packs normally have 4 MiB, but the listing of a huge directory
+    /// cannot be split over several packs.
     pub const FILE_SIZE_MAX: usize = 128 << 20;
 
     fn path(&self, kind: FileKind, id: &str) -> io::Result<PathBuf> {
         Ok(self.0.join(kind.path(id)?))
     }
 
-    /// All files of a kind, and what interrupted writes have left.
+    /// Returns the directory entries of all files of a kind, including partial files from interrupted writes.
     fn entries(&self, kind: FileKind) -> io::Result<Vec<fs::DirEntry>> {
-        let read = |folder: &Path| match fs::read_dir(folder) {
+        let read = |directory: &Path| match fs::read_dir(directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             entries => entries?.collect::<io::Result<Vec<_>>>(),
         };
-        let entries = read(&self.0.join(kind.folder()))?;
+        let entries = read(&self.0.join(kind.subdirectory()))?;
         if kind != FileKind::Pack {
             return Ok(entries);
         }
@@ -141,17 +173,19 @@ impl StoreFiles for StoreFolder {
         read.map(Bytes::from).map_err(|error| error.source)
     }
 
-    /// Whoever may write cannot change a file that is there.
+    /// Writes a file after checking it against its hash, so that a writer can never alter an existing file.
     fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
         let path = self.path(kind, id)?;
-        if if kind == FileKind::Config { path.exists() } else { id_of(&content) != id } {
+        let is_invalid =
+            if kind == FileKind::Config { path.exists() } else { id_of(&content) != id };
+        if is_invalid {
             return Err(io::Error::new(ErrorKind::InvalidInput, "the file does not fit its name"));
         }
-        let folder = path.parent().unwrap_or(&self.0);
+        let directory = path.parent().unwrap_or(&self.0);
         let write = || {
-            if !folder.exists() {
-                create_folder(folder)?;
-                folder.ancestors().skip(1).take(3).try_for_each(sync_folder)?;
+            if !directory.exists() {
+                create_folder(directory)?;
+                directory.ancestors().skip(1).take(3).try_for_each(sync_folder)?;
             }
             write_atomic(&path, &content)
         };

@@ -1,7 +1,7 @@
-//! Checks that an upload fits into its store before anything is sent.
+//! Checks that an upload fits into its repository before anything is sent.
 //!
-//! Usually all changed files would fit as they are. Only if they would not are they read, to find out what is
-//! left after deduplication and compression.
+//! Usually all changed files fit even without deduplication and compression. Only if they do not are they read, to
+//! measure how much would really be uploaded.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,37 +14,38 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::needs_new_tree;
 use crate::chunks::{Chunk, Chunks};
-use crate::error::{Failure, SnapshotError, shown};
+use crate::error::{Failure, SnapshotError, display_path};
 use crate::packs::{Packs, hash_of, short_id};
 use crate::scan::{Directory, ScannedVolume, State};
 use crate::store::CHUNK_SIZE;
 use crate::tree_blob::TREE_SIZE_MAX;
 
-/// Typical compressed sizes in a tree, in bytes: of a node, and of the id of each of its chunks.
+/// The typical compressed size of one node in a tree. `CHUNK_ID_BYTES` is added for each of the node's chunks.
 const NODE_BYTES: u64 = 20;
 const CHUNK_ID_BYTES: u64 = 35;
 
-/// What encryption, the pack's header and the index add to each chunk.
+/// The bytes that encryption, the pack's header and the index add to each chunk.
 const CHUNK_OVERHEAD: u64 = 130;
 
-/// A rejection is reused for this many times as long as its measurement took.
+/// A measurement that rejected a volume stays valid for this many times as long as it took to make.
 const REUSE_FACTOR: u32 = 50;
 
-/// How many bytes a volume would add to a store.
+/// An estimate of how many bytes a volume would add to a repository, made by reading its changed files.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Measurement {
-    /// What was counted before the measurement ended, which it does once the volume cannot fit.
+    /// The bytes counted after deduplication and compression. Counting stops as soon as the volume cannot fit.
     counted: u64,
-    /// The same, plus the size of the files that were not read.
+    /// The sum of `counted` and the size of the files that were not read.
     estimate: u64,
-    /// The volume's [`Demand::upper_bound`] at that time.
+    /// The volume's [`UploadEstimate::upper_bound`] at the time of the measurement.
     upper_bound: u64,
     at: SystemTime,
     valid_for: Duration,
 }
 
 impl Measurement {
-    /// False if the volume has shrunk or the free space has grown enough to measure again.
+    /// Returns whether this measurement still shows that the volume does not fit. Returns `false` if it has expired, or if
+    /// the volume has shrunk or the free space has grown enough to measure again.
     fn still_rejects(&self, upper_bound: u64, space: StoreSpace) -> bool {
         let shrunk_by = self.upper_bound.saturating_sub(upper_bound);
         self.at.elapsed().is_ok_and(|age| age < self.valid_for)
@@ -52,19 +53,19 @@ impl Measurement {
     }
 }
 
-/// What the scan alone tells about an upload, in bytes.
+/// The size of an upload in bytes as estimated from metadata alone, without deduplication or compression.
 #[derive(Default)]
-struct Demand {
+struct UploadEstimate {
     trees: u64,
     changed_files: u64,
 }
 
-impl Demand {
+impl UploadEstimate {
     fn upper_bound(&self) -> u64 {
         self.trees.saturating_add(self.changed_files)
     }
 
-    /// Returns whether the directory gets a new tree.
+    /// Adds the sizes of `directory` and everything below it. Returns whether the directory needs a new tree.
     fn add(&mut self, directory: &Directory, path: &Path) -> Result<bool, SnapshotError> {
         let mut is_rewritten = needs_new_tree(directory);
         let mut tree_bytes = CHUNK_OVERHEAD;
@@ -81,7 +82,7 @@ impl Demand {
         }
 
         if tree_bytes > TREE_SIZE_MAX as u64 {
-            return Err(SnapshotError::ExceedsFormat(shown(path)));
+            return Err(SnapshotError::ExceedsFormat(display_path(path)));
         }
         if is_rewritten {
             self.trees += tree_bytes;
@@ -90,34 +91,34 @@ impl Demand {
     }
 }
 
-/// Fails for the volume that needs the most, unless all fit. Measurements are remembered in files whose
-/// names start with `notes`.
+/// Checks that the volumes together fit into `space`, and otherwise fails for the volume that needs the most.
+/// Measurements are cached in files whose paths start with `cache_prefix`.
 pub(crate) fn check_fit(
     volumes: &[ScannedVolume],
     space: StoreSpace,
     packs: &mut Packs,
-    notes: &Path,
+    cache_prefix: &Path,
 ) -> Result<(), Failure> {
-    let mut demands = Vec::new();
+    let mut estimates = Vec::new();
     for volume in volumes {
-        let mut demand = Demand::default();
-        demand.add(&volume.tree, Path::new("")).map_err(Failure::of(&volume.name))?;
-        demands.push(demand);
+        let mut estimate = UploadEstimate::default();
+        estimate.add(&volume.tree, Path::new("")).map_err(Failure::of(&volume.name))?;
+        estimates.push(estimate);
     }
-    if space.fits(demands.iter().map(Demand::upper_bound).fold(0, u64::saturating_add)) {
+    if space.fits(estimates.iter().map(UploadEstimate::upper_bound).fold(0, u64::saturating_add)) {
         return Ok(());
     }
 
     let mut needs = Vec::new();
-    for (volume, demand) in volumes.iter().zip(&demands) {
-        let note = notes.with_added_extension(&volume.name);
-        let measurement = match read_note(&note) {
-            Some(earlier) if earlier.still_rejects(demand.upper_bound(), space) => earlier,
-            _ => measure(volume, demand, space, packs),
+    for (volume, estimate) in volumes.iter().zip(&estimates) {
+        let cache_file = cache_prefix.with_added_extension(&volume.name);
+        let measurement = match read_measurement(&cache_file) {
+            Some(earlier) if earlier.still_rejects(estimate.upper_bound(), space) => earlier,
+            _ => measure(volume, estimate, space, packs),
         };
         if let Ok(json) = serde_json::to_vec(&measurement) {
-            // Without the note, the next snapshot measures again.
-            let _ = fs::write(note, json);
+            // Ignore errors, because without the cached result the next snapshot simply measures again.
+            let _ = fs::write(cache_file, json);
         }
         needs.push(measurement.estimate);
     }
@@ -132,20 +133,20 @@ pub(crate) fn check_fit(
     }
 }
 
-fn read_note(path: &Path) -> Option<Measurement> {
+fn read_measurement(path: &Path) -> Option<Measurement> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
 fn measure(
     volume: &ScannedVolume,
-    demand: &Demand,
+    estimate: &UploadEstimate,
     space: StoreSpace,
     packs: &mut Packs,
 ) -> Measurement {
     let started = Instant::now();
     // The margin keeps a rejection valid while the free space varies a little.
     let limit = space.free_bytes.saturating_add(space.free_bytes / 8);
-    let mut counted = demand.trees;
+    let mut counted = estimate.trees;
     let mut unread = 0_u64;
     let mut seen = BTreeSet::new();
 
@@ -181,7 +182,7 @@ fn measure(
     Measurement {
         counted,
         estimate: counted.saturating_add(unread),
-        upper_bound: demand.upper_bound(),
+        upper_bound: estimate.upper_bound(),
         at: SystemTime::now(),
         valid_for: started.elapsed() * REUSE_FACTOR,
     }

@@ -1,7 +1,18 @@
-//! Takes snapshots of folders and unpacks them. A store is a restic repository.
+//! Takes point-in-time snapshots of volumes, stores them in restic repositories, and unpacks them again.
 //!
-//! Everything here blocks, and `rustic_core` may panic on damaged data: the agent calls [`Store`] only in a
-//! process of its own. This crate knows neither members nor containers.
+//! All functions block, and `rustic_core` may panic on damaged data, so the agent uses [`Store`] only in a child
+//! process. This crate knows nothing about members or containers.
+//!
+//! # Tour
+//!
+//! - [`Store`] is a repository. It reaches its files through [`StoreFiles`], which [`StoreFolder`] implements for a
+//!   local directory.
+//! - [`take`] (in `upload`) takes a snapshot. `scan` lists the files, `fit` checks that the changes fit, and `capture`
+//!   copies changing files to the `shadow`, pausing their [`Writers`] if necessary. `watch` keeps that pause short.
+//!   `archive` then writes the result, using `chunks`, `tree_blob` and `packs` for restic's format.
+//! - [`Store::unpack`] restores a volume. `untrusted` defends it against forged snapshots.
+//! - [`StoreFolder::prune`], [`StoreFolder::check`] and [`StoreFolder::copy_with_new_key`] maintain a repository.
+//! - `room` keeps all of this from filling a disk.
 
 mod archive;
 mod cache;

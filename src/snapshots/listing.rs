@@ -1,8 +1,8 @@
-//! Opens the files of volumes, and turns them into restic's nodes and back.
+//! Opens the files of volumes safely, and converts between file metadata and restic's nodes.
 //!
-//! Root reads a volume while a container changes it. So no path is resolved as a whole: a folder that has
-//! become a link would lead to the machine's files. `rustic_core`'s own walker does that, and its look-up of
-//! users' names crashes a static program.
+//! Root reads a volume while a container changes it. Paths are therefore opened one component at a time, because a
+//! directory that was replaced by a symlink would lead to the host's files. `rustic_core`'s own walker resolves whole
+//! paths, and its lookup of user names crashes a statically linked binary.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -24,53 +24,53 @@ use rustix::fs::{
 use rustix::io::Errno;
 use serde_json::json;
 
-use crate::error::{SnapshotError, shown};
+use crate::error::{SnapshotError, display_path};
 
-/// With the folder that it is unpacked into, a longer path would exceed the kernel's limit.
+/// The maximum length of a path in a snapshot. It leaves space for the target directory within the kernel's limit.
 pub(crate) const PATH_LENGTH_MAX: usize = 3500;
 
 /// The kernel's limit for the names of a file's extended attributes, and for each value.
 const ATTRIBUTE_SIZE_MAX: usize = 64 * 1024;
 
-/// Setuid, setgid and sticky: each bit of Unix, and that of Go's `FileMode`, which restic stores.
+/// The setuid, setgid and sticky bits, each as a pair of the Unix bit and the bit in Go's `FileMode`, which restic uses.
 const SPECIAL_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
-pub(crate) const FOLDER_FLAGS: OFlags =
+pub(crate) const DIRECTORY_FLAGS: OFlags =
     OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// What tells that a file has not changed. Times are nanoseconds since 1970.
+/// The metadata by which a change to a file is detected. Times are in nanoseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct FileStamp {
     pub(crate) kind: FileType,
-    /// 0 unless it is a regular file.
+    /// The length in bytes of a regular file, or 0 for other file types.
     pub(crate) size: u64,
     pub(crate) modified: i128,
     pub(crate) changed: i128,
     pub(crate) inode: u64,
-    /// 0 unless the file has several names. A restore links the names that have the same device and inode. A
-    /// reboot can renumber devices, so nodes from before and after it must not be mixed.
+    /// The device number of a file with several hard links, or 0 for other files. A restore links the names with equal
+    /// device and inode. A reboot can renumber devices, so nodes from before and after it must not be mixed.
     pub(crate) device: u64,
 }
 
-// The fields of `Stat` have other types on each architecture.
+// The types of the fields of `Stat` differ between architectures.
 #[allow(clippy::useless_conversion, clippy::unnecessary_fallible_conversions)]
-impl From<&Stat> for Stamp {
+impl From<&Stat> for FileStamp {
     fn from(stat: &Stat) -> Self {
         let kind = FileType::from_raw_mode(stat.st_mode);
         let time = |seconds: i128, nanoseconds: i128| seconds * 1_000_000_000 + nanoseconds;
-        let has_other_names = !kind.is_dir() && stat.st_nlink > 1;
+        let has_hard_links = !kind.is_dir() && stat.st_nlink > 1;
         Self {
             kind,
             size: if kind.is_file() { u64::try_from(stat.st_size).unwrap_or(0) } else { 0 },
             modified: time(stat.st_mtime.into(), stat.st_mtime_nsec.into()),
             changed: time(stat.st_ctime.into(), stat.st_ctime_nsec.into()),
             inode: stat.st_ino.into(),
-            device: if has_other_names { u64::try_from(stat.st_dev).unwrap_or(0) } else { 0 },
+            device: if has_hard_links { u64::try_from(stat.st_dev).unwrap_or(0) } else { 0 },
         }
     }
 }
 
-impl From<&Node> for Stamp {
+impl From<&Node> for FileStamp {
     fn from(Node { node_type, meta, .. }: &Node) -> Self {
         let kind = match node_type {
             NodeType::File => FileType::RegularFile,
@@ -82,13 +82,14 @@ impl From<&Node> for Stamp {
             NodeType::Socket => FileType::Socket,
         };
         let time = |time: Option<Timestamp>| time.map_or(0, Timestamp::as_nanosecond);
-        let (modified, changed) = (time(meta.mtime), time(meta.ctime));
+        let modified = time(meta.mtime);
+        let changed = time(meta.ctime);
         Self { kind, size: meta.size, modified, changed, inode: meta.inode, device: meta.device_id }
     }
 }
 
-impl Stamp {
-    /// A hash of the stamp, which takes an eighth of its memory.
+impl FileStamp {
+    /// Returns a hash of this metadata, which takes an eighth of the memory.
     pub(crate) fn fingerprint(self) -> u64 {
         // A node cannot hold a time after the year 9999, but must have the same fingerprint as its file.
         let modified =
@@ -111,8 +112,8 @@ pub(crate) struct VolumeRoot {
     path: PathBuf,
 }
 
-/// True if the file was removed or replaced since its folder was read.
-pub(crate) fn is_gone(error: &io::Error) -> bool {
+/// Returns whether `error` means that a file was removed or replaced after its directory was listed.
+pub(crate) fn is_removed(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }
 
@@ -125,7 +126,7 @@ impl VolumeRoot {
         })
     }
 
-    /// False if the volume has been deleted or moved since it was opened.
+    /// Returns whether the volume is still at its path, and has not been deleted or moved since it was opened.
     pub(crate) fn is_in_place(&self) -> bool {
         match (fstat(&self.handle), rustix::fs::stat(&self.path)) {
             (Ok(open), Ok(named)) => open.st_dev == named.st_dev && open.st_ino == named.st_ino,
@@ -133,34 +134,34 @@ impl VolumeRoot {
         }
     }
 
-    /// The folder that has `path`, and its name there.
+    /// Opens the parent directory of `path` without following symlinks, and returns it with the path's last component.
     fn locate<'a>(&self, path: &'a Path) -> io::Result<(OwnedFd, &'a OsStr)> {
         let mut names = path.iter();
         let _volume = names.next();
         let last = names.next_back().unwrap_or(OsStr::new("."));
-        let mut folder = self.handle.try_clone()?;
+        let mut directory = self.handle.try_clone()?;
         for name in names {
-            folder = openat(&folder, name, FOLDER_FLAGS, Mode::empty())?;
+            directory = openat(&directory, name, DIRECTORY_FLAGS, Mode::empty())?;
         }
-        Ok((folder, last))
+        Ok((directory, last))
     }
 
-    /// Opens a regular file or a folder. Opening a device could have effects.
+    /// Opens a regular file or directory in the volume. Other types are rejected, because opening a device has side effects.
     pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
         let mut names = path.iter();
         let _volume = names.next();
         open_below(&self.handle, names.as_path())?.ok_or_else(|| Errno::NOENT.into())
     }
 
-    /// The node of a link, a pipe or a device.
+    /// Returns the restic node for a symlink, named pipe or device, without opening it.
     pub(crate) fn special_node(&self, path: &Path) -> io::Result<Node> {
-        let (folder, name) = self.locate(path)?;
-        let stat = statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let (directory, name) = self.locate(path)?;
+        let stat = statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
         #[allow(clippy::useless_conversion, clippy::unnecessary_fallible_conversions)]
         let device = u64::try_from(stat.st_rdev).unwrap_or_default();
-        let kind = match Stamp::from(&stat).kind {
+        let kind = match FileStamp::from(&stat).kind {
             FileType::Symlink => {
-                let target = readlinkat(&folder, name, Vec::new()).map_err(|_| Errno::NOENT)?;
+                let target = readlinkat(&directory, name, Vec::new()).map_err(|_| Errno::NOENT)?;
                 NodeType::from_link(Path::new(&OsString::from_vec(target.into_bytes())))
             }
             FileType::Fifo => NodeType::Fifo,
@@ -172,10 +173,10 @@ impl VolumeRoot {
     }
 }
 
-/// The node of an open file or folder.
+/// Returns the restic node for an open regular file or directory, including its extended attributes.
 pub(crate) fn plain_node(path: &Path, file: &File) -> io::Result<Node> {
     let stat = fstat(file)?;
-    let kind = if Stamp::from(&stat).kind.is_dir() { NodeType::Dir } else { NodeType::File };
+    let kind = if FileStamp::from(&stat).kind.is_dir() { NodeType::Dir } else { NodeType::File };
     let mut node = node(path, kind, &stat);
     // `rustic_core` does not export the type of an attribute.
     node.meta.extended_attributes = serde_json::from_value(attributes(file)?.into())?;
@@ -186,20 +187,23 @@ fn attributes(file: impl AsFd) -> io::Result<Vec<serde_json::Value>> {
     if matches!(flistxattr_query(&file), Ok(0) | Err(Errno::NOTSUP)) {
         return Ok(Vec::new());
     }
-    let (mut names, mut value) = (vec![0; ATTRIBUTE_SIZE_MAX], vec![0; ATTRIBUTE_SIZE_MAX]);
+
+    let mut names = vec![0; ATTRIBUTE_SIZE_MAX];
+    let mut value = vec![0; ATTRIBUTE_SIZE_MAX];
     let length = flistxattr(&file, &mut names[..])?;
     let mut names: Vec<&[u8]> = names[..length].split(|byte| *byte == 0).collect();
-    // Each machine's policy gives its own labels.
+    // Skip SELinux labels, because each host's policy assigns its own.
     names.retain(|name| !name.is_empty() && *name != b"security.selinux");
     names.sort_unstable();
     let mut found = Vec::new();
     for name in names {
         let length = match fgetxattr(&file, name, &mut value[..]) {
-            // A writer has removed it since. That changes the file's stamp, so the file is read again.
+            // A writer has just removed the attribute. That changes the file's ctime, so the file is read again.
             Err(Errno::NODATA) => continue,
             length => length?,
         };
-        let (name, value) = (String::from_utf8_lossy(name), BASE64.encode(&value[..length]));
+        let name = String::from_utf8_lossy(name);
+        let value = BASE64.encode(&value[..length]);
         found.push(json!({"name": name, "value": value}));
     }
     Ok(found)
@@ -207,7 +211,8 @@ fn attributes(file: impl AsFd) -> io::Result<Vec<serde_json::Value>> {
 
 #[allow(clippy::useless_conversion, clippy::unnecessary_fallible_conversions)]
 fn node(path: &Path, kind: NodeType, stat: &Stat) -> Node {
-    let (stamp, unix) = (Stamp::from(stat), u32::from(stat.st_mode));
+    let stamp = FileStamp::from(stat);
+    let unix = u32::from(stat.st_mode);
     let type_bits: u32 = match kind {
         NodeType::File => 0,
         NodeType::Dir => 1 << 31,
@@ -223,7 +228,7 @@ fn node(path: &Path, kind: NodeType, stat: &Stat) -> Node {
     let meta = Metadata {
         mode: Some(unix & 0o777 | type_bits | special.sum::<u32>()),
         mtime: modified,
-        // Reading changes the real one, which would make a new tree for each snapshot.
+        // Do not store the real access time: reading changes it, so every snapshot would get a new tree.
         atime: modified,
         ctime: Timestamp::from_nanosecond(stamp.changed).ok(),
         uid: Some(stat.st_uid),
@@ -237,28 +242,35 @@ fn node(path: &Path, kind: NodeType, stat: &Stat) -> Node {
     Node::new_node(path.file_name().unwrap_or_default(), kind, meta)
 }
 
-/// The permissions of a node, as `chmod` takes them.
+/// Converts a node's mode from Go's format to the permission bits that `chmod` takes.
 pub(crate) fn unix_mode(node: &Node) -> u32 {
     let go = node.meta.mode.unwrap_or(0o600);
-    go & 0o777 | SPECIAL_BITS.iter().filter(|(_, bit)| go & bit != 0).map(|it| it.0).sum::<u32>()
+    let special: u32 =
+        SPECIAL_BITS.iter().filter(|(_, bit)| go & bit != 0).map(|(unix, _)| unix).sum();
+    go & 0o777 | special
 }
 
-/// Calls `visit` with all nodes below `tree` in restic's order. Their paths begin with `path` and never leave
-/// it, whoever has written the snapshot.
+/// Calls `visit` with each node below `tree` and its path, in restic's order. Every path starts with `path` and stays
+/// inside it, even if the snapshot is forged.
 pub(crate) fn read_tree(
     repository: &Repository<impl IndexedTree>,
-    (tree, path): (TreeId, &Path),
+    tree: TreeId,
+    path: &Path,
     visit: &mut impl FnMut(PathBuf, Node) -> Result<(), SnapshotError>,
 ) -> Result<(), SnapshotError> {
     for node in repository.get_tree(&tree)?.nodes {
         let name = node.name();
-        let (inner, subtree) = (path.join(&name), node.subtree.filter(|_| node.is_dir()));
+        let inner = path.join(&name);
+        let subtree = if node.is_dir() { node.subtree } else { None };
         if inner.file_name() != Some(&name) || inner.as_os_str().len() > PATH_LENGTH_MAX {
-            return Err(SnapshotError::Damaged(format!("{} has an invalid name", shown(&inner))));
+            return Err(SnapshotError::Damaged(format!(
+                "{} has an invalid name",
+                display_path(&inner)
+            )));
         }
         visit(inner.clone(), node)?;
         if let Some(subtree) = subtree {
-            read_tree(repository, (subtree, &inner), visit)?;
+            read_tree(repository, subtree, &inner, visit)?;
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Deletes what no snapshot needs, and finds damage. Nobody else may use the store meanwhile.
+//! Prunes unused data from a repository, and finds and repairs damage. Both need exclusive access to the repository.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,24 +13,31 @@ use crate::store::Store;
 use crate::untrusted::RewriteTarget;
 use crate::verify::check_distinct_ids;
 
-/// How much of a store may be unused before packs are written anew, in percent.
+/// The percentage of a repository that may be unused before a prune rewrites packs.
 const UNUSED_MAX: u64 = 15;
 
 impl StoreFolder {
-    /// Deletes all snapshots but `kept`, which includes drafts and what interrupted uploads have left. With
-    /// `has_room` it also merges packs, for which it needs some.
+    /// Deletes all snapshots whose IDs are not in `kept`, including drafts, and all data that is then unused, including
+    /// the remains of interrupted uploads. `has_free_space` allows repacking 50 % of the repository instead of 5 %.
+    ///
+    /// # Errors
+    ///
+    /// Fails if files cannot be deleted or written, or if the repository is damaged or has a forged index.
     pub fn prune(
         &self,
         password: &str,
         kept: &BTreeSet<String>,
-        has_room: bool,
+        has_free_space: bool,
     ) -> Result<(), SnapshotError> {
         self.keep_only(kept).map_err(SnapshotError::file("clean", &self.0))?;
+
         let mut options = PruneOptions::default();
-        (options.instant_delete, options.keep_delete, options.fast_repack) =
-            (true, Span::new(), true);
+        options.instant_delete = true;
+        options.keep_delete = Span::new();
+        options.fast_repack = true;
         options.max_unused = LimitOption::Percentage(UNUSED_MAX);
-        options.max_repack = LimitOption::Percentage(if has_room { 50 } else { 5 });
+        options.max_repack = LimitOption::Percentage(if has_free_space { 50 } else { 5 });
+
         Store::new(RewriteTarget::new(self, self.clone())?, password, None).with(|repository| {
             check_distinct_ids(&repository)?;
             Ok(repository.prune(&options, repository.prune_plan(&options)?)?)
@@ -39,13 +46,22 @@ impl StoreFolder {
 
     fn keep_only(&self, kept: &BTreeSet<String>) -> io::Result<()> {
         self.remove_partial_files()?;
-        let mut others =
-            self.list(FileKind::Snapshot)?.into_iter().filter(|it| !kept.contains(&it.0));
-        others.try_for_each(|(id, _)| self.remove(FileKind::Snapshot, &id))
+        for (id, _) in self.list(FileKind::Snapshot)? {
+            if !kept.contains(&id) {
+                self.remove(FileKind::Snapshot, &id)?;
+            }
+        }
+        Ok(())
     }
 
-    /// Reads all data, and removes the files that are damaged. Returns each of `kept` that has lost
-    /// something, with the id of a new snapshot that has the rest, if there is any.
+    /// Verifies all data, and deletes damaged files and all snapshots whose IDs are not in `kept`.
+    ///
+    /// Returns the damaged snapshots of `kept`. Each ID maps to the ID of a new snapshot with the surviving data, or to
+    /// `None` if the snapshot is lost entirely.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the repository's files cannot be listed or deleted, or if it is too damaged to be opened and repaired.
     pub fn check(
         &self,
         password: &str,
@@ -55,10 +71,14 @@ impl StoreFolder {
         cleaned.map_err(SnapshotError::file("check", &self.0))?;
         Store::new(self.clone(), password, None).with(|repository| {
             repository.repair_index(&RepairIndexOptions::default(), false)?;
-            let (before, repository) = (repository.get_all_snapshots()?, repository.to_indexed()?);
+            let before = repository.get_all_snapshots()?;
+            let repository = repository.to_indexed()?;
+
             let mut options = RepairSnapshotsOptions::default();
-            (options.delete, options.suffix) = (false, ".damaged".to_owned());
+            options.delete = false;
+            ".damaged".clone_into(&mut options.suffix);
             repository.repair_snapshots(&options, before.clone(), false)?;
+
             let name = |snapshot: &SnapshotFile| snapshot.id.to_hex().to_string();
             let first_id = |snapshot: &SnapshotFile| snapshot.original.unwrap_or(snapshot.id);
             let mut repaired = repository.get_all_snapshots()?;

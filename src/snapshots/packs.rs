@@ -1,4 +1,4 @@
-//! Adds blobs to a store, as "Pack Format" and "Indexing" of restic's design document describe it.
+//! Adds blobs to a repository, as "Pack Format" and "Indexing" of restic's design document describe it.
 //!
 //! The archiver of `rustic_core` reads and hashes every hole of a sparse file, and holds several copies of a
 //! directory in memory. Its packer is private, so this module takes its place.
@@ -30,11 +30,11 @@ const TAG_SIZE: usize = 16;
 /// The first byte of a compressed index or snapshot file.
 const COMPRESSED_FILE: u8 = 2;
 
-/// The types of blobs in the header of a pack.
+/// The type bytes of compressed chunks and compressed trees in a pack's header.
 const COMPRESSED_DATA: u8 = 2;
 const COMPRESSED_TREE: u8 = 3;
 
-/// An index file is written after this many blobs. An interrupted upload resumes from there.
+/// The number of blobs after which an index file is written. An interrupted upload resumes from the last index.
 const BLOBS_PER_INDEX: usize = 4096;
 
 /// A compressed chunk or tree.
@@ -79,9 +79,9 @@ struct TreeLocation {
     length: u32,
 }
 
-/// The first 128 bits of a chunk's id. That halves the memory, and still rules out accidental collisions.
+/// Returns the first 128 bits of a chunk's ID. This halves memory use, and still rules out accidental collisions.
 pub(crate) fn short_id(id: Id) -> u128 {
-    // An id always has 64 hexadecimal digits.
+    // An ID always has 64 hexadecimal digits.
     u128::from_str_radix(&id.to_hex()[..32], 16).unwrap_or_default()
 }
 
@@ -89,25 +89,26 @@ pub(crate) fn hash_of(content: &[u8]) -> [u8; 32] {
     Sha256::digest(content).into()
 }
 
+/// Collects chunks and trees into encrypted pack files, deduplicating them, and uploads the packs with their index.
 pub(crate) struct Packs {
     backend: Arc<Backend>,
     cipher: Aes256CtrPoly1305Aes,
     compressor: Compressor<'static>,
-    /// The sorted [`short_id`]s of the chunks that the store had when it was opened.
+    /// The sorted [`short_id`]s of the chunks that the repository had when it was opened.
     old_chunks: Vec<u128>,
     new_chunks: BTreeSet<u128>,
-    /// The location is `None` while the tree's pack is still open.
+    /// The location of each tree in the repository, keyed by tree ID. It is `None` while the tree's pack is still open.
     trees: BTreeMap<Id, Option<TreeLocation>>,
     data_pack: OpenPack,
     tree_pack: OpenPack,
     unindexed: Index,
-    /// One file travels while the next is prepared.
+    /// The thread that uploads the previous file while the next one is prepared.
     upload: Option<JoinHandle<RusticResult<()>>>,
     pub(crate) sent_bytes: u64,
 }
 
 impl Packs {
-    /// Reads the store's index, one file at a time.
+    /// Reads the repository's index, one file at a time.
     pub(crate) fn open(
         repository: &Repository<OpenStatus>,
         backend: Arc<Backend>,
@@ -159,7 +160,7 @@ impl Packs {
         self.compressor.compress(content).map_err(SnapshotError::encoding)
     }
 
-    /// Adds a chunk unless the store has it, and returns its id.
+    /// Adds a chunk unless the repository has it, and returns its ID.
     pub(crate) fn add_chunk(&mut self, content: &[u8]) -> Result<Id, SnapshotError> {
         let hash = hash_of(content);
         let id = Id::new(hash);
@@ -174,7 +175,7 @@ impl Packs {
         Ok(id)
     }
 
-    /// Adds a tree unless the store has it, and returns its id. It can be read after [`Self::flush`].
+    /// Adds a tree unless the repository has it, and returns its ID. The tree can be read back after [`Self::flush`].
     pub(crate) fn add_tree(&mut self, blob: Blob) -> Result<Id, SnapshotError> {
         let id = Id::new(blob.hash);
         if self.trees.contains_key(&id) {
@@ -190,11 +191,11 @@ impl Packs {
         let Some(Some(TreeLocation { pack, offset, length })) = self.trees.get(&id) else {
             return Err(SnapshotError::damaged("a directory of the last snapshot is lost"));
         };
-        let sealed = self.backend.read_partial(FileType::Pack, pack, true, *offset, *length)?;
+        let encrypted = self.backend.read_partial(FileType::Pack, pack, true, *offset, *length)?;
 
         let unreadable = || SnapshotError::damaged("a directory cannot be decrypted");
-        let nonce: [u8; NONCE_SIZE] = *sealed.first_chunk().ok_or_else(unreadable)?;
-        let mut content = Vec::from(sealed);
+        let nonce: [u8; NONCE_SIZE] = *encrypted.first_chunk().ok_or_else(unreadable)?;
+        let mut content = Vec::from(encrypted);
         content.drain(..NONCE_SIZE);
         self.cipher.decrypt_in_place(&nonce.into(), &[], &mut content).map_err(|_| unreadable())?;
 
@@ -202,7 +203,7 @@ impl Packs {
         Ok(Box::new(BufReader::new(decoder.map_err(SnapshotError::damaged)?)))
     }
 
-    /// Returns when the store has all blobs that were added, and an index of them.
+    /// Uploads all pending blobs and their index, and waits until the repository has them.
     pub(crate) fn flush(&mut self) -> Result<(), SnapshotError> {
         self.close_pack(BlobType::Data)?;
         self.close_pack(BlobType::Tree)?;
@@ -210,7 +211,7 @@ impl Packs {
         self.wait_for_upload()
     }
 
-    /// Writes the snapshot's file after everything that it refers to, and returns its id.
+    /// Writes the snapshot's file after everything that it refers to, and returns its ID.
     pub(crate) fn save_snapshot(&mut self, snapshot: &SnapshotFile) -> Result<Id, SnapshotError> {
         self.flush()?;
         let id = self.send_json(FileType::Snapshot, snapshot)?;
@@ -226,13 +227,13 @@ impl Packs {
     }
 
     fn add(&mut self, kind: BlobType, blob: Blob) -> Result<(), SnapshotError> {
-        let sealed = self.encrypt(blob.compressed)?;
+        let encrypted = self.encrypt(blob.compressed)?;
         let pack = self.open_pack(kind);
         let indexed = IndexedBlob {
             id: Id::new(blob.hash),
             kind,
             offset: length_field(pack.content.len())?,
-            length: length_field(sealed.len())?,
+            length: length_field(encrypted.len())?,
             uncompressed_length: length_field(blob.uncompressed_length)?,
         };
 
@@ -241,8 +242,8 @@ impl Packs {
         pack.header.extend_from_slice(&indexed.uncompressed_length.to_le_bytes());
         pack.header.extend_from_slice(&blob.hash);
         pack.blobs.push(indexed);
-        pack.content.extend_from_slice(&sealed);
-        drop(sealed);
+        pack.content.extend_from_slice(&encrypted);
+        drop(encrypted);
 
         if pack.content.len() >= PACK_SIZE as usize || pack.blobs.len() >= BLOBS_PER_INDEX {
             self.close_pack(kind)?;
@@ -290,7 +291,8 @@ impl Packs {
         self.send(kind, self.encrypt(content)?, kind == FileType::Index)
     }
 
-    /// Files arrive in the order of these calls, so an index never names a pack that the store lacks.
+    /// Starts uploading a file in the background, and returns its ID. Files arrive in the order of these calls, so an
+    /// index never refers to a pack that the repository lacks.
     fn send(
         &mut self,
         kind: FileType,
@@ -314,7 +316,7 @@ impl Packs {
         Ok(())
     }
 
-    /// Returns the nonce, the ciphertext and the authentication tag.
+    /// Encrypts `content`, and returns the nonce, the ciphertext and the authentication tag, concatenated.
     fn encrypt(&self, mut content: Vec<u8>) -> Result<Vec<u8>, SnapshotError> {
         let nonce = random::<NONCE_SIZE>().map_err(SnapshotError::encoding)?;
         content.reserve_exact(NONCE_SIZE + TAG_SIZE);

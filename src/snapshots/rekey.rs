@@ -1,8 +1,8 @@
-//! Copies a store into a new store with another master key. Changing only the password would keep the old key.
+//! Copies a repository into a new repository with another master key. Changing only the password would keep the old key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::error::{SnapshotError, shown};
+use crate::error::{SnapshotError, display_path};
 use crate::files::{FileKind, StoreFiles as _, StoreFolder};
 use crate::room::fits_beside_reserve;
 use crate::store::Store;
@@ -10,8 +10,8 @@ use crate::untrusted::RewriteTarget;
 use crate::verify::{check_distinct_ids, verify_snapshots};
 
 impl StoreFolder {
-    /// Creates the store `target`, and copies the snapshots `kept` into it. Returns the new id of each
-    /// snapshot by its old id. This store is only read, and both must be on the same disk.
+    /// Creates the repository `target` with a new master key, and copies the snapshots in `kept` into it. Returns each
+    /// snapshot's new ID, keyed by its old ID. This repository is only read, and both must be on the same disk.
     ///
     /// # Errors
     ///
@@ -26,7 +26,7 @@ impl StoreFolder {
         let packs = self.list(FileKind::Pack).map_err(SnapshotError::file("list", &self.0))?;
         let size = packs.iter().map(|(_, size)| u64::from(*size)).sum();
         if !fits_beside_reserve(&self.0, size) {
-            return Err(SnapshotError::NoRoom(shown(&self.0)));
+            return Err(SnapshotError::NoRoom(display_path(&self.0)));
         }
 
         let target = Store::new(RewriteTarget::new(self, target)?, new_password, None);
@@ -39,7 +39,7 @@ impl StoreFolder {
                 if snapshots.len() != kept.len() {
                     return Err(SnapshotError::Damaged("a snapshot is missing".to_owned()));
                 }
-                // An id is the hash of the encrypted file, so each copy must carry its old id.
+                // An ID is the hash of the encrypted file, so each copy must carry its old ID.
                 for snapshot in &mut snapshots {
                     snapshot.description = Some(snapshot.id.to_hex().to_string());
                 }
@@ -54,7 +54,7 @@ impl StoreFolder {
                 })
             })?;
 
-        // The copy skips whatever the old index lacks, and the caller is about to delete the old store.
+        // The copy skips whatever the old index lacks, and the caller is about to delete the old repository.
         target.with(|target| verify_snapshots(&target.to_indexed()?))?;
         Ok(new_ids)
     }

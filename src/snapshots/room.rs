@@ -4,30 +4,30 @@ use std::path::{Path, PathBuf};
 
 use raptor_model::snapshot::StoreSpace;
 
-use crate::error::{SnapshotError, shown};
+use crate::error::{SnapshotError, display_path};
 
-/// A fifth of a disk stays free, but no more than this.
+/// The upper limit in bytes of a disk's *reserve*, the fifth of the disk that repositories leave free for apps.
 const RESERVE_MAX: u64 = 10 << 30;
 
-/// How many bytes may be written between two looks at the disk.
+/// The number of bytes that may be written between two checks of the free space.
 const CHECK_STEP: u64 = 1 << 20;
 
-/// What even an empty file takes.
+/// The disk space in bytes that is charged for even the smallest write.
 const FILE_SIZE_MIN: u64 = 4096;
 
-/// The bytes of a file without its holes, given its length and the number of its blocks of 512 bytes.
+/// Returns the size of a file without its holes, given its length and its number of 512-byte blocks.
 pub fn data_bytes(length: u64, blocks: u64) -> u64 {
     length.min(blocks.saturating_mul(512))
 }
 
-/// Sizes are in bytes.
+/// The free space of a disk, and the part of it that is reserved for apps, both in bytes.
 struct Disk {
     free: u64,
     reserve: u64,
 }
 
 impl Disk {
-    /// The disk on which `path` is, or would be created. `None` if it does not report a size.
+    /// Measures the disk that holds `path`, which need not exist yet. Returns `None` if the disk reports no size.
     fn of(path: &Path) -> Option<Self> {
         let disk = path.ancestors().find_map(raptor_sys::disk::space)?;
         if disk.total_bytes == 0 {
@@ -41,13 +41,13 @@ fn reserve_of(disk_bytes: u64) -> u64 {
     (disk_bytes / 5).min(RESERVE_MAX)
 }
 
-/// Whether a disk is so full that an unpacking may have stopped for that reason.
+/// Returns whether a disk is so full that unpacking a snapshot may have failed for lack of space.
 pub fn is_exhausted(free_bytes: u64, disk_bytes: u64) -> bool {
-    // This is a little above the floor of `Room`, because other programs change the free space, too.
+    // This is slightly above the floor of `SpaceGuard`, because other processes also change the free space.
     free_bytes < reserve_of(disk_bytes) / 3
 }
 
-/// True if less than the reserve is free on the disk with `path`.
+/// Returns whether the disk that holds `path` has less free space than its reserve (a fifth, but at most 10 GiB).
 pub fn is_short_of_room(path: &Path) -> bool {
     Disk::of(path).is_some_and(|disk| disk.free < disk.reserve)
 }
@@ -57,7 +57,7 @@ pub(crate) fn fits_beside_reserve(path: &Path, bytes: u64) -> bool {
     store_space(path).is_none_or(|space| space.free_bytes >= bytes)
 }
 
-/// What uploads may add to the stores in `path`. Returns `None` if the disk does not tell.
+/// Returns how much uploads may add to the repositories in `path`, or `None` if the disk reports no size.
 pub fn store_space(path: &Path) -> Option<StoreSpace> {
     let disk = Disk::of(path)?;
     Some(StoreSpace {
@@ -70,35 +70,36 @@ pub(crate) fn free_bytes(path: &Path) -> u64 {
     Disk::of(path).map_or(0, |disk| disk.free)
 }
 
-/// Counts what a shadow or an unpacking writes. These may use most of the reserve: without them there is no
-/// copy, or no app.
-pub(crate) struct Room {
+/// Checks the free space while a shadow copy or a restore is written, and stops the writing before the disk is full.
+/// These writes may use most of the disk's reserve, because without them there is no snapshot, or no app.
+pub(crate) struct SpaceGuard {
     path: PathBuf,
     /// The bytes that must stay free.
     floor: u64,
     unchecked: u64,
 }
 
-impl Room {
+impl SpaceGuard {
     pub(crate) fn on(path: &Path) -> Self {
         let floor = Disk::of(path).map_or(0, |disk| disk.reserve / 4);
         Self { path: path.to_owned(), floor, unchecked: CHECK_STEP }
     }
 
-    /// A restore may always use half of the free space. The volume that it replaces may be what has filled
-    /// the disk.
+    /// Creates a guard for a restore, which may always use half of the free space. The volume that is being replaced may
+    /// be what filled the disk.
     pub(crate) fn for_restore(path: &Path) -> Self {
-        let mut room = Self::on(path);
-        room.floor = room.floor.min(free_bytes(path) / 2);
-        room
+        let mut space_guard = Self::on(path);
+        space_guard.floor = space_guard.floor.min(free_bytes(path) / 2);
+        space_guard
     }
 
+    /// Accounts for a write of `bytes`. Fails if the write would leave less free space than the floor.
     pub(crate) fn take(&mut self, bytes: usize) -> Result<(), SnapshotError> {
         self.unchecked += (bytes as u64).max(FILE_SIZE_MIN);
         if self.unchecked >= CHECK_STEP {
             self.unchecked = 0;
             if Disk::of(&self.path).is_some_and(|disk| disk.free < self.floor + bytes as u64) {
-                return Err(SnapshotError::NoRoom(shown(&self.path)));
+                return Err(SnapshotError::NoRoom(display_path(&self.path)));
             }
         }
         Ok(())

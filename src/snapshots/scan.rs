@@ -1,7 +1,7 @@
-//! What a snapshot in progress knows about each file of a volume.
+//! Scans a volume, and tracks the state of each of its files while a snapshot is taken.
 //!
 //! A volume can have millions of files, so an entry holds only what is needed to notice a change: about 100
-//! bytes with its name. The other metadata of an unchanged file stays in the store.
+//! bytes with its name. The other metadata of an unchanged file stays in the repository.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -20,13 +20,13 @@ use sha2::{Digest as _, Sha256};
 
 use crate::chunks::FILE_LENGTH_MAX;
 use crate::error::SnapshotError;
-use crate::listing::{FOLDER_FLAGS, PATH_LENGTH_MAX, Stamp, VolumeRoot, is_gone};
+use crate::listing::{DIRECTORY_FLAGS, FileStamp, PATH_LENGTH_MAX, VolumeRoot, is_removed};
 use crate::room::data_bytes;
-use crate::shadow::{Shadow, ShadowPlaces};
+use crate::shadow::{Shadow, ShadowLocations};
 use crate::upload::SourceVolume;
 use crate::watch::Changes;
 
-/// Each level of directories costs a file descriptor and some stack.
+/// The maximum directory depth in a snapshot. Each level costs a file descriptor and some stack.
 const DEPTH_MAX: usize = 128;
 
 pub(crate) struct ScannedVolume {
@@ -35,48 +35,49 @@ pub(crate) struct ScannedVolume {
     pub(crate) shadow: Shadow,
     /// The volume's part of the snapshot's root. Its only entry is the volume's top directory.
     pub(crate) tree: Directory,
-    /// False if a program can change a file without changing its times.
+    /// Whether every write updates a file's timestamps. On some file systems, memory-mapped writes do not.
     pub(crate) trusts_times: bool,
-    /// True if another file system is mounted inside the volume. A watch covers only one.
+    /// Whether another file system is mounted inside the volume. A watch covers only one, so it cannot be used then.
     has_mounts: bool,
-    /// One of the paths that a snapshot cannot hold, if there are any.
+    /// The first path that was skipped because it is too long, too deep or too large for a snapshot.
     pub(crate) skipped: Option<PathBuf>,
 }
 
 #[derive(Default)]
 pub(crate) struct Directory {
-    /// Sorted by name.
+    /// The directory's entries, sorted by name.
     pub(crate) entries: Vec<Entry>,
-    /// The tree with the nodes of the entries that are [`State::Stored`].
+    /// The ID of the restic tree that holds the nodes of the [`State::Stored`] entries.
     pub(crate) stored: Option<Id>,
-    /// Whether that tree may have nodes whose entries are gone.
+    /// Whether the `stored` tree may contain nodes of entries that no longer exist.
     pub(crate) has_removals: bool,
-    /// A hash of that tree's nodes, without their times and their subtrees.
+    /// A hash of the nodes in the `stored` tree, excluding their timestamps and subtrees.
     pub(crate) content_hash: [u8; 32],
 }
 
 pub(crate) struct Entry {
     pub(crate) name: Box<OsStr>,
-    /// `Unknown` between the listing of its name and the first look at it.
+    /// The file type. It is `Unknown` from when the name is listed until the file is first examined.
     pub(crate) kind: FileType,
     inode: u64,
-    /// See [`Stamp::fingerprint`].
+    /// A hash of the metadata by which changes are detected, from [`FileStamp::fingerprint`].
     pub(crate) fingerprint: u64,
-    /// See [`data_bytes`].
+    /// The file's size without its holes, from [`data_bytes`].
     pub(crate) data_bytes: u64,
-    has_other_names: bool,
-    /// Whether the running scan has to look at it.
+    has_hard_links: bool,
+    /// Whether the current scan still has to examine this entry.
     is_marked: bool,
     pub(crate) state: State,
     pub(crate) directory: Option<Box<Directory>>,
 }
 
+/// Where a snapshot in progress gets the contents of a file from.
 pub(crate) enum State {
-    /// It has to be read.
+    /// The file is new or has changed, and must be read from the volume.
     Changed,
-    /// The store has its node and its content, and any write will change its fingerprint.
+    /// The repository has the file's node and contents, and any write will change the file's fingerprint.
     Stored,
-    /// The shadow has its content.
+    /// The file's contents have been copied to the shadow directory.
     Captured(Box<ReadNode>),
 }
 
@@ -86,12 +87,12 @@ pub(crate) struct ReadNode {
     pub(crate) is_settled: bool,
 }
 
-/// What a scan has found.
+/// The differences that one scan of a volume found.
 #[derive(Default)]
 pub(crate) struct Differences {
     /// The first path that was added, removed or modified since the previous scan.
     pub(crate) first: Option<PathBuf>,
-    /// How many entries are [`State::Changed`] now.
+    /// The number of entries that are [`State::Changed`] after the scan.
     pub(crate) unread: usize,
 }
 
@@ -103,14 +104,14 @@ impl Entry {
             inode: 0,
             fingerprint: 0,
             data_bytes: 0,
-            has_other_names: false,
+            has_hard_links: false,
             is_marked: true,
             state: State::Changed,
             directory: None,
         }
     }
 
-    /// Whether what was read of it stays valid as long as its fingerprint is the same.
+    /// Returns whether the contents that were read stay valid for as long as the file's fingerprint is unchanged.
     pub(crate) fn is_settled(&self) -> bool {
         match &self.state {
             State::Changed => false,
@@ -144,8 +145,8 @@ impl Directory {
         has_marks
     }
 
-    /// Marks the entries with the names that have changed, or without `changes`, with all names that the
-    /// directory has now. New names get new entries.
+    /// Marks the entries whose names `changes` reports for this directory, or without `changes`, all names that the
+    /// directory now contains. Creates entries for new names.
     fn mark_names(
         &mut self,
         handle: &OwnedFd,
@@ -172,10 +173,10 @@ impl Directory {
 
         if self.entries.len() > known {
             // The first sort needs no memory, and the second only merges two sorted runs.
-            self.entries[known..].sort_unstable_by(|one, other| one.name.cmp(&other.name));
-            self.entries.sort_by(|one, other| one.name.cmp(&other.name));
+            self.entries[known..].sort_unstable_by(|left, right| left.name.cmp(&right.name));
+            self.entries.sort_by(|left, right| left.name.cmp(&right.name));
             // A name that is replaced during the listing can appear twice.
-            self.entries.dedup_by(|one, other| one.name == other.name);
+            self.entries.dedup_by(|left, right| left.name == right.name);
             self.entries.shrink_to_fit();
         }
         Ok(())
@@ -190,7 +191,7 @@ impl ScannedVolume {
             name: source.name.clone(),
             trusts_times: times_mapped_writes(&root.handle),
             root,
-            shadow: ShadowPlaces::new(scratch, &source.name, &source.folder).open()?,
+            shadow: ShadowLocations::new(scratch, &source.name, &source.folder).open()?,
             tree: Directory {
                 entries: vec![Entry::new(source.name.as_ref())],
                 ..Directory::default()
@@ -202,7 +203,7 @@ impl ScannedVolume {
         Ok(volume)
     }
 
-    /// Brings the entries up to date. With `changes`, it skips the settled entries that are not among them.
+    /// Rescans the volume and updates its entries. With `changes`, settled entries that are not listed there are skipped.
     pub(crate) fn scan(&mut self, changes: Option<&Changes>) -> Result<Differences, SnapshotError> {
         let changes = if self.has_mounts { None } else { changes };
         if let Some(changes) = changes {
@@ -223,7 +224,7 @@ impl ScannedVolume {
         for top in &mut self.tree.entries {
             match scan.update(&self.root.handle, top, changes) {
                 Ok(_) => {}
-                Err(error) if is_gone(&error) => {
+                Err(error) if is_removed(&error) => {
                     return Err(SnapshotError::Deleted(self.name.clone()));
                 }
                 Err(error) => return Err(SnapshotError::file("read", &scan.path)(error)),
@@ -238,19 +239,20 @@ impl ScannedVolume {
         count
     }
 
-    /// The bytes of all files. As with `du`, holes do not count, and a file with several names counts once.
+    /// Returns the total size of all files. As with `du`, holes do not count, and hard links count once.
     pub(crate) fn size_bytes(&self) -> u64 {
         let mut linked = BTreeSet::new();
         let mut size = 0_u64;
         self.tree.for_each(Path::new(""), &mut |_, entry| {
-            if !entry.has_other_names || linked.insert(entry.inode) {
+            if !entry.has_hard_links || linked.insert(entry.inode) {
                 size = size.saturating_add(entry.data_bytes);
             }
         });
         size
     }
 
-    /// See [`raptor_model::snapshot::SnapshotVolume::content`]. It is valid once the volume is archived.
+    /// Returns the hash of the volume's contents, for [`raptor_model::snapshot::SnapshotVolume::content`]. The result is
+    /// valid only after the volume has been archived.
     pub(crate) fn content_hash(&self) -> String {
         let mut hash = Sha256::new_with_prefix(self.tree.content_hash);
         self.tree.for_each(Path::new(""), &mut |_, entry| {
@@ -262,7 +264,8 @@ impl ScannedVolume {
     }
 }
 
-/// See [`raptor_model::snapshot::Snapshot::listing`].
+/// Returns a hash of all paths and fingerprints, for [`raptor_model::snapshot::Snapshot::listing`]. Returns `None` if
+/// a volume's timestamps do not reliably show changes.
 pub(crate) fn listing_hash(volumes: &[ScannedVolume]) -> Option<String> {
     let mut hash = Sha256::new();
     for volume in volumes {
@@ -294,7 +297,7 @@ impl Scan<'_> {
         self.differences.first.get_or_insert_with(|| self.path.clone());
     }
 
-    /// Updates an entry of the directory `parent`. Returns false if it does not belong in a snapshot.
+    /// Rescans one entry of the directory `parent`. Returns `false` if the entry cannot be part of a snapshot.
     fn update(
         &mut self,
         parent: &OwnedFd,
@@ -305,12 +308,12 @@ impl Scan<'_> {
         let mut stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let mut handle = None;
         if FileType::from_raw_mode(stat.st_mode).is_dir() {
-            // Another directory may have taken the name since.
-            stat = fstat(handle.insert(openat(parent, name, FOLDER_FLAGS, Mode::empty())?))?;
+            // Stat the open handle, because another directory may have taken the name in the meantime.
+            stat = fstat(handle.insert(openat(parent, name, DIRECTORY_FLAGS, Mode::empty())?))?;
         }
 
-        let stamp = Stamp::from(&stat);
-        // A socket means nothing without its program.
+        let stamp = FileStamp::from(&stat);
+        // Skip sockets, which are useless without the process that listens on them.
         if stamp.kind.is_socket() {
             return Ok(false);
         }
@@ -323,7 +326,7 @@ impl Scan<'_> {
         }
         *self.has_mounts |= stat.st_dev != self.top.st_dev;
 
-        // No event tells what is in a directory that was moved here.
+        // Scan a replaced directory completely, because no event describes the contents of a directory that was moved here.
         if entry.inode != stamp.inode || entry.kind != stamp.kind {
             changes = None;
         }
@@ -340,7 +343,7 @@ impl Scan<'_> {
     }
 
     fn record(&mut self, entry: &mut Entry, stat: &Stat) {
-        let stamp = Stamp::from(stat);
+        let stamp = FileStamp::from(stat);
         let fingerprint = stamp.fingerprint();
         if entry.fingerprint != fingerprint {
             self.note_difference();
@@ -355,7 +358,7 @@ impl Scan<'_> {
         entry.fingerprint = fingerprint;
         entry.data_bytes =
             data_bytes(stamp.size, u64::try_from(i128::from(stat.st_blocks)).unwrap_or(0));
-        entry.has_other_names = stamp.kind.is_file() && stat.st_nlink > 1;
+        entry.has_hard_links = stamp.kind.is_file() && stat.st_nlink > 1;
     }
 
     fn update_marked(
@@ -375,7 +378,7 @@ impl Scan<'_> {
             self.path.push(&*entry.name);
             let is_kept = is_marked
                 && match self.update(handle, entry, changes) {
-                    Err(error) if is_gone(&error) => false,
+                    Err(error) if is_removed(&error) => false,
                     updated => updated?,
                 };
             if !is_kept && entry.kind != FileType::Unknown {

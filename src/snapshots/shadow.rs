@@ -14,23 +14,23 @@ use raptor_sys::files::{create_folder, open_or_create};
 use crate::chunks::{chunk_length, next_extent};
 use crate::error::SnapshotError;
 use crate::files::id_of;
-use crate::room::{Room, free_bytes};
+use crate::room::{SpaceGuard, free_bytes};
 use crate::store::CHUNK_SIZE;
 
 pub(crate) struct Shadow {
     directory: PathBuf,
-    room: Room,
+    space_guard: SpaceGuard,
     new_block: Vec<u8>,
     old_block: Vec<u8>,
 }
 
-/// The directories in which the shadow of a volume can be.
-pub(crate) struct ShadowPlaces {
+/// The two possible locations of a volume's shadow directory: in the scratch directory, or beside the volume.
+pub(crate) struct ShadowLocations {
     in_scratch: PathBuf,
     beside_volume: Option<PathBuf>,
 }
 
-impl ShadowPlaces {
+impl ShadowLocations {
     pub(crate) fn new(scratch: &Path, name: &str, volume: &Path) -> Self {
         // Docker and Podman keep a volume in `NAME/_data`, and delete all of `NAME` with it. Two apps can
         // share a volume, so each scratch directory has its own shadow there.
@@ -42,7 +42,8 @@ impl ShadowPlaces {
         Self { in_scratch: scratch.join("shadow"), beside_volume }
     }
 
-    /// Creates the shadow beside the volume if that is on another disk with more free space.
+    /// Creates the shadow directory: beside the volume if that is on another disk with more free space, and otherwise in
+    /// the scratch directory.
     pub(crate) fn open(&self) -> Result<Shadow, SnapshotError> {
         let mut directory = &self.in_scratch;
         create_folder(directory)
@@ -62,7 +63,7 @@ impl ShadowPlaces {
 
         Ok(Shadow {
             directory: directory.clone(),
-            room: Room::on(directory),
+            space_guard: SpaceGuard::on(directory),
             new_block: vec![0; CHUNK_SIZE],
             old_block: vec![0; CHUNK_SIZE],
         })
@@ -76,14 +77,15 @@ impl ShadowPlaces {
     }
 }
 
-/// What a shadow occupies counts as its free space. Otherwise it would alternate between similar disks.
+/// Returns the disk usage of a shadow directory. It counts as available space when the location is chosen, because
+/// the shadow would otherwise alternate between similar disks.
 fn used_bytes(shadow: &Path) -> u64 {
     let files = fs::read_dir(shadow).into_iter().flatten().flatten();
     files.filter_map(|file| file.metadata().ok()).map(|found| found.blocks() * 512).sum()
 }
 
 impl Shadow {
-    /// Where the shadow has the file `path` of a volume.
+    /// Returns the path of the shadow's copy of the volume file `path`.
     pub(crate) fn file(&self, path: &Path) -> PathBuf {
         self.directory.join(id_of(path.as_os_str().as_bytes()))
     }
@@ -96,9 +98,9 @@ impl Shadow {
         source: &File,
         length: u64,
     ) -> Result<(), SnapshotError> {
-        let place = self.file(path);
-        let failed = || SnapshotError::file("write", &place);
-        let copy = open_or_create(&place).map_err(failed())?;
+        let copy_path = self.file(path);
+        let failed = || SnapshotError::file("write", &copy_path);
+        let copy = open_or_create(&copy_path).map_err(failed())?;
         copy.set_len(length).map_err(failed())?;
         copy.set_modified(SystemTime::now()).map_err(failed())?;
 
@@ -139,7 +141,7 @@ impl Shadow {
             let old = &mut self.old_block[..length];
             copy.read_exact_at(old, offset).map_err(failed())?;
             if new != old {
-                self.room.take(length)?;
+                self.space_guard.take(length)?;
                 copy.write_all_at(new, offset).map_err(failed())?;
             }
         }
@@ -147,9 +149,9 @@ impl Shadow {
     }
 }
 
-/// Removes the files below `folder` that nobody has written for `age`. All of them can be made again.
-pub(crate) fn remove_older(folder: &Path, age: Duration) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Recursively deletes the files that have not been modified for `age`. Errors are ignored, as all are only caches.
+pub(crate) fn remove_older(directory: &Path, age: Duration) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(found) = entry.metadata() else { continue };
         if found.is_dir() {
             remove_older(&entry.path(), age);

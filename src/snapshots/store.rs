@@ -1,4 +1,4 @@
-//! Creates and opens a store, and connects `rustic_core` to its files.
+//! Creates and opens a repository, and connects `rustic_core` to its files.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -19,17 +19,19 @@ use crate::cache::Cache;
 use crate::error::SnapshotError;
 use crate::files::{FileKind, StoreFiles, id_of};
 
-/// Databases change single pages, so small chunks at fixed places send a sixth of what restic's own do.
+/// The size of a chunk in bytes. Databases change single pages, so small chunks at fixed offsets upload a sixth of what
+/// restic's content-defined chunks do.
 pub(crate) const CHUNK_SIZE: usize = 64 * 1024;
 pub(crate) const PACK_SIZE: u32 = 4 << 20;
 
 /// An irreducible polynomial for restic's chunker, which the format requires and fixed chunks do not use.
 const POLYNOMIAL: u64 = 0x003D_A335_8B4D_C173;
 
-/// The password is random, so scrypt need not be slow. `rustic_core` would take 128 MB for each opening.
+/// The scrypt cost, which is low because the password is random. `rustic_core`'s default needs 128 MB for each open.
 const SCRYPT_LOG_N: u8 = 10;
 const SCRYPT_R: u32 = 8;
 
+/// An encrypted restic repository that holds snapshots of volumes, on this member or elsewhere.
 pub struct Store {
     backend: Arc<Backend>,
     password: String,
@@ -37,10 +39,11 @@ pub struct Store {
 }
 
 impl Store {
-    /// Touches no file yet. Without a `cache` folder, each folder of a snapshot costs a request.
+    /// Creates a handle without accessing the repository. `cache` is a local directory for indexes and trees; without it,
+    /// each directory in a snapshot costs a request.
     pub fn new(files: impl StoreFiles, password: &str, cache: Option<&Path>) -> Self {
         let mut options = RepositoryOptions::default();
-        // The cache of `rustic_core` trusts files that a power cut has truncated.
+        // Disable the cache of `rustic_core`, which trusts files that a power cut has truncated.
         options.no_cache = true;
         let backend = Backend {
             files: Box::new(files),
@@ -51,17 +54,20 @@ impl Store {
         Self { backend: Arc::new(backend), password: password.to_owned(), options }
     }
 
-    /// Calls `work` with the repository. `rustic_core` goes on after some errors of its backend and words
-    /// the others as damage, so the first of these is the result.
+    /// Opens the repository and calls `work` with it.
+    ///
+    /// If the backend failed in the meantime, its first error replaces the result. `rustic_core` ignores some backend
+    /// errors, and reports the others as damage.
     pub(crate) fn with<T>(
         &self,
         work: impl FnOnce(Repository<OpenStatus>) -> Result<T, SnapshotError>,
     ) -> Result<T, SnapshotError> {
         let credentials = Credentials::password(&self.password);
-        let result = self.unopened().and_then(|it| work(it.open(&credentials)?));
-        lock(&self.backend.failure)
-            .take()
-            .map_or(result, |why| Err(SnapshotError::Unavailable(why)))
+        let result = self.unopened().and_then(|repository| work(repository.open(&credentials)?));
+        match lock(&self.backend.failure).take() {
+            Some(message) => Err(SnapshotError::Unavailable(message)),
+            None => result,
+        }
     }
 
     pub(crate) fn backend(&self) -> Arc<Backend> {
@@ -73,12 +79,17 @@ impl Store {
         Ok(Repository::new(&self.options, &RepositoryBackends::new(backend, None))?)
     }
 
-    /// Creates the repository in a folder that has none.
+    /// Initialises a new, empty repository with a fresh master key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key or configuration cannot be written, or if the location already has a repository.
     pub fn create(&self) -> Result<(), SnapshotError> {
         let key = MasterKey::new();
         let written = key_file(&key, &self.password)
             .and_then(|file| self.backend.files.write(FileKind::Key, &id_of(&file), file.into()));
         written.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
+
         let config = ConfigFile {
             chunker: Some(Chunker::FixedSize),
             chunk_size: Some(CHUNK_SIZE),
@@ -88,21 +99,27 @@ impl Store {
             treepack_growfactor: Some(0),
             ..ConfigFile::new(2, Id::random().into(), POLYNOMIAL)
         };
-        let (credentials, options) = (Credentials::Masterkey(key), KeyOptions::default());
+        let credentials = Credentials::Masterkey(key);
+        let options = KeyOptions::default();
         let created = self.unopened()?.init_with_config(&credentials, &options, config);
-        let failure = lock(&self.backend.failure).take();
-        failure.map_or_else(|| Ok(created.map(drop)?), |why| Err(SnapshotError::Unavailable(why)))
+        if let Some(message) = lock(&self.backend.failure).take() {
+            return Err(SnapshotError::Unavailable(message));
+        }
+        created?;
+        Ok(())
     }
 }
 
-/// As "Keys, Encryption and MAC" of restic's design document describes it.
+/// Returns a restic key file with `key` encrypted by `password`, as specified in "Keys, Encryption and MAC" of
+/// restic's design document.
 fn key_file(key: &MasterKey, password: &str) -> io::Result<Vec<u8>> {
     let failed = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
     let salt = random::<64>().map_err(|error| failed(&error))?;
     let nonce = random::<16>().map_err(|error| failed(&error))?;
     let cost = scrypt::Params::new(SCRYPT_LOG_N, SCRYPT_R, 1).map_err(|error| failed(&error))?;
     let mut derived = [0; 64];
-    scrypt::scrypt(password.as_bytes(), &salt, &cost, &mut derived).map_err(|it| failed(&it))?;
+    scrypt::scrypt(password.as_bytes(), &salt, &cost, &mut derived)
+        .map_err(|error| failed(&error))?;
     let cipher = Aes256CtrPoly1305Aes::new(derived.as_slice().into());
     let sealed = cipher.encrypt(&nonce.into(), serde_json::to_vec(key)?.as_slice());
     Ok(serde_json::to_vec(&KeyFile {
@@ -118,10 +135,11 @@ fn key_file(key: &MasterKey, password: &str) -> io::Result<Vec<u8>> {
     })?)
 }
 
+/// Adapts [`StoreFiles`] to the backend interface of `rustic_core`, and adds caching.
 pub(crate) struct Backend {
     files: Box<dyn StoreFiles>,
     cache: Option<Cache>,
-    /// Packs are read whole: a request for each chunk would take a round trip for 64 KiB.
+    /// The most recently read pack. Packs are fetched whole, because a request for each 64 KiB chunk would be too slow.
     last_pack: Mutex<Option<(Id, Bytes)>>,
     failure: Mutex<Option<String>>,
 }
@@ -137,19 +155,20 @@ impl Backend {
         if is_cached && let Some(cache) = &self.cache {
             cache.insert(id, &content);
         }
-        self.note(self.files.write(kind.into(), &id.to_hex(), content))
+        self.record_failure(self.files.write(kind.into(), &id.to_hex(), content))
     }
 
-    /// Reads a file from the store itself, and adds it to `cache`.
+    /// Reads a file from the repository itself, and adds it to `cache`.
     fn fetch(&self, kind: FileType, id: &Id, cache: Option<&Cache>) -> RusticResult<Bytes> {
-        let content = self.note(self.files.read(kind.into(), &id.to_hex()))?;
+        let content = self.record_failure(self.files.read(kind.into(), &id.to_hex()))?;
         if let Some(cache) = cache {
             cache.insert(id, &content);
         }
         Ok(content)
     }
 
-    fn note<T>(&self, result: io::Result<T>) -> RusticResult<T> {
+    /// Converts an I/O result for `rustic_core`, and remembers the first error other than a missing file.
+    fn record_failure<T>(&self, result: io::Result<T>) -> RusticResult<T> {
         result.map_err(|error| {
             if error.kind() != ErrorKind::NotFound {
                 lock(&self.failure).get_or_insert_with(|| error.to_string());
@@ -169,7 +188,7 @@ impl ReadBackend for Backend {
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        let files = self.note(self.files.list(kind.into()))?;
+        let files = self.record_failure(self.files.list(kind.into()))?;
         Ok(files.into_iter().filter_map(|(id, size)| Some((id.parse().ok()?, size))).collect())
     }
 
@@ -200,7 +219,8 @@ impl ReadBackend for Backend {
             None => self.fetch(kind, id, cache)?,
         };
         *last = Some((*id, pack.clone()));
-        let (start, end) = (offset as usize, (offset as usize).saturating_add(length as usize));
+        let start = offset as usize;
+        let end = start.saturating_add(length as usize);
         if end > pack.len() {
             Err(damaged("a pack is cut short"))
         } else {
@@ -225,6 +245,6 @@ impl WriteBackend for Backend {
     }
 
     fn remove(&self, kind: FileType, id: &Id, _is_cacheable: bool) -> RusticResult<()> {
-        self.note(self.files.remove(kind.into(), &id.to_hex()))
+        self.record_failure(self.files.remove(kind.into(), &id.to_hex()))
     }
 }

@@ -1,4 +1,4 @@
-//! Snapshots of real folders. The traps are those of `rustic_core` 0.13 (decision 40).
+//! Takes and restores snapshots of real directories, covering the pitfalls of `rustic_core` 0.13 (decision 40).
 
 mod sizes;
 
@@ -31,7 +31,7 @@ mod verify;
 
 const PASSWORD: &str = "password";
 
-/// Counts reads, and fails writes when it has none left.
+/// A simulated connection to a repository. It counts reads, and fails all writes once `writes_left` reaches zero.
 #[derive(Clone)]
 struct Link {
     folder: StoreFolder,
@@ -52,20 +52,20 @@ impl StoreFiles for Link {
     fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
         let left = self
             .writes_left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1));
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         left.map_err(|_| io::Error::other("the link is down"))?;
         self.folder.write(kind, id, content)
     }
 }
 
-/// Calls `before` as the last thing that the writers do.
-struct Program<F> {
+/// Fake writers that call `before` as their last action before each pause.
+struct FakeWriters<F> {
     before: F,
     pause: Pause,
     pauses: usize,
 }
 
-impl<F: FnMut()> Writers for Program<F> {
+impl<F: FnMut()> Writers for FakeWriters<F> {
     fn pause(&mut self) -> Result<(), SnapshotError> {
         (self.before)();
         self.pauses += 1;
@@ -77,8 +77,8 @@ impl<F: FnMut()> Writers for Program<F> {
     }
 }
 
-fn program<F: FnMut()>(before: F) -> Program<F> {
-    Program { before, pause: Pause::Lasted(Duration::from_millis(7)), pauses: 0 }
+fn fake_writers<F: FnMut()>(before: F) -> FakeWriters<F> {
+    FakeWriters { before, pause: Pause::Lasted(Duration::from_millis(7)), pauses: 0 }
 }
 
 struct Fixture {
@@ -89,11 +89,12 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Beside the test's program: `/tmp` may be in memory, where times tell nothing.
+    /// Creates the fixture beside the test binary, because `/tmp` may be a tmpfs, whose timestamps are not trusted.
     fn new() -> Self {
         let root =
             tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
-        let (folder, volume) = (StoreFolder(root.path().join("store")), root.path().join("data"));
+        let folder = StoreFolder(root.path().join("store"));
+        let volume = root.path().join("data");
         fs::create_dir(&volume).unwrap();
         Store::new(folder.clone(), PASSWORD, None).create().unwrap();
         let link = Link { folder, reads: Arc::default(), writes_left: Arc::new(usize::MAX.into()) };
@@ -137,7 +138,7 @@ impl Fixture {
     }
 
     fn take(&mut self) -> Snapshot {
-        self.take_with(&mut program(|| panic!("nothing writes"))).unwrap().unwrap()
+        self.take_with(&mut fake_writers(|| panic!("nothing writes"))).unwrap().unwrap()
     }
 
     fn try_unpack(&self, id: &str) -> Result<PathBuf, SnapshotError> {
@@ -150,7 +151,7 @@ impl Fixture {
         self.try_unpack(&snapshot.id).unwrap()
     }
 
-    /// Takes a snapshot while a file changes until the pause, so that it needs one.
+    /// Takes a snapshot while a file keeps changing, which forces a pause.
     fn take_busy(&mut self, writers: &mut dyn Writers) -> Result<Option<Snapshot>, SnapshotError> {
         let mut busy = self.write_until_paused(writers);
         self.take_with(&mut busy)
@@ -175,7 +176,8 @@ impl Fixture {
                 self.1.resume()
             }
         }
-        let (file, (stop, stopped)) = (self.write("busy", ""), channel());
+        let file = self.write("busy", "");
+        let (stop, stopped) = channel();
         let thread = std::thread::spawn(move || {
             while stopped.recv_timeout(Duration::from_millis(5)) == Err(RecvTimeoutError::Timeout) {
                 fs::write(&file, "row").unwrap();
@@ -214,7 +216,7 @@ fn copy_with_a_new_key_keeps_the_history_and_does_not_open_with_the_old_key() {
     }
 }
 
-/// Bytes that do not compress, and differ for each seed.
+/// Returns incompressible bytes that are determined by `seed`.
 fn noise(seed: u8, length: usize) -> Vec<u8> {
     let mut state = u64::from(seed) + 1;
     let mut next = || {
@@ -261,8 +263,9 @@ fn all_kinds_of_files_come_back_with_their_attributes() {
     assert_eq!(&value, b"\0here");
     assert!(copy.join("holes").metadata().unwrap().blocks() < 1024);
 
-    // The copy has other inodes and times of change, and the same content.
-    (fixture.volume, fixture.last) = (copy, None);
+    // The copy has different inodes and ctimes, but must have the same content hash.
+    fixture.volume = copy;
+    fixture.last = None;
     assert_eq!(fixture.take().volumes, snapshot.volumes);
 }
 
@@ -272,7 +275,7 @@ fn unchanged_volume_is_neither_paused_nor_is_its_store_read() {
     let table = fixture.write("table", noise(1, 4 << 20));
     fixture.take();
     fixture.link.reads.store(0, Ordering::Relaxed);
-    assert_eq!(fixture.take_with(&mut program(|| panic!("it is idle"))), Ok(None));
+    assert_eq!(fixture.take_with(&mut fake_writers(|| panic!("it is idle"))), Ok(None));
     assert_eq!(fixture.link.reads.load(Ordering::Relaxed), 0);
 
     File::options().write(true).open(table).unwrap().write_all_at(b"row", 1 << 20).unwrap();
@@ -284,9 +287,10 @@ fn unchanged_volume_is_neither_paused_nor_is_its_store_read() {
 #[test]
 fn snapshot_shows_the_moment_of_the_pause() {
     let mut fixture = Fixture::new();
-    let (table, old) = (fixture.write("table", noise(1, 300_000)), fixture.write("old", "old"));
+    let table = fixture.write("table", noise(1, 300_000));
+    let old = fixture.write("old", "old");
     let volume = fixture.volume.clone();
-    let mut writers = program(|| {
+    let mut writers = fake_writers(|| {
         fs::write(&table, noise(2, 100_000)).unwrap();
         fs::rename(&old, volume.join("new")).unwrap();
     });
@@ -296,7 +300,7 @@ fn snapshot_shows_the_moment_of_the_pause() {
     assert!(fs::read(copy.join("table")).unwrap() == noise(2, 100_000));
     assert_eq!((copy.join("old").exists(), copy.join("new").exists()), (false, true));
 
-    let mut hasty = Program { pause: Pause::Expired, ..program(|| {}) };
+    let mut hasty = FakeWriters { pause: Pause::Expired, ..fake_writers(|| {}) };
     let failed = fixture.take_busy(&mut hasty);
     assert!(matches!(failed, Err(SnapshotError::PauseTooShort { .. })), "{failed:?}");
     assert_eq!(fixture.link.list(FileKind::Snapshot).unwrap().len(), 1);
@@ -328,7 +332,7 @@ fn files_that_differ_only_in_their_inode_are_told_apart() {
     // The kernel's clock for files ticks every few milliseconds.
     let are_twins = (0..1000).any(|_| {
         let files = [fixture.write("a/file", "one"), fixture.write("b/file", "two")]
-            .map(|it| File::open(it).unwrap());
+            .map(|path| File::open(path).unwrap());
         for file in &files {
             file.set_modified(time).unwrap();
         }
@@ -350,7 +354,7 @@ fn volume_above_its_limit_is_left_out() {
     fixture.write("table", "12345");
     let mut request = fixture.request();
     request.sources[0].size_max = Some(4);
-    let taken = take(&fixture.store(), &request, &mut program(|| {})).unwrap();
+    let taken = take(&fixture.store(), &request, &mut fake_writers(|| {})).unwrap();
     assert_eq!(
         (taken.snapshot, taken.left_out),
         (None, [("db".to_owned(), LeftOut::TooLarge)].into())
@@ -413,7 +417,7 @@ fn broken_upload_is_no_damage_and_a_prune_removes_what_it_left() {
     let first = fixture.take();
     fixture.write("large", noise(1, 10 << 20));
     fixture.link.writes_left.store(1, Ordering::Relaxed);
-    let failed = fixture.take_with(&mut program(|| {}));
+    let failed = fixture.take_with(&mut fake_writers(|| {}));
     assert_eq!(failed, Err(SnapshotError::Unavailable("the link is down".to_owned())));
     fixture.link.folder.prune(PASSWORD, &[first.id.clone()].into(), true).unwrap();
     let packs = fixture.link.list(FileKind::Pack).unwrap();
@@ -429,7 +433,8 @@ fn damaged_pack_is_an_error_and_a_check_saves_the_rest() {
     fixture.write("large", noise(1, 500_000));
     let second = fixture.take();
     let folder = fixture.link.folder.clone();
-    let (pack, _) = folder.list(FileKind::Pack).unwrap().into_iter().max_by_key(|it| it.1).unwrap();
+    let (pack, _) =
+        folder.list(FileKind::Pack).unwrap().into_iter().max_by_key(|(_, size)| *size).unwrap();
     let pack = File::options().write(true).open(folder.0.join("data").join(&pack[..2]).join(pack));
     pack.unwrap().write_all_at(b"flip", 1000).unwrap();
     assert!(matches!(fixture.try_unpack(&second.id), Err(SnapshotError::Damaged(_))));
@@ -460,7 +465,7 @@ fn store_takes_no_file_under_a_wrong_name() {
     }
 }
 
-/// Nodes below `db`, as a hostile owner may write them.
+/// A source of arbitrary nodes below `db`, such as a malicious owner could write.
 struct Forged(Vec<(&'static str, Node)>);
 
 impl ReadSource for Forged {
@@ -498,7 +503,8 @@ fn forged_snapshot_writes_nothing_outside_its_folder() {
         ],
     ] {
         let forged = fixture.store().with(|repository| {
-            let (options, repository) = (BackupOptions::default(), repository.to_indexed_ids()?);
+            let options = BackupOptions::default();
+            let repository = repository.to_indexed_ids()?;
             Ok(repository.archive(
                 &options,
                 &Forged(nodes),
@@ -511,11 +517,14 @@ fn forged_snapshot_writes_nothing_outside_its_folder() {
     }
 }
 
-/// All that an unpacking must get right, by path. Names of one file have the first of them.
+/// Describes everything that a restore must reproduce, one line per path. Hard links show the first name of their file.
 fn tree(root: &Path) -> Vec<String> {
-    let (mut paths, mut lines, mut firsts) = (vec![root.to_owned()], Vec::new(), BTreeMap::new());
+    let mut paths = vec![root.to_owned()];
+    let mut lines = Vec::new();
+    let mut firsts = BTreeMap::new();
     while let Some(path) = paths.pop() {
-        let (found, name) = (path.symlink_metadata().unwrap(), path.strip_prefix(root).unwrap());
+        let found = path.symlink_metadata().unwrap();
+        let name = path.strip_prefix(root).unwrap();
         if found.is_dir() {
             let inner = fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
             paths.extend(inner.collect::<BTreeSet<_>>());
@@ -529,11 +538,12 @@ fn tree(root: &Path) -> Vec<String> {
     lines
 }
 
-/// One of the things that programs do to files. Many fail, as on a path below a file.
+/// Applies one pseudo-random file operation, chosen by four bytes. Many operations fail, such as those below a file.
 fn change(root: &Path, [kind, one, other, size]: [u8; 4]) -> io::Result<()> {
-    let place = |it: u8| root.join(["a", "b", "c", "a/a", "a/b", "b/a"][usize::from(it % 6)]);
-    let (path, length) = (place(one), usize::from(size) * 1000);
-    let is_link = |path: &Path| path.symlink_metadata().is_ok_and(|it| it.is_symlink());
+    let place = |index: u8| root.join(["a", "b", "c", "a/a", "a/b", "b/a"][usize::from(index % 6)]);
+    let path = place(one);
+    let length = usize::from(size) * 1000;
+    let is_link = |path: &Path| path.symlink_metadata().is_ok_and(|metadata| metadata.is_symlink());
     let open = || File::options().write(true).create(true).truncate(false).open(&path);
     match kind % 12 {
         0 => fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)),
@@ -554,7 +564,8 @@ fn change(root: &Path, [kind, one, other, size]: [u8; 4]) -> io::Result<()> {
 #[test]
 fn unpacking_over_the_snapshot_before_gives_the_same_as_the_volume() {
     let mut fixture = Fixture::new();
-    let (copy, mut base) = (fixture.root.path().join("copy"), None::<String>);
+    let copy = fixture.root.path().join("copy");
+    let mut base = None::<String>;
     fs::create_dir(&copy).unwrap();
     for round in 0..60 {
         for bytes in noise(round, 4 * 8).as_chunks().0 {
@@ -562,14 +573,16 @@ fn unpacking_over_the_snapshot_before_gives_the_same_as_the_volume() {
         }
         let consistency = [Consistency::Draft, Consistency::Stopped][usize::from(round % 2)];
         let request = SnapshotRequest { consistency, unless_listing: None, ..fixture.request() };
-        let taken = take(&fixture.store(), &request, &mut program(|| panic!("it needs no pause")));
+        let taken =
+            take(&fixture.store(), &request, &mut fake_writers(|| panic!("it needs no pause")));
         let snapshot = taken.unwrap().snapshot.unwrap();
         fixture
             .store()
             .unpack_over(base.as_deref(), &snapshot.id, "db", &copy, Privileges::Keep)
             .unwrap();
         assert_eq!(tree(&copy), tree(&fixture.volume), "round {round}");
-        (base, fixture.last) = (Some(snapshot.id.clone()), Some(snapshot));
+        base = Some(snapshot.id.clone());
+        fixture.last = Some(snapshot);
     }
     assert_eq!(fs::read_dir(fixture.root.path().join("scratch/shadow")).unwrap().count(), 0);
 }
@@ -614,6 +627,6 @@ fn snapshot_of_stopped_tasks_fails_if_something_else_writes() {
     let store =
         Store::new(Meddler(fixture.link.clone(), fixture.write("table", "rows")), PASSWORD, None);
     let request = SnapshotRequest { consistency: Consistency::Stopped, ..fixture.request() };
-    let taken = take(&store, &request, &mut program(|| {}));
+    let taken = take(&store, &request, &mut fake_writers(|| {}));
     assert_eq!(taken.unwrap_err(), SnapshotError::Unpaused("db/table".to_owned()));
 }

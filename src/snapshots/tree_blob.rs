@@ -10,12 +10,12 @@ use rustic_core::Id;
 use rustic_core::repofile::Node;
 use sha2::{Digest as _, Sha256};
 
-use crate::error::{SnapshotError, shown};
+use crate::error::{SnapshotError, display_path};
 use crate::files::StoreFolder;
 use crate::packs::{Blob, COMPRESSION_LEVEL, Packs};
 use crate::store::PACK_SIZE;
 
-/// Every tree starts like this, including the trees that `rustic_core` writes.
+/// The first bytes of every tree, including the trees that `rustic_core` writes.
 pub(crate) const TREE_PREFIX: &[u8] = b"{\"nodes\":";
 
 const FIRST_LINE: &[u8] = b"{\"nodes\":[\n";
@@ -24,20 +24,20 @@ const LAST_LINE: &[u8] = b"]}\n";
 /// The limit for a compressed tree, in bytes. A tree cannot be split, and may share its pack with others.
 pub(crate) const TREE_SIZE_MAX: usize = StoreFolder::FILE_SIZE_MAX - 2 * PACK_SIZE as usize;
 
-/// The limit for its JSON, which a restore and a prune hold in memory.
+/// The limit in bytes for a tree's uncompressed JSON, which a restore and a prune hold in memory.
 const JSON_SIZE_MAX: usize = 1 << 30;
 
-/// JSON is compressed in portions of this size. Most trees are smaller, and need no encoder of their own.
+/// The amount of JSON that is compressed at a time. Most trees are smaller, and need no encoder of their own.
 const BUFFER_SIZE: usize = 256 << 10;
 
 pub(crate) struct TreeReader {
-    /// `None` after the last node.
+    /// The tree's remaining JSON, or `None` after the last node has been read.
     json: Option<Box<dyn BufRead>>,
     line: Vec<u8>,
 }
 
 impl TreeReader {
-    /// Returns `None` for a tree that [`TreeWriter`] did not write, such as a repaired tree.
+    /// Opens the tree `id` for reading. Returns `None` if [`TreeWriter`] did not write it, as with a repaired tree.
     pub(crate) fn open(packs: &Packs, id: Id) -> Result<Option<Self>, SnapshotError> {
         let mut json = packs.read_tree(id)?;
         let mut line = vec![0; FIRST_LINE.len()];
@@ -66,14 +66,14 @@ impl TreeReader {
 pub(crate) struct TreeWriter {
     buffer: Vec<u8>,
     has_nodes: bool,
-    /// These three cover the JSON that has left the buffer.
+    /// The compressor for the JSON that has been flushed from `buffer`. `hash` and `length` cover the same bytes.
     encoder: Option<zstd::Encoder<'static, Vec<u8>>>,
     hash: Sha256,
     length: usize,
 }
 
 impl TreeWriter {
-    /// Adds the next node of `directory`, in the order of their names.
+    /// Appends a node to the tree. Nodes must be added in name order. `directory` is used only in error messages.
     pub(crate) fn add(&mut self, directory: &Path, node: &Node) -> Result<(), SnapshotError> {
         self.buffer.extend_from_slice(if self.has_nodes { b"," } else { FIRST_LINE });
         self.has_nodes = true;
@@ -94,13 +94,13 @@ impl TreeWriter {
         self.buffer.clear();
 
         if encoder.get_ref().len() > TREE_SIZE_MAX || self.length > JSON_SIZE_MAX {
-            return Err(SnapshotError::ExceedsFormat(shown(directory)));
+            return Err(SnapshotError::ExceedsFormat(display_path(directory)));
         }
         self.encoder = Some(encoder);
         Ok(())
     }
 
-    /// Adds the tree to the store, and returns its id.
+    /// Adds the tree to the repository, and returns its ID.
     pub(crate) fn finish(mut self, packs: &mut Packs) -> Result<Id, SnapshotError> {
         if !self.has_nodes {
             self.buffer.extend_from_slice(FIRST_LINE);

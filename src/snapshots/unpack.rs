@@ -1,4 +1,4 @@
-//! Unpacks one volume of a snapshot into an empty folder, or over an earlier one that nobody has touched.
+//! Restores one volume of a snapshot into an empty directory, or incrementally over an unmodified earlier restore.
 //!
 //! `rustic_core`'s own restore panics on a damaged pack, only logs an owner that it cannot set, and trusts
 //! the names in a snapshot, which a worker may have written.
@@ -24,92 +24,103 @@ use rustix::fs::{
 use crate::chunks::{is_zero, next_extent};
 use crate::error::SnapshotError;
 use crate::files::id_of;
-use crate::listing::{Stamp, read_tree, unix_mode};
-use crate::room::Room;
+use crate::listing::{FileStamp, read_tree, unix_mode};
+use crate::room::SpaceGuard;
 use crate::store::Store;
 use crate::untrusted::{Privileges, drop_privileges, verify_tree};
 
 const WARNINGS_MAX: usize = 5;
 
-/// They decrypt and check chunks, while the services wait for their data.
+/// The maximum number of threads that decrypt and verify chunks. Services are down until the restore has finished.
 const THREADS_MAX: usize = 4;
 
-/// Files are filled in batches of about this many files and chunks, which limits the memory.
+/// The approximate number of files and chunks that are restored in one batch, which limits memory use.
 const BATCH_SIZE: usize = if cfg!(test) { 100 } else { 50_000 };
 
-/// A chunk, and where it belongs. They are sorted so that each pack is read once.
+/// A chunk to write, with its destination. The sort order groups pieces by pack, so that each pack is read once.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Piece {
     pack: PackId,
     chunk: DataId,
-    /// An index into [`Unpacking::created`].
+    /// The destination file, as an index into [`Unpacking::created`].
     file: usize,
     offset: u64,
-    /// Whether the file may have other bytes there.
+    /// Whether the file may already have other data at this offset.
     overwrites: bool,
 }
 
-/// Each folder before its content, the top folder first.
+/// Nodes with their target paths, ordered so that each directory precedes its contents.
 type Nodes = Vec<(PathBuf, Node)>;
 
-/// What an earlier snapshot has left at a path.
+/// The reusable file or directory that the restore of an earlier snapshot has left at a path.
 enum Present {
-    /// The very same, which is no folder.
+    /// A non-directory that is identical in both snapshots, and needs no work.
     Same,
-    Folder,
-    /// A file with these chunks.
+    Directory,
+    /// A regular file that has changed, and currently consists of these chunks.
     File(Vec<DataId>),
 }
 
 struct Unpacking<'a> {
     repository: &'a Repository<IndexedFullStatus>,
-    room: Room,
+    space_guard: SpaceGuard,
     present: HashMap<PathBuf, Present>,
     /// The files and links of the current batch.
     created: Nodes,
-    /// These are finished last, because creating a file changes its directory.
+    /// The restored directories. Their metadata is applied last, because creating a file changes its directory.
     directories: Nodes,
     pieces: Vec<Piece>,
-    /// By device and inode, the first name of each file that has several.
+    /// The first restored path of each hard-linked file, keyed by device and inode.
     linked: HashMap<(u64, u64), PathBuf>,
     warnings: Vec<String>,
 }
 
 impl Store {
-    /// Fills the empty `folder`, and puts it on disk. Returns warnings about owners and attributes that this
-    /// user or file system cannot set, and about devices, which are never created.
+    /// Restores `volume` from the snapshot with the ID `snapshot` into an empty directory, and syncs it to disk.
+    ///
+    /// Returns warnings about owners and attributes that this user or file system cannot set, and about devices, which
+    /// are never created.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory is not empty or cannot be written, if the disk is too full, or if the repository is
+    /// unavailable or damaged.
     pub fn unpack(
         &self,
         snapshot: &str,
         volume: &str,
-        folder: &Path,
+        directory: &Path,
     ) -> Result<Vec<String>, SnapshotError> {
-        self.unpack_over(None, snapshot, volume, folder, Privileges::Keep)
+        self.unpack_over(None, snapshot, volume, directory, Privileges::Keep)
     }
 
-    /// Like [`Self::unpack`], but writes only what differs from the snapshot `base`. The folder must be as
-    /// the unpacking of that has left it. After an error it is neither of the two.
+    /// Restores a volume like [`Self::unpack`], but writes only what differs from the snapshot `base`. The directory
+    /// must be exactly as the restore of `base` left it, or empty if `base` is `None`.
+    ///
+    /// # Errors
+    ///
+    /// Fails for the same reasons as [`Self::unpack`]. The directory then matches neither snapshot.
     pub fn unpack_over(
         &self,
         base: Option<&str>,
         snapshot: &str,
         volume: &str,
-        folder: &Path,
+        directory: &Path,
         privileges: Privileges,
     ) -> Result<Vec<String>, SnapshotError> {
-        let failed = || SnapshotError::file("fill", folder);
-        // Until the end, nobody else can put a link where a file will be written.
-        fs::set_permissions(folder, Permissions::from_mode(0o700)).map_err(failed())?;
-        if base.is_none() && fs::read_dir(folder).map_err(failed())?.next().is_some() {
+        let failed = || SnapshotError::file("fill", directory);
+        // Lock out other users until the end, so that nobody can plant a symlink where a file will be written.
+        fs::set_permissions(directory, Permissions::from_mode(0o700)).map_err(failed())?;
+        if base.is_none() && fs::read_dir(directory).map_err(failed())?.next().is_some() {
             return Err(failed()(io::ErrorKind::DirectoryNotEmpty.into()));
         }
-        let opened = File::open(folder).map_err(failed())?;
+        let opened = File::open(directory).map_err(failed())?;
         let warnings = self.with(|repository| {
             let repository = repository.to_indexed()?;
             let mut unpacking = Unpacking {
                 repository: &repository,
-                room: Room::for_restore(folder),
-                present: [(folder.to_owned(), Present::Folder)].into(),
+                space_guard: SpaceGuard::for_restore(directory),
+                present: [(directory.to_owned(), Present::Directory)].into(),
                 created: Vec::new(),
                 directories: Vec::new(),
                 pieces: Vec::new(),
@@ -117,21 +128,21 @@ impl Store {
                 warnings: Vec::new(),
             };
             if let Some(base) = base {
-                let new = list(&repository, snapshot, volume, folder)?;
-                unpacking.reuse(list(&repository, base, volume, folder)?, &new)?;
+                let new = list_nodes(&repository, snapshot, volume, directory)?;
+                unpacking.reuse(list_nodes(&repository, base, volume, directory)?, &new)?;
             }
-            visit_nodes(&repository, snapshot, volume, folder, |path, node| {
+            visit_nodes(&repository, snapshot, volume, directory, |path, node| {
                 if unpacking.created.len() + unpacking.pieces.len() >= BATCH_SIZE {
                     unpacking.write_content()?;
-                    unpacking.finish(privileges);
+                    unpacking.apply_metadata(privileges);
                 }
                 unpacking.create(path, node)
             })?;
             unpacking.write_content()?;
-            unpacking.finish(privileges);
+            unpacking.apply_metadata(privileges);
 
             unpacking.created = std::mem::take(&mut unpacking.directories);
-            unpacking.finish(privileges);
+            unpacking.apply_metadata(privileges);
             Ok(unpacking.warnings)
         })?;
         syncfs(&opened).map_err(|errno| failed()(errno.into()))?;
@@ -139,54 +150,55 @@ impl Store {
     }
 }
 
-/// What a volume of a snapshot is in `folder`.
-fn list(
+/// Returns all nodes of a volume in a snapshot, each with the path at which it would be restored.
+fn list_nodes(
     repository: &Repository<IndexedFullStatus>,
     snapshot: &str,
     volume: &str,
-    folder: &Path,
+    directory: &Path,
 ) -> Result<Nodes, SnapshotError> {
     let mut nodes = Nodes::new();
-    visit_nodes(repository, snapshot, volume, folder, |path, node| {
+    visit_nodes(repository, snapshot, volume, directory, |path, node| {
         nodes.push((path, node));
         Ok(())
     })?;
     Ok(nodes)
 }
 
-/// Calls `visit` with each node of a volume and its path in `folder`, each directory before its content.
+/// Calls `visit` with each node of a volume and its target path, visiting each directory before its contents.
 fn visit_nodes(
     repository: &Repository<IndexedFullStatus>,
     snapshot: &str,
     volume: &str,
-    folder: &Path,
+    directory: &Path,
     mut visit: impl FnMut(PathBuf, Node) -> Result<(), SnapshotError>,
 ) -> Result<(), SnapshotError> {
     let root = repository.get_snapshot_from_str(snapshot, |_| true)?.tree;
     verify_tree(repository, root)?;
     let top = repository.node_from_path(root, Path::new(volume))?;
-    let tree = top.subtree.filter(|_| top.is_dir());
+    let tree = if top.is_dir() { top.subtree } else { None };
     let tree = tree.ok_or_else(|| SnapshotError::Damaged(format!("{volume} is no folder")))?;
     verify_tree(repository, tree)?;
-    visit(folder.to_owned(), top)?;
+    visit(directory.to_owned(), top)?;
+
     let mut firsts = HashMap::new();
-    read_tree(repository, (tree, Path::new(volume)), &mut |path, node| {
+    read_tree(repository, tree, Path::new(volume), &mut |path, node| {
         if node.is_dir()
             && let Some(subtree) = node.subtree
         {
             verify_tree(repository, subtree)?;
         }
-        // In a draft, the names of one file may differ in content. They all get that of the first.
+        // In a draft, the hard links of one file may differ in content. Give them all the content of the first.
         let node = match link_identity(&node) {
             Some(identity) => firsts.entry(identity).or_insert(node).clone(),
             None => node,
         };
-        visit(folder.join(path.strip_prefix(volume).unwrap_or(&path)), node)
+        visit(directory.join(path.strip_prefix(volume).unwrap_or(&path)), node)
     })
 }
 
 /// Writes `zeros` at `offset`, but only where the file has data, so that its holes stay holes.
-fn clear(file: &File, zeros: &[u8], offset: u64) -> io::Result<()> {
+fn zero_existing_data(file: &File, zeros: &[u8], offset: u64) -> io::Result<()> {
     let mut rest = offset..offset + zeros.len() as u64;
     while !rest.is_empty() {
         let extent = next_extent(file, rest.clone());
@@ -197,9 +209,13 @@ fn clear(file: &File, zeros: &[u8], offset: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// The device and the inode of a file that has several names.
+/// Returns the device and inode of a file that has several hard links, or `None` for any other node.
 fn link_identity(node: &Node) -> Option<(u64, u64)> {
-    (node.is_file() && node.meta.links > 1).then_some((node.meta.device_id, node.meta.inode))
+    if node.is_file() && node.meta.links > 1 {
+        Some((node.meta.device_id, node.meta.inode))
+    } else {
+        None
+    }
 }
 
 fn is_same(old: &Node, new: &Node) -> bool {
@@ -207,39 +223,80 @@ fn is_same(old: &Node, new: &Node) -> bool {
     (&old.node_type, &old.content, meta(old)) == (&new.node_type, &new.content, meta(new))
 }
 
-/// Makes a file or a folder as it was before [`Unpacking::finish`]. New files would inherit a folder's ACL.
-fn unfinish(path: &Path, node: &Node) -> Result<(), SnapshotError> {
+/// Undoes the mode and extended attributes that [`Unpacking::apply_metadata`] applied to a file or directory. Otherwise new
+/// files would inherit a directory's ACL.
+fn reset_metadata(path: &Path, node: &Node) -> Result<(), SnapshotError> {
     let mode = Permissions::from_mode(if node.is_dir() { 0o700 } else { 0o600 });
     fs::set_permissions(path, mode).map_err(SnapshotError::file("change", path))?;
     for attribute in &node.meta.extended_attributes {
-        // It may not have been set.
+        // Ignore errors, because the earlier restore may have been unable to set the attribute.
         let _ = lremovexattr(path, &attribute.name);
     }
     Ok(())
 }
 
+/// Fetches and verifies one chunk, and writes it to each of `pieces`, which must all refer to that chunk.
+fn write_chunk(
+    repository: &Repository<IndexedFullStatus>,
+    pieces: &[Piece],
+    files: &Nodes,
+    space_guard: &Mutex<&mut SpaceGuard>,
+) -> Result<(), SnapshotError> {
+    let id = pieces[0].chunk.to_hex();
+    let bytes = repository.cat_blob(BlobType::Data, &id).ok();
+    let Some(bytes) = bytes.filter(|bytes| id_of(bytes) == *id) else {
+        let message = "some data cannot be read; `raptor volume check` finds what is left";
+        return Err(SnapshotError::Damaged(message.to_owned()));
+    };
+
+    let is_hole = is_zero(&bytes);
+    for piece in pieces {
+        // Leave zeros as holes, unless they replace old data.
+        if is_hole && !piece.overwrites {
+            continue;
+        }
+        lock(space_guard).take(if is_hole { 0 } else { bytes.len() })?;
+
+        let (path, _) = &files[piece.file];
+        let opened = OpenOptions::new().write(true).open(path);
+        let written = opened.and_then(|file| {
+            if is_hole {
+                zero_existing_data(&file, &bytes, piece.offset)
+            } else {
+                file.write_all_at(&bytes, piece.offset)
+            }
+        });
+        written.map_err(SnapshotError::file("write", path))?;
+    }
+    Ok(())
+}
+
 impl Unpacking<'_> {
-    /// Notes what of `old` can stay, and removes the rest.
+    /// Records which files of the earlier restore `old` can be reused for `new`, and deletes the others.
     fn reuse(&mut self, old: Nodes, new: &Nodes) -> Result<(), SnapshotError> {
-        let wanted: HashMap<&PathBuf, &Node> = new.iter().map(|it| (&it.0, &it.1)).collect();
-        // A link that stays could pass for a folder of the same name.
+        let wanted: HashMap<&PathBuf, &Node> =
+            new.iter().map(|(path, node)| (path, node)).collect();
+        // With a duplicate name, a symlink that is kept could be mistaken for a directory of the same name.
         if wanted.len() < new.len() {
             return Err(SnapshotError::Damaged("a folder has a name twice".to_owned()));
         }
-        let (is_plain_file, mut unwanted) =
-            (|it: &Node| it.is_file() && link_identity(it).is_none(), Vec::new());
+
+        let is_plain_file = |node: &Node| node.is_file() && link_identity(node).is_none();
+        let mut unwanted = Vec::new();
         for (path, node) in old {
             if node.is_dir() {
-                unfinish(&path, &node)?;
+                reset_metadata(&path, &node)?;
             }
             let present = match wanted.get(&path) {
-                Some(new) if node.is_dir() && new.is_dir() => Present::Folder,
+                Some(new) if node.is_dir() && new.is_dir() => Present::Directory,
                 Some(new) if is_same(&node, new) => {
-                    self.linked.extend(link_identity(&node).map(|it| (it, path.clone())));
+                    if let Some(identity) = link_identity(&node) {
+                        self.linked.insert(identity, path.clone());
+                    }
                     Present::Same
                 }
                 Some(new) if is_plain_file(&node) && is_plain_file(new) => {
-                    unfinish(&path, &node)?;
+                    reset_metadata(&path, &node)?;
                     Present::File(node.content.unwrap_or_default())
                 }
                 _ => {
@@ -249,9 +306,11 @@ impl Unpacking<'_> {
             };
             self.present.insert(path, present);
         }
-        for (path, is_folder) in unwanted.into_iter().rev() {
-            match if is_folder { fs::remove_dir(&path) } else { fs::remove_file(&path) } {
-                // Sockets are never created.
+
+        for (path, is_directory) in unwanted.into_iter().rev() {
+            let removed = if is_directory { fs::remove_dir(&path) } else { fs::remove_file(&path) };
+            match removed {
+                // The earlier restore may have skipped this node, as it does for sockets.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed.map_err(SnapshotError::file("remove", &path))?,
             }
@@ -259,12 +318,13 @@ impl Unpacking<'_> {
         Ok(())
     }
 
-    /// It fails on a name that exists and is not [`Present`], so no call follows a link.
+    /// Creates the file, directory or link for `node`, and queues its contents. Fails if the path exists and is not
+    /// recorded as [`Present`], so that no operation follows a symlink.
     fn create(&mut self, path: PathBuf, mut node: Node) -> Result<(), SnapshotError> {
-        self.room.take(0)?;
+        self.space_guard.take(0)?;
         let old_chunks = match self.present.remove(&path) {
             Some(Present::Same) => return Ok(()),
-            Some(Present::Folder) => {
+            Some(Present::Directory) => {
                 self.directories.push((path, node));
                 return Ok(());
             }
@@ -275,22 +335,26 @@ impl Unpacking<'_> {
             NodeType::Dir => DirBuilder::new().mode(0o700).create(&path),
             NodeType::Symlink { .. } => symlink(node.node_type.to_link(), &path),
             NodeType::File => {
-                let identity = link_identity(&node);
-                if let Some(first) = identity.and_then(|it| self.linked.get(&it)) {
-                    return fs::hard_link(first, &path).map_err(SnapshotError::file("link", &path));
+                if let Some(identity) = link_identity(&node) {
+                    if let Some(first) = self.linked.get(&identity) {
+                        return fs::hard_link(first, &path)
+                            .map_err(SnapshotError::file("link", &path));
+                    }
+                    self.linked.insert(identity, path.clone());
                 }
-                self.linked.extend(identity.map(|it| (it, path.clone())));
-                let (is_new, chunks) = (old_chunks.is_none(), node.content.take());
+
+                let is_new = old_chunks.is_none();
+                let chunks = node.content.take();
                 let size =
                     self.add_pieces(chunks.unwrap_or_default(), old_chunks.unwrap_or_default())?;
                 let file =
                     OpenOptions::new().write(true).create_new(is_new).mode(0o600).open(&path);
                 file.and_then(|file| file.set_len(size))
             }
-            NodeType::Fifo => mknod(&path, Stamp::from(&node).kind, 0),
+            NodeType::Fifo => mknod(&path, FileStamp::from(&node).kind, 0),
             // This is overlayfs's mark for a deleted file, which gives access to nothing.
             NodeType::Chardev { device: 0 } => {
-                if let Err(error) = mknod(&path, Stamp::from(&node).kind, 0) {
+                if let Err(error) = mknod(&path, FileStamp::from(&node).kind, 0) {
                     self.warn("create", &path, error);
                     return Ok(());
                 }
@@ -311,17 +375,22 @@ impl Unpacking<'_> {
         Ok(())
     }
 
-    /// Adds those that the file does not have among its `old` chunks. Returns its size.
+    /// Queues the `chunks` of the next file, except those that its `old` contents have at the same offset. Returns the
+    /// file's new size in bytes.
     fn add_pieces(&mut self, chunks: Vec<DataId>, old: Vec<DataId>) -> Result<u64, SnapshotError> {
-        let (mut present, mut old_size, mut offset) = (HashSet::new(), 0, 0);
+        let mut present = HashSet::new();
+        let mut old_size = 0;
         for chunk in old {
             present.insert((old_size, chunk));
             old_size += u64::from(self.repository.get_index_entry(&chunk)?.data_length());
         }
+
+        let mut offset = 0;
         for chunk in chunks {
             let entry = self.repository.get_index_entry(&chunk)?;
             if !present.contains(&(offset, chunk)) {
-                let (file, overwrites) = (self.created.len(), offset < old_size);
+                let file = self.created.len();
+                let overwrites = offset < old_size;
                 self.pieces.push(Piece { pack: entry.pack, chunk, file, offset, overwrites });
             }
             offset += u64::from(entry.data_length());
@@ -329,58 +398,39 @@ impl Unpacking<'_> {
         Ok(offset)
     }
 
+    /// Fetches all queued chunks and writes them into their files.
     fn write_content(&mut self) -> Result<(), SnapshotError> {
         self.pieces.sort_unstable();
         let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
-        let (repository, created, room) =
-            (self.repository, &self.created, Mutex::new(&mut self.room));
-        let write = |same: &&[Piece]| {
-            let id = same[0].chunk.to_hex();
-            let bytes = repository.cat_blob(BlobType::Data, &id).ok();
-            let Some(bytes) = bytes.filter(|bytes| id_of(bytes) == *id) else {
-                let why = "some data cannot be read; `raptor volume check` finds what is left";
-                return Err(SnapshotError::Damaged(why.to_owned()));
-            };
-            // Zeros stay holes.
-            let is_hole = is_zero(&bytes);
-            for Piece { file, offset, .. } in same.iter().filter(|it| it.overwrites || !is_hole) {
-                lock(&room).take(if is_hole { 0 } else { bytes.len() })?;
-                let path = &created[*file].0;
-                let opened = OpenOptions::new().write(true).open(path);
-                let written = opened.and_then(|file| {
-                    if is_hole {
-                        clear(&file, &bytes, *offset)
-                    } else {
-                        file.write_all_at(&bytes, *offset)
-                    }
-                });
-                written.map_err(SnapshotError::file("write", path))?;
-            }
-            Ok(())
-        };
-        // All threads work on one pack, because the store keeps only the last one.
-        for pack in self.pieces.chunk_by(|one, other| one.pack == other.pack) {
+        let repository = self.repository;
+        let created = &self.created;
+        let space_guard = Mutex::new(&mut self.space_guard);
+        let write = |pieces: &&[Piece]| write_chunk(repository, pieces, created, &space_guard);
+
+        // All threads work on the same pack, because the backend caches only the last pack that it read.
+        for pack in self.pieces.chunk_by(|left, right| left.pack == right.pack) {
             let chunks: Vec<&[Piece]> =
-                pack.chunk_by(|one, other| one.chunk == other.chunk).collect();
+                pack.chunk_by(|left, right| left.chunk == right.chunk).collect();
             thread::scope(|scope| {
                 let shares = chunks.chunks(chunks.len().div_ceil(threads));
                 let running: Vec<_> =
                     shares.map(|share| scope.spawn(|| share.iter().try_for_each(write))).collect();
-                running
-                    .into_iter()
-                    .try_for_each(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)))
+                running.into_iter().try_for_each(|thread| {
+                    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+                })
             })?;
         }
         self.pieces.clear();
         Ok(())
     }
 
-    /// The owner comes first: setting it clears setuid bits and capabilities.
-    fn finish(&mut self, privileges: Privileges) {
+    /// Applies the owner, extended attributes, mode and times to the nodes of the current batch. The owner comes first,
+    /// because changing it clears setuid bits and capabilities.
+    fn apply_metadata(&mut self, privileges: Privileges) {
         while let Some((path, mut node)) = self.created.pop() {
             if privileges == Privileges::Drop && drop_privileges(&mut node) {
-                let why = io::Error::other("the snapshot is not from a trusted full member");
-                self.warn("keep the setuid bits or security attributes of", &path, why);
+                let error = io::Error::other("the snapshot is not from a trusted full member");
+                self.warn("keep the setuid bits or security attributes of", &path, error);
             }
             if let Err(error) = lchown(&path, node.meta.uid, node.meta.gid) {
                 self.warn("set the owner of", &path, error);
@@ -397,7 +447,7 @@ impl Unpacking<'_> {
             {
                 self.warn("set the mode of", &path, error);
             }
-            let modified = Stamp::from(&node).modified;
+            let modified = FileStamp::from(&node).modified;
             let time = Timespec {
                 tv_sec: modified.div_euclid(1_000_000_000).try_into().unwrap_or_default(),
                 tv_nsec: modified.rem_euclid(1_000_000_000).try_into().unwrap_or_default(),

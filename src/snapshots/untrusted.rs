@@ -1,4 +1,4 @@
-//! Checks on the content of a snapshot, which a worker or a container may have chosen (decision 46).
+//! Defends against malicious snapshots, whose contents a worker or a container may have chosen (decision 46).
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,18 +17,19 @@ const GO_SET_ID_BITS: u32 = (1 << 23) | (1 << 22);
 /// Prefixes of the extended attributes that any owner of a file may set (xattr(7)).
 const UNPRIVILEGED_ATTRIBUTES: [&str; 2] = ["user.", "system.posix_acl_"];
 
-/// The bytes that even the rewrite of an empty store may write.
+/// The number of bytes that a prune or copy may write even if the source repository is empty.
 const REWRITE_BYTES_MIN: u64 = 1 << 20;
 
 /// Whether unpacked files keep their setuid and setgid bits, capabilities and security labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Privileges {
-    /// For a snapshot whose author could run any program on this host anyway.
+    /// Keep them. Use this only if the snapshot's author could run any command on this host anyway.
     Keep,
+    /// Remove them, because the snapshot's author is not trusted with root access to this host.
     Drop,
 }
 
-/// Removes what [`Privileges`] lists. Returns `false` if the node had none of it.
+/// Removes setuid and setgid bits and privileged extended attributes from `node`. Returns whether it had any.
 pub(crate) fn drop_privileges(node: &mut Node) -> bool {
     let old_mode = node.meta.mode;
     // On a directory, setgid only chooses the group of new files.

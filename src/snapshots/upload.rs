@@ -1,4 +1,4 @@
-//! Takes a snapshot of some volumes, and writes it into a store.
+//! Takes a snapshot of some volumes, and writes it into a repository.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,78 +14,89 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::{archive, compare};
 use crate::capture::{CapturePoint, Phase, SETTLING_TIME, Writers, capture};
-use crate::error::{Failure, SnapshotError, shown};
+use crate::error::{Failure, SnapshotError, display_path};
 use crate::fit::check_fit;
 use crate::packs::Packs;
 use crate::scan::{ScannedVolume, listing_hash};
-use crate::shadow::{ShadowPlaces, remove_older};
+use crate::shadow::{ShadowLocations, remove_older};
 use crate::store::Store;
 
-/// More new data than this goes ahead as a draft, so that the shadow needs room only for busy files.
+/// The amount of new data above which a draft is uploaded first, so that the shadow needs space only for busy files.
 const DRAFT_BYTES_MIN: u64 = 32 << 20;
 
-/// Each changed file counts as at least this much, so that about a thousand small files cause a draft, too.
+/// The minimum size that each changed file counts as, so that about a thousand small files also trigger a draft.
 const DRAFT_BYTES_PER_FILE: u64 = 32 << 10;
 
 /// How long a file stays in the shadow after its last change, and in the cache after it was fetched.
 const SHADOW_TIME: Duration = Duration::from_secs(3600);
 const CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 
+/// A volume to include in a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SourceVolume {
+    /// The volume's name, which becomes its top-level directory in the snapshot.
     pub name: String,
+    /// The local directory that holds the volume's data.
     pub folder: PathBuf,
-    /// It is left out if its files have more bytes, not counting holes.
+    /// The size in bytes, not counting holes, above which the volume is left out. `None` means no limit.
     pub size_max: Option<u64>,
 }
 
-/// How a snapshot gets to be of one moment.
+/// The method by which a snapshot's files are made to reflect a single point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Consistency {
+    /// Copy the changing files to a shadow directory, and briefly pause the writers if they keep changing.
     #[default]
     Pause,
-    /// The caller has stopped the writers. It needs no room for a shadow.
+    /// The caller has stopped the writers, so files are read directly and no shadow directory is needed.
     Stopped,
-    /// It is of no one moment, and may lack files. It only serves as the parent of the next.
+    /// No consistency: files may be from different times, or missing. A draft only serves as the next snapshot's parent.
     Draft,
 }
 
+/// The volumes and options for one call of [`take`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SnapshotRequest {
+    /// The volumes to capture, all at the same point in time.
     pub sources: Vec<SourceVolume>,
+    /// The method that keeps the snapshot consistent while the volumes are read.
     pub consistency: Consistency,
-    /// A folder for the shadow, which is kept for the next snapshot. The store's cache is `cache` in it.
+    /// A directory that persists between snapshots. It holds the shadow copies, and the repository's cache in `cache`.
     pub scratch: PathBuf,
-    /// The id of a snapshot in the store, whose files need not be read again.
+    /// The ID of an earlier snapshot in the repository. Files that are unchanged since then are not read again.
     pub parent: Option<String>,
-    /// If the files still have this [`Snapshot::listing`], the store is not even opened.
+    /// The [`Snapshot::listing`] of the previous snapshot. If the files still match it, no snapshot is taken, and the
+    /// repository is not even opened.
     pub unless_listing: Option<String>,
-    /// What the upload may add to the store. `None` if that is unknown.
+    /// The free space of the repository, which the upload must not exceed. `None` if it is unknown.
     pub space: Option<StoreSpace>,
     /// Whether a volume that cannot be copied is left out. Otherwise it fails the whole snapshot.
     pub may_leave_out: bool,
     /// Whether `may_leave_out` includes the slowest of several volumes if the pause is too short for all of them.
     pub may_leave_out_slowest: bool,
-    /// What restic shows as the snapshot's host and tag.
+    /// The host name that restic shows for the snapshot.
     pub host: String,
+    /// The tag that restic shows for the snapshot. Drafts are always tagged `draft`.
     pub tag: String,
 }
 
+/// The result of [`take`]: the new snapshot, if one was needed, and the volumes that it lacks.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TakenSnapshot {
-    /// None if nothing has changed, or all volumes are left out. It has no kind, name or times yet.
+    /// The new snapshot, whose kind, name and times the caller must still fill in. `None` if nothing has changed, or if
+    /// all volumes were left out.
     pub snapshot: Option<Snapshot>,
-    /// How long ago the volumes were as in the snapshot.
+    /// The time that has passed since the point in time that the snapshot shows.
     pub age: Duration,
-    /// By name, the volumes that the snapshot lacks in whole or in part.
+    /// The reason for each volume that is wholly or partly missing from the snapshot, keyed by volume name.
     pub left_out: BTreeMap<String, LeftOut>,
 }
 
-/// Takes a snapshot in which all volumes are of the same moment.
+/// Takes a snapshot that shows all requested volumes at the same point in time, and uploads it to the repository.
 ///
 /// # Errors
 ///
-/// Fails if the store is unavailable or damaged, if the writers cannot be paused for long enough, or if a
+/// Fails if the repository is unavailable or damaged, if the writers cannot be paused for long enough, or if a
 /// volume cannot be copied and [`SnapshotRequest::may_leave_out`] is false.
 pub fn take(
     store: &Store,
@@ -95,13 +106,14 @@ pub fn take(
     let taken = take_what_can_be_copied(store, request, writers);
 
     for source in &request.sources {
-        ShadowPlaces::new(&request.scratch, &source.name, &source.folder).remove_older(SHADOW_TIME);
+        ShadowLocations::new(&request.scratch, &source.name, &source.folder)
+            .remove_older(SHADOW_TIME);
     }
     remove_older(&request.scratch.join("cache"), CACHE_TIME);
     taken
 }
 
-/// Starts again without each volume that fails, so that the other volumes still get their copy.
+/// Takes a snapshot, retrying without each volume that fails, so that the other volumes are still captured.
 fn take_what_can_be_copied(
     store: &Store,
     request: &SnapshotRequest,
@@ -127,10 +139,10 @@ fn take_what_can_be_copied(
 
         let source = sources.remove(index);
         if matches!(error, SnapshotError::NoRoom(_)) {
-            ShadowPlaces::new(&request.scratch, &source.name, &source.folder)
+            ShadowLocations::new(&request.scratch, &source.name, &source.folder)
                 .remove_older(Duration::ZERO);
         }
-        let why = match error {
+        let reason = match error {
             _ if !request.may_leave_out => return Err(error),
             SnapshotError::DoesNotFit { needed_bytes, free_bytes } => {
                 LeftOut::DoesNotFit { needed_bytes, free_bytes }
@@ -143,7 +155,7 @@ fn take_what_can_be_copied(
             }
             _ => LeftOut::Failed { cause: error.to_string() },
         };
-        left_out.insert(source.name.clone(), why);
+        left_out.insert(source.name.clone(), reason);
     }
 }
 
@@ -192,14 +204,14 @@ fn take_all(
 
     for volume in volumes {
         if let Some(path) = volume.skipped {
-            taken.left_out.insert(volume.name, LeftOut::Incomplete { path: shown(&path) });
+            taken.left_out.insert(volume.name, LeftOut::Incomplete { path: display_path(&path) });
         }
     }
     taken.age = moment.at.elapsed();
     Ok(taken)
 }
 
-/// Finds out what the store has already, and checks that the rest fits.
+/// Marks the files that are unchanged since the parent snapshot, and checks that the others fit into the repository.
 fn prepare(
     request: &SnapshotRequest,
     repository: &Repository<OpenStatus>,
@@ -216,12 +228,13 @@ fn prepare(
 
     let Some(space) = request.space else { return Ok(()) };
     let cache = request.scratch.join("cache");
-    // The notes only save time.
+    // Ignore errors, because the cached measurements only save time.
     let _ = create_folder(&cache);
     check_fit(volumes, space, packs, &cache.join(format!("fit-{}", repository.config().id)))
 }
 
-/// Uploads changed files straight from the volume, as long as that halves what the shadow has to take.
+/// Uploads changed files directly from the running volume, to shrink what the shadow must hold. Repeats for as long as
+/// each round halves the backlog.
 fn send_drafts(volume: &mut ScannedVolume, packs: &mut Packs) -> Result<(), Failure> {
     let mut previous_backlog = u64::MAX;
     while volume.trusts_times {
@@ -239,7 +252,7 @@ fn send_drafts(volume: &mut ScannedVolume, packs: &mut Packs) -> Result<(), Fail
         }
         previous_backlog = backlog;
 
-        // Only the files that have settled are taken from a draft.
+        // Wait first, because only files that have settled can be reused from a draft.
         std::thread::sleep(SETTLING_TIME);
         archive(slice::from_mut(volume), Phase::Running, packs)?;
         volume.scan(None).map_err(Failure::of(&volume.name))?;
@@ -265,9 +278,9 @@ fn write_snapshot(
         if request.consistency == Consistency::Stopped
             && let Some(path) = volume.scan(None)?.first
         {
-            return Err(SnapshotError::Unpaused(shown(&path)).into());
+            return Err(SnapshotError::Unpaused(display_path(&path)).into());
         }
-        // Otherwise what is left of it would be the latest copy.
+        // If the volume is being deleted, its remains must not become the latest snapshot.
         if !volume.root.is_in_place() {
             return Err(SnapshotError::Deleted(volume.name.clone()).into());
         }
@@ -276,7 +289,7 @@ fn write_snapshot(
     Ok(packs.save_snapshot(&file)?)
 }
 
-/// Describes volumes that have been archived.
+/// Returns the sizes and hashes of volumes that have been archived, as a snapshot record without an ID.
 fn summarise(volumes: &[ScannedVolume]) -> Snapshot {
     let mut snapshot = Snapshot::default();
     for volume in volumes {

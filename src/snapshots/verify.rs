@@ -9,7 +9,7 @@ use crate::error::SnapshotError;
 use crate::files::id_of;
 use crate::untrusted::verify_tree;
 
-/// Fails if a chunk has the same id as a tree. A prune or a copy would keep only one of the two.
+/// Fails if a chunk has the same ID as a tree. A prune or a copy would keep only one of the two.
 pub(crate) fn check_distinct_ids(repository: &Repository<impl Open>) -> Result<(), SnapshotError> {
     let mut trees = BTreeSet::new();
     visit_index(repository, BlobType::Tree, |id| {
@@ -27,7 +27,7 @@ pub(crate) fn check_distinct_ids(repository: &Repository<impl Open>) -> Result<(
     })
 }
 
-/// Reads the whole store, and fails unless every snapshot has all of its trees and chunks.
+/// Reads the whole repository, and fails unless every snapshot has all of its trees and chunks.
 pub(crate) fn verify_snapshots(
     repository: &Repository<IndexedFullStatus>,
 ) -> Result<(), SnapshotError> {
@@ -56,7 +56,7 @@ pub(crate) fn verify_snapshots(
     })
 }
 
-/// Calls `visit` with the id of each blob of one type, pack by pack.
+/// Calls `visit` with the ID of each blob of one type, pack by pack.
 fn visit_index(
     repository: &Repository<impl Open>,
     kind: BlobType,

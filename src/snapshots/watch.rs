@@ -1,4 +1,4 @@
-//! Finds the files that may have changed, so that a pause does not have to look at all the others.
+//! Finds the files that may have changed, so that the other files need not be scanned while the writers are paused.
 //!
 //! fanotify reports changes by inode, whichever name or mount was used. It does not report writes through a
 //! memory mapping or asynchronous I/O. Those need an open file, though. If the file has been closed and
@@ -20,13 +20,13 @@ use std::time::Duration;
 
 use raptor_sys::sync::lock;
 
-/// The kernel queues 16,384 events, and merges repeated events while they wait.
+/// How often to drain the event queue. The kernel queues 16,384 events, and merges repeated events while they wait.
 const READ_INTERVAL: Duration = Duration::from_millis(10);
 const BUFFER_SIZE: usize = 256 << 10;
 const EVENT_SIZE_MAX: usize = 1024;
 const READS_MAX: usize = 100;
 
-/// Limits the memory. The events are those of the whole file system, including other volumes.
+/// The maximum number of changes to remember. Events come from the whole file system, including other volumes.
 const CHANGES_MAX: usize = 100_000;
 
 // From linux/fanotify.h.
@@ -40,11 +40,11 @@ const FILEID_INO32_GEN: u32 = 1;
 const FILEID_BTRFS_WITHOUT_PARENT: u32 = 0x4D;
 const FILEID_INO64_GEN: u32 = 0x81;
 
-/// What may have changed. It can include inodes that have not, or that are not in the volume.
+/// The inodes and names that may have changed. It can include files that are unchanged or outside the volume.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) inodes: BTreeSet<u64>,
-    /// The names that were added or removed, by the inode of their directory.
+    /// The names that were added or removed, keyed by the inode of their directory.
     pub(crate) names: BTreeMap<u64, BTreeSet<OsString>>,
     name_count: usize,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Watch(Arc<Mutex<EventQueue>>);
 struct EventQueue {
     events: File,
     buffer: Vec<u8>,
-    /// `None` if events were lost.
+    /// The changes since they were last taken, or `None` if events were lost.
     changes: Option<Changes>,
 }
 
@@ -80,7 +80,7 @@ impl Watch {
         Ok(Self(queue))
     }
 
-    /// Returns the changes since the previous call.
+    /// Returns the changes since the previous call, or `None` if they are unknown, as on the first call.
     pub(crate) fn take_changes(&self) -> Option<Changes> {
         let mut queue = lock(&self.0);
         queue.drain();
@@ -169,7 +169,7 @@ impl Changes {
         Some(self)
     }
 
-    /// Adds a `struct fanotify_event_info_fid`.
+    /// Adds the inode and name from a `struct fanotify_event_info_fid`. Returns `None` if the record cannot be parsed.
     fn add_record(&mut self, mask: u64, record: &[u8]) -> Option<()> {
         let handle_length = u32::from_ne_bytes(field(record, 12)?);
         let handle_type = u32::from_ne_bytes(field(record, 16)?);
@@ -191,7 +191,8 @@ impl Changes {
     }
 }
 
-/// The inodes of all files that these paused processes have open or mapped, on any file system.
+/// Returns the inodes of all files that these paused processes have open or mapped, on any file system. Returns `None`
+/// if the list could be incomplete.
 pub(crate) fn open_inodes(processes: &BTreeSet<i32>) -> Option<BTreeSet<u64>> {
     let mut inodes = BTreeSet::new();
     for pid in processes {

@@ -16,7 +16,7 @@ macro_rules! fixture {
     };
 }
 
-/// Compose prints texts so that it could read them again.
+/// Undoes the escaping of `$` as `$$` in the output of `docker-compose config`.
 fn unescape(value: &Value) -> String {
     value.as_str().unwrap_or_default().replace("$$", "$")
 }
@@ -56,14 +56,15 @@ fn compare_service(name: &str, found: &ServiceSpec, expected: &Value) {
         .map(|port| {
             let published = text(port, "published");
             let first = published.split('-').next().unwrap();
-            let (address, protocol) = (text(port, "host_ip"), text(port, "protocol"));
+            let address = text(port, "host_ip");
+            let protocol = text(port, "protocol");
             format!("{address} {first} {} {protocol}", port["target"])
         })
         .collect();
     assert_eq!(ports, expected_ports, "ports of {name}");
 
     let targets: BTreeSet<&str> = found.mounts.iter().map(|mount| mount.target.as_str()).collect();
-    // Other keys mount something, too.
+    // `tmpfs` and `configs` also create mounts.
     let temporary = items("tmpfs").map(|text| text.as_str().unwrap().split(':').next().unwrap());
     let configs = items("configs").map(|config| config["target"].as_str().unwrap_or_default());
     let expected_targets = items("volumes").map(|volume| volume["target"].as_str().unwrap());

@@ -1,6 +1,7 @@
-//! `service config`, and finding an app. Real Compose reads [`PRINTED`] to the same values as the files.
+//! Tests the merged configuration, and finding an app's name. Docker Compose reads [`PRINTED`] to the same values
+//! as the original files.
 
-use crate::tests::project::{FOLDER, Project};
+use crate::tests::project::{DIRECTORY, Project};
 use crate::{Request, find_app, read, to_yaml};
 
 const FILE: &str = r#"include: [parts/more.yaml]
@@ -71,7 +72,7 @@ fn project() -> Project {
 }
 
 fn request(folder: &str) -> Request {
-    Request { folder: format!("{FOLDER}{folder}"), ..Request::default() }
+    Request { folder: format!("{DIRECTORY}{folder}"), ..Request::default() }
 }
 
 #[test]

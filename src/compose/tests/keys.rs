@@ -1,4 +1,4 @@
-//! What the walk through the schema cannot see: which effect a key has, and options inside of texts.
+//! Tests what the schema test cannot: the exact effect of a key, and options that are embedded in strings.
 
 use raptor_model::ServiceSpec;
 use raptor_model::service::{MountSource, RestartCondition};
@@ -100,14 +100,16 @@ fn what_commands_all_members_gets_a_warning() {
         ),
     ] {
         let (_, warnings) = web(settings);
-        let found = warnings.iter().filter(|it| it.ends_with("command all members"));
+        let found = warnings.iter().filter(|warning| warning.ends_with("command all members"));
         assert_eq!(found.count(), expected, "{settings}: {warnings:?}");
     }
     let hidden = "/var/lib/raptor looks empty in a container's mount of /var";
     assert_eq!(web("volumes: ['/var:/a']").1[0], hidden);
     let volume = "volumes: {a: {driver_opts: {type: none, o: bind, device: /var/lib/raptor/}}}";
     let reading = accept(&format!("services: {{web: {{image: x, volumes: ['a:/a']}}}}\n{volume}"));
-    assert!(reading.warnings.iter().any(|it| it.reason.starts_with("the agent's socket")));
+    assert!(
+        reading.warnings.iter().any(|warning| warning.reason.starts_with("the agent's socket"))
+    );
 }
 
 #[test]
@@ -125,7 +127,10 @@ secrets: {shared_key: {external: true}}
     let web = &accept(text).app.services["web"];
     let targets: Vec<&str> = web.mounts.iter().map(|mount| mount.target.as_str()).collect();
     assert_eq!(targets, ["scratch", "c", "etc/conf"]);
-    assert_eq!(web.secret_files().map(|it| it.0).collect::<Vec<_>>(), ["shared_key", "token"]);
+    assert_eq!(
+        web.secret_files().map(|(name, _)| name).collect::<Vec<_>>(),
+        ["shared_key", "token"]
+    );
 }
 
 #[test]

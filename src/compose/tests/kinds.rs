@@ -1,4 +1,4 @@
-//! How keys become fields of the app.
+//! Tests how Compose keys become fields of the app.
 
 use raptor_model::ServiceSpec;
 use raptor_model::service::{
@@ -217,7 +217,10 @@ fn only_app_protocol_http_makes_a_port_http() {
                             {target: 443, app_protocol: https}]}",
     );
     assert!(
-        web.ports[0].http.as_ref().is_some_and(|it| it.host.is_empty() && it.options.is_exact_port)
+        web.ports[0]
+            .http
+            .as_ref()
+            .is_some_and(|http| http.host.is_empty() && http.options.is_exact_port)
     );
     assert!(web.ports[0].published.is_none() && web.ports[0].host_ip.is_some());
     assert_eq!(web.ports[1].http, None);
@@ -244,7 +247,12 @@ secrets: {pem: {external: true}, users: {file: users}}
     assert_eq!(redirect.options.redirect_to.as_deref(), Some("www.a.org"));
     assert_eq!(reading.app.secrets(), ["pem", &reading.secrets[0].name].into());
     assert!(!reading.app.to_canonical_json().contains("hunter2"));
-    assert!(reading.warnings.iter().any(|it| it.to_string().contains("also published without")));
+    assert!(
+        reading
+            .warnings
+            .iter()
+            .any(|warning| warning.to_string().contains("also published without"))
+    );
 }
 
 #[test]
@@ -259,7 +267,11 @@ fn open_route_that_strips_its_path_warns_beside_a_restricted_one() {
         );
         let reading = accept(&format!("services:\n  web:\n    image: x\n    x-ports: {routes}\n"));
         let mut warnings = reading.warnings.iter().map(ToString::to_string);
-        assert_eq!(warnings.any(|it| it.contains("also published without")), warns, "{options}");
+        assert_eq!(
+            warnings.any(|warning| warning.contains("also published without")),
+            warns,
+            "{options}"
+        );
     }
 }
 

@@ -1,25 +1,27 @@
-//! A project in memory.
+//! An in-memory Compose project for tests.
 
 use std::collections::BTreeMap;
 
 use crate::ProjectFileError;
-use crate::load::below;
+use crate::load::relative_to;
 use crate::{ProjectFiles, Reading, Request, read};
 
-pub(super) const FOLDER: &str = "/project";
+pub(super) const DIRECTORY: &str = "/project";
 
-/// Files by their absolute path.
+/// An in-memory project: the contents of each file, keyed by its absolute path.
 pub(super) struct Project(BTreeMap<String, String>);
 
 impl Project {
     pub(super) fn new(files: &[(&str, &str)]) -> Self {
         let files = files.iter();
-        Self(files.map(|(path, text)| (format!("{FOLDER}/{path}"), (*text).to_owned())).collect())
+        Self(
+            files.map(|(path, text)| (format!("{DIRECTORY}/{path}"), (*text).to_owned())).collect(),
+        )
     }
 
     pub(super) fn read(&self) -> Reading {
         let request = Request {
-            folder: FOLDER.to_owned(),
+            folder: DIRECTORY.to_owned(),
             variables: [("HOME".to_owned(), "/home/ann".to_owned())].into(),
             ..Request::default()
         };
@@ -32,7 +34,7 @@ pub(super) fn read_text(text: &str) -> Reading {
     Project::new(&[("compose.yaml", text)]).read()
 }
 
-/// Reads one Compose file that must be accepted.
+/// Reads one Compose file, and asserts that it has no errors.
 pub(super) fn accept(text: &str) -> Reading {
     let reading = read_text(text);
     assert_eq!(reading.refusals, [], "{text}");
@@ -41,7 +43,7 @@ pub(super) fn accept(text: &str) -> Reading {
 
 impl ProjectFiles for Project {
     fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
-        if self.0.keys().any(|file| below(path, file).is_some()) {
+        if self.0.keys().any(|file| relative_to(path, file).is_some()) {
             return Err(std::io::Error::other("it is a folder").into());
         }
         Ok(self.0.get(path).cloned())

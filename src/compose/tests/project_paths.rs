@@ -1,4 +1,4 @@
-//! Which mounts are paths of the project folder, and which of them are written.
+//! Tests which mounts refer to the project directory, and which of those are marked as written.
 
 use raptor_model::manifest::project_paths;
 use raptor_model::service::MountSource;

@@ -1,4 +1,4 @@
-//! What published files do, and Docker Compose accepts. Values are recorded from `docker-compose config`.
+//! Tests constructs from published Compose files. The expected values were recorded from `docker-compose config`.
 
 use raptor_model::ServiceSpec;
 use raptor_model::service::{MountSource, RestartCondition};

@@ -1,4 +1,4 @@
-//! What is refused or warned about, and that no file can do harm.
+//! Tests errors and warnings, and that hostile files cause no panic or unbounded memory use.
 
 use std::fmt::Write as _;
 
@@ -165,7 +165,9 @@ fn port_that_a_task_opens_itself_is_left_to_it_and_cannot_be_limited() {
     let web = &reading.app.services["web"];
     assert_eq!(web.ports.iter().map(|port| port.target).collect::<Vec<_>>(), [81]);
     assert!(web.expose.contains(&80));
-    assert!(reading.warnings.iter().any(|it| it.to_string().contains("opens 80/tcp itself")));
+    assert!(
+        reading.warnings.iter().any(|warning| warning.to_string().contains("opens 80/tcp itself"))
+    );
     for ports in ["['127.0.0.1:80:80']", "[{target: 80, published: 80, x-scope: mesh}]"] {
         assert!(refusals(&file(ports))[0].contains("its settings cannot hold"), "{ports}");
     }

@@ -1,6 +1,6 @@
-//! Every key of Compose's schema has an effect, or a warning or refusal names it.
+//! Checks that every key of Compose's schema either has an effect or is named in a warning or error.
 //!
-//! Keys are written as paths. `0` is the item of a list, and `a` a name that the person chooses.
+//! Keys are written as dotted paths, in which `0` stands for a list item and `a` for a name that the user chooses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::tests::project::Project;
 const SCHEMA: &str =
     include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/descriptions/compose.json"));
 
-/// Keys, or a key with one value, that may be silent, and why. This includes all keys below them.
+/// The keys (or `key=value` pairs) that raptor may silently ignore, each with the reason. Nested keys are included.
 const HARMLESS: &[(&str, &str)] = &[
     ("version", "Compose ignores it, too"),
     ("services.web.attach", "only for `docker compose up` in the foreground"),
@@ -30,7 +30,7 @@ const HARMLESS: &[(&str, &str)] = &[
     ("services.web.volumes.0.bind.recursive=enabled", "the default"),
 ];
 
-/// The file to which each key is added.
+/// The Compose file to which each key under test is added.
 const BASE: &str = r#"{
     "services": {"web": {"image": "x"},
         "a": {"image": "y", "networks": ["a"], "volumes": ["a:/y"], "secrets": ["a"], "configs": ["a"]}},
@@ -48,7 +48,8 @@ const FILES: &[(&str, &str)] = &[
     ("sub/b", "B=3"),
 ];
 
-/// What the keys that begin so need beside them, as a path and its value. All that match are added in turn.
+/// The other settings that a key needs to be valid, as (key prefix, path to set, JSON value). All entries whose
+/// prefix matches are applied in order.
 const NEIGHBOURS: &[(&str, &str, &str)] = &[
     ("include.0.", "include.0.path", r#""one.yaml""#),
     ("secrets.a.name", "secrets.a.external", "true"),
@@ -110,7 +111,7 @@ const NEIGHBOURS: &[(&str, &str, &str)] = &[
     ("services.web.volumes.0.tmpfs.", "services.web.volumes.0.type", r#""tmpfs""#),
 ];
 
-/// The values to try for keys that end so, if not any text or number will do. The first match counts.
+/// The values to try for keys that reject arbitrary values, as (key suffix, JSON list). The first match is used.
 const VALUES: &[(&str, &str)] = &[
     ("secrets.a.name", r#"["b"]"#),
     ("include.0", r#"["one.yaml"]"#),
@@ -148,7 +149,7 @@ const VALUES: &[(&str, &str)] = &[
     ("window", r#"["7s"]"#),
 ];
 
-/// What the schema allows at one key.
+/// The scalar types and enumerated values that the schema allows for one key.
 #[derive(Default)]
 struct Leaf {
     types: BTreeSet<String>,
@@ -189,7 +190,8 @@ fn walk(schema: &Value, node: &Value, path: &str, leaves: &mut BTreeMap<String, 
     }
 }
 
-/// Of each group, one value must be noticed: the other one of a switch is its default.
+/// Returns groups of values to try for a key. At least one value of each group must be noticed. `true` and `false`
+/// form one group, because one of them is the default.
 fn samples(path: &str, leaf: &Leaf) -> Vec<Vec<Value>> {
     let values: Vec<Value> = match VALUES.iter().find(|(end, _)| path.ends_with(end)) {
         _ if !leaf.words.is_empty() => leaf.words.clone(),
@@ -226,7 +228,8 @@ fn read(file: &Value) -> Reading {
     Project::new(&files).read()
 }
 
-/// Whether the value is noticed. The error: it is refused for another reason, so this has shown nothing.
+/// Returns whether setting `path` to `value` has an effect or is named in a finding. Returns an error if the file is
+/// rejected for an unrelated reason, which makes the check inconclusive.
 fn is_noticed(path: &str, value: &Value) -> Result<bool, String> {
     let mut file: Value = serde_json::from_str(BASE).unwrap();
     for (_, place, neighbour) in NEIGHBOURS.iter().filter(|(start, ..)| path.starts_with(start)) {
@@ -236,7 +239,7 @@ fn is_noticed(path: &str, value: &Value) -> Result<bool, String> {
     set(&mut file, path, value.clone());
     let with = read(&file);
 
-    // A key is also named by the key that contains it, if nothing of that one counts.
+    // A finding may name a parent key instead, if that whole section is ignored.
     let is_named = |reason: &str| {
         let is_key = |word: &str| path.split('.').any(|key| key == word);
         let is_value = |text: &str| value.as_str().is_some_and(|value| value.starts_with(text));
@@ -244,7 +247,7 @@ fn is_noticed(path: &str, value: &Value) -> Result<bool, String> {
         quoted.any(|text| is_value(text) || text.split(['.', ':']).any(is_key))
             && !reason.contains("unknown key")
     };
-    // Providers name their own options, and raptor refuses all that it does not know.
+    // Each provider defines its own options, and raptor rejects all that it does not know.
     let is_free = path.starts_with("services.web.provider.");
     match with.refusals.first() {
         Some(refusal) if is_named(&refusal.reason) || is_free => return Ok(true),

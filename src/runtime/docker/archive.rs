@@ -1,4 +1,4 @@
-//! Archives of images, as `docker save` writes and `docker load` reads them.
+//! Reads and writes image archives in the format of `docker save` and `docker load`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -12,22 +12,28 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tar::{Archive, Builder, Header};
 
-/// The file that names the others.
+/// The archive entry that lists the image's configuration file and layer files.
 const MANIFEST: &str = "manifest.json";
 
 const TEXT_SIZE_MAX: u64 = 8 * 1024 * 1024;
 
+/// A layer or configuration of a container image, extracted to a local file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageFile {
+    /// The SHA-256 of the file as it is stored, which may be compressed, in hexadecimal.
     pub sha256: String,
+    /// The size of the file in bytes.
     pub bytes: u64,
+    /// The location of the extracted file.
     pub path: PathBuf,
 }
 
+/// The files that were extracted from one container image, to send them to another member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageFiles {
+    /// The image's JSON configuration.
     pub config: ImageFile,
-    /// Layers by their `diff id`: the SHA-256 of the layer without compression.
+    /// The extracted layers, keyed by diff ID: the SHA-256 of the uncompressed layer.
     pub layers: BTreeMap<String, ImageFile>,
 }
 
@@ -48,44 +54,47 @@ struct RootFs {
     diff_ids: Vec<String>,
 }
 
-/// The digits of `sha256:DIGITS`.
+/// Returns the hexadecimal part of a digest of the form `sha256:DIGITS`.
 pub(super) fn digits(digest: &str) -> String {
     digest.strip_prefix("sha256:").unwrap_or(digest).to_owned()
 }
 
-/// Writes the configuration and the `wanted` ones of an image's `layers` into `folder`.
+/// Extracts an image's configuration and its `wanted` layers from a `docker save` archive into a directory.
+/// `layers` holds the diff IDs of all the image's layers, so that unwanted ones can be deleted early.
 pub(super) fn unpack(
     archive: impl Read,
     layers: &[String],
     wanted: &BTreeSet<String>,
-    folder: &Path,
+    directory: &Path,
 ) -> io::Result<ImageFiles> {
     let mut archive = Archive::new(archive);
-    let (mut files, mut manifest) = (BTreeMap::new(), None);
+    let mut files = BTreeMap::new();
+    let mut manifest = None;
     for (number, entry) in archive.entries()?.enumerate() {
         let mut entry = entry?;
-        // A link stands for a layer that is in the archive, too.
+        // A link only refers to a layer that is also in the archive as a regular file.
         if !entry.header().entry_type().is_file() {
             continue;
         }
         let name = entry.path()?.to_string_lossy().into_owned();
         if name == MANIFEST {
-            manifest = Some(entry_text::<Vec<Manifest>>(&mut entry)?);
+            manifest = Some(read_json::<Vec<Manifest>>(&mut entry)?);
             continue;
         }
-        let file = write_file(&mut entry, folder.join(number.to_string()))?;
+        let file = write_file(&mut entry, directory.join(number.to_string()))?;
         if layers.contains(&file.sha256) && !wanted.contains(&file.sha256) {
             fs::remove_file(&file.path)?;
         } else {
             files.insert(name, file);
         }
     }
-    // `docker save` fails if nobody reads its last bytes.
+
+    // `docker save` fails unless its output is read to the end.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     let manifest = manifest.and_then(|images| images.into_iter().next());
     let manifest = manifest.ok_or_else(|| lacks(MANIFEST))?;
     let config = files.get(&manifest.config).ok_or_else(|| lacks(&manifest.config))?.clone();
-    let parsed: Config = entry_text(&mut File::open(&config.path)?)?;
+    let parsed: Config = read_json(&mut File::open(&config.path)?)?;
     let mut found = BTreeMap::new();
     for (diff_id, name) in parsed.rootfs.diff_ids.iter().zip(&manifest.layers) {
         let diff_id = digits(diff_id);
@@ -102,7 +111,7 @@ fn lacks(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the image's archive lacks {name}"))
 }
 
-fn entry_text<T: DeserializeOwned>(entry: &mut impl Read) -> io::Result<T> {
+fn read_json<T: DeserializeOwned>(entry: &mut impl Read) -> io::Result<T> {
     let mut text = Vec::new();
     entry.take(TEXT_SIZE_MAX).read_to_end(&mut text)?;
     serde_json::from_slice(&text).map_err(io::Error::from)
@@ -114,8 +123,8 @@ fn write_file(source: &mut impl Read, path: PathBuf) -> io::Result<ImageFile> {
     Ok(ImageFile { sha256, bytes: file.metadata()?.len(), path })
 }
 
-/// Writes an archive with one image. Layers without a path are left out: Docker does not open the files of
-/// layers that it has.
+/// Writes a `docker load` archive with one image. `layers` pairs each diff ID with its file. Layers without a file
+/// are omitted, which works because Docker does not open the file of a layer that it already has.
 pub(super) fn pack(
     archive: impl Write,
     tag: &str,
@@ -165,7 +174,7 @@ mod tests {
         raptor_sys::files::sha256(bytes).unwrap()
     }
 
-    /// An archive as `docker save` writes it.
+    /// Builds a tar archive like that of `docker save` from pairs of entry name and contents.
     fn archive(files: &[(String, Vec<u8>)]) -> Vec<u8> {
         let mut archive = Builder::new(Vec::new());
         for (name, bytes) in files {
@@ -187,7 +196,8 @@ mod tests {
 
     #[test]
     fn wanted_layers_are_taken_from_archives_of_old_and_new_engines() {
-        let (base, new) = (b"base".as_slice(), b"new".as_slice());
+        let base = b"base".as_slice();
+        let new = b"new".as_slice();
         let config = config(&[base, new]);
         let old = archive(&[
             ("0a/VERSION".to_owned(), b"1.0".to_vec()),
@@ -196,7 +206,7 @@ mod tests {
             ("1c.json".to_owned(), config.clone()),
             manifest("1c.json", &["0a/layer.tar", "0b/layer.tar"]),
         ]);
-        // With containerd's store, layers are compressed, so that their digest is another one.
+        // containerd's image store compresses layers, so their digests differ from their diff IDs.
         let blob = |bytes: &[u8]| format!("blobs/sha256/{}", digest(bytes));
         let names = [b"packed base".as_slice(), b"packed new"].map(blob);
         let newer = archive(&[
@@ -206,10 +216,10 @@ mod tests {
             manifest(&blob(&config), &[&names[0], &names[1]]),
         ]);
         for (archive, stored) in [(old, new), (newer, b"packed new".as_slice())] {
-            let folder = tempfile::tempdir().unwrap();
+            let directory = tempfile::tempdir().unwrap();
             let wanted = BTreeSet::from([digest(new)]);
             let layers = [digest(base), digest(new)];
-            let found = unpack(&archive[..], &layers, &wanted, folder.path()).unwrap();
+            let found = unpack(&archive[..], &layers, &wanted, directory.path()).unwrap();
             assert_eq!(found.config.sha256, digest(&config));
             assert_eq!(found.layers.keys().collect::<Vec<_>>(), [&digest(new)]);
             let file = &found.layers[&digest(new)];
@@ -220,10 +230,10 @@ mod tests {
 
     #[test]
     fn packed_image_can_be_unpacked_without_the_layers_that_were_left_out() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let place = |name: &str, bytes: &[u8]| {
-            fs::write(folder.path().join(name), bytes).unwrap();
-            folder.path().join(name)
+            fs::write(directory.path().join(name), bytes).unwrap();
+            directory.path().join(name)
         };
         let ids = [b"base".as_slice(), b"new"].map(digest);
         let config = place("config", &config(&[b"base", b"new"]));
@@ -232,10 +242,10 @@ mod tests {
         pack(&mut packed, "a:1", &config, &layers).unwrap();
         let unpack = |wanted: &String| {
             let wanted = BTreeSet::from([wanted.clone()]);
-            unpack(&packed[..], &ids, &wanted, folder.path())
+            unpack(&packed[..], &ids, &wanted, directory.path())
         };
         assert_eq!(unpack(&ids[1]).unwrap().layers.len(), 1);
         assert!(unpack(&ids[0]).unwrap_err().to_string().contains("lacks"));
-        assert!(super::unpack(&packed[..700], &ids, &BTreeSet::new(), folder.path()).is_err());
+        assert!(super::unpack(&packed[..700], &ids, &BTreeSet::new(), directory.path()).is_err());
     }
 }

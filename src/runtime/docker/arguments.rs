@@ -1,4 +1,5 @@
-//! The arguments of `docker run` for a task. Values of variables never appear on a command line.
+//! Builds the arguments of `docker create` for a task. The values of environment variables never appear on the
+//! command line.
 
 use std::collections::BTreeMap;
 
@@ -15,34 +16,34 @@ use crate::docker::status::{
     CLOUD_METADATA_LABEL, FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL,
     Readiness, TASK_LABEL, UNNAMED_VOLUMES_LABEL,
 };
-use crate::process::{missing, targets};
+use crate::process::{declared_ports, missing_content};
 use crate::{LEASE_MARKER, TaskCause, network_name, volume_name};
 
-/// The client cannot read longer lines of an environment file (`bufio.MaxScanTokenSize`).
+/// The longest line that the Docker CLI can read from an environment file (Go's `bufio.MaxScanTokenSize`).
 const LINE_LENGTH_MAX: usize = 60 * 1024;
-/// Logs, as the runtime `process` keeps them.
+/// The log rotation options, which match the limits of the `process` runtime.
 const LOG_OPTIONS: [&str; 2] = ["--log-opt=max-size=10m", "--log-opt=max-file=3"];
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ContainerArguments {
     /// All arguments after `docker run --detach` or `docker create`.
     pub(super) arguments: Vec<String>,
-    /// The content of its `--env-file`, which is the standard input.
+    /// The contents of the `--env-file`, which the Docker CLI reads from its standard input.
     pub(super) environment_file: String,
-    /// Variables that such a file cannot hold: the client takes them from its own environment.
+    /// The variables that an environment file cannot express. They are set in the Docker CLI's own environment.
     pub(super) environment: Vec<(String, String)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AppNetwork {
-    /// Its name in the file.
+    /// The network's key under `networks:` in the Compose file.
     pub(super) key: String,
     pub(super) name: String,
     pub(super) is_internal: bool,
     pub(super) labels: BTreeMap<String, String>,
 }
 
-/// The container's name. Members on one computer may share the engine.
+/// Returns the name of a task's container. It includes the member's ID, because members may share an engine.
 pub(super) fn container_name(spec_id: &raptor_model::TaskId, node: &NodeId) -> String {
     format!("{spec_id}-{}", node.short())
 }
@@ -61,7 +62,7 @@ pub(super) fn app_network(
     }
 }
 
-/// The networks that the task joins; none if it uses the machine's or has no network.
+/// Returns the networks that the task joins. The list is empty if the task has no network namespace of its own.
 pub(super) fn networks(spec: &TaskSpec) -> Vec<AppNetwork> {
     if spec.service.network_of.is_some() {
         return Vec::new();
@@ -70,17 +71,20 @@ pub(super) fn networks(spec: &TaskSpec) -> Vec<AppNetwork> {
     spec.service.network_keys().map(network).collect()
 }
 
-/// The volumes that must exist already, each with its target.
+/// Returns the name and mount target of each external volume of the task. These volumes must already exist.
 pub(super) fn external_volumes(spec: &TaskSpec) -> Vec<(String, String)> {
-    let name = |mount: &Mount| {
-        let MountSource::Volume { name, .. } = &mount.source else { return None };
-        let is_external = spec.volumes.get(name).is_some_and(|volume| volume.external);
-        is_external.then(|| (volume_name(spec, name), mount.target.clone()))
-    };
-    spec.service.mounts.iter().filter_map(name).collect()
+    let mut volumes = Vec::new();
+    for mount in &spec.service.mounts {
+        if let MountSource::Volume { name, .. } = &mount.source
+            && spec.volumes.get(name).is_some_and(|volume| volume.external)
+        {
+            volumes.push((volume_name(spec, name), mount.target.clone()));
+        }
+    }
+    volumes
 }
 
-/// The task's names in the network with this key.
+/// Returns the task's DNS aliases in the network with the Compose key `network`. A one-off task has none.
 pub(super) fn aliases<'a>(spec: &'a TaskSpec, network: &str) -> Vec<&'a str> {
     if spec.id.is_one_off() {
         return Vec::new();
@@ -89,7 +93,7 @@ pub(super) fn aliases<'a>(spec: &'a TaskSpec, network: &str) -> Vec<&'a str> {
     service.chain(spec.service.aliases_in(network)).collect()
 }
 
-/// The arguments for the task. `readiness` is stored in a label.
+/// Builds the `docker create` arguments for a task. `readiness` is stored in a label of the container.
 pub(super) fn container(
     spec: &TaskSpec,
     image: &str,
@@ -102,7 +106,7 @@ pub(super) fn container(
         format!("--name={}", container_name(&spec.id, node)),
         "--pull=never".to_owned(),
         format!("--restart={}", restart(&service.restart)),
-        // raptor checks itself: sooner, and also images without a shell.
+        // raptor runs health checks itself: they start sooner, and also work for images without a shell.
         "--no-healthcheck".to_owned(),
         "--env-file=/dev/stdin".to_owned(),
     ];
@@ -111,14 +115,17 @@ pub(super) fn container(
         let names: Vec<String> = networks(spec).into_iter().map(|network| network.name).collect();
         arguments.push(format!("--label={CLOUD_METADATA_LABEL}={}", names.join(" ")));
     }
+
     arguments.extend(network_arguments(spec));
-    arguments.extend(targets(service).iter().map(|port| format!("--expose={port}")));
-    let hosts = spec.hosts.iter().filter(|_| service.network_of.is_none());
-    arguments.extend(hosts.map(|(name, ip)| format!("--add-host={name}:{ip}")));
+    arguments.extend(declared_ports(service).iter().map(|port| format!("--expose={port}")));
+    if service.network_of.is_none() {
+        arguments.extend(spec.hosts.iter().map(|(name, ip)| format!("--add-host={name}:{ip}")));
+    }
     arguments.extend(service.stop_signal.iter().map(|signal| format!("--stop-signal={signal}")));
     if let Some(grace_ms) = service.stop_grace_ms {
         arguments.push(format!("--stop-timeout={}", grace_ms.div_ceil(1000)));
     }
+
     for mount in &service.mounts {
         arguments.push(mount_argument(spec, mount, engine)?);
     }
@@ -129,6 +136,7 @@ pub(super) fn container(
         let source = field("source", &lease.to_string_lossy());
         arguments.push(format!("--mount=type=bind,{source},target={LEASE_MARKER},readonly"));
     }
+
     if !service.engine_options.iter().any(|option| option.starts_with("--log-driver")) {
         let driver = if engine.is_podman { "json-file" } else { "local" };
         arguments.push(format!("--log-driver={driver}"));
@@ -137,13 +145,15 @@ pub(super) fn container(
     if engine.systemd_stops_containers {
         arguments.push(format!("--cgroup-parent={TASK_SLICE}"));
     }
+
     let (environment_file, environment) = environment(&spec.environment);
     arguments.extend(environment.iter().map(|(name, _)| format!("--env={name}")));
-    // The last: what the file says holds.
+    // The Compose file's own options come last, so that they override raptor's defaults.
     arguments.extend(service.engine_options.iter().cloned());
+
     let mut command = service.command.clone().unwrap_or_default();
     if let Some(entrypoint) = &service.entrypoint {
-        // The option takes one word; the others begin the command.
+        // `--entrypoint` takes only one word, so the remaining words are prepended to the command.
         let (program, rest) = entrypoint
             .split_first()
             .map_or(("", &[][..]), |(program, rest)| (program.as_str(), rest));
@@ -168,7 +178,7 @@ fn restart(policy: &RestartPolicy) -> String {
 }
 
 fn labels(spec: &TaskSpec, node: &NodeId, readiness: &Readiness) -> Vec<String> {
-    // Its fields are texts and numbers, so that this cannot fail.
+    // Serialisation cannot fail, because all fields are strings and numbers.
     let readiness = serde_json::to_string(readiness).unwrap_or_default();
     let own = [
         (TASK_LABEL, spec.id.to_string()),
@@ -191,18 +201,19 @@ fn network_arguments(spec: &TaskSpec) -> Vec<String> {
     match spec.service.network_mode {
         NetworkMode::Host => vec!["--network=host".to_owned()],
         NetworkMode::None => vec!["--network=none".to_owned()],
-        // The caller finds the container whose network it uses.
+        // The caller looks up the other service's container and adds `--network=container:NAME`.
         NetworkMode::App if spec.service.network_of.is_some() => Vec::new(),
         NetworkMode::App => {
             let first = networks(spec).into_iter().next();
             let Some(AppNetwork { name, key, .. }) = first else { return Vec::new() };
-            let aliases = aliases(spec, &key).into_iter().map(|it| format!("--network-alias={it}"));
+            let aliases =
+                aliases(spec, &key).into_iter().map(|alias| format!("--network-alias={alias}"));
             [format!("--network={name}")].into_iter().chain(aliases).collect()
         }
     }
 }
 
-/// A field of `--mount`, which is one line of CSV (RFC 4180).
+/// Formats one `key=value` field of `--mount`, quoting it if necessary. The option is a line of CSV (RFC 4180).
 fn field(key: &str, value: &str) -> String {
     let text = format!("{key}={value}");
     if text.contains([',', '"', '\n']) {
@@ -222,54 +233,78 @@ fn mount_argument(
         }
         MountSource::Volume { name, subpath } => volume_fields(spec, name, subpath.as_deref()),
         MountSource::HostPath { .. } | MountSource::Project { .. } | MountSource::Inline { .. } => {
-            let path = source_of(spec, mount).ok_or_else(|| missing(&mount.target))?;
+            let path = bind_source(spec, mount).ok_or_else(|| missing_content(&mount.target))?;
             vec!["type=bind".to_owned(), field("source", &path)]
         }
-        // `--mount` knows no options such as `exec`.
+        // `--mount` does not support tmpfs options such as `exec`, so use `--tmpfs`.
         MountSource::Tmpfs { size_bytes, mode } if !mount.options.is_empty() => {
             let mut options = mount.options.clone();
-            options.extend((*size_bytes > 0).then(|| format!("size={size_bytes}")));
-            options.extend((*mode > 0).then(|| format!("mode={mode:o}")));
-            options.extend(mount.read_only.then(|| "ro".to_owned()));
+            if *size_bytes > 0 {
+                options.push(format!("size={size_bytes}"));
+            }
+            if *mode > 0 {
+                options.push(format!("mode={mode:o}"));
+            }
+            if mount.read_only {
+                options.push("ro".to_owned());
+            }
             return Ok(format!("--tmpfs={}:{}", mount.target, options.join(",")));
         }
         MountSource::Tmpfs { size_bytes, mode } => {
-            let size = (*size_bytes > 0).then(|| format!("tmpfs-size={size_bytes}"));
-            let mode = (*mode > 0).then(|| format!("tmpfs-mode={mode:o}"));
-            ["type=tmpfs".to_owned()].into_iter().chain(size).chain(mode).collect()
+            let mut fields = vec!["type=tmpfs".to_owned()];
+            if *size_bytes > 0 {
+                fields.push(format!("tmpfs-size={size_bytes}"));
+            }
+            if *mode > 0 {
+                fields.push(format!("tmpfs-mode={mode:o}"));
+            }
+            fields
         }
     };
-    // Only the older option knows SELinux' labels.
+
+    // Only `--volume`, not `--mount`, supports SELinux labels.
     let is_selinux = mount.options.iter().any(|option| ["z", "Z"].contains(&option.as_str()));
-    // Other paths belong to the user, and a new label could lock the host's own programs out.
+    // Relabel only raptor's own copies. Other paths belong to the user, and a new label could lock out host processes.
     let is_own_copy =
         matches!(mount.source, MountSource::Project { .. } | MountSource::Inline { .. });
     let adds_label = engine.uses_selinux && is_own_copy && !is_selinux;
     if (is_selinux || adds_label)
-        && let Some(source) = source_of(spec, mount)
+        && let Some(source) = bind_source(spec, mount)
     {
-        let label = adds_label.then_some("z");
-        let read_only = mount.read_only.then_some("ro");
-        let options = mount.options.iter().map(String::as_str).chain(label).chain(read_only);
-        let options = options.filter(|option| *option != "nocreate" && !option.contains('='));
-        let options = options.collect::<Vec<_>>().join(",");
+        let mut options: Vec<&str> = mount.options.iter().map(String::as_str).collect();
+        options.retain(|option| *option != "nocreate" && !option.contains('='));
+        if adds_label {
+            options.push("z");
+        }
+        if mount.read_only {
+            options.push("ro");
+        }
+        let options = options.join(",");
         return Ok(format!("--volume={source}:{}:{options}", mount.target));
     }
+
     fields.push(field("target", &mount.target));
-    fields.extend(mount.read_only.then(|| "readonly".to_owned()));
+    if mount.read_only {
+        fields.push("readonly".to_owned());
+    }
     for option in &mount.options {
         match option.as_str() {
             "nocopy" => fields.push("volume-nocopy".to_owned()),
             "shared" | "slave" | "private" | "rshared" | "rslave" | "rprivate" => {
                 fields.push(format!("bind-propagation={option}"));
             }
-            _ => fields.extend(option.split_once('=').map(|(key, value)| field(key, value))),
+            _ => {
+                if let Some((key, value)) = option.split_once('=') {
+                    fields.push(field(key, value));
+                }
+            }
         }
     }
     Ok(format!("--mount={}", fields.join(",")))
 }
 
-/// Podman's `--mount` rejects labels, drivers and `nocopy`. See [`volume_requests`] for the first two.
+/// Returns the argument that mounts a volume under Podman, whose `--mount` rejects labels, drivers and `nocopy`.
+/// Labels and drivers are set beforehand through [`volume_requests`].
 fn podman_volume_argument(
     spec: &TaskSpec,
     mount: &Mount,
@@ -298,7 +333,8 @@ fn podman_volume_argument(
     Ok(format!("--mount={}", fields.join(",")))
 }
 
-/// The bodies of `POST /volumes/create` for the task's named volumes. An existing volume stays unchanged.
+/// Returns the body of a `POST /volumes/create` request for each named volume of the task. The engine leaves an
+/// existing volume unchanged.
 pub(super) fn volume_requests(spec: &TaskSpec) -> Vec<Value> {
     let mut requests = Vec::new();
     for mount in &spec.service.mounts {
@@ -321,7 +357,8 @@ pub(super) fn volume_requests(spec: &TaskSpec) -> Vec<Value> {
     requests
 }
 
-fn source_of(spec: &TaskSpec, mount: &Mount) -> Option<String> {
+/// Returns the host path of a bind mount, or `None` for other mounts and for files that have not been provided.
+fn bind_source(spec: &TaskSpec, mount: &Mount) -> Option<String> {
     let is_pinned = spec.carried.contains_key(&mount.target);
     match &mount.source {
         MountSource::HostPath { path } if !is_pinned => Some(path.clone()),
@@ -333,7 +370,7 @@ fn source_of(spec: &TaskSpec, mount: &Mount) -> Option<String> {
     }
 }
 
-/// The engine creates a volume that is not there with these labels.
+/// Returns the `--mount` fields for a volume. If the volume is missing, the engine creates it with these labels.
 fn volume_fields(spec: &TaskSpec, key: &str, subpath: Option<&str>) -> Vec<String> {
     let mut fields = vec!["type=volume".to_owned()];
     let labels = spec.volumes.get(key).into_iter().flat_map(|volume| &volume.labels);
@@ -350,7 +387,9 @@ fn volume_fields(spec: &TaskSpec, key: &str, subpath: Option<&str>) -> Vec<Strin
         let options = volume.driver_options.iter();
         fields.extend(options.map(|(key, value)| field("volume-opt", &format!("{key}={value}"))));
     }
-    fields.extend(subpath.map(|subpath| field("volume-subpath", subpath)));
+    if let Some(subpath) = subpath {
+        fields.push(field("volume-subpath", subpath));
+    }
     fields
 }
 
@@ -363,13 +402,14 @@ fn volume_labels(spec: &TaskSpec, key: &str) -> [(&'static str, String); 3] {
 }
 
 fn secret_argument(spec: &TaskSpec, file: &str, secret: &SecretMount) -> Result<String, TaskCause> {
-    let folder = spec.secrets.as_ref().ok_or_else(|| missing(&secret.target))?;
-    let source = folder.join(file).to_string_lossy().into_owned();
-    let (source, target) = (field("source", &source), field("target", &secret.target));
+    let directory = spec.secrets.as_ref().ok_or_else(|| missing_content(&secret.target))?;
+    let source = directory.join(file).to_string_lossy().into_owned();
+    let source = field("source", &source);
+    let target = field("target", &secret.target);
     Ok(format!("--mount=type=bind,{source},{target},readonly"))
 }
 
-/// Splits the variables into an environment file and those that it cannot hold.
+/// Returns the contents of an environment file for `variables`, and the variables that such a file cannot express.
 fn environment(variables: &BTreeMap<String, String>) -> (String, Vec<(String, String)>) {
     let mut file = String::new();
     let mut others = Vec::new();
@@ -387,7 +427,7 @@ fn environment(variables: &BTreeMap<String, String>) -> (String, Vec<(String, St
     (file, others)
 }
 
-/// How to find out whether the task is ready. `image` is the health check of its image.
+/// Returns the task's readiness check. The service's health check takes precedence over `image`, the image's check.
 pub(super) fn readiness(
     spec: &TaskSpec,
     image: Option<&raptor_model::service::Healthcheck>,

@@ -17,22 +17,22 @@ use tokio::sync::watch;
 use crate::docker::status::{Container, NODE_LABEL, TASK_LABEL};
 use crate::oom::exit_after_oom_kill;
 
-/// The events that change a task's status. Others come with each health check.
+/// The engine events that change a task's status. Other events are left out because every health check causes some.
 const EVENTS: [&str; 9] =
     ["create", "start", "kill", "oom", "die", "stop", "destroy", "pause", "unpause"];
 
-/// SIGHUP, SIGUSR1 and SIGUSR2, with which people make a program reload.
+/// The numbers of SIGHUP, SIGUSR1 and SIGUSR2, which are used to make a server reload rather than exit.
 const RELOAD_SIGNALS: [&str; 3] = ["1", "10", "12"];
 
 const INSPECTIONS_AT_ONCE: usize = 8;
 
-/// After this time a container is inspected again without an event, in case that one was lost.
+/// The time after which a cached container is inspected again even without an event, in case an event was lost.
 const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 
-/// An event has the labels of its container, and is far shorter.
+/// The maximum size of one event in bytes. Real events contain their container's labels, but are far smaller.
 const EVENT_SIZE_MAX: usize = 1024 * 1024;
 
-/// What has happened since the containers were listed last.
+/// The container events that the engine has reported since the last listing.
 #[derive(Debug, Default)]
 pub(super) struct Events {
     /// Notified after each event, and by the health checks.
@@ -43,13 +43,13 @@ pub(super) struct Events {
 #[derive(Debug, Default)]
 struct EventState {
     is_followed: bool,
-    /// The ids of the containers with events. None if any may have had one.
+    /// The IDs of the containers that had an event. `None` means that events may have been missed.
     changed: Option<BTreeSet<String>>,
-    /// By task. The engine forgets how a container ended when it starts it again.
+    /// The last exit of each task, keyed by task ID. The engine forgets an exit when it restarts the container.
     exits: BTreeMap<String, ExitEvent>,
     /// The tasks that have run out of memory since their start.
     out_of_memory: BTreeSet<String>,
-    /// The tasks that the engine has told to end since their start.
+    /// The tasks to which the engine has sent a terminating signal since they last started.
     signalled: BTreeSet<String>,
 }
 
@@ -62,7 +62,7 @@ struct ExitEvent {
 }
 
 impl EventState {
-    fn note_exit(&mut self, event: &Value) {
+    fn record_exit(&mut self, event: &Value) {
         let attributes = &event["Actor"]["Attributes"];
         let Some(task) = attributes[TASK_LABEL].as_str() else { return };
         match event["Action"].as_str() {
@@ -100,20 +100,20 @@ impl EventState {
 }
 
 impl Events {
-    /// Notes events until the engine ends.
+    /// Subscribes to the events of this member's containers, and records them until the connection closes.
     pub(super) async fn follow(&self, engine: &Engine, node: NodeId) {
         let label = format!("{NODE_LABEL}={node}");
         let filters = json!({"type": ["container"], "label": [label], "event": EVENTS}).to_string();
         let path = format!("/events?filters={}", encode(&filters));
-        let Ok(mut answer) = engine.call(Method::GET, &path, None).await else { return };
-        self.reset(answer.status().is_success());
+        let Ok(mut response) = engine.call(Method::GET, &path, None).await else { return };
+        self.reset(response.status().is_success());
         let mut buffer = Vec::new();
         while buffer.len() < EVENT_SIZE_MAX
-            && let Ok(Some(chunk)) = answer.chunk().await
+            && let Ok(Some(chunk)) = response.chunk().await
         {
             buffer.extend_from_slice(&chunk);
             while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-                self.note(&buffer[..end]);
+                self.record(&buffer[..end]);
                 buffer.drain(..=end);
             }
         }
@@ -125,10 +125,10 @@ impl Events {
         self.changes.send_replace(());
     }
 
-    fn note(&self, line: &[u8]) {
+    fn record(&self, line: &[u8]) {
         let event: Value = serde_json::from_slice(line).unwrap_or_default();
         let mut state = lock(&self.state);
-        state.note_exit(&event);
+        state.record_exit(&event);
         match (&mut state.changed, event["Actor"]["ID"].as_str()) {
             (Some(changed), Some(id)) => drop(changed.insert(id.to_owned())),
             (changed, _) => *changed = None,
@@ -153,6 +153,7 @@ impl Events {
         lock(&self.state).signalled.contains(&task.to_string())
     }
 
+    /// Returns the IDs of the containers that changed since the last call, or `None` if any container may have changed.
     fn take_changed(&self) -> Option<BTreeSet<String>> {
         let mut state = lock(&self.state);
         let next = state.is_followed.then(BTreeSet::new);
@@ -160,7 +161,7 @@ impl Events {
     }
 }
 
-/// The last description of each container, by its id.
+/// The last inspection result of each container and the time at which it was fetched, keyed by container ID.
 #[derive(Debug, Default)]
 pub(super) struct ContainerCache(BTreeMap<String, (Instant, Container)>);
 
@@ -173,14 +174,14 @@ struct Listed {
 }
 
 impl ContainerCache {
-    /// All containers of a member. This takes one request, and one more for each that has changed.
+    /// Returns all containers of the member `node`. This takes one request, plus one for each container that changed.
     pub(super) async fn list(
         &mut self,
         engine: &Engine,
         node: NodeId,
         events: &Events,
     ) -> Result<Vec<Container>, DockerError> {
-        // First: an event that comes during the requests must count for the next call.
+        // Take the changes first, so that an event which arrives during the requests counts for the next call.
         match events.take_changed() {
             Some(changed) => {
                 self.0.retain(|id, (at, _)| !changed.contains(id) && at.elapsed() < CACHE_LIFETIME);
@@ -192,7 +193,7 @@ impl ContainerCache {
         let listed: Vec<Listed> = engine.get(&path).await?.unwrap_or_default();
         let mut states: BTreeMap<String, String> =
             listed.into_iter().map(|Listed { id, state }| (id, state)).collect();
-        // The list may be ahead of the events.
+        // The listing may show a new state before its event has arrived.
         self.0.retain(|id, (_, known)| states.get(id).is_some_and(|state| state == known.state()));
         states.retain(|id, _| !self.0.contains_key(id));
         let inspected: Vec<Option<Container>> = stream::iter(states.into_keys())
@@ -213,12 +214,13 @@ mod tests {
 
     #[test]
     fn last_exit_outlives_the_next_start() {
-        let (events, task) = (Events::default(), "shop.web.1.1");
+        let events = Events::default();
+        let task = "shop.web.1.1";
         let after = |actions: &[&str]| {
             for action in actions {
                 let actor =
                     json!({"ID": "01", "Attributes": {"raptor.task": task, "exitCode": "3"}});
-                events.note(json!({"Action": action, "Actor": actor}).to_string().as_bytes());
+                events.record(json!({"Action": action, "Actor": actor}).to_string().as_bytes());
             }
             events.last_exit(&task.parse().unwrap(), Some(8 << 20))
         };
@@ -239,10 +241,10 @@ mod tests {
         assert_eq!([events.take_changed(), events.take_changed()], [None, None]);
         events.reset(true);
         assert_eq!(events.take_changed(), None, "something may have happened before");
-        events.note(br#"{"Action": "die", "Actor": {"ID": "01"}}"#);
+        events.record(br#"{"Action": "die", "Actor": {"ID": "01"}}"#);
         assert_eq!(events.take_changed(), Some(["01".to_owned()].into()));
         assert_eq!(events.take_changed(), Some(BTreeSet::new()));
-        events.note(b"another form");
+        events.record(b"another form");
         assert_eq!(events.take_changed(), None);
     }
 }

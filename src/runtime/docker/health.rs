@@ -1,5 +1,5 @@
-//! What raptor finds out about running containers by itself: their health, because the engine's own checks
-//! would begin after 30 seconds, and their open ports.
+//! Checks the health of running containers, and finds their open ports. raptor does not use the engine's health
+//! checks, because they would only begin after 30 seconds.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,27 +24,31 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::docker::status::{Container, Readiness};
-use crate::health::{HealthSchedule, accepts, answers_http, monitor, monitor_ports};
+use crate::health::{
+    HealthSchedule, accepts_connections, monitor, monitor_ports, responds_to_http,
+};
 
-/// How long a new agent waits for the first results, so that it does not take running tasks for new ones.
+/// How long a restarted agent waits for the first health results, so that running tasks do not appear to be starting.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A busy engine says for seconds that a container runs after its program has ended. After this time its word
-/// counts, because its processes may be in a PID namespace that the agent cannot see.
+/// How long after a container's start raptor verifies that its process exists.
+///
+/// A busy engine may report a container as running for seconds after its process has exited. After this time raptor
+/// trusts the engine, because the process may be in a PID namespace that the agent cannot see.
 const ENGINE_LAG_MAX: Duration = Duration::from_secs(10);
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
 pub(super) struct HealthMonitors {
-    /// By the container's id.
+    /// The monitor of each running container, keyed by container ID.
     monitors: Mutex<BTreeMap<String, HealthMonitor>>,
 }
 
 #[derive(Debug)]
 struct HealthMonitor {
-    /// The start of the container that it checks.
+    /// The start time of the monitored container. A different value means that the container has restarted.
     start: String,
     health: watch::Receiver<Health>,
     task: JoinHandle<()>,
@@ -57,7 +61,7 @@ impl Drop for HealthMonitor {
 }
 
 impl HealthMonitors {
-    /// Checks exactly the containers of `all` that run.
+    /// Starts a monitor for each running container in `all` that has none, and stops all other monitors.
     pub(super) fn update(&self, engine: &Engine, all: &[Container], changes: &watch::Sender<()>) {
         let mut monitors = lock(&self.monitors);
         monitors.retain(|id, monitor| {
@@ -67,7 +71,8 @@ impl HealthMonitors {
         for container in all.iter().filter(|container| container.is_running()) {
             monitors.entry(container.id.clone()).or_insert_with(|| {
                 let (sender, health) = watch::channel(Health::Starting);
-                let (engine, found) = (engine.clone(), container.clone());
+                let engine = engine.clone();
+                let found = container.clone();
                 let changes = changes.clone();
                 let task = spawn(async move {
                     let notify = |health| {
@@ -86,14 +91,14 @@ impl HealthMonitors {
         monitors.get(&container.id).map_or(Health::Starting, |monitor| *monitor.health.borrow())
     }
 
-    /// Waits for the first results.
+    /// Waits until every monitor has its first result, or until [`ADOPTION_TIMEOUT`] expires.
     pub(super) async fn adopt(&self) {
         let receivers: Vec<watch::Receiver<Health>> = {
             let monitors = lock(&self.monitors);
             monitors.values().map(|monitor| monitor.health.clone()).collect()
         };
         let first = join_all(receivers.into_iter().map(|mut health| async move {
-            // An error means that the check has ended, and then its result is there.
+            // An error means that the monitor has finished, in which case its result is already available.
             let _ = health.wait_for(|health| *health != Health::Starting).await;
         }));
         let _ = tokio::time::timeout(ADOPTION_TIMEOUT, first).await;
@@ -108,7 +113,9 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
     let test = || async {
         match &check.test {
             HealthTest::Default | HealthTest::Disabled => {
-                let each = addresses.iter().map(|address| accepts_itself(container, *address));
+                let each = addresses
+                    .iter()
+                    .map(|address| container_accepts_connections(container, *address));
                 join_all(each).await.contains(&true)
             }
             HealthTest::Command(argv) => {
@@ -119,7 +126,7 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
                 succeeds(engine, &container.id, &argv).await.unwrap_or(false)
             }
             HealthTest::Http(path) => match addresses.first() {
-                Some(address) => answers_http(*address, path).await,
+                Some(address) => responds_to_http(*address, path).await,
                 None => false,
             },
         }
@@ -134,8 +141,8 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
     }
 }
 
-/// Reports a container without a check or a port as healthy, unless its program has ended just after its
-/// start. Otherwise a deploy would take a program that only crashes for one that works.
+/// Reports a container that has neither a health check nor a port as healthy, unless its process exits right after
+/// starting. Otherwise a deploy would mistake a crashing service for a working one.
 async fn monitor_start(age: Duration, has_process: impl Fn() -> bool, notify: impl Fn(Health)) {
     let deadline = tokio::time::Instant::now() + ENGINE_LAG_MAX.saturating_sub(age);
     let mut last = Health::Starting;
@@ -152,9 +159,10 @@ async fn monitor_start(age: Duration, has_process: impl Fn() -> bool, notify: im
     }
 }
 
-/// In the machine's network, another program may have the port and keep the container from getting it.
-async fn accepts_itself(container: &Container, address: SocketAddr) -> bool {
-    if !accepts(address).await {
+/// Returns whether the container itself accepts connections at `address`. With host networking, another process may
+/// hold the port and keep the container from binding it.
+async fn container_accepts_connections(container: &Container, address: SocketAddr) -> bool {
+    if !accepts_connections(address).await {
         return false;
     }
     let Some(pid) = container.host_network_process() else { return true };
@@ -162,7 +170,8 @@ async fn accepts_itself(container: &Container, address: SocketAddr) -> bool {
     !spawn_blocking(is_other).await.unwrap_or(false)
 }
 
-/// Whether a socket listens at one of `addresses`, in the network of `pid` or else in the machine's.
+/// Returns whether a socket listens on the port of one of `addresses`, in the network namespace of `pid`, or in the
+/// host's if `pid` is `None`.
 async fn listens(pid: Option<u32>, addresses: Vec<SocketAddr>) -> bool {
     let look = move || {
         listening_sockets(pid.unwrap_or_else(std::process::id))
@@ -173,7 +182,7 @@ async fn listens(pid: Option<u32>, addresses: Vec<SocketAddr>) -> bool {
 }
 
 async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<bool, DockerError> {
-    // The check's own timeout ends the wait.
+    // Retry while the container is paused. The health check's timeout cancels this loop.
     loop {
         if let Some(has_succeeded) = exec(engine, container, argv).await? {
             return Ok(has_succeeded);
@@ -182,7 +191,8 @@ async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<b
     }
 }
 
-/// Whether it ends with status 0; none if the container is paused for a snapshot.
+/// Runs `argv` in the container, and returns whether it exited with status 0. Returns `None` if it could not run
+/// because the container is paused for a snapshot.
 async fn exec(
     engine: &Engine,
     container: &str,
@@ -199,42 +209,57 @@ async fn exec(
         exit_code: Option<i32>,
     }
     let path = format!("/containers/{container}/exec");
-    // Its output tells when it has ended.
+    // Attach to the output, because its end shows that the command has exited.
     let body = json!({"Cmd": argv, "AttachStdout": true, "AttachStderr": true});
     let Created { id } = engine.call(Method::POST, &path, Some(&body)).await?.json(&path).await?;
     let body = json!({"Detach": false, "Tty": false});
-    let mut answer = engine.call(Method::POST, &format!("/exec/{id}/start"), Some(&body)).await?;
+    let mut response = engine.call(Method::POST, &format!("/exec/{id}/start"), Some(&body)).await?;
     let mut is_paused = false;
-    while let Some(chunk) = answer.chunk().await? {
+    while let Some(chunk) = response.chunk().await? {
         let text = String::from_utf8_lossy(&chunk);
         is_paused |= text.contains("OCI runtime") && text.contains("paused");
     }
     let ended: Option<Ended> = engine.get(&format!("/exec/{id}/json")).await?;
     let has_succeeded = ended.is_some_and(|ended| ended.exit_code == Some(0));
-    Ok(Some(has_succeeded).filter(|_| has_succeeded || !is_paused))
+    if is_paused && !has_succeeded {
+        return Ok(None);
+    }
+    Ok(Some(has_succeeded))
 }
 
-/// Shorter than the poll interval of a new task.
+/// How long a container's open ports are cached. This is shorter than the interval at which a new task is polled.
 const OPEN_PORTS_LIFETIME: Duration = Duration::from_millis(900);
 
-/// The ports on which containers listen, by a process of each. Images need not name theirs.
+/// A cache of the ports on which containers listen, which their images need not declare.
 ///
-/// The kernel goes through the sockets of the whole machine to answer, which takes 50 ms on a busy one. So
-/// the agent asks seldom, and on another thread than its own.
+/// To list them, the kernel walks all sockets of the host, which takes 50 ms under load. The agent therefore caches
+/// the result, and reads it on a separate thread.
 #[derive(Debug, Default)]
 pub(super) struct OpenPorts {
-    known: BTreeMap<u32, (Instant, Health, Vec<u16>)>,
+    /// The last reading for each container, keyed by the PID of its main process.
+    known: BTreeMap<u32, PortReading>,
+}
+
+#[derive(Debug)]
+struct PortReading {
+    at: Instant,
+    health: Health,
+    ports: Vec<u16>,
 }
 
 impl OpenPorts {
-    /// The ports in the network of a process. A container whose health has changed may have others.
+    /// Returns the listening TCP ports in the network namespace of `pid`. A change of `health` bypasses the cache,
+    /// because the container may have opened or closed ports.
     pub(super) async fn of(&mut self, pid: u32, health: Health) -> Vec<u16> {
-        self.known.retain(|_, (at, ..)| at.elapsed() < OPEN_PORTS_LIFETIME);
-        if let Some((.., ports)) = self.known.get(&pid).filter(|(_, then, _)| *then == health) {
-            return ports.clone();
+        self.known.retain(|_, reading| reading.at.elapsed() < OPEN_PORTS_LIFETIME);
+        if let Some(reading) = self.known.get(&pid)
+            && reading.health == health
+        {
+            return reading.ports.clone();
         }
+
         let ports = spawn_blocking(move || read_open_ports(pid)).await.unwrap_or_default();
-        self.known.insert(pid, (Instant::now(), health, ports.clone()));
+        self.known.insert(pid, PortReading { at: Instant::now(), health, ports: ports.clone() });
         ports
     }
 }
@@ -244,7 +269,7 @@ fn read_open_ports(pid: u32) -> Vec<u16> {
 }
 
 fn listening_sockets(pid: u32) -> impl Iterator<Item = Socket> {
-    // The process may have ended.
+    // Ignore errors, because the process may have exited.
     let open = move |table| File::open(format!("/proc/{pid}/net/{table}")).ok();
     let tables = ["tcp", "tcp6"].into_iter().filter_map(open);
     tables.flat_map(|table| sockets::listening(BufReader::new(table)))
@@ -254,9 +279,11 @@ fn listening_sockets(pid: u32) -> impl Iterator<Item = Socket> {
 mod tests {
     use super::*;
 
-    /// The reports, with their seconds, about a container of this age whose process ends after `lives`.
+    /// Returns the second and value of each health report for a container that is `age` seconds old, and whose process
+    /// exits after `lives` more seconds.
     async fn reports(age: u64, lives: u64) -> Vec<(u64, Health)> {
-        let (began, found) = (tokio::time::Instant::now(), Mutex::new(Vec::new()));
+        let began = tokio::time::Instant::now();
+        let found = Mutex::new(Vec::new());
         let seconds = || began.elapsed().as_secs();
         let notify = |health| lock(&found).push((seconds(), health));
         monitor_start(Duration::from_secs(age), || seconds() < lives, notify).await;

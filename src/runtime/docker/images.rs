@@ -1,4 +1,4 @@
-//! The images of an engine: found there, pulled from a registry, or copied from another member.
+//! Manages the images of a container engine: finds them locally, pulls them, or copies them from another member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -20,59 +20,66 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 
 use crate::docker::archive::{self, ImageFiles, digits};
 
-/// A slow connection needs long for some gigabytes.
+/// The timeout for pulling, saving or loading an image. Several gigabytes can take hours on a slow connection.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
-/// How long a registry may take to say something while another member has the image.
+/// How long to wait for a registry's first response if the image is also available locally or from another member.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
 const INSPECTIONS_AT_ONCE: usize = 8;
 
-/// Receives what is done now, in a few words.
+/// A progress callback, which receives a short description of the current step, such as `pulling nginx`.
 pub type Stage<'a> = &'a (dyn Fn(&str) + Send + Sync);
 
+/// The image that a task needs, and the settings for pulling it.
 #[derive(Debug, Clone, Copy)]
 pub struct ImageRequest<'a> {
+    /// The image reference, such as `nginx:1.27`, optionally with a digest.
     pub image: &'a str,
+    /// Whether to pull the image always, only if it is missing, or never.
     pub policy: PullPolicy,
-    /// The platform, as `docker pull --platform` takes it; none: the engine's.
+    /// The value for `docker pull --platform`. `None` selects the engine's own platform.
     pub platform: Option<&'a str>,
-    /// A folder with logins, as `DOCKER_CONFIG` names it.
+    /// A directory with registry credentials, to use as `DOCKER_CONFIG`. `None` uses the default configuration.
     pub logins: Option<&'a Path>,
 }
 
-/// Why no registry provides an image.
+/// The reason why an image could not be pulled from its registry.
 #[derive(Debug, thiserror::Error)]
 enum PullError {
     #[error("it is not on this machine, and it is a local image or has `pull_policy: never`")]
     Forbidden,
     #[error("its registry does not answer")]
     Timeout,
-    /// `message` is the output of `docker pull`.
+    /// The registry or engine rejected the pull. `message` is the output of `docker pull`.
     #[error("{message}")]
     Rejected { message: String },
 }
 
-/// Why an [`ImageSource`] has not copied an image.
+/// The reason why an [`ImageSource`] could not copy an image from other members.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageCopyError {
+    /// There is not enough free disk space for the image.
     #[error("{0}")]
     NoSpace(Box<dyn Error + Send + Sync>),
-    /// The copy from each member has failed.
+    /// Copying failed from every member that was tried.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Members(Vec<FailedCopy>),
 }
 
-/// An attempt to copy an image from one member.
+/// A failed attempt to copy an image from one member.
 #[derive(Debug, thiserror::Error)]
 #[error("member {}: {cause}", member.short())]
 pub struct FailedCopy {
+    /// The member from which the image was requested.
     pub member: NodeId,
+    /// The error that made the copy fail.
     pub cause: Box<dyn Error + Send + Sync>,
 }
 
-/// The other members, which may have an image that no registry gives.
+/// Provides images from other members of the cluster, for images that no registry provides.
 #[async_trait]
 pub trait ImageSource: Send + Sync {
+    /// Returns the reachable members that have the requested image.
     async fn find(&self, request: &ImageRequest<'_>) -> Vec<NodeId>;
 
     /// Copies the image from one of `members` into the engine.
@@ -87,21 +94,22 @@ pub trait ImageSource: Send + Sync {
         stage: Stage<'_>,
     ) -> Result<(), ImageCopyError>;
 
-    /// Notes that raptor has fetched an image, so that it may remove it.
+    /// Records that raptor itself fetched `image`, which allows raptor to remove it later.
     fn note(&self, image: &Image);
 }
 
+/// A handle to the images of one container engine. Clones share the connection and the per-image locks.
 #[derive(Debug, Clone)]
 pub struct DockerImages {
     shared: Arc<Shared>,
 }
 
-/// A lock for each thing that is on its way, by name.
+/// A set of asynchronous locks identified by name, used to avoid fetching the same thing twice at once.
 #[derive(Debug, Default)]
 pub struct NamedLocks(Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
 impl NamedLocks {
-    /// Waits until nobody else works on `name`.
+    /// Waits for the lock called `name`, and holds it until the returned guard is dropped.
     pub async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         self.lock_of(name).lock_owned().await
     }
@@ -131,9 +139,10 @@ struct Listed {
 }
 
 impl DockerImages {
-    /// Creates it for the client `program`. It looks for an engine when it is first used.
+    /// Creates a handle that uses the Docker CLI binary `program`. It connects to the engine on first use.
     pub fn new(program: &str) -> Self {
-        let (client, locks) = (DockerClient::new(program), NamedLocks::default());
+        let client = DockerClient::new(program);
+        let locks = NamedLocks::default();
         Self { shared: Arc::new(Shared { client, locks }) }
     }
 
@@ -141,14 +150,19 @@ impl DockerImages {
         self.shared.client.engine().await
     }
 
-    /// The image, if the engine has it under any name.
+    /// Looks up `image` in the engine. A reference with a digest is also found by image ID, or by the tag that a copy
+    /// from another member has. Returns `None` if the engine does not have the image.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable or its response is invalid.
     pub async fn find(&self, image: &str) -> Result<Option<Image>, DockerError> {
         let reference = ImageReference::parse(image);
         if let Some(found) = self.find_exact(image).await? {
             return Ok(Some(found));
         }
         let Some(digest) = reference.digest else { return Ok(None) };
-        // An image of this computer alone is pinned to its id.
+        // An image that was never pushed to a registry is pinned by its ID instead of a digest.
         let id = format!("sha256:{digest}");
         if let Some(found) =
             self.find_exact(&reference.name()).await?.filter(|image| image.id == id)
@@ -169,49 +183,57 @@ impl DockerImages {
         Ok(found.map(|image| image.named(name)))
     }
 
-    /// The image for a task. It comes from the engine, else from a registry, else from a member of `source`.
+    /// Makes an image available and returns it. Subject to the pull policy, this tries the engine first, then the
+    /// registry, and then the members that `source` knows.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DockerError::ImageUnavailable`] if none of them provides the image. Also fails if the engine is
+    /// unreachable or the disk is full.
     pub async fn get(
         &self,
         request: ImageRequest<'_>,
         source: Option<&dyn ImageSource>,
         stage: Stage<'_>,
     ) -> Result<Image, DockerError> {
-        // Only one caller at a time brings an image; the others find it.
+        // Only one caller at a time fetches an image. The others then find it in the engine.
         let _lock = self.shared.locks.lock(request.image).await;
         let present = self.find(request.image).await?;
         if let (Some(image), PullPolicy::Missing | PullPolicy::Never) = (&present, request.policy) {
             return Ok(image.clone());
         }
+
         let members = match source {
             Some(source) if present.is_none() => source.find(&request).await,
             _ => Vec::new(),
         };
-        let has_other = present.is_some() || !members.is_empty();
-        let why = match self.pull(request, has_other, stage).await? {
-            Ok(()) => return self.note_fetched(request.image, source).await,
-            Err(why) => why,
+        let has_fallback = present.is_some() || !members.is_empty();
+        let pull_error = match self.pull(request, has_fallback, stage).await? {
+            Ok(()) => return self.record_fetched(request.image, source).await,
+            Err(error) => error,
         };
         if let Some(image) = present {
-            tracing::warn!(image = request.image, %why, "no registry gives it: the old one is used");
+            tracing::warn!(image = request.image, why = %pull_error, "no registry gives it: the old one is used");
             return Ok(image);
         }
+
         let unavailable =
             |message| DockerError::ImageUnavailable { image: request.image.to_owned(), message };
-        let Some(source) = source else { return Err(unavailable(why.to_string())) };
+        let Some(source) = source else { return Err(unavailable(pull_error.to_string())) };
         if members.is_empty() {
-            return Err(unavailable(format!("{why}; no other member that answers has it")));
+            return Err(unavailable(format!("{pull_error}; no other member that answers has it")));
         }
         let copied = source.copy(&request, members, stage).await;
         copied.map_err(|error| match error {
             ImageCopyError::NoSpace(cause) => {
                 DockerError::from(SystemError::NoSpace { message: cause.to_string() })
             }
-            ImageCopyError::Members(_) => unavailable(format!("{why}; {error}")),
+            ImageCopyError::Members(_) => unavailable(format!("{pull_error}; {error}")),
         })?;
-        self.note_fetched(request.image, Some(source)).await
+        self.record_fetched(request.image, Some(source)).await
     }
 
-    /// An image that [`Self::get`] has returned a moment ago.
+    /// Looks up an image that was just fetched, and fails if it has disappeared since.
     pub(super) async fn fetched(&self, name: &str) -> Result<Image, DockerError> {
         self.find(name).await?.ok_or_else(|| DockerError::ImageUnavailable {
             image: name.to_owned(),
@@ -219,8 +241,8 @@ impl DockerImages {
         })
     }
 
-    /// An image that was not here before.
-    async fn note_fetched(
+    /// Looks up a newly fetched image, and tells `source` that raptor fetched it.
+    async fn record_fetched(
         &self,
         name: &str,
         source: Option<&dyn ImageSource>,
@@ -232,27 +254,27 @@ impl DockerImages {
         Ok(image)
     }
 
-    /// Pulls an image. The inner error is the reason why no registry gives it. With `has_other`, a silent
-    /// registry is given up soon.
+    /// Pulls an image. The inner error means that the registry does not provide it, so a fallback may be tried.
+    /// If such a fallback exists (`has_fallback`), an unresponsive registry is abandoned after [`REGISTRY_TIMEOUT`].
     async fn pull(
         &self,
         request: ImageRequest<'_>,
-        has_other: bool,
+        has_fallback: bool,
         stage: Stage<'_>,
     ) -> Result<Result<(), PullError>, DockerError> {
         if request.policy == PullPolicy::Never {
             return Ok(Err(PullError::Forbidden));
         }
-        let answered = Notify::new();
-        let silence = async {
-            let answer = tokio::time::timeout(REGISTRY_TIMEOUT, answered.notified()).await;
-            if answer.is_ok() || !has_other {
+        let responded = Notify::new();
+        let registry_timeout = async {
+            let response = tokio::time::timeout(REGISTRY_TIMEOUT, responded.notified()).await;
+            if response.is_ok() || !has_fallback {
                 std::future::pending::<()>().await;
             }
         };
         let pulled = tokio::select! {
-            pulled = self.pull_lines(request, &answered, stage) => pulled,
-            () = silence => return Ok(Err(PullError::Timeout)),
+            pulled = self.pull_lines(request, &responded, stage) => pulled,
+            () = registry_timeout => return Ok(Err(PullError::Timeout)),
         };
         match pulled {
             Ok(()) => Ok(Ok(())),
@@ -266,7 +288,7 @@ impl DockerImages {
     async fn pull_lines(
         &self,
         request: ImageRequest<'_>,
-        answered: &Notify,
+        responded: &Notify,
         stage: Stage<'_>,
     ) -> Result<(), DockerError> {
         let name = ImageReference::parse(request.image).short();
@@ -276,10 +298,11 @@ impl DockerImages {
         let mut arguments = vec!["pull"];
         arguments.extend(platform.as_deref());
         arguments.push(&image);
-        let (mut known, mut done) = (0, 0);
+        let mut known = 0;
+        let mut done = 0;
         let on_line = |line: &str| {
-            // The first line comes when the registry has described the image.
-            answered.notify_one();
+            // Any output shows that the registry has responded with the image's manifest.
+            responded.notify_one();
             // `5d20c808ce19: Pull complete`
             let (_, event) = line.split_once(": ").unwrap_or_default();
             match event.trim() {
@@ -289,19 +312,23 @@ impl DockerImages {
             }
             stage(&format!("pulling {name}: {done} of {known} layers"));
         };
-        // Another configuration has no contexts, so that the engine must be named.
+        // A separate `DOCKER_CONFIG` has no Docker contexts, so the engine must be given explicitly.
         let host = self.engine().await?.host();
-        let logins = request.logins.map(|folder| {
-            let folder = folder.to_string_lossy().into_owned();
-            [("DOCKER_CONFIG".to_owned(), folder), ("DOCKER_HOST".to_owned(), host)]
+        let logins = request.logins.map(|directory| {
+            let directory = directory.to_string_lossy().into_owned();
+            [("DOCKER_CONFIG".to_owned(), directory), ("DOCKER_HOST".to_owned(), host)]
         });
         let variables = logins.as_ref().map_or(&[][..], |variables| &variables[..]);
         let call = DockerCommand::new(&arguments).environment(variables).timeout(PULL_TIMEOUT);
         self.shared.client.run_with_lines(call, on_line).await
     }
 
-    /// The digest that the registry gives an image now, as `sha256:DIGITS`, and the architectures for which
-    /// it has the image. `login` is the header `X-Registry-Auth`.
+    /// Asks the registry for the current digest of `image` (`sha256:DIGITS`), and for the Linux architectures that it
+    /// supports. `login` is the value of the `X-Registry-Auth` header.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine or the registry is unreachable, or if the registry rejects the request.
     pub async fn registry_digest(
         &self,
         image: &str,
@@ -325,19 +352,23 @@ impl DockerImages {
             digest: String,
         }
         let path = format!("/distribution/{image}/json");
-        let answer = self.engine().await?.call_with_login(DIGEST_TIMEOUT, &path, login).await?;
-        let Distribution { descriptor, platforms } = answer.json(&path).await?;
+        let response = self.engine().await?.call_with_login(DIGEST_TIMEOUT, &path, login).await?;
+        let Distribution { descriptor, platforms } = response.json(&path).await?;
         let platforms = platforms.into_iter().flatten().filter(|platform| platform.os == "linux");
         Ok((descriptor.digest, platforms.map(|platform| platform.architecture).collect()))
     }
 
-    /// Whether the engine is known to be Podman, which does not implement [`Self::registry_digest`].
+    /// Returns whether the engine is known to be Podman, which does not implement [`Self::registry_digest`].
     pub async fn is_podman(&self) -> bool {
         let Ok(engine) = self.engine().await else { return false };
         engine.profile().await.is_ok_and(|profile| profile.is_podman)
     }
 
-    /// The architecture of the engine's machine, such as `amd64`.
+    /// Returns the CPU architecture of the engine's host, such as `amd64`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable or its response is invalid.
     pub async fn architecture(&self) -> Result<String, DockerError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
@@ -348,18 +379,23 @@ impl DockerImages {
         Ok(version.map(|version| version.arch).unwrap_or_default())
     }
 
-    /// The folder in which the engine keeps images, containers and volumes.
+    /// Returns the directory in which the engine keeps images, containers and volumes, or `None` if it is unknown.
     pub async fn root(&self) -> Option<PathBuf> {
         let info: serde_json::Value = self.engine().await.ok()?.get("/info").await.ok()??;
         info["DockerRootDir"].as_str().map(PathBuf::from)
     }
 
-    /// The image `name`, as the client program describes it. The engine may be on another computer.
+    /// Inspects the image `name` through the Docker CLI, which also works with a remote engine. Returns `None` if the
+    /// engine does not have the image.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `docker image inspect` fails for another reason, or if its output cannot be parsed.
     pub async fn inspect(&self, name: &str) -> Result<Option<Image>, DockerError> {
         let arguments = ["image", "inspect", "--format", "{{json .}}", name];
         let command = "docker image inspect".to_owned();
         match self.shared.client.run(DockerCommand::new(&arguments)).await {
-            Ok(answer) => match serde_json::from_slice::<Image>(&answer) {
+            Ok(response) => match serde_json::from_slice::<Image>(&response) {
                 Ok(image) => Ok(Some(image.named(name))),
                 Err(source) => Err(SystemError::UnreadableOutput { command, source }.into()),
             },
@@ -368,7 +404,12 @@ impl DockerImages {
         }
     }
 
-    /// How many of an image's `layers` the engine has, from the lowest one on.
+    /// Returns how many of `layers` (diff IDs, base layer first) the engine has: the longest prefix that they share with
+    /// any of its images.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine's images cannot be listed or inspected.
     pub async fn count_present(&self, layers: &[String]) -> Result<usize, DockerError> {
         let engine = self.engine().await?;
         let listed: Vec<Listed> = engine.get("/images/json").await?.unwrap_or_default();
@@ -379,28 +420,43 @@ impl DockerImages {
             .try_collect()
             .await?;
         let in_common = |image: Image| {
-            image.layers().iter().zip(layers).take_while(|(one, other)| one == other).count()
+            image
+                .layers()
+                .iter()
+                .zip(layers)
+                .take_while(|(present, needed)| present == needed)
+                .count()
         };
         Ok(images.into_iter().flatten().map(in_common).max().unwrap_or_default())
     }
 
-    /// Writes the configuration of an image and the `wanted` layers into `folder`.
+    /// Exports the configuration of `image`, and the layers whose diff IDs are in `wanted`, as files in a directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `docker save` fails, if its archive lacks a needed file, or if the files cannot be written.
     pub async fn save(
         &self,
         image: &Image,
         wanted: BTreeSet<String>,
-        folder: PathBuf,
+        directory: PathBuf,
     ) -> Result<ImageFiles, DockerError> {
-        let (arguments, layers) = (["save", &image.name], image.layers());
+        let arguments = ["save", &image.name];
+        let layers = image.layers();
         let call = DockerCommand::new(&arguments).timeout(PULL_TIMEOUT);
         let work = move |input: PipeWriter, output: PipeReader| {
             drop(input);
-            archive::unpack(output, &layers, &wanted, &folder)
+            archive::unpack(output, &layers, &wanted, &directory)
         };
         self.shared.client.run_piped(call, work).await
     }
 
-    /// Loads an image as `tag`. Layers without a file must be in the engine.
+    /// Imports an image into the engine under `tag`. `layers` pairs each diff ID with its file, base layer first.
+    /// A layer without a file must already be in the engine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be read, or if `docker load` rejects the image.
     pub async fn load(
         &self,
         tag: String,
@@ -415,35 +471,40 @@ impl DockerImages {
         self.shared.client.run_piped(call, work).await
     }
 
-    /// Removes a name of an image, and the image if it was the last one. Returns false if it is in use.
+    /// Removes the tag `name`, and also the image if that was its last tag. Returns `false` if the image is in use.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable or rejects the removal for another reason. A missing image is not an error.
     pub async fn remove(&self, name: &str) -> Result<bool, DockerError> {
         let path = format!("/images/{name}");
-        let answer = self.engine().await?.call(Method::DELETE, &path, None).await?;
-        match answer.status() {
+        let response = self.engine().await?.call(Method::DELETE, &path, None).await?;
+        match response.status() {
             StatusCode::CONFLICT => Ok(false),
             StatusCode::NOT_FOUND => Ok(true),
-            _ => answer.done("remove an image").await.map(|_| true),
+            _ => response.done("remove an image").await.map(|_| true),
         }
     }
 }
 
-/// Names the registry that Docker assumes. Podman would reject a short name, or search other registries.
+/// Prefixes `image` with the registry that Docker would assume. Podman would reject a short name, or search other
+/// registries.
 fn with_registry(image: &str) -> String {
     let prefix = format!("{}/", ImageReference::parse(image).registry());
     if image.starts_with(&prefix) { image.to_owned() } else { format!("{prefix}{image}") }
 }
 
-/// The needed parts of `GET /images/NAME/json`.
+/// A container image in the local engine, as described by `GET /images/NAME/json`.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Image {
-    /// Its id: `sha256:DIGITS`. It differs between engines that store images differently.
+    /// The image ID, `sha256:DIGITS`. The same image has different IDs in engines with different storage backends.
     pub id: String,
-    /// Bytes on disk, with the layers that other images share.
+    /// The image's size on disk in bytes, including layers that it shares with other images.
     pub size: u64,
-    /// The architecture that it needs, such as `amd64`.
+    /// The CPU architecture that the image was built for, such as `amd64`.
     pub architecture: String,
-    /// A name by which the engine knows it.
+    /// The name under which the image was found in the engine.
     #[serde(skip)]
     pub name: String,
     repo_digests: Option<Vec<String>>,
@@ -465,7 +526,7 @@ struct ImageConfig {
     volumes: Option<BTreeMap<String, serde_json::Value>>,
 }
 
-/// Times are nanoseconds; 0 stands for the default.
+/// An image's `HEALTHCHECK`. Durations are in nanoseconds, and 0 selects the default.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct ImageHealthcheck {
@@ -482,19 +543,20 @@ impl Image {
         Self { name: name.to_owned(), ..self }
     }
 
-    /// The `diff ids` of its layers, the lowest first.
+    /// Returns the diff IDs (SHA-256 of the uncompressed contents) of the image's layers, base layer first.
     pub fn layers(&self) -> Vec<String> {
         self.root_fs.layers.iter().flatten().map(|layer| digits(layer)).collect()
     }
 
-    /// The digest that a registry has given it as `reference`: `sha256:DIGITS`.
+    /// Returns the image's digest (`sha256:DIGITS`) in the repository of `reference`, or `None` if it has none there.
     pub fn registry_digest(&self, reference: &ImageReference<'_>) -> Option<&str> {
         let mut known = self.repo_digests.iter().flatten().filter_map(|text| text.split_once('@'));
         let repository = reference.familiar_repository();
         known.find(|(name, _)| *name == repository).map(|(_, digest)| digest)
     }
 
-    /// The reference `image`, by which it was found, with the registry's digest or else its id.
+    /// Pins the reference `image` to this exact image, by adding the registry's digest or else the image ID.
+    /// A reference that already has a digest is returned unchanged.
     pub fn pinned(&self, image: &str) -> String {
         let reference = ImageReference::parse(image);
         match reference.digest {
@@ -503,7 +565,7 @@ impl Image {
         }
     }
 
-    /// The paths of its `VOLUME` lines, as they were written.
+    /// Returns the paths from the image's `VOLUME` instructions, without normalising them.
     pub(super) fn volumes(self) -> Vec<String> {
         self.config.and_then(|config| config.volumes).unwrap_or_default().into_keys().collect()
     }

@@ -1,9 +1,10 @@
-//! Reads the log of a container, also over its restarts.
+//! Reads a container's log, continuing across restarts of the container.
 //!
-//! The engine stores a line in pieces of at most 16 KiB. They all have the time of the first, only the last
-//! ends with a line break, and lines of the other stream may come in between. [`Decoder`] joins them.
+//! The engine stores a line in pieces of at most 16 KiB. All pieces have the timestamp of the first, only the last
+//! ends with a line break, and lines from the other stream may come in between. [`Decoder`] reassembles the lines.
 
 use std::collections::VecDeque;
+use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
 use hyper::Method;
@@ -14,18 +15,19 @@ use tokio::time::{sleep, timeout};
 
 use crate::docker::status::Container;
 use crate::docker::time::parse_time;
-use crate::take_overlong;
+use crate::split_off_overlong;
 
-/// A stopped container's log ends. Poll interval until it runs again.
+/// How often to reconnect to a followed log, which the engine closes whenever the container stops.
 const RESTART_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a follower waits for the end of a line. The log driver `local` drops a long line's break.
+/// How long to wait for the rest of a line when following a log. The `local` log driver drops the line break of a
+/// long line.
 const OPEN_LINE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Type of the stream, three zeros and the length of the content.
+/// The length of a log frame's header: one byte for the stream, three zeros, and four bytes for the content length.
 const HEADER_LENGTH: usize = 8;
-/// A longer frame is no log.
+/// The maximum length of a log frame. Anything longer is treated as corrupt, and reading stops.
 const FRAME_LENGTH_MAX: usize = 1024 * 1024;
 
-/// Sends the lines that `query` asks for, until nobody receives them.
+/// Sends the container's log lines that match `query`, until the log is exhausted or the receiver is dropped.
 pub(super) async fn send_lines(
     engine: &Engine,
     name: &str,
@@ -61,19 +63,19 @@ pub(super) async fn send_lines(
             outcome = send => outcome,
             () = lines.closed() => return Ok(()),
         };
-        // A follower also continues after a broken connection, if the engine is still there.
-        if !query.follow || (outcome.is_ok() && container.has_ended_for_good()) {
+        // When following, reconnect even after a broken connection, as long as the engine is reachable.
+        if !query.follow || (outcome.is_ok() && container.has_exited_for_good()) {
             return outcome;
         }
         sleep(RESTART_INTERVAL).await;
     }
 }
 
-/// How far a log has been sent. A time is not enough: several lines can have the same.
+/// The position up to which a log has been sent. A timestamp is not enough, because several lines can share one.
 #[derive(Debug, Clone, Copy, Default)]
 struct Cursor {
     newest: Option<SystemTime>,
-    /// The lines with that time.
+    /// The number of lines sent with the timestamp `newest`.
     count: usize,
 }
 
@@ -86,7 +88,8 @@ impl Cursor {
         }
     }
 
-    /// Whether the next line of a new connection was sent before. Each line that was is counted off.
+    /// Returns whether the next line of a new connection was already sent. Call this once per line, on a copy of the
+    /// cursor, because it counts down the lines that share the newest timestamp.
     fn skips(&mut self, time: SystemTime) -> bool {
         if self.newest == Some(time) && self.count > 0 {
             self.count -= 1;
@@ -108,16 +111,16 @@ impl Log<'_> {
         query: LogQuery,
         newest: Option<SystemTime>,
     ) -> Result<Reader, DockerError> {
-        let answer =
+        let response =
             self.engine.call(Method::GET, &log_path(self.name, query, newest), None).await?;
-        // The engine refuses while it removes the container, or if its log driver keeps nothing.
-        let answer = answer.status().is_success().then_some(answer);
-        Ok(Reader { answer, follows: query.follow, decoder: Decoder::new(self.has_terminal) })
+        // The engine rejects the request while it removes the container, or if the log driver stores nothing.
+        let response = if response.status().is_success() { Some(response) } else { None };
+        Ok(Reader { response, follows: query.follow, decoder: Decoder::new(self.has_terminal) })
     }
 
-    /// The engine's `tail` counts pieces. Returns how many the last `count` lines have.
+    /// Returns the `tail` value that yields the last `count` lines. The engine's `tail` counts 16 KiB pieces, not lines.
     async fn pieces_of_last(&self, count: usize) -> Result<usize, DockerError> {
-        // One line more shows that the first one is complete.
+        // Fetch one extra line, to be sure that the first wanted line is complete.
         let mut tail = count.saturating_add(1);
         loop {
             let mut reader =
@@ -136,7 +139,8 @@ impl Log<'_> {
     }
 }
 
-/// How many of `total` pieces hold the last `count` lines; none unless a line comes before those.
+/// Returns how many of `total` log pieces make up the last `count` lines. `starts` holds the index of each line's
+/// first piece. Returns `None` unless there is an earlier line, which proves that those lines are complete.
 fn pieces_from_end(mut starts: Vec<usize>, total: usize, count: usize) -> Option<usize> {
     starts.sort_unstable();
     let first = starts.len().checked_sub(count).filter(|first| *first > 0)?;
@@ -147,10 +151,10 @@ fn log_path(name: &str, query: LogQuery, newest: Option<SystemTime>) -> String {
     let mut path = format!("/containers/{name}/logs?stdout=true&stderr=true&timestamps=true");
     if let Some(since) = newest.map(Timestamp::from).or(query.since) {
         let millis = since.as_millis();
-        path.extend([format!("&since={}.{:03}000000", millis / 1000, millis % 1000)]);
+        let _ = write!(path, "&since={}.{:03}000000", millis / 1000, millis % 1000);
     }
     if let (Some(tail), None) = (query.tail, newest) {
-        path.extend([format!("&tail={tail}")]);
+        let _ = write!(path, "&tail={tail}");
     }
     if query.follow {
         path += "&follow=true";
@@ -159,8 +163,8 @@ fn log_path(name: &str, query: LogQuery, newest: Option<SystemTime>) -> String {
 }
 
 struct Reader {
-    /// None after its end.
-    answer: Option<Answer>,
+    /// The engine's streaming response, or `None` once it has been read to the end.
+    response: Option<Answer>,
     follows: bool,
     decoder: Decoder,
 }
@@ -168,11 +172,11 @@ struct Reader {
 impl Reader {
     async fn next(&mut self) -> Result<Option<Line>, DockerError> {
         while self.decoder.lines.is_empty()
-            && let Some(answer) = &mut self.answer
+            && let Some(response) = &mut self.response
         {
             let is_line_open = self.follows && !self.decoder.open.is_empty();
             let limit = if is_line_open { OPEN_LINE_TIMEOUT } else { Duration::MAX };
-            let Ok(chunk) = timeout(limit, answer.chunk()).await else {
+            let Ok(chunk) = timeout(limit, response.chunk()).await else {
                 self.decoder.end_open_lines();
                 continue;
             };
@@ -182,7 +186,7 @@ impl Reader {
                 }
                 _ => {
                     self.decoder.finish();
-                    self.answer = None;
+                    self.response = None;
                 }
             }
         }
@@ -194,11 +198,11 @@ struct Line {
     time: SystemTime,
     stream: LogStream,
     text: String,
-    /// The number of the piece with which it begins, counted from the start of the answer.
+    /// The index of the line's first piece, counted from the start of the engine's response.
     first_piece: usize,
 }
 
-/// A line whose end has not come. It stays bytes, because a piece may end inside a character.
+/// A log line whose end has not arrived yet. It is kept as bytes, because a piece may end inside a UTF-8 character.
 struct OpenLine {
     time: SystemTime,
     stream: LogStream,
@@ -213,13 +217,13 @@ impl OpenLine {
     }
 }
 
-/// Turns the bytes of the engine's answer into lines.
+/// Reassembles log lines from the bytes of the engine's response.
 #[derive(Default)]
 struct Decoder {
-    /// Then the pieces have no headers.
+    /// Whether the container has a TTY, in which case its log has no frame headers.
     has_terminal: bool,
     buffer: Vec<u8>,
-    /// At most one for each stream.
+    /// The incomplete lines: at most one for stdout and one for stderr.
     open: Vec<OpenLine>,
     pieces: usize,
     lines: VecDeque<Line>,
@@ -235,14 +239,14 @@ impl Decoder {
         buffer.extend_from_slice(bytes);
         let split = if self.has_terminal { split_terminal_piece } else { split_frame };
         let mut rest = buffer.as_slice();
-        while let Some((stream, piece, after)) = split(rest) {
+        while let Some(Piece { stream, bytes: piece, rest: after }) = split(rest) {
             self.add(stream, piece);
             rest = after;
         }
         self.buffer = rest.to_vec();
     }
 
-    /// A program may end without a line break.
+    /// Flushes all incomplete lines, because a process may exit without writing a final line break.
     fn finish(&mut self) {
         let rest = std::mem::take(&mut self.buffer);
         if self.has_terminal && !rest.is_empty() {
@@ -264,14 +268,14 @@ impl Decoder {
             if earlier.time == time {
                 open = earlier;
             } else {
-                // The last words of the run before.
+                // A different timestamp means that the incomplete line was the last output of the previous run.
                 self.lines.push_back(earlier.line(&earlier.bytes));
             }
         }
         open.bytes.extend_from_slice(content);
         let is_complete = content.ends_with(b"\n");
         while is_complete && open.bytes.pop_if(|byte| matches!(byte, b'\n' | b'\r')).is_some() {}
-        while let Some(part) = take_overlong(&mut open.bytes) {
+        while let Some(part) = split_off_overlong(&mut open.bytes) {
             self.lines.push_back(open.line(&part));
             open.first_piece = self.pieces - 1;
         }
@@ -283,26 +287,38 @@ impl Decoder {
     }
 }
 
-/// The stream and content of the first frame, if it is complete, and what follows it.
-fn split_frame(bytes: &[u8]) -> Option<(LogStream, &[u8], &[u8])> {
+/// One piece of a container's log, split off the front of a buffer.
+struct Piece<'b> {
+    stream: LogStream,
+    /// The timestamp, followed by a line or part of a line.
+    bytes: &'b [u8],
+    /// The remainder of the buffer.
+    rest: &'b [u8],
+}
+
+/// Splits the first frame off a multiplexed log. Returns `None` if the frame is incomplete.
+fn split_frame(bytes: &[u8]) -> Option<Piece<'_>> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_LENGTH>()?;
     let length = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
     let (piece, rest) = rest.split_at_checked(usize::try_from(length).ok()?)?;
-    Some((if header[0] == 2 { LogStream::Stderr } else { LogStream::Stdout }, piece, rest))
+    let stream = if header[0] == 2 { LogStream::Stderr } else { LogStream::Stdout };
+    Some(Piece { stream, bytes: piece, rest })
 }
 
-/// Without frames, a piece ends with a line break or where its time is repeated.
-fn split_terminal_piece(bytes: &[u8]) -> Option<(LogStream, &[u8], &[u8])> {
+/// Splits the first piece off the log of a container with a TTY. Such a log has no frames, so a piece ends at a line
+/// break or where its timestamp repeats.
+fn split_terminal_piece(bytes: &[u8]) -> Option<Piece<'_>> {
     let time = bytes.get(..time_length(bytes)?)?;
     let end = (time.len()..=bytes.len()).find(|end| {
         let (piece, rest) = bytes.split_at(*end);
         piece.ends_with(b"\n") || rest.starts_with(time)
     })?;
     let (piece, rest) = bytes.split_at(end);
-    Some((LogStream::Stdout, piece, rest))
+    Some(Piece { stream: LogStream::Stdout, bytes: piece, rest })
 }
 
-/// The length of the leading timestamp with its blank. Docker prints nanoseconds, and Podman whole seconds.
+/// Returns the length of the leading timestamp and the space after it. The length varies, because Docker prints
+/// nanoseconds and Podman whole seconds.
 fn time_length(piece: &[u8]) -> Option<usize> {
     Some(piece.iter().position(|byte| *byte == b' ')? + 1)
 }
@@ -318,7 +334,7 @@ mod tests {
     use super::*;
     use crate::LINE_LENGTH_MAX;
 
-    /// `2026-12-22T23:53:31.123456789Z` and a blank.
+    /// The length of `2026-12-22T23:53:31.123456789Z` plus a space.
     const TIME_LENGTH: usize = 31;
 
     const OUT: u8 = 1;

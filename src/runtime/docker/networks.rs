@@ -1,4 +1,7 @@
-//! The networks of an app. Half of the addresses belongs to the gateway, which answers there for services.
+//! Creates and inspects the Docker networks of apps.
+//!
+//! A network is *shared* if containers get addresses only from the lower half of its subnet. The gateway uses the
+//! upper half for the addresses of services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -23,20 +26,20 @@ use crate::docker::status::{CLOUD_METADATA_LABEL, or_default};
 
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 
-/// The engine names bridges after this many characters of the network's id.
+/// The engine names a bridge `br-` followed by this many characters of the network's ID.
 const BRIDGE_ID_LENGTH: usize = 12;
 
-/// The engine gives out the lowest free address, and 2,000 containers fit into half of such a network. So it
-/// needs no range, and may have been made by hand.
+/// The longest prefix at which a subnet counts as shared even without an IP range, as when a user created it.
+/// The engine assigns the lowest free address, and 2,000 containers fit into the lower half of such a subnet.
 const LARGE_PREFIX_LENGTH: u32 = 20;
 
-/// The subnet that [`share`] frees for a moment is the one that the engine gives to the next network.
+/// How often to try [`reserve_gateway_addresses`]. It briefly frees a subnet, which the engine may give to another new network.
 const SHARE_ATTEMPTS: usize = 5;
 
 /// How long to wait while another member creates networks. That member may be suspended.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The needed parts of `GET /networks/NAME`.
+/// The fields that raptor uses from the engine's response to `GET /networks/NAME`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Network {
@@ -89,14 +92,14 @@ impl Network {
         }
     }
 
-    /// The first subnet that can be shared.
+    /// Returns the first subnet whose addresses could be split between containers and the gateway.
     fn shareable(&self) -> Option<(ContainerNetwork, &Subnet)> {
         let bridge = self.bridge();
         let mut subnets = self.addresses.config.iter();
         subnets.find_map(|subnet| Some((ContainerNetwork::new(&bridge, &subnet.subnet)?, subnet)))
     }
 
-    /// None: containers may get any of its addresses.
+    /// Returns the network if half of its addresses are free for the gateway, or `None` if containers may get any address.
     fn shared(&self) -> Option<ContainerNetwork> {
         let (network, subnet) = self.shareable()?;
         let is_large = subnet.range.is_empty() && network.prefix_length <= LARGE_PREFIX_LENGTH;
@@ -126,12 +129,14 @@ impl DockerRuntime {
         Ok(())
     }
 
+    /// Creates `network` if necessary, and returns it if the gateway can have addresses in it.
     pub(super) async fn find_network(
         &self,
-        app: (ClusterId, &str),
+        cluster: ClusterId,
+        app: &str,
         network: &AppNetwork,
     ) -> Result<Option<ContainerNetwork>, DockerError> {
-        self.create_networks(app, std::slice::from_ref(network)).await?;
+        self.create_networks(cluster, app, std::slice::from_ref(network)).await?;
         let found = self.inspect_network(&network.name).await?;
         let Some(shared) = found.and_then(|found| found.shared()) else { return Ok(None) };
 
@@ -144,45 +149,55 @@ impl DockerRuntime {
         Ok(Some(shared))
     }
 
-    /// Of all members that use this engine, so that they agree.
+    /// Returns the bridges of the app networks in which no container may reach the cloud's metadata service.
+    /// This covers all members that share the engine, so that they agree on the result.
     pub(super) async fn find_bridges_without_metadata(
         &self,
     ) -> Result<BTreeSet<String>, DockerError> {
         let engine = self.engine().await?;
-        let with =
+        let label_filter =
             |label: &str| format!("filters={}", encode(&json!({"label": [label]}).to_string()));
-        let path = format!("/containers/json?all=1&{}", with(CLOUD_METADATA_LABEL));
-        let asking: Vec<Value> = engine.get(&path).await?.unwrap_or_default();
-        let labels = asking.iter().filter_map(|it| it["Labels"][CLOUD_METADATA_LABEL].as_str());
+
+        let path = format!("/containers/json?all=1&{}", label_filter(CLOUD_METADATA_LABEL));
+        let containers: Vec<Value> = engine.get(&path).await?.unwrap_or_default();
+        let labels = containers
+            .iter()
+            .filter_map(|container| container["Labels"][CLOUD_METADATA_LABEL].as_str());
         let open: BTreeSet<&str> = labels.flat_map(|names| names.split(' ')).collect();
-        let path = format!("/networks?{}", with("raptor.app"));
+
+        let path = format!("/networks?{}", label_filter("raptor.app"));
         let mut all: Vec<Network> = engine.get(&path).await?.unwrap_or_default();
         for network in &mut all {
             self.complete_network(network).await?;
         }
-        Ok(all.iter().filter(|it| !open.contains(it.name.as_str())).map(Network::bridge).collect())
+        Ok(all
+            .iter()
+            .filter(|network| !open.contains(network.name.as_str()))
+            .map(Network::bridge)
+            .collect())
     }
 
-    /// None if the container is gone, or has a file of its own mounted there.
+    /// Returns the host path of the container's `/etc/hosts`. Returns `None` if the container does not exist, or if it
+    /// mounts its own file there.
     pub(super) async fn find_hosts_file(
         &self,
         container: &str,
     ) -> Result<Option<PathBuf>, DockerError> {
         let path = format!("/containers/{}/json", encode(container));
         let found: Option<Value> = self.engine().await?.get(&path).await?;
-        Ok(found.and_then(|found| {
-            let mounts = found["Mounts"].as_array().map_or(&[][..], Vec::as_slice);
-            let is_mounted = mounts.iter().any(|mount| mount["Destination"] == "/etc/hosts");
-            found["HostsPath"]
-                .as_str()
-                .filter(|path| !is_mounted && !path.is_empty())
-                .map(PathBuf::from)
-        }))
+        let Some(found) = found else { return Ok(None) };
+
+        let mounts = found["Mounts"].as_array().map_or(&[][..], Vec::as_slice);
+        if mounts.iter().any(|mount| mount["Destination"] == "/etc/hosts") {
+            return Ok(None);
+        }
+        Ok(found["HostsPath"].as_str().filter(|path| !path.is_empty()).map(PathBuf::from))
     }
 
     pub(super) async fn create_networks(
         &self,
-        (cluster, app): (ClusterId, &str),
+        cluster: ClusterId,
+        app: &str,
         networks: &[AppNetwork],
     ) -> Result<(), DockerError> {
         let engine = self.engine().await?;
@@ -214,7 +229,7 @@ impl DockerRuntime {
             create(engine, name, &body).await?;
             if should_share {
                 for _ in 0..SHARE_ATTEMPTS {
-                    if share(engine, name, &body, is_podman).await? {
+                    if reserve_gateway_addresses(engine, name, &body, is_podman).await? {
                         break;
                     }
                 }
@@ -251,18 +266,20 @@ async fn lock_networks(path: &Path) -> Result<Option<FileLock>, SystemError> {
 }
 
 async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), DockerError> {
-    let answer = engine.call(Method::POST, "/networks/create", Some(body)).await?;
-    // Another task of the app was faster.
-    if answer.status() != StatusCode::CONFLICT {
-        answer.done(format!("create the network {name}")).await?;
+    let response = engine.call(Method::POST, "/networks/create", Some(body)).await?;
+    // A conflict means that another task of the app has already created the network.
+    if response.status() != StatusCode::CONFLICT {
+        response.done(format!("create the network {name}")).await?;
     }
     Ok(())
 }
 
-/// Creates the network again with half of its addresses for containers. The engine takes such a range only
-/// together with a subnet, and only the engine knows which subnets are free. False if somebody took the
-/// subnet meanwhile: the network then has another one, which is not shared yet.
-async fn share(
+/// Recreates a network so that containers use only half of its addresses.
+///
+/// This takes two steps, because the engine accepts an IP range only together with a subnet, and only the engine knows
+/// which subnets are free. Returns `false` if another network took the subnet in between. The network then has a new
+/// subnet, and the caller should try again.
+async fn reserve_gateway_addresses(
     engine: &Engine,
     name: &str,
     body: &Value,
@@ -270,14 +287,17 @@ async fn share(
 ) -> Result<bool, DockerError> {
     let path = format!("/networks/{}", encode(name));
     let Some(found) = engine.get::<Network>(&path).await? else { return Ok(true) };
-    let Some((network, subnet)) = found.shareable().filter(|_| found.shared().is_none()) else {
-        return Ok(true);
-    };
-    let removed = engine.call(Method::DELETE, &format!("/networks/{}", found.id), None).await?;
-    if !removed.status().is_success() {
-        // Another member of this computer uses it already.
+    if found.shared().is_some() {
         return Ok(true);
     }
+    let Some((network, subnet)) = found.shareable() else { return Ok(true) };
+
+    let removed = engine.call(Method::DELETE, &format!("/networks/{}", found.id), None).await?;
+    if !removed.status().is_success() {
+        // Another member on this host already uses the network.
+        return Ok(true);
+    }
+
     let mut range = json!({"Subnet": subnet.subnet, "IPRange": network.containers()});
     if !subnet.gateway.is_empty() {
         range["Gateway"] = json!(subnet.gateway);
@@ -285,7 +305,7 @@ async fn share(
     let mut shared = body.clone();
     shared["IPAM"] = json!({"Driver": "default", "Config": [range]});
     if is_podman {
-        // The mesh recognizes the bridges of containers by the names that Docker gives them.
+        // The mesh recognises container bridges by the names that Docker gives them.
         shared["Options"][BRIDGE_OPTION] = json!(network.bridge);
     }
     match create(engine, name, &shared).await {

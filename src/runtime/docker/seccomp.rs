@@ -1,4 +1,4 @@
-//! A revision contains the text of a seccomp profile, and Docker's client takes only a file.
+//! Writes seccomp profiles to temporary files. A revision contains a profile's text, but the Docker CLI needs a path.
 
 use std::io::Write as _;
 
@@ -6,7 +6,8 @@ use raptor_model::service::{SECCOMP_FLAG, ServiceSpec};
 use raptor_sys::error::SystemError;
 use tempfile::NamedTempFile;
 
-/// Replaces the profiles in `arguments` by files. They are needed until the container is created.
+/// Replaces each inline seccomp profile in `arguments` by the path of a temporary file. The caller must keep the
+/// returned files until the container has been created.
 pub(super) fn write_profiles(
     arguments: &mut [String],
     service: &ServiceSpec,

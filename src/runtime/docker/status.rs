@@ -1,4 +1,4 @@
-//! Containers as the engine describes them, and the labels that identify a task.
+//! Converts the engine's description of a container into a task's status, and defines the labels that identify a task.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -20,23 +20,24 @@ pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
 pub(super) const REVISION_LABEL: &str = "raptor.revision";
 pub(super) const FINGERPRINT_LABEL: &str = "raptor.fingerprint";
-/// The [`Readiness`] of a task as JSON, for an agent that starts later.
+/// The label that stores a task's [`Readiness`] as JSON, so that a restarted agent can resume its health checks.
 pub(super) const READINESS_LABEL: &str = "raptor.readiness";
-/// [`TaskStatus::unnamed_volumes`] as JSON.
+/// The label that stores [`TaskStatus::unnamed_volumes`] as JSON.
 pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
-/// The names of the networks that may reach the cloud's metadata for this task, with spaces between them.
+/// The label that lists, separated by spaces, the networks from which this task may reach the cloud's metadata service.
 pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
 
+/// The health check and ports by which raptor decides whether a container is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize, serde::Serialize)]
 #[serde(default)]
 pub(super) struct Readiness {
     pub(super) check: Healthcheck,
-    /// The port of an HTTP check. Without a check, it or one of the others must accept.
+    /// The port for an HTTP check. Without a health check, this port or one of `other_ports` must accept connections.
     pub(super) port: Option<u16>,
     pub(super) other_ports: Vec<u16>,
 }
 
-/// The needed parts of `GET /containers/ID/json`.
+/// A container, as described by the engine's response to `GET /containers/ID/json`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Container {
@@ -49,12 +50,12 @@ pub(super) struct Container {
     host_config: HostConfig,
     #[serde(default)]
     network_settings: NetworkSettings,
-    /// The ports on which it listens. The engine does not know them.
+    /// The ports on which the container listens. The engine does not report these; raptor reads them from `/proc`.
     #[serde(skip)]
     pub(super) open_ports: Vec<u16>,
-    /// Whether it still ran when its machine lost power.
+    /// Whether the container was still running when its host lost power.
     #[serde(skip)]
-    is_cut_off: bool,
+    lost_power: bool,
     #[serde(skip)]
     is_stopped: bool,
 }
@@ -62,10 +63,10 @@ pub(super) struct Container {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct State {
-    /// `created`, `running`, `paused`, `restarting`, `removing`, `exited`, `dead`.
+    /// One of `created`, `running`, `paused`, `restarting`, `removing`, `exited` and `dead`.
     #[serde(default)]
     status: String,
-    /// Its first process; 0 if none runs.
+    /// The PID of the container's main process, or 0 if the container is not running.
     #[serde(default)]
     pid: u32,
     #[serde(default)]
@@ -120,14 +121,14 @@ struct Network {
     gateway: String,
 }
 
-/// The engine writes `null` for empty lists.
+/// Deserialises `null` as the type's default, because the engine writes `null` for empty lists and maps.
 pub(super) fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// A time of the engine. Go writes the year 1 for "never".
+/// Parses a timestamp from the engine. Returns `None` for the year 1, which Go writes for "never".
 fn time(text: &str) -> Option<Timestamp> {
     parse_time(text).map(Timestamp::from)
 }
@@ -145,13 +146,13 @@ impl Container {
         self.state.status == "running"
     }
 
-    /// Whether nobody has tried to start it.
+    /// Returns whether the container was created but no start has been attempted.
     pub(super) fn is_new(&self) -> bool {
         self.state.status == "created" && self.state.exit_code == 0
     }
 
-    /// Whether the engine does not start it again by itself.
-    pub(super) fn has_ended_for_good(&self) -> bool {
+    /// Returns whether the container has exited and the engine will not restart it.
+    pub(super) fn has_exited_for_good(&self) -> bool {
         ["exited", "dead", "removing"].contains(&self.state.status.as_str())
     }
 
@@ -159,17 +160,17 @@ impl Container {
         self.config.tty
     }
 
-    /// When it was started last, as the engine writes it: another start has another text.
+    /// Returns the time of the container's last start, unparsed. It serves to tell one run from the next.
     pub(super) fn start(&self) -> &str {
         &self.state.started_at
     }
 
-    /// The time since that start.
+    /// Returns the time since the container last started, or `Duration::MAX` if it never did.
     pub(super) fn age(&self, now: Timestamp) -> Duration {
         time(self.start()).map_or(Duration::MAX, |start| now.since(start))
     }
 
-    /// Asks the kernel, which knows of an end before the engine does.
+    /// Returns whether the container's main process still exists. The kernel knows of an exit before the engine does.
     pub(super) fn has_process(&self) -> bool {
         let pid = i32::try_from(self.state.pid).ok().and_then(Pid::from_raw);
         pid.is_none_or(|pid| test_kill_process(pid) != Err(Errno::SRCH))
@@ -180,39 +181,42 @@ impl Container {
         label.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
     }
 
-    /// Its address, IPv4 before IPv6; the machine's own if it has no network of its own.
+    /// Returns the container's IP address, preferring IPv4. With host networking, this is the loopback address.
     fn address(&self) -> Option<IpAddr> {
         if self.host_config.network_mode == "host" {
             return Some(Ipv4Addr::LOCALHOST.into());
         }
         let networks = &self.network_settings.networks;
         let addresses = |pick: fn(&Network) -> &String| {
-            // Its answers to clients leave through the first network that has a way out.
+            // Prefer a network with a default gateway, because responses to clients leave through the first such network.
             let routed = networks.values().filter(|network| !network.gateway.is_empty());
             routed.chain(networks.values()).find_map(|network| pick(network).parse().ok())
         };
         addresses(|network| &network.ipv4).or_else(|| addresses(|network| &network.ipv6))
     }
 
-    /// Where its ports are reached from this computer.
+    /// Returns the address at which this host reaches each of the container's ports, keyed by container port.
     pub(super) fn addresses(&self) -> BTreeMap<u16, SocketAddr> {
         let Some(address) = self.address() else { return BTreeMap::new() };
-        // `8080/tcp`
-        let named = self.config.exposed_ports.keys();
-        let named = named.filter_map(|port| port.split('/').next()?.parse().ok());
-        named
-            .chain(self.open_ports.iter().copied())
-            .chain((!address.is_loopback()).then_some(EVERY_PORT))
-            .map(|port| (port, SocketAddr::new(address, port)))
-            .collect()
+
+        // The keys have the form `8080/tcp`.
+        let exposed = self.config.exposed_ports.keys();
+        let mut ports: Vec<u16> =
+            exposed.filter_map(|port| port.split('/').next()?.parse().ok()).collect();
+        ports.extend(&self.open_ports);
+        if !address.is_loopback() {
+            ports.push(EVERY_PORT);
+        }
+        ports.into_iter().map(|port| (port, SocketAddr::new(address, port))).collect()
     }
 
-    /// A process in its network; none if it does not run, or uses the machine's network.
+    /// Returns the PID of a process in the container's network namespace. Returns `None` if the container is not
+    /// running or uses host networking.
     pub(super) fn network_process(&self) -> Option<u32> {
         Some(self.state.pid).filter(|pid| *pid != 0 && self.host_config.network_mode != "host")
     }
 
-    /// Its first process, if it runs in the machine's network.
+    /// Returns the PID of the container's main process if the container is running with host networking.
     pub(super) fn host_network_process(&self) -> Option<i32> {
         let pid = i32::try_from(self.state.pid).ok();
         pid.filter(|pid| *pid != 0 && self.host_config.network_mode == "host")
@@ -234,20 +238,20 @@ impl Container {
         })
     }
 
-    /// Notes that its end may not be its own. Servers end with status 0 when their machine shuts down, and
-    /// the engine takes that for finished work.
-    pub(super) fn note_engine_start(&mut self, started_at: Timestamp) {
+    /// Marks an exit that was caused by a shutdown or crash of the host, given the time at which the engine started.
+    /// Servers exit with status 0 when their host shuts down, which would otherwise look like finished work.
+    pub(super) fn mark_exit_before_engine_start(&mut self, started_at: Timestamp) {
         let is_earlier = time(&self.state.finished_at).is_some_and(|end| end < started_at);
         if self.state.status == "exited" && self.state.exit_code == 0 && is_earlier {
             "exited 0 before Docker was restarted".clone_into(&mut self.state.error);
         }
-        // The status that the engine gives to what it finds dead.
+        // The engine assigns exit code 255 to containers that it finds dead when it starts.
         let began_earlier = time(&self.state.started_at).is_some_and(|start| start < started_at);
-        self.is_cut_off = self.state.exit_code == 255 && began_earlier && !is_earlier;
+        self.lost_power = self.state.exit_code == 255 && began_earlier && !is_earlier;
     }
 
-    /// A program that somebody stops ends with status 0, too, and has not done its work.
-    pub(super) fn note_signal(&mut self) {
+    /// Marks an exit with status 0 as caused by a stop signal, so that it does not count as finished work.
+    pub(super) fn mark_stopped_by_signal(&mut self) {
         if self.state.status == "exited" && self.state.exit_code == 0 {
             "somebody has stopped it".clone_into(&mut self.state.error);
             self.is_stopped = !self.state.out_of_memory;
@@ -259,12 +263,12 @@ impl Container {
         let at = time(finished_at);
         let lacks_lease = error.contains(LEASE_MARKER);
         let lacks_file = [BOOT_MARKER, SECRETS_PATH].iter().any(|path| error.contains(path));
-        if self.state.status == "exited" && (self.is_cut_off || lacks_file || lacks_lease) {
+        if self.state.status == "exited" && (self.lost_power || lacks_file || lacks_lease) {
             let reason =
                 Some(if lacks_lease { NO_LEASE } else { "its machine has rebooted" }.to_owned());
             return TaskExit { reason, at, ..TaskExit::default() };
         }
-        // A boot removes the pins, and a pin is useless once a task has deleted its file.
+        // A reboot removes the pinned mounts, and a pinned mount stops working once a task has deleted its file.
         if self.state.status == "exited" && error.contains(PINS_DIRECTORY) {
             let reason = Some("it waits for the agent to mount its paths again".to_owned());
             return TaskExit { reason, at, ..TaskExit::default() };
@@ -282,10 +286,10 @@ impl Container {
         }
     }
 
-    /// The task in it; none if it lacks raptor's labels.
+    /// Returns the status of the task in this container, or `None` if the container lacks raptor's labels.
     pub(super) fn status(&self, health: Health) -> Option<TaskStatus> {
         let phase = match self.state.status.as_str() {
-            // If it could not be started, it stays created and has an exit status.
+            // A container that failed to start also has the state `created`, but with a non-zero exit code.
             "created" if self.is_new() => TaskPhase::Starting,
             "running" | "paused" => TaskPhase::Running,
             "restarting" => TaskPhase::Restarting { exit: self.exit() },

@@ -1,8 +1,8 @@
-//! The timestamps of container engines.
+//! Parses the timestamps that Docker and Podman report.
 
 use std::time::{Duration, SystemTime};
 
-/// Parses a time of RFC 3339. Docker always uses UTC, but Podman uses the host's time zone.
+/// Parses an RFC 3339 timestamp. Docker always uses UTC, but Podman uses the host's time zone.
 pub(super) fn parse_time(text: &str) -> Option<SystemTime> {
     if let Some(utc) = text.strip_suffix('Z') {
         return humantime::parse_rfc3339_weak(utc).ok();

@@ -1,4 +1,4 @@
-//! Finds out whether a process task is ready, which free ports it is given, and on which it really listens.
+//! Assigns free ports to a process task, finds out where it really listens, and checks whether it is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{pending, ready};
@@ -14,21 +14,24 @@ use raptor_sys::sockets;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
-use crate::health::{HealthSchedule, accepts, answers_http, monitor, monitor_ports, until_ready};
+use crate::health::{
+    HealthSchedule, accepts_connections, monitor, monitor_ports, responds_to_http, until_ready,
+};
 use crate::process::folder::TaskFolder;
 use crate::process::plugin::PluginAction;
 use crate::process::program;
-use crate::process::user::{User, run_as, sees};
+use crate::process::user::{User, holds_as_self_or_user, run_as};
 
+/// A result of a task's checks, which is sent to its supervisor.
 pub(super) enum Change {
     Health(Health),
-    /// The service's port, and the address where the program listens for it.
+    /// A port that the service declares, and the address at which the task actually listens for it.
     Address(u16, SocketAddr),
 }
 
-/// The checks of one run of a program.
+/// The health and port checks for one run of a process task.
 pub(super) struct Checks {
-    pub(super) folder: TaskFolder,
+    pub(super) directory: TaskFolder,
     pub(super) spec: TaskSpec,
     pub(super) ports: BTreeMap<u16, u16>,
     pub(super) group: i32,
@@ -37,7 +40,7 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    /// Checks for ever.
+    /// Runs the checks and reports their results. This future never completes.
     pub(super) async fn run(self) {
         let checks = &self;
         let find = |target: u16| until_ready(move || checks.find_address(target));
@@ -45,12 +48,12 @@ impl Checks {
         pending::<()>().await;
     }
 
-    /// The receiver lives as long as these checks.
+    /// Sends a result to the supervisor. Sending cannot fail, because the receiver outlives the checks.
     fn notify(&self, change: Change) {
         let _ = self.notify.send(change);
     }
 
-    /// The health check, if it is only whether a port accepts.
+    /// Returns whether the task has no health check, so that its readiness depends only on its ports.
     fn needs_only_port(&self) -> bool {
         let check = &self.spec.service.healthcheck;
         matches!(check.test, HealthTest::Default | HealthTest::Disabled)
@@ -62,7 +65,7 @@ impl Checks {
 
     async fn find_address(&self, target: u16) -> bool {
         let Some(address) =
-            find(self.group, self.user.as_ref(), target, self.given_port(target)).await
+            find_listener(self.group, self.user.as_ref(), target, self.given_port(target)).await
         else {
             return false;
         };
@@ -92,7 +95,7 @@ impl Checks {
                 HealthTest::Shell(line) => {
                     self.succeeds(&["/bin/sh".to_owned(), "-c".to_owned(), line.clone()]).await
                 }
-                HealthTest::Http(path) => self.answers(path).await,
+                HealthTest::Http(path) => self.passes_http_check(path).await,
             }
         };
         if !self.needs_only_port() {
@@ -106,10 +109,10 @@ impl Checks {
     }
 
     async fn succeeds(&self, argv: &[String]) -> bool {
-        // Not `self.user`: a check must never run as root because its user has gone.
+        // Look the user up again: `self.user` is `None` if the account is gone, and the check must not then run as root.
         let Ok(user) = User::of(&self.spec.service) else { return false };
         let command = program::command(
-            &self.folder,
+            &self.directory,
             &self.spec,
             &self.ports,
             user.as_ref(),
@@ -124,53 +127,56 @@ impl Checks {
         child.wait().await.is_ok_and(|status| status.success())
     }
 
-    async fn answers(&self, path: &str) -> bool {
+    async fn passes_http_check(&self, path: &str) -> bool {
         let main = self.spec.service.readiness_port();
         let Some((target, given)) = main.and_then(|main| self.ports.get_key_value(&main)) else {
             return false;
         };
-        match find(self.group, self.user.as_ref(), *target, *given).await {
-            Some(address) => answers_http(address, path).await,
+        match find_listener(self.group, self.user.as_ref(), *target, *given).await {
+            Some(address) => responds_to_http(address, path).await,
             None => false,
         }
     }
 }
 
-/// Where a program of this computer may listen. Some only take IPv6.
+/// The loopback addresses on which a task may listen. Some servers bind only IPv6.
 const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
-/// All ports that the service names.
-pub(crate) fn targets(service: &ServiceSpec) -> BTreeSet<u16> {
+/// Returns all ports on which the service is declared to listen, through `ports` or `expose`.
+pub(crate) fn declared_ports(service: &ServiceSpec) -> BTreeSet<u16> {
     let published = service.ports.iter().map(|port| port.target);
     published.chain(service.expose.iter().copied()).collect()
 }
 
-/// A free port for each of `targets`. Those in `before` are kept as long as they are free.
-pub(super) fn assign(
+/// Maps each of `targets` to a free port on this host, reusing the assignment in `before` where it is still free.
+pub(super) fn assign_ports(
     targets: &BTreeSet<u16>,
     before: &BTreeMap<u16, u16>,
 ) -> io::Result<BTreeMap<u16, u16>> {
-    // All stay open until the last one is chosen, so that they differ.
-    let listen = |target: &u16| {
-        let before = before.get(target).and_then(|port| listen(*port).ok());
-        let listener = before.map_or_else(|| listen(0), Ok)?;
-        Ok((*target, listener))
-    };
-    let listeners: Vec<(u16, TcpListener)> =
-        targets.iter().map(listen).collect::<io::Result<_>>()?;
-    listeners
-        .into_iter()
-        .map(|(target, listener)| Ok((target, listener.local_addr()?.port())))
-        .collect()
+    // Keep all listeners open until the last port is chosen, so that the ports are distinct.
+    let mut listeners = Vec::new();
+    for target in targets {
+        let listener = match before.get(target).and_then(|port| listen(*port).ok()) {
+            Some(listener) => listener,
+            None => listen(0)?,
+        };
+        listeners.push((*target, listener));
+    }
+
+    let mut ports = BTreeMap::new();
+    for (target, listener) in listeners {
+        ports.insert(target, listener.local_addr()?.port());
+    }
+    Ok(ports)
 }
 
 fn listen(port: u16) -> io::Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port))
 }
 
-/// Where a program of the process group `group` accepts connections for `target`: at the port `given`, or at
-/// `target` itself if it ignores that.
-pub(super) async fn find(
+/// Returns the address at which the process group `group` accepts connections for the declared port `target`.
+/// Tries the assigned port `given` first, and then `target` itself, in case the task ignores the assignment.
+pub(super) async fn find_listener(
     group: i32,
     user: Option<&User>,
     target: u16,
@@ -179,11 +185,15 @@ pub(super) async fn find(
     for port in [given, target] {
         for ip in LOOPBACK {
             let address = SocketAddr::new(ip, port);
-            // Something else may listen at a well-known port: only the sockets tell whose it is.
-            if accepts(address).await && listens(group, user, port) {
-                // The port may have opened between the two tries. More clients can reach it over IPv4.
+            // An unrelated process may listen on a well-known port, so also check who owns the socket.
+            if accepts_connections(address).await && listens(group, user, port) {
+                // Retry IPv4, which may have opened since the first attempt, because more clients can reach it.
                 let ipv4 = SocketAddr::new(LOOPBACK[0], port);
-                return Some(if address != ipv4 && accepts(ipv4).await { ipv4 } else { address });
+                return Some(if address != ipv4 && accepts_connections(ipv4).await {
+                    ipv4
+                } else {
+                    address
+                });
             }
         }
     }
@@ -193,7 +203,7 @@ pub(super) async fn find(
 fn listens(group: i32, user: Option<&User>, port: u16) -> bool {
     let inodes = sockets::tcp_listeners_at(port);
     let members = group_members(group);
-    sees(user, || members.iter().any(|process| process.has_socket(&inodes)))
+    holds_as_self_or_user(user, || members.iter().any(|process| process.has_socket(&inodes)))
 }
 
 #[cfg(test)]
@@ -209,10 +219,10 @@ mod tests {
     #[test]
     fn ports_differ_and_are_kept_while_they_are_free() {
         let targets = BTreeSet::from([80, 443, 5432]);
-        let first = assign(&targets, &BTreeMap::new()).unwrap();
+        let first = assign_ports(&targets, &BTreeMap::new()).unwrap();
         assert_eq!(first.values().collect::<BTreeSet<_>>().len(), 3);
         let _taken = TcpListener::bind(("127.0.0.1", first[&443])).unwrap();
-        let second = assign(&targets, &first).unwrap();
+        let second = assign_ports(&targets, &first).unwrap();
         assert_eq!((second[&80], second[&5432]), (first[&80], first[&5432]));
         assert_ne!(second[&443], first[&443]);
     }
@@ -221,12 +231,16 @@ mod tests {
     async fn only_a_port_of_the_own_process_group_is_found() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let found = find(own_group(), None, 1, address.port()).await;
+        let found = find_listener(own_group(), None, 1, address.port()).await;
         assert_eq!(found, Some(address));
-        // A program that ignores the given port.
-        assert_eq!(find(own_group(), None, address.port(), 1).await, Some(address));
-        assert_eq!(find(i32::MAX, None, address.port(), 1).await, None, "another group's port");
+        // The task ignores its assigned port and listens on the declared one.
+        assert_eq!(find_listener(own_group(), None, address.port(), 1).await, Some(address));
+        assert_eq!(
+            find_listener(i32::MAX, None, address.port(), 1).await,
+            None,
+            "another group's port"
+        );
         drop(listener);
-        assert_eq!(find(own_group(), None, 1, address.port()).await, None);
+        assert_eq!(find_listener(own_group(), None, 1, address.port()).await, None);
     }
 }

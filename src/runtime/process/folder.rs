@@ -1,17 +1,17 @@
-//! The folder of a process task. Agent and supervisor talk only through it, so that either may die.
+//! The directory of a process task. The agent and the supervisor communicate only through it, so either may crash.
 //!
 //! | file | content | written by |
 //! |---|---|---|
 //! | `task.json` | the [`TaskSpec`] | the agent, before anything starts |
-//! | `stop.json` | that the task must stop | the agent |
+//! | `stop.json` | the request to stop the task | the agent |
 //! | `state.json` | the [`ProcessState`] | the supervisor |
 //! | `*.spare` | reserved space, so that a task that has filled the disk can be stopped | the agent |
 //! | `supervisor.lock` | locked while a supervisor runs | |
-//! | `stdout`, `stderr` | the program's output as pipes that survive the supervisor | the program |
-//! | `log/N` | the output with times | the supervisor |
-//! | `work/` | the program's working folder | the program |
+//! | `stdout`, `stderr` | named pipes for the task's output, which survive the supervisor | the task |
+//! | `log/N` | the output with timestamps | the supervisor |
+//! | `work/` | the task's working directory | the task |
 //!
-//! After a change, the supervisor sends a datagram to `changes.sock` beside the folders.
+//! After each change, the supervisor sends a datagram to `changes.sock` in the parent directory.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -36,35 +36,37 @@ use tokio::net::UnixDatagram;
 
 use crate::{TaskCause, volume_name};
 
-/// A revision has at most some hundred kilobytes.
+/// The maximum size in bytes of a JSON file in a task's directory. A revision has at most a few hundred kilobytes.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
 /// The size of a spare file in bytes. This is one block on most file systems.
 const SPARE_SIZE: usize = 4096;
 
-/// Prefix of a folder that is being made. No id of a task begins with a dot.
+/// The name prefix of a task directory that is being created. No task ID begins with a dot.
 const STAGING_PREFIX: &str = ".new-";
-/// Prefix of a folder that is being deleted.
+/// The name prefix of a task directory that is being deleted.
 const REMOVED_PREFIX: &str = ".gone-";
 
+/// The directory that holds a process task's specification, state, log and working directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskFolder {
     path: PathBuf,
 }
 
+/// The state of a process task, which its supervisor writes to `state.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ProcessState {
     pub(super) phase: TaskPhase,
-    /// Whether a supervisor was about to start the program, and may have been killed before it wrote it down.
+    /// Whether a supervisor has attempted to start the task. It may have been killed before it recorded the PID.
     pub(super) has_started: bool,
     pub(super) health: Health,
     pub(super) restarts: u32,
     pub(super) started_at: Option<Timestamp>,
-    /// The free ports that the program was given, by the port that the service names.
+    /// The free port assigned to the task for each port that the service declares.
     pub(super) ports: BTreeMap<u16, u16>,
     pub(super) addresses: BTreeMap<u16, SocketAddr>,
-    pub(super) program: Option<ProgramRecord>,
+    pub(super) program: Option<ProcessIdentity>,
 }
 
 impl Default for ProcessState {
@@ -83,51 +85,52 @@ impl Default for ProcessState {
 }
 
 impl ProcessState {
-    /// Whether the task has ended for good.
+    /// Returns whether the task has exited and will not be restarted.
     pub(super) fn is_final(&self) -> bool {
         matches!(self.phase, TaskPhase::Exited { .. })
     }
 }
 
-/// Names a process also after its id was reused.
+/// A PID together with the process's start time, which identifies the process even if the PID is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ProgramRecord {
+pub(super) struct ProcessIdentity {
     pub(super) pid: i32,
-    /// Field 22 of `/proc/PID/stat`.
+    /// The process's start time in clock ticks since boot: field 22 of `/proc/PID/stat`.
     pub(super) start_ticks: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StopRequest {
-    /// How long its program may take before it is killed.
+    /// How long the task may take to exit before it is killed.
     pub(super) grace_ms: u64,
 }
 
-/// Held by the supervisor. The kernel releases it when the process ends.
+/// The lock that marks this process as a task's supervisor. The kernel releases it when the process exits.
 #[derive(Debug)]
 pub(super) struct SupervisorLock {
     _file: File,
 }
 
 impl TaskFolder {
-    /// The folder at `path`, which need not exist.
+    /// Refers to the task directory at `path`, which need not exist.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
 
+    /// Refers to the directory of the task `id` inside the tasks directory `tasks`.
     pub fn of(tasks: &Path, id: &TaskId) -> Self {
         Self::new(tasks.join(id.to_string()))
     }
 
-    /// Records a task. The folder appears complete or not at all. `prepare` fills its working folder.
+    /// Creates a task's directory atomically. `prepare` is called to populate the working directory in it.
     pub(super) fn create<E: From<FileError>>(
         tasks: &Path,
         spec: &TaskSpec,
         prepare: impl FnOnce(&Path) -> Result<(), E>,
     ) -> Result<Self, E> {
-        let folder = Self::of(tasks, &spec.id);
+        let directory = Self::of(tasks, &spec.id);
         let staging = Self::new(tasks.join(format!("{STAGING_PREFIX}{}", spec.id)));
-        // An agent that died may have left a part.
+        // A crashed agent may have left an incomplete staging directory.
         let _ = fs::remove_dir_all(&staging.path);
         create_folder(&staging.path.join("log"))?;
         create_folder(&staging.work())?;
@@ -143,8 +146,9 @@ impl TaskFolder {
         }
         staging.write("task.json", spec)?;
         prepare(&staging.work())?;
-        fs::rename(&staging.path, &folder.path).map_err(FileError::new("create", &folder.path))?;
-        Ok(folder)
+        fs::rename(&staging.path, &directory.path)
+            .map_err(FileError::new("create", &directory.path))?;
+        Ok(directory)
     }
 
     pub(super) fn all(tasks: &Path) -> io::Result<BTreeMap<TaskId, Self>> {
@@ -159,7 +163,7 @@ impl TaskFolder {
         Ok(found)
     }
 
-    /// Deletes what remains of tasks that were being made or deleted when an agent died.
+    /// Deletes the directories of tasks that were being created or removed when an agent crashed.
     pub(super) fn clean(tasks: &Path) -> io::Result<()> {
         for entry in fs::read_dir(tasks)? {
             let entry = entry?;
@@ -183,7 +187,7 @@ impl TaskFolder {
     }
 
     pub(super) fn exists(&self) -> bool {
-        // An error of the disk may pass.
+        // A disk error may be transient, so it must not count as the task's removal.
         self.path.join("task.json").try_exists().unwrap_or(true)
     }
 
@@ -191,23 +195,24 @@ impl TaskFolder {
         self.read("task.json")
     }
 
-    /// True after a boot, until the agent has written the task's secrets again.
+    /// Returns whether the task must wait for the agent to rewrite its secrets, which a reboot has erased.
     pub(super) fn awaits_secrets(&self) -> bool {
         let Ok(spec) = self.spec() else { return false };
         let mut paths = spec.secrets.iter().chain(&spec.secret_variables);
         paths.any(|path| is_lost(path)) && self.stop_request().is_none()
     }
 
-    /// Replaces the links to single files that nobody writes by copies. Programs such as Python look for
-    /// their neighbours where a link leads, and the task's user may be unable to read the original. An agent
-    /// in its sandbox may be unable, too.
+    /// Replaces the symlinks to single, unwritten project files in the working directory by copies.
+    ///
+    /// Interpreters such as Python look for sibling files next to a symlink's target, and the task's user may be unable
+    /// to read the original. The supervisor does the copying, because a sandboxed agent may be unable to read it too.
     pub(super) fn copy_files(&self, spec: &TaskSpec) -> io::Result<()> {
-        let alone = File::open(self.work())?;
-        if alone.metadata()?.uid() == geteuid().as_raw() {
-            alone.lock()?;
+        let work_lock = File::open(self.work())?;
+        if work_lock.metadata()?.uid() == geteuid().as_raw() {
+            work_lock.lock()?;
         }
-        // Once the task's user has the folder, that user could lead root elsewhere by links.
-        if alone.metadata()?.uid() != geteuid().as_raw() {
+        // Once the task's user owns the directory, that user could redirect root's writes with symlinks.
+        if work_lock.metadata()?.uid() != geteuid().as_raw() {
             return Ok(());
         }
         for mount in &spec.service.mounts {
@@ -229,16 +234,17 @@ impl TaskFolder {
         Ok(())
     }
 
-    /// The home of the task's member. This directory is `HOME/services/tasks/ID`.
+    /// Returns the home directory of the task's member. A task's directory is `HOME/services/tasks/ID`.
     pub(super) fn home(&self) -> &Path {
         self.path.ancestors().nth(3).unwrap_or(&self.path)
     }
 
-    /// Fails if the folder of a volume has gone since the task was created.
+    /// Fails if the directory of one of the task's volumes has disappeared since the task was created.
     pub(super) fn check_volumes(&self, spec: &TaskSpec) -> io::Result<()> {
         for mount in &spec.service.mounts {
             if let MountSource::Volume { name, subpath: None } = &mount.source
-                && fs::read_link(self.work().join(&mount.target)).is_ok_and(|it| !it.exists())
+                && fs::read_link(self.work().join(&mount.target))
+                    .is_ok_and(|volume| !volume.exists())
             {
                 let name = volume_name(spec, name);
                 return Err(io::Error::other(format!(
@@ -249,7 +255,7 @@ impl TaskFolder {
         Ok(())
     }
 
-    /// The state that the last supervisor wrote; that of a new task if there is none.
+    /// Returns the state that the supervisor last wrote, or the state of a new task if there is none.
     pub(super) fn state(&self) -> ProcessState {
         self.read("state.json").unwrap_or_default()
     }
@@ -279,7 +285,7 @@ impl TaskFolder {
             return Err(error);
         }
 
-        // The lock names the supervisor as the kernel knows it, so that no other process gets the signal.
+        // The PID comes from the kernel's record of the lock, so the signal cannot reach an unrelated process.
         if let Some(pid) = self.supervisor() {
             let _ = rustix::process::kill_process(pid, Signal::TERM);
         }
@@ -304,7 +310,7 @@ impl TaskFolder {
         })
     }
 
-    /// Becomes the task's supervisor; none if another process is.
+    /// Takes the supervisor lock of this task. Returns `None` if another process holds it.
     pub(super) fn lock(&self) -> io::Result<Option<SupervisorLock>> {
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
@@ -316,14 +322,15 @@ impl TaskFolder {
         }
     }
 
-    /// The process that supervises the task, from the kernel. Must not be called in that process: closing the
-    /// file would release the lock.
+    /// Returns the PID of the process that holds the supervisor lock. The supervisor itself must not call this, because
+    /// closing the file would release its lock.
     pub(super) fn supervisor(&self) -> Option<Pid> {
         let file = OpenOptions::new().write(true).open(self.path.join("supervisor.lock")).ok()?;
         fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)).ok()??.pid
     }
 
-    /// Where the files of a removed task stay that a sandboxed agent may not delete, as those of other users.
+    /// Returns the path to which this directory is renamed for deletion. Files that a sandboxed agent may not delete,
+    /// such as those of other users, are left there.
     pub fn remains(&self) -> PathBuf {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         self.path.with_file_name(format!("{REMOVED_PREFIX}{name}"))
@@ -348,7 +355,7 @@ impl TaskFolder {
         Ok(serde_json::from_slice(&bytes)?)
     }
 
-    /// Replaces a file without waiting for the disk: after a power failure nothing runs anyway.
+    /// Replaces a JSON file atomically, but without `fsync`: after a power failure, no task is running anyway.
     fn write(&self, name: &str, value: &impl Serialize) -> Result<(), FileError> {
         let path = self.path.join(name);
         let staging = self.path.join(format!("{name}.new"));
@@ -375,13 +382,13 @@ fn write_new(path: &Path, content: &[u8]) -> io::Result<()> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(content)
 }
 
-/// Returns whether a boot has removed a path in memory. Another user may have created it again since.
+/// Returns whether a reboot has erased a path on a memory file system, even if another user has since recreated it.
 fn is_lost(path: &Path) -> bool {
     let is_foreign = |link: &Path| link.is_symlink() && memory_folder::find(link).is_none();
     !path.exists() || path.parent().is_some_and(is_foreign)
 }
 
-/// Reads [`TaskSpec::secret_variables`].
+/// Reads the task's secret environment variables from the file at [`TaskSpec::secret_variables`].
 pub(super) fn secret_variables(spec: &TaskSpec) -> io::Result<BTreeMap<String, String>> {
     let Some(path) = &spec.secret_variables else { return Ok(BTreeMap::new()) };
     if is_lost(path) {
@@ -392,37 +399,38 @@ pub(super) fn secret_variables(spec: &TaskSpec) -> io::Result<BTreeMap<String, S
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-/// These types have only keys of text, so that this cannot fail.
+/// Serialises `value` to JSON. This cannot fail for the types in this module, whose map keys are valid JSON keys.
 fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }
 
 const CHANGES_SOCKET: &str = "changes.sock";
 
-/// Notifies the agent that the task in `folder` has changed. Without an agent nobody needs to know.
-pub(super) fn notify_agent(folder: &TaskFolder) {
-    let Some(tasks) = folder.path().parent() else { return };
+/// Notifies the agent that a task's state has changed. Errors are ignored, because there may be no agent running.
+pub(super) fn notify_agent(directory: &TaskFolder) {
+    let Some(tasks) = directory.path().parent() else { return };
     let send = || {
         let path = SocketPath::new(&tasks.join(CHANGES_SOCKET))?;
         let socket = StdDatagram::unbound()?;
-        // A full queue already wakes the agent.
+        // Do not block: if the queue is full, the agent will wake up anyway.
         socket.set_nonblocking(true)?;
         socket.send_to(&[0], path.as_path())
     };
     let _: io::Result<usize> = send();
 }
 
-/// Receives these datagrams. Replaces the socket of an agent that died.
+/// Binds the socket on which supervisors announce changes, replacing the socket of an earlier agent.
 pub(super) fn listen_for_changes(tasks: &Path) -> io::Result<UnixDatagram> {
     let path = tasks.join(CHANGES_SOCKET);
     let _ = std::fs::remove_file(&path);
     UnixDatagram::bind(SocketPath::new(&path)?.as_path())
 }
 
-/// Fills the working folder `work`. Volumes are folders below `volumes`.
+/// Populates the working directory `work` with a symlink or directory for each mount. Named volumes are directories
+/// inside `volumes`.
 pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<(), TaskCause> {
-    if let Some((mount, why)) = spec.service.misplaced_process_mount() {
-        return Err(TaskCause::Settings { path: mount.target.clone(), message: why });
+    if let Some((mount, message)) = spec.service.misplaced_process_mount() {
+        return Err(TaskCause::Settings { path: mount.target.clone(), message });
     }
     for mount in &spec.service.mounts {
         let target = Path::new(&mount.target);
@@ -448,14 +456,14 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
     Ok(())
 }
 
-/// Whether [`TaskFolder::copy_files`] gives the task its own copy of this mount.
+/// Returns whether [`TaskFolder::copy_files`] gives the task its own copy of this mount.
 pub(super) fn is_copied(spec: &TaskSpec, mount: &Mount) -> bool {
     let source = spec.carried.get(&mount.target);
     !matches!(mount.source, MountSource::Project { is_written: true, .. })
         && source.is_some_and(|source| source.symlink_metadata().is_ok_and(|found| found.is_file()))
 }
 
-/// The path of what is mounted; none for a new folder.
+/// Returns the host path behind a mount, or `None` if the mount is a new, empty directory (tmpfs or unnamed volume).
 pub(super) fn mount_source(
     volumes: &Path,
     spec: &TaskSpec,
@@ -464,20 +472,20 @@ pub(super) fn mount_source(
     Ok(match &mount.source {
         MountSource::Volume { name, .. } if name.is_empty() => None,
         MountSource::Volume { name, subpath } => {
-            let folder = volumes.join(volume_name(spec, name));
-            Some(subpath.as_ref().map_or(folder.clone(), |subpath| folder.join(subpath)))
+            let directory = volumes.join(volume_name(spec, name));
+            Some(subpath.as_ref().map_or(directory.clone(), |subpath| directory.join(subpath)))
         }
         MountSource::HostPath { path } => Some(PathBuf::from(path)),
         MountSource::Project { .. } | MountSource::Inline { .. } => {
             let path = spec.carried.get(&mount.target);
-            Some(path.cloned().ok_or_else(|| missing(&mount.target))?)
+            Some(path.cloned().ok_or_else(|| missing_content(&mount.target))?)
         }
         MountSource::Tmpfs { .. } => None,
     })
 }
 
-/// The error for a file that the agent should have put in place.
-pub(crate) fn missing(target: &str) -> TaskCause {
+/// Returns the error for a mount at `target` whose contents the agent has not provided.
+pub(crate) fn missing_content(target: &str) -> TaskCause {
     let message = "its content is not on this machine".to_owned();
     TaskCause::Settings { path: target.to_owned(), message }
 }
@@ -497,8 +505,9 @@ mod tests {
 
     #[test]
     fn volumes_outlive_tasks() {
-        let folder = tempfile::tempdir().unwrap();
-        let (work, volumes) = (folder.path().join("work"), folder.path().join("volumes"));
+        let directory = tempfile::tempdir().unwrap();
+        let work = directory.path().join("work");
+        let volumes = directory.path().join("volumes");
         let mut spec = spec("shop.db.1.1", &["true"]);
         spec.service.mounts = vec![volume("var/data")];
         for is_there in [false, true] {
@@ -510,8 +519,9 @@ mod tests {
             fs::remove_dir_all(&work).unwrap();
         }
         assert!(volumes.join("shop_db/a").exists());
-        let task = TaskFolder::create(folder.path(), &spec, |work| prepare(work, &volumes, &spec))
-            .unwrap();
+        let task =
+            TaskFolder::create(directory.path(), &spec, |work| prepare(work, &volumes, &spec))
+                .unwrap();
         task.check_volumes(&spec).unwrap();
         fs::remove_dir_all(volumes).unwrap();
         task.check_volumes(&spec).unwrap_err();
@@ -531,26 +541,27 @@ mod tests {
         let task = TaskFolder::create(home.path(), &spec, |work| prepare(work, home.path(), &spec))
             .unwrap();
         task.copy_files(&spec).unwrap();
-        let (copy, written) = (task.work().join("main.py"), task.work().join("state.db"));
+        let copy = task.work().join("main.py");
+        let written = task.work().join("state.db");
         assert!(!copy.is_symlink() && written.is_symlink());
         assert_eq!(fs::read_to_string(copy).unwrap(), "main.py");
     }
 
     #[test]
     fn mount_outside_the_working_folder_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut spec = spec("shop.db.1.1", &["true"]);
         for target in ["/data", "../data", "a/../../b", ""] {
             spec.service.mounts = vec![volume(target)];
-            let error = prepare(folder.path(), &folder.path().join("v"), &spec).unwrap_err();
+            let error = prepare(directory.path(), &directory.path().join("v"), &spec).unwrap_err();
             assert!(matches!(error, TaskCause::Settings { .. }), "{target}: {error}");
         }
-        // Root would follow what the task has made of `data/sub`.
+        // The task could turn `data/sub` into a symlink, which root would then follow.
         spec.service.mounts = vec![volume("data"), volume("data/sub/cache")];
-        prepare(folder.path(), &folder.path().join("v"), &spec).unwrap_err();
-        assert!(!folder.path().join("v/shop_db/sub").exists());
+        prepare(directory.path(), &directory.path().join("v"), &spec).unwrap_err();
+        assert!(!directory.path().join("v/shop_db/sub").exists());
         let source = MountSource::HostPath { path: "/etc/hosts".to_owned() };
         spec.service.mounts = vec![mount("/etc/hosts", source)];
-        prepare(folder.path(), folder.path(), &spec).unwrap();
+        prepare(directory.path(), directory.path(), &spec).unwrap();
     }
 }

@@ -1,5 +1,5 @@
-//! The log of a process task: `log/1`, `log/2`, ... with the time of each line. The supervisor writes it and
-//! deletes the oldest file first; the agent reads it, also while it grows.
+//! Writes and reads the log of a process task: the files `log/1`, `log/2` and so on, with a timestamp on each line.
+//! The supervisor writes and rotates the files, and the agent can follow them as they grow.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -15,14 +15,15 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::sync::mpsc;
 
 use crate::process::folder::TaskFolder;
-use crate::{LOG_QUEUE, take_overlong};
+use crate::{LOG_QUEUE, split_off_overlong};
 
-/// Size of one file, as of Docker's logs.
+/// The size in bytes at which a log file is rotated. Containers have the same limit.
 const FILE_SIZE_MAX: u64 = 10 * 1024 * 1024;
 const CHUNK_SIZE: usize = 4 * 1024;
-/// A pipe holds 16 chunks. A program that writes without a pause must not keep the supervisor from its work.
+/// The most chunks to copy in one go, so that a task with constant output cannot starve the supervisor. A pipe holds 16.
 const CHUNKS_AT_ONCE: usize = 32;
 
+/// Copies a task's output from its two named pipes into its log files.
 pub(super) struct LogCopier {
     stdout: OutputPipe,
     stderr: OutputPipe,
@@ -37,21 +38,21 @@ struct OutputPipe {
 }
 
 impl LogCopier {
-    pub(super) fn open(folder: &TaskFolder) -> io::Result<Self> {
+    pub(super) fn open(directory: &TaskFolder) -> io::Result<Self> {
         let open = |name: &str, stream| {
-            // Also open for writing: otherwise the pipe would end with each program.
-            let file = File::options().read(true).write(true).open(folder.path().join(name))?;
+            // Open for writing too, so that the pipe does not reach end-of-file each time the task's process exits.
+            let file = File::options().read(true).write(true).open(directory.path().join(name))?;
             let pipe = Receiver::from_file(file)?;
             io::Result::Ok(OutputPipe { pipe, stream, line: Vec::new() })
         };
         Ok(Self {
             stdout: open("stdout", LogStream::Stdout)?,
             stderr: open("stderr", LogStream::Stderr)?,
-            log: LogWriter::open(folder.path(), FILE_SIZE_MAX)?,
+            log: LogWriter::open(directory.path(), FILE_SIZE_MAX)?,
         })
     }
 
-    /// Copies for ever.
+    /// Copies output as it arrives. This future never completes.
     pub(super) async fn run(&mut self) {
         loop {
             let ready = tokio::select! {
@@ -59,7 +60,7 @@ impl LogCopier {
                 ready = self.stderr.pipe.readable() => ready,
             };
             if ready.is_err() {
-                // Impossible for a pipe. Without log the program must still run.
+                // This cannot happen for a pipe. If it does, keep the task running without a log.
                 return std::future::pending().await;
             }
             self.stdout.copy(&mut self.log, Receiver::try_read);
@@ -67,10 +68,10 @@ impl LogCopier {
         }
     }
 
-    /// Copies what is in the pipes, after the program has ended.
+    /// Copies the output that remains in the pipes after the task has exited.
     pub(super) fn finish(&mut self) {
         for output in [&mut self.stdout, &mut self.stderr] {
-            // `try_read` gives nothing until the runtime has noticed that the pipe is readable.
+            // Read directly, because `try_read` returns nothing until tokio has noticed that the pipe is readable.
             output.copy(&mut self.log, |pipe, chunk| Ok(rustix::io::read(pipe, chunk)?));
             output.end_line(&mut self.log);
         }
@@ -93,7 +94,7 @@ impl OutputPipe {
                 rest = &rest[end + 1..];
             }
             self.line.extend_from_slice(rest);
-            while let Some(part) = take_overlong(&mut self.line) {
+            while let Some(part) = split_off_overlong(&mut self.line) {
                 append(log, self.stream, &part);
             }
         }
@@ -111,7 +112,7 @@ impl OutputPipe {
     }
 }
 
-/// Adds a line. If the disk is full, the line is lost and the program goes on.
+/// Appends a timestamped line to the log. If the disk is full, the line is dropped and the task keeps running.
 fn append(log: &mut LogWriter, stream: LogStream, text: &[u8]) {
     let stream = match stream {
         LogStream::Stdout => "out",
@@ -124,10 +125,10 @@ fn append(log: &mut LogWriter, stream: LogStream, text: &[u8]) {
 }
 
 const READ_SIZE: usize = 32 * 1024;
-/// How often a follower polls for new lines. People do not notice this delay.
+/// How often a followed log is polled for new lines. Users do not notice this delay.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A place in the log.
+/// A read position in a log that is split over numbered files.
 struct LogReader {
     number: u64,
     file: File,
@@ -135,39 +136,42 @@ struct LogReader {
     rest: Vec<u8>,
 }
 
-/// The lines of a log in the same form that has no end, such as a gateway's access log.
-pub fn read_log(folder: PathBuf, query: LogQuery) -> mpsc::Receiver<LogLine> {
+/// Streams the lines of a log that has the format of a task's log but never finishes, such as a gateway's access log.
+pub fn read_log(directory: PathBuf, query: LogQuery) -> mpsc::Receiver<LogLine> {
     let (sender, receiver) = mpsc::channel(LOG_QUEUE);
     spawn(async move {
-        if let Err(error) = send_until(&folder, query, &sender, || false).await {
-            tracing::debug!(%error, folder = %folder.display(), "cannot read a log");
+        if let Err(error) = send_until(&directory, query, &sender, || false).await {
+            tracing::debug!(%error, folder = %directory.display(), "cannot read a log");
         }
     });
     receiver
 }
 
-/// Sends the lines that `query` asks for, until nobody receives them.
+/// Sends the task's log lines that match `query`, until the log is exhausted or the receiver is dropped.
 pub(super) async fn send_lines(
-    folder: &TaskFolder,
+    directory: &TaskFolder,
     query: LogQuery,
     lines: &mpsc::Sender<LogLine>,
 ) -> io::Result<()> {
-    // The state is written after the last line.
-    send_until(folder.path(), query, lines, || !folder.exists() || folder.state().is_final()).await
+    // The supervisor writes the final state after the last line, so no line can be missed.
+    send_until(directory.path(), query, lines, || {
+        !directory.exists() || directory.state().is_final()
+    })
+    .await
 }
 
 async fn send_until(
-    folder: &Path,
+    directory: &Path,
     query: LogQuery,
     lines: &mpsc::Sender<LogLine>,
     has_ended: impl Fn() -> bool,
 ) -> io::Result<()> {
     let mut is_over = !query.follow;
     let mut reader = loop {
-        if let Some(reader) = LogReader::open(folder, query.tail)? {
+        if let Some(reader) = LogReader::open(directory, query.tail)? {
             break reader;
         }
-        // The supervisor of a new task makes the log.
+        // A new task has no log until its supervisor creates one.
         if is_over || lines.is_closed() {
             return Ok(());
         }
@@ -175,8 +179,8 @@ async fn send_until(
         tokio::time::sleep(FOLLOW_INTERVAL).await;
     };
     loop {
-        let is_next_there = file_path(folder, reader.number + 1).exists();
-        // The writer writes to the last file only. So after the check, the end of this one is final.
+        let is_next_there = file_path(directory, reader.number + 1).exists();
+        // Only the newest file is written to. If the next file already existed, this one is therefore complete.
         while let Some(found) = reader.read()? {
             for line in found.into_iter().filter(|line| query.since.is_none_or(|at| line.at >= at))
             {
@@ -186,7 +190,7 @@ async fn send_until(
             }
         }
         if is_next_there {
-            reader.next_file(folder)?;
+            reader.next_file(directory)?;
         } else if is_over {
             return Ok(());
         } else {
@@ -202,13 +206,13 @@ async fn send_until(
 }
 
 impl LogReader {
-    /// Starts at the oldest line, or at the last `tail` ones. None if there is no log.
-    fn open(folder: &Path, tail: Option<usize>) -> io::Result<Option<Self>> {
-        let numbers = file_numbers(folder);
+    /// Opens a log at its oldest line, or at its last `tail` lines. Returns `None` if there are no log files.
+    fn open(directory: &Path, tail: Option<usize>) -> io::Result<Option<Self>> {
+        let numbers = file_numbers(directory);
         let mut missing = tail.unwrap_or(usize::MAX);
         let mut reader = None;
         for number in numbers.into_iter().rev() {
-            let mut file = File::open(file_path(folder, number))?;
+            let mut file = File::open(file_path(directory, number))?;
             if tail.is_some() {
                 let start = tail_start(&file, &mut missing)?;
                 file.seek(SeekFrom::Start(start))?;
@@ -221,7 +225,7 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// The next lines; none at the end of the file.
+    /// Reads the next batch of complete lines. Returns `None` at the end of the current file.
     fn read(&mut self) -> io::Result<Option<Vec<LogLine>>> {
         let mut chunk = vec![0; READ_SIZE];
         let count = self.file.read(&mut chunk)?;
@@ -235,16 +239,16 @@ impl LogReader {
         Ok(Some(whole.split(|byte| *byte == b'\n').filter_map(parse).collect()))
     }
 
-    /// Goes on with the next file. If it was deleted meanwhile, with the oldest one.
-    fn next_file(&mut self, folder: &Path) -> io::Result<()> {
-        let later = file_numbers(folder).into_iter().find(|number| *number > self.number);
+    /// Switches to the next log file, or to the oldest remaining one if rotation has deleted it.
+    fn next_file(&mut self, directory: &Path) -> io::Result<()> {
+        let later = file_numbers(directory).into_iter().find(|number| *number > self.number);
         let number = later.unwrap_or(self.number + 1);
-        *self = Self { number, file: File::open(file_path(folder, number))?, rest: Vec::new() };
+        *self = Self { number, file: File::open(file_path(directory, number))?, rest: Vec::new() };
         Ok(())
     }
 }
 
-/// Where the last `missing` lines of a file begin. Subtracts the lines that it has.
+/// Returns the offset at which the last `missing` lines of `file` begin, and subtracts the lines found from `missing`.
 fn tail_start(file: &File, missing: &mut usize) -> io::Result<u64> {
     let mut chunk = vec![0; READ_SIZE];
     let mut end = file.metadata()?.len();
@@ -272,7 +276,7 @@ fn tail_start(file: &File, missing: &mut usize) -> io::Result<u64> {
     Ok(0)
 }
 
-/// `TIME out|err TEXT`. None for a line that a full disk or a crash has damaged.
+/// Parses a log line of the form `TIME out|err TEXT`. Returns `None` if a full disk or a crash has damaged it.
 fn parse(line: &[u8]) -> Option<LogLine> {
     let mut parts = line.splitn(3, |byte| *byte == b' ');
     let at = std::str::from_utf8(parts.next()?).ok()?;
@@ -293,48 +297,48 @@ mod tests {
 
     #[test]
     fn log_keeps_its_last_files_and_continues_after_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("log")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("log")).unwrap();
         for number in 0..8 {
             // Each supervisor continues the last file.
-            let mut log = LogWriter::open(folder.path(), 100).unwrap();
+            let mut log = LogWriter::open(directory.path(), 100).unwrap();
             append(&mut log, LogStream::Stdout, format!("{number}{}", "x".repeat(60)).as_bytes());
         }
-        let numbers = file_numbers(folder.path());
+        let numbers = file_numbers(directory.path());
         assert_eq!(numbers, [2, 3, 4]);
-        let last = fs::read_to_string(file_path(folder.path(), 4)).unwrap();
+        let last = fs::read_to_string(file_path(directory.path(), 4)).unwrap();
         let lines: Vec<&str> = last.lines().map(|line| &line[24..30]).collect();
         assert_eq!(lines, [" out 6", " out 7"]);
     }
 
     #[tokio::test]
     async fn last_output_is_copied_before_the_runtime_has_noticed_it() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("log")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("log")).unwrap();
         for pipe in ["stdout", "stderr"] {
-            let path = folder.path().join(pipe);
+            let path = directory.path().join(pipe);
             raptor_sys::os::mkfifo(&path).unwrap();
         }
-        let mut copier = LogCopier::open(&TaskFolder::new(folder.path())).unwrap();
-        fs::write(folder.path().join("stdout"), "last words").unwrap();
+        let mut copier = LogCopier::open(&TaskFolder::new(directory.path())).unwrap();
+        fs::write(directory.path().join("stdout"), "last words").unwrap();
         copier.finish();
-        assert_eq!(read(&folder, LogQuery::default()).await, ["last words"]);
+        assert_eq!(read(&directory, LogQuery::default()).await, ["last words"]);
     }
 
     fn log(files: &[&[u32]]) -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("log")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("log")).unwrap();
         for (index, lines) in files.iter().enumerate() {
             let line = |line| format!("2026-12-22T23:53:{line:02}.000Z out line {line}\n");
             let text: Vec<String> = lines.iter().map(line).collect();
-            fs::write(file_path(folder.path(), index as u64 + 4), text.concat()).unwrap();
+            fs::write(file_path(directory.path(), index as u64 + 4), text.concat()).unwrap();
         }
-        folder
+        directory
     }
 
-    async fn read(folder: &tempfile::TempDir, query: LogQuery) -> Vec<String> {
+    async fn read(directory: &tempfile::TempDir, query: LogQuery) -> Vec<String> {
         let (sender, mut receiver) = mpsc::channel(100);
-        send_lines(&TaskFolder::new(folder.path()), query, &sender).await.unwrap();
+        send_lines(&TaskFolder::new(directory.path()), query, &sender).await.unwrap();
         drop(sender);
         let mut lines = Vec::new();
         while let Some(line) = receiver.recv().await {
@@ -345,26 +349,26 @@ mod tests {
 
     #[tokio::test]
     async fn last_lines_are_found_over_several_files() {
-        let folder = log(&[&[1, 2, 3], &[4], &[5, 6]]);
+        let directory = log(&[&[1, 2, 3], &[4], &[5, 6]]);
         for count in 0..8 {
             let query = LogQuery { tail: Some(count), ..LogQuery::default() };
             let first = 7 - u32::try_from(count.min(6)).unwrap();
             let expected: Vec<String> = (first..7).map(|line| format!("line {line}")).collect();
-            assert_eq!(read(&folder, query).await, expected, "{count}");
+            assert_eq!(read(&directory, query).await, expected, "{count}");
         }
         let since = "\"2026-12-22T23:53:03Z\"";
         let since = Some(serde_json::from_str(since).unwrap());
         let query = LogQuery { since, ..LogQuery::default() };
-        assert_eq!(read(&folder, query).await, ["line 3", "line 4", "line 5", "line 6"]);
+        assert_eq!(read(&directory, query).await, ["line 3", "line 4", "line 5", "line 6"]);
     }
 
     #[tokio::test]
     async fn damaged_and_unfinished_lines_are_left_out() {
-        let folder = log(&[&[1]]);
-        let path = file_path(folder.path(), 4);
+        let directory = log(&[&[1]]);
+        let path = file_path(directory.path(), 4);
         let mut text = fs::read(&path).unwrap();
         text.extend(b"nonsense\n2026-12-22T23:53:09Z err  \xff\n2026-12-22T23:53:09Z out unfini");
         fs::write(&path, text).unwrap();
-        assert_eq!(read(&folder, LogQuery::default()).await, ["line 1", " \u{fffd}"]);
+        assert_eq!(read(&directory, LogQuery::default()).await, ["line 1", " \u{fffd}"]);
     }
 }

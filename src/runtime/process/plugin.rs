@@ -20,10 +20,10 @@ const PROTOCOL: &str = "1";
 /// Besides `LD_*`, these variables choose the code that a shell script or a binary loads.
 const LOADER_VARIABLES: [&str; 4] = ["PATH", "BASH_ENV", "GCONV_PATH", "LOCPATH"];
 
-/// The names are a part of each report of the member.
+/// The maximum number of plug-ins. It is limited because their names are part of every report of the member.
 const PLUGINS_MAX: usize = 32;
 
-/// Why a command is started. This is the plug-in's first argument.
+/// The kind of command that a plug-in is asked to run, which is passed as its first argument.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum PluginAction {
     /// The service's own command.
@@ -36,7 +36,7 @@ pub(super) fn directory(home: &Path) -> PathBuf {
     home.join("runtimes")
 }
 
-/// The names of the plug-ins that the member in `home` has.
+/// Returns the names of the usable runtime plug-ins that are installed in the member's home directory `home`.
 pub fn enabled_plugins(home: &Path) -> BTreeSet<Name> {
     let entries = fs::read_dir(directory(home)).into_iter().flatten().flatten();
     entries
@@ -64,7 +64,7 @@ fn find(home: &Path, name: &Name) -> io::Result<PathBuf> {
 
 /// Returns the command line that runs `argv` through the plug-in `name`, and adapts the task's `environment`.
 pub(super) fn wrap(
-    folder: &TaskFolder,
+    directory: &TaskFolder,
     spec: &TaskSpec,
     name: &Name,
     action: PluginAction,
@@ -75,9 +75,9 @@ pub(super) fn wrap(
         PluginAction::Run => "run",
         PluginAction::Exec => "exec",
     };
-    let mut wrapped = vec![find(folder.home(), name)?.display().to_string(), action.to_owned()];
+    let mut wrapped = vec![find(directory.home(), name)?.display().to_string(), action.to_owned()];
 
-    // With `PATH: node_modules/.bin`, the task could plant a program that the plug-in runs outside its sandbox.
+    // With `PATH: node_modules/.bin`, the task could plant a binary that the plug-in runs outside its sandbox.
     let loader_settings: Vec<String> = environment
         .extract_if(.., |key, _| key.starts_with("LD_") || LOADER_VARIABLES.contains(&key.as_str()))
         .map(|(key, value)| format!("{key}={value}"))
@@ -89,12 +89,14 @@ pub(super) fn wrap(
     wrapped.extend(argv);
 
     environment.insert("RAPTOR_RUNTIME_PROTOCOL".to_owned(), PROTOCOL.to_owned());
-    environment.insert("RAPTOR_MOUNTS".to_owned(), mount_list(folder, spec)?);
+    environment.insert("RAPTOR_MOUNTS".to_owned(), mount_list(directory, spec)?);
     Ok(wrapped)
 }
 
-/// `raptor cp` runs raptor's own binary beside a task. After the plug-in has started, [`OWN_PROGRAM`] is another
-/// binary, so this replaces it in `argv` with an inherited descriptor. The caller must keep that open.
+/// Replaces [`OWN_PROGRAM`] at the start of `argv` by the path of an inherited descriptor, which the caller must keep open.
+///
+/// `raptor cp` runs raptor's own binary inside a task, but once the plug-in has started, [`OWN_PROGRAM`] refers to
+/// another binary.
 pub(super) fn pass_own_binary(argv: &mut [String]) -> io::Result<Option<OwnedFd>> {
     let Some(program) = argv.first_mut().filter(|program| *program == OWN_PROGRAM) else {
         return Ok(None);
@@ -104,7 +106,7 @@ pub(super) fn pass_own_binary(argv: &mut [String]) -> io::Result<Option<OwnedFd>
     Ok(Some(binary))
 }
 
-/// Another task may have replaced a part of the path with a link, to show this task something else.
+/// Fails if the mount source passes through a symlink, which another task could have planted to redirect this mount.
 fn reject_links(source: &Path, home: &Path) -> io::Result<()> {
     let mut parts = source
         .ancestors()
@@ -118,17 +120,17 @@ fn reject_links(source: &Path, home: &Path) -> io::Result<()> {
     }
 }
 
-/// The value of `RAPTOR_MOUNTS`.
-fn mount_list(folder: &TaskFolder, spec: &TaskSpec) -> io::Result<String> {
+/// Returns the value of `RAPTOR_MOUNTS`: one line of `ro PATH` or `rw PATH` for each path that the task needs.
+fn mount_list(directory: &TaskFolder, spec: &TaskSpec) -> io::Result<String> {
     // The links in the working directory lead to the same paths, but the task can replace those links.
-    let volumes = folder.home().join("volumes");
+    let volumes = directory.home().join("volumes");
     let mut mounts = String::new();
     for mount in spec.service.mounts.iter().filter(|mount| !is_copied(spec, mount)) {
         let Some(source) = mount_source(&volumes, spec, mount).map_err(io::Error::other)? else {
             continue;
         };
         if mount.volume().is_none() {
-            reject_links(&source, folder.home())?;
+            reject_links(&source, directory.home())?;
         }
         let source = source.display().to_string();
         if source.contains('\n') {

@@ -1,4 +1,4 @@
-//! The program of a process task: its command, environment, process group and signals.
+//! Starts, adopts and signals the main process of a process task, and builds its command and environment.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -16,32 +16,32 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
-use crate::process::folder::{ProgramRecord, TaskFolder, secret_variables};
+use crate::process::folder::{ProcessIdentity, TaskFolder, secret_variables};
 use crate::process::plugin::{self, PluginAction};
-use crate::process::user::{User, run_as, sees};
+use crate::process::user::{User, holds_as_self_or_user, run_as};
 
-/// Names the task's folder in the environment of its program, so that a new supervisor finds the program.
-const FOLDER_VARIABLE: &str = "RAPTOR_TASK";
-/// Where a program finds its secrets, as systemd names it.
+/// The environment variable that holds the task's directory. A new supervisor finds the task's processes by it.
+const TASK_VARIABLE: &str = "RAPTOR_TASK";
+/// The environment variable that holds the directory with the task's secrets. The name is the one systemd uses.
 const SECRETS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
-/// What a program gets from the agent's environment. The rest may hold secrets of the cluster.
+/// The variables that a task inherits from the agent. Other variables are withheld, as they may hold cluster secrets.
 const INHERITED: [&str; 9] =
     ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TZ", "TMPDIR"];
 
-/// Without pidfds (Linux 5.3), how often to check whether a process has ended.
-const END_INTERVAL: Duration = Duration::from_millis(200);
+/// How often to poll for a process's exit on kernels without pidfds (before Linux 5.3).
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A running program, which leads its own process group.
+/// The running main process of a task, which leads its own process group.
 #[derive(Debug)]
-pub(super) struct Program {
-    pub(super) record: ProgramRecord,
-    /// None if another supervisor started it.
+pub(super) struct MainProcess {
+    pub(super) record: ProcessIdentity,
+    /// The handle to wait on, or `None` if the process was adopted from an earlier supervisor.
     child: Option<Child>,
 }
 
-/// The variables that a task's program gets, besides those of the machine.
+/// Returns the environment variables of a task, apart from those that it inherits from the agent.
 pub(super) fn environment(
-    folder: &TaskFolder,
+    directory: &TaskFolder,
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
 ) -> io::Result<BTreeMap<String, String>> {
@@ -56,22 +56,23 @@ pub(super) fn environment(
         variables.insert("PORT".to_owned(), port.to_string());
     }
     let given = spec.environment.iter();
-    variables.extend(given.map(|(name, value)| (name.clone(), with_ports(value, spec, ports))));
+    variables
+        .extend(given.map(|(name, value)| (name.clone(), substitute_ports(value, spec, ports))));
     variables.extend(secret_variables(spec)?);
-    variables.insert(FOLDER_VARIABLE.to_owned(), folder.path().display().to_string());
+    variables.insert(TASK_VARIABLE.to_owned(), directory.path().display().to_string());
     Ok(variables)
 }
 
-/// The free port for the service's main port.
+/// Returns the free port that was assigned for the service's main port, which becomes `$PORT`.
 fn main_port(spec: &TaskSpec, ports: &BTreeMap<u16, u16>) -> Option<u16> {
     let main = spec.service.readiness_port().and_then(|target| ports.get(&target));
     main.or_else(|| ports.values().next()).copied()
 }
 
-/// Replaces `$PORT_80` and `$PORT` by the free ports.
-fn with_ports(text: &str, spec: &TaskSpec, ports: &BTreeMap<u16, u16>) -> String {
+/// Replaces `$PORT` and placeholders such as `$PORT_80` in `text` by the assigned free ports.
+fn substitute_ports(text: &str, spec: &TaskSpec, ports: &BTreeMap<u16, u16>) -> String {
     let mut text = text.to_owned();
-    // The longest first: `$PORT_80` begins `$PORT_8080`.
+    // Replace the longest names first, because `$PORT_80` is a prefix of `$PORT_8080`.
     let mut targets: Vec<_> = ports.iter().collect();
     targets.sort_by_key(|(target, _)| std::cmp::Reverse(**target));
     for (target, port) in targets {
@@ -83,20 +84,20 @@ fn with_ports(text: &str, spec: &TaskSpec, ports: &BTreeMap<u16, u16>) -> String
     }
 }
 
-/// A command that runs `argv` as a part of the task: in its folder, with its environment. The caller
-/// starts it as `user`.
+/// Builds a command that runs `argv` in the task's working directory and environment. The caller must spawn it as `user`.
 pub(super) fn command(
-    folder: &TaskFolder,
+    directory: &TaskFolder,
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
     user: Option<&User>,
     action: PluginAction,
     argv: &[String],
 ) -> io::Result<std::process::Command> {
-    let mut argv: Vec<String> = argv.iter().map(|word| with_ports(word, spec, ports)).collect();
-    let mut environment = environment(folder, spec, ports)?;
+    let mut argv: Vec<String> =
+        argv.iter().map(|word| substitute_ports(word, spec, ports)).collect();
+    let mut environment = environment(directory, spec, ports)?;
     if let Some(name) = &spec.service.plugin {
-        argv = plugin::wrap(folder, spec, name, action, argv, &mut environment)?;
+        argv = plugin::wrap(directory, spec, name, action, argv, &mut environment)?;
     }
 
     let (program, arguments) = argv.split_first().ok_or_else(|| {
@@ -106,75 +107,89 @@ pub(super) fn command(
     let inherited = INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
     command.args(arguments).env_clear().envs(inherited);
     if let Some(User { name, home, .. }) = user {
-        let home = if home.is_dir() { home.clone() } else { folder.work() };
+        let home = if home.is_dir() { home.clone() } else { directory.work() };
         command.env("HOME", home).env("USER", name).env("LOGNAME", name).env_remove("TMPDIR");
     }
-    command.envs(environment).current_dir(folder.work());
+    command.envs(environment).current_dir(directory.work());
     Ok(command)
 }
 
-impl Program {
+impl MainProcess {
     pub(super) fn start(
-        folder: &TaskFolder,
+        directory: &TaskFolder,
         spec: &TaskSpec,
         ports: &BTreeMap<u16, u16>,
     ) -> io::Result<Self> {
         let user = User::of(&spec.service)?;
-        folder.check_volumes(spec)?;
-        folder.copy_files(spec)?;
-        user.iter().try_for_each(|user| user.admit(folder, spec))?;
+        directory.check_volumes(spec)?;
+        directory.copy_files(spec)?;
+        if let Some(user) = &user {
+            user.grant_access(directory, spec)?;
+        }
+
         let words = spec.service.entrypoint.iter().chain(&spec.service.command);
         let argv: Vec<String> = words.flatten().cloned().collect();
-        let mut command =
-            Command::from(command(folder, spec, ports, user.as_ref(), PluginAction::Run, &argv)?);
+        let mut command = Command::from(command(
+            directory,
+            spec,
+            ports,
+            user.as_ref(),
+            PluginAction::Run,
+            &argv,
+        )?);
         command.stdin(Stdio::null());
-        command.stdout(output(folder, "stdout")?).stderr(output(folder, "stderr")?);
+        command.stdout(output(directory, "stdout")?).stderr(output(directory, "stderr")?);
         let child = run_as(user.as_ref(), || command.process_group(0).spawn())?;
         let pid = child.id().and_then(|id| i32::try_from(id).ok()).unwrap_or_default();
         let start_ticks = ProcessStat::read(pid).map_or(0, |process| process.start_ticks);
-        Ok(Self { record: ProgramRecord { pid, start_ticks }, child: Some(child) })
+        Ok(Self { record: ProcessIdentity { pid, start_ticks }, child: Some(child) })
     }
 
-    /// The program that an earlier supervisor started, if it runs. `record` is its process, if that
-    /// supervisor lived long enough to write it down.
+    /// Finds the main process that an earlier supervisor started, or returns `None` if it is not running. `record` is
+    /// `None` if that supervisor died before it recorded the PID.
     pub(super) fn adopt(
-        folder: &TaskFolder,
+        directory: &TaskFolder,
         user: Option<&User>,
-        record: Option<ProgramRecord>,
+        record: Option<ProcessIdentity>,
     ) -> Option<Self> {
-        let has_folder = |pid, folder| sees(user, || has_folder(pid, folder));
+        let belongs_to_task =
+            |pid, directory| holds_as_self_or_user(user, || belongs_to_task(pid, directory));
         let pid = match record {
             Some(record) => Some(record.pid).filter(|pid| {
                 ProcessStat::read(*pid).is_some_and(|found| found.start_ticks == record.start_ticks)
             }),
-            // Only the leader: its children have the same environment.
+            // Match only the group leader, because its children have the same environment.
             None => process::all()
-                .find(|found| found.group == found.pid && has_folder(found.pid, folder))
+                .find(|found| found.group == found.pid && belongs_to_task(found.pid, directory))
                 .map(|found| found.pid),
         }?;
         let process = ProcessStat::read(pid).filter(|process| !process.ended)?;
-        // After a reboot, another process may have the same id and start.
-        has_folder(pid, folder).then(|| {
-            let record = ProgramRecord { pid, start_ticks: process.start_ticks };
-            Self { record, child: None }
-        })
+
+        // After a reboot, an unrelated process may have the same PID and start time.
+        if !belongs_to_task(pid, directory) {
+            return None;
+        }
+        let record = ProcessIdentity { pid, start_ticks: process.start_ticks };
+        Some(Self { record, child: None })
     }
 
-    /// Waits until the program has ended. Returns its exit status, or 128 and the signal's number. None if it
-    /// was not started by this process.
-    pub(super) async fn ended(&mut self) -> Option<i32> {
+    /// Waits for the process to exit. Returns its exit code, or 128 plus the number of the signal that killed it.
+    /// Returns `None` for an adopted process, whose status is not available.
+    pub(super) async fn wait(&mut self) -> Option<i32> {
         if let Some(child) = &mut self.child {
             let status = child.wait().await.ok()?;
             return status.code().or_else(|| status.signal().map(|signal| 128 + signal));
         }
-        let ProgramRecord { pid, start_ticks } = self.record;
-        wait_for_end(pid, start_ticks).await;
+        let ProcessIdentity { pid, start_ticks } = self.record;
+        wait_for_exit(pid, start_ticks).await;
         None
     }
 
-    /// Asks the program itself to end, as Docker does: it knows what its children need.
+    /// Sends `signal` to the main process only, as Docker does, and leaves it to that process to stop its children.
     pub(super) fn signal(&self, signal: Signal) {
-        if let Some(pid) = Pid::from_raw(self.record.pid).filter(|_| !self.is_id_reused()) {
+        if let Some(pid) = Pid::from_raw(self.record.pid)
+            && !self.is_id_reused()
+        {
             let _ = kill_process(pid, signal);
         }
     }
@@ -193,9 +208,9 @@ impl Program {
             .is_some_and(|stat| stat.start_ticks != self.record.start_ticks)
     }
 
-    /// Ends what is left of the process group after the program has ended: asks it until `deadline`, then
-    /// kills it.
-    pub(super) async fn end_group(&self, deadline: Instant) {
+    /// Terminates the rest of the process group after the main process has exited: with SIGTERM until `deadline`, and
+    /// then with SIGKILL.
+    pub(super) async fn terminate_group(&self, deadline: Instant) {
         let Some(group) = ProcessGroup::led_by(self.record.pid) else { return };
         if self.is_id_reused() || group.is_empty() {
             return;
@@ -207,50 +222,52 @@ impl Program {
     }
 }
 
-/// Kills the task's processes that have left the program's group, as the end of a container does. It finds
-/// them by their environment.
-pub(super) fn kill_strays(folder: &TaskFolder, user: Option<&User>) {
-    /// They may start others meanwhile.
+/// Kills the task's processes that have left its process group, as happens when a container exits. They are
+/// recognised by their environment.
+pub(super) fn kill_strays(directory: &TaskFolder, user: Option<&User>) {
+    /// How often to repeat the search, because a process may fork before it is killed.
     const ROUNDS_MAX: usize = 10;
     let kill = || {
-        let strays = process::all().filter(|found| has_folder(found.pid, folder));
+        let strays = process::all().filter(|found| belongs_to_task(found.pid, directory));
         let pids = strays.filter_map(|found| Pid::from_raw(found.pid));
         pids.filter(|pid| kill_process(*pid, Signal::KILL).is_ok()).count() > 0
     };
     for _ in 0..ROUNDS_MAX {
-        if !sees(user, kill) {
+        if !holds_as_self_or_user(user, kill) {
             return;
         }
     }
 }
 
-/// Opens a pipe of the folder as output. It is open for reading as well: without a supervisor the program
-/// waits instead of getting `SIGPIPE`.
-fn output(folder: &TaskFolder, name: &str) -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).open(folder.path().join(name))
+/// Opens one of the task's named pipes for its output. The pipe is also opened for reading, so that without a
+/// supervisor the task blocks instead of receiving `SIGPIPE`.
+fn output(directory: &TaskFolder, name: &str) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).open(directory.path().join(name))
 }
 
-fn has_folder(pid: i32, folder: &TaskFolder) -> bool {
-    process::variable(pid, FOLDER_VARIABLE).is_some_and(|value| value == folder.path())
+fn belongs_to_task(pid: i32, directory: &TaskFolder) -> bool {
+    process::variable(pid, TASK_VARIABLE).is_some_and(|value| value == directory.path())
 }
 
-pub(super) async fn wait_for_end(pid: i32, start_ticks: u64) {
+pub(super) async fn wait_for_exit(pid: i32, start_ticks: u64) {
     let is_alive = || {
         ProcessStat::read(pid).is_some_and(|stat| stat.start_ticks == start_ticks && !stat.ended)
     };
     let handle = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid).ok());
-    // Only to wait until it is readable, as `AsyncFd` needs unsafe code.
+    // The pidfd is wrapped as a pipe only to wait for readability, because `AsyncFd` needs unsafe code.
     let handle = handle.and_then(|handle| Receiver::from_owned_fd_unchecked(handle).ok());
-    // The id may have been reused before the handle was opened.
-    if let Some(handle) = handle.filter(|_| is_alive()) {
+    // Check again, because the PID may have been reused before the pidfd was opened.
+    if let Some(handle) = handle
+        && is_alive()
+    {
         let _ = handle.readable().await;
     }
     while is_alive() {
-        tokio::time::sleep(END_INTERVAL).await;
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
 }
 
-/// `SIGINT`, `INT` or `2`; none for what is no signal.
+/// Parses a signal given as `SIGINT`, `INT` or `2`. Returns `None` for an unknown signal.
 pub(crate) fn parse_signal(text: &str) -> Option<Signal> {
     if let Ok(number) = text.parse() {
         return Signal::from_named_raw(number);
@@ -292,12 +309,12 @@ mod tests {
         spec.service.ports = vec![port(8080), port(80)];
         spec.environment.insert("URL".to_owned(), "http://localhost:$PORT".to_owned());
         let ports = BTreeMap::from([(80, 40_001), (8080, 40_002)]);
-        let folder = TaskFolder::new("/tasks/x");
+        let directory = TaskFolder::new("/tasks/x");
         let argv = spec.service.command.clone().unwrap();
-        let command = command(&folder, &spec, &ports, None, PluginAction::Run, &argv).unwrap();
+        let command = command(&directory, &spec, &ports, None, PluginAction::Run, &argv).unwrap();
         let arguments: Vec<_> = command.get_args().collect();
         assert_eq!(arguments, ["--listen=:40002,:40002,:40001"]);
-        let variables = environment(&folder, &spec, &ports).unwrap();
+        let variables = environment(&directory, &spec, &ports).unwrap();
         assert_eq!(variables["PORT"], "40002");
         assert_eq!(variables["PORT_80"], "40001");
         assert_eq!(variables["URL"], "http://localhost:40002");
@@ -317,15 +334,15 @@ mod tests {
         let file = home.path().join("variables");
         let mut spec = spec("shop.web.1.1", &["serve"]);
         spec.secret_variables = Some(file.clone());
-        let folder =
+        let directory =
             TaskFolder::create::<raptor_sys::files::FileError>(home.path(), &spec, |_| Ok(()))
                 .unwrap();
         let ports = BTreeMap::from([(80, 40_001)]);
-        assert!(folder.awaits_secrets());
-        assert!(environment(&folder, &spec, &ports).is_err());
+        assert!(directory.awaits_secrets());
+        assert!(environment(&directory, &spec, &ports).is_err());
 
         std::fs::write(file, r#"{"TOKEN": "a$PORT"}"#).unwrap();
-        assert!(!folder.awaits_secrets());
-        assert_eq!(environment(&folder, &spec, &ports).unwrap()["TOKEN"], "a$PORT");
+        assert!(!directory.awaits_secrets());
+        assert_eq!(environment(&directory, &spec, &ports).unwrap()["TOKEN"], "a$PORT");
     }
 }

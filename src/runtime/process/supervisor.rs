@@ -1,5 +1,5 @@
-//! The process that supervises one process task. It outlives the agent, holds little memory, and ends with
-//! its task. A new one takes over from one that was killed.
+//! The supervisor process of one process task. It outlives the agent, uses little memory, and exits with its task.
+//! If a supervisor is killed, a new one adopts the running task.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -20,30 +20,36 @@ use crate::oom::OomWatch;
 use crate::process::checks::{self, Change, Checks};
 use crate::process::folder::{ProcessState, TaskFolder, notify_agent};
 use crate::process::logs::LogCopier;
-use crate::process::program::{Program, kill_strays, parse_signal};
+use crate::process::program::{MainProcess, kill_strays, parse_signal};
 use crate::process::user::User;
 use crate::restart::RestartCounter;
 use crate::{EXIT_KILLED, NO_LEASE, STOP_GRACE};
 
-/// How often to check whether the task's folder is gone: then its machine was destroyed.
-const FOLDER_INTERVAL: Duration = Duration::from_secs(2);
+/// How often to check whether the task's directory has been deleted, which means that its machine was destroyed.
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 type Terminate = tokio::signal::unix::Signal;
 
-/// Supervises the task in `folder` until it has ended for good. Does nothing if another process does so.
-pub fn supervise(folder: &Path) -> io::Result<()> {
-    // This fails only for the leader of a session, which needs no new one.
+/// Supervises the task in the given directory until it has exited for good. Returns at once if the task already has a
+/// supervisor.
+///
+/// # Errors
+///
+/// Fails if signal handlers cannot be installed, or if the task's lock, specification, pipes or log cannot be opened.
+/// A failure of the task itself is recorded in its state instead.
+pub fn supervise(directory: &Path) -> io::Result<()> {
+    // This fails only if the process already leads a session, in which case it needs no new one.
     let _ = rustix::process::setsid();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(TaskFolder::new(folder)))
+    runtime.block_on(run(TaskFolder::new(directory)))
 }
 
-async fn run(folder: TaskFolder) -> io::Result<()> {
-    // Before the lock: whoever sees the lock may send the signal.
+async fn run(directory: TaskFolder) -> io::Result<()> {
+    // Install the handler before taking the lock, because the agent may send SIGTERM as soon as it sees the lock.
     let mut terminate = signal(SignalKind::terminate())?;
-    // The program would inherit ignored signals, for example from `nohup` or a shell's `&`, and miss its
+    // The task would inherit ignored signals, for example from `nohup` or a shell's `&`, and miss its
     // `stop_signal`. A signal that has a handler gets its default action back in execve(2).
     let _handlers = [
         signal(SignalKind::hangup())?,
@@ -53,16 +59,16 @@ async fn run(folder: TaskFolder) -> io::Result<()> {
         signal(SignalKind::user_defined2())?,
     ];
 
-    let Some(_lock) = folder.lock()? else { return Ok(()) };
-    let spec = folder.spec()?;
-    let state = folder.state();
+    let Some(_lock) = directory.lock()? else { return Ok(()) };
+    let spec = directory.spec()?;
+    let state = directory.state();
     if state.is_final() {
         return Ok(());
     }
-    let mut copier = LogCopier::open(&folder)?;
-    let may_run = state.has_started;
+    let mut copier = LogCopier::open(&directory)?;
+    let may_have_orphan = state.has_started;
     let restarts = RestartCounter::default();
-    let mut supervisor = Supervisor { folder, spec, state, may_run, restarts };
+    let mut supervisor = Supervisor { directory, spec, state, may_have_orphan, restarts };
     let phase = tokio::select! {
         phase = supervisor.run(&mut terminate) => phase,
         () = copier.run() => return Ok(()),
@@ -71,7 +77,7 @@ async fn run(folder: TaskFolder) -> io::Result<()> {
     if let TaskPhase::Exited { exit: TaskExit { reason: Some(reason), .. } } = &phase {
         copier.note(reason);
     }
-    // The last step: who sees it finds the whole log.
+    // Write the final state last, so that a reader who sees it also finds the complete log.
     supervisor.state.phase = phase;
     supervisor.state.program = None;
     supervisor.save();
@@ -79,44 +85,44 @@ async fn run(folder: TaskFolder) -> io::Result<()> {
 }
 
 struct Supervisor {
-    folder: TaskFolder,
+    directory: TaskFolder,
     spec: TaskSpec,
     state: ProcessState,
-    /// Whether the program of an earlier supervisor may still run.
-    may_run: bool,
+    /// Whether a process that an earlier supervisor started may still be running.
+    may_have_orphan: bool,
     restarts: RestartCounter,
 }
 
-/// Why a program is not watched any more.
-enum Ended {
-    ByItself(TaskExit),
-    /// The task must stop, or the machine shuts down.
+/// The way in which one run of a task finished, or failed to begin.
+enum RunOutcome {
+    Exited(TaskExit),
+    /// The task was asked to stop, or the host is shutting down.
     Stopped(TaskExit),
-    /// It can never start.
+    /// The task will never start, because it was stopped beforehand.
     Failed(TaskExit),
-    /// It must not start until its member has a lease again.
+    /// The task must not start until its member holds the volume lease again.
     Fenced,
 }
 
 impl Supervisor {
-    /// Runs the program as often as its restart policy says. Returns how the task is left.
+    /// Runs the task, restarting it as its restart policy demands. Returns the phase in which the task is left.
     async fn run(&mut self, terminate: &mut Terminate) -> TaskPhase {
         loop {
             let started = Instant::now();
-            let ended = match self.program() {
+            let outcome = match self.adopt_or_start() {
                 Ok(program) => {
-                    let ended = self.watch(program, terminate).await;
-                    kill_strays(&self.folder, self.user().as_ref());
-                    ended
+                    let outcome = self.watch(program, terminate).await;
+                    kill_strays(&self.directory, self.user().as_ref());
+                    outcome
                 }
-                Err(ended) => ended,
+                Err(outcome) => outcome,
             };
-            let exit = match ended {
-                Ended::Failed(exit) => return TaskPhase::Exited { exit },
-                Ended::Stopped(exit) => return self.stopped(exit),
-                Ended::ByItself(exit) if self.must_stop() => return TaskPhase::Exited { exit },
-                Ended::ByItself(exit) => exit,
-                Ended::Fenced => match self.await_lease(terminate).await {
+            let exit = match outcome {
+                RunOutcome::Failed(exit) => return TaskPhase::Exited { exit },
+                RunOutcome::Stopped(exit) => return self.stopped(exit),
+                RunOutcome::Exited(exit) if self.must_stop() => return TaskPhase::Exited { exit },
+                RunOutcome::Exited(exit) => exit,
+                RunOutcome::Fenced => match self.await_lease(terminate).await {
                     Some(exit) => return self.stopped(exit),
                     None => continue,
                 },
@@ -141,9 +147,10 @@ impl Supervisor {
         self.spec.lease.as_deref().is_some_and(|path| !lease_file::is_held(path))
     }
 
-    /// Returns how the task is left if a signal comes first.
+    /// Waits until the member holds the lease again or the task must stop, and then returns `None`. If SIGTERM arrives
+    /// first, returns the exit to record.
     async fn await_lease(&mut self, terminate: &mut Terminate) -> Option<TaskExit> {
-        // Without a code, it would count as a program that cannot start.
+        // Without an exit code, the task would be reported as unable to start.
         let exit = TaskExit {
             code: Some(EXIT_KILLED),
             reason: Some(NO_LEASE.to_owned()),
@@ -161,17 +168,17 @@ impl Supervisor {
         None
     }
 
-    /// The start of the program has reported an error.
+    /// Returns the user that the task runs as. Lookup errors are ignored, because starting the task already reports them.
     fn user(&self) -> Option<User> {
         User::of(&self.spec.service).ok().flatten()
     }
 
     fn must_stop(&self) -> bool {
-        self.folder.stop_request().is_some() || !self.folder.exists()
+        self.directory.stop_request().is_some() || !self.directory.exists()
     }
 
-    /// How the task is left after a signal. If nobody asked for its end, the machine shuts down, and the task
-    /// comes back with it.
+    /// Returns the task's phase after the supervisor received SIGTERM. Without a stop request, the signal means that the
+    /// host is shutting down, so the task is marked to restart after the reboot.
     fn stopped(&self, exit: TaskExit) -> TaskPhase {
         let comes_back = self.spec.service.restart.condition != RestartCondition::Never;
         if comes_back && !self.must_stop() {
@@ -181,27 +188,28 @@ impl Supervisor {
         }
     }
 
-    /// The program of an earlier supervisor, or a new one. The error says how it ended.
-    fn program(&mut self) -> Result<Program, Ended> {
+    /// Adopts the process of an earlier supervisor, or starts a new one. The error says why no process is running.
+    fn adopt_or_start(&mut self) -> Result<MainProcess, RunOutcome> {
         let exit = |reason| TaskExit { reason, at: Some(now()), ..TaskExit::default() };
-        if mem::take(&mut self.may_run)
+        if mem::take(&mut self.may_have_orphan)
             && let Some(program) =
-                Program::adopt(&self.folder, self.user().as_ref(), self.state.program)
+                MainProcess::adopt(&self.directory, self.user().as_ref(), self.state.program)
         {
             self.state.program = Some(program.record);
             return Ok(program);
         }
         if self.state.program.is_some() {
-            return Err(Ended::ByItself(exit(None)));
+            return Err(RunOutcome::Exited(exit(None)));
         }
         if self.must_stop() {
-            return Err(Ended::Failed(exit(Some("stopped before it started".to_owned()))));
+            return Err(RunOutcome::Failed(exit(Some("stopped before it started".to_owned()))));
         }
         if self.lacks_lease() {
-            return Err(Ended::Fenced);
+            return Err(RunOutcome::Fenced);
         }
-        // A supervisor that is killed right after the start leaves this, and the next one looks for the
-        // program.
+
+        // Record the attempt first, so that if this supervisor is killed right after the start, the next one searches for
+        // the process.
         self.state.has_started = true;
         self.state.phase = TaskPhase::Starting;
         self.save();
@@ -211,17 +219,17 @@ impl Supervisor {
                 Some(plugin) => &format!("the runtime plug-in {plugin}"),
                 None => words.flatten().next().map_or("its program", String::as_str),
             };
-            // It may be installed later.
-            Ended::ByItself(exit(Some(format!("cannot start {name}: {error}"))))
+            // Apply the restart policy rather than giving up, because the binary may be installed later.
+            RunOutcome::Exited(exit(Some(format!("cannot start {name}: {error}"))))
         })?;
         self.state.program = Some(program.record);
         Ok(program)
     }
 
-    fn start(&mut self) -> io::Result<Program> {
+    fn start(&mut self) -> io::Result<MainProcess> {
         let service = &self.spec.service;
-        let ports = checks::assign(&checks::targets(service), &self.state.ports)?;
-        // Where it should listen. The checks find out where it does.
+        let ports = checks::assign_ports(&checks::declared_ports(service), &self.state.ports)?;
+        // Record the expected addresses. The checks later replace them by the actual ones.
         let expected = ports.iter().map(|(target, given)| {
             let port = if service.takes_any_port() { *given } else { *target };
             (*target, SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
@@ -230,18 +238,18 @@ impl Supervisor {
         self.state.ports = ports;
         self.state.health = Health::Starting;
         self.state.started_at = Some(now());
-        Program::start(&self.folder, &self.spec, &self.state.ports)
+        MainProcess::start(&self.directory, &self.spec, &self.state.ports)
     }
 
-    async fn watch(&mut self, mut program: Program, terminate: &mut Terminate) -> Ended {
+    async fn watch(&mut self, mut program: MainProcess, terminate: &mut Terminate) -> RunOutcome {
         self.state.phase = TaskPhase::Running;
         self.save();
         if self.must_stop() {
-            return Ended::Stopped(self.stop(program, terminate).await);
+            return RunOutcome::Stopped(self.stop(program, terminate).await);
         }
         let (notify, mut changes) = mpsc::unbounded_channel();
         let checks = Checks {
-            folder: self.folder.clone(),
+            directory: self.directory.clone(),
             spec: self.spec.clone(),
             ports: self.state.ports.clone(),
             group: program.record.pid,
@@ -249,18 +257,18 @@ impl Supervisor {
             notify,
         };
         let mut checks = pin!(checks.run());
-        let mut folder_checks = interval(FOLDER_INTERVAL);
-        folder_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut removal_checks = interval(REMOVAL_POLL_INTERVAL);
+        removal_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut oom = OomWatch::new(oom_kills());
         loop {
             tokio::select! {
-                code = program.ended() => {
+                code = program.wait() => {
                     let exit = oom.describe_exit(code, oom_kills());
-                    program.end_group(Instant::now()).await;
-                    return Ended::ByItself(TaskExit { at: Some(now()), ..exit });
+                    program.terminate_group(Instant::now()).await;
+                    return RunOutcome::Exited(TaskExit { at: Some(now()), ..exit });
                 }
                 _ = terminate.recv() => {
-                    return Ended::Stopped(self.stop(program, terminate).await);
+                    return RunOutcome::Stopped(self.stop(program, terminate).await);
                 }
                 () = &mut checks => {}
                 Some(change) = changes.recv() => {
@@ -272,21 +280,21 @@ impl Supervisor {
                     }
                     self.save();
                 }
-                _ = folder_checks.tick() => {
+                _ = removal_checks.tick() => {
                     oom.record(oom_kills());
-                    if !self.folder.exists() {
-                        return Ended::Stopped(self.stop(program, terminate).await);
+                    if !self.directory.exists() {
+                        return RunOutcome::Stopped(self.stop(program, terminate).await);
                     }
                 }
             }
         }
     }
 
-    /// Asks the program to end, and kills what is left of its group when the time is over. Another request
-    /// may shorten the time.
-    async fn stop(&mut self, mut program: Program, terminate: &mut Terminate) -> TaskExit {
+    /// Sends the task its stop signal, and kills what is left of its process group after the grace period. A further stop
+    /// request can shorten that period.
+    async fn stop(&mut self, mut program: MainProcess, terminate: &mut Terminate) -> TaskExit {
         let grace = || {
-            let request = self.folder.stop_request();
+            let request = self.directory.stop_request();
             let default = self.spec.service.stop_grace_ms.map_or(STOP_GRACE, Duration::from_millis);
             request.map_or(default, |request| Duration::from_millis(request.grace_ms))
         };
@@ -301,22 +309,22 @@ impl Supervisor {
 
         let code = loop {
             tokio::select! {
-                code = program.ended() => break code,
+                code = program.wait() => break code,
                 () = sleep_until(deadline) => {
                     program.signal(Signal::KILL);
-                    break program.ended().await;
+                    break program.wait().await;
                 }
                 _ = terminate.recv() => deadline = deadline.min(Instant::now() + grace()),
             }
         };
-        program.end_group(deadline).await;
+        program.terminate_group(deadline).await;
         TaskExit { code, at: Some(now()), ..TaskExit::default() }
     }
 
     /// Writes the state and notifies the agent, if one runs. A full disk must not stop the task.
     fn save(&self) {
-        if self.folder.write_state(&self.state).is_ok() {
-            notify_agent(&self.folder);
+        if self.directory.write_state(&self.state).is_ok() {
+            notify_agent(&self.directory);
         }
     }
 }

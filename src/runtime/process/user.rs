@@ -1,4 +1,4 @@
-//! The user of a process task: who that is, what it is given, and acting as it.
+//! Resolves the user that a process task runs as, grants that user access to the task's files, and acts as that user.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -18,10 +18,10 @@ use crate::process::folder::TaskFolder;
 use crate::process::plugin;
 use crate::volume_name;
 
-/// The default user, for a machine that does not list it.
+/// The passwd(5) entry of the default user, for hosts that do not define `nobody`.
 const NOBODY: &str = "nobody:x:65534:65534:::";
 
-/// Another user than that of this process, which is root.
+/// A Unix account to which a root agent switches to run a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct User {
     pub(super) name: String,
@@ -32,7 +32,7 @@ pub(super) struct User {
 }
 
 impl User {
-    /// None: the service runs as the agent does.
+    /// Returns the user that the service's tasks must switch to, or `None` if they run as the agent's own user.
     pub(super) fn of(service: &ServiceSpec) -> io::Result<Option<Self>> {
         let is_root = geteuid().is_root();
         let default = (service.drops_root && is_root).then_some("nobody");
@@ -47,13 +47,15 @@ impl User {
             return Ok(None);
         }
         if !is_root {
-            let why = format!("only an agent that is root can run it as {written}; remove `user`");
-            return Err(io::Error::other(why));
+            let message =
+                format!("only an agent that is root can run it as {written}; remove `user`");
+            return Err(io::Error::other(message));
         }
         user.map(Some)
     }
 
-    /// As Docker reads `USER[:GROUP]`, but a number without an account does not get the group of root.
+    /// Resolves `USER[:GROUP]` against the contents of `/etc/passwd` and `/etc/group`, as Docker does. Unlike in Docker,
+    /// a numeric user without an account does not get root's group.
     fn find(written: &str, passwd: &str, groups: &str) -> io::Result<Self> {
         let (user, group) = written.split_once(':').unwrap_or((written, ""));
         let unknown = |kind: &str, name: &str| {
@@ -61,17 +63,23 @@ impl User {
                 "its member has no {kind} {name}; create it, or write a number"
             ))
         };
-        // The largest number means "no change" to the kernel.
+        // Reject `u32::MAX`, which means "no change" to the kernel.
         let number = |text: &str| text.parse().ok().filter(|id| *id != u32::MAX);
-        let account = entries(passwd).find(|it| it[0] == user || it[2] == user);
-        let field = |index: usize| account.as_ref().and_then(|it| it.get(index).copied());
+        let account = entries(passwd).find(|fields| fields[0] == user || fields[2] == user);
+        let field = |index: usize| account.as_ref().and_then(|fields| fields.get(index).copied());
         let uid = number(field(2).unwrap_or(user)).ok_or_else(|| unknown("user", user))?;
         let name = field(0).unwrap_or(user);
+
         let (gid, groups) = if group.is_empty() {
-            let own = entries(groups).filter(|it| it[3].split(',').any(|member| member == name));
-            (field(3).and_then(number).unwrap_or(uid), own.filter_map(|it| number(it[2])).collect())
+            let own =
+                entries(groups).filter(|fields| fields[3].split(',').any(|member| member == name));
+            (
+                field(3).and_then(number).unwrap_or(uid),
+                own.filter_map(|fields| number(fields[2])).collect(),
+            )
         } else {
-            let gid = entries(groups).find(|it| it[0] == group).map_or(group, |it| it[2]);
+            let gid =
+                entries(groups).find(|fields| fields[0] == group).map_or(group, |fields| fields[2]);
             (number(gid).ok_or_else(|| unknown("group", group))?, Vec::new())
         };
         Ok(Self {
@@ -83,63 +91,75 @@ impl User {
         })
     }
 
-    /// Gives the user the task's files, and a way to them through raptor's home. Only once: afterwards the
-    /// user could lead root elsewhere by links.
-    pub(super) fn admit(&self, folder: &TaskFolder, spec: &TaskSpec) -> io::Result<()> {
-        // After a boot they are new.
-        if let Some(secrets) = spec.secrets.as_ref().filter(|_| self.uid != 0) {
+    /// Makes this user the owner of the task's files, and lets the user traverse raptor's home directory to reach them.
+    /// This is done only once, because afterwards the user could redirect root with symlinks.
+    pub(super) fn grant_access(&self, directory: &TaskFolder, spec: &TaskSpec) -> io::Result<()> {
+        // Secrets are the exception, because they are written anew after each reboot.
+        if self.uid != 0
+            && let Some(secrets) = &spec.secrets
+        {
             self.take_secrets(secrets, &spec.service)?;
         }
-        let alone = File::open(folder.work())?;
-        if alone.metadata()?.uid() == 0 {
-            alone.lock()?;
+
+        let lock_handle = File::open(directory.work())?;
+        if lock_handle.metadata()?.uid() == 0 {
+            lock_handle.lock()?;
         }
-        if self.uid == 0 || alone.metadata()?.uid() != 0 {
+        if self.uid == 0 || lock_handle.metadata()?.uid() != 0 {
             return Ok(());
         }
-        let home = folder.home();
+
+        let home = directory.home();
         let volumes = home.join("volumes");
-        let mut ways = vec![folder.path().to_owned()];
+        let mut paths_to_reach = vec![directory.path().to_owned()];
         if spec.service.plugin.is_some() {
-            ways.push(plugin::directory(home));
+            paths_to_reach.push(plugin::directory(home));
         }
         for path in spec.carried.values() {
-            // Further down, a project folder has the person's modes, and tasks may change it.
-            let volume = path.ancestors().find(|it| it.parent() == Some(volumes.as_path()));
-            ways.extend(volume.or(path.parent()).map(Path::to_owned));
+            // Stop at the volume's root: below it, a project directory has the user's own modes, and tasks may change it.
+            let volume =
+                path.ancestors().find(|ancestor| ancestor.parent() == Some(volumes.as_path()));
+            if let Some(parent) = volume.or(path.parent()) {
+                paths_to_reach.push(parent.to_owned());
+            }
         }
         for mount in &spec.service.mounts {
             if let Some(key) = mount.volume() {
-                self.take(&volumes.join(volume_name(spec, key)))?;
-                ways.push(volumes.clone());
+                self.take_ownership(&volumes.join(volume_name(spec, key)))?;
+                paths_to_reach.push(volumes.clone());
             }
         }
+
         let outermost = outermost_home(home);
-        [outermost, home].into_iter().try_for_each(close_entries)?;
-        for way in
-            ways.iter().flat_map(|way| way.ancestors()).filter(|it| it.starts_with(outermost))
-        {
-            self.open(way)?;
+        revoke_access_of_others(outermost)?;
+        revoke_access_of_others(home)?;
+        for ancestor in paths_to_reach.iter().flat_map(|path| path.ancestors()) {
+            if ancestor.starts_with(outermost) {
+                self.allow_traversal(ancestor)?;
+            }
         }
-        if run_as(Some(self), || folder.work().metadata()).is_err() {
+
+        if run_as(Some(self), || directory.work().metadata()).is_err() {
             return Err(self.error(outermost, "a folder above it is closed; move the home, or"));
         }
         for key in spec.service.mounts.iter().filter_map(Mount::volume) {
             self.check_volume(&volumes.join(volume_name(spec, key)))?;
         }
-        // Programs open `/dev/stdout` again.
+
+        // The user must own the pipes, because some servers reopen `/dev/stdout`.
         for name in ["stdout", "stderr"] {
-            lchown(folder.path().join(name), Some(self.uid), Some(self.gid))?;
+            lchown(directory.path().join(name), Some(self.uid), Some(self.gid))?;
         }
-        self.take(&folder.work())
+        self.take_ownership(&directory.work())
     }
 
-    /// A volume of another user stays that user's: a second service may need it so.
+    /// Fails if this user cannot enter `volume`. Its owner is not changed, because another service may depend on it.
     fn check_volume(&self, volume: &Path) -> io::Result<()> {
         if run_as(Some(self), || volume.join(".").metadata()).is_ok() {
             return Ok(());
         }
-        let (Self { name, uid, gid, .. }, owner) = (self, volume.metadata()?.uid());
+        let Self { name, uid, gid, .. } = self;
+        let owner = volume.metadata()?.uid();
         Err(io::Error::other(format!(
             "the user {name} cannot enter a volume of the user {owner}; write `user: \"{owner}\"`, or run \
              `chown -R {uid}:{gid} {}` on its member",
@@ -147,40 +167,49 @@ impl User {
         )))
     }
 
-    /// The folder stays in the group of root: an agent in its sandbox deletes the files by that right.
-    fn take_secrets(&self, folder: &Path, service: &ServiceSpec) -> io::Result<()> {
-        let alone = File::open(folder)?;
-        if alone.metadata()?.uid() == 0 {
-            alone.lock()?;
+    /// Makes this user the owner of the task's secrets. The directory keeps root's group, through which a sandboxed agent
+    /// can still delete the files.
+    fn take_secrets(&self, directory: &Path, service: &ServiceSpec) -> io::Result<()> {
+        let lock_handle = File::open(directory)?;
+        if lock_handle.metadata()?.uid() == 0 {
+            lock_handle.lock()?;
         }
-        if alone.metadata()?.uid() != 0 {
+        if lock_handle.metadata()?.uid() != 0 {
             return Ok(());
         }
         for (name, mount) in service.secret_files() {
-            lchown(folder.join(name), mount.uid.or(Some(self.uid)), mount.gid.or(Some(self.gid)))?;
+            lchown(
+                directory.join(name),
+                mount.uid.or(Some(self.uid)),
+                mount.gid.or(Some(self.gid)),
+            )?;
         }
-        fs::set_permissions(folder, Permissions::from_mode(0o570))?;
-        lchown(folder, Some(self.uid), None)
+        fs::set_permissions(directory, Permissions::from_mode(0o570))?;
+        lchown(directory, Some(self.uid), None)
     }
 
-    fn open(&self, folder: &Path) -> io::Result<()> {
-        let file = File::open(folder)?;
+    /// Adds an ACL entry that lets this user traverse a directory, unless everybody already may.
+    fn allow_traversal(&self, directory: &Path) -> io::Result<()> {
+        let file = File::open(directory)?;
         if file.metadata()?.mode() & 0o001 != 0 {
             return Ok(());
         }
         file.lock()?;
         allow_search(&file, Uid::from_raw(self.uid))
-            .map_err(|error| self.error(folder, &format!("{error}; mount it with ACLs, or")))
+            .map_err(|error| self.error(directory, &format!("{error}; mount it with ACLs, or")))
     }
 
-    fn error(&self, folder: &Path, why: &str) -> io::Error {
-        let (name, folder) = (&self.name, folder.display());
-        io::Error::other(format!("the user {name} cannot enter {folder}: {why} write `user: root`"))
+    fn error(&self, directory: &Path, reason: &str) -> io::Error {
+        let name = &self.name;
+        let directory = directory.display();
+        io::Error::other(format!(
+            "the user {name} cannot enter {directory}: {reason} write `user: root`"
+        ))
     }
 
-    /// Gives away what root owns. A folder comes after its content, so that the user cannot change it
-    /// meanwhile, and an interrupted run goes on.
-    fn take(&self, path: &Path) -> io::Result<()> {
+    /// Recursively transfers the root-owned files at `path` to this user. A directory is transferred after its contents,
+    /// so that the user cannot modify it in the meantime, and an interrupted run can be resumed.
+    fn take_ownership(&self, path: &Path) -> io::Result<()> {
         // A running task may be allowed to write to a directory of root, and replace its entries with links.
         let flags = O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = File::from(rustix::fs::open(path, flags, Mode::empty())?);
@@ -190,15 +219,16 @@ impl User {
         }
         if found.is_dir() {
             for entry in fs::read_dir(path_of(&handle))? {
-                self.take(&entry?.path())?;
+                self.take_ownership(&entry?.path())?;
             }
         }
         Ok(fchown(&handle, Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)))?)
     }
 }
 
-/// Until now, only the mode of a home has kept others from what people and scripts put there.
-fn close_entries(home: &Path) -> io::Result<()> {
+/// Removes all permissions for "others" from the entries of `home`. Until a user may traverse the home directory,
+/// only its own mode protects the files that operators and scripts put there.
+fn revoke_access_of_others(home: &Path) -> io::Result<()> {
     for entry in fs::read_dir(home)?.flatten() {
         if let Ok(found) = entry.metadata()
             && !found.is_symlink()
@@ -213,12 +243,13 @@ fn close_entries(home: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The lines of passwd(5) or group(5).
+/// Splits the contents of passwd(5) or group(5) into the fields of each line, skipping malformed lines.
 fn entries(table: &str) -> impl Iterator<Item = Vec<&str>> {
     table.lines().map(|line| line.split(':').collect::<Vec<_>>()).filter(|fields| fields.len() > 3)
 }
 
-/// Does `work` with the rights of `user`, in a thread of its own. Programs that it starts are the user's.
+/// Runs `work` as `user` on a separate thread, so that the processes it spawns belong to that user. With `None`, runs
+/// `work` directly.
 pub(super) fn run_as<T: Send>(
     user: Option<&User>,
     work: impl FnOnce() -> io::Result<T> + Send,
@@ -244,10 +275,13 @@ pub(super) fn run_as<T: Send>(
     })
 }
 
-/// Whether this process or `user` finds `question` true. In a container, root may not look into the processes
-/// of other users.
-pub(super) fn sees(user: Option<&User>, question: impl Fn() -> bool + Sync) -> bool {
-    question() || (user.is_some() && run_as(user, || Ok(question())).unwrap_or(false))
+/// Returns whether `predicate` holds when evaluated as this process or as `user`. Inside a container, even root may be
+/// unable to inspect the processes of other users.
+pub(super) fn holds_as_self_or_user(
+    user: Option<&User>,
+    predicate: impl Fn() -> bool + Sync,
+) -> bool {
+    predicate() || (user.is_some() && run_as(user, || Ok(predicate())).unwrap_or(false))
 }
 
 #[cfg(test)]

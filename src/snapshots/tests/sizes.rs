@@ -1,4 +1,4 @@
-//! Volumes that are large, sparse, deep, or too big for their store.
+//! Tests volumes that are large, sparse, deep, or too big for their repository.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Command, Stdio};
@@ -8,8 +8,8 @@ use rustic_core::CheckOptions;
 
 use super::*;
 use crate::capture::WATCHED_FILES_MIN;
-use crate::listing::{Stamp, plain_node};
-use crate::shadow::ShadowPlaces;
+use crate::listing::{FileStamp, plain_node};
+use crate::shadow::ShadowLocations;
 
 impl Fixture {
     /// Adds the volume `media`, and returns a request for both volumes.
@@ -24,7 +24,7 @@ impl Fixture {
     }
 
     fn take_request(&self, request: &SnapshotRequest) -> Result<TakenSnapshot, SnapshotError> {
-        take(&self.store(), request, &mut program(|| {}))
+        take(&self.store(), request, &mut fake_writers(|| {}))
     }
 
     fn check_store(&self) {
@@ -41,8 +41,11 @@ fn volume_that_does_not_fit_is_not_sent_and_the_other_is_copied() {
     let film = fixture.write("../media/film", noise(1, 1_000_000));
 
     let taken = fixture.take_request(&request).unwrap();
-    let why = &taken.left_out["media"];
-    assert!(matches!(why, LeftOut::DoesNotFit { needed_bytes: 1_000_000..1_010_000, .. }), "{why}");
+    let reason = &taken.left_out["media"];
+    assert!(
+        matches!(reason, LeftOut::DoesNotFit { needed_bytes: 1_000_000..1_010_000, .. }),
+        "{reason}"
+    );
     assert_eq!(taken.snapshot.unwrap().volumes.keys().collect::<Vec<_>>(), ["db"]);
     let packs = fixture.link.list(FileKind::Pack).unwrap();
     assert!(packs.iter().all(|(_, size)| *size < 10_000), "{packs:?}");
@@ -61,7 +64,7 @@ fn volume_that_outlasts_the_pause_does_not_stop_the_other() {
     let mut request = fixture.request_with_media(u64::MAX);
     let write_table = || drop(fixture.write("table", vec![1; 128 << 20]));
     let take_too_slowly = |request: &SnapshotRequest| {
-        let mut writers = Program { pause: Pause::Expired, ..program(write_table) };
+        let mut writers = FakeWriters { pause: Pause::Expired, ..fake_writers(write_table) };
         take(&fixture.store(), request, &mut fixture.write_until_paused(&mut writers))
     };
 
@@ -134,7 +137,7 @@ fn holes_of_a_busy_file_are_not_counted_read_or_filled() {
     let first = fixture.take();
     let copy = fixture.unpack(&first);
 
-    let mut writers = program(|| {
+    let mut writers = fake_writers(|| {
         disk.set_len(0).unwrap();
         disk.set_len(LENGTH).unwrap();
         disk.write_all_at(b"new", LENGTH / 3).unwrap();
@@ -161,7 +164,7 @@ fn holes_of_a_busy_file_are_not_counted_read_or_filled() {
 fn shadow_and_content_hash_do_not_depend_on_where_the_holes_are() {
     let fixture = Fixture::new();
     let request = SnapshotRequest { consistency: Consistency::Stopped, ..fixture.request() };
-    let mut shadow = ShadowPlaces::new(&request.scratch, "db", &fixture.volume).open().unwrap();
+    let mut shadow = ShadowLocations::new(&request.scratch, "db", &fixture.volume).open().unwrap();
     let path = fixture.volume.join("file");
 
     for round in 0..12 {
@@ -207,13 +210,13 @@ fn hard_link_is_read_again_after_its_device_is_renumbered() {
     let path = fixture.write("file", "rows");
     fs::hard_link(&path, fixture.volume.join("link")).unwrap();
     let file = File::open(&path).unwrap();
-    let present = Stamp::from(&rustix::fs::fstat(&file).unwrap()).fingerprint();
+    let present = FileStamp::from(&rustix::fs::fstat(&file).unwrap()).fingerprint();
 
     let mut stored = plain_node(&path, &file).unwrap();
-    assert_eq!(Stamp::from(&stored).fingerprint(), present);
+    assert_eq!(FileStamp::from(&stored).fingerprint(), present);
 
     stored.meta.device_id += 1;
-    assert_ne!(Stamp::from(&stored).fingerprint(), present);
+    assert_ne!(FileStamp::from(&stored).fingerprint(), present);
 }
 
 #[test]
@@ -227,7 +230,7 @@ fn shadow_is_on_the_disk_with_more_free_space() {
 
     let place = |home: &Path, volume: PathBuf| {
         fs::create_dir_all(&volume).unwrap();
-        let shadow = ShadowPlaces::new(&home.join("scratch"), "db", &volume).open().unwrap();
+        let shadow = ShadowLocations::new(&home.join("scratch"), "db", &volume).open().unwrap();
         shadow.file(Path::new("db/table"))
     };
     let beside = place(small, large.join("db/_data"));
@@ -264,7 +267,7 @@ impl MappedWriter {
 
 impl Drop for MappedWriter {
     fn drop(&mut self) {
-        // This closes its input first.
+        // `wait` closes the child's input first, which makes it exit.
         let _ = self.0.wait();
     }
 }
@@ -272,7 +275,7 @@ impl Drop for MappedWriter {
 /// Writers whose only paused process is `pid`.
 struct KnownProcess<F> {
     pid: u32,
-    program: Program<F>,
+    program: FakeWriters<F>,
 }
 
 impl<F: FnMut()> Writers for KnownProcess<F> {
@@ -306,7 +309,7 @@ fn watched_volume_has_every_kind_of_write_from_just_before_the_pause() {
     for round in 0..3 {
         let mut exiting = Some(MappedWriter::start(&fixture.write("quiet/unmapped", "old")));
         let pid = staying.0.id();
-        let program = program(|| {
+        let program = fake_writers(|| {
             staying.write(round);
             exiting.take().unwrap().write(round);
 

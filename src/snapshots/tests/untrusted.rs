@@ -1,4 +1,4 @@
-//! Snapshots of an owner that lies.
+//! Tests snapshots that a compromised owner has forged.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -79,7 +79,7 @@ fn forged_index_cannot_change_an_earlier_snapshot() {
     rewritten.unwrap();
 
     let error = fixture.store().unpack(&honest.id.to_hex(), "db", &fixture.volume).unwrap_err();
-    assert!(matches!(&error, SnapshotError::Damaged(why) if why.contains("hash")), "{error}");
+    assert!(matches!(&error, SnapshotError::Damaged(reason) if reason.contains("hash")), "{error}");
     assert_eq!(fs::read_dir(&fixture.volume).unwrap().count(), 0);
 }
 

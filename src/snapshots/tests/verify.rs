@@ -1,4 +1,4 @@
-//! Stores from which a prune or a change of the key could drop data.
+//! Tests repositories from which a prune or a change of the key could silently drop data.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,3 +1,5 @@
+//! Tests the arguments of `docker create`.
+
 use raptor_model::identity::testing::key;
 use raptor_model::service::{Healthcheck, PortProtocol, PublishedPort, Runtime, VolumeSpec};
 
