@@ -140,7 +140,8 @@ impl Printer<'_> {
         }
     }
 
-    /// Makes a path relative to the project directory. Files from `include` and `extends` have other base directories.
+    /// Makes a path relative to the project directory. Files from `include` and `extends` have other base
+    /// directories.
     fn path(&self, written: &str, location: Location) -> String {
         let path = join(self.diagnostics.directory(location), written);
         let mut directory = self.directory;

@@ -10,23 +10,23 @@ use crate::yaml::{Map, Node, Value};
 /// The syntax in which a key's value is written as a `docker run` flag.
 #[derive(Clone, Copy, PartialEq)]
 enum FlagSyntax {
-    /// `--flag=VALUE`.
+    /// A single flag with the value unchanged: `--flag=VALUE`.
     Text,
-    /// `--flag`, if true.
+    /// A flag without a value, `--flag`, which is present only if the key is true.
     Switch,
-    /// `--flag=BYTES`.
+    /// A size such as `512m`, converted to a number of bytes: `--flag=BYTES`.
     Bytes,
-    /// `--flag=VALUE` for each item.
+    /// One `--flag=VALUE` for each item of a list.
     Each,
-    /// `--flag=KEY=VALUE` for each pair.
+    /// One `--flag=KEY=VALUE` for each entry of a map or of a list of pairs.
     Pairs,
-    /// `--flag=HOST:ADDRESS` for each host.
+    /// One `--flag=HOST:ADDRESS` for each entry of `extra_hosts`.
     Hosts,
-    /// `--flag=NAME=SOFT:HARD` for each limit.
+    /// One `--flag=NAME=SOFT:HARD` for each entry of `ulimits`.
     Limits,
-    /// `--flag=SOURCE:TARGET:PERMISSIONS` for each device.
+    /// One `--flag=SOURCE:TARGET:PERMISSIONS` for each entry of `devices`.
     Devices,
-    /// `--flag=all`, or a description of devices.
+    /// Either `--flag=all`, or one flag with a description of each requested GPU.
     Gpus,
 }
 

@@ -49,8 +49,8 @@ pub use read::{find_app, read};
 /// The Compose project to read, with the user's command-line options and environment.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
-    /// The Compose files; later files override earlier ones. If empty, raptor uses `COMPOSE_FILE`, or else searches
-    /// the directory and its ancestors for `compose.yaml` and its override file.
+    /// The Compose files; later files override earlier ones. If empty, raptor uses `COMPOSE_FILE`, or else
+    /// searches the directory and its ancestors for `compose.yaml` and its override file.
     pub files: Vec<String>,
     /// The absolute path of the directory against which relative paths are resolved.
     pub folder: String,

@@ -123,7 +123,8 @@ impl<'r> Loader<'r> {
     pub(super) fn name(&mut self, variables: &Variables) -> Option<String> {
         let names = self.request.files.iter().filter_map(|path| {
             let text = self.files.read(path).ok()??;
-            // If the file is invalid, parse only this line: a syntax error elsewhere must not change the app's name.
+            // If the file is invalid, parse only this line: a syntax error elsewhere must not change the app's
+            // name.
             let line = text.lines().find(|line| line.starts_with("name:")).unwrap_or_default();
             let documents = yaml::parse(&text, 0).or_else(|_| yaml::parse(line, 0)).ok()?;
             let name = documents.iter().filter_map(|node| node.get("name")?.text()).next_back()?;
@@ -175,7 +176,8 @@ impl<'r> Loader<'r> {
         Location { source: self.diagnostics.sources.len() - 1, line: 0 }
     }
 
-    /// Parses a file into its YAML documents and substitutes their variables. Returns `None` after recording an error.
+    /// Parses a file into its YAML documents and substitutes their variables. Returns `None` after recording an
+    /// error.
     fn documents(&mut self, path: &str, project: &Project) -> Option<Vec<Node>> {
         let location = self.register_source(path, &project.directory, &project.variables);
         if location.source > FILES_MAX {
@@ -415,8 +417,8 @@ impl<'r> Loader<'r> {
         None
     }
 
-    /// Charges copied nodes to the budget, so that a small file cannot exhaust memory. Records an error and returns
-    /// `None` if the budget is exceeded.
+    /// Charges copied nodes to the budget, so that a small file cannot exhaust memory. Records an error and
+    /// returns `None` if the budget is exceeded.
     fn charge_budget(&mut self, location: Location, nodes: usize) -> Option<()> {
         let Some(left) = self.budget.checked_sub(nodes) else {
             self.diagnostics.reject(location, "the app has more than 1,000,000 values", "");

@@ -227,7 +227,8 @@ fn tmpfs(text: &str) -> Mount {
     Mount { target: target.to_owned(), source, read_only: false, options: others }
 }
 
-/// Resolves a parsed mount's source to a tmpfs, a volume, a path on the member, or a path in the project directory.
+/// Resolves a parsed mount's source to a tmpfs, a volume, a path on the member, or a path in the project
+/// directory.
 fn resolve(reader: &mut Reader<'_>, written: ParsedMount, location: Location) -> Mount {
     let source = match written.kind {
         MountKind::Tmpfs => {
@@ -336,7 +337,8 @@ pub(super) fn process_files(reader: &mut Reader<'_>, node: &Node) -> Vec<Mount> 
         let target = join("/", if target.starts_with('/') { "" } else { target });
         let target = target.trim_start_matches('/').to_owned();
         project_paths::require(reader, &path, source, item.location);
-        // The mount is marked neither as written nor as read-only, so it stays a copy even if other mounts write there.
+        // The mount is marked neither as written nor as read-only, so it stays a copy even if other mounts
+        // write there.
         let source = project_paths::source(reader, &path, false);
         mounts.push(Mount { target, source, read_only: false, options: Vec::new() });
     }
@@ -365,7 +367,7 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
                 );
                 continue;
             };
-            // Only a member knows whether the image has a `VOLUME`.
+            // Always warn, because only the member that pulls the image knows whether it has a `VOLUME`.
             let reason = format!(
                 "`volumes_from` does not share the unnamed volumes of {other}, nor a VOLUME of its image"
             );

@@ -362,7 +362,8 @@ fn warn_of_unrestricted_access(
     }
 }
 
-/// Applies the long-syntax options in `map` to the route in `ports`, and adds the route for `redirect_www`, if set.
+/// Applies the long-syntax options in `map` to the route in `ports`, and adds the route for `redirect_www`, if
+/// set.
 fn with_options(
     reader: &mut Reader<'_>,
     map: &Map,

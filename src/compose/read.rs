@@ -127,8 +127,8 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     reading
 }
 
-/// Returns the name that [`read()`] would give the app, even if its files are invalid. Returns `None` if there is no
-/// Compose file and the request does not name an app.
+/// Returns the name that [`read()`] would give the app, even if its files are invalid. Returns `None` if there
+/// is no Compose file and the request does not name an app.
 pub fn find_app(request: &Request, files: &dyn ProjectFiles) -> Option<String> {
     let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
@@ -218,7 +218,8 @@ impl Reader<'_> {
         differences::warn(self);
     }
 
-    /// Records errors for dependency cycles and missing required dependencies, and drops dependencies that are missing.
+    /// Records errors for dependency cycles and missing required dependencies, and drops dependencies that are
+    /// missing.
     fn check_dependencies(&mut self, nodes: &Map, inactive: &BTreeSet<&str>) {
         let names: BTreeSet<String> = self.reading.app.services.keys().cloned().collect();
         let location = |name: &str| {

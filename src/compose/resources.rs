@@ -86,8 +86,8 @@ fn is_unmanaged(volume: &VolumeSpec) -> bool {
     volume.external || volume.driver.is_some() || !volume.driver_options.is_empty()
 }
 
-/// Parses replication settings such as `{copies: 1, every: 5m, pause: 1s}`, and adds them to the app for the volume
-/// `key`. An empty `key` stands for the defaults of all volumes.
+/// Parses replication settings such as `{copies: 1, every: 5m, pause: 1s}`, and adds them to the app for the
+/// volume `key`. An empty `key` stands for the defaults of all volumes.
 fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> CopyPolicy {
     let diagnostics = &mut reader.diagnostics;
     let Some(map) = diagnostics.section(node, fields::COPY_POLICY) else {
@@ -386,8 +386,9 @@ pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
         if !is_external {
             let Some(file) = secret_value(reader, &grant) else { continue };
             mount.secret = secret_name(&format!("{}-{}", reader.reading.app.name, grant.key));
-            // Compose mounts the user's file itself, so the secret keeps that file's owner. There are two exceptions: a user
-            // who sets `mode` expects the task's user as the owner, and a process has no other user that could read it.
+            // Compose mounts the user's file itself, so the secret keeps that file's owner. There are two
+            // exceptions: a user who sets `mode` expects the task's user as the owner, and a process has no
+            // other user that could read it.
             let keeps_owner = grant.mode.is_none() && spec.runtime != Runtime::Process;
             if keeps_owner && let Some((uid, gid)) = file.owner {
                 mount.uid = Some(grant.uid.unwrap_or(uid));

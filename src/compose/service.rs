@@ -124,7 +124,8 @@ fn warn_of_privileges(service: &Node, spec: &ServiceSpec, diagnostics: &mut Diag
     }
 }
 
-/// Removes the Docker flags that do not apply to a process, and warns about them. Only the service's `--user` stays.
+/// Removes the Docker flags that do not apply to a process, and warns about them. Only the service's `--user`
+/// stays.
 fn drop_engine_options(spec: &mut ServiceSpec, location: Location, diagnostics: &mut Diagnostics) {
     let mut flags: Vec<String> =
         spec.engine_options.extract_if(.., |flag| !flag.starts_with("--user=")).collect();
@@ -518,7 +519,8 @@ fn read_expose(node: &Node, is_process: bool, diagnostics: &mut Diagnostics) -> 
                     "Publish it in `ports`, such as at 127.0.0.1",
                 );
             }
-            // Containers can reach all ports of each other anyway, and only TCP ports are used for readiness checks.
+            // Containers can reach all ports of each other anyway, and only TCP ports are used for readiness
+            // checks.
             (Ok(_), Ok(_)) if text.ends_with("/udp") => {}
             (Ok(first), Ok(last)) => {
                 left = left.saturating_sub((first..=last).len());
@@ -574,8 +576,8 @@ fn read_dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec)
     }
 }
 
-/// Parses the hooks in `pre_start`, `post_start` or `pre_stop`. `has_container` says that each hook runs in its own
-/// container, and so may set `image`.
+/// Parses the hooks in `pre_start`, `post_start` or `pre_stop`. `has_container` says that each hook runs in its
+/// own container, and so may set `image`.
 fn read_lifecycle(
     reader: &mut Reader<'_>,
     node: &Node,
@@ -709,7 +711,8 @@ fn read_schedule(map: &Map, diagnostics: &mut Diagnostics) -> Option<Schedule> {
     Some(schedule)
 }
 
-/// Parses `balance: hash` and its optional `hash_key`. Returns `None` if `balance` is absent or the key is invalid.
+/// Parses `balance: hash` and its optional `hash_key`. Returns `None` if `balance` is absent or the key is
+/// invalid.
 fn read_hash_key(map: &Map, spec: &ServiceSpec, diagnostics: &mut Diagnostics) -> Option<HashKey> {
     let key = map.get("hash_key");
     let Some(balance) = map.get("balance") else {

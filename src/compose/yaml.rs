@@ -152,8 +152,8 @@ fn indent(text: &str, error: &YamlError) -> Option<String> {
     Some([&text[..start], INDENTATION, &text[start..]].concat())
 }
 
-/// Returns the length in bytes of the quoted string that starts `text`, including the quotes, or `None` if there is
-/// no complete quoted string.
+/// Returns the length in bytes of the quoted string that starts `text`, including the quotes, or `None` if
+/// there is no complete quoted string.
 fn quoted_length(text: &str) -> Option<usize> {
     let quote = text.chars().next().filter(|quote| ['"', '\''].contains(quote))?;
     let mut characters = text.char_indices().skip(1).peekable();
@@ -228,7 +228,7 @@ enum Content {
     List(Vec<Node>),
     Map {
         map: Map,
-        /// The key whose value comes next.
+        /// The key whose value the parser reports next, or `None` if a key comes next.
         key: Option<(String, Location)>,
         /// The values of the map's merge keys (`<<`), which are applied when the map is complete.
         merged: Vec<Node>,

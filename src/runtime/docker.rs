@@ -1,8 +1,8 @@
 //! The `docker` runtime, which runs each task as a container. A container's name is derived from its task's ID, so
 //! the engine itself prevents two containers for one task.
 //!
-//! The Docker CLI creates containers and pulls images, because users configure it. Everything else goes through the
-//! engine's API socket (`docs/decisions/0002-docker-through-its-cli.md`).
+//! The Docker CLI creates containers and pulls images, because users configure it. Everything else goes through
+//! the engine's API socket (`docs/decisions/0002-docker-through-its-cli.md`).
 
 mod archive;
 mod arguments;
@@ -61,7 +61,8 @@ const START_STEP: &str = "start its container";
 pub struct DockerRuntimeSettings {
     /// The name or path of the Docker CLI binary.
     pub program: String,
-    /// The ID of this member, with which its containers are labelled. Several members on a host may share an engine.
+    /// The ID of this member, with which its containers are labelled. Several members on a host may share an
+    /// engine.
     pub node: NodeId,
     /// The agent's home directory. Containers are labelled with this path, so that they can be found and removed
     /// together with the directory.
@@ -204,8 +205,8 @@ impl DockerRuntime {
 
     /// Creates the task's container without starting it, unless it already exists.
     ///
-    /// `docker run` is avoided because it would start the container eventually, even if the task was cancelled or the
-    /// agent died in the meantime.
+    /// `docker run` is avoided because it would start the container eventually, even if the task was cancelled
+    /// or the agent died in the meantime.
     async fn create_container(&self, spec: &TaskSpec) -> Result<(), TaskCause> {
         let name = self.container(&spec.id);
         let path = format!("/containers/{name}/json");
@@ -236,7 +237,8 @@ impl DockerRuntime {
         self.run_create(&container).await.map_err(TaskCause::of_create)
     }
 
-    /// Returns the name of the newest running container of `service`, so that another container can join its network.
+    /// Returns the name of the newest running container of `service`, so that another container can join its
+    /// network.
     async fn container_of(&self, app: &str, service: &str) -> Result<String, TaskCause> {
         let tasks = self.list_tasks().await?;
         let is_candidate = |task: &&TaskStatus| {
@@ -324,7 +326,8 @@ impl DockerRuntime {
         // An unsupported engine must not look usable to the scheduler.
         self.profile().await?;
 
-        // Hold the lock until the end, so that an older listing cannot cancel the health checks of a newer container.
+        // Hold the lock until the end, so that an older listing cannot cancel the health checks of a newer
+        // container.
         let mut cache = shared.containers.lock().await;
         let containers = cache.list(engine, shared.node, &shared.events).await?;
         *lock(&shared.summaries) = containers.iter().filter_map(Container::summary).collect();

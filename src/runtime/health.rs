@@ -1,4 +1,5 @@
-//! Health monitoring for all runtimes: repeats a task's health check, or tests whether its ports accept connections.
+//! Health monitoring for all runtimes: repeats a task's health check, or tests whether its ports accept
+//! connections.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The shortest delay between checks of a new task. The delay grows with the task's age, so a fast task is ready soon.
+/// The shortest delay between checks of a new task. The delay grows with the task's age, so a fast task is
+/// ready soon.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The longest delay between checks of a task that has never been healthy.
 const START_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,7 +22,8 @@ const RETRIES: u32 = 3;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check that a ready task still listens on its port.
 const PORT_INTERVAL: Duration = Duration::from_secs(8);
-/// The number of consecutive failed port checks that make a task unready. A server may close its port briefly to reload.
+/// The number of consecutive failed port checks that make a task unready. A server may close its port briefly
+/// to reload.
 const PORT_FAILURES: u32 = 4;
 const PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The length of an HTTP status line up to the end of the status code, as in `HTTP/1.1 200`.
@@ -53,7 +56,8 @@ impl HealthSchedule {
         (age / 8).max(PAUSE_MIN).min(self.start_interval)
     }
 
-    /// Returns how long a new task may fail its checks before it is unhealthy. Docker's retries take the same time.
+    /// Returns how long a new task may fail its checks before it is unhealthy. Docker's retries take the same
+    /// time.
     fn start_timeout(&self) -> Duration {
         self.start_period + self.interval * self.retries
     }
@@ -110,7 +114,8 @@ pub(super) async fn monitor_ports<A: Future<Output = bool>, L: Future<Output = b
             sleep(if failures == 0 { PORT_INTERVAL } else { PORT_RETRY_INTERVAL }).await;
             failures = if is_listening().await || is_accepting().await { 0 } else { failures + 1 };
         }
-        // Report `Starting` rather than `Unhealthy`: no health check has failed, and the task is again waiting for a port.
+        // Report `Starting` rather than `Unhealthy`: no health check has failed, and the task is again waiting
+        // for a port.
         notify(Health::Starting);
     }
 }
@@ -151,8 +156,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the second and value of each health change within `limit` seconds. `is_healthy` gives the check's result
-    /// for each second.
+    /// Returns the second and value of each health change within `limit` seconds. `is_healthy` gives the
+    /// check's result for each second.
     async fn changes(
         check: Healthcheck,
         limit: u64,

@@ -1,8 +1,8 @@
 //! Runs the tasks of services on one member, as containers or as supervised processes.
 //!
-//! Tasks outlive the agent. A runtime records each task before starting it, and finds it again by its container's
-//! labels or by its directory, so that a restarted agent starts nothing twice. Runtimes make no scheduling decisions,
-//! and know neither the document nor the other members.
+//! Tasks outlive the agent. A runtime records each task before starting it, and finds it again by its
+//! container's labels or by its directory, so that a restarted agent starts nothing twice. Runtimes make no
+//! scheduling decisions, and know neither the document nor the other members.
 //!
 //! # Tour
 //!
@@ -39,18 +39,19 @@ pub use docker::{
 pub use error::{TaskCause, TaskError};
 pub use process::{ProcessRuntime, ProcessSettings};
 
-/// How long a task may take to exit after its stop signal, unless it sets `stop_grace_period`. This is Compose's default.
+/// How long a task may take to exit after its stop signal, unless it sets `stop_grace_period`. This is
+/// Compose's default.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
-/// The path in a container of a bind-mounted file that a reboot deletes. Without the file, the engine cannot restart
-/// the container by itself.
+/// The path in a container of a bind-mounted file that a reboot deletes. Without the file, the engine cannot
+/// restart the container by itself.
 pub const BOOT_MARKER: &str = "/dev/.raptor-boot";
 
 /// The prefix of the host file name that is mounted at [`BOOT_MARKER`].
 pub const BOOT_MARKER_PREFIX: &str = "raptor-boot";
 
-/// The path in a container at which [`TaskSpec::lease`] is mounted. That file is deleted when the volume lease expires,
-/// which keeps the engine from restarting the container.
+/// The path in a container at which [`TaskSpec::lease`] is mounted. That file is deleted when the volume lease
+/// expires, which keeps the engine from restarting the container.
 pub const LEASE_MARKER: &str = "/dev/.raptor-lease";
 
 /// The exit code that a shell and Docker report for `SIGKILL`.
@@ -101,7 +102,8 @@ pub trait TaskRuntime: Send + Sync {
         Ok(false)
     }
 
-    /// Prepares a task without starting it. The task does not run until [`Self::start`] is called, even after a reboot.
+    /// Prepares a task without starting it. The task does not run until [`Self::start`] is called, even after a
+    /// reboot.
     async fn create(&self, _spec: &TaskSpec) -> Result<(), TaskError> {
         Ok(())
     }
@@ -109,13 +111,14 @@ pub trait TaskRuntime: Send + Sync {
     /// Starts a task, at most once for each task ID. The task may be running even if this returns an error.
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError>;
 
-    /// Restarts an exited task in its existing container. This does nothing for process tasks, which are replaced instead.
+    /// Restarts an exited task in its existing container. This does nothing for process tasks, which are
+    /// replaced instead.
     async fn resume(&self, _id: &TaskId) -> Result<(), TaskError> {
         Ok(())
     }
 
-    /// Stops a task and waits until it has exited, killing its whole process group after `grace`. The task's record and
-    /// log are kept.
+    /// Stops a task and waits until it has exited, killing its whole process group after `grace`. The task's
+    /// record and log are kept.
     async fn stop(&self, id: &TaskId, grace: Duration) -> Result<(), TaskError>;
 
     /// Removes a task and its log, killing the task first if it is running.
@@ -140,11 +143,12 @@ pub trait TaskRuntime: Send + Sync {
         Vec::new()
     }
 
-    /// Returns a receiver that is notified when a task's phase or health changes, but not when a task opens a port.
+    /// Returns a receiver that is notified when a task's phase or health changes, but not when a task opens a
+    /// port.
     fn changes(&self) -> watch::Receiver<()>;
 
-    /// Streams the task's log lines that match `query`, oldest first. The channel closes after the last line, and yields
-    /// nothing for an unknown task.
+    /// Streams the task's log lines that match `query`, oldest first. The channel closes after the last line,
+    /// and yields nothing for an unknown task.
     fn logs(&self, id: &TaskId, query: LogQuery) -> mpsc::Receiver<LogLine>;
 
     /// Returns the command line that runs `argv` inside a task. The command line contains no secrets.
@@ -161,10 +165,11 @@ pub trait TaskRuntime: Send + Sync {
         self.exec_command(id, &argv, false)
     }
 
-    /// Returns the command line that runs a one-off task attached to the caller's input and output. Use this instead of
-    /// [`Self::start`]. The command line contains no secrets.
+    /// Returns the command line that runs a one-off task attached to the caller's input and output. Use this
+    /// instead of [`Self::start`]. The command line contains no secrets.
     async fn attach_command(&self, spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
-        // A supervisor does not forward input, so start a task that only sleeps, and run the real command inside it.
+        // A supervisor does not forward input, so start a task that only sleeps, and run the real command
+        // inside it.
         let mut idle = spec.clone();
         let command = idle.service.command.replace(vec!["sleep".to_owned(), i32::MAX.to_string()]);
         let argv =
@@ -173,8 +178,8 @@ pub trait TaskRuntime: Send + Sync {
         Ok(self.exec_command(&spec.id, &argv, false))
     }
 
-    /// Returns the app's network `key`, creating it if necessary. Returns `None` if the gateway cannot have addresses in
-    /// that network.
+    /// Returns the app's network `key`, creating it if necessary. Returns `None` if the gateway cannot have
+    /// addresses in that network.
     async fn shared_network(
         &self,
         _cluster: ClusterId,
@@ -184,18 +189,20 @@ pub trait TaskRuntime: Send + Sync {
         Ok(None)
     }
 
-    /// Returns the bridge interfaces of the app networks in which no task is allowed to reach the cloud's metadata service.
+    /// Returns the bridge interfaces of the app networks in which no task is allowed to reach the cloud's
+    /// metadata service.
     async fn bridges_without_metadata(&self) -> Result<BTreeSet<String>, TaskError> {
         Ok(BTreeSet::new())
     }
 
-    /// Returns the host path of the file that a task sees as `/etc/hosts`, or `None` if the runtime manages no such file.
+    /// Returns the host path of the file that a task sees as `/etc/hosts`, or `None` if the runtime manages no
+    /// such file.
     async fn hosts_file(&self, _id: &TaskId) -> Result<Option<std::path::PathBuf>, TaskError> {
         Ok(None)
     }
 
-    /// Removes the networks of an app that has no tasks left on this member, except those that other members on the same
-    /// host still use.
+    /// Removes the networks of an app that has no tasks left on this member, except those that other members on
+    /// the same host still use.
     async fn remove_networks(&self, _cluster: ClusterId, _app: &str) -> Result<(), TaskError> {
         Ok(())
     }
@@ -206,11 +213,11 @@ pub trait TaskRuntime: Send + Sync {
 pub struct ContainerSummary {
     /// The task that runs in the container.
     pub task: TaskId,
-    /// The engine's id of the container, which is part of the name of its cgroup.
+    /// The engine's ID of the container, which is part of the name of its cgroup.
     pub id: String,
-    /// The container's first process, or `None` if the container is not running.
+    /// The PID of the container's main process, or `None` if the container is not running.
     pub pid: Option<u32>,
-    /// False if the container uses the network of the host or of another container.
+    /// Whether the container has its own network namespace, rather than that of the host or of another container.
     pub has_own_network: bool,
     /// The container's memory limit, or `None` if it is unlimited.
     pub memory_limit_bytes: Option<u64>,
@@ -257,7 +264,8 @@ impl Runtimes {
     }
 }
 
-/// Returns the name of the volume `key` as Compose would: its explicit name, else `KEY` if external, else `APP_KEY`.
+/// Returns the name of the volume `key` as Compose would: its explicit name, else `KEY` if external, else
+/// `APP_KEY`.
 fn volume_name(spec: &TaskSpec, key: &str) -> String {
     let volume = spec.volumes.get(key);
     let own = volume.and_then(|volume| volume.name.clone());
@@ -266,8 +274,8 @@ fn volume_name(spec: &TaskSpec, key: &str) -> String {
     own.unwrap_or_else(composed)
 }
 
-/// Returns the engine's name for the network `key`. The default name includes the cluster ID, because two clusters on
-/// one host may have apps of the same name, which must stay isolated.
+/// Returns the engine's name for the network `key`. The default name includes the cluster ID, because two
+/// clusters on one host may have apps of the same name, which must stay isolated.
 fn network_name(
     cluster: ClusterId,
     app: &str,
@@ -281,11 +289,12 @@ fn network_name(
     })
 }
 
-/// The maximum length of a log line in bytes; longer lines are split. JSON escaping can make a line six times as long,
-/// and members accept messages of up to 1 MiB.
+/// The maximum length of a log line in bytes; longer lines are split. JSON escaping can make a line six times
+/// as long, and members accept messages of up to 1 MiB.
 pub(crate) const LINE_LENGTH_MAX: usize = 128 * 1024;
 
-/// Removes and returns the first part of `line` if the line exceeds [`LINE_LENGTH_MAX`]. Never splits a UTF-8 character.
+/// Removes and returns the first part of `line` if the line exceeds [`LINE_LENGTH_MAX`]. Never splits a UTF-8
+/// character.
 pub(crate) fn split_off_overlong(line: &mut Vec<u8>) -> Option<Vec<u8>> {
     if line.len() <= LINE_LENGTH_MAX {
         return None;

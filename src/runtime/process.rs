@@ -1,7 +1,8 @@
-//! The `process` runtime, which runs each task as a supervised process on the host. It needs neither Docker nor root.
+//! The `process` runtime, which runs each task as a supervised process on the host. It needs neither Docker nor
+//! root.
 //!
-//! Each task has a directory and a separate supervisor process. If the supervisor is killed, the task keeps running,
-//! and the agent starts a new supervisor.
+//! Each task has a directory and a separate supervisor process. If the supervisor is killed, the task keeps
+//! running, and the agent starts a new supervisor.
 
 mod checks;
 mod folder;
@@ -69,7 +70,8 @@ pub struct ProcessSettings {
     pub volumes: PathBuf,
     /// The raptor binary that runs as supervisor. `/proc/self/exe` works even after the file has been replaced.
     pub program: PathBuf,
-    /// Whether each supervisor gets its own systemd unit. Otherwise systemd would kill it when the agent's unit stops.
+    /// Whether each supervisor gets its own systemd unit. Otherwise systemd would kill it when the agent's unit
+    /// stops.
     pub through_systemd: bool,
 }
 
@@ -87,12 +89,13 @@ struct Shared {
 }
 
 impl ProcessRuntime {
-    /// Opens the runtime, and adopts the tasks that an earlier agent started. Only one runtime may be open for each
-    /// tasks directory.
+    /// Opens the runtime, and adopts the tasks that an earlier agent started. Only one runtime may be open for
+    /// each tasks directory.
     ///
     /// # Errors
     ///
-    /// Fails if the tasks directory cannot be created or read, or if the notification socket in it cannot be bound.
+    /// Fails if the tasks directory cannot be created or read, or if the notification socket in it cannot be
+    /// bound.
     pub fn open(settings: &ProcessSettings) -> Result<Self, TaskError> {
         let failed = TaskError::new::<SystemError>;
         let step = "open the tasks' folder";
@@ -124,7 +127,8 @@ impl ProcessRuntime {
         TaskFolder::of(&self.shared.settings.tasks, id)
     }
 
-    /// Spawns a background loop that keeps the task supervised until it has exited for good, unless one is running.
+    /// Spawns a background loop that keeps the task supervised until it has exited for good, unless one is
+    /// running.
     fn watch(&self, id: TaskId, directory: TaskFolder) {
         let mut watched = lock(&self.shared.watched);
         if watched.insert(id.clone()) {
@@ -277,8 +281,8 @@ fn unit(directory: &TaskFolder) -> io::Result<SystemdRun> {
         .property("User=root"))
 }
 
-/// Replaces this process by `argv`, running with the user, environment and working directory of the task in the given
-/// task directory. Returns only on failure.
+/// Replaces this process by `argv`, running with the user, environment and working directory of the task in the
+/// given task directory. Returns only on failure.
 pub fn exec(directory: &Path, argv: &[String]) -> io::Error {
     let directory = TaskFolder::new(directory);
     let run = || -> io::Result<Infallible> {
@@ -306,7 +310,8 @@ pub fn exec(directory: &Path, argv: &[String]) -> io::Error {
 #[async_trait]
 impl TaskRuntime for ProcessRuntime {
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
-        // The directory is created here and not in `create`, because a restarted agent starts every task that has one.
+        // The directory is created here and not in `create`, because a restarted agent starts every task that
+        // has one.
         let mut directory = self.directory(&spec.id);
         if !directory.exists() {
             let ProcessSettings { tasks, volumes, .. } = &self.shared.settings;

@@ -1,4 +1,5 @@
-//! Compares scanned volumes with the trees of a repository, and writes the trees and chunks that the repository lacks.
+//! Compares scanned volumes with the trees of a repository, and writes the trees and chunks that the repository
+//! lacks.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -21,7 +22,8 @@ use crate::scan::{Directory, Entry, ScannedVolume, State};
 use crate::shadow::Shadow;
 use crate::tree_blob::{TREE_PREFIX, TreeReader, TreeWriter};
 
-/// Compares `directory` recursively with the restic tree `id`, and marks each unchanged entry as [`State::Stored`].
+/// Compares `directory` recursively with the restic tree `id`, and marks each unchanged entry as
+/// [`State::Stored`].
 pub(crate) fn compare(
     directory: &mut Directory,
     id: Id,
@@ -195,14 +197,15 @@ impl Archiver<'_> {
         if read.is_settled {
             entry.state = State::Stored;
         } else {
-            // The file may still change unnoticed. Record a ctime that matches no real one, so that the next snapshot reads it
-            // again. A restore never sets the ctime.
+            // The file may still change unnoticed. Record a ctime that matches no real one, so that the next
+            // snapshot reads it again. A restore never sets the ctime.
             node.meta.ctime = Some(Timestamp::now());
         }
         Ok(Some(node))
     }
 
-    /// Stores the first `length` bytes of `file` and returns the IDs of their chunks, or `None` if the file is shorter.
+    /// Stores the first `length` bytes of `file` and returns the IDs of their chunks, or `None` if the file is
+    /// shorter.
     fn write_chunks(
         &mut self,
         path: &Path,

@@ -1,8 +1,8 @@
 //! Captures a point-in-time state of volumes that are being written, on file systems without native snapshots.
 //!
-//! Changed files are first copied into the *shadow*, a local directory, while their writers keep running. The writers
-//! are then paused, and only the blocks that have changed since are copied again. All other files are already in the
-//! repository. If a pass finds no change, no pause is needed.
+//! Changed files are first copied into the *shadow*, a local directory, while their writers keep running. The
+//! writers are then paused, and only the blocks that have changed since are copied again. All other files are
+//! already in the repository. If a pass finds no change, no pause is needed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,13 +21,15 @@ use crate::scan::{Directory, Entry, ReadNode, ScannedVolume, State};
 use crate::shadow::Shadow;
 use crate::watch::{Watch, open_inodes};
 
-/// How long a file must be unchanged before it has *settled*, which means that any later write changes its timestamps.
+/// How long a file must be unchanged before it has *settled*, which means that any later write changes its
+/// timestamps.
 ///
 /// A write updates the timestamps before the contents, and some file systems count only whole seconds. A file that
 /// changed more recently may therefore change again without getting a new timestamp.
 pub(crate) const SETTLING_TIME: Duration = Duration::from_millis(1100);
 
-/// The number of extra passes to try before pausing: one to reread unsettled files, and one that may find no change.
+/// The number of extra passes to try before pausing: one to reread unsettled files, and one that may find no
+/// change.
 const REPEATED_PASSES: usize = 2;
 
 /// The most files to flush one by one. For more files, flushing the whole file system is cheaper.
@@ -39,7 +41,8 @@ pub(crate) const WATCHED_FILES_MIN: usize = 10_000;
 
 /// Pauses and resumes the processes that write to the volumes of a snapshot.
 pub trait Writers {
-    /// Pauses all writers, and returns once none is running. They resume by themselves when their time limit expires.
+    /// Pauses all writers, and returns once none is running. They resume by themselves when their time limit
+    /// expires.
     ///
     /// # Errors
     ///
@@ -75,8 +78,8 @@ pub(crate) struct CapturePoint {
     pub(crate) pause: Duration,
 }
 
-/// Copies every entry that the repository lacks into the shadow, so that all entries reflect the same point in time.
-/// The writers are paused only if the volumes keep changing.
+/// Copies every entry that the repository lacks into the shadow, so that all entries reflect the same point in
+/// time. The writers are paused only if the volumes keep changing.
 pub(crate) fn capture(
     volumes: &mut [ScannedVolume],
     writers: &mut dyn Writers,
@@ -86,7 +89,8 @@ pub(crate) fn capture(
     let mut capture = Capture { volumes, watches, slowest: None };
     let no_inodes = BTreeSet::new();
 
-    // The first pass cannot prove consistency: it compares with a much older scan, and may have seen half of a change.
+    // The first pass cannot prove consistency: it compares with a much older scan, and may have seen half of a
+    // change.
     capture.pass(Phase::Running, None)?;
     if capture.volumes.iter().any(|volume| volume.count(|entry| !entry.is_settled()) > 0) {
         std::thread::sleep(SETTLING_TIME);
@@ -147,7 +151,8 @@ struct Capture<'a> {
 impl Capture<'_> {
     /// Brings the entries and the shadow up to date, and returns whether anything was out of date.
     ///
-    /// `unreported` holds the inodes that may have changed without a watch event. If it is `None`, every file is scanned.
+    /// `unreported` holds the inodes that may have changed without a watch event. If it is `None`, every file
+    /// is scanned.
     fn pass(&mut self, phase: Phase, unreported: Option<&BTreeSet<u64>>) -> Result<bool, Failure> {
         let mut has_changed = false;
         let mut longest = Duration::ZERO;
@@ -244,7 +249,8 @@ impl<'a> NodeReader<'a> {
         }
     }
 
-    /// Opens the file of a scanned entry and reads its metadata. Returns `None` if a running writer has removed the file.
+    /// Opens the file of a scanned entry and reads its metadata. Returns `None` if a running writer has removed
+    /// the file.
     pub(crate) fn open(
         &self,
         path: &Path,

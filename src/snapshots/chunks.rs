@@ -18,7 +18,8 @@ const CHUNK_BYTES: u64 = CHUNK_SIZE as u64;
 /// The largest chunk that restic itself writes.
 const ZERO_CHUNK_SIZE_MAX: usize = 8 << 20;
 
-/// The largest file that a snapshot can hold (4 TiB). Even if sparse, a larger file has too many chunk IDs for memory.
+/// The largest file that a snapshot can hold (4 TiB). Even if sparse, a larger file has too many chunk IDs for
+/// memory.
 pub(crate) const FILE_LENGTH_MAX: u64 = 4 << 40;
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
@@ -46,7 +47,8 @@ pub(crate) fn next_extent(file: &File, range: Range<u64>) -> Range<u64> {
 
 pub(crate) enum Chunk<'a> {
     Data(&'a [u8]),
-    /// A run of this many zero bytes. The length is a power of two, so a repository has only a few distinct zero chunks.
+    /// A run of this many zero bytes. The length is a power of two, so a repository has only a few distinct
+    /// zero chunks.
     Zeros(usize),
 }
 
@@ -93,8 +95,8 @@ impl<'a> Chunks<'a> {
     fn read_next_data(&mut self) -> io::Result<()> {
         self.data_offset = self.offset;
         loop {
-            // Do not skip the seek for small files. On ext4, a seek waits for a write in progress, and a read does not.
-            // A stalled write has set the file's times long ago, so nothing else would reveal it.
+            // Do not skip the seek for small files. On ext4, a seek waits for a write in progress, and a read
+            // does not. A stalled write has set the file's times long ago, so nothing else would reveal it.
             if self.data_offset >= self.extent.end {
                 self.extent = next_extent(self.file, self.data_offset..self.length);
                 self.data_offset = self.extent.start - self.extent.start % CHUNK_BYTES;

@@ -9,7 +9,8 @@ use raptor_model::snapshot::LeftOut;
 use rustic_core::RusticError;
 use serde::{Deserialize, Serialize};
 
-/// The maximum length of a path or cause in an error. Containers choose their file names, and errors appear in `status`.
+/// The maximum length of a path or cause in an error. Containers choose their file names, and errors appear in
+/// `status`.
 const TEXT_LENGTH_MAX: usize = 200;
 
 /// An error from taking, unpacking or maintaining a snapshot.

@@ -1,4 +1,5 @@
-//! Accesses the files of a repository, in restic's layout. The files are encrypted, and each is named by its SHA-256.
+//! Accesses the files of a repository, in restic's layout. The files are encrypted, and each is named by its
+//! SHA-256.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -40,7 +41,8 @@ impl FileKind {
     ///
     /// # Errors
     ///
-    /// Fails unless `id` consists of 64 lower-case hexadecimal digits. The ID of the configuration file is ignored.
+    /// Fails unless `id` consists of 64 lower-case hexadecimal digits. The ID of the configuration file is
+    /// ignored.
     pub fn path(self, id: &str) -> io::Result<String> {
         match self {
             Self::Config => Ok("config".to_owned()),
@@ -50,7 +52,8 @@ impl FileKind {
         }
     }
 
-    /// Returns whether `content` matches the hash `id`. Always `true` for the configuration file, which has no hash.
+    /// Returns whether `content` matches the hash `id`. Always `true` for the configuration file, which has no
+    /// hash.
     pub fn is_whole(self, id: &str, content: &[u8]) -> bool {
         self == Self::Config || id_of(content) == id
     }
@@ -83,8 +86,8 @@ pub trait StoreFiles: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Fails with [`ErrorKind::NotFound`] only if the repository is reachable and lacks the file. Any other error means
-    /// that the repository is unavailable.
+    /// Fails with [`ErrorKind::NotFound`] only if the repository is reachable and lacks the file. Any other
+    /// error means that the repository is unavailable.
     fn read(&self, kind: FileKind, id: &str) -> io::Result<Bytes>;
 
     /// Writes a file durably: it is on disk when this returns.
@@ -119,8 +122,8 @@ fn is_id(text: &str) -> bool {
 pub struct StoreFolder(pub PathBuf);
 
 impl StoreFolder {
-    /// The maximum size of a repository file in bytes. Packs normally have 4 MiB, but the listing of a huge directory
-    /// cannot be split over several packs.
+    /// The maximum size of a repository file in bytes. Packs normally have 4 MiB, but the listing of a huge
+    /// directory cannot be split over several packs.
     pub const FILE_SIZE_MAX: usize = 128 << 20;
 
     fn path(&self, kind: FileKind, id: &str) -> io::Result<PathBuf> {

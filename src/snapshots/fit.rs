@@ -44,8 +44,8 @@ struct Measurement {
 }
 
 impl Measurement {
-    /// Returns whether this measurement still shows that the volume does not fit. Returns `false` if it has expired, or if
-    /// the volume has shrunk or the free space has grown enough to measure again.
+    /// Returns whether this measurement still shows that the volume does not fit. Returns `false` if it has
+    /// expired, or if the volume has shrunk or the free space has grown enough to measure again.
     fn still_rejects(&self, upper_bound: u64, space: StoreSpace) -> bool {
         let shrunk_by = self.upper_bound.saturating_sub(upper_bound);
         self.at.elapsed().is_ok_and(|age| age < self.valid_for)

@@ -5,11 +5,12 @@
 //!
 //! # Tour
 //!
-//! - [`Store`] is a repository. It reaches its files through [`StoreFiles`], which [`StoreFolder`] implements for a
-//!   local directory.
-//! - [`take`] (in `upload`) takes a snapshot. `scan` lists the files, `fit` checks that the changes fit, and `capture`
-//!   copies changing files to the `shadow`, pausing their [`Writers`] if necessary. `watch` keeps that pause short.
-//!   `archive` then writes the result, using `chunks`, `tree_blob` and `packs` for restic's format.
+//! - [`Store`] is a repository. It reaches its files through [`StoreFiles`], which [`StoreFolder`] implements
+//!   for a local directory.
+//! - [`take`] (in `upload`) takes a snapshot. `scan` lists the files, `fit` checks that the changes fit, and
+//!   `capture` copies changing files to the `shadow`, pausing their [`Writers`] if necessary. `watch` keeps
+//!   that pause short. `archive` then writes the result, using `chunks`, `tree_blob` and `packs` for restic's
+//!   format.
 //! - [`Store::unpack`] restores a volume. `untrusted` defends it against forged snapshots.
 //! - [`StoreFolder::prune`], [`StoreFolder::check`] and [`StoreFolder::copy_with_new_key`] maintain a repository.
 //! - `room` keeps all of this from filling a disk.

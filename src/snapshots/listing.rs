@@ -1,8 +1,8 @@
 //! Opens the files of volumes safely, and converts between file metadata and restic's nodes.
 //!
-//! Root reads a volume while a container changes it. Paths are therefore opened one component at a time, because a
-//! directory that was replaced by a symlink would lead to the host's files. `rustic_core`'s own walker resolves whole
-//! paths, and its lookup of user names crashes a statically linked binary.
+//! Root reads a volume while a container changes it. Paths are therefore opened one component at a time,
+//! because a directory that was replaced by a symlink would lead to the host's files. `rustic_core`'s own
+//! walker resolves whole paths, and its lookup of user names crashes a statically linked binary.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -32,7 +32,8 @@ pub(crate) const PATH_LENGTH_MAX: usize = 3500;
 /// The kernel's limit for the names of a file's extended attributes, and for each value.
 const ATTRIBUTE_SIZE_MAX: usize = 64 * 1024;
 
-/// The setuid, setgid and sticky bits, each as a pair of the Unix bit and the bit in Go's `FileMode`, which restic uses.
+/// The setuid, setgid and sticky bits, each as a pair of the Unix bit and the bit in Go's `FileMode`, which
+/// restic uses.
 const SPECIAL_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
 pub(crate) const DIRECTORY_FLAGS: OFlags =
@@ -47,8 +48,9 @@ pub(crate) struct FileStamp {
     pub(crate) modified: i128,
     pub(crate) changed: i128,
     pub(crate) inode: u64,
-    /// The device number of a file with several hard links, or 0 for other files. A restore links the names with equal
-    /// device and inode. A reboot can renumber devices, so nodes from before and after it must not be mixed.
+    /// The device number of a file with several hard links, or 0 for other files. A restore links the names
+    /// with equal device and inode. A reboot can renumber devices, so nodes from before and after it must not
+    /// be mixed.
     pub(crate) device: u64,
 }
 
@@ -134,7 +136,8 @@ impl VolumeRoot {
         }
     }
 
-    /// Opens the parent directory of `path` without following symlinks, and returns it with the path's last component.
+    /// Opens the parent directory of `path` without following symlinks, and returns it with the path's last
+    /// component.
     fn locate<'a>(&self, path: &'a Path) -> io::Result<(OwnedFd, &'a OsStr)> {
         let mut names = path.iter();
         let _volume = names.next();
@@ -146,7 +149,8 @@ impl VolumeRoot {
         Ok((directory, last))
     }
 
-    /// Opens a regular file or directory in the volume. Other types are rejected, because opening a device has side effects.
+    /// Opens a regular file or directory in the volume. Other types are rejected, because opening a device has
+    /// side effects.
     pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
         let mut names = path.iter();
         let _volume = names.next();
@@ -250,8 +254,8 @@ pub(crate) fn unix_mode(node: &Node) -> u32 {
     go & 0o777 | special
 }
 
-/// Calls `visit` with each node below `tree` and its path, in restic's order. Every path starts with `path` and stays
-/// inside it, even if the snapshot is forged.
+/// Calls `visit` with each node below `tree` and its path, in restic's order. Every path starts with `path` and
+/// stays inside it, even if the snapshot is forged.
 pub(crate) fn read_tree(
     repository: &Repository<impl IndexedTree>,
     tree: TreeId,

@@ -89,7 +89,8 @@ pub(crate) fn hash_of(content: &[u8]) -> [u8; 32] {
     Sha256::digest(content).into()
 }
 
-/// Collects chunks and trees into encrypted pack files, deduplicating them, and uploads the packs with their index.
+/// Collects chunks and trees into encrypted pack files, deduplicating them, and uploads the packs with their
+/// index.
 pub(crate) struct Packs {
     backend: Arc<Backend>,
     cipher: Aes256CtrPoly1305Aes,
@@ -97,7 +98,8 @@ pub(crate) struct Packs {
     /// The sorted [`short_id`]s of the chunks that the repository had when it was opened.
     old_chunks: Vec<u128>,
     new_chunks: BTreeSet<u128>,
-    /// The location of each tree in the repository, keyed by tree ID. It is `None` while the tree's pack is still open.
+    /// The location of each tree in the repository, keyed by tree ID. It is `None` while the tree's pack is
+    /// still open.
     trees: BTreeMap<Id, Option<TreeLocation>>,
     data_pack: OpenPack,
     tree_pack: OpenPack,
@@ -175,7 +177,8 @@ impl Packs {
         Ok(id)
     }
 
-    /// Adds a tree unless the repository has it, and returns its ID. The tree can be read back after [`Self::flush`].
+    /// Adds a tree unless the repository has it, and returns its ID. The tree can be read back after
+    /// [`Self::flush`].
     pub(crate) fn add_tree(&mut self, blob: Blob) -> Result<Id, SnapshotError> {
         let id = Id::new(blob.hash);
         if self.trees.contains_key(&id) {
@@ -291,8 +294,8 @@ impl Packs {
         self.send(kind, self.encrypt(content)?, kind == FileType::Index)
     }
 
-    /// Starts uploading a file in the background, and returns its ID. Files arrive in the order of these calls, so an
-    /// index never refers to a pack that the repository lacks.
+    /// Starts uploading a file in the background, and returns its ID. Files arrive in the order of these calls,
+    /// so an index never refers to a pack that the repository lacks.
     fn send(
         &mut self,
         kind: FileType,

@@ -1,4 +1,5 @@
-//! Copies a repository into a new repository with another master key. Changing only the password would keep the old key.
+//! Copies a repository into a new repository with another master key. Changing only the password would keep the
+//! old key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +11,9 @@ use crate::untrusted::RewriteTarget;
 use crate::verify::{check_distinct_ids, verify_snapshots};
 
 impl StoreFolder {
-    /// Creates the repository `target` with a new master key, and copies the snapshots in `kept` into it. Returns each
-    /// snapshot's new ID, keyed by its old ID. This repository is only read, and both must be on the same disk.
+    /// Creates the repository `target` with a new master key, and copies the snapshots in `kept` into it.
+    /// Returns each snapshot's new ID, keyed by its old ID. This repository is only read, and both must be on
+    /// the same disk.
     ///
     /// # Errors
     ///

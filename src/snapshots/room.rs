@@ -70,8 +70,8 @@ pub(crate) fn free_bytes(path: &Path) -> u64 {
     Disk::of(path).map_or(0, |disk| disk.free)
 }
 
-/// Checks the free space while a shadow copy or a restore is written, and stops the writing before the disk is full.
-/// These writes may use most of the disk's reserve, because without them there is no snapshot, or no app.
+/// Checks the free space while a shadow copy or a restore is written, and stops the writing before the disk is
+/// full. These writes may use most of the disk's reserve, because without them there is no snapshot, or no app.
 pub(crate) struct SpaceGuard {
     path: PathBuf,
     /// The bytes that must stay free.
@@ -85,8 +85,8 @@ impl SpaceGuard {
         Self { path: path.to_owned(), floor, unchecked: CHECK_STEP }
     }
 
-    /// Creates a guard for a restore, which may always use half of the free space. The volume that is being replaced may
-    /// be what filled the disk.
+    /// Creates a guard for a restore, which may always use half of the free space. The volume that is being
+    /// replaced may be what filled the disk.
     pub(crate) fn for_restore(path: &Path) -> Self {
         let mut space_guard = Self::on(path);
         space_guard.floor = space_guard.floor.min(free_bytes(path) / 2);

@@ -33,11 +33,12 @@ pub(crate) struct ScannedVolume {
     pub(crate) name: String,
     pub(crate) root: VolumeRoot,
     pub(crate) shadow: Shadow,
-    /// The volume's part of the snapshot's root. Its only entry is the volume's top directory.
+    /// The volume's part of the snapshot's root directory. Its only entry is the volume's top directory.
     pub(crate) tree: Directory,
     /// Whether every write updates a file's timestamps. On some file systems, memory-mapped writes do not.
     pub(crate) trusts_times: bool,
-    /// Whether another file system is mounted inside the volume. A watch covers only one, so it cannot be used then.
+    /// Whether another file system is mounted inside the volume. A watch covers only one, so it cannot be used
+    /// then.
     has_mounts: bool,
     /// The first path that was skipped because it is too long, too deep or too large for a snapshot.
     pub(crate) skipped: Option<PathBuf>,
@@ -145,8 +146,8 @@ impl Directory {
         has_marks
     }
 
-    /// Marks the entries whose names `changes` reports for this directory, or without `changes`, all names that the
-    /// directory now contains. Creates entries for new names.
+    /// Marks the entries whose names `changes` reports for this directory, or without `changes`, all names that
+    /// the directory now contains. Creates entries for new names.
     fn mark_names(
         &mut self,
         handle: &OwnedFd,
@@ -203,7 +204,8 @@ impl ScannedVolume {
         Ok(volume)
     }
 
-    /// Rescans the volume and updates its entries. With `changes`, settled entries that are not listed there are skipped.
+    /// Rescans the volume and updates its entries. With `changes`, settled entries that are not listed there
+    /// are skipped.
     pub(crate) fn scan(&mut self, changes: Option<&Changes>) -> Result<Differences, SnapshotError> {
         let changes = if self.has_mounts { None } else { changes };
         if let Some(changes) = changes {
@@ -251,8 +253,8 @@ impl ScannedVolume {
         size
     }
 
-    /// Returns the hash of the volume's contents, for [`raptor_model::snapshot::SnapshotVolume::content`]. The result is
-    /// valid only after the volume has been archived.
+    /// Returns the hash of the volume's contents, for [`raptor_model::snapshot::SnapshotVolume::content`]. The
+    /// result is valid only after the volume has been archived.
     pub(crate) fn content_hash(&self) -> String {
         let mut hash = Sha256::new_with_prefix(self.tree.content_hash);
         self.tree.for_each(Path::new(""), &mut |_, entry| {
@@ -264,8 +266,8 @@ impl ScannedVolume {
     }
 }
 
-/// Returns a hash of all paths and fingerprints, for [`raptor_model::snapshot::Snapshot::listing`]. Returns `None` if
-/// a volume's timestamps do not reliably show changes.
+/// Returns a hash of all paths and fingerprints, for [`raptor_model::snapshot::Snapshot::listing`]. Returns
+/// `None` if a volume's timestamps do not reliably show changes.
 pub(crate) fn listing_hash(volumes: &[ScannedVolume]) -> Option<String> {
     let mut hash = Sha256::new();
     for volume in volumes {
@@ -326,7 +328,8 @@ impl Scan<'_> {
         }
         *self.has_mounts |= stat.st_dev != self.top.st_dev;
 
-        // Scan a replaced directory completely, because no event describes the contents of a directory that was moved here.
+        // Scan a replaced directory completely, because no event describes the contents of a directory that was
+        // moved here.
         if entry.inode != stamp.inode || entry.kind != stamp.kind {
             changes = None;
         }

@@ -42,8 +42,8 @@ impl ShadowLocations {
         Self { in_scratch: scratch.join("shadow"), beside_volume }
     }
 
-    /// Creates the shadow directory: beside the volume if that is on another disk with more free space, and otherwise in
-    /// the scratch directory.
+    /// Creates the shadow directory: beside the volume if that is on another disk with more free space, and
+    /// otherwise in the scratch directory.
     pub(crate) fn open(&self) -> Result<Shadow, SnapshotError> {
         let mut directory = &self.in_scratch;
         create_folder(directory)
@@ -149,7 +149,8 @@ impl Shadow {
     }
 }
 
-/// Recursively deletes the files that have not been modified for `age`. Errors are ignored, as all are only caches.
+/// Recursively deletes the files that have not been modified for `age`. Errors are ignored, as all are only
+/// caches.
 pub(crate) fn remove_older(directory: &Path, age: Duration) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(found) = entry.metadata() else { continue };

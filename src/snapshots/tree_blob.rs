@@ -37,7 +37,8 @@ pub(crate) struct TreeReader {
 }
 
 impl TreeReader {
-    /// Opens the tree `id` for reading. Returns `None` if [`TreeWriter`] did not write it, as with a repaired tree.
+    /// Opens the tree `id` for reading. Returns `None` if [`TreeWriter`] did not write it, as with a repaired
+    /// tree.
     pub(crate) fn open(packs: &Packs, id: Id) -> Result<Option<Self>, SnapshotError> {
         let mut json = packs.read_tree(id)?;
         let mut line = vec![0; FIRST_LINE.len()];

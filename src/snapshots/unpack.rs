@@ -78,8 +78,8 @@ struct Unpacking<'a> {
 impl Store {
     /// Restores `volume` from the snapshot with the ID `snapshot` into an empty directory, and syncs it to disk.
     ///
-    /// Returns warnings about owners and attributes that this user or file system cannot set, and about devices, which
-    /// are never created.
+    /// Returns warnings about owners and attributes that this user or file system cannot set, and about
+    /// devices, which are never created.
     ///
     /// # Errors
     ///
@@ -94,8 +94,8 @@ impl Store {
         self.unpack_over(None, snapshot, volume, directory, Privileges::Keep)
     }
 
-    /// Restores a volume like [`Self::unpack`], but writes only what differs from the snapshot `base`. The directory
-    /// must be exactly as the restore of `base` left it, or empty if `base` is `None`.
+    /// Restores a volume like [`Self::unpack`], but writes only what differs from the snapshot `base`. The
+    /// directory must be exactly as the restore of `base` left it, or empty if `base` is `None`.
     ///
     /// # Errors
     ///
@@ -223,8 +223,8 @@ fn is_same(old: &Node, new: &Node) -> bool {
     (&old.node_type, &old.content, meta(old)) == (&new.node_type, &new.content, meta(new))
 }
 
-/// Undoes the mode and extended attributes that [`Unpacking::apply_metadata`] applied to a file or directory. Otherwise new
-/// files would inherit a directory's ACL.
+/// Undoes the mode and extended attributes that [`Unpacking::apply_metadata`] applied to a file or directory.
+/// Otherwise new files would inherit a directory's ACL.
 fn reset_metadata(path: &Path, node: &Node) -> Result<(), SnapshotError> {
     let mode = Permissions::from_mode(if node.is_dir() { 0o700 } else { 0o600 });
     fs::set_permissions(path, mode).map_err(SnapshotError::file("change", path))?;
@@ -318,8 +318,8 @@ impl Unpacking<'_> {
         Ok(())
     }
 
-    /// Creates the file, directory or link for `node`, and queues its contents. Fails if the path exists and is not
-    /// recorded as [`Present`], so that no operation follows a symlink.
+    /// Creates the file, directory or link for `node`, and queues its contents. Fails if the path exists and is
+    /// not recorded as [`Present`], so that no operation follows a symlink.
     fn create(&mut self, path: PathBuf, mut node: Node) -> Result<(), SnapshotError> {
         self.space_guard.take(0)?;
         let old_chunks = match self.present.remove(&path) {
@@ -375,8 +375,8 @@ impl Unpacking<'_> {
         Ok(())
     }
 
-    /// Queues the `chunks` of the next file, except those that its `old` contents have at the same offset. Returns the
-    /// file's new size in bytes.
+    /// Queues the `chunks` of the next file, except those that its `old` contents have at the same offset.
+    /// Returns the file's new size in bytes.
     fn add_pieces(&mut self, chunks: Vec<DataId>, old: Vec<DataId>) -> Result<u64, SnapshotError> {
         let mut present = HashSet::new();
         let mut old_size = 0;
@@ -424,8 +424,8 @@ impl Unpacking<'_> {
         Ok(())
     }
 
-    /// Applies the owner, extended attributes, mode and times to the nodes of the current batch. The owner comes first,
-    /// because changing it clears setuid bits and capabilities.
+    /// Applies the owner, extended attributes, mode and times to the nodes of the current batch. The owner
+    /// comes first, because changing it clears setuid bits and capabilities.
     fn apply_metadata(&mut self, privileges: Privileges) {
         while let Some((path, mut node)) = self.created.pop() {
             if privileges == Privileges::Drop && drop_privileges(&mut node) {

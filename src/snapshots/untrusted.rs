@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::SnapshotError;
 use crate::files::{FileKind, StoreFiles, StoreFolder, id_of};
 
-/// `ModeSetuid` and `ModeSetgid` of Go's `io/fs`, in which restic stores modes.
+/// The bits `ModeSetuid` and `ModeSetgid` of Go's `io/fs`, the format in which restic stores file modes.
 const GO_SET_ID_BITS: u32 = (1 << 23) | (1 << 22);
 
 /// Prefixes of the extended attributes that any owner of a file may set (xattr(7)).
@@ -61,9 +61,9 @@ pub(crate) fn verify_tree(
     Ok(())
 }
 
-/// The target of a prune or of a copy, which accepts little more than the size of the source.
+/// The repository that a prune or a copy writes to. It rejects writes beyond slightly more than the source's size.
 ///
-/// A forged index can list the same bytes under any number of ids. Writing each of them would fill the disk.
+/// A forged index can list the same bytes under any number of IDs. Writing each of them would fill the disk.
 pub(crate) struct RewriteTarget {
     target: StoreFolder,
     bytes_max: u64,

@@ -21,14 +21,16 @@ use crate::scan::{ScannedVolume, listing_hash};
 use crate::shadow::{ShadowLocations, remove_older};
 use crate::store::Store;
 
-/// The amount of new data above which a draft is uploaded first, so that the shadow needs space only for busy files.
+/// The amount of new data above which a draft is uploaded first, so that the shadow needs space only for busy
+/// files.
 const DRAFT_BYTES_MIN: u64 = 32 << 20;
 
 /// The minimum size that each changed file counts as, so that about a thousand small files also trigger a draft.
 const DRAFT_BYTES_PER_FILE: u64 = 32 << 10;
 
-/// How long a file stays in the shadow after its last change, and in the cache after it was fetched.
+/// How long a file stays in the shadow directory after its last change.
 const SHADOW_TIME: Duration = Duration::from_secs(3600);
+/// How long a repository file stays in the local cache after it was fetched.
 const CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 
 /// A volume to include in a snapshot.
@@ -50,7 +52,8 @@ pub enum Consistency {
     Pause,
     /// The caller has stopped the writers, so files are read directly and no shadow directory is needed.
     Stopped,
-    /// No consistency: files may be from different times, or missing. A draft only serves as the next snapshot's parent.
+    /// No consistency: files may be from different times, or missing. A draft only serves as the next
+    /// snapshot's parent.
     Draft,
 }
 
@@ -61,18 +64,19 @@ pub struct SnapshotRequest {
     pub sources: Vec<SourceVolume>,
     /// The method that keeps the snapshot consistent while the volumes are read.
     pub consistency: Consistency,
-    /// A directory that persists between snapshots. It holds the shadow copies, and the repository's cache in `cache`.
+    /// A directory that persists between snapshots. It holds the shadow copies, and the repository's cache in
+    /// `cache`.
     pub scratch: PathBuf,
     /// The ID of an earlier snapshot in the repository. Files that are unchanged since then are not read again.
     pub parent: Option<String>,
-    /// The [`Snapshot::listing`] of the previous snapshot. If the files still match it, no snapshot is taken, and the
-    /// repository is not even opened.
+    /// The [`Snapshot::listing`] of the previous snapshot. If the files still match it, no snapshot is taken,
+    /// and the repository is not even opened.
     pub unless_listing: Option<String>,
     /// The free space of the repository, which the upload must not exceed. `None` if it is unknown.
     pub space: Option<StoreSpace>,
     /// Whether a volume that cannot be copied is left out. Otherwise it fails the whole snapshot.
     pub may_leave_out: bool,
-    /// Whether `may_leave_out` includes the slowest of several volumes if the pause is too short for all of them.
+    /// Whether the slowest volume may be left out if the pause is too short for all volumes. Requires `may_leave_out`.
     pub may_leave_out_slowest: bool,
     /// The host name that restic shows for the snapshot.
     pub host: String,
@@ -83,8 +87,8 @@ pub struct SnapshotRequest {
 /// The result of [`take`]: the new snapshot, if one was needed, and the volumes that it lacks.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TakenSnapshot {
-    /// The new snapshot, whose kind, name and times the caller must still fill in. `None` if nothing has changed, or if
-    /// all volumes were left out.
+    /// The new snapshot, whose kind, name and times the caller must still fill in. `None` if nothing has
+    /// changed, or if all volumes were left out.
     pub snapshot: Option<Snapshot>,
     /// The time that has passed since the point in time that the snapshot shows.
     pub age: Duration,
@@ -211,7 +215,8 @@ fn take_all(
     Ok(taken)
 }
 
-/// Marks the files that are unchanged since the parent snapshot, and checks that the others fit into the repository.
+/// Marks the files that are unchanged since the parent snapshot, and checks that the others fit into the
+/// repository.
 fn prepare(
     request: &SnapshotRequest,
     repository: &Repository<OpenStatus>,
@@ -233,8 +238,8 @@ fn prepare(
     check_fit(volumes, space, packs, &cache.join(format!("fit-{}", repository.config().id)))
 }
 
-/// Uploads changed files directly from the running volume, to shrink what the shadow must hold. Repeats for as long as
-/// each round halves the backlog.
+/// Uploads changed files directly from the running volume, to shrink what the shadow must hold. Repeats for as
+/// long as each round halves the backlog.
 fn send_drafts(volume: &mut ScannedVolume, packs: &mut Packs) -> Result<(), Failure> {
     let mut previous_backlog = u64::MAX;
     while volume.trusts_times {

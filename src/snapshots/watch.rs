@@ -1,4 +1,5 @@
-//! Finds the files that may have changed, so that the other files need not be scanned while the writers are paused.
+//! Finds the files that may have changed, so that the other files need not be scanned while the writers are
+//! paused.
 //!
 //! fanotify reports changes by inode, whichever name or mount was used. It does not report writes through a
 //! memory mapping or asynchronous I/O. Those need an open file, though. If the file has been closed and
@@ -20,7 +21,8 @@ use std::time::Duration;
 
 use raptor_sys::sync::lock;
 
-/// How often to drain the event queue. The kernel queues 16,384 events, and merges repeated events while they wait.
+/// How often to drain the event queue. The kernel queues 16,384 events, and merges repeated events while they
+/// wait.
 const READ_INTERVAL: Duration = Duration::from_millis(10);
 const BUFFER_SIZE: usize = 256 << 10;
 const EVENT_SIZE_MAX: usize = 1024;
@@ -31,7 +33,7 @@ const CHANGES_MAX: usize = 100_000;
 
 // From linux/fanotify.h.
 const FAN_Q_OVERFLOW: u64 = 0x4000;
-/// `FAN_MOVED_FROM`, `FAN_MOVED_TO`, `FAN_CREATE` and `FAN_DELETE`.
+/// The mask of events that add or remove a name: `FAN_MOVED_FROM`, `FAN_MOVED_TO`, `FAN_CREATE` and `FAN_DELETE`.
 const NAME_EVENTS: u64 = 0x3C0;
 const INFO_TYPE_DFID_NAME: u8 = 2;
 
@@ -169,7 +171,8 @@ impl Changes {
         Some(self)
     }
 
-    /// Adds the inode and name from a `struct fanotify_event_info_fid`. Returns `None` if the record cannot be parsed.
+    /// Adds the inode and name from a `struct fanotify_event_info_fid`. Returns `None` if the record cannot be
+    /// parsed.
     fn add_record(&mut self, mask: u64, record: &[u8]) -> Option<()> {
         let handle_length = u32::from_ne_bytes(field(record, 12)?);
         let handle_type = u32::from_ne_bytes(field(record, 16)?);
@@ -191,8 +194,8 @@ impl Changes {
     }
 }
 
-/// Returns the inodes of all files that these paused processes have open or mapped, on any file system. Returns `None`
-/// if the list could be incomplete.
+/// Returns the inodes of all files that these paused processes have open or mapped, on any file system. Returns
+/// `None` if the list could be incomplete.
 pub(crate) fn open_inodes(processes: &BTreeSet<i32>) -> Option<BTreeSet<u64>> {
     let mut inodes = BTreeSet::new();
     for pid in processes {

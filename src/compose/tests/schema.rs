@@ -12,7 +12,8 @@ use crate::tests::project::Project;
 const SCHEMA: &str =
     include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/descriptions/compose.json"));
 
-/// The keys (or `key=value` pairs) that raptor may silently ignore, each with the reason. Nested keys are included.
+/// The keys (or `key=value` pairs) that raptor may silently ignore, each with the reason. Nested keys are
+/// included.
 const HARMLESS: &[(&str, &str)] = &[
     ("version", "Compose ignores it, too"),
     ("services.web.attach", "only for `docker compose up` in the foreground"),
@@ -228,8 +229,8 @@ fn read(file: &Value) -> Reading {
     Project::new(&files).read()
 }
 
-/// Returns whether setting `path` to `value` has an effect or is named in a finding. Returns an error if the file is
-/// rejected for an unrelated reason, which makes the check inconclusive.
+/// Returns whether setting `path` to `value` has an effect or is named in a finding. Returns an error if the
+/// file is rejected for an unrelated reason, which makes the check inconclusive.
 fn is_noticed(path: &str, value: &Value) -> Result<bool, String> {
     let mut file: Value = serde_json::from_str(BASE).unwrap();
     for (_, place, neighbour) in NEIGHBOURS.iter().filter(|(start, ..)| path.starts_with(start)) {

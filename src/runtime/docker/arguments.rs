@@ -264,7 +264,8 @@ fn mount_argument(
 
     // Only `--volume`, not `--mount`, supports SELinux labels.
     let is_selinux = mount.options.iter().any(|option| ["z", "Z"].contains(&option.as_str()));
-    // Relabel only raptor's own copies. Other paths belong to the user, and a new label could lock out host processes.
+    // Relabel only raptor's own copies. Other paths belong to the user, and a new label could lock out host
+    // processes.
     let is_own_copy =
         matches!(mount.source, MountSource::Project { .. } | MountSource::Inline { .. });
     let adds_label = engine.uses_selinux && is_own_copy && !is_selinux;
@@ -427,7 +428,8 @@ fn environment(variables: &BTreeMap<String, String>) -> (String, Vec<(String, St
     (file, others)
 }
 
-/// Returns the task's readiness check. The service's health check takes precedence over `image`, the image's check.
+/// Returns the task's readiness check. The service's health check takes precedence over `image`, the image's
+/// check.
 pub(super) fn readiness(
     spec: &TaskSpec,
     image: Option<&raptor_model::service::Healthcheck>,

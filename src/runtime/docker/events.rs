@@ -17,7 +17,8 @@ use tokio::sync::watch;
 use crate::docker::status::{Container, NODE_LABEL, TASK_LABEL};
 use crate::oom::exit_after_oom_kill;
 
-/// The engine events that change a task's status. Other events are left out because every health check causes some.
+/// The engine events that change a task's status. Other events are left out because every health check causes
+/// some.
 const EVENTS: [&str; 9] =
     ["create", "start", "kill", "oom", "die", "stop", "destroy", "pause", "unpause"];
 
@@ -35,7 +36,7 @@ const EVENT_SIZE_MAX: usize = 1024 * 1024;
 /// The container events that the engine has reported since the last listing.
 #[derive(Debug, Default)]
 pub(super) struct Events {
-    /// Notified after each event, and by the health checks.
+    /// The channel that is notified after each engine event and each change of a container's health.
     pub(super) changes: watch::Sender<()>,
     state: Mutex<EventState>,
 }
@@ -57,7 +58,7 @@ struct EventState {
 struct ExitEvent {
     code: Option<i32>,
     had_oom_kill: bool,
-    /// Whether the container has started since. Later events then belong to its next run.
+    /// Whether the container has restarted since this exit. Later events then belong to its next run.
     has_restarted: bool,
 }
 
@@ -66,7 +67,8 @@ impl EventState {
         let attributes = &event["Actor"]["Attributes"];
         let Some(task) = attributes[TASK_LABEL].as_str() else { return };
         match event["Action"].as_str() {
-            // `oom` and `die` come in either order. `oom` alone is no exit, because the victim may be a child process.
+            // `oom` and `die` come in either order. `oom` alone is no exit, because the victim may be a child
+            // process.
             Some("oom") => {
                 self.out_of_memory.insert(task.to_owned());
                 if let Some(exit) = self.exits.get_mut(task)
@@ -153,7 +155,8 @@ impl Events {
         lock(&self.state).signalled.contains(&task.to_string())
     }
 
-    /// Returns the IDs of the containers that changed since the last call, or `None` if any container may have changed.
+    /// Returns the IDs of the containers that changed since the last call, or `None` if any container may have
+    /// changed.
     fn take_changed(&self) -> Option<BTreeSet<String>> {
         let mut state = lock(&self.state);
         let next = state.is_followed.then(BTreeSet::new);
@@ -174,7 +177,8 @@ struct Listed {
 }
 
 impl ContainerCache {
-    /// Returns all containers of the member `node`. This takes one request, plus one for each container that changed.
+    /// Returns all containers of the member `node`. This takes one request, plus one for each container that
+    /// changed.
     pub(super) async fn list(
         &mut self,
         engine: &Engine,

@@ -28,15 +28,16 @@ use crate::health::{
     HealthSchedule, accepts_connections, monitor, monitor_ports, responds_to_http,
 };
 
-/// How long a restarted agent waits for the first health results, so that running tasks do not appear to be starting.
+/// How long a restarted agent waits for the first health results, so that running tasks do not appear to be
+/// starting.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long after a container's start raptor verifies that its process exists.
 ///
-/// A busy engine may report a container as running for seconds after its process has exited. After this time raptor
-/// trusts the engine, because the process may be in a PID namespace that the agent cannot see.
+/// A busy engine may report a container as running for seconds after its process has exited. After this time
+/// raptor trusts the engine, because the process may be in a PID namespace that the agent cannot see.
 const ENGINE_LAG_MAX: Duration = Duration::from_secs(10);
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -159,8 +160,8 @@ async fn monitor_start(age: Duration, has_process: impl Fn() -> bool, notify: im
     }
 }
 
-/// Returns whether the container itself accepts connections at `address`. With host networking, another process may
-/// hold the port and keep the container from binding it.
+/// Returns whether the container itself accepts connections at `address`. With host networking, another process
+/// may hold the port and keep the container from binding it.
 async fn container_accepts_connections(container: &Container, address: SocketAddr) -> bool {
     if !accepts_connections(address).await {
         return false;
@@ -170,8 +171,8 @@ async fn container_accepts_connections(container: &Container, address: SocketAdd
     !spawn_blocking(is_other).await.unwrap_or(false)
 }
 
-/// Returns whether a socket listens on the port of one of `addresses`, in the network namespace of `pid`, or in the
-/// host's if `pid` is `None`.
+/// Returns whether a socket listens on the port of one of `addresses`, in the network namespace of `pid`, or in
+/// the host's if `pid` is `None`.
 async fn listens(pid: Option<u32>, addresses: Vec<SocketAddr>) -> bool {
     let look = move || {
         listening_sockets(pid.unwrap_or_else(std::process::id))
@@ -232,8 +233,8 @@ const OPEN_PORTS_LIFETIME: Duration = Duration::from_millis(900);
 
 /// A cache of the ports on which containers listen, which their images need not declare.
 ///
-/// To list them, the kernel walks all sockets of the host, which takes 50 ms under load. The agent therefore caches
-/// the result, and reads it on a separate thread.
+/// To list them, the kernel walks all sockets of the host, which takes 50 ms under load. The agent therefore
+/// caches the result, and reads it on a separate thread.
 #[derive(Debug, Default)]
 pub(super) struct OpenPorts {
     /// The last reading for each container, keyed by the PID of its main process.
@@ -279,8 +280,8 @@ fn listening_sockets(pid: u32) -> impl Iterator<Item = Socket> {
 mod tests {
     use super::*;
 
-    /// Returns the second and value of each health report for a container that is `age` seconds old, and whose process
-    /// exits after `lives` more seconds.
+    /// Returns the second and value of each health report for a container that is `age` seconds old, and whose
+    /// process exits after `lives` more seconds.
     async fn reports(age: u64, lives: u64) -> Vec<(u64, Health)> {
         let began = tokio::time::Instant::now();
         let found = Mutex::new(Vec::new());

@@ -150,8 +150,8 @@ impl DockerImages {
         self.shared.client.engine().await
     }
 
-    /// Looks up `image` in the engine. A reference with a digest is also found by image ID, or by the tag that a copy
-    /// from another member has. Returns `None` if the engine does not have the image.
+    /// Looks up `image` in the engine. A reference with a digest is also found by image ID, or by the tag that
+    /// a copy from another member has. Returns `None` if the engine does not have the image.
     ///
     /// # Errors
     ///
@@ -255,7 +255,8 @@ impl DockerImages {
     }
 
     /// Pulls an image. The inner error means that the registry does not provide it, so a fallback may be tried.
-    /// If such a fallback exists (`has_fallback`), an unresponsive registry is abandoned after [`REGISTRY_TIMEOUT`].
+    /// If such a fallback exists (`has_fallback`), an unresponsive registry is abandoned after
+    /// [`REGISTRY_TIMEOUT`].
     async fn pull(
         &self,
         request: ImageRequest<'_>,
@@ -323,8 +324,8 @@ impl DockerImages {
         self.shared.client.run_with_lines(call, on_line).await
     }
 
-    /// Asks the registry for the current digest of `image` (`sha256:DIGITS`), and for the Linux architectures that it
-    /// supports. `login` is the value of the `X-Registry-Auth` header.
+    /// Asks the registry for the current digest of `image` (`sha256:DIGITS`), and for the Linux architectures
+    /// that it supports. `login` is the value of the `X-Registry-Auth` header.
     ///
     /// # Errors
     ///
@@ -385,8 +386,8 @@ impl DockerImages {
         info["DockerRootDir"].as_str().map(PathBuf::from)
     }
 
-    /// Inspects the image `name` through the Docker CLI, which also works with a remote engine. Returns `None` if the
-    /// engine does not have the image.
+    /// Inspects the image `name` through the Docker CLI, which also works with a remote engine. Returns `None`
+    /// if the engine does not have the image.
     ///
     /// # Errors
     ///
@@ -404,8 +405,8 @@ impl DockerImages {
         }
     }
 
-    /// Returns how many of `layers` (diff IDs, base layer first) the engine has: the longest prefix that they share with
-    /// any of its images.
+    /// Returns how many of `layers` (diff IDs, base layer first) the engine has: the longest prefix that they
+    /// share with any of its images.
     ///
     /// # Errors
     ///
@@ -430,7 +431,8 @@ impl DockerImages {
         Ok(images.into_iter().flatten().map(in_common).max().unwrap_or_default())
     }
 
-    /// Exports the configuration of `image`, and the layers whose diff IDs are in `wanted`, as files in a directory.
+    /// Exports the configuration of `image`, and the layers whose diff IDs are in `wanted`, as files in a
+    /// directory.
     ///
     /// # Errors
     ///
@@ -471,11 +473,13 @@ impl DockerImages {
         self.shared.client.run_piped(call, work).await
     }
 
-    /// Removes the tag `name`, and also the image if that was its last tag. Returns `false` if the image is in use.
+    /// Removes the tag `name`, and also the image if that was its last tag. Returns `false` if the image is in
+    /// use.
     ///
     /// # Errors
     ///
-    /// Fails if the engine is unreachable or rejects the removal for another reason. A missing image is not an error.
+    /// Fails if the engine is unreachable or rejects the removal for another reason. A missing image is not an
+    /// error.
     pub async fn remove(&self, name: &str) -> Result<bool, DockerError> {
         let path = format!("/images/{name}");
         let response = self.engine().await?.call(Method::DELETE, &path, None).await?;
@@ -548,7 +552,8 @@ impl Image {
         self.root_fs.layers.iter().flatten().map(|layer| digits(layer)).collect()
     }
 
-    /// Returns the image's digest (`sha256:DIGITS`) in the repository of `reference`, or `None` if it has none there.
+    /// Returns the image's digest (`sha256:DIGITS`) in the repository of `reference`, or `None` if it has none
+    /// there.
     pub fn registry_digest(&self, reference: &ImageReference<'_>) -> Option<&str> {
         let mut known = self.repo_digests.iter().flatten().filter_map(|text| text.split_once('@'));
         let repository = reference.familiar_repository();

@@ -22,7 +22,8 @@ const RESTART_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the rest of a line when following a log. The `local` log driver drops the line break of a
 /// long line.
 const OPEN_LINE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The length of a log frame's header: one byte for the stream, three zeros, and four bytes for the content length.
+/// The length of a log frame's header: one byte for the stream, three zeros, and four bytes for the content
+/// length.
 const HEADER_LENGTH: usize = 8;
 /// The maximum length of a log frame. Anything longer is treated as corrupt, and reading stops.
 const FRAME_LENGTH_MAX: usize = 1024 * 1024;
@@ -88,8 +89,8 @@ impl Cursor {
         }
     }
 
-    /// Returns whether the next line of a new connection was already sent. Call this once per line, on a copy of the
-    /// cursor, because it counts down the lines that share the newest timestamp.
+    /// Returns whether the next line of a new connection was already sent. Call this once per line, on a copy
+    /// of the cursor, because it counts down the lines that share the newest timestamp.
     fn skips(&mut self, time: SystemTime) -> bool {
         if self.newest == Some(time) && self.count > 0 {
             self.count -= 1;
@@ -118,7 +119,8 @@ impl Log<'_> {
         Ok(Reader { response, follows: query.follow, decoder: Decoder::new(self.has_terminal) })
     }
 
-    /// Returns the `tail` value that yields the last `count` lines. The engine's `tail` counts 16 KiB pieces, not lines.
+    /// Returns the `tail` value that yields the last `count` lines. The engine's `tail` counts 16 KiB pieces,
+    /// not lines.
     async fn pieces_of_last(&self, count: usize) -> Result<usize, DockerError> {
         // Fetch one extra line, to be sure that the first wanted line is complete.
         let mut tail = count.saturating_add(1);
@@ -202,7 +204,8 @@ struct Line {
     first_piece: usize,
 }
 
-/// A log line whose end has not arrived yet. It is kept as bytes, because a piece may end inside a UTF-8 character.
+/// A log line whose end has not arrived yet. It is kept as bytes, because a piece may end inside a UTF-8
+/// character.
 struct OpenLine {
     time: SystemTime,
     stream: LogStream,
@@ -305,8 +308,8 @@ fn split_frame(bytes: &[u8]) -> Option<Piece<'_>> {
     Some(Piece { stream, bytes: piece, rest })
 }
 
-/// Splits the first piece off the log of a container with a TTY. Such a log has no frames, so a piece ends at a line
-/// break or where its timestamp repeats.
+/// Splits the first piece off the log of a container with a TTY. Such a log has no frames, so a piece ends at a
+/// line break or where its timestamp repeats.
 fn split_terminal_piece(bytes: &[u8]) -> Option<Piece<'_>> {
     let time = bytes.get(..time_length(bytes)?)?;
     let end = (time.len()..=bytes.len()).find(|end| {

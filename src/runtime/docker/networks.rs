@@ -33,7 +33,8 @@ const BRIDGE_ID_LENGTH: usize = 12;
 /// The engine assigns the lowest free address, and 2,000 containers fit into the lower half of such a subnet.
 const LARGE_PREFIX_LENGTH: u32 = 20;
 
-/// How often to try [`reserve_gateway_addresses`]. It briefly frees a subnet, which the engine may give to another new network.
+/// How often to try [`reserve_gateway_addresses`]. It briefly frees a subnet, which the engine may give to
+/// another new network.
 const SHARE_ATTEMPTS: usize = 5;
 
 /// How long to wait while another member creates networks. That member may be suspended.
@@ -99,7 +100,8 @@ impl Network {
         subnets.find_map(|subnet| Some((ContainerNetwork::new(&bridge, &subnet.subnet)?, subnet)))
     }
 
-    /// Returns the network if half of its addresses are free for the gateway, or `None` if containers may get any address.
+    /// Returns the network if half of its addresses are free for the gateway, or `None` if containers may get
+    /// any address.
     fn shared(&self) -> Option<ContainerNetwork> {
         let (network, subnet) = self.shareable()?;
         let is_large = subnet.range.is_empty() && network.prefix_length <= LARGE_PREFIX_LENGTH;
@@ -177,8 +179,8 @@ impl DockerRuntime {
             .collect())
     }
 
-    /// Returns the host path of the container's `/etc/hosts`. Returns `None` if the container does not exist, or if it
-    /// mounts its own file there.
+    /// Returns the host path of the container's `/etc/hosts`. Returns `None` if the container does not exist,
+    /// or if it mounts its own file there.
     pub(super) async fn find_hosts_file(
         &self,
         container: &str,
@@ -276,9 +278,9 @@ async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), DockerE
 
 /// Recreates a network so that containers use only half of its addresses.
 ///
-/// This takes two steps, because the engine accepts an IP range only together with a subnet, and only the engine knows
-/// which subnets are free. Returns `false` if another network took the subnet in between. The network then has a new
-/// subnet, and the caller should try again.
+/// This takes two steps, because the engine accepts an IP range only together with a subnet, and only the
+/// engine knows which subnets are free. Returns `false` if another network took the subnet in between. The
+/// network then has a new subnet, and the caller should try again.
 async fn reserve_gateway_addresses(
     engine: &Engine,
     name: &str,

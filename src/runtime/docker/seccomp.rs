@@ -1,4 +1,5 @@
-//! Writes seccomp profiles to temporary files. A revision contains a profile's text, but the Docker CLI needs a path.
+//! Writes seccomp profiles to temporary files. A revision contains a profile's text, but the Docker CLI needs a
+//! path.
 
 use std::io::Write as _;
 

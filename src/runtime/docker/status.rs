@@ -1,4 +1,5 @@
-//! Converts the engine's description of a container into a task's status, and defines the labels that identify a task.
+//! Converts the engine's description of a container into a task's status, and defines the labels that identify
+//! a task.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -24,7 +25,8 @@ pub(super) const FINGERPRINT_LABEL: &str = "raptor.fingerprint";
 pub(super) const READINESS_LABEL: &str = "raptor.readiness";
 /// The label that stores [`TaskStatus::unnamed_volumes`] as JSON.
 pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
-/// The label that lists, separated by spaces, the networks from which this task may reach the cloud's metadata service.
+/// The label that lists, separated by spaces, the networks from which this task may reach the cloud's metadata
+/// service.
 pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
 
 /// The health check and ports by which raptor decides whether a container is ready.
@@ -32,7 +34,8 @@ pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
 #[serde(default)]
 pub(super) struct Readiness {
     pub(super) check: Healthcheck,
-    /// The port for an HTTP check. Without a health check, this port or one of `other_ports` must accept connections.
+    /// The port for an HTTP check. Without a health check, this port or one of `other_ports` must accept
+    /// connections.
     pub(super) port: Option<u16>,
     pub(super) other_ports: Vec<u16>,
 }
@@ -170,7 +173,8 @@ impl Container {
         time(self.start()).map_or(Duration::MAX, |start| now.since(start))
     }
 
-    /// Returns whether the container's main process still exists. The kernel knows of an exit before the engine does.
+    /// Returns whether the container's main process still exists. The kernel knows of an exit before the engine
+    /// does.
     pub(super) fn has_process(&self) -> bool {
         let pid = i32::try_from(self.state.pid).ok().and_then(Pid::from_raw);
         pid.is_none_or(|pid| test_kill_process(pid) != Err(Errno::SRCH))
@@ -188,7 +192,8 @@ impl Container {
         }
         let networks = &self.network_settings.networks;
         let addresses = |pick: fn(&Network) -> &String| {
-            // Prefer a network with a default gateway, because responses to clients leave through the first such network.
+            // Prefer a network with a default gateway, because responses to clients leave through the first
+            // such network.
             let routed = networks.values().filter(|network| !network.gateway.is_empty());
             routed.chain(networks.values()).find_map(|network| pick(network).parse().ok())
         };
@@ -226,7 +231,7 @@ impl Container {
         u64::try_from(self.host_config.memory).ok().filter(|bytes| *bytes > 0)
     }
 
-    /// Returns `None` if the container lacks raptor's labels.
+    /// Returns the facts needed to measure this container's resource usage, or `None` if it lacks raptor's labels.
     pub(super) fn summary(&self) -> Option<ContainerSummary> {
         let network_mode = &self.host_config.network_mode;
         Some(ContainerSummary {
@@ -238,8 +243,9 @@ impl Container {
         })
     }
 
-    /// Marks an exit that was caused by a shutdown or crash of the host, given the time at which the engine started.
-    /// Servers exit with status 0 when their host shuts down, which would otherwise look like finished work.
+    /// Marks an exit that was caused by a shutdown or crash of the host, given the time at which the engine
+    /// started. Servers exit with status 0 when their host shuts down, which would otherwise look like finished
+    /// work.
     pub(super) fn mark_exit_before_engine_start(&mut self, started_at: Timestamp) {
         let is_earlier = time(&self.state.finished_at).is_some_and(|end| end < started_at);
         if self.state.status == "exited" && self.state.exit_code == 0 && is_earlier {

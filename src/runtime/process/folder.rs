@@ -113,7 +113,7 @@ pub(super) struct SupervisorLock {
 
 impl TaskFolder {
     /// Refers to the task directory at `path`, which need not exist.
-    pub fn new(path: impl Into<PathBuf>) -> Self {
+    pub(super) fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
 
@@ -204,8 +204,9 @@ impl TaskFolder {
 
     /// Replaces the symlinks to single, unwritten project files in the working directory by copies.
     ///
-    /// Interpreters such as Python look for sibling files next to a symlink's target, and the task's user may be unable
-    /// to read the original. The supervisor does the copying, because a sandboxed agent may be unable to read it too.
+    /// Interpreters such as Python look for sibling files next to a symlink's target, and the task's user may
+    /// be unable to read the original. The supervisor does the copying, because a sandboxed agent may be unable
+    /// to read it too.
     pub(super) fn copy_files(&self, spec: &TaskSpec) -> io::Result<()> {
         let work_lock = File::open(self.work())?;
         if work_lock.metadata()?.uid() == geteuid().as_raw() {
@@ -322,15 +323,15 @@ impl TaskFolder {
         }
     }
 
-    /// Returns the PID of the process that holds the supervisor lock. The supervisor itself must not call this, because
-    /// closing the file would release its lock.
+    /// Returns the PID of the process that holds the supervisor lock. The supervisor itself must not call this,
+    /// because closing the file would release its lock.
     pub(super) fn supervisor(&self) -> Option<Pid> {
         let file = OpenOptions::new().write(true).open(self.path.join("supervisor.lock")).ok()?;
         fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)).ok()??.pid
     }
 
-    /// Returns the path to which this directory is renamed for deletion. Files that a sandboxed agent may not delete,
-    /// such as those of other users, are left there.
+    /// Returns the path to which this directory is renamed for deletion. Files that a sandboxed agent may not
+    /// delete, such as those of other users, are left there.
     pub fn remains(&self) -> PathBuf {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         self.path.with_file_name(format!("{REMOVED_PREFIX}{name}"))
@@ -368,7 +369,8 @@ impl TaskFolder {
         self.path.join(format!("{name}.spare"))
     }
 
-    /// Replaces a file without allocating space. This works once for each file.
+    /// Replaces a JSON file on a full disk, by overwriting and renaming its preallocated spare. This works once per
+    /// file.
     fn write_with_spare(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
         let mut spare = OpenOptions::new().write(true).open(self.spare(name))?;
         spare.write_all(&to_json(value))?;
@@ -382,7 +384,8 @@ fn write_new(path: &Path, content: &[u8]) -> io::Result<()> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(content)
 }
 
-/// Returns whether a reboot has erased a path on a memory file system, even if another user has since recreated it.
+/// Returns whether a reboot has erased a path on a memory file system, even if another user has since recreated
+/// it.
 fn is_lost(path: &Path) -> bool {
     let is_foreign = |link: &Path| link.is_symlink() && memory_folder::find(link).is_none();
     !path.exists() || path.parent().is_some_and(is_foreign)
@@ -426,8 +429,8 @@ pub(super) fn listen_for_changes(tasks: &Path) -> io::Result<UnixDatagram> {
     UnixDatagram::bind(SocketPath::new(&path)?.as_path())
 }
 
-/// Populates the working directory `work` with a symlink or directory for each mount. Named volumes are directories
-/// inside `volumes`.
+/// Populates the working directory `work` with a symlink or directory for each mount. Named volumes are
+/// directories inside `volumes`.
 pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<(), TaskCause> {
     if let Some((mount, message)) = spec.service.misplaced_process_mount() {
         return Err(TaskCause::Settings { path: mount.target.clone(), message });
@@ -463,7 +466,8 @@ pub(super) fn is_copied(spec: &TaskSpec, mount: &Mount) -> bool {
         && source.is_some_and(|source| source.symlink_metadata().is_ok_and(|found| found.is_file()))
 }
 
-/// Returns the host path behind a mount, or `None` if the mount is a new, empty directory (tmpfs or unnamed volume).
+/// Returns the host path behind a mount, or `None` if the mount is a new, empty directory (tmpfs or unnamed
+/// volume).
 pub(super) fn mount_source(
     volumes: &Path,
     spec: &TaskSpec,

@@ -1,5 +1,5 @@
-//! Writes and reads the log of a process task: the files `log/1`, `log/2` and so on, with a timestamp on each line.
-//! The supervisor writes and rotates the files, and the agent can follow them as they grow.
+//! Writes and reads the log of a process task: the files `log/1`, `log/2` and so on, with a timestamp on each
+//! line. The supervisor writes and rotates the files, and the agent can follow them as they grow.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -20,7 +20,8 @@ use crate::{LOG_QUEUE, split_off_overlong};
 /// The size in bytes at which a log file is rotated. Containers have the same limit.
 const FILE_SIZE_MAX: u64 = 10 * 1024 * 1024;
 const CHUNK_SIZE: usize = 4 * 1024;
-/// The most chunks to copy in one go, so that a task with constant output cannot starve the supervisor. A pipe holds 16.
+/// The most chunks to copy in one go, so that a task with constant output cannot starve the supervisor. A pipe
+/// holds 16.
 const CHUNKS_AT_ONCE: usize = 32;
 
 /// Copies a task's output from its two named pipes into its log files.
@@ -40,7 +41,8 @@ struct OutputPipe {
 impl LogCopier {
     pub(super) fn open(directory: &TaskFolder) -> io::Result<Self> {
         let open = |name: &str, stream| {
-            // Open for writing too, so that the pipe does not reach end-of-file each time the task's process exits.
+            // Open for writing too, so that the pipe does not reach end-of-file each time the task's process
+            // exits.
             let file = File::options().read(true).write(true).open(directory.path().join(name))?;
             let pipe = Receiver::from_file(file)?;
             io::Result::Ok(OutputPipe { pipe, stream, line: Vec::new() })
@@ -136,7 +138,8 @@ struct LogReader {
     rest: Vec<u8>,
 }
 
-/// Streams the lines of a log that has the format of a task's log but never finishes, such as a gateway's access log.
+/// Streams the lines of a log that has the format of a task's log but never finishes, such as a gateway's
+/// access log.
 pub fn read_log(directory: PathBuf, query: LogQuery) -> mpsc::Receiver<LogLine> {
     let (sender, receiver) = mpsc::channel(LOG_QUEUE);
     spawn(async move {
@@ -248,7 +251,8 @@ impl LogReader {
     }
 }
 
-/// Returns the offset at which the last `missing` lines of `file` begin, and subtracts the lines found from `missing`.
+/// Returns the offset at which the last `missing` lines of `file` begin, and subtracts the lines found from
+/// `missing`.
 fn tail_start(file: &File, missing: &mut usize) -> io::Result<u64> {
     let mut chunk = vec![0; READ_SIZE];
     let mut end = file.metadata()?.len();

@@ -17,7 +17,7 @@ use crate::process::folder::{TaskFolder, is_copied, mount_source};
 const PREFIX: &str = "raptor-runtime-";
 const PROTOCOL: &str = "1";
 
-/// Besides `LD_*`, these variables choose the code that a shell script or a binary loads.
+/// The environment variables, besides `LD_*`, that control which code a shell script or a binary loads.
 const LOADER_VARIABLES: [&str; 4] = ["PATH", "BASH_ENV", "GCONV_PATH", "LOCPATH"];
 
 /// The maximum number of plug-ins. It is limited because their names are part of every report of the member.
@@ -26,9 +26,9 @@ const PLUGINS_MAX: usize = 32;
 /// The kind of command that a plug-in is asked to run, which is passed as its first argument.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum PluginAction {
-    /// The service's own command.
+    /// The plug-in starts the service's main command.
     Run,
-    /// A health check, a lifecycle command or `service exec`.
+    /// The plug-in runs an extra command in the task: a health check, a lifecycle hook or `service exec`.
     Exec,
 }
 
@@ -93,7 +93,8 @@ pub(super) fn wrap(
     Ok(wrapped)
 }
 
-/// Replaces [`OWN_PROGRAM`] at the start of `argv` by the path of an inherited descriptor, which the caller must keep open.
+/// Replaces [`OWN_PROGRAM`] at the start of `argv` by the path of an inherited descriptor, which the caller
+/// must keep open.
 ///
 /// `raptor cp` runs raptor's own binary inside a task, but once the plug-in has started, [`OWN_PROGRAM`] refers to
 /// another binary.
@@ -106,7 +107,8 @@ pub(super) fn pass_own_binary(argv: &mut [String]) -> io::Result<Option<OwnedFd>
     Ok(Some(binary))
 }
 
-/// Fails if the mount source passes through a symlink, which another task could have planted to redirect this mount.
+/// Fails if the mount source passes through a symlink, which another task could have planted to redirect this
+/// mount.
 fn reject_links(source: &Path, home: &Path) -> io::Result<()> {
     let mut parts = source
         .ancestors()

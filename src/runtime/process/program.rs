@@ -24,7 +24,8 @@ use crate::process::user::{User, holds_as_self_or_user, run_as};
 const TASK_VARIABLE: &str = "RAPTOR_TASK";
 /// The environment variable that holds the directory with the task's secrets. The name is the one systemd uses.
 const SECRETS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
-/// The variables that a task inherits from the agent. Other variables are withheld, as they may hold cluster secrets.
+/// The variables that a task inherits from the agent. Other variables are withheld, as they may hold cluster
+/// secrets.
 const INHERITED: [&str; 9] =
     ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TZ", "TMPDIR"];
 
@@ -84,7 +85,8 @@ fn substitute_ports(text: &str, spec: &TaskSpec, ports: &BTreeMap<u16, u16>) -> 
     }
 }
 
-/// Builds a command that runs `argv` in the task's working directory and environment. The caller must spawn it as `user`.
+/// Builds a command that runs `argv` in the task's working directory and environment. The caller must spawn it
+/// as `user`.
 pub(super) fn command(
     directory: &TaskFolder,
     spec: &TaskSpec,
@@ -145,8 +147,8 @@ impl MainProcess {
         Ok(Self { record: ProcessIdentity { pid, start_ticks }, child: Some(child) })
     }
 
-    /// Finds the main process that an earlier supervisor started, or returns `None` if it is not running. `record` is
-    /// `None` if that supervisor died before it recorded the PID.
+    /// Finds the main process that an earlier supervisor started, or returns `None` if it is not running.
+    /// `record` is `None` if that supervisor died before it recorded the PID.
     pub(super) fn adopt(
         directory: &TaskFolder,
         user: Option<&User>,
@@ -185,7 +187,8 @@ impl MainProcess {
         None
     }
 
-    /// Sends `signal` to the main process only, as Docker does, and leaves it to that process to stop its children.
+    /// Sends `signal` to the main process only, as Docker does, and leaves it to that process to stop its
+    /// children.
     pub(super) fn signal(&self, signal: Signal) {
         if let Some(pid) = Pid::from_raw(self.record.pid)
             && !self.is_id_reused()
@@ -208,8 +211,8 @@ impl MainProcess {
             .is_some_and(|stat| stat.start_ticks != self.record.start_ticks)
     }
 
-    /// Terminates the rest of the process group after the main process has exited: with SIGTERM until `deadline`, and
-    /// then with SIGKILL.
+    /// Terminates the rest of the process group after the main process has exited: with SIGTERM until
+    /// `deadline`, and then with SIGKILL.
     pub(super) async fn terminate_group(&self, deadline: Instant) {
         let Some(group) = ProcessGroup::led_by(self.record.pid) else { return };
         if self.is_id_reused() || group.is_empty() {

@@ -32,13 +32,13 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 type Terminate = tokio::signal::unix::Signal;
 
-/// Supervises the task in the given directory until it has exited for good. Returns at once if the task already has a
-/// supervisor.
+/// Supervises the task in the given directory until it has exited for good. Returns at once if the task already
+/// has a supervisor.
 ///
 /// # Errors
 ///
-/// Fails if signal handlers cannot be installed, or if the task's lock, specification, pipes or log cannot be opened.
-/// A failure of the task itself is recorded in its state instead.
+/// Fails if signal handlers cannot be installed, or if the task's lock, specification, pipes or log cannot be
+/// opened. A failure of the task itself is recorded in its state instead.
 pub fn supervise(directory: &Path) -> io::Result<()> {
     // This fails only if the process already leads a session, in which case it needs no new one.
     let _ = rustix::process::setsid();
@@ -147,8 +147,8 @@ impl Supervisor {
         self.spec.lease.as_deref().is_some_and(|path| !lease_file::is_held(path))
     }
 
-    /// Waits until the member holds the lease again or the task must stop, and then returns `None`. If SIGTERM arrives
-    /// first, returns the exit to record.
+    /// Waits until the member holds the lease again or the task must stop, and then returns `None`. If SIGTERM
+    /// arrives first, returns the exit to record.
     async fn await_lease(&mut self, terminate: &mut Terminate) -> Option<TaskExit> {
         // Without an exit code, the task would be reported as unable to start.
         let exit = TaskExit {
@@ -168,7 +168,8 @@ impl Supervisor {
         None
     }
 
-    /// Returns the user that the task runs as. Lookup errors are ignored, because starting the task already reports them.
+    /// Returns the user that the task runs as. Lookup errors are ignored, because starting the task already
+    /// reports them.
     fn user(&self) -> Option<User> {
         User::of(&self.spec.service).ok().flatten()
     }
@@ -177,8 +178,8 @@ impl Supervisor {
         self.directory.stop_request().is_some() || !self.directory.exists()
     }
 
-    /// Returns the task's phase after the supervisor received SIGTERM. Without a stop request, the signal means that the
-    /// host is shutting down, so the task is marked to restart after the reboot.
+    /// Returns the task's phase after the supervisor received SIGTERM. Without a stop request, the signal means
+    /// that the host is shutting down, so the task is marked to restart after the reboot.
     fn stopped(&self, exit: TaskExit) -> TaskPhase {
         let comes_back = self.spec.service.restart.condition != RestartCondition::Never;
         if comes_back && !self.must_stop() {
@@ -208,8 +209,8 @@ impl Supervisor {
             return Err(RunOutcome::Fenced);
         }
 
-        // Record the attempt first, so that if this supervisor is killed right after the start, the next one searches for
-        // the process.
+        // Record the attempt first, so that if this supervisor is killed right after the start, the next one
+        // searches for the process.
         self.state.has_started = true;
         self.state.phase = TaskPhase::Starting;
         self.save();
@@ -290,8 +291,8 @@ impl Supervisor {
         }
     }
 
-    /// Sends the task its stop signal, and kills what is left of its process group after the grace period. A further stop
-    /// request can shorten that period.
+    /// Sends the task its stop signal, and kills what is left of its process group after the grace period. A
+    /// further stop request can shorten that period.
     async fn stop(&mut self, mut program: MainProcess, terminate: &mut Terminate) -> TaskExit {
         let grace = || {
             let request = self.directory.stop_request();

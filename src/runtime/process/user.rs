@@ -1,4 +1,5 @@
-//! Resolves the user that a process task runs as, grants that user access to the task's files, and acts as that user.
+//! Resolves the user that a process task runs as, grants that user access to the task's files, and acts as that
+//! user.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -54,8 +55,8 @@ impl User {
         user.map(Some)
     }
 
-    /// Resolves `USER[:GROUP]` against the contents of `/etc/passwd` and `/etc/group`, as Docker does. Unlike in Docker,
-    /// a numeric user without an account does not get root's group.
+    /// Resolves `USER[:GROUP]` against the contents of `/etc/passwd` and `/etc/group`, as Docker does. Unlike
+    /// in Docker, a numeric user without an account does not get root's group.
     fn find(written: &str, passwd: &str, groups: &str) -> io::Result<Self> {
         let (user, group) = written.split_once(':').unwrap_or((written, ""));
         let unknown = |kind: &str, name: &str| {
@@ -91,8 +92,8 @@ impl User {
         })
     }
 
-    /// Makes this user the owner of the task's files, and lets the user traverse raptor's home directory to reach them.
-    /// This is done only once, because afterwards the user could redirect root with symlinks.
+    /// Makes this user the owner of the task's files, and lets the user traverse raptor's home directory to
+    /// reach them. This is done only once, because afterwards the user could redirect root with symlinks.
     pub(super) fn grant_access(&self, directory: &TaskFolder, spec: &TaskSpec) -> io::Result<()> {
         // Secrets are the exception, because they are written anew after each reboot.
         if self.uid != 0
@@ -116,7 +117,8 @@ impl User {
             paths_to_reach.push(plugin::directory(home));
         }
         for path in spec.carried.values() {
-            // Stop at the volume's root: below it, a project directory has the user's own modes, and tasks may change it.
+            // Stop at the volume's root: below it, a project directory has the user's own modes, and tasks may
+            // change it.
             let volume =
                 path.ancestors().find(|ancestor| ancestor.parent() == Some(volumes.as_path()));
             if let Some(parent) = volume.or(path.parent()) {
@@ -153,7 +155,8 @@ impl User {
         self.take_ownership(&directory.work())
     }
 
-    /// Fails if this user cannot enter `volume`. Its owner is not changed, because another service may depend on it.
+    /// Fails if this user cannot enter `volume`. Its owner is not changed, because another service may depend
+    /// on it.
     fn check_volume(&self, volume: &Path) -> io::Result<()> {
         if run_as(Some(self), || volume.join(".").metadata()).is_ok() {
             return Ok(());
@@ -167,8 +170,8 @@ impl User {
         )))
     }
 
-    /// Makes this user the owner of the task's secrets. The directory keeps root's group, through which a sandboxed agent
-    /// can still delete the files.
+    /// Makes this user the owner of the task's secrets. The directory keeps root's group, through which a
+    /// sandboxed agent can still delete the files.
     fn take_secrets(&self, directory: &Path, service: &ServiceSpec) -> io::Result<()> {
         let lock_handle = File::open(directory)?;
         if lock_handle.metadata()?.uid() == 0 {
@@ -207,8 +210,8 @@ impl User {
         ))
     }
 
-    /// Recursively transfers the root-owned files at `path` to this user. A directory is transferred after its contents,
-    /// so that the user cannot modify it in the meantime, and an interrupted run can be resumed.
+    /// Recursively transfers the root-owned files at `path` to this user. A directory is transferred after its
+    /// contents, so that the user cannot modify it in the meantime, and an interrupted run can be resumed.
     fn take_ownership(&self, path: &Path) -> io::Result<()> {
         // A running task may be allowed to write to a directory of root, and replace its entries with links.
         let flags = O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -248,8 +251,8 @@ fn entries(table: &str) -> impl Iterator<Item = Vec<&str>> {
     table.lines().map(|line| line.split(':').collect::<Vec<_>>()).filter(|fields| fields.len() > 3)
 }
 
-/// Runs `work` as `user` on a separate thread, so that the processes it spawns belong to that user. With `None`, runs
-/// `work` directly.
+/// Runs `work` as `user` on a separate thread, so that the processes it spawns belong to that user. With
+/// `None`, runs `work` directly.
 pub(super) fn run_as<T: Send>(
     user: Option<&User>,
     work: impl FnOnce() -> io::Result<T> + Send,
@@ -275,8 +278,8 @@ pub(super) fn run_as<T: Send>(
     })
 }
 
-/// Returns whether `predicate` holds when evaluated as this process or as `user`. Inside a container, even root may be
-/// unable to inspect the processes of other users.
+/// Returns whether `predicate` holds when evaluated as this process or as `user`. Inside a container, even root
+/// may be unable to inspect the processes of other users.
 pub(super) fn holds_as_self_or_user(
     user: Option<&User>,
     predicate: impl Fn() -> bool + Sync,
