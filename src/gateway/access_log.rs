@@ -1,4 +1,5 @@
-//! The access log of each service. Requests only add a line in memory; another thread writes them in batches.
+//! Keeps an access log for each service. A request only appends a line in memory, and another thread writes the
+//! lines to disk in batches.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,57 +21,62 @@ use tokio::time::{Instant, sleep};
 use crate::LOG_NAME;
 use crate::helper::Step;
 
-const FOLDER_NAME: &str = "access";
+const DIRECTORY_NAME: &str = "access";
 
-/// Size of one of a service's three files, in bytes.
+/// The maximum size of each of a service's three log files, in bytes.
 const FILE_SIZE_MAX: u64 = 8 * 1024 * 1024;
 
-/// How long a log stays after its last line.
-const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+/// How long a service's log is kept after its last line was written.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// How long lines are collected, and how many bytes of them at most.
+/// How long lines are collected before they are written.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// The size in bytes at which a batch is full. Further lines are dropped until the batch has been written.
 const BATCH_SIZE_MAX: usize = 2 * 1024 * 1024;
 
-/// Most characters of a request's method, host or target in a line.
+/// The maximum number of characters of a request's method, host or target in a log line.
 const FIELD_LENGTH_MAX: usize = 1024;
 
-/// What nginx writes for a client that left before its answer.
+/// The status that is logged if the client disconnects before the response, as in nginx.
 const CLIENT_LEFT: u16 = 499;
 
-/// Where the gateway in `gateway` keeps the log of a service, such as `shop/web`, for the member `owner`.
+/// Returns the directory with the access log of `service`, such as `shop/web`, for the member `owner`. `gateway` is
+/// the gateway's directory.
 pub fn folder(gateway: &Path, owner: &str, service: &str) -> PathBuf {
-    gateway.join(FOLDER_NAME).join(format!("{owner}.{service}").replace('/', "."))
+    gateway.join(DIRECTORY_NAME).join(format!("{owner}.{service}").replace('/', "."))
 }
 
+/// Appends `lines` to the access log whose directory is called `name`.
 pub(crate) fn append(gateway: &Path, name: &str, lines: &str) -> io::Result<()> {
-    // The gateway ends when its folder is gone, and must not make it again.
+    // The gateway exits when its directory is deleted, so it must not create that directory again.
     fs::metadata(gateway)?;
-    let folder = gateway.join(FOLDER_NAME).join(name);
+    let folder = gateway.join(DIRECTORY_NAME).join(name);
     create_folder(&folder.join("log")).map_err(|error| error.source)?;
     LogWriter::open(&folder, FILE_SIZE_MAX)?.write(lines.as_bytes())
 }
 
-/// Shortens the gateway's own log. Deletes the access logs that have not grown for long, such as those of
-/// removed services.
+/// Truncates the gateway's own log, and deletes the access logs that have not grown for [`RETENTION`], such as those
+/// of removed services.
 pub(crate) fn limit_logs(gateway: &Path) {
     // There is nowhere to report this.
     let _ = shorten_log(&gateway.join(LOG_NAME));
-    for entry in fs::read_dir(gateway.join(FOLDER_NAME)).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(gateway.join(DIRECTORY_NAME)).into_iter().flatten().flatten() {
         let folder = entry.path();
         let last = file_numbers(&folder).pop().map(|number| file_path(&folder, number));
         let age = last.and_then(|last| fs::metadata(last).ok()?.modified().ok()?.elapsed().ok());
-        if age.is_some_and(|age| age > KEPT_FOR) {
+        if age.is_some_and(|age| age > RETENTION) {
             // The next round tries again.
             let _ = fs::remove_dir_all(folder);
         }
     }
 }
 
-/// The logs that routes use.
+/// The access logs that the current routes write to.
 #[derive(Debug, Default)]
 pub(crate) struct AccessLogs {
+    /// The gateway's directory.
     gateway: PathBuf,
+    /// The open logs, by their directory.
     logs: BTreeMap<PathBuf, Arc<AccessLog>>,
 }
 
@@ -82,7 +88,8 @@ impl AccessLogs {
     pub(crate) fn get(&mut self, owner: &str, service: &str) -> Arc<AccessLog> {
         let log =
             self.logs.entry(folder(&self.gateway, owner, service)).or_insert_with_key(|folder| {
-                let (folder, service) = (folder.clone(), service.to_owned());
+                let folder = folder.clone();
+                let service = service.to_owned();
                 Arc::new(AccessLog { folder, service, batch: Mutex::default() })
             });
         Arc::clone(log)
@@ -97,30 +104,34 @@ impl AccessLogs {
 pub(crate) struct AccessLog {
     folder: PathBuf,
     service: String,
-    /// Some while a task writes the batches.
+    /// The lines that wait to be written. This is `Some` exactly while a background task is writing batches.
     batch: Mutex<Option<Batch>>,
 }
 
 #[derive(Debug, Default)]
 struct Batch {
     lines: String,
-    /// Lines for which there was no room.
+    /// The number of lines that were dropped because the batch was full.
     dropped: u64,
-    /// How many requests the gateway could not pass on, and why not the last.
-    failures: (u64, &'static str),
+    /// The number of requests that the gateway could not forward.
+    failures: u64,
+    /// The reason for the most recent of those failures.
+    last_failure: &'static str,
 }
 
-/// The line of one request. It is added when this is dropped.
+/// The log line of one request in progress. Dropping the entry appends the line to the log.
 pub(crate) struct Entry<'a> {
     log: &'a Arc<AccessLog>,
     request: String,
     started: Instant,
+    /// The status of the response. `None` is logged as [`CLIENT_LEFT`].
     pub(crate) status: Option<StatusCode>,
-    /// Why the gateway has answered itself.
-    pub(crate) why: &'static str,
+    /// The reason why the gateway generated the response itself. Empty if the response came from a backend.
+    pub(crate) reason: &'static str,
 }
 
 impl AccessLog {
+    /// Starts the log line of a request. Long or unprintable fields are truncated and escaped.
     pub(crate) fn begin(self: &Arc<Self>, client: IpAddr, host: &str, parts: &Parts) -> Entry<'_> {
         let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
         let mut request = String::with_capacity(64 + host.len() + target.len());
@@ -135,16 +146,18 @@ impl AccessLog {
                 request.extend(escaped.map(char::from));
             }
         }
-        Entry { log: self, request, started: Instant::now(), status: None, why: "" }
+        Entry { log: self, request, started: Instant::now(), status: None, reason: "" }
     }
 
-    /// Ends when no more lines come.
+    /// Writes a batch after every [`BATCH_DELAY`]. Returns when no more lines have arrived.
     async fn write_batches(self: Arc<Self>) {
         loop {
             sleep(BATCH_DELAY).await;
             let batch = {
                 let mut next = lock(&self.batch);
-                let Some(batch) = next.take().filter(|it| !it.lines.is_empty()) else { return };
+                let Some(batch) = next.take().filter(|batch| !batch.lines.is_empty()) else {
+                    return;
+                };
                 *next = Some(Batch::default());
                 batch
             };
@@ -158,14 +171,16 @@ impl AccessLog {
         }
     }
 
-    fn write(&self, Batch { mut lines, dropped, failures: (count, why) }: Batch) -> io::Result<()> {
-        if count > 0 {
-            tracing::warn!(service = %self.service, count, "requests failed: {why}");
+    fn write(&self, batch: Batch) -> io::Result<()> {
+        let Batch { mut lines, dropped, failures, last_failure } = batch;
+        if failures > 0 {
+            tracing::warn!(service = %self.service, count = failures, "requests failed: {last_failure}");
         }
         if dropped > 0 {
             let _ =
                 writeln!(lines, "{} err {dropped} lines came too fast to be kept", wall_clock());
         }
+
         let folder = self.folder.ancestors().nth(2).unwrap_or(&self.folder).to_owned();
         let name = self.folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
         Step::AppendAccessLog { folder, name, lines }.run_blocking().map(drop)
@@ -174,22 +189,26 @@ impl AccessLog {
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
-        let Self { log, request, started, status, why } = self;
+        let Self { log, request, started, status, reason } = self;
         let mut batch = lock(&log.batch);
         let batch = batch.get_or_insert_with(|| {
             spawn(Arc::clone(log).write_batches());
             Batch::default()
         });
+
         let status = status.map_or(CLIENT_LEFT, |status| status.as_u16());
-        if status >= 500 && !why.is_empty() {
-            batch.failures = (batch.failures.0 + 1, why);
+        if status >= 500 && !reason.is_empty() {
+            batch.failures += 1;
+            batch.last_failure = reason;
         }
         if batch.lines.len() >= BATCH_SIZE_MAX {
             batch.dropped += 1;
             return;
         }
-        let (now, time) = (wall_clock(), started.elapsed().as_millis());
-        let space = if why.is_empty() { "" } else { " " };
-        let _ = writeln!(batch.lines, "{now} out {request} {status} {time}ms{space}{why}");
+
+        let now = wall_clock();
+        let time = started.elapsed().as_millis();
+        let space = if reason.is_empty() { "" } else { " " };
+        let _ = writeln!(batch.lines, "{now} out {request} {status} {time}ms{space}{reason}");
     }
 }

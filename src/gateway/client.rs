@@ -1,4 +1,5 @@
-//! The client of this computer's gateway: a line of JSON for each request and answer, over a unix socket.
+//! The client for the control socket of this host's gateway. Each request and each response is one line of JSON on
+//! a Unix socket.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,35 +17,39 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 
-pub const SOCKET_NAME: &str = "gateway.sock";
+/// The name of the control socket in the gateway's directory.
+pub(crate) const SOCKET_NAME: &str = "gateway.sock";
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a gateway may take to hand over to a newer one.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request is retried while the gateway hands over to its successor.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause before the next poll for the newer one.
-const MOVE_INTERVAL: Duration = Duration::from_millis(20);
+/// The delay between two retries during a handover.
+const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Why the gateway did not do what was asked.
+/// The reason why a request to the gateway failed.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayClientError {
-    /// No gateway runs, or it cannot be reached.
+    /// No gateway is running, or its socket cannot be opened.
     #[error("no gateway answers at {}", socket.display())]
     Unreachable {
+        /// The path of the control socket.
         socket: PathBuf,
+        /// The error from connecting to the socket.
         #[source]
         source: io::Error,
     },
-    /// It did not answer, or not in time.
+    /// The connection failed or timed out, or the response was invalid. The gateway may have applied the request.
     #[error("the gateway did not answer")]
     BrokenOff(#[source] io::Error),
+    /// The gateway rejected the request for this reason, and changed nothing.
     #[error("the gateway refused: {0}")]
     Refused(String),
 }
 
-/// Reads a message. None: the other side has ended the connection.
-pub async fn read_message<T: DeserializeOwned>(
+/// Reads one message. Returns `None` if the other side has closed the connection.
+pub(crate) async fn read_message<T: DeserializeOwned>(
     stream: &mut BufReader<UnixStream>,
 ) -> io::Result<Option<T>> {
     let mut line = Vec::new();
@@ -58,8 +63,9 @@ pub async fn read_message<T: DeserializeOwned>(
     parse_message(&line).map(Some)
 }
 
-pub fn parse_message<T: DeserializeOwned>(line: &[u8]) -> io::Result<T> {
-    /// Checks the version before the rest, which may have another form.
+pub(crate) fn parse_message<T: DeserializeOwned>(line: &[u8]) -> io::Result<T> {
+    /// The envelope's version, which is checked first because the rest may have a different format in another
+    /// version.
     #[derive(serde::Deserialize)]
     struct Version {
         version: u32,
@@ -73,7 +79,7 @@ pub fn parse_message<T: DeserializeOwned>(line: &[u8]) -> io::Result<T> {
     Ok(message.message)
 }
 
-pub async fn write_message<T: Serialize>(
+pub(crate) async fn write_message<T: Serialize>(
     stream: &mut BufReader<UnixStream>,
     message: T,
 ) -> io::Result<()> {
@@ -82,50 +88,59 @@ pub async fn write_message<T: Serialize>(
     stream.write_all(&line).await
 }
 
+/// One connection to a gateway's control socket.
 #[derive(Debug)]
-pub struct GatewayConnection {
+pub(crate) struct GatewayConnection {
     stream: BufReader<UnixStream>,
 }
 
 impl GatewayConnection {
-    pub async fn open(socket: &Path) -> io::Result<Self> {
+    pub(crate) async fn open(socket: &Path) -> io::Result<Self> {
         let short = SocketPath::new(socket)?;
         Ok(Self { stream: BufReader::new(UnixStream::connect(short.as_path()).await?) })
     }
 
-    pub async fn ask(&mut self, request: &GatewayRequest) -> io::Result<GatewayAnswer> {
-        let answer = async {
+    /// Sends a request and waits up to [`RESPONSE_TIMEOUT`] for its response.
+    pub(crate) async fn ask(&mut self, request: &GatewayRequest) -> io::Result<GatewayAnswer> {
+        let response = async {
             write_message(&mut self.stream, request).await?;
             read_message(&mut self.stream).await?.ok_or(io::ErrorKind::UnexpectedEof.into())
         };
-        timeout(ANSWER_TIMEOUT, answer).await?
+        timeout(RESPONSE_TIMEOUT, response).await?
     }
 
-    /// Sends a request that no line answers.
-    pub async fn send(&mut self, request: &GatewayRequest) -> io::Result<()> {
+    /// Sends a request for which the gateway sends no JSON response.
+    pub(crate) async fn send(&mut self, request: &GatewayRequest) -> io::Result<()> {
         write_message(&mut self.stream, request).await
     }
 
-    /// The socket, for descriptors that come beside the messages.
-    pub fn stream(&mut self) -> &mut BufReader<UnixStream> {
+    /// Returns the underlying socket, on which file descriptors can arrive between the messages.
+    pub(crate) fn stream(&mut self) -> &mut BufReader<UnixStream> {
         &mut self.stream
     }
 }
 
-/// Talks to the gateway of this computer, whichever program it is at the moment.
+/// A client for this host's gateway. It connects anew for each request, so it keeps working across a handover.
 #[derive(Debug, Clone)]
 pub struct GatewayClient {
     socket: PathBuf,
 }
 
 impl GatewayClient {
-    pub fn new(folder: &Path) -> Self {
-        Self { socket: folder.join(SOCKET_NAME) }
+    /// Creates a client for the gateway whose directory is `directory`, without connecting yet.
+    pub fn new(directory: &Path) -> Self {
+        Self { socket: directory.join(SOCKET_NAME) }
     }
 
-    /// Replaces everything that `owner` publishes. When this returns, the change holds: backends that drain
-    /// get no new request. Listeners that fail have an error in their report and are tried again. After an
-    /// error nothing has changed; after `BrokenOff` perhaps all.
+    /// Replaces everything that the member `owner` publishes, and returns a report for each listener.
+    ///
+    /// The change is in effect when this returns, so draining backends get no new requests. A listener that cannot
+    /// be opened has an error in its report, and the gateway retries it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no gateway is running or if it rejects `part` as invalid, in which case nothing has changed. After
+    /// [`GatewayClientError::BrokenOff`], the whole change may have been applied.
     pub async fn put(
         &self,
         owner: &str,
@@ -138,7 +153,12 @@ impl GatewayClient {
         }
     }
 
-    /// Replaces what `owner` knows about TLS. The reports are about the ports for HTTP and for HTTPS.
+    /// Replaces the HTTPS hostnames and certificates of the member `owner`. Returns reports for the HTTP port and
+    /// the HTTPS port.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no gateway responds, or if `tls` has too many hostnames or certificates.
     pub async fn put_tls(
         &self,
         owner: &str,
@@ -151,6 +171,11 @@ impl GatewayClient {
         }
     }
 
+    /// Returns the gateway's version, its in-flight traffic for each backend, and the totals of each route.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no gateway is running, or if it does not respond in time.
     pub async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
         match self.ask(&GatewayRequest::Status).await? {
             GatewayAnswer::Status(status) => Ok(status),
@@ -158,8 +183,12 @@ impl GatewayClient {
         }
     }
 
-    /// A connection on which another member's gateway talks to this one, about the tasks of `owner`. `worker`
-    /// is that member, if it is one.
+    /// Opens a connection on which another member's gateway can reach the tasks of the member `owner`. `worker` is
+    /// the calling member, if that is a worker.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the control socket cannot be opened or written to.
     pub async fn connect_peer(
         &self,
         owner: String,
@@ -170,15 +199,17 @@ impl GatewayClient {
         Ok(connection.stream.into_inner())
     }
 
+    /// Waits until the running gateway exits. Returns at once if none is running.
     pub async fn ended(&self) {
         if let Ok(mut connection) = GatewayConnection::open(&self.socket).await {
-            // It says nothing unless it is asked, so only its end makes this return.
+            // The gateway sends nothing without a request, so this read finishes only when the gateway exits.
             let _ = connection.stream.read_u8().await;
         }
     }
 
+    /// Sends a request on a new connection, and retries while the gateway is handing over.
     async fn ask(&self, request: &GatewayRequest) -> Result<GatewayAnswer, GatewayClientError> {
-        let deadline = Instant::now() + MOVE_TIMEOUT;
+        let deadline = Instant::now() + HANDOVER_TIMEOUT;
         loop {
             let mut connection = GatewayConnection::open(&self.socket).await.map_err(|source| {
                 GatewayClientError::Unreachable { socket: self.socket.clone(), source }
@@ -186,23 +217,23 @@ impl GatewayClient {
             match connection.ask(request).await {
                 Ok(GatewayAnswer::Refused { why }) => return Err(GatewayClientError::Refused(why)),
                 Ok(GatewayAnswer::Moved) if Instant::now() < deadline => {}
-                // It ended between `connect` and the answer. Every request can be repeated.
-                Err(error) if is_end(&error) && Instant::now() < deadline => {}
-                Ok(answer) => return Ok(answer),
+                // The gateway exited between `connect` and the response. Every request is idempotent, so retry.
+                Err(error) if is_disconnect(&error) && Instant::now() < deadline => {}
+                Ok(response) => return Ok(response),
                 Err(error) => return Err(GatewayClientError::BrokenOff(error)),
             }
-            sleep(MOVE_INTERVAL).await;
+            sleep(HANDOVER_RETRY_DELAY).await;
         }
     }
 }
 
-fn is_end(error: &io::Error) -> bool {
+fn is_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     [UnexpectedEof, ConnectionReset, BrokenPipe].contains(&error.kind())
 }
 
-fn unexpected(answer: &GatewayAnswer) -> GatewayClientError {
-    let name = format!("{answer:?}");
+fn unexpected(response: &GatewayAnswer) -> GatewayClientError {
+    let name = format!("{response:?}");
     let end = name.find([' ', '(']).unwrap_or(name.len());
     let why = format!("the answer {} does not fit the request", &name[..end]);
     GatewayClientError::BrokenOff(io::Error::new(io::ErrorKind::InvalidData, why))

@@ -1,7 +1,7 @@
-//! Who has opened a connection, and which address the task sees.
+//! Describes the client of a connection, and chooses the source address that the task sees.
 //!
-//! A container sees a visitor's own address, as under Docker: the gateway connects from it, with a
-//! transparent socket. Where that cannot be done, the task must never take a visitor for a local client.
+//! A container sees a visitor's real address, as under Docker, because the gateway connects from that address with
+//! a transparent socket. Where that is impossible, the task must never mistake a visitor for a local client.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,69 +20,76 @@ use tokio::time::Instant;
 use crate::hashing::hash;
 use crate::network_rules::{self, DUMMY_ADDRESSES};
 
-/// How long what was found out about the machine's network is used.
-const VALIDITY: Duration = Duration::from_secs(1);
+/// How long the host's addresses are cached.
+const CACHE_TIME: Duration = Duration::from_secs(1);
 
-/// A lower port of a client is not kept: its socket would keep a server of this machine from starting.
+/// The lowest client port that a transparent socket preserves. A socket on a lower port could keep a server on this
+/// host from starting.
 const FIRST_KEPT_PORT: u16 = 32_768;
 
+/// Where a client is, which decides how far a task may trust it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) enum Locality {
-    /// A program of this machine, on its loopback.
+    /// A process on this host, connecting over loopback.
     Machine,
-    /// A container in a network of the service, or a program on the loopback of another member.
+    /// A container in a network of the service, or a process on the loopback of another member.
     Cluster,
-    /// The gateway, with the HTTP requests of any clients.
+    /// The gateway itself, on a connection that carries the HTTP requests of many clients.
     Proxy,
+    /// Any other client.
     Outside,
 }
 
+/// The origin and the destination of a connection that the gateway forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Client {
     pub(crate) locality: Locality,
     pub(crate) source: SocketAddr,
-    /// What it has connected to.
+    /// The address that the client has connected to.
     pub(crate) destination: SocketAddr,
 }
 
 impl Client {
-    /// The gateway itself.
+    /// The client for connections that the gateway makes on its own behalf.
     pub(crate) const GATEWAY: Self = {
         let nowhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
         Self { locality: Locality::Machine, source: nowhere, destination: nowhere }
     };
 
+    /// The client for pooled HTTP connections, whose requests name their real clients in headers.
     pub(crate) const PROXY: Self = Self { locality: Locality::Proxy, ..Self::GATEWAY };
 
-    /// A client of a published port.
+    /// Describes a client of a published port. IPv4-mapped addresses are converted to IPv4.
     pub(crate) fn visitor(source: SocketAddr, destination: SocketAddr) -> Self {
-        let [source, destination] =
-            [source, destination].map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));
+        let source = SocketAddr::new(source.ip().to_canonical(), source.port());
+        let destination = SocketAddr::new(destination.ip().to_canonical(), destination.port());
         let locality =
             if source.ip().is_loopback() { Locality::Machine } else { Locality::Outside };
         Self { locality, source, destination }
     }
 
-    /// A container that has asked for a service by its name.
+    /// Describes a container that has connected to a service by its name.
     pub(crate) fn container(source: SocketAddr, destination: SocketAddr) -> Self {
         Self { locality: Locality::Cluster, source, destination }
     }
 }
 
-/// The member whose gateway passes a client on.
+/// The kind of member whose gateway forwards a client to this gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
     FullMember,
     Worker {
-        /// Whether it may run tasks in a network of the service.
+        /// Whether the worker may run tasks in a network of the service.
         has_neighbours: bool,
     },
 }
 
 impl Caller {
-    /// A worker is not believed that a client is one that a task may trust: from a private network, or from
-    /// the cluster unless its own tasks could be.
-    pub(crate) fn believed(self, client: Client) -> Client {
+    /// Returns `client` without the claims that this caller is not trusted to make.
+    ///
+    /// A worker cannot claim a client that a task might trust: one from a private network, or one from the cluster,
+    /// unless the worker's own tasks could be such a client.
+    pub(crate) fn limit_trust(self, client: Client) -> Client {
         match self {
             Self::FullMember => client,
             Self::Worker { has_neighbours: true } if client.locality != Locality::Outside => client,
@@ -93,7 +100,7 @@ impl Caller {
     }
 }
 
-/// The address itself if it is one of the internet, else one that stands for it.
+/// Returns `client` if it has a public address, and otherwise its [`pseudo_ipv4`] address.
 pub(crate) fn as_public(client: SocketAddr) -> SocketAddr {
     let ip = client.ip().to_canonical();
     if is_public(ip) && interfaces::is_dialable(&SocketAddr::new(ip, 1)) {
@@ -103,33 +110,38 @@ pub(crate) fn as_public(client: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Where the gateway's socket for one client is bound.
+/// The source address of the gateway's connection to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
-    /// The system chooses: loopback, or the machine's address in the container's network.
+    /// The kernel chooses the address: loopback, or the host's address in the container's network.
     Any,
-    /// An address that is not this machine's.
+    /// The client's address, or its pseudo address, which does not belong to this host.
     Transparent(SocketAddr),
+    /// One of the [`DUMMY_ADDRESSES`].
     Dummy(IpAddr),
+    /// One of this host's own addresses.
     Own(IpAddr),
 }
 
+/// The cached network configuration of this host.
 #[derive(Debug, Default)]
-struct Machine {
+struct HostNetwork {
     may_change_network: bool,
-    /// The addresses of members.
+    /// The address ranges of the mesh.
     mesh: Vec<RangeInclusive<IpAddr>>,
-    /// Its own addresses, and the networks of its containers.
+    /// The host's own addresses, and the subnets of its containers.
     own: Vec<RangeInclusive<IpAddr>>,
-    /// Its addresses at which others reach it.
-    outer: Vec<IpAddr>,
+    /// The addresses at which other hosts reach this host, outside the mesh.
+    external: Vec<IpAddr>,
     read_at: Option<Instant>,
-    /// Whether the rules for transparent sockets were in force when `read_at` was set. None: not needed yet.
+    /// Whether the rules for transparent sockets were installed at the last attempt. `None` if they have not been
+    /// needed yet.
     has_rules: Option<bool>,
     has_changed_network: bool,
 }
 
-impl Machine {
+impl HostNetwork {
+    /// Chooses the source address that the task at `task` sees for `client`. Returns `None` if no address is safe.
     fn source(&self, client: &Client, task: IpAddr) -> Option<Source> {
         match (client.locality, task.is_loopback()) {
             (Locality::Machine, _) | (Locality::Cluster | Locality::Proxy, false) => {
@@ -139,7 +151,7 @@ impl Machine {
                 Some(Source::Dummy(DUMMY_ADDRESSES[usize::from(task.is_ipv6())]))
             }
             (_, false) if self.may_change_network && task.is_ipv4() => {
-                // The container would send its answers to a neighbour with that address.
+                // The container would send its replies to a neighbouring container with that address.
                 let is_container = |own: &RangeInclusive<IpAddr>| {
                     own.start() != own.end() && own.contains(&client.source.ip())
                 };
@@ -147,20 +159,27 @@ impl Machine {
                 let source = if is_shown { client.source } else { pseudo_ipv4(client.source) };
                 Some(Source::Transparent(source))
             }
-            // Its headers name the client.
+            // The headers of each request name the real client.
             (Locality::Proxy, _) => Some(Source::Any),
-            _ => self.outer_source(task),
+            _ => self.unprivileged_source(task),
         }
     }
 
-    /// What needs no rights. None: there is only an address that the task would trust.
-    fn outer_source(&self, task: IpAddr) -> Option<Source> {
-        let outer = self.outer.iter().find(|outer| outer.is_ipv4() == task.is_ipv4()).copied();
-        let last_resort = (task == Ipv4Addr::LOCALHOST).then(|| Ipv4Addr::new(127, 0, 0, 2).into());
-        outer.or(last_resort).map(Source::Own)
+    /// Chooses a source address that needs no privileges. Returns `None` if the only available address is one that
+    /// the task would trust.
+    fn unprivileged_source(&self, task: IpAddr) -> Option<Source> {
+        let external =
+            self.external.iter().find(|external| external.is_ipv4() == task.is_ipv4()).copied();
+        match external {
+            Some(address) => Some(Source::Own(address)),
+            None if task == Ipv4Addr::LOCALHOST => {
+                Some(Source::Own(Ipv4Addr::new(127, 0, 0, 2).into()))
+            }
+            None => None,
+        }
     }
 
-    fn claimed(&self, client: Client) -> Client {
+    fn sanitise_reported(&self, client: Client) -> Client {
         let ip = client.source.ip().to_canonical();
         let is_reserved = !interfaces::is_dialable(&SocketAddr::new(ip, 1))
             || self.mesh.iter().chain(&self.own).any(|range| range.contains(&ip));
@@ -175,39 +194,48 @@ impl Machine {
         }
     }
 
+    /// Reads the host's addresses and restores the rules, unless the cached values are still fresh.
     fn refresh(&mut self) {
-        if self.read_at.is_some_and(|at| at.elapsed() < VALIDITY) {
+        if self.read_at.is_some_and(|at| at.elapsed() < CACHE_TIME) {
             return;
         }
+
         self.read_at = Some(Instant::now());
         self.own = interfaces::own_networks().unwrap_or_default();
         let endpoints = interfaces::local_endpoints((Ipv6Addr::UNSPECIFIED, 1).into(), &[]);
-        let outer = endpoints.unwrap_or_default().main.into_iter().map(|it| it.ip());
-        self.outer = outer.filter(|ip| !self.mesh.iter().any(|mesh| mesh.contains(ip))).collect();
+        let external = endpoints.unwrap_or_default().main.into_iter().map(|endpoint| endpoint.ip());
+        self.external =
+            external.filter(|ip| !self.mesh.iter().any(|mesh| mesh.contains(ip))).collect();
         if self.has_rules.is_some() {
-            self.set_rules();
+            self.install_rules();
         }
     }
 
-    fn set_rules(&mut self) -> bool {
-        let set = network_rules::catch_replies();
-        if let (Err(error), true) = (&set, self.has_rules != Some(false)) {
+    /// Installs the rules for transparent sockets, and returns whether that succeeded.
+    fn install_rules(&mut self) -> bool {
+        let installed = network_rules::catch_replies();
+        if let Err(error) = &installed
+            && self.has_rules != Some(false)
+        {
             tracing::warn!(%error, "containers see this machine's address in place of their clients'");
         }
-        (self.has_rules, self.has_changed_network) = (Some(set.is_ok()), true);
-        set.is_ok()
+
+        self.has_rules = Some(installed.is_ok());
+        self.has_changed_network = true;
+        installed.is_ok()
     }
 }
 
-/// An address in the reserved range `240.0.0.0/5` that is the same for all of a client's connections, as
-/// Cloudflare's "Pseudo IPv4". So a task can still limit or ban one client.
+/// Maps a client to an address in the reserved range `240.0.0.0/5`, like Cloudflare's "Pseudo IPv4". The address is
+/// the same for all of a client's connections, so a task can still rate-limit or ban one client.
 fn pseudo_ipv4(client: SocketAddr) -> SocketAddr {
     let [first, second, third, fourth, ..] =
         hash(client_key(client.ip()).to_string().as_bytes()).to_be_bytes();
     ([0xf0 | (first & 0x07), second, third, fourth], client.port()).into()
 }
 
-/// What counts as one client. Whoever has one IPv6 address has its whole `/64`.
+/// Returns the address that identifies a client: its IPv4 address, or the `/64` prefix of its IPv6 address. Whoever
+/// has one IPv6 address has the whole prefix.
 pub(crate) fn client_key(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
@@ -215,63 +243,68 @@ pub(crate) fn client_key(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Makes the sockets that connect to the tasks of this computer.
+/// A factory for the sockets that connect to the tasks on this host.
 #[derive(Debug, Default)]
-pub(crate) struct TaskSockets(Mutex<Machine>);
+pub(crate) struct TaskSockets(Mutex<HostNetwork>);
 
 impl TaskSockets {
-    /// Call it whenever the table changes: there may be new networks of containers.
+    /// Updates the settings and invalidates the cached addresses. Call this whenever the table changes, because
+    /// there may be new container networks.
     pub(crate) fn configure(&self, may_change_network: bool, mesh: Vec<RangeInclusive<IpAddr>>) {
-        let mut machine = lock(&self.0);
-        (machine.may_change_network, machine.mesh, machine.read_at) =
-            (may_change_network, mesh, None);
+        let mut host_network = lock(&self.0);
+        host_network.may_change_network = may_change_network;
+        host_network.mesh = mesh;
+        host_network.read_at = None;
     }
 
     /// Restores the rules that open connections depend on.
     pub(crate) fn repair(&self) {
-        let mut machine = lock(&self.0);
-        if machine.has_rules.is_some() {
-            machine.refresh();
+        let mut host_network = lock(&self.0);
+        if host_network.has_rules.is_some() {
+            host_network.refresh();
         }
     }
 
+    /// Removes the routes and rules that this gateway has added to the host, if any.
     pub(crate) fn release(&self) {
         if lock(&self.0).has_changed_network {
             network_rules::release();
         }
     }
 
-    /// The client that somebody else has named: another member, or a proxy. An address that means something
-    /// special here is replaced: loopback, this machine, its containers, and the mesh.
-    pub(crate) fn claimed(&self, client: Client) -> Client {
-        let mut machine = lock(&self.0);
-        machine.refresh();
-        machine.claimed(client)
+    /// Sanitises a client that another member or a proxy has reported. An address with a special meaning on this
+    /// host is replaced by a pseudo address: loopback, the host itself, its containers, and the mesh.
+    pub(crate) fn sanitise_reported(&self, client: Client) -> Client {
+        let mut host_network = lock(&self.0);
+        host_network.refresh();
+        host_network.sanitise_reported(client)
     }
 
-    /// A socket that does not block, bound to the address that `task` shall see for `client`.
+    /// Opens a non-blocking socket that is bound to the address that `task` should see for `client`.
     pub(crate) fn open(&self, kind: Type, client: &Client, task: SocketAddr) -> io::Result<Socket> {
         let socket = Socket::new(Domain::for_address(task), kind, None)?;
         socket.set_nonblocking(true)?;
         if client.locality == Locality::Machine {
             return Ok(socket);
         }
-        let mut machine = lock(&self.0);
-        machine.refresh();
-        let mut source = machine.source(client, task.ip());
+
+        let mut host_network = lock(&self.0);
+        host_network.refresh();
+        let mut source = host_network.source(client, task.ip());
         let is_possible = match source {
             Some(Source::Transparent(_)) => {
-                machine.has_rules.unwrap_or_else(|| machine.set_rules())
+                host_network.has_rules.unwrap_or_else(|| host_network.install_rules())
             }
             Some(Source::Dummy(address)) => {
-                machine.has_changed_network = true;
+                host_network.has_changed_network = true;
                 network_rules::add_dummy_address(address).is_ok()
             }
             _ => true,
         };
         if !is_possible {
-            source = machine.outer_source(task.ip());
+            source = host_network.unprivileged_source(task.ip());
         }
+
         let trusted = || io::Error::other("the task would take a visitor for a local client");
         match source.ok_or_else(trusted)? {
             Source::Any => {}
@@ -299,16 +332,16 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn machine(may_change_network: bool) -> Machine {
-        Machine {
+    fn host_network(may_change_network: bool) -> HostNetwork {
+        HostNetwork {
             may_change_network,
             mesh: vec![ip("10.99.0.0")..=ip("10.99.255.255")],
             own: vec![
                 ip("172.18.0.0")..=ip("172.18.255.255"),
                 ip("192.168.1.5")..=ip("192.168.1.5"),
             ],
-            outer: vec![ip("192.168.1.5")],
-            ..Machine::default()
+            external: vec![ip("192.168.1.5")],
+            ..HostNetwork::default()
         }
     }
 
@@ -316,8 +349,8 @@ mod tests {
         Client::visitor((ip(address), 50_000).into(), (ip("192.168.1.5"), 80).into())
     }
 
-    fn seen(machine: &Machine, client: &Client, task: &str) -> String {
-        match machine.source(client, ip(task)) {
+    fn seen(host_network: &HostNetwork, client: &Client, task: &str) -> String {
+        match host_network.source(client, ip(task)) {
             None => "refused".to_owned(),
             Some(Source::Any) => "local".to_owned(),
             Some(Source::Transparent(address)) if address.ip() >= ip("240.0.0.0") => {
@@ -340,7 +373,7 @@ mod tests {
             ("127.0.0.1", "127.0.0.1", "local", "local"),
             ("::1", "172.18.0.2", "local", "local"),
         ] {
-            let seen = |is_root| seen(&machine(is_root), &visitor(client), task);
+            let seen = |is_root| seen(&host_network(is_root), &visitor(client), task);
             assert_eq!(
                 (seen(true).as_str(), seen(false).as_str()),
                 (as_root, otherwise),
@@ -351,19 +384,23 @@ mod tests {
 
     #[test]
     fn process_does_not_take_http_requests_for_local_ones() {
-        assert_eq!(seen(&machine(true), &Client::PROXY, "127.0.0.1"), "192.0.0.8");
-        assert_eq!(seen(&machine(true), &Client::PROXY, "172.18.0.2"), "local");
-        assert_eq!(seen(&machine(false), &Client::PROXY, "127.0.0.1"), "local");
+        assert_eq!(seen(&host_network(true), &Client::PROXY, "127.0.0.1"), "192.0.0.8");
+        assert_eq!(seen(&host_network(true), &Client::PROXY, "172.18.0.2"), "local");
+        assert_eq!(seen(&host_network(false), &Client::PROXY, "127.0.0.1"), "local");
     }
 
     #[test]
     fn member_cannot_claim_a_loopback_mesh_or_container_address() {
-        let machine = machine(true);
+        let host_network = host_network(true);
         let claim = |address: &str| {
             let source = (ip(address), 50_000).into();
-            machine.claimed(Client { locality: Locality::Outside, source, ..Client::GATEWAY })
+            host_network.sanitise_reported(Client {
+                locality: Locality::Outside,
+                source,
+                ..Client::GATEWAY
+            })
         };
-        assert_eq!(seen(&machine, &claim("203.0.113.7"), "172.18.0.2"), "203.0.113.7:50000");
+        assert_eq!(seen(&host_network, &claim("203.0.113.7"), "172.18.0.2"), "203.0.113.7:50000");
         for address in [
             "127.0.0.1",
             "::ffff:127.0.0.1",
@@ -376,11 +413,11 @@ mod tests {
             "192.168.1.5",
         ] {
             assert!(claim(address).source.ip() >= ip("240.0.0.0"), "{address}");
-            assert_eq!(seen(&machine, &claim(address), "172.18.0.2"), "pseudo", "{address}");
-            assert_eq!(seen(&machine, &claim(address), "127.0.0.1"), "192.0.0.8", "{address}");
+            assert_eq!(seen(&host_network, &claim(address), "172.18.0.2"), "pseudo", "{address}");
+            assert_eq!(seen(&host_network, &claim(address), "127.0.0.1"), "192.0.0.8", "{address}");
         }
-        let local_there = machine.claimed(visitor("127.0.0.1"));
-        assert_eq!(seen(&machine, &local_there, "127.0.0.1"), "192.0.0.8");
+        let local_there = host_network.sanitise_reported(visitor("127.0.0.1"));
+        assert_eq!(seen(&host_network, &local_there, "127.0.0.1"), "192.0.0.8");
     }
 
     #[test]

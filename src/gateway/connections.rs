@@ -1,5 +1,7 @@
-//! The open connections of the gateway. When there are too many, the client that has the most loses an idle
-//! one. So nobody can close a port for the others.
+//! Tracks the gateway's open connections and limits their number.
+//!
+//! At the limit, the client with the most connections loses an idle one. A single client therefore cannot lock the
+//! others out of a port.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -18,38 +20,52 @@ use tokio_rustls::TlsAcceptor;
 use crate::client_address::{TaskSockets, client_key};
 use crate::tls::{self, CertificateStore};
 
-/// The machine's memory for each connection, in bytes. One with HTTP takes less than half of it.
+/// The bytes of the host's memory that are budgeted for each connection. An HTTP connection uses less than half of
+/// this.
 const MEMORY_PER_CONNECTION: u64 = 64 * 1024;
 
-/// Descriptors for two connections. Each takes two; the fifth is for UDP, listeners and idle backends.
+/// The file descriptors that are budgeted for two connections. Each connection takes two, and the fifth is for UDP,
+/// listeners and idle backend connections.
 const DESCRIPTORS_PER_PAIR: u64 = 5;
 
 /// How many connections of a client are compared to find an idle one, as in Redis's approximated LRU.
 const SAMPLES: usize = 64;
 
-/// UDP has a table of its own: its sources can be forged, and would push out all who have two connections.
+/// Selects the table in which a connection is counted. UDP has a separate table, because forged sources would
+/// otherwise evict every client that has two connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
     Tcp,
     Udp,
 }
 
+/// The state that a connection shares with its entry in a [`FairTable`].
 #[derive(Debug, Default)]
 struct Activity {
-    /// In [`Connections::clock`].
+    /// The value of [`Connections::clock`] when the connection was last used.
     last_used: AtomicU64,
     evicted: Notify,
 }
 
+/// A bounded set of connections that evicts from the client with the most connections.
 #[derive(Debug)]
 struct FairTable {
     capacity: usize,
     length: usize,
+    /// The connections of each client, by their id.
     by_client: HashMap<IpAddr, BTreeMap<u64, Arc<Activity>>>,
-    /// The last has the most connections; among equals, the oldest one.
-    ranking: BTreeSet<(usize, Reverse<u64>, IpAddr)>,
+    /// All clients, sorted so that the last one loses the next connection.
+    ranking: BTreeSet<ClientRank>,
     /// The id from which the next samples are taken.
     cursor: u64,
+}
+
+/// A client's position in the eviction order: more connections rank higher, then an older connection.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ClientRank {
+    connections: usize,
+    oldest_id: Reverse<u64>,
+    client: IpAddr,
 }
 
 impl FairTable {
@@ -57,58 +73,72 @@ impl FairTable {
         Self { capacity, length: 0, by_client: HashMap::new(), ranking: BTreeSet::new(), cursor: 0 }
     }
 
-    /// Returns the client that has lost a connection for it.
+    /// Adds a connection. If the table was full, returns the client that lost a connection to make space.
     fn insert(&mut self, client: IpAddr, id: u64, activity: Arc<Activity>) -> Option<IpAddr> {
         let loser = if self.length >= self.capacity { self.evict() } else { None };
         self.change(client, |open| open.insert(id, activity));
         loser
     }
 
+    /// Closes the least recently used of a sample of the top client's connections, and returns that client.
     fn evict(&mut self) -> Option<IpAddr> {
-        let &(.., greediest) = self.ranking.last()?;
+        let greediest = self.ranking.last()?.client;
         let open = self.by_client.get(&greediest)?;
         let samples = open.range(self.cursor..).chain(open.range(..self.cursor)).take(SAMPLES);
         let samples = samples.inspect(|(id, _)| self.cursor = **id + 1);
-        let (&id, _) = samples.min_by_key(|(_, it)| it.last_used.load(Ordering::Relaxed))?;
+        let (&id, _) =
+            samples.min_by_key(|(_, activity)| activity.last_used.load(Ordering::Relaxed))?;
         self.change(greediest, |open| open.remove(&id))?.evicted.notify_one();
         Some(greediest)
     }
 
+    /// Applies `change` to the connections of `client`, and keeps the ranking and the total up to date.
     fn change<T>(
         &mut self,
         client: IpAddr,
         change: impl FnOnce(&mut BTreeMap<u64, Arc<Activity>>) -> T,
     ) -> T {
-        let rank =
-            |open: &BTreeMap<u64, _>| Some((open.len(), Reverse(*open.keys().next()?), client));
+        let rank = |open: &BTreeMap<u64, _>| {
+            let oldest_id = Reverse(*open.keys().next()?);
+            Some(ClientRank { connections: open.len(), oldest_id, client })
+        };
+
         let open = self.by_client.entry(client).or_default();
         if let Some(before) = rank(open) {
             self.ranking.remove(&before);
         }
+
         self.length -= open.len();
         let result = change(open);
         self.length += open.len();
+
         match rank(open) {
-            Some(rank) => self.ranking.extend([rank]),
-            None => drop(self.by_client.remove(&client)),
+            Some(rank) => {
+                self.ranking.insert(rank);
+            }
+            None => {
+                self.by_client.remove(&client);
+            }
         }
         result
     }
 }
 
-/// Counts what is open, and notifies connections when a newer gateway has taken over.
+/// The state that all connections share. It counts and limits them, and notifies them of a handover.
 pub(crate) struct Connections {
     open: AtomicUsize,
-    /// Counts the connections so far. That orders their uses, and is cheaper than the time.
+    /// A logical clock that counts the connections admitted so far. It orders their uses, and is cheaper to read
+    /// than the time.
     clock: AtomicU64,
     evictions: AtomicU64,
     tables: [Mutex<FairTable>; 2],
     is_leaving: watch::Sender<bool>,
     pub(crate) task_sockets: Arc<TaskSockets>,
-    /// The ports on which a header of the PROXY protocol is expected, each with a range of proxies.
+    /// The ports on which a PROXY protocol header is expected, each with an address range of the proxies that send
+    /// it.
     pub(crate) proxy_senders: Mutex<Vec<(u16, AddressRange)>>,
     pub(crate) certificates: Arc<CertificateStore>,
-    /// None: this program cannot speak TLS.
+    /// The TLS acceptor. `None` if TLS could not be initialised.
     pub(crate) tls: Option<TlsAcceptor>,
 }
 
@@ -118,7 +148,7 @@ impl fmt::Debug for Connections {
     }
 }
 
-/// As many connections as the memory and the limit of descriptors allow.
+/// Returns how many connections the host's memory and the file descriptor limit allow.
 pub(crate) fn capacity() -> usize {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let memory = total_memory().unwrap_or(u64::MAX);
@@ -127,7 +157,7 @@ pub(crate) fn capacity() -> usize {
 }
 
 impl Connections {
-    /// There is room for `capacity` TCP connections, and for a quarter as many sources of datagrams.
+    /// Creates tables for `capacity` TCP connections, and for a quarter as many UDP flows.
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
         let certificates = Arc::<CertificateStore>::default();
         let tls = tls::acceptor(Arc::clone(&certificates));
@@ -145,20 +175,23 @@ impl Connections {
         })
     }
 
+    /// Returns the number of open TCP connections and UDP flows.
     pub(crate) fn open(&self) -> usize {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// From now on each connection ends as soon as nothing is lost by it.
+    /// Tells all connections to close as soon as that loses no data.
     pub(crate) fn leave(&self) {
         self.is_leaving.send_replace(true);
     }
 
-    /// Never fails: a full table makes room.
+    /// Registers a new connection. This never fails, because a full table evicts another connection.
     pub(crate) fn admit(self: &Arc<Self>, transport: Transport, client: IpAddr) -> ConnectionGuard {
         self.open.fetch_add(1, Ordering::Relaxed);
-        let (client, id) = (client_key(client), self.clock.fetch_add(1, Ordering::Relaxed));
+        let client = client_key(client);
+        let id = self.clock.fetch_add(1, Ordering::Relaxed);
         let activity = Arc::new(Activity { last_used: AtomicU64::new(id), evicted: Notify::new() });
+
         let mut table = lock(&self.tables[transport as usize]);
         if let Some(loser) = table.insert(client, id, Arc::clone(&activity)) {
             let count = self.evictions.fetch_add(1, Ordering::Relaxed) + 1;
@@ -167,7 +200,8 @@ impl Connections {
                 tracing::warn!(client = %loser, ?transport, limit, count, "too many connections: closed one");
             }
         }
-        ConnectionGuard(Arc::new(Open {
+
+        ConnectionGuard(Arc::new(Registration {
             connections: Arc::clone(self),
             transport,
             client,
@@ -177,12 +211,13 @@ impl Connections {
     }
 }
 
-/// Belongs to an open connection. The process does not end before the last of them.
+/// Keeps a connection registered until the last clone is dropped. After a handover, the process exits only when no
+/// guard is left.
 #[derive(Debug, Clone)]
-pub(crate) struct ConnectionGuard(Arc<Open>);
+pub(crate) struct ConnectionGuard(Arc<Registration>);
 
 #[derive(Debug)]
-struct Open {
+struct Registration {
     connections: Arc<Connections>,
     transport: Transport,
     client: IpAddr,
@@ -199,37 +234,38 @@ impl ConnectionGuard {
         *self.0.connections.is_leaving.borrow()
     }
 
-    /// The hosts that are published as `https`.
+    /// Returns the certificates of the hostnames that are published with HTTPS.
     pub(crate) fn certificates(&self) -> &CertificateStore {
         &self.0.connections.certificates
     }
 
-    /// Ends when a newer gateway has taken over.
+    /// Waits until this gateway has handed over to a successor.
     pub(crate) async fn leaving(&self) {
         let mut is_leaving = self.0.connections.is_leaving.subscribe();
         // The sender lives as long as this guard.
         let _ = is_leaving.wait_for(|is_leaving| *is_leaving).await;
     }
 
-    /// Notes that the connection is not idle.
+    /// Records that the connection is in use, which makes its eviction less likely.
     pub(crate) fn touch(&self) {
         let now = self.0.connections.clock.load(Ordering::Relaxed);
         self.0.activity.last_used.store(now, Ordering::Relaxed);
     }
 
-    /// Runs `serving` until it ends, or the connection must make room for another.
+    /// Runs `serving` until it finishes, or until the connection is evicted to make space for another.
     pub(crate) async fn until_evicted(&self, serving: impl Future<Output = ()>) {
         let evicted = &self.0.activity.evicted;
         tokio::select! {
             biased;
             () = serving => {}
-            // A WebSocket is served by another task than the request that opened it.
+            // Pass the notification on, because a WebSocket is served by a different task than the request that
+            // opened it.
             () = evicted.notified() => evicted.notify_one(),
         }
     }
 }
 
-impl Drop for Open {
+impl Drop for Registration {
     fn drop(&mut self) {
         let table = &self.connections.tables[self.transport as usize];
         lock(table).change(self.client, |open| open.remove(&self.id));
@@ -248,9 +284,9 @@ mod tests {
 
     async fn evicted(guards: &[ConnectionGuard]) -> Vec<usize> {
         let mut evicted = Vec::new();
-        for (place, guard) in guards.iter().enumerate() {
+        for (index, guard) in guards.iter().enumerate() {
             if timeout(Duration::ZERO, guard.until_evicted(pending())).await.is_ok() {
-                evicted.push(place);
+                evicted.push(index);
             }
         }
         evicted
@@ -267,7 +303,7 @@ mod tests {
         assert_eq!(evicted(&guards).await, [2]);
         guards.push(admit("10.0.0.3"));
         assert_eq!(evicted(&guards).await, [2, 3]);
-        // Now each has one, and the oldest goes.
+        // Now every client has one connection, so the oldest connection is evicted.
         guards.push(admit("10.0.0.4"));
         assert_eq!(evicted(&guards).await, [0, 2, 3]);
         let _flood =

@@ -1,7 +1,8 @@
-//! Answers programs in a container that ask Docker's name server for a service, as nginx does with
-//! `resolver 127.0.0.11`. They do not read `/etc/hosts`, and Docker knows only the tasks of this machine.
+//! Answers DNS queries for service names inside containers.
 //!
-//! Only queries for the names of services come here. All others stay with Docker, and need no part of raptor.
+//! Some software queries Docker's name server directly instead of reading `/etc/hosts`, as nginx does with
+//! `resolver 127.0.0.11`. Docker knows only the tasks on this host. Only queries for service names are diverted
+//! here. All other queries stay with Docker, and do not depend on raptor.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,18 +17,18 @@ use tokio::task::JoinSet;
 use crate::helper::Step;
 use crate::network_rules::{DOCKER_RESOLVER, divert_queries};
 
-/// Seconds for which an answer may be kept, as in Docker's. The address of a service does not change.
+/// The time to live of a DNS record in seconds, the same as Docker's. The address of a service does not change.
 const TTL: u32 = 600;
 
 /// The length of a message's header (RFC 1035, 4.1.1).
-const HEADER: usize = 12;
-/// Type `A` and class `IN`.
-const ADDRESS: [u8; 4] = [0, 1, 0, 1];
+const HEADER_LENGTH: usize = 12;
+/// The encoded record type `A` and class `IN`.
+const TYPE_A_CLASS_IN: [u8; 4] = [0, 1, 0, 1];
 
-/// Addresses by name, as [`encode`] writes it.
+/// The address of each service, by its name in DNS wire format (see [`encode`]).
 type Zone = BTreeMap<Vec<u8>, Ipv4Addr>;
 
-/// The name servers in containers, by network namespace.
+/// The DNS servers that run inside containers, by the path of their network namespace.
 #[derive(Debug, Default)]
 pub(crate) struct ContainerDns {
     servers: BTreeMap<PathBuf, Server>,
@@ -36,25 +37,26 @@ pub(crate) struct ContainerDns {
 #[derive(Debug)]
 struct Server {
     zone: Zone,
-    /// Empty if it could not start.
+    /// The task that serves queries. The set is empty if the server could not start.
     _serving: JoinSet<()>,
 }
 
 impl ContainerDns {
-    /// Serves exactly the `wanted` containers. Any other gets all its answers from Docker again.
+    /// Starts and stops servers so that exactly the `wanted` containers have one. Any other container gets all its
+    /// responses from Docker again.
     pub(crate) async fn update(&mut self, wanted: &[&ContainerNames]) {
-        let mut before = std::mem::take(&mut self.servers);
+        let mut previous = std::mem::take(&mut self.servers);
         for ContainerNames { namespace, addresses } in wanted {
             let encoded = |(name, address): (&String, &Ipv4Addr)| Some((encode(name)?, *address));
             let zone: Zone = addresses.iter().filter_map(encoded).collect();
-            let server = match before.remove(namespace) {
+            let server = match previous.remove(namespace) {
                 Some(server) if server.zone == zone => server,
-                // It answers until the rules lead to the new one.
+                // The old server keeps responding until the rules lead to the new one.
                 _old => Server::start(namespace, zone).await,
             };
             self.servers.insert(namespace.clone(), server);
         }
-        for namespace in before.into_keys() {
+        for namespace in previous.into_keys() {
             // Usually the container is gone, and its rules with it.
             let _ = Step::DivertQueries { namespace, names: Vec::new() }.run().await;
         }
@@ -80,7 +82,7 @@ async fn bind(namespace: &Path, names: Vec<Vec<u8>>) -> io::Result<UdpSocket> {
     UdpSocket::from_std(step.run().await?.take_socket()?.into())
 }
 
-/// In the namespace of the calling thread, leads the queries for `names` to a new socket.
+/// Diverts the queries for `names` to a new socket, in the network namespace of the calling thread.
 pub(crate) fn divert(names: &[Vec<u8>]) -> io::Result<[OwnedFd; 1]> {
     // Port 53 must stay free for a name server in the container.
     let socket = std::net::UdpSocket::bind((DOCKER_RESOLVER, 0))?;
@@ -92,14 +94,15 @@ pub(crate) fn divert(names: &[Vec<u8>]) -> io::Result<[OwnedFd; 1]> {
 async fn serve(socket: UdpSocket, zone: Zone) {
     let mut query = [0; 512];
     while let Ok((length, client)) = socket.recv_from(&mut query).await {
-        if let Some(answer) = answer(&zone, &query[..length]) {
-            // The client asks again.
-            let _ = socket.send_to(&answer, client).await;
+        if let Some(response) = respond(&zone, &query[..length]) {
+            // If the response is lost, the client retries.
+            let _ = socket.send_to(&response, client).await;
         }
     }
 }
 
-/// In lower case, with the length before each label (RFC 1035, 3.1). None if it is no domain name.
+/// Encodes `name` in lower-case DNS wire format, with a length before each label (RFC 1035, 3.1). Returns `None` if
+/// it is not a valid domain name.
 fn encode(name: &str) -> Option<Vec<u8>> {
     let mut encoded = Vec::new();
     for label in name.to_ascii_lowercase().split('.') {
@@ -107,27 +110,33 @@ fn encode(name: &str) -> Option<Vec<u8>> {
         encoded.extend(label.bytes());
     }
     encoded.push(0);
-    (encoded.len() <= 255).then_some(encoded)
+    if encoded.len() <= 255 { Some(encoded) } else { None }
 }
 
-/// A name has one record, of type `A`. None unless `query` is one question for a name in the zone.
-fn answer(zone: &Zone, query: &[u8]) -> Option<Vec<u8>> {
-    let (header, rest) = query.split_first_chunk::<HEADER>()?;
+/// Builds the response to `query`. Each name has one record, of type `A`. Returns `None` unless `query` has exactly
+/// one question, for a name in the zone.
+fn respond(zone: &Zone, query: &[u8]) -> Option<Vec<u8>> {
+    let (header, rest) = query.split_first_chunk::<HEADER_LENGTH>()?;
     let name = &rest[..=rest.iter().position(|byte| *byte == 0)?];
     let address = zone.get(&name.to_ascii_lowercase())?;
-    let kind = rest.get(name.len()..name.len() + ADDRESS.len())?;
+    let kind = rest.get(name.len()..name.len() + TYPE_A_CLASS_IN.len())?;
     let is_query = header[2] & 0xf8 == 0 && header[4..6] == [0, 1];
-    let has_record = kind == ADDRESS;
+    if !is_query {
+        return None;
+    }
+
+    let has_record = kind == TYPE_A_CLASS_IN;
     // An authoritative response with recursion available; the id and "recursion desired" are the query's.
-    let mut answer = vec![header[0], header[1], 0x84 | header[2] & 1, 0x80];
-    answer.extend([0, 1, 0, u8::from(has_record), 0, 0, 0, 0]);
-    answer.extend([name, kind].concat());
+    let mut response = vec![header[0], header[1], 0x84 | header[2] & 1, 0x80];
+    response.extend([0, 1, 0, u8::from(has_record), 0, 0, 0, 0]);
+    response.extend([name, kind].concat());
     if has_record {
         // The name is a pointer to the question's.
-        let record = [&[0xc0, 12][..], &ADDRESS, &TTL.to_be_bytes(), &[0, 4], &address.octets()];
-        answer.extend(record.concat());
+        let record =
+            [&[0xc0, 12][..], &TYPE_A_CLASS_IN, &TTL.to_be_bytes(), &[0, 4], &address.octets()];
+        response.extend(record.concat());
     }
-    is_query.then_some(answer)
+    Some(response)
 }
 
 #[cfg(test)]
@@ -146,10 +155,10 @@ mod tests {
     fn name_has_an_address_and_no_other_record() {
         let expected = b"id\x85\x80\0\x01\0\x01\0\0\0\0\x03WeB\0\0\x01\0\x01\
                          \xc0\x0c\0\x01\0\x01\0\0\x02\x58\0\x04\xac\x12\xff\x02";
-        assert_eq!(answer(&zone(), QUERY).unwrap(), expected);
+        assert_eq!(respond(&zone(), QUERY).unwrap(), expected);
         let ipv6 = [&QUERY[..18], b"\x1c\0\x01"].concat();
-        assert_eq!(answer(&zone(), &ipv6).unwrap()[2..8], *b"\x85\x80\0\x01\0\0");
-        assert_eq!(answer(&zone(), expected), None, "an answer gets no answer");
+        assert_eq!(respond(&zone(), &ipv6).unwrap()[2..8], *b"\x85\x80\0\x01\0\0");
+        assert_eq!(respond(&zone(), expected), None, "an answer gets no answer");
         assert_eq!([encode("a..b"), encode(&"a".repeat(64))], [None, None]);
     }
 
@@ -158,7 +167,7 @@ mod tests {
         fn damaged_query_does_not_panic(place in 0..QUERY.len(), byte: u8, end in 0..=QUERY.len()) {
             let mut query = QUERY.to_vec();
             query[place] = byte;
-            answer(&zone(), &query[..end]);
+            respond(&zone(), &query[..end]);
         }
     }
 }

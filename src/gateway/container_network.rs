@@ -1,12 +1,12 @@
-//! The addresses of services inside a network of containers, on every port.
+//! Serves the addresses of services inside a Docker network, on every port.
 //!
-//! The gateway has a network namespace of its own on the network's bridge. So only containers of this network
-//! reach it, and the machine's firewall does not stop them. The kernel removes everything with the namespace.
+//! The gateway has its own network namespace on the network's bridge. Only containers of that network can reach it,
+//! and the host's firewall does not block them. The kernel removes everything together with the namespace.
 //!
-//! A port must be closed for the caller if it is closed in the task: scripts wait for a database like that.
-//! So the kernel hands each SYN to the gateway first. The gateway connects to a task, and only then opens
-//! the port and gives the SYN back; otherwise it answers with a reset. The first datagram for a port opens
-//! that port in the same way.
+//! A port must look closed to the caller if it is closed in the task, because scripts wait for a database by
+//! polling its port. The kernel therefore diverts each SYN to the gateway first. The gateway connects to a task,
+//! and only then opens the port and re-injects the SYN. Otherwise it responds with a reset. The first UDP datagram
+//! for a port opens that port in the same way.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ffi::OsStr;
@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use crate::client_address::Client;
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::diverted_packet::DivertedPacket;
-use crate::helper::{Step, inside};
+use crate::helper::{Step, in_namespace};
 use crate::listener::accept;
 use crate::network_rules::{Router, divert_new_flows};
 use crate::route::Routes;
@@ -39,26 +39,32 @@ use crate::stream::Stream;
 use crate::tcp::{self, with_buffer};
 use crate::udp::{self, UdpListener};
 
-/// Where `ip netns` keeps namespaces.
+/// The directory in which `ip netns` keeps named namespaces.
 const NAMESPACES: &str = "/run/netns";
 
 const DEVICES: &str = "/sys/class/net";
 
 const INNER_DEVICE: &str = "eth0";
 
-/// Limit of open ports in one network. The oldest is closed, and opens again when it is needed.
+/// The maximum number of open ports in one network. Beyond that, the oldest port is closed, and reopened when it is
+/// needed.
 const PORTS_MAX: usize = 1024;
 
-/// How long a container may take to complete a handshake. It has usually given up by then.
+/// How long a container may take to complete a TCP handshake. It has usually given up by then.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// `IPPROTO_RAW`: the socket sends whole IP packets.
-const RAW: i32 = 255;
+/// `IPPROTO_RAW`, the protocol of a socket that sends whole IP packets.
+const IPPROTO_RAW: i32 = 255;
 
-/// An address and port, and whether it is one of UDP.
-pub(crate) type PortKey = (SocketAddr, bool);
+/// A TCP or UDP port of a service's address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ServicePort {
+    pub(crate) address: SocketAddr,
+    pub(crate) is_udp: bool,
+}
 
-/// Dropping it leaves the namespace and the open connections.
+/// The gateway's listener in one Docker network. Dropping it closes the ports, but keeps the namespace and the open
+/// connections.
 #[derive(Debug)]
 pub(crate) struct NetworkListener {
     shared: Arc<Shared>,
@@ -68,19 +74,21 @@ pub(crate) struct NetworkListener {
 #[derive(Debug)]
 struct Shared {
     network: ContainerNetwork,
+    /// The raw socket that re-injects diverted packets and sends resets.
     sender: Socket,
     connections: Arc<Connections>,
-    routes: Mutex<BTreeMap<PortKey, Arc<Routes>>>,
+    routes: Mutex<BTreeMap<ServicePort, Arc<Routes>>>,
     ports: Mutex<VecDeque<OpenPort>>,
-    /// Held while a port is opened.
+    /// A lock that is held while a port is being opened.
     opening: tokio::sync::Mutex<()>,
-    /// The connections whose SYN is held back or has been given back, and who takes them.
+    /// The clients whose SYN is being held or has been re-injected, each with the channel that receives the
+    /// accepted connection.
     handshakes: Mutex<HashMap<Client, oneshot::Sender<TcpStream>>>,
 }
 
 #[derive(Debug)]
 struct OpenPort {
-    key: PortKey,
+    key: ServicePort,
     routes: Arc<Routes>,
     _serving: JoinSet<()>,
 }
@@ -91,8 +99,8 @@ impl NetworkListener {
         connections: &Arc<Connections>,
     ) -> io::Result<Self> {
         let mut joined = Step::JoinNetwork(network.clone()).run().await?;
-        let (sender, receiver) =
-            (Socket::from(joined.take_socket()?), joined.take_socket()?.into());
+        let sender = Socket::from(joined.take_socket()?);
+        let receiver = joined.take_socket()?.into();
         sender.set_nonblocking(true)?;
         let shared = Arc::new(Shared {
             network,
@@ -108,8 +116,9 @@ impl NetworkListener {
         Ok(Self { shared, _receiving: receiving })
     }
 
-    /// The port [`EVERY_PORT`] stands for those that have no entry of their own.
-    pub(crate) fn set_routes(&self, routes: BTreeMap<PortKey, Arc<Routes>>) {
+    /// Replaces the routes, and closes the ports whose routes have changed. An entry for [`EVERY_PORT`] covers all
+    /// ports of its address that have no entry of their own.
+    pub(crate) fn set_routes(&self, routes: BTreeMap<ServicePort, Arc<Routes>>) {
         *lock(&self.shared.routes) = routes;
         lock(&self.shared.ports).retain(|port| {
             self.shared.find(port.key).is_some_and(|routes| Arc::ptr_eq(&routes, &port.routes))
@@ -124,24 +133,28 @@ impl Drop for NetworkListener {
 }
 
 impl Shared {
-    fn find(&self, (address, is_udp): PortKey) -> Option<Arc<Routes>> {
-        let (routes, every) = (lock(&self.routes), SocketAddr::new(address.ip(), EVERY_PORT));
-        routes.get(&(address, is_udp)).or_else(|| routes.get(&(every, is_udp))).cloned()
+    fn find(&self, port: ServicePort) -> Option<Arc<Routes>> {
+        let routes = lock(&self.routes);
+        let every_port =
+            ServicePort { address: SocketAddr::new(port.address.ip(), EVERY_PORT), ..port };
+        routes.get(&port).or_else(|| routes.get(&every_port)).cloned()
     }
 
-    /// `receiver` is a netlink socket, which is read like one of UDP.
+    /// Handles the diverted packets. `receiver` is a netlink socket, which can be read like a UDP socket.
     async fn receive(self: Arc<Self>, receiver: UdpSocket) {
         while receiver.readable().await.is_ok() {
-            // A flood must leave time for the others.
+            // Yield regularly, so that a flood of packets does not starve other tasks.
             tokio::task::coop::consume_budget().await;
             let packet = with_buffer(|buffer| {
                 let length = receiver.try_recv(buffer).ok()?;
                 DivertedPacket::parse(nflog::packet_in(&buffer[..length])?)
             });
             let Some(packet) = packet else { continue };
+
             let client = Client::container(packet.source.into(), packet.destination.into());
             if packet.is_udp {
-                if self.open_port((client.destination, true)).await.is_ok() {
+                let port = ServicePort { address: client.destination, is_udp: true };
+                if self.open_port(port).await.is_ok() {
                     self.send(&packet.restored(), *packet.destination.ip());
                 }
             } else if !lock(&self.handshakes).contains_key(&client) {
@@ -151,7 +164,7 @@ impl Shared {
                 let shared = Arc::clone(&self);
                 spawn(async move {
                     guard.until_evicted(shared.serve(packet, client, accepted, &guard)).await;
-                    // Unless it belongs to the next connection from that port.
+                    // Remove the entry, unless it already belongs to the next connection from the same port.
                     let mut handshakes = lock(&shared.handshakes);
                     if handshakes.get(&client).is_some_and(oneshot::Sender::is_closed) {
                         handshakes.remove(&client);
@@ -161,6 +174,8 @@ impl Shared {
         }
     }
 
+    /// Connects to a task for a diverted SYN, then lets the client's handshake finish and relays the connection.
+    /// Sends a reset if no task accepts.
     async fn serve(
         self: &Arc<Self>,
         syn: DivertedPacket,
@@ -168,54 +183,62 @@ impl Shared {
         accepted: oneshot::Receiver<TcpStream>,
         guard: &ConnectionGuard,
     ) {
-        let key = (client.destination, false);
+        let key = ServicePort { address: client.destination, is_udp: false };
         let connected = match self.find(key) {
             Some(routes) => tcp::connect_client(&routes, &client).await,
             None => None,
         };
-        let Some((lease, backend)) = connected else {
+        let Some((backend_guard, backend)) = connected else {
             return self.send(&syn.reset(), *syn.source.ip());
         };
+
         if let Err(error) = self.open_port(key).await {
-            // The client sends its SYN again.
+            // The client will retransmit its SYN.
             return tracing::debug!(%error, "a port of a service does not open");
         }
         self.send(&syn.restored(), *syn.destination.ip());
         if let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, accepted).await {
             tcp::prepare(&stream);
-            tcp::join(Stream::Tcp(stream).into(), backend.into(), &lease, guard).await;
+            tcp::relay(Stream::Tcp(stream).into(), backend.into(), &backend_guard, guard).await;
         }
     }
 
-    /// A full socket loses the packet, as a full network does.
+    /// Injects a raw IP packet. If the socket's buffer is full, the packet is lost, as on a congested network.
     fn send(&self, packet: &[u8], to: Ipv4Addr) {
         let _ = self.sender.send_to(packet, &SocketAddr::new(IpAddr::V4(to), 0).into());
     }
 
-    async fn open_port(self: &Arc<Self>, key: PortKey) -> io::Result<()> {
+    async fn open_port(self: &Arc<Self>, key: ServicePort) -> io::Result<()> {
         let _opening = self.opening.lock().await;
         if lock(&self.ports).iter().any(|port| port.key == key) {
             return Ok(());
         }
-        let (address, is_udp) = key;
+
+        let ServicePort { address, is_udp } = key;
         self.find(key).ok_or(io::ErrorKind::NotFound)?;
         let bind = Step::BindInNetwork { network: self.network.clone(), address, is_udp };
         let socket = bind.run().await?.take_socket()?;
         // The table may have changed meanwhile.
         let routes = self.find(key).ok_or(io::ErrorKind::NotFound)?;
+
         let mut serving = JoinSet::new();
         if is_udp {
             let listener = Arc::new(UdpListener::new(UdpSocket::from_std(socket.into())?, true)?);
             serving.spawn(udp::serve(listener, Arc::clone(&routes), Arc::clone(&self.connections)));
         } else {
-            let (listener, shared) = (TcpListener::from_std(socket.into())?, Arc::downgrade(self));
+            let listener = TcpListener::from_std(socket.into())?;
+            let shared = Arc::downgrade(self);
             serving.spawn(accept(Arc::new(listener), move |stream, source| {
                 let client = Client::container(source, address);
-                let waiting = shared.upgrade().and_then(|it| lock(&it.handshakes).remove(&client));
-                // Otherwise the connection is closed.
-                let _ = waiting.map(|waiting| waiting.send(stream));
+                let waiting =
+                    shared.upgrade().and_then(|shared| lock(&shared.handshakes).remove(&client));
+                // If no task is waiting for the connection, dropping the stream closes it.
+                if let Some(waiting) = waiting {
+                    let _ = waiting.send(stream);
+                }
             }));
         }
+
         let mut ports = lock(&self.ports);
         if ports.len() >= PORTS_MAX {
             ports.pop_front();
@@ -225,32 +248,38 @@ impl Shared {
     }
 }
 
-pub(crate) fn place(network: &ContainerNetwork) -> PathBuf {
+pub(crate) fn namespace_path(network: &ContainerNetwork) -> PathBuf {
     Path::new(NAMESPACES).join(namespace(network))
 }
 
-/// Creates the namespace if it is not on the bridge, and opens the receiver and the sender in it. Blocks:
-/// `ip` runs up to nine times.
+/// Creates the gateway's namespace unless it is already attached to the bridge. Returns the socket that receives
+/// diverted packets, and the socket that sends them.
+///
+/// This blocks, because it runs `ip` up to nine times.
 pub(crate) fn join(network: &ContainerNetwork) -> io::Result<[OwnedFd; 2]> {
-    if !is_connected(network) || !place(network).exists() {
+    if !is_connected(network) || !namespace_path(network).exists() {
         remove_blocking(network);
         create(network).inspect_err(|_| remove_blocking(network))?;
     }
     let router = router(network)?;
-    inside(&place(network), || {
+    in_namespace(&namespace_path(network), || {
         let receiver = divert_new_flows(router)?;
-        Ok([receiver.into(), Socket::new(Domain::IPV4, Type::RAW, Some(RAW.into()))?.into()])
+        Ok([
+            receiver.into(),
+            Socket::new(Domain::IPV4, Type::RAW, Some(IPPROTO_RAW.into()))?.into(),
+        ])
     })
 }
 
-/// False after somebody has removed the bridge or the `veth` pair, or has taken that down.
+/// Returns whether the namespace is attached to the bridge. That is false after somebody has removed the bridge or
+/// the `veth` pair, or has set the pair down.
 pub(crate) fn is_connected(network: &ContainerNetwork) -> bool {
     let device = Path::new(DEVICES).join(device(network));
     device.join("master").exists()
-        && std::fs::read(device.join("carrier")).is_ok_and(|it| it == b"1\n")
+        && std::fs::read(device.join("carrier")).is_ok_and(|carrier| carrier == b"1\n")
 }
 
-/// The MAC address of the bridge, and the IP address that Docker gives it.
+/// Returns the MAC address of the bridge, and the IP address that Docker gives it.
 fn router(network: &ContainerNetwork) -> io::Result<Router> {
     let text = std::fs::read_to_string(Path::new(DEVICES).join(&network.bridge).join("address"))?;
     let number =
@@ -263,22 +292,24 @@ fn namespace(network: &ContainerNetwork) -> String {
     format!("raptor-{}", network.bridge)
 }
 
-/// The end of the `veth` pair on the bridge. Names have at most 15 characters.
+/// Returns the name of the `veth` device on the bridge's side. Device names have at most 15 characters.
 fn device(network: &ContainerNetwork) -> String {
     let id = network.bridge.strip_prefix("br-").unwrap_or(&network.bridge);
     format!("rp-{}", id.chars().take(12).collect::<String>())
 }
 
-/// Removes the namespace, if there is one. It ends with its last socket.
+/// Removes the gateway's namespace from `network`, if there is one. The kernel frees it when its last socket is
+/// closed.
 pub(crate) async fn remove(network: ContainerNetwork) {
-    // It only fails when the gateway ends.
+    // This fails only when the gateway is exiting.
     let _ = Step::LeaveNetwork(network).run().await;
 }
 
 fn create(network: &ContainerNetwork) -> io::Result<()> {
-    let (name, device) = (namespace(network), device(network));
+    let name = namespace(network);
+    let device = device(network);
     let own = network.address(1).ok_or(io::ErrorKind::AddrNotAvailable)?;
-    // Always the same, because containers remember it when the pair is made again.
+    // The MAC address is always the same, because containers have it cached when the pair is recreated.
     let mac = format!("02:72:{}", own.octets().map(|byte| format!("{byte:02x}")).join(":"));
     let own = format!("{own}/{}", network.prefix_length);
     ip(["netns", "add", &name])?;
@@ -288,20 +319,21 @@ fn create(network: &ContainerNetwork) -> io::Result<()> {
     ip(["-n", &name, "address", "add", &own, "dev", INNER_DEVICE])?;
     ip(["-n", &name, "link", "set", "lo", "up"])?;
     ip(["-n", &name, "link", "set", INNER_DEVICE, "up"])?;
-    // It answers for every address of its half.
+    // Accept packets for every address in the gateway's half of the subnet.
     ip(["-n", &name, "route", "add", "local", &network.gateway(), "dev", "lo"])
 }
 
 pub(crate) fn remove_blocking(network: &ContainerNetwork) {
-    // Often there is none.
+    // Errors are ignored, because often there is nothing to delete.
     let _ = ip(["link", "delete", &device(network)]);
     let _ = ip(["netns", "delete", &namespace(network)]);
 }
 
 fn ip(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> io::Result<()> {
     let output = Command::new("ip").args(arguments).output().map_err(|error| {
-        let why = format!("the program `ip` does not run: {error}; the package iproute2 has it");
-        io::Error::new(error.kind(), why)
+        let message =
+            format!("the program `ip` does not run: {error}; the package iproute2 has it");
+        io::Error::new(error.kind(), message)
     })?;
     if output.status.success() {
         return Ok(());
@@ -316,7 +348,7 @@ mod tests {
 
     use super::*;
 
-    /// The only other thread is busy. So a call that ends has done its work on the thread of the requests.
+    /// The only blocking thread is kept busy, so a call can finish only if it does its work on the request thread.
     #[test]
     fn thread_of_the_requests_never_runs_ip() {
         let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -335,7 +367,7 @@ mod tests {
             assert!(timeout(moment, opening).await.is_err());
             assert!(timeout(moment, remove(network)).await.is_err());
         });
-        // The thread stays busy until the process ends: the test must not change this machine's network.
+        // The thread stays busy until the process exits, because the test must not change this host's network.
         std::mem::forget(release);
         runtime.shutdown_background();
     }

@@ -1,8 +1,9 @@
-//! The control socket, which only this user's programs reach, and both sides of a takeover through it.
+//! Serves the control socket, which only processes of the same user can reach, and implements both sides of a
+//! handover.
 //!
-//! A newer gateway takes over the listening sockets from an older one. Both have the same sockets for a
-//! moment, so that no connection is refused; with sockets of their own (`SO_REUSEPORT`) those that wait
-//! would be reset.
+//! In a handover, a newer gateway receives the listening sockets of an older one. Both gateways share the same
+//! sockets for a moment, so no connection is refused. With separate sockets (`SO_REUSEPORT`), the connections in
+//! the old socket's accept queue would be reset.
 
 use std::fs::Permissions;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -31,12 +32,12 @@ use crate::client::{GatewayConnection, read_message, write_message};
 use crate::running::{Gateway, InheritedSocket};
 use crate::tls::TlsParts;
 
-/// How long the other gateway may take for each step of a takeover.
+/// How long the other gateway may take for each step of a handover.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Opens the control socket in place of the one that may be there.
+/// Binds the control socket at `path`, atomically replacing any socket that is already there.
 pub(crate) fn listen(path: &Path) -> Result<UnixListener, FileError> {
-    // The folder is closed to others, so nobody connects before the mode is set.
+    // Other users cannot enter the directory, so nobody can connect before the mode is set.
     let staging = path.with_extension("sock.new");
     let bind = || -> io::Result<UnixListener> {
         let _ = std::fs::remove_file(&staging);
@@ -54,7 +55,7 @@ pub(crate) async fn serve(listener: UnixListener, gateway: Arc<Gateway>) {
             Ok((stream, _)) => {
                 let gateway = Arc::clone(&gateway);
                 spawn(async move {
-                    if let Err(error) = answer_all(&gateway, stream).await {
+                    if let Err(error) = serve_connection(&gateway, stream).await {
                         tracing::debug!(%error, "a control connection failed");
                     }
                 });
@@ -67,7 +68,8 @@ pub(crate) async fn serve(listener: UnixListener, gateway: Arc<Gateway>) {
     }
 }
 
-async fn answer_all(gateway: &Gateway, stream: UnixStream) -> io::Result<()> {
+/// Serves the requests of one control connection until the client closes it.
+async fn serve_connection(gateway: &Gateway, stream: UnixStream) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     let mut is_successor = false;
     loop {
@@ -80,6 +82,7 @@ async fn answer_all(gateway: &Gateway, stream: UnixStream) -> io::Result<()> {
             }
             Err(error) => return Err(error),
         };
+
         if gateway.has_left() && !is_successor {
             return write_message(&mut stream, GatewayAnswer::Moved).await;
         }
@@ -92,12 +95,12 @@ async fn answer_all(gateway: &Gateway, stream: UnixStream) -> io::Result<()> {
             is_successor = true;
             continue;
         }
-        let answer = answer(gateway, request).await;
-        write_message(&mut stream, answer).await?;
+        let response = respond(gateway, request).await;
+        write_message(&mut stream, response).await?;
     }
 }
 
-async fn answer(gateway: &Gateway, request: GatewayRequest) -> GatewayAnswer {
+async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayAnswer {
     match request {
         GatewayRequest::Put { owner, part } => match gateway.put(owner, part).await {
             Ok(listeners) => GatewayAnswer::Held { listeners },
@@ -115,14 +118,17 @@ async fn answer(gateway: &Gateway, request: GatewayRequest) -> GatewayAnswer {
     }
 }
 
-/// Gives the listening sockets to a newer gateway. The table does not change meanwhile, so that the newer
-/// one reads the last from disk. If that one fails, this one goes on as if nothing had happened.
+/// Hands the listening sockets over to a newer gateway.
+///
+/// The table is locked meanwhile, so that the successor reads the latest table from disk. If the successor fails,
+/// this gateway continues as if nothing had happened.
 async fn hand_over(gateway: &Gateway, stream: &mut BufReader<UnixStream>) -> io::Result<()> {
     let mut state = gateway.freeze().await;
     let sockets = state.sockets()?;
     let list = sockets.iter().map(|(handed, _)| handed.clone()).collect();
     let tls = state.tls.clone();
     write_message(stream, GatewayAnswer::HandOver { sockets: list, tls }).await?;
+
     expect(stream, &GatewayRequest::Sockets).await?;
     send_sockets(stream.get_ref(), &sockets).await?;
     drop(sockets);
@@ -131,6 +137,7 @@ async fn hand_over(gateway: &Gateway, stream: &mut BufReader<UnixStream>) -> io:
     write_message(stream, GatewayAnswer::Held { listeners: Vec::new() }).await
 }
 
+/// Reads the successor's next request, and fails unless it is `wanted`.
 async fn expect(stream: &mut BufReader<UnixStream>, wanted: &GatewayRequest) -> io::Result<()> {
     match timeout(STEP_TIMEOUT, read_message(stream)).await?? {
         Some(GatewayRequest::Put { .. } | GatewayRequest::PutTls { .. }) | None => {
@@ -141,16 +148,18 @@ async fn expect(stream: &mut BufReader<UnixStream>, wanted: &GatewayRequest) -> 
     }
 }
 
-/// Why the running gateway did not hand over.
+/// The reason why the running gateway did not hand over its sockets.
 #[derive(Debug, thiserror::Error)]
-pub enum TakeoverError {
+pub enum HandoverError {
+    /// The connection to the running gateway failed or timed out.
     #[error("the connection to it failed")]
     Io(#[from] io::Error),
+    /// The running gateway sent this unexpected response.
     #[error("it answered {0}")]
     Unexpected(String),
 }
 
-/// What a new gateway starts with.
+/// The sockets and certificates that a new gateway receives from its predecessor. Empty if there is no predecessor.
 #[derive(Debug, Default)]
 pub(crate) struct Inherited {
     pub(crate) sockets: Vec<InheritedSocket>,
@@ -159,12 +168,14 @@ pub(crate) struct Inherited {
 }
 
 impl Inherited {
-    /// Takes over from the gateway that answers on the socket. None: it shall go on.
-    pub(crate) async fn take(socket: &Path, replace: bool) -> Result<Option<Self>, TakeoverError> {
-        // Nothing listens: this is the first.
+    /// Requests a handover from the gateway that listens on `socket`. Returns `None` if that gateway should keep
+    /// running, because it is not older and `replace` is not set.
+    pub(crate) async fn take(socket: &Path, replace: bool) -> Result<Option<Self>, HandoverError> {
+        // Nothing is listening, so this is the first gateway.
         let Ok(mut connection) = GatewayConnection::open(socket).await else {
             return Ok(Some(Self::default()));
         };
+
         match connection.ask(&GatewayRequest::Status).await? {
             GatewayAnswer::Status(status) if !replace && !is_newer(BUILD, &status.build) => {
                 return Ok(None);
@@ -172,6 +183,7 @@ impl Inherited {
             GatewayAnswer::Status(_) => {}
             other => return Err(unexpected(&other)),
         }
+
         let (handed, tls) = match connection.ask(&GatewayRequest::TakeOver).await? {
             GatewayAnswer::HandOver { sockets, tls } => (sockets, tls),
             other => return Err(unexpected(&other)),
@@ -182,28 +194,29 @@ impl Inherited {
     }
 }
 
-fn unexpected(answer: &GatewayAnswer) -> TakeoverError {
-    TakeoverError::Unexpected(format!("{answer:?}"))
+fn unexpected(response: &GatewayAnswer) -> HandoverError {
+    HandoverError::Unexpected(format!("{response:?}"))
 }
 
-/// The gateway before, which finishes its connections. It hears of changes to the table, because a
-/// connection that is open there can still bring a request.
+/// A connection to the previous gateway, which is finishing its open connections. It still receives changes to the
+/// table, because its open connections can still bring requests.
 #[derive(Debug)]
 pub(crate) struct Predecessor {
     connection: GatewayConnection,
 }
 
 impl Predecessor {
+    /// Tells the predecessor to stop accepting connections. Returns `None` if it has exited.
     pub(crate) async fn leave(mut self) -> Option<Self> {
         self.connection.ask(&GatewayRequest::Leave).await.ok().map(|_| self)
     }
 
-    /// Passes a part on. None: it has ended.
+    /// Forwards a member's new part to the predecessor. Returns `None` if the predecessor has exited.
     pub(crate) async fn put(mut self, owner: String, part: GatewayPart) -> Option<Self> {
         self.connection.ask(&GatewayRequest::Put { owner, part }).await.ok().map(|_| self)
     }
 
-    /// What is open there. None: it has ended.
+    /// Returns the predecessor's status, including its in-flight traffic, or `None` if it has exited.
     pub(crate) async fn status(&mut self) -> Option<GatewayStatus> {
         match self.connection.ask(&GatewayRequest::Status).await {
             Ok(GatewayAnswer::Status(status)) => Some(status),
@@ -213,7 +226,7 @@ impl Predecessor {
 }
 
 impl GatewayConnection {
-    /// Receives descriptors, one with each byte.
+    /// Requests the listening sockets, and receives `count` file descriptors, one with each byte.
     async fn receive(&mut self, count: usize) -> io::Result<Vec<OwnedFd>> {
         self.send(&GatewayRequest::Sockets).await?;
         let stream = self.stream().get_ref();
@@ -226,6 +239,7 @@ impl GatewayConnection {
     }
 }
 
+/// Receives one byte from a Unix socket, and returns the file descriptor attached to it.
 pub(crate) fn receive_one(stream: impl AsFd) -> io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -239,7 +253,7 @@ pub(crate) fn receive_one(stream: impl AsFd) -> io::Result<OwnedFd> {
     descriptors.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-/// Sends descriptors, one with each byte.
+/// Sends the file descriptors of `sockets`, one with each byte.
 async fn send_sockets(stream: &UnixStream, sockets: &[InheritedSocket]) -> io::Result<()> {
     for (_, socket) in sockets {
         let sending = stream.async_io(Interest::WRITABLE, || send_one(stream, socket.as_fd()));
@@ -248,6 +262,7 @@ async fn send_sockets(stream: &UnixStream, sockets: &[InheritedSocket]) -> io::R
     Ok(())
 }
 
+/// Sends one byte on a Unix socket, with `socket` attached as a file descriptor.
 pub(crate) fn send_one(stream: impl AsFd, socket: BorrowedFd<'_>) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);

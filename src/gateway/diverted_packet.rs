@@ -1,25 +1,28 @@
-//! The first packet of a connection or of a port's datagrams. Pure.
+//! Parses and rebuilds the IPv4 packets that the kernel diverts to the gateway: a TCP SYN, or the first UDP
+//! datagram for a port. This module does no I/O.
 
 use std::net::SocketAddrV4;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Without options, in bytes.
+/// The length of an IPv4 header without options, in bytes.
 const IP_HEADER: usize = 20;
 const TCP_HEADER: usize = 20;
 const UDP_HEADER: usize = 8;
 
+/// A TCP SYN or UDP datagram that the kernel has dropped and copied to the gateway.
 #[derive(Debug)]
 pub(crate) struct DivertedPacket {
     pub(crate) source: SocketAddrV4,
     pub(crate) destination: SocketAddrV4,
     pub(crate) is_udp: bool,
-    /// What follows the IP header.
+    /// The TCP segment or UDP datagram that follows the IP header.
     segment: Vec<u8>,
 }
 
 impl DivertedPacket {
+    /// Parses an IPv4 packet. Returns `None` if it is truncated, or is addressed to port 0.
     pub(crate) fn parse(packet: &[u8]) -> Option<Self> {
         let header: &[u8; IP_HEADER] = packet.first_chunk()?;
         let is_udp = header[9] == UDP;
@@ -28,22 +31,22 @@ impl DivertedPacket {
             let port = u16::from_be_bytes(*segment.get(port..)?.first_chunk()?);
             Some(SocketAddrV4::new((*header[ip..].first_chunk::<4>()?).into(), port))
         };
-        let (source, destination) = (address(12, 0)?, address(16, 2)?);
-        let is_whole = segment.len() >= if is_udp { UDP_HEADER } else { TCP_HEADER };
-        (is_whole && destination.port() != 0).then(|| Self {
-            source,
-            destination,
-            is_udp,
-            segment: segment.to_vec(),
-        })
+        let source = address(12, 0)?;
+        let destination = address(16, 2)?;
+
+        let header_length = if is_udp { UDP_HEADER } else { TCP_HEADER };
+        if segment.len() < header_length || destination.port() == 0 {
+            return None;
+        }
+        Some(Self { source, destination, is_udp, segment: segment.to_vec() })
     }
 
-    /// The packet as it was sent.
+    /// Rebuilds the original packet, so that it can be injected again.
     pub(crate) fn restored(&self) -> Vec<u8> {
         packet(self.source, self.destination, self.is_udp, self.segment.clone())
     }
 
-    /// What a closed port answers to this SYN (RFC 9293, 3.10.7.1).
+    /// Builds the reset with which a closed port responds to this SYN (RFC 9293, 3.10.7.1).
     pub(crate) fn reset(&self) -> Vec<u8> {
         const RST_ACK: u8 = 0x14;
         let sent = &self.segment;
@@ -56,8 +59,10 @@ impl DivertedPacket {
     }
 }
 
-/// The kernel fills in the length and the checksum of the IP header. That of the segment is made anew:
-/// between containers nobody has computed it. UDP needs none.
+/// Wraps `segment` in an IPv4 header.
+///
+/// The kernel fills in the length and the checksum of the IP header. The TCP checksum is recomputed, because
+/// packets between containers never had a valid one. UDP needs no checksum.
 fn packet(
     source: SocketAddrV4,
     destination: SocketAddrV4,
@@ -77,9 +82,10 @@ fn packet(
     [&header[..], &addresses, &segment].concat()
 }
 
-/// RFC 1071.
+/// Computes the Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
-    let words = bytes.chunks(2).map(|it| u16::from_be_bytes([it[0], *it.get(1).unwrap_or(&0)]));
+    let words =
+        bytes.chunks(2).map(|pair| u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
     !words.fold(0, |sum: u16, word| {
         let (sum, carry) = sum.overflowing_add(word);
         sum + u16::from(carry)

@@ -1,10 +1,10 @@
-//! `balance: hash`: the hash of a request, and its order of the replicas. Pure.
+//! Implements `balance: hash`: hashes a request, and ranks the replicas for that hash. This module does no I/O.
 //!
-//! Each hash gives every replica a weight, and the heaviest that is ready gets the request (rendezvous
-//! hashing, Thaler and Ravishankar 1998). This is what a hash ring with very many points for each replica
-//! does, without the table: a replica that leaves gives up only its own keys, evenly to all others.
+//! Each hash gives every replica a weight, and the heaviest ready replica gets the request (rendezvous hashing,
+//! Thaler and Ravishankar 1998). The effect is that of a hash ring with very many points for each replica, but
+//! without the table: a replica that leaves gives up only its own keys, evenly to all others.
 //!
-//! Gateways of all versions and architectures must agree, so no number here may ever change.
+//! Gateways of all versions and architectures must agree, so no constant here may ever change.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -14,20 +14,21 @@ use hyper::http::request::Parts;
 use raptor_model::{HashKey, NodeId};
 use ring::digest::{SHA256, digest};
 
-/// None if the request lacks the key. `request` is what the task will get.
+/// Hashes the part of `request` that `key` selects. Returns `None` if that part is missing or empty. `request` must
+/// already have the form in which the task will get it.
 pub(crate) fn hash_request(key: &HashKey, request: &Parts, client: IpAddr) -> Option<u64> {
     let value = match key {
         HashKey::Path => request.uri.path().as_bytes(),
         HashKey::Uri => request.uri.path_and_query()?.as_str().as_bytes(),
         HashKey::Client => return Some(hash(client.to_string().as_bytes())),
         HashKey::Header(name) => match request.uri.authority() {
-            // HTTP/2 has no such header.
+            // HTTP/2 has no `Host` header.
             Some(host) if name == "host" => host.as_str().as_bytes(),
             _ => request.headers.get(name)?.as_bytes(),
         },
         HashKey::Cookie(name) => cookie(&request.headers, name)?,
     };
-    (!value.is_empty()).then(|| hash(value))
+    if value.is_empty() { None } else { Some(hash(value)) }
 }
 
 fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
@@ -36,13 +37,16 @@ fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
     pairs.find_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
 }
 
+/// Returns the first 64 bits of the SHA-256 digest of `bytes`.
 pub(crate) fn hash(bytes: &[u8]) -> u64 {
     let digest = digest(&SHA256, bytes);
     u64::from_be_bytes(digest.as_ref().first_chunk().copied().unwrap_or_default())
 }
 
-/// The place of a replica in the order of a request; the lowest comes first. `name` is the hash of its name.
-/// While a replica moves it is on two members, which follow each other.
+/// Returns the sort key of a replica for the hash of a request. The replica with the lowest key is tried first.
+///
+/// `name` is the hash of the replica's name. A replica that is moving exists on two members, and those two sort
+/// next to each other.
 pub(crate) fn rank(request: u64, name: u64, node: NodeId) -> (Reverse<u64>, NodeId) {
     // The finalizer of SplitMix64 (Steele and others 2014).
     let mut weight = request ^ name;
@@ -67,7 +71,7 @@ pub(crate) mod tests {
     use crate::route::Upstream;
     use crate::target::{Dialer, Target};
 
-    /// Its tasks are named after their slots. Nothing connects to them.
+    /// Returns an upstream whose tasks are named after their slots. Nothing connects to the tasks.
     pub(crate) fn upstream(slots: &[u32]) -> Upstream {
         let node = key(1).node_id();
         let replica = |slot: &u32| {
@@ -84,21 +88,23 @@ pub(crate) mod tests {
         upstream
     }
 
-    /// The slot that the picker gives each key.
+    /// Returns the slot that the picker chooses for each of `keys` paths.
     fn owners(prefix: &str, keys: u32, slots: &[u32]) -> Vec<u32> {
-        let (upstream, now) = (upstream(slots), Instant::now());
+        let upstream = upstream(slots);
+        let now = Instant::now();
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
             let mut owners = Vec::new();
             for number in 0..keys {
                 let request = hash(format!("/{prefix}{number}").as_bytes());
-                let lease = Picker::new(&upstream, Some(request), now, None).next().await.unwrap();
-                owners.push(lease.target().task.parse::<u32>().unwrap());
+                let backend_guard =
+                    Picker::new(&upstream, Some(request), now, None).next().await.unwrap();
+                owners.push(backend_guard.target().task.parse::<u32>().unwrap());
             }
             owners
         })
     }
 
-    /// Whether each slot has its share, within seven standard deviations.
+    /// Returns whether each slot has its share of the keys, within seven standard deviations.
     fn is_even(owners: &[u32], slots: usize) -> bool {
         let mut counts = BTreeMap::<u32, usize>::new();
         for owner in owners {
@@ -139,13 +145,13 @@ pub(crate) mod tests {
 
         #[test]
         fn order_of_the_table_changes_nothing(
-            (slots, shuffled) in slots().prop_flat_map(|it| (Just(it.clone()), Just(it).prop_shuffle())),
+            (slots, shuffled) in slots().prop_flat_map(|slots| (Just(slots.clone()), Just(slots).prop_shuffle())),
         ) {
             prop_assert_eq!(owners("", 200, &slots), owners("", 200, &shuffled));
         }
     }
 
-    /// The values come from another program.
+    /// The expected values were computed by an independent implementation.
     #[test]
     fn every_build_gives_a_key_the_same_slot() {
         assert_eq!(hash(b"abc"), 0xba78_16bf_8f01_cfea);

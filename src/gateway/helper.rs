@@ -1,8 +1,11 @@
-//! All that a gateway needs root for. It starts a helper process for this and then gives root up, because it
-//! reads the internet. So the helper trusts no request: each names one narrow step.
+//! Performs the steps for which a gateway needs root, in a separate helper process.
 //!
-//! For each step the gateway sends a new socket through the helper's standard input. On that socket follow
-//! the request, the answer's text, and its descriptors. A gateway that is not root does the steps itself.
+//! The gateway parses traffic from the internet, so it starts the helper and then drops root. The helper does not
+//! trust the gateway: each request names one narrow step, which the helper validates.
+//!
+//! For each step, the gateway sends a new socket through the helper's standard input. That socket then carries the
+//! request, the response's text, and the response's file descriptors. A gateway that is not root performs the steps
+//! itself.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -27,82 +30,95 @@ use crate::control::{receive_one, send_one};
 use crate::running::{TABLE_NAME, TABLE_SIZE_MAX};
 use crate::{access_log, container_dns, container_network, listener, peer};
 
-/// The gateway's user and group. No account has this number, so no other program can signal it.
-const USER: u32 = 65_529;
+/// The user id and group id of the unprivileged gateway. No account has this id, so no other unprivileged process
+/// can signal the gateway.
+const GATEWAY_UID: u32 = 65_529;
 
-/// Tells the helper the gateway's folder.
-const FOLDER_VARIABLE: &str = "RAPTOR_GATEWAY_FOLDER";
+/// The environment variable that tells the helper the gateway's directory.
+const DIRECTORY_VARIABLE: &str = "RAPTOR_GATEWAY_FOLDER";
 
-/// The helper's standard input, once there is one.
+/// The socket that is connected to the helper's standard input. Unset if there is no helper.
 static HELPER: OnceLock<UnixStream> = OnceLock::new();
 
-/// A folder in a step is the gateway's.
+/// An operation that may need root. Every directory in a step must be the gateway's own directory.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Step {
-    /// The text is empty if the folder is gone.
+    /// Checks whether the directory exists. The response's text is empty if it does not.
     FindFolder(PathBuf),
+    /// Writes this JSON text to the table file in the directory.
     WriteTable(PathBuf, String),
+    /// Deletes the control socket in the directory.
     RemoveSocket(PathBuf),
+    /// Truncates the gateway's log, and deletes old access logs.
     LimitLogs(PathBuf),
     AppendAccessLog {
         folder: PathBuf,
         name: String,
         lines: String,
     },
-    /// Gives the socket that receives the diverted packets, and the one that sends them back.
+    /// Attaches the gateway to a Docker network. Responds with the socket that receives diverted packets, and the
+    /// socket that re-injects them.
     JoinNetwork(ContainerNetwork),
+    /// Responds with a socket that is bound inside the gateway's namespace in a Docker network.
     BindInNetwork {
         network: ContainerNetwork,
         address: SocketAddr,
         is_udp: bool,
     },
     LeaveNetwork(ContainerNetwork),
-    /// Gives the socket for the queries. Without names it ends that.
+    /// Diverts a container's DNS queries for `names`, and responds with the socket that receives them. An empty
+    /// list stops the diversion.
     DivertQueries {
         namespace: PathBuf,
         names: Vec<Vec<u8>>,
     },
-    /// The text names the owner of the port, or is empty.
+    /// Finds the process that occupies a port. The response's text names it, or is empty if it is unknown.
     FindPortOwner(u16),
-    /// Gives a connection to an agent that is good for nothing but a stream to the gateway of `node`.
+    /// Responds with a connection to an agent that can be used only as a stream to the gateway of `node`.
     OpenStream {
         agent: PathBuf,
         node: NodeId,
     },
 }
 
+/// The result of a successful [`Step`].
 #[derive(Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct StepOutput {
     pub(crate) text: String,
     pub(crate) sockets: Vec<OwnedFd>,
 }
 
-/// The text and the number of descriptors, or the error's number and message.
+/// The wire format of a step's result: the text and the number of file descriptors, or the OS error number and the
+/// message.
 type Outcome = Result<(String, usize), (Option<i32>, String)>;
 
-impl Answer {
-    fn of(sockets: impl IntoIterator<Item = OwnedFd>) -> Self {
+impl StepOutput {
+    fn with_sockets(sockets: impl IntoIterator<Item = OwnedFd>) -> Self {
         Self { text: String::new(), sockets: sockets.into_iter().collect() }
     }
 
+    /// Removes and returns the last socket of the response.
     pub(crate) fn take_socket(&mut self) -> io::Result<OwnedFd> {
         self.sockets.pop().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 
 impl Step {
-    /// Goes on when this future is dropped.
-    pub(crate) async fn run(self) -> io::Result<Answer> {
+    /// Runs the step on a blocking thread. The step continues even if this future is dropped.
+    pub(crate) async fn run(self) -> io::Result<StepOutput> {
         spawn_blocking(|| self.run_blocking()).await?
     }
 
-    pub(crate) fn run_blocking(self) -> io::Result<Answer> {
+    /// Runs the step in the helper process, or in this process if there is no helper.
+    pub(crate) fn run_blocking(self) -> io::Result<StepOutput> {
         let Some(helper) = HELPER.get() else { return self.perform() };
+
         let (mut stream, other_end) = UnixStream::pair()?;
         send_one(helper, other_end.as_fd())?;
         drop(other_end);
         stream.write_all(&serde_json::to_vec(&self)?)?;
         stream.shutdown(Shutdown::Write)?;
+
         let mut length = [0; 8];
         stream.read_exact(&mut length)?;
         let outcome: Outcome = serde_json::from_reader((&stream).take(u64::from_be_bytes(length)))?;
@@ -110,12 +126,13 @@ impl Step {
             number.map_or_else(|| io::Error::other(message), io::Error::from_raw_os_error)
         })?;
         let sockets = (0..count).map(|_| receive_one(&stream)).collect::<io::Result<_>>()?;
-        Ok(Answer { text, sockets })
+        Ok(StepOutput { text, sockets })
     }
 
-    /// Whether it stays within what the gateway of `own` needs.
+    /// Returns whether the step stays within what the gateway with the directory `own` needs.
     fn is_allowed(&self, own: &Path) -> bool {
-        let is_named = |path: &Path, name: &str| path.file_name().is_some_and(|it| it == name);
+        let is_named =
+            |path: &Path, name: &str| path.file_name().is_some_and(|actual| actual == name);
         match self {
             Self::FindFolder(folder)
             | Self::WriteTable(folder, _)
@@ -134,52 +151,66 @@ impl Step {
             Self::OpenStream { agent, .. } => {
                 let home = own.parent().and_then(|home| home.canonicalize().ok());
                 let found = agent.canonicalize().ok().zip(home);
-                found.is_some_and(|(it, home)| it.starts_with(home) && is_named(&it, "agent.sock"))
+                found.is_some_and(|(socket, home)| {
+                    socket.starts_with(home) && is_named(&socket, "agent.sock")
+                })
             }
         }
     }
 
-    fn perform(self) -> io::Result<Answer> {
-        let text =
-            |text: Option<String>| Answer { text: text.unwrap_or_default(), sockets: Vec::new() };
+    fn perform(self) -> io::Result<StepOutput> {
+        let text = |text: Option<String>| StepOutput {
+            text: text.unwrap_or_default(),
+            sockets: Vec::new(),
+        };
         match self {
-            Self::FindFolder(folder) => return Ok(text(folder.exists().then(|| "found".into()))),
+            Self::FindFolder(folder) => {
+                let found = if folder.exists() { Some("found".to_owned()) } else { None };
+                return Ok(text(found));
+            }
             Self::WriteTable(folder, table) => {
-                write_atomic(&folder.join(TABLE_NAME), table.as_bytes()).map_err(|it| it.source)?;
+                write_atomic(&folder.join(TABLE_NAME), table.as_bytes())
+                    .map_err(|error| error.source)?;
             }
             Self::RemoveSocket(folder) => fs::remove_file(folder.join(SOCKET_NAME))?,
             Self::LimitLogs(folder) => access_log::limit_logs(&folder),
             Self::AppendAccessLog { folder, name, lines } => {
                 access_log::append(&folder, &name, &lines)?;
             }
-            Self::JoinNetwork(network) => return container_network::join(&network).map(Answer::of),
+            Self::JoinNetwork(network) => {
+                return container_network::join(&network).map(StepOutput::with_sockets);
+            }
             Self::BindInNetwork { network, address, is_udp } => {
                 let bind = || listener::bind(address, is_udp, false);
-                return Ok(Answer::of([inside(&container_network::place(&network), bind)?]));
+                return Ok(StepOutput::with_sockets([in_namespace(
+                    &container_network::namespace_path(&network),
+                    bind,
+                )?]));
             }
             Self::LeaveNetwork(network) => container_network::remove_blocking(&network),
             Self::DivertQueries { namespace, names } => {
-                return inside(&namespace, || container_dns::divert(&names)).map(Answer::of);
+                return in_namespace(&namespace, || container_dns::divert(&names))
+                    .map(StepOutput::with_sockets);
             }
             Self::FindPortOwner(port) => {
                 let find = |is_udp| listener::port_owner(port, is_udp);
                 return Ok(text(find(false).or_else(|| find(true))));
             }
             Self::OpenStream { agent, node } => {
-                return Ok(Answer::of([peer::client::request_stream(&agent, node)?]));
+                return Ok(StepOutput::with_sockets([peer::client::request_stream(&agent, node)?]));
             }
         }
-        Ok(Answer::default())
+        Ok(StepOutput::default())
     }
 }
 
-/// Does `work` in a network namespace. Sockets stay in the one in which they were made.
-pub(crate) fn inside<T: Send>(
+/// Runs `work` inside a network namespace. Sockets that `work` creates stay in that namespace.
+pub(crate) fn in_namespace<T: Send>(
     namespace: &Path,
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
     let namespace = File::open(namespace)?;
-    // Only this thread moves, and it ends here.
+    // Only the new thread enters the namespace, and that thread exits here.
     let enter =
         || enter_network_namespace(&namespace).map_err(io::Error::from).and_then(|()| work());
     thread::scope(|scope| {
@@ -188,24 +219,31 @@ pub(crate) fn inside<T: Send>(
     })
 }
 
-/// Starts the helper, and leaves this process only the rights for low ports and for the addresses of clients.
+/// Starts the helper and drops root. This process keeps only the capabilities to bind low ports and to use the
+/// addresses of clients.
 pub(crate) fn give_up_root(folder: &Path) -> io::Result<()> {
-    // Each thread has its own rights. Later ones inherit those of this one.
+    // Credentials belong to each thread, and only threads that start later inherit those of this thread.
     if fs::read_dir("/proc/self/task")?.count() > 1 {
         return Err(io::Error::other("it has other threads"));
     }
+
     let (channel, other_end) = UnixStream::pair()?;
     let mut helper = Command::new(OWN_PROGRAM);
-    helper.arg0("raptor").args(["agent", "task", "gateway-helper"]).env(FOLDER_VARIABLE, folder);
+    helper.arg0("raptor").args(["agent", "task", "gateway-helper"]).env(DIRECTORY_VARIABLE, folder);
     helper.stdin(OwnedFd::from(other_end)).stdout(Stdio::null()).spawn()?;
-    // This runs once in a process.
+    // This function runs only once in a process, so the cell is still empty.
     let _ = HELPER.set(channel);
-    Ok(keep_only_network_capabilities(USER)?)
+    Ok(keep_only_network_capabilities(GATEWAY_UID)?)
 }
 
-/// Is the helper of the gateway that has started this process, until that ends.
+/// Runs this process as the privileged helper of the gateway that started it, until that gateway exits.
+///
+/// # Errors
+///
+/// Fails if `RAPTOR_GATEWAY_FOLDER` is not set, or if standard input is not a socket on which requests can be
+/// received.
 pub fn serve_helper() -> io::Result<()> {
-    let folder = std::env::var_os(FOLDER_VARIABLE).ok_or(io::ErrorKind::InvalidInput)?;
+    let folder = std::env::var_os(DIRECTORY_VARIABLE).ok_or(io::ErrorKind::InvalidInput)?;
     let channel = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     loop {
         let stream = match receive_one(&channel) {
@@ -214,22 +252,25 @@ pub fn serve_helper() -> io::Result<()> {
             stream => UnixStream::from(stream?),
         };
         let folder = PathBuf::from(&folder);
-        // Without a thread the stream is closed, and the gateway gets an error.
-        let _ = thread::Builder::new().spawn(move || answer(&stream, &folder));
+        // If the thread cannot start, the stream is closed and the gateway gets an error.
+        let _ = thread::Builder::new().spawn(move || serve_step(&stream, &folder));
     }
 }
 
-fn answer(mut stream: &UnixStream, folder: &Path) -> io::Result<()> {
+/// Reads one step from `stream`, performs it if it is allowed, and sends the result.
+fn serve_step(mut stream: &UnixStream, folder: &Path) -> io::Result<()> {
     let mut request = Vec::new();
-    // As a text in JSON, a table may be twice as long.
+    // Escaping the table as a JSON string may double its length.
     stream.take(2 * TABLE_SIZE_MAX).read_to_end(&mut request)?;
     let step: Step = serde_json::from_slice(&request)?;
-    let refused = || Err(io::Error::other("the gateway's helper refuses this"));
-    let done = if step.is_allowed(folder) { step.perform() } else { refused() };
+
+    let rejected = || Err(io::Error::other("the gateway's helper refuses this"));
+    let done = if step.is_allowed(folder) { step.perform() } else { rejected() };
     let outcome: Outcome = match &done {
-        Ok(Answer { text, sockets }) => Ok((text.clone(), sockets.len())),
+        Ok(StepOutput { text, sockets }) => Ok((text.clone(), sockets.len())),
         Err(error) => Err((error.raw_os_error(), error.to_string())),
     };
+
     let text = serde_json::to_vec(&outcome)?;
     stream.write_all(&[&(text.len() as u64).to_be_bytes()[..], &text].concat())?;
     done?.sockets.iter().try_for_each(|socket| send_one(stream, socket.as_fd()))
@@ -243,7 +284,8 @@ mod tests {
 
     #[test]
     fn helper_refuses_what_leaves_the_gateway() {
-        let (home, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let home = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         let own = home.path().join("gateway");
         let stream = |folder: &Path, name: &str| {
             fs::write(folder.join(name), "").unwrap();

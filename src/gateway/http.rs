@@ -1,5 +1,7 @@
-//! Serves HTTP/1.1 and HTTP/2 on one port. For a host that is published as `https`, the gateway answers
-//! plain HTTP itself: the challenges of ACME (RFC 8555, 8.3), and a redirect for everything else.
+//! Serves HTTP/1.1 and HTTP/2 on the same port.
+//!
+//! For a hostname that is published with HTTPS, the gateway responds to plain HTTP itself: it answers ACME
+//! challenges (RFC 8555, 8.3), and redirects everything else.
 
 mod admission;
 mod forward;
@@ -32,59 +34,65 @@ use tokio_rustls::server::TlsStream;
 
 use crate::client_address::Client;
 use crate::connections::ConnectionGuard;
-use crate::http::forward::AnswerBody;
+use crate::http::forward::ResponseBody;
 use crate::route::{Clients, Routes};
 use crate::stream::Stream;
-use crate::target::Lease;
+use crate::target::BackendGuard;
 use crate::tls;
 
 pub(crate) use forward::BackendConnections;
 pub(crate) use headers::Visitor;
 
-/// How long a client may take for the header of a request, and stay idle before it.
+/// How long a client may take to send the headers of a request, including the idle time before them.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a client may take no more of an answer, in milliseconds.
+/// How long a client may stop reading a response before it is disconnected, in milliseconds.
 const SEND_TIMEOUT_MS: u32 = 120_000;
 const SEND_TIMEOUT: Duration = Duration::from_millis(SEND_TIMEOUT_MS as u64);
 
-/// Longest header of a request, in bytes.
+/// The maximum total size of a request's headers, in bytes.
 const HEADER_SIZE_MAX: u16 = u16::MAX;
 
-/// Most headers of a request or an answer over HTTP/1.1. Room for all is set up for each message.
+/// The maximum number of headers in an HTTP/1.1 request or response. hyper reserves space for this many for each
+/// message.
 const HEADERS_MAX: usize = 256;
 
-/// What the first bytes of an HTTP/2 connection are. No method of HTTP/1.1 begins so.
+/// The first bytes of an HTTP/2 connection. No HTTP/1.1 method begins with them.
 const HTTP2_PREFACE: &[u8] = b"PRI ";
 
-/// How often to poll for more of the first bytes. Nearly all clients send them at once.
+/// The maximum number of polls for the bytes that identify the protocol. Nearly all clients send those bytes at
+/// once.
 const START_POLLS: usize = 100;
 
-/// How many bytes identify the protocol.
+/// The number of bytes that are peeked to identify the protocol.
 const START_LENGTH: usize = 16;
 
+/// The state that all requests on one client connection share.
 #[derive(Debug)]
 pub(crate) struct HttpConnection {
     pub(crate) routes: Arc<Routes>,
     pub(crate) visitor: Visitor,
-    /// The other end of the connection: the visitor, or a proxy that has named the visitor.
+    /// The other end of the connection: the visitor, or a proxy that has reported the visitor's address.
     pub(crate) peer: Client,
     pub(crate) guard: ConnectionGuard,
-    /// The task because of which another member's gateway was told that one is ready. It takes the first
-    /// request even if it drains by then: the other gateway may have no copy to send elsewhere.
-    pub(crate) reserved: Mutex<Option<Lease>>,
+    /// The task on the strength of which another member's gateway was told that this member is ready. That task
+    /// takes the first request even if it is draining by then, because the other gateway may have no copy to send
+    /// elsewhere.
+    pub(crate) reserved: Mutex<Option<BackendGuard>>,
 }
 
+/// Serves a plain-text connection, and detects the HTTP version from its first bytes.
 pub(crate) async fn serve(stream: Stream, connection: HttpConnection) {
     // Nothing is allocated for a client that sends nothing.
-    let Ok(Ok(is_http2)) = timeout(HEADER_TIMEOUT, begins(&stream, is_preface)).await else {
+    let Ok(Ok(is_http2)) = timeout(HEADER_TIMEOUT, sniff(&stream, is_preface)).await else {
         return;
     };
-    // Without it, a client that reads nothing would hold its answer for ever. Older systems refuse the
+
+    // Without this timeout, a client that reads nothing would hold its response for ever. Older kernels reject the
     // option.
     let _ = set_tcp_user_timeout(&stream, SEND_TIMEOUT_MS);
     let connection = Arc::new(connection);
-    // Errors are the client's: it sent no HTTP, or went away.
+    // Errors are ignored, because they mean that the client sent invalid HTTP or disconnected.
     if is_http2 {
         let _ = http2::serve(stream, connection).await;
     } else {
@@ -93,7 +101,7 @@ pub(crate) async fn serve(stream: Stream, connection: HttpConnection) {
     }
 }
 
-/// The same over TLS, in whose handshake the client has chosen its protocol.
+/// Serves a TLS connection, whose handshake has already selected the HTTP version.
 pub(crate) async fn serve_tls(stream: TlsStream<TcpStream>, connection: HttpConnection) {
     let _ = set_tcp_user_timeout(stream.get_ref().0, SEND_TIMEOUT_MS);
     let connection = Arc::new(connection);
@@ -104,18 +112,19 @@ pub(crate) async fn serve_tls(stream: TlsStream<TcpStream>, connection: HttpConn
     }
 }
 
-/// Peeks at the first bytes of a connection until `is_it` knows.
-async fn begins(stream: &Stream, is_it: fn(&[u8]) -> Option<bool>) -> io::Result<bool> {
+/// Peeks at the first bytes of a connection until `classify` can classify them. Returns `false` if too few bytes
+/// arrive.
+async fn sniff(stream: &Stream, classify: fn(&[u8]) -> Option<bool>) -> io::Result<bool> {
     let mut start = [0; START_LENGTH];
     for _ in 0..START_POLLS {
         let length = stream.peek(&mut start).await?;
         if length == 0 {
             return Ok(false);
         }
-        if let Some(known) = is_it(&start[..length]) {
+        if let Some(known) = classify(&start[..length]) {
             return Ok(known);
         }
-        // `peek` does not wait for more.
+        // `peek` returns at once while any bytes are buffered, so poll for more.
         sleep(Duration::from_millis(10)).await;
     }
     Ok(false)
@@ -125,15 +134,22 @@ fn is_preface(start: &[u8]) -> Option<bool> {
     known_prefix(start, HTTP2_PREFACE)
 }
 
-/// None: `start` is too short to tell.
+/// Returns whether `start` begins with `prefix`, or `None` if `start` is too short to tell.
 fn known_prefix(start: &[u8], prefix: &[u8]) -> Option<bool> {
     let length = start.len().min(prefix.len());
-    (length == prefix.len() || start[..length] != prefix[..length])
-        .then(|| start.starts_with(prefix))
+    if start[..length] != prefix[..length] {
+        Some(false)
+    } else if length == prefix.len() {
+        Some(true)
+    } else {
+        None
+    }
 }
 
-/// Whether the client says that its first request is its last. Such a one may end its half of the connection
-/// and wait for the answer, as `nc` does. Of any other that means that it has gone.
+/// Returns whether the client announces that its first request is also its last.
+///
+/// Such a client may half-close the connection and then wait for the response, as `nc` does. For any other client,
+/// a half-close means that it has disconnected.
 fn has_one_request(stream: &Stream) -> bool {
     let mut start = [0; 512];
     let length = recv(stream, &mut start, RecvFlags::PEEK).map_or(0, |(length, _)| length);
@@ -149,7 +165,7 @@ async fn serve_http1(
 ) -> hyper::Result<()> {
     let service = service_fn(move |request: Request<Incoming>| {
         let connection = Arc::clone(&connection);
-        async move { Ok::<_, Infallible>(forward::answer(&connection, request).await) }
+        async move { Ok::<_, Infallible>(forward::handle_request(&connection, request).await) }
     });
     let mut builder = http1::Builder::new();
     builder
@@ -163,8 +179,9 @@ async fn serve_http1(
     builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await
 }
 
-/// The gateway's own answer; none if the request is for a service.
-fn own_answer(connection: &HttpConnection, parts: &Parts) -> Option<Response<AnswerBody>> {
+/// Returns the response to an ACME challenge, or a redirect to HTTPS. Returns `None` if the request must be routed
+/// to a service.
+fn own_response(connection: &HttpConnection, parts: &Parts) -> Option<Response<ResponseBody>> {
     let certificates = connection.guard.certificates();
     if connection.visitor.scheme != Scheme::HTTP
         || certificates.is_empty()
@@ -172,14 +189,16 @@ fn own_answer(connection: &HttpConnection, parts: &Parts) -> Option<Response<Ans
     {
         return None;
     }
+
     let host = headers::host_name(&headers::host(parts).ok()?);
     let tls = certificates.host(&host)?;
     let path = parts.uri.path();
     if let (Some(token), Some(thumbprint)) = (challenge_token(path), &tls.acme_thumbprint) {
-        let mut answer = Response::new(text(format!("{token}.{thumbprint}")));
-        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-        return Some(answer);
+        let mut response = Response::new(text(format!("{token}.{thumbprint}")));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        return Some(response);
     }
+
     if connection.routes.find(&host, &path::without_dots(path)).is_some() {
         return None;
     }
@@ -187,27 +206,28 @@ fn own_answer(connection: &HttpConnection, parts: &Parts) -> Option<Response<Ans
     redirect(&format!("https://{host}{port}"), parts)
 }
 
-/// Sends the client to the same target at `origin`.
-fn redirect(origin: &str, parts: &Parts) -> Option<Response<AnswerBody>> {
+/// Returns a permanent redirect to the same path and query at `origin`.
+fn redirect(origin: &str, parts: &Parts) -> Option<Response<ResponseBody>> {
     let target = parts.uri.path_and_query().map(PathAndQuery::as_str);
     let target = target.filter(|target| target.starts_with('/')).unwrap_or("/");
-    let place = HeaderValue::try_from(format!("{origin}{target}")).ok()?;
-    let mut answer = Response::new(text(String::new()));
+    let location = HeaderValue::try_from(format!("{origin}{target}")).ok()?;
+    let mut response = Response::new(text(String::new()));
     // Unlike 301, this keeps the method and the body.
-    *answer.status_mut() = StatusCode::PERMANENT_REDIRECT;
-    answer.headers_mut().insert(LOCATION, place);
-    Some(answer)
+    *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
+    response.headers_mut().insert(LOCATION, location);
+    Some(response)
 }
 
-fn text(text: String) -> AnswerBody {
-    AnswerBody::Text(Bytes::from(text))
+fn text(text: String) -> ResponseBody {
+    ResponseBody::Text(Bytes::from(text))
 }
 
-/// The token of a challenge. Only characters of base64url are sent back.
+/// Extracts the token from the path of an ACME challenge. The token is echoed to the client, so only base64url
+/// characters are accepted.
 fn challenge_token(path: &str) -> Option<&str> {
     let token = path.strip_prefix(ACME_CHALLENGE_PATH)?;
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    (!token.is_empty() && token.bytes().all(is_valid)).then_some(token)
+    if !token.is_empty() && token.bytes().all(is_valid) { Some(token) } else { None }
 }
 
 #[cfg(test)]

@@ -1,10 +1,25 @@
-//! The gateway: one process a computer that passes requests and connections on to ready tasks.
+//! The gateway: a reverse proxy that forwards HTTP requests, TCP connections and UDP datagrams to ready tasks.
 //!
-//! Members hand in what they publish through the control socket (`control.rs`), and `table.rs` merges it. A
-//! backend that drains gets nothing new and finishes what is open. The process outlives the agents; a newer
-//! program takes over its listening sockets (`control.rs`).
+//! Each host runs one gateway process, which all members on that host share. The process outlives their agents, so
+//! traffic continues while an agent restarts. This crate must not know about apps, the document or the mesh, and
+//! nothing may block the one thread that serves requests.
 //!
-//! It must not know about apps, the document or the mesh, and nothing may block its one thread.
+//! # Tour
+//!
+//! - **Configuration.** Each member sends its *part*, the listeners and routes that it publishes, with a
+//!   [`client::GatewayClient`]. `control` serves the control socket, `table` merges the parts, and `running` makes
+//!   the open sockets match the result.
+//! - **Accepting.** `listener` accepts connections, `connections` limits their number fairly, and `tls` selects
+//!   certificates.
+//! - **Forwarding.** `http`, `tcp` and `udp` proxy one protocol each. `route`, `picker` and `hashing` choose a
+//!   backend (`target`). A draining backend gets no new traffic, and finishes what is in flight.
+//! - **Other members.** A backend is a local task or the gateway of another member, which `peer` connects to.
+//! - **Containers.** `container_network` and `container_dns` provide service discovery inside Docker networks.
+//!   `client_address` and [`network_rules`] let a task see its client's address.
+//! - **Privileges.** A gateway that starts as root drops its privileges, and leaves the remaining privileged steps
+//!   to a `helper` process.
+//! - **Upgrades.** [`run`] in a newer binary receives the listening sockets of the running gateway in a *handover*
+//!   (`control`), so no connection is lost.
 
 pub mod access_log;
 pub mod client;
@@ -25,12 +40,11 @@ mod proxy_protocol;
 mod route;
 mod running;
 mod stream;
+mod table;
 mod target;
 mod tcp;
 mod tls;
 mod udp;
-
-mod table;
 
 #[cfg(test)]
 mod tests;
@@ -46,86 +60,101 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 
 use crate::client::SOCKET_NAME;
-use crate::control::{Inherited, TakeoverError};
+use crate::control::{HandoverError, Inherited};
 use crate::helper::Step;
 use crate::running::{Gateway, TABLE_NAME, TABLE_SIZE_MAX};
 
 pub use helper::serve_helper;
 pub use tls::{CertificateError, KeyPairError, check_certificate};
 
-/// The file in its folder that gets its standard error, unless systemd runs it.
+/// The name of the file in the gateway's directory that receives its standard error, unless systemd runs the
+/// gateway.
 pub const LOG_NAME: &str = "gateway.log";
 
-/// The gateway ends when its table has been empty for this long.
+/// How long the gateway keeps running with an empty table and no connections.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often it checks whether it can end, and whether a taken port has become free.
+/// How often the gateway checks whether it can exit, and whether an occupied port has become free.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The same after a newer gateway has taken over.
+/// How often the gateway checks whether it can exit, once it has handed over to a successor.
 const LEAVING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often it checks the size and age of its logs.
+/// How often the gateway checks the size and age of its logs.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The reason why the gateway could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
-    /// Its folder or a file in it is unusable.
+    /// The gateway's directory, or a file in it, is unusable.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The one that runs does not hand over.
+    /// The gateway that is already running did not hand over its sockets.
     #[error("the running gateway does not hand over")]
-    TakeOver(#[from] TakeoverError),
+    Handover(#[from] HandoverError),
 }
 
-/// Runs the gateway of a folder until nobody needs it any more. If one runs already, takes over from it if
-/// it is older or `replace` is set, and ends otherwise. `gives_up_root` changes the whole process.
-pub async fn run(folder: &Path, replace: bool, gives_up_root: bool) -> Result<(), GatewayError> {
-    files::create_folder(folder)?;
+/// Runs the gateway whose state is in `directory`, until it is no longer needed.
+///
+/// If a gateway is already running and is older, or if `replace` is set, that gateway hands its sockets over to
+/// this one. Otherwise this function returns at once. `gives_up_root` drops the privileges of the whole process.
+///
+/// # Errors
+///
+/// Fails if the directory, its lock file, the saved table or the control socket is unusable, or if the handover
+/// from the running gateway fails.
+pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result<(), GatewayError> {
+    files::create_folder(directory)?;
     raise_descriptor_limit();
+
     // Two gateways may start at the same moment.
-    let start_lock = FileLock::wait(&folder.join("start.lock")).await?;
-    let socket = folder.join(SOCKET_NAME);
+    let start_lock = FileLock::wait(&directory.join("start.lock")).await?;
+    let socket = directory.join(SOCKET_NAME);
     let Some(inherited) = Inherited::take(&socket, replace).await? else {
         tracing::info!("a gateway runs already");
         return Ok(());
     };
-    let table = folder.join(TABLE_NAME);
-    let table = table.exists().then(|| files::read_bounded(&table, TABLE_SIZE_MAX)).transpose()?;
+
+    let table = directory.join(TABLE_NAME);
+    let table =
+        if table.exists() { Some(files::read_bounded(&table, TABLE_SIZE_MAX)?) } else { None };
     let control = control::listen(&socket)?;
-    if gives_up_root && let Err(error) = helper::give_up_root(folder) {
+    if gives_up_root && let Err(error) = helper::give_up_root(directory) {
         tracing::warn!(%error, "the gateway cannot give up root");
     }
-    let gateway = Gateway::load(folder, table, inherited.sockets, inherited.tls).await;
+
+    let gateway = Gateway::load(directory, table, inherited.sockets, inherited.tls).await;
     if let Some(predecessor) = inherited.predecessor {
         gateway.follow(predecessor).await;
     }
     drop(start_lock);
-    tracing::info!(folder = %folder.display(), "the gateway is running");
+    tracing::info!(folder = %directory.display(), "the gateway is running");
+
     let has_successor = tokio::select! {
-        has_successor = wait_until_unneeded(&gateway, folder) => has_successor,
+        has_successor = wait_until_unneeded(&gateway, directory) => has_successor,
         () = control::serve(control, Arc::clone(&gateway)) => true,
-        () = limit_logs(folder) => true,
+        () = limit_logs(directory) => true,
     };
     if !has_successor {
-        // It may be gone already.
-        let _ = Step::RemoveSocket(folder.to_owned()).run().await;
+        // The socket may be gone already.
+        let _ = Step::RemoveSocket(directory.to_owned()).run().await;
         gateway.release().await;
     }
     Ok(())
 }
 
-/// Keeps the logs small, for ever.
-async fn limit_logs(folder: &Path) {
+/// Truncates the logs and deletes old ones at regular intervals. Never returns.
+async fn limit_logs(directory: &Path) {
     loop {
         // There is nowhere to report a failure.
-        let _ = Step::LimitLogs(folder.to_owned()).run().await;
+        let _ = Step::LimitLogs(directory.to_owned()).run().await;
         sleep(LOG_INTERVAL).await;
     }
 }
 
-/// Whether a newer gateway has taken over, or will: agents replace one that ends for lack of its helper.
-async fn wait_until_unneeded(gateway: &Gateway, folder: &Path) -> bool {
+/// Waits until the gateway can exit. Returns `true` if it has a successor or will get one: agents replace a gateway
+/// that exits because its helper has died.
+async fn wait_until_unneeded(gateway: &Gateway, directory: &Path) -> bool {
     let mut needed_at = Instant::now();
     loop {
         sleep(if gateway.has_left() { LEAVING_INTERVAL } else { CHECK_INTERVAL }).await;
@@ -135,12 +164,14 @@ async fn wait_until_unneeded(gateway: &Gateway, folder: &Path) -> bool {
             }
             continue;
         }
-        match Step::FindFolder(folder.to_owned()).run().await {
-            // raptor was removed from this computer.
+
+        match Step::FindFolder(directory.to_owned()).run().await {
+            // raptor was uninstalled from this host.
             Ok(found) if found.text.is_empty() => return false,
             Err(error) if error.kind() == ErrorKind::BrokenPipe => return true,
             _ => {}
         }
+
         if gateway.retry().await || gateway.open_connections() > 0 {
             needed_at = Instant::now();
         } else if needed_at.elapsed() >= EMPTY_TIMEOUT {
@@ -149,9 +180,9 @@ async fn wait_until_unneeded(gateway: &Gateway, folder: &Path) -> bool {
     }
 }
 
-/// Each connection takes two descriptors.
+/// Raises the limit of open file descriptors to its maximum, because each connection takes two.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
-    // Without it fewer connections fit.
+    // A failure only means that fewer connections fit.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
 }

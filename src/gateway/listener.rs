@@ -1,4 +1,4 @@
-//! Listening sockets, the connections that they accept, and who has a port that is taken.
+//! Binds listening sockets, accepts their connections, and finds out which process occupies a port.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -28,19 +28,20 @@ use crate::stream::Stream;
 use crate::udp::{self, UdpListener};
 use crate::{proxy_protocol, tcp, tls};
 
-/// How many connections the system accepts for the gateway before it does.
+/// The length of the kernel's queue of connections that the gateway has not accepted yet.
 pub(crate) const BACKLOG: i32 = 4096;
 
 const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause after the system had no descriptor or memory for a connection.
+/// The delay before accepting again after an error, such as running out of file descriptors or memory.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
-/// A socket on which the gateway listens. Dropping it ends only that, not the open connections.
+/// An open listening socket with the task that serves it. Dropping it stops listening, but keeps the accepted
+/// connections open.
 #[derive(Debug)]
-pub(crate) struct Listening {
+pub(crate) struct OpenListener {
     pub(crate) address: SocketAddr,
     socket: ListeningSocket,
     task: AbortHandle,
@@ -52,13 +53,13 @@ enum ListeningSocket {
     Udp(Arc<UdpListener>),
 }
 
-impl Drop for Listening {
+impl Drop for OpenListener {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl AsFd for Listening {
+impl AsFd for OpenListener {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.socket {
             ListeningSocket::Tcp(listener) => listener.as_fd(),
@@ -67,7 +68,7 @@ impl AsFd for Listening {
     }
 }
 
-/// Binds a socket. Unless `is_ipv6_only`, `::` covers IPv4 as well, also where the machine has no IPv6.
+/// Binds a non-blocking socket. Unless `is_ipv6_only` is set, `::` also covers IPv4, even on a host without IPv6.
 pub(crate) fn bind(address: SocketAddr, is_udp: bool, is_ipv6_only: bool) -> io::Result<OwnedFd> {
     let no_ipv6 = [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(|errno| Some(errno.raw_os_error()));
     let takes_ipv4 = address.ip() == Ipv6Addr::UNSPECIFIED && !is_ipv6_only;
@@ -86,7 +87,7 @@ fn bind_exactly(address: SocketAddr, is_udp: bool, is_ipv6_only: bool) -> io::Re
         socket.set_only_v6(is_ipv6_only)?;
     }
     if !is_udp {
-        // Connections of the last gateway that still close must not keep this one from listening.
+        // Connections of a previous gateway that are still closing must not keep this gateway from listening.
         socket.set_reuse_address(true)?;
     }
     socket.set_nonblocking(true)?;
@@ -97,8 +98,9 @@ fn bind_exactly(address: SocketAddr, is_udp: bool, is_ipv6_only: bool) -> io::Re
     Ok(socket.into())
 }
 
-impl Listening {
-    /// Ends when the port is free. The tasks that use the socket end on other threads.
+impl OpenListener {
+    /// Stops listening, and waits up to [`CLOSE_TIMEOUT`] until the tasks that use the socket have released the
+    /// port.
     pub(crate) async fn close(self) {
         let socket = self.socket.clone();
         drop(self);
@@ -110,6 +112,7 @@ impl Listening {
         retry_until(CLOSE_TIMEOUT, Duration::from_millis(1), is_closed).await;
     }
 
+    /// Starts to serve a bound socket according to `routes`.
     pub(crate) fn start(
         socket: OwnedFd,
         routes: Arc<Routes>,
@@ -124,6 +127,7 @@ impl Listening {
             let task = spawn(serving).abort_handle();
             return Ok(Self { address, socket: ListeningSocket::Udp(listener), task });
         }
+
         let listener = Arc::new(TcpListener::from_std(socket.into())?);
         let address = listener.local_addr()?;
         let accepting = accept(Arc::clone(&listener), move |stream, source| {
@@ -143,11 +147,12 @@ impl Listening {
     }
 }
 
+/// Accepts connections for ever, and calls `serve` for each.
 pub(crate) async fn accept(listener: Arc<TcpListener>, serve: impl Fn(TcpStream, SocketAddr)) {
     loop {
         match listener.accept().await {
             Ok((stream, client)) => serve(stream, client),
-            // The client went away before it was accepted.
+            // The client disconnected before it was accepted.
             Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
@@ -157,8 +162,9 @@ pub(crate) async fn accept(listener: Arc<TcpListener>, serve: impl Fn(TcpStream,
     }
 }
 
-/// The client that a trusted proxy names, if `peer` is one. None: it has not sent the header that it owes.
-async fn behind_proxy(
+/// Returns the real client of a connection: `peer` itself, or the client in its PROXY protocol header if `peer` is
+/// a configured proxy. Returns `None` if a required header is missing or invalid.
+async fn resolve_client(
     stream: &mut TcpStream,
     peer: Client,
     connections: &Connections,
@@ -173,7 +179,7 @@ async fn behind_proxy(
         Ok(None) => Some(peer),
         Ok(Some([source, destination])) => {
             let claimed = Client { locality: Locality::Outside, source, destination };
-            Some(connections.task_sockets.claimed(claimed))
+            Some(connections.task_sockets.sanitise_reported(claimed))
         }
         // Load balancers check a port by opening and closing it.
         Err(error) if error.kind() != ErrorKind::InvalidData => None,
@@ -187,7 +193,7 @@ async fn behind_proxy(
 
 async fn serve(mut stream: TcpStream, peer: Client, routes: Arc<Routes>, guard: &ConnectionGuard) {
     tcp::prepare(&stream);
-    let Some(client) = behind_proxy(&mut stream, peer, guard.connections()).await else { return };
+    let Some(client) = resolve_client(&mut stream, peer, guard.connections()).await else { return };
     let protocol = routes.protocol();
     if protocol == Protocol::Tcp {
         return tokio::select! {
@@ -195,24 +201,27 @@ async fn serve(mut stream: TcpStream, peer: Client, routes: Arc<Routes>, guard: 
             () = routes.closed_to(peer.source.ip(), peer.destination.ip()) => {}
         };
     }
-    // Its future is large, and an idle TCP connection must not pay for that.
-    Box::pin(serve_http(stream, [peer, client], routes, guard.clone())).await;
+    // The HTTP future is large. Boxing it keeps idle TCP connections small.
+    Box::pin(serve_http(stream, peer, client, routes, guard.clone())).await;
 }
 
 async fn serve_http(
     stream: TcpStream,
-    [peer, client]: [Client; 2],
+    peer: Client,
+    client: Client,
     routes: Arc<Routes>,
     guard: ConnectionGuard,
 ) {
     let address = client.source.ip();
     let is_trusted = routes.is_trusted(address);
-    let (caller, reserved) = (None, Mutex::default());
+    let caller = None;
+    let reserved = Mutex::default();
     if routes.protocol() != Protocol::Https {
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, caller };
         let connection = HttpConnection { routes, visitor, peer, guard, reserved };
         return http::serve(Stream::Tcp(stream), connection).await;
     }
+
     let Some(acceptor) = guard.connections().tls.clone() else { return };
     let visitor = Visitor { address, scheme: Scheme::HTTPS, is_trusted, caller };
     if let Some(stream) = tls::accept(&acceptor, stream).await {
@@ -220,7 +229,7 @@ async fn serve_http(
     }
 }
 
-/// The name and process id of who listens on the port, if this user may know it.
+/// Returns the name and id of the process that listens on `port`, if this user is allowed to see it.
 pub(crate) fn port_owner(port: u16, is_udp: bool) -> Option<String> {
     let inodes =
         if is_udp { sockets::udp_sockets_at(port) } else { sockets::tcp_listeners_at(port) };
@@ -228,7 +237,8 @@ pub(crate) fn port_owner(port: u16, is_udp: bool) -> Option<String> {
     Some(format!("{} (process {})", owner.name()?, owner.pid))
 }
 
-/// Looks up who has the taken ports. This reads much of `/proc`.
+/// Fills in which process occupies each port that is reported as taken. This reads much of `/proc`, on a blocking
+/// thread.
 pub(crate) async fn name_port_owners(reports: Vec<ListenerReport>) -> Vec<ListenerReport> {
     let named = spawn_blocking(|| reports.into_iter().map(name_port_owner).collect());
     named.await.unwrap_or_default()

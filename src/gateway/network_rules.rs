@@ -44,8 +44,8 @@ pub(crate) struct Router {
     pub(crate) address: Ipv4Addr,
 }
 
-/// Delivers what containers send to the address of a transparent socket to that socket (the kernel's
-/// `Documentation/networking/tproxy.rst`). Restores what other programs have removed. Needs Linux 5.1.
+/// Installs the rules that deliver a container's replies to the gateway's transparent sockets (see the kernel's
+/// `Documentation/networking/tproxy.rst`). Restores any rules that other software has removed. Needs Linux 5.1.
 pub(crate) fn catch_replies() -> io::Result<()> {
     let mut requests = vec![reply_route().create()];
     requests.extend(reply_routing_rules().iter().map(RoutingRule::create));
@@ -58,8 +58,8 @@ pub(crate) fn catch_replies() -> io::Result<()> {
     Ok(())
 }
 
-/// Lets sockets of this machine use one of the [`DUMMY_ADDRESSES`]. No interface gets the address, so programs
-/// that trust the machine's own addresses do not find it.
+/// Lets sockets on this host use one of the [`DUMMY_ADDRESSES`]. No interface gets the address, so software that
+/// trusts the host's own addresses does not find it.
 pub(crate) fn add_dummy_address(address: IpAddr) -> io::Result<()> {
     Netlink::open()?.execute_each(&[dummy_route(address).create()], Errno::EXIST)
 }

@@ -1,12 +1,12 @@
-//! Connections between the gateways of two members.
+//! Defines the protocol between the gateways of two members.
 //!
-//! Between members with a network interface they are plain TCP connections over the mesh: they outlive the
-//! agents, and share nothing with the cluster's own requests. Otherwise the agents carry them as streams. On
-//! both ways the caller sends a [`Hello`], gets a [`Greeting`], and then the task's bytes follow.
+//! Between members with a mesh interface, the gateways use plain TCP connections over the mesh. Those outlive the
+//! agents, and share nothing with the cluster's own requests. Otherwise the agents carry the connections as
+//! streams. Either way, the caller sends a [`Hello`] and gets a [`Greeting`], and then the task's bytes follow.
 //!
-//! Every program of a member can connect to a mesh address, so the caller must show a token, and the callee
-//! another. The caller learns both through a stream, which only members get. A worker
-//! learns a token that counts only from its own address, and reaches only what the apps give it.
+//! Every process on a member can connect to a mesh address, so the caller must present a token, and the server
+//! another token. The caller learns both through a stream, which only members can open. A worker learns a token
+//! that is valid only from its own address, and reaches only what the apps grant it.
 
 pub(crate) mod client;
 pub(crate) mod server;
@@ -23,12 +23,14 @@ use crate::client_address::Client;
 
 const MESSAGE_SIZE_MAX: usize = 4096;
 
-/// Random, and as old as its gateway's process.
+/// A random secret that authenticates a gateway. Each gateway process generates new tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Token([u64; 2]);
 
+/// The first message on a connection, sent by the calling gateway.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Hello {
+    /// The caller's token. `None` on a stream, whose caller the agent has already authenticated.
     pub(crate) token: Option<Token>,
     pub(crate) request: PeerRequest,
 }
@@ -36,27 +38,29 @@ pub(crate) struct Hello {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
     Ping,
-    /// Asks how the gateway is reached over the mesh.
+    /// Asks for the addresses and the token with which the gateway can be reached over the mesh.
     Endpoints,
+    /// Asks for a connection to a task on behalf of `client`.
     Connect {
-        /// See [`raptor_model::gateway::service_port`].
+        /// The service and port to connect to, as [`raptor_model::gateway::service_port`] formats them.
         port: String,
         client: Client,
     },
 }
 
+/// The server's response to a [`Hello`], with the token that authenticates the server.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(crate) token: Token,
-    pub(crate) answer: PeerAnswer,
+    pub(crate) answer: PeerResponse,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PeerAnswer {
+pub(crate) enum PeerResponse {
     Ready,
-    /// Nothing waits for a task there: the caller knows other members.
+    /// The member has no ready task. The request does not wait there, because the caller can try other members.
     NotReady,
-    /// A task runs, and does not listen on the port.
+    /// A task is running, but does not listen on the port.
     PortClosed,
     Endpoints {
         addresses: Vec<SocketAddr>,
@@ -64,7 +68,7 @@ pub(crate) enum PeerAnswer {
     },
 }
 
-/// In one piece, so that it takes one packet.
+/// Sends a message as one length-prefixed JSON frame, in a single write so that it takes one packet.
 pub(crate) async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
@@ -74,7 +78,7 @@ pub(crate) async fn send(
     stream.write_all(&frame).await
 }
 
-/// Reads nothing after the message.
+/// Receives one length-prefixed JSON frame, without reading any of the bytes that follow it.
 pub(crate) async fn receive<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<T> {

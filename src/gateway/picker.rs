@@ -1,8 +1,8 @@
-//! Chooses the backend for each try of one HTTP request.
+//! Chooses the backend for each attempt of one HTTP request.
 //!
-//! With `balance: hash`, the gateway that the visitor has reached decides alone. Each replica of another
-//! member is a backend of its own, which refuses while its task is not ready. So no key travels between
-//! members, and all gateways pass over the same replicas.
+//! With `balance: hash`, the gateway that the visitor has reached decides alone. Each replica on another member is
+//! a separate backend, which rejects requests while its task is not ready. No hash key therefore travels between
+//! members, and all gateways skip the same replicas.
 
 use std::sync::Arc;
 
@@ -11,8 +11,9 @@ use tokio::time::Instant;
 
 use crate::hashing::rank;
 use crate::route::{NoneReady, Upstream};
-use crate::target::{Lease, LeaseKind, Target, TargetState};
+use crate::target::{BackendGuard, Target, TargetState, TrafficKind};
 
+/// The `balance: hash` configuration of a route, with its replicas resolved to backends.
 #[derive(Debug)]
 pub(crate) struct ActiveHashing {
     pub(crate) key: HashKey,
@@ -21,20 +22,23 @@ pub(crate) struct ActiveHashing {
 
 #[derive(Debug)]
 pub(crate) struct ActiveReplica {
-    /// The hash of its name.
+    /// The hash of the replica's name.
     pub(crate) name: u64,
     pub(crate) node: NodeId,
     pub(crate) target: Arc<Target>,
 }
 
+/// The backend selection for one HTTP request, which remembers the attempts that have failed.
 pub(crate) struct Picker<'a> {
     pub(crate) upstream: &'a Upstream,
     hash: Option<u64>,
     deadline: Instant,
-    /// The last resort of the first try.
-    reserved: Option<Lease>,
+    /// A backend that the first attempt uses if no other backend is ready.
+    reserved: Option<BackendGuard>,
+    /// The backend that most recently closed a connection without responding. It is chosen last.
     avoid: Option<Arc<Target>>,
-    /// Replicas that have failed this request. Otherwise slow failures would take turns for ever.
+    /// The replicas that have failed this request. Without this list, replicas that fail slowly would take turns
+    /// for ever.
     failed: Vec<Arc<Target>>,
 }
 
@@ -43,7 +47,7 @@ impl<'a> Picker<'a> {
         upstream: &'a Upstream,
         hash: Option<u64>,
         deadline: Instant,
-        reserved: Option<Lease>,
+        reserved: Option<BackendGuard>,
     ) -> Self {
         Self { upstream, hash, deadline, reserved, avoid: None, failed: Vec::new() }
     }
@@ -52,49 +56,62 @@ impl<'a> Picker<'a> {
         self.hash.is_some()
     }
 
-    /// If no replica is left, any task is better than none.
-    pub(crate) async fn next(&mut self) -> Result<Lease, NoneReady> {
+    /// Returns the backend for the next attempt, waiting until the deadline if none is ready. If no hashed replica
+    /// is left, any task is better than none.
+    pub(crate) async fn next(&mut self) -> Result<BackendGuard, NoneReady> {
         let reserved = self.reserved.take();
-        if let Some(lease) = self.claim_replica() {
-            return Ok(lease);
+        if let Some(backend_guard) = self.claim_replica() {
+            return Ok(backend_guard);
         }
-        let any = self.upstream.wait(LeaseKind::Request, self.avoid.as_ref(), self.deadline).await;
+        let any =
+            self.upstream.wait(TrafficKind::Request, self.avoid.as_ref(), self.deadline).await;
         any.or_else(|error| reserved.ok_or(error))
     }
 
-    fn claim_replica(&self) -> Option<Lease> {
-        let (hash, hashing) = (self.hash?, self.upstream.hashing()?);
+    /// Returns the best-ranked usable replica. Returns `None` if the request is not hashed, or if no replica is
+    /// usable.
+    fn claim_replica(&self) -> Option<BackendGuard> {
+        let hash = self.hash?;
+        let hashing = self.upstream.hashing()?;
         let now = Instant::now();
         let usable = hashing.replicas.iter().filter(|ActiveReplica { target, .. }| {
             matches!(target.state(now), TargetState::Healthy | TargetState::Recovering)
                 && !self.failed.iter().any(|failed| Arc::ptr_eq(failed, target))
         });
+
         let has_others = usable.clone().nth(1).is_some();
         let target = &usable.min_by_key(|replica| rank(hash, replica.name, replica.node))?.target;
         if target.state(now) == TargetState::Recovering {
             target.begin_trial();
         }
-        Lease::new(target, LeaseKind::Request, has_others)
+        BackendGuard::new(target, TrafficKind::Request, has_others)
     }
 
-    /// The backend takes no requests. `is_silent`: it did not even refuse, so that the other replicas of its
-    /// member are not worth the wait.
-    pub(crate) fn failed(&mut self, target: &Arc<Target>, is_silent: bool) {
+    /// Records that `target` did not take the request. `timed_out` means that it timed out, so the other replicas
+    /// on its member are not worth waiting for.
+    pub(crate) fn failed(&mut self, target: &Arc<Target>, timed_out: bool) {
         target.mark_failed();
-        let Some(hashing) = self.hash.and_then(|_| self.upstream.hashing()) else { return };
-        let Some(own) = hashing.replicas.iter().find(|own| Arc::ptr_eq(&own.target, target)) else {
+        if self.hash.is_none() {
+            return;
+        }
+
+        let Some(hashing) = self.upstream.hashing() else { return };
+        let Some(failed_replica) =
+            hashing.replicas.iter().find(|replica| Arc::ptr_eq(&replica.target, target))
+        else {
             return;
         };
-        if is_silent && target.is_member() {
-            let beside = hashing.replicas.iter().filter(|replica| replica.node == own.node);
-            self.failed.extend(beside.map(|replica| Arc::clone(&replica.target)));
+        if timed_out && target.is_member() {
+            let on_same_member =
+                hashing.replicas.iter().filter(|replica| replica.node == failed_replica.node);
+            self.failed.extend(on_same_member.map(|replica| Arc::clone(&replica.target)));
         } else {
             self.failed.push(Arc::clone(target));
         }
     }
 
-    /// The backend has closed a connection without an answer. If that was an old one, its key stays: servers
-    /// close those at any time.
+    /// Records that `target` closed a connection without responding. If that was a pooled connection, a hashed
+    /// request stays with its replica, because servers close idle connections at any time.
     pub(crate) fn broke_off(&mut self, target: &Arc<Target>, is_new: bool) {
         self.avoid = Some(Arc::clone(target));
         match self.hash {

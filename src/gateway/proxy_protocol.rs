@@ -1,5 +1,5 @@
-//! The PROXY protocol, in which a proxy names the client at the start of a connection
-//! (<https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>).
+//! Reads and writes the PROXY protocol header, in which a proxy reports the client's address at the start of a
+//! connection (<https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>).
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,17 +10,18 @@ use crate::client_address::Client;
 
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 
-/// Version 2, for a connection of the proxy itself and for one of a client.
+/// The version 2 command for a connection that the proxy makes on its own behalf.
 const LOCAL: u8 = 0x20;
+/// The version 2 command for a connection on behalf of a client.
 const PROXY: u8 = 0x21;
 
 const TCP_IPV4: u8 = 0x11;
 const TCP_IPV6: u8 = 0x21;
 
-/// The longest header of version 1, in bytes.
+/// The maximum length of a version 1 header, in bytes.
 const LINE_MAX: usize = 107;
 
-/// A header of version 2.
+/// Encodes a version 2 header that reports `client`.
 pub(crate) fn header(client: &Client) -> Vec<u8> {
     let Client { source, destination, .. } = *client;
     let ipv6 = |ip| match ip {
@@ -29,17 +30,19 @@ pub(crate) fn header(client: &Client) -> Vec<u8> {
     };
     let (kind, addresses) = match (source.ip(), destination.ip()) {
         _ if source.port() == 0 => return [&SIGNATURE[..], &[LOCAL, 0, 0, 0]].concat(),
-        (IpAddr::V4(one), IpAddr::V4(other)) => {
-            ([PROXY, TCP_IPV4, 0, 12], [one.octets(), other.octets()].concat())
+        (IpAddr::V4(source), IpAddr::V4(destination)) => {
+            ([PROXY, TCP_IPV4, 0, 12], [source.octets(), destination.octets()].concat())
         }
-        (one, other) => ([PROXY, TCP_IPV6, 0, 36], [ipv6(one), ipv6(other)].concat()),
+        (source, destination) => {
+            ([PROXY, TCP_IPV6, 0, 36], [ipv6(source), ipv6(destination)].concat())
+        }
     };
     let ports = [source.port().to_be_bytes(), destination.port().to_be_bytes()].concat();
     [&SIGNATURE[..], &kind, &addresses, &ports].concat()
 }
 
-/// Reads a header of version 1 or 2, and nothing after it. Returns the client's address and the one that it
-/// has connected to; none if the proxy speaks for itself.
+/// Reads a header of version 1 or 2, and nothing after it. Returns the client's address and the address that it
+/// connected to, or `None` if the proxy connects on its own behalf.
 pub(crate) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<[SocketAddr; 2]>> {
@@ -47,7 +50,8 @@ pub(crate) async fn read(
     let mut start = vec![0; SIGNATURE.len()];
     stream.read_exact(&mut start).await?;
     if start == SIGNATURE {
-        let (command, family) = (stream.read_u8().await?, stream.read_u8().await?);
+        let command = stream.read_u8().await?;
+        let family = stream.read_u8().await?;
         let mut rest = vec![0; usize::from(stream.read_u16().await?)];
         stream.read_exact(&mut rest).await?;
         return match (command, family) {
@@ -57,6 +61,7 @@ pub(crate) async fn read(
             _ => Err(invalid()),
         };
     }
+
     while start.starts_with(b"PROXY ") && start.len() < LINE_MAX && !start.ends_with(b"\r\n") {
         start.push(stream.read_u8().await?);
     }
@@ -66,9 +71,10 @@ pub(crate) async fn read(
         |ip: &str, port: &str| Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?));
     match words[..] {
         ["PROXY", "UNKNOWN", ..] => Ok(None),
-        ["PROXY", "TCP4" | "TCP6", one, other, one_port, other_port] => {
-            let both = address(one, one_port).zip(address(other, other_port));
-            both.map(|both| Some(both.into())).ok_or_else(invalid)
+        ["PROXY", "TCP4" | "TCP6", source, destination, source_port, destination_port] => {
+            let addresses =
+                address(source, source_port).zip(address(destination, destination_port));
+            addresses.map(|addresses| Some(addresses.into())).ok_or_else(invalid)
         }
         _ => Err(invalid()),
     }
@@ -78,11 +84,14 @@ fn parse_binary<const LENGTH: usize>(bytes: &[u8]) -> Option<[SocketAddr; 2]>
 where
     IpAddr: From<[u8; LENGTH]>,
 {
-    let (one, rest) = bytes.split_first_chunk::<LENGTH>()?;
-    let (other, rest) = rest.split_first_chunk::<LENGTH>()?;
-    let [one_high, one_low, other_high, other_low] = *rest.first_chunk()?;
+    let (source, rest) = bytes.split_first_chunk::<LENGTH>()?;
+    let (destination, rest) = rest.split_first_chunk::<LENGTH>()?;
+    let [source_high, source_low, destination_high, destination_low] = *rest.first_chunk()?;
     let address = |ip: &[u8; LENGTH], port| SocketAddr::new((*ip).into(), u16::from_be_bytes(port));
-    Some([address(one, [one_high, one_low]), address(other, [other_high, other_low])])
+    Some([
+        address(source, [source_high, source_low]),
+        address(destination, [destination_high, destination_low]),
+    ])
 }
 
 #[cfg(test)]
@@ -90,22 +99,28 @@ mod tests {
     use super::*;
 
     async fn parse(mut bytes: &[u8]) -> Option<(String, &[u8])> {
-        let both = read(&mut bytes).await.ok()?;
-        Some((both.map(|[one, other]| format!("{one} {other}")).unwrap_or_default(), bytes))
+        let addresses = read(&mut bytes).await.ok()?;
+        Some((
+            addresses
+                .map(|[source, destination]| format!("{source} {destination}"))
+                .unwrap_or_default(),
+            bytes,
+        ))
     }
 
     #[tokio::test]
     async fn header_names_the_client_and_the_rest_stays_unread() {
-        let (both, rest) = ("192.168.0.1:56324 192.168.0.11:443".to_owned(), &b"GET"[..]);
+        let addresses = "192.168.0.1:56324 192.168.0.11:443".to_owned();
+        let rest = &b"GET"[..];
         // The example of the specification.
         let line = b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\nGET";
-        assert_eq!(parse(line).await, Some((both.clone(), rest)));
+        assert_eq!(parse(line).await, Some((addresses.clone(), rest)));
         assert_eq!(parse(b"PROXY UNKNOWN\r\nGET").await, Some((String::new(), rest)));
-        for both in [both.as_str(), "[2001:db8::1]:1 [2001:db8::2]:2"] {
-            let (one, other) = both.split_once(' ').unwrap();
-            let client = Client::visitor(one.parse().unwrap(), other.parse().unwrap());
+        for addresses in [addresses.as_str(), "[2001:db8::1]:1 [2001:db8::2]:2"] {
+            let (source, destination) = addresses.split_once(' ').unwrap();
+            let client = Client::visitor(source.parse().unwrap(), destination.parse().unwrap());
             let bytes = [&header(&client), rest].concat();
-            assert_eq!(parse(&bytes).await, Some((both.to_owned(), rest)));
+            assert_eq!(parse(&bytes).await, Some((addresses.to_owned(), rest)));
         }
         assert_eq!(parse(&header(&Client::GATEWAY)).await, Some((String::new(), &[][..])));
     }

@@ -1,9 +1,9 @@
-//! The routes of a listener while it runs: which one a request takes, and which of its backends.
+//! Selects the route of a request, and load-balances among the route's backends.
 //!
-//! Connections go where the fewest are open, and to a task of this machine rather than to another member with
-//! equally many. Requests are short, so that their time matters more: among members the choice goes by the
-//! expected time, which is the open requests times the usual time of an answer ("peak EWMA"). Quick requests
-//! thus stay on this machine until it is busy, and slow ones spread over all members at once.
+//! A connection goes to the backend with the fewest open connections, and a local task wins a tie against another
+//! member. Requests are short, so their latency matters more: with other members among the backends, a request goes
+//! to the lowest expected time, which is the number of open requests times the usual response time ("peak EWMA").
+//! Quick requests thus stay on this host until it is busy, and slow requests spread over all members at once.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,24 +22,29 @@ use crate::http::path;
 use crate::http::path::foldings;
 use crate::picker::ActiveHashing;
 use crate::table::RouteKey;
-use crate::target::{Latency, Lease, LeaseKind, RETRY_DELAY, Target, TargetState};
+use crate::target::{
+    BackendGuard, InFlight, Latency, RETRY_DELAY, Target, TargetState, TrafficKind,
+};
 
+/// A route that the gateway is currently serving.
 #[derive(Debug)]
 pub(crate) struct ActiveRoute {
     pub(crate) key: RouteKey,
-    /// The [`foldings`] of its path.
+    /// The [`foldings`] of the route's path, for detecting ambiguous request paths.
     pub(crate) folded_paths: [String; 3],
-    /// It passes to the route that takes this one's place, with the connections that wait in it.
+    /// The route's backends. A route that replaces this one inherits them, together with the connections that are
+    /// waiting for a backend.
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) totals: Totals,
     settings: Mutex<Arc<RouteSettings>>,
 }
 
+/// The settings of a route that can change while the route stays in place.
 #[derive(Debug, Default)]
 pub(crate) struct RouteSettings {
-    /// More than one while the members of this computer disagree.
+    /// The options that a request must satisfy. There are several sets while the members on this host disagree.
     pub(crate) options: BTreeSet<RouteOptions>,
-    /// Only where visitors enter.
+    /// The access log. Only routes at which visitors enter the cluster have one.
     pub(crate) log: Option<Arc<AccessLog>>,
 }
 
@@ -57,7 +62,7 @@ impl ActiveRoute {
         *lock(&self.settings) = Arc::new(settings);
     }
 
-    /// `host` is in lower case, without a port.
+    /// Returns whether the route applies to `host`, which must be in lower case and without a port.
     pub(crate) fn covers(&self, host: &str) -> bool {
         self.key.host.as_deref().is_none_or(|pattern| match pattern.strip_prefix("*.") {
             Some(parent) => host.split_once('.').is_some_and(|(_, rest)| rest == parent),
@@ -66,6 +71,7 @@ impl ActiveRoute {
     }
 }
 
+/// The traffic counters of one route.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
     requests: AtomicU64,
@@ -73,8 +79,16 @@ pub(crate) struct Totals {
     microseconds: AtomicU64,
 }
 
+/// The values of a route's [`Totals`] at one time.
+pub(crate) struct TotalsSnapshot {
+    pub(crate) requests: u64,
+    pub(crate) errors: u64,
+    /// The sum of the times that the requests waited for their responses to begin.
+    pub(crate) time: Duration,
+}
+
 impl Totals {
-    /// Counts a request that took this long until its answer began.
+    /// Counts a request whose response began after `time`.
     pub(crate) fn add(&self, time: Duration, is_error: bool) {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.errors.fetch_add(u64::from(is_error), Ordering::Relaxed);
@@ -82,18 +96,19 @@ impl Totals {
         self.microseconds.fetch_add(microseconds, Ordering::Relaxed);
     }
 
-    /// Requests, errors, and their time.
-    pub(crate) fn read(&self) -> (u64, u64, Duration) {
-        (
-            self.requests.load(Ordering::Relaxed),
-            self.errors.load(Ordering::Relaxed),
-            Duration::from_micros(self.microseconds.load(Ordering::Relaxed)),
-        )
+    pub(crate) fn read(&self) -> TotalsSnapshot {
+        TotalsSnapshot {
+            requests: self.requests.load(Ordering::Relaxed),
+            errors: self.errors.load(Ordering::Relaxed),
+            time: Duration::from_micros(self.microseconds.load(Ordering::Relaxed)),
+        }
     }
 }
 
+/// The kind of clients that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Clients {
+    /// Visitors of a published port.
     Anybody,
     /// Gateways of other members.
     Gateways,
@@ -101,11 +116,19 @@ pub(crate) enum Clients {
     Containers,
 }
 
-/// What a listener does with new connections. It changes while they are open.
+/// A listener's protocol and routes, which are always replaced together.
+#[derive(Debug)]
+struct RouteList {
+    protocol: Protocol,
+    /// The routes, sorted so that the first match is the most specific one.
+    routes: Arc<[Arc<ActiveRoute>]>,
+}
+
+/// The routing configuration of one listener. It can be replaced while connections are open.
 #[derive(Debug)]
 pub(crate) struct Routes {
     clients: Clients,
-    current: Mutex<(Protocol, Arc<[Arc<ActiveRoute>]>)>,
+    current: Mutex<RouteList>,
     trusted_proxies: Mutex<BTreeSet<AddressRange>>,
     changed: Notify,
 }
@@ -114,7 +137,7 @@ impl Routes {
     pub(crate) fn new(protocol: Protocol, clients: Clients) -> Self {
         Self {
             clients,
-            current: Mutex::new((protocol, Arc::new([]))),
+            current: Mutex::new(RouteList { protocol, routes: Arc::new([]) }),
             trusted_proxies: Mutex::default(),
             changed: Notify::new(),
         }
@@ -124,10 +147,11 @@ impl Routes {
         *lock(&self.trusted_proxies) = ranges;
     }
 
-    /// Whether a client may say whom it forwards for. A web server or a tunnel of this machine may be in
-    /// front of the gateway.
+    /// Returns whether `address` is a trusted proxy, whose forwarding headers are believed. Loopback is always
+    /// trusted, because a local web server or tunnel may be in front of the gateway.
     pub(crate) fn is_trusted(&self, address: IpAddr) -> bool {
-        address.is_loopback() || lock(&self.trusted_proxies).iter().any(|it| it.contains(address))
+        address.is_loopback()
+            || lock(&self.trusted_proxies).iter().any(|range| range.contains(address))
     }
 
     pub(crate) fn clients(&self) -> Clients {
@@ -135,11 +159,11 @@ impl Routes {
     }
 
     pub(crate) fn protocol(&self) -> Protocol {
-        lock(&self.current).0
+        lock(&self.current).protocol
     }
 
     pub(crate) fn all(&self) -> Arc<[Arc<ActiveRoute>]> {
-        Arc::clone(&lock(&self.current).1)
+        Arc::clone(&lock(&self.current).routes)
     }
 
     pub(crate) fn set(&self, protocol: Protocol, mut routes: Vec<Arc<ActiveRoute>>) {
@@ -148,30 +172,32 @@ impl Routes {
             let rank = host.map_or(2, |host| u8::from(host.starts_with("*.")));
             (rank, std::cmp::Reverse(route.key.path.len()))
         });
+
         let mut current = lock(&self.current);
-        let is_same = current.0 == protocol
-            && current.1.iter().map(Arc::as_ptr).eq(routes.iter().map(Arc::as_ptr));
-        // Every open connection waits for this, and most tables change only other ports.
+        let is_same = current.protocol == protocol
+            && current.routes.iter().map(Arc::as_ptr).eq(routes.iter().map(Arc::as_ptr));
+        // A notification wakes every open connection, and most table updates change only other ports.
         if !is_same {
-            *current = (protocol, routes.into());
+            *current = RouteList { protocol, routes: routes.into() };
             drop(current);
             self.changed.notify_waiters();
         }
     }
 
-    /// The only route of a TCP or UDP listener.
+    /// Returns the single route of a TCP or UDP listener, or `None` if it has been removed.
     pub(crate) fn only(&self) -> Option<Arc<ActiveRoute>> {
         self.all().first().cloned()
     }
 
-    /// False if this is a TCP or UDP listener that is closed to the client. HTTP has a check for each route.
+    /// Returns whether `client` may connect to the address `dialed`. This is always true for HTTP, which checks
+    /// each route separately.
     pub(crate) fn admits(&self, client: IpAddr, dialed: IpAddr) -> bool {
-        let (protocol, routes) = &*lock(&self.current);
+        let RouteList { protocol, routes } = &*lock(&self.current);
         protocol.has_routes() || routes.iter().all(|route| route.key.access.admits(client, dialed))
     }
 
-    /// Ends when a plain port has been closed to the client for [`DRAIN_TIMEOUT`]. Under Docker such a change
-    /// replaces the container, and so ends its connections.
+    /// Returns once a TCP port has been closed to `client` for [`DRAIN_TIMEOUT`]. Under Docker, such a change
+    /// replaces the container and so closes its connections.
     pub(crate) async fn closed_to(&self, client: IpAddr, dialed: IpAddr) {
         let is_open =
             || self.protocol().has_routes() || self.only().is_some() && self.admits(client, dialed);
@@ -187,8 +213,10 @@ impl Routes {
         }
     }
 
-    /// The route of a request: an exact host before `*.`, that before any host; then the longest path.
-    /// `host` is in lower case, without a port, and `path` has no dot segments.
+    /// Finds the route of a request. An exact hostname beats a wildcard, which beats a route for any host. The
+    /// longest path breaks ties.
+    ///
+    /// `host` must be in lower case and without a port, and `path` must have no dot segments.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<Arc<ActiveRoute>> {
         let routes = self.all();
         let fits = |route: &&Arc<ActiveRoute>| {
@@ -198,30 +226,44 @@ impl Routes {
     }
 }
 
-/// Limit of requests and connections that wait for a backend of one route.
+/// The maximum number of requests and connections that wait for a backend of one route.
 const WAITING_MAX: usize = 1024;
 
-/// How long they wait. An update that stops the old task first, or a restart, takes less.
+/// How long a request or connection waits for a ready backend. A restart, or an update that stops the old task
+/// first, takes less.
 pub(crate) const WAITING_TIME: Duration = Duration::from_secs(10);
 
-/// How long slow members are given up for others. If all are slow, that would never end.
-const HURRY_TIME: Duration = Duration::from_secs(3);
+/// How long a request keeps abandoning slow members for other backends. Without this limit, it would never finish
+/// if all members were slow.
+const FAILOVER_TIME: Duration = Duration::from_secs(3);
 
-/// What an answer of another member is thought to take before the first one, in microseconds.
+/// The assumed response time of a member without a recent measurement, in microseconds.
 const MEMBER_LATENCY: u64 = 1000;
 
-/// No backend became ready in time, or too many wait already.
+/// The error when no backend became ready in time, or too many requests are already waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no task is ready")]
 pub(crate) struct NoneReady;
 
+/// A backend's position in the load-balancing order. The fields are compared in order, and the lowest rank wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct BackendRank {
+    is_suspect: bool,
+    is_avoided: bool,
+    expected_time: u64,
+    /// Whether the backend is another member. At equal times, a local task saves the trip over the mesh.
+    is_member: bool,
+}
+
+/// The backends of one route, with the state of their load balancing.
 #[derive(Debug)]
 pub(crate) struct Upstream {
     targets: Mutex<Vec<Arc<Target>>>,
     hashing: Mutex<Option<Arc<ActiveHashing>>>,
     has_members: AtomicBool,
-    /// The latency of this machine's tasks. They share one, so that they take turns.
+    /// The latency of the tasks on this host. They share one estimate, so that they take turns.
     latency: Latency,
+    /// A round-robin counter that breaks ties between backends.
     turn: AtomicUsize,
     changed: Notify,
     waiting: AtomicUsize,
@@ -242,7 +284,7 @@ impl Default for Upstream {
 }
 
 impl Upstream {
-    /// Replaces the backends and wakes up who waits for one.
+    /// Replaces the backends, and wakes the requests that are waiting for one.
     pub(crate) fn set(&self, targets: Vec<Arc<Target>>) {
         let has_members = targets.iter().any(|target| target.is_member());
         *lock(&self.targets) = targets;
@@ -258,39 +300,48 @@ impl Upstream {
         lock(&self.hashing).clone()
     }
 
+    /// Returns whether any backend is the gateway of another member.
     pub(crate) fn has_members(&self) -> bool {
         self.has_members.load(Ordering::Relaxed)
     }
 
-    /// Whether there is a backend that does not drain. It may have refused a connection a moment ago.
+    /// Returns whether any backend is not draining, even if it refused a connection a moment ago.
     pub(crate) fn has_ready(&self) -> bool {
         lock(&self.targets).iter().any(|target| !target.is_draining())
     }
 
-    /// Whether a backend other than `target` takes requests, and is not on its member.
+    /// Returns whether a usable backend exists that is neither `target` nor on the same remote member.
     pub(crate) fn has_other(&self, target: &Target) -> bool {
         let now = Instant::now();
         lock(&self.targets).iter().any(|other| {
             matches!(other.state(now), TargetState::Healthy | TargetState::Recovering)
-                && !other.is_beside(target)
+                && !other.shares_member_with(target)
         })
     }
 
-    /// Notes how long a successful answer took to begin.
+    /// Records how long a successful response from `target` took to begin.
     pub(crate) fn record_latency(&self, target: &Target, now: Instant, time: Duration) {
         let latency = if target.is_member() { &target.latency } else { &self.latency };
         latency.add(now, time);
     }
 
-    /// Claims the least busy backend; those that are equally busy take turns. A suspect one is the last
-    /// resort, and `avoid` the one before.
-    pub(crate) fn claim(&self, kind: LeaseKind, avoid: Option<&Arc<Target>>) -> Option<Lease> {
+    /// Chooses the least busy backend, and counts one more request or connection for it. Equally busy backends take
+    /// turns.
+    ///
+    /// `avoid` is chosen only if all other backends are suspect, and a suspect backend is the last resort.
+    pub(crate) fn claim(
+        &self,
+        kind: TrafficKind,
+        avoid: Option<&Arc<Target>>,
+    ) -> Option<BackendGuard> {
         let targets = lock(&self.targets);
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
-        let by_time = kind == LeaseKind::Request && self.has_members();
+        let by_time = kind == TrafficKind::Request && self.has_members();
         let own_latency = if by_time { self.latency.get(now).unwrap_or(1) } else { 1 };
-        let (mut best, mut usable) = (None, 0);
+        let mut best: Option<(BackendRank, &Arc<Target>, TargetState)> = None;
+        let mut usable = 0;
+
         for offset in 0..targets.len() {
             let target = &targets[turn.wrapping_add(offset) % targets.len()];
             let state = target.state(now);
@@ -299,7 +350,7 @@ impl Upstream {
             }
             let is_suspect = state == TargetState::Suspect;
             usable += u32::from(!is_suspect);
-            let (requests, connections) = target.open();
+            let InFlight { requests, connections } = target.in_flight();
             let latency = if by_time && target.is_member() {
                 target.latency.get(now).unwrap_or(MEMBER_LATENCY)
             } else {
@@ -307,59 +358,66 @@ impl Upstream {
             };
             let expected_time = (requests + connections + 1).saturating_mul(latency);
             let is_avoided = avoid.is_some_and(|avoid| Arc::ptr_eq(avoid, target));
-            // The lowest wins. At equal times a task of this machine saves the way over the mesh.
-            let rank = (is_suspect, is_avoided, expected_time, target.is_member());
-            if best.as_ref().is_none_or(|(least, _)| rank < *least) {
-                best = Some((rank, (target, state)));
+            let rank = BackendRank {
+                is_suspect,
+                is_avoided,
+                expected_time,
+                is_member: target.is_member(),
+            };
+            if best.is_none_or(|(least, ..)| rank < least) {
+                best = Some((rank, target, state));
             }
         }
-        let (_, (target, state)) = best?;
+
+        let (_, target, state) = best?;
         if state != TargetState::Healthy {
             target.begin_trial();
         }
         let has_others = usable > u32::from(state != TargetState::Suspect);
-        Lease::new(target, kind, has_others)
+        BackendGuard::new(target, kind, has_others)
     }
 
-    /// Like [`Upstream::claim`], but waits until a backend is ready. Fails at the deadline, or when too many
-    /// wait.
+    /// Like [`Upstream::claim`], but waits until a backend is ready. Fails at the deadline, or if too many requests
+    /// are already waiting.
     pub(crate) async fn wait(
         &self,
-        kind: LeaseKind,
+        kind: TrafficKind,
         avoid: Option<&Arc<Target>>,
         deadline: Instant,
-    ) -> Result<Lease, NoneReady> {
-        if let Some(mut lease) = self.claim(kind, avoid) {
-            if deadline + HURRY_TIME < Instant::now() + WAITING_TIME {
-                lease.be_patient();
+    ) -> Result<BackendGuard, NoneReady> {
+        if let Some(mut backend_guard) = self.claim(kind, avoid) {
+            if deadline + FAILOVER_TIME < Instant::now() + WAITING_TIME {
+                backend_guard.use_long_timeout();
             }
-            return Ok(lease);
+            return Ok(backend_guard);
         }
+
         let _slot = QueueSlot::take(&self.waiting).ok_or(NoneReady)?;
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            if let Some(lease) = self.claim(kind, avoid) {
-                return Ok(lease);
+            if let Some(backend_guard) = self.claim(kind, avoid) {
+                return Ok(backend_guard);
             }
             let now = Instant::now();
             if now >= deadline {
                 return Err(NoneReady);
             }
-            // Nothing wakes us when a failed backend may be tried again.
+            // Poll, because there is no notification when a failed backend may be tried again.
             let until = if self.has_ready() { deadline.min(now + RETRY_DELAY) } else { deadline };
             let _ = timeout_at(until, changed).await;
         }
     }
 }
 
-/// A place among those who wait.
+/// A slot in the queue of requests that wait for a backend. Dropping it frees the slot.
 struct QueueSlot<'a>(&'a AtomicUsize);
 
 impl<'a> QueueSlot<'a> {
     fn take(waiting: &'a AtomicUsize) -> Option<Self> {
+        // The slot exists before the check, so that dropping it undoes the increment.
         let slot = Self(waiting);
-        (waiting.fetch_add(1, Ordering::Relaxed) < WAITING_MAX).then_some(slot)
+        if waiting.fetch_add(1, Ordering::Relaxed) < WAITING_MAX { Some(slot) } else { None }
     }
 }
 
@@ -397,7 +455,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connection_ends_when_its_port_is_closed_to_the_client_or_removed() {
-        let (client, dialed) = ([93, 184, 216, 34].into(), [10, 0, 0, 1].into());
+        let client = [93, 184, 216, 34].into();
+        let dialed = [10, 0, 0, 1].into();
         let with_scope = |scope| {
             let mut key = routes(&[("", "/")]).only().unwrap().key.clone();
             key.access.scope = scope;
@@ -452,37 +511,37 @@ mod tests {
         (upstream, targets)
     }
 
-    fn task(lease: &Lease) -> String {
-        lease.target().task.clone()
+    fn task(backend_guard: &BackendGuard) -> String {
+        backend_guard.target().task.clone()
     }
 
     #[tokio::test(start_paused = true)]
     async fn requests_go_to_the_backend_with_the_fewest() {
         let (upstream, _targets) = upstream(3);
-        let mut leases: Vec<_> =
-            (0..3).map(|_| upstream.claim(LeaseKind::Request, None).unwrap()).collect();
-        let mut tasks: Vec<_> = leases.iter().map(task).collect();
+        let mut backend_guards: Vec<_> =
+            (0..3).map(|_| upstream.claim(TrafficKind::Request, None).unwrap()).collect();
+        let mut tasks: Vec<_> = backend_guards.iter().map(task).collect();
         tasks.sort();
         assert_eq!(tasks, ["1", "2", "3"]);
         for _ in 0..4 {
-            let free = task(&leases.remove(0));
-            leases.push(upstream.claim(LeaseKind::Request, None).unwrap());
-            assert_eq!(task(&leases[2]), free);
+            let free = task(&backend_guards.remove(0));
+            backend_guards.push(upstream.claim(TrafficKind::Request, None).unwrap());
+            assert_eq!(task(&backend_guards[2]), free);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn draining_backend_gets_nothing_new_and_is_counted_until_its_last_request_ends() {
         let (upstream, targets) = upstream(2);
-        let leases: Vec<_> =
-            (0..2).map(|_| upstream.claim(LeaseKind::Request, None).unwrap()).collect();
+        let backend_guards: Vec<_> =
+            (0..2).map(|_| upstream.claim(TrafficKind::Request, None).unwrap()).collect();
         targets[0].set_draining(true);
         for _ in 0..5 {
-            assert_eq!(task(&upstream.claim(LeaseKind::Request, None).unwrap()), "2");
+            assert_eq!(task(&upstream.claim(TrafficKind::Request, None).unwrap()), "2");
         }
-        assert_eq!(targets[0].open(), (1, 0));
-        drop(leases);
-        assert_eq!(targets[0].open(), (0, 0));
+        assert_eq!(targets[0].in_flight(), InFlight { requests: 1, connections: 0 });
+        drop(backend_guards);
+        assert_eq!(targets[0].in_flight(), InFlight { requests: 0, connections: 0 });
     }
 
     #[tokio::test(start_paused = true)]
@@ -491,14 +550,14 @@ mod tests {
         targets[0].mark_failed();
         tokio::time::advance(RETRY_DELAY).await;
         for _ in 0..4 {
-            assert_eq!(task(&upstream.claim(LeaseKind::Request, None).unwrap()), "2");
+            assert_eq!(task(&upstream.claim(TrafficKind::Request, None).unwrap()), "2");
         }
         targets[1].set_draining(true);
-        assert_eq!(task(&upstream.claim(LeaseKind::Request, None).unwrap()), "1");
+        assert_eq!(task(&upstream.claim(TrafficKind::Request, None).unwrap()), "1");
         targets[0].mark_failed();
-        assert!(upstream.claim(LeaseKind::Request, None).is_none());
+        assert!(upstream.claim(TrafficKind::Request, None).is_none());
         let deadline = Instant::now() + WAITING_TIME;
-        assert!(upstream.wait(LeaseKind::Request, None, deadline).await.is_ok());
+        assert!(upstream.wait(TrafficKind::Request, None, deadline).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
@@ -506,14 +565,14 @@ mod tests {
         let (upstream, targets) = upstream(1);
         targets[0].set_draining(true);
         let deadline = Instant::now() + WAITING_TIME;
-        assert!(upstream.wait(LeaseKind::Request, None, deadline).await.is_err());
+        assert!(upstream.wait(TrafficKind::Request, None, deadline).await.is_err());
         assert!(Instant::now() >= deadline);
 
         let upstream = Arc::new(upstream);
         let waiter = Arc::clone(&upstream);
         let deadline = Instant::now() + WAITING_TIME;
         let waiting =
-            tokio::spawn(async move { waiter.wait(LeaseKind::Request, None, deadline).await });
+            tokio::spawn(async move { waiter.wait(TrafficKind::Request, None, deadline).await });
         tokio::time::advance(Duration::from_secs(1)).await;
         let next = target("next".to_owned(), 9);
         upstream.set(vec![next]);

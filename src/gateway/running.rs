@@ -1,4 +1,4 @@
-//! The gateway's state: which sockets are open, and where they lead.
+//! Holds the state of the running gateway, and makes its sockets, routes and backends match the members' parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,66 +25,79 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::access_log::AccessLogs;
 use crate::connections::{self, Connections};
 use crate::container_dns::ContainerDns;
-use crate::container_network::{self, NetworkListener};
+use crate::container_network::{self, NetworkListener, ServicePort};
 use crate::control::Predecessor;
 use crate::hashing::hash;
 use crate::helper::Step;
-use crate::listener::{Listening, bind, name_port_owners};
+use crate::listener::{OpenListener, bind, name_port_owners};
 use crate::peer::client::PeerLink;
 use crate::peer::server::PeerServer;
 use crate::picker::{ActiveHashing, ActiveReplica};
-use crate::route::{ActiveRoute, Clients, RouteSettings, Routes};
-use crate::table::{self, Merged, MergedSocket, PortKey, SocketKey};
-use crate::target::{Dialer, Target};
+use crate::route::{ActiveRoute, Clients, RouteSettings, Routes, TotalsSnapshot};
+use crate::table::{self, MergedSocket, MergedTable, PortKey, SocketKey};
+use crate::target::{Dialer, InFlight, Target};
 use crate::tls::{self, TlsParts, WebPorts};
 
+/// The name of the file in the gateway's directory that keeps the table across restarts.
 pub(crate) const TABLE_NAME: &str = "table.json";
 
-/// Largest table that is read, in bytes.
+/// The maximum size of the table file that is read, in bytes.
 pub(crate) const TABLE_SIZE_MAX: u64 = 64 * 1024 * 1024;
 
+/// A listening socket that is passed in a handover, with its description.
 pub(crate) type InheritedSocket = (HandedSocket, OwnedFd);
 
+/// The identity of a backend: the name of its task, and its address.
 type TargetKey = (String, BackendAddress);
 
-/// By owner. Other members' connections read it without waiting for a change of the table.
+/// The peer server of each member on this host, by owner. The map has its own lock, so that other members'
+/// connections need not wait for a table update.
 type PeerServers = Arc<std::sync::Mutex<BTreeMap<String, Arc<PeerServer>>>>;
 
+/// The running gateway, as the control socket operates it.
 #[derive(Debug)]
 pub(crate) struct Gateway {
-    folder: PathBuf,
+    directory: PathBuf,
     connections: Arc<Connections>,
+    /// Whether this gateway has handed over to a successor.
     has_left: AtomicBool,
     peer_servers: PeerServers,
     state: Mutex<State>,
 }
 
+/// The gateway's configuration and the resources that implement it. Requests never lock this.
 #[derive(Debug, Default)]
 pub(crate) struct State {
+    /// The part that each member has sent, by owner.
     parts: BTreeMap<String, GatewayPart>,
-    /// With the private keys, which are on no disk.
+    /// The members' TLS settings, including the private keys, which are never written to disk.
     pub(crate) tls: TlsParts,
-    merged: Merged,
-    /// The chosen port of each listener that takes any.
+    merged: MergedTable,
+    /// The port that was assigned to each listener that accepts any port.
     ports: BTreeMap<SocketKey, u16>,
     routes: BTreeMap<SocketKey, Arc<Routes>>,
-    listening: BTreeMap<SocketKey, Listening>,
+    listening: BTreeMap<SocketKey, OpenListener>,
     networks: BTreeMap<ContainerNetwork, NetworkListener>,
     container_dns: ContainerDns,
     peer_servers: PeerServers,
-    /// By the socket of the agent that opens their streams, and the other member.
+    /// The links to other members, by the socket of the local agent that opens their streams and the other member's
+    /// id.
     links: BTreeMap<(PathBuf, NodeId), Arc<PeerLink>>,
+    /// The reason why each failed listener could not be opened.
     errors: BTreeMap<SocketKey, ListenerError>,
     targets: BTreeMap<TargetKey, Arc<Target>>,
+    /// The predecessor's sockets that no listener has taken yet.
     inherited: Vec<InheritedSocket>,
     predecessor: Option<Predecessor>,
     access_logs: AccessLogs,
 }
 
+/// The contents of the table file.
 #[derive(Serialize, Deserialize)]
 struct SavedTable {
     version: u32,
-    /// After a boot the addresses of tasks may belong to others.
+    /// The id of the boot in which the table was saved. After a reboot, the tasks' addresses may belong to other
+    /// processes.
     boot_id: String,
     parts: BTreeMap<String, GatewayPart>,
     ports: Vec<(SocketKey, u16)>,
@@ -93,31 +106,35 @@ struct SavedTable {
 }
 
 impl Gateway {
+    /// Starts a gateway from the saved table, and from the sockets and certificates of its predecessor.
     pub(crate) async fn load(
-        folder: &Path,
+        directory: &Path,
         table: Option<Vec<u8>>,
         inherited: Vec<InheritedSocket>,
         tls: TlsParts,
     ) -> Arc<Self> {
-        let access_logs = AccessLogs::new(folder);
+        let access_logs = AccessLogs::new(directory);
         let mut state = State { inherited, access_logs, ..State::default() };
         if let Some(text) = table {
             match serde_json::from_slice::<SavedTable>(&text) {
                 Ok(saved) => state.restore(saved),
-                // The members hand in their parts again.
+                // The members will send their parts again.
                 Err(error) => tracing::warn!(%error, "the gateway's table is damaged"),
             }
         }
         if !tls.is_empty() {
             state.tls = tls;
         }
+
         let connections = Connections::new(connections::capacity());
         connections.certificates.replace(&state.tls);
         state.apply(&connections, true).await;
         state.inherited.clear();
-        let (has_left, peer_servers) = (AtomicBool::new(false), Arc::clone(&state.peer_servers));
+
+        let has_left = AtomicBool::new(false);
+        let peer_servers = Arc::clone(&state.peer_servers);
         Arc::new(Self {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             connections,
             has_left,
             peer_servers,
@@ -125,12 +142,12 @@ impl Gateway {
         })
     }
 
-    /// None: that member has no tasks for others.
+    /// Returns the peer server of the member `owner`, or `None` if that member offers no tasks to others.
     pub(crate) fn peer_server(&self, owner: &str) -> Option<Arc<PeerServer>> {
         lock(&self.peer_servers).get(owner).cloned()
     }
 
-    /// Takes back what it has changed in the machine's network.
+    /// Undoes the gateway's changes to the host's network configuration.
     pub(crate) async fn release(&self) {
         self.state.lock().await.container_dns.update(&[]).await;
         let networks = std::mem::take(&mut self.state.lock().await.networks);
@@ -140,7 +157,7 @@ impl Gateway {
         self.connections.task_sockets.release();
     }
 
-    /// Replaces the part of an owner.
+    /// Replaces the part of the member `owner`, and returns a report for each of its listeners.
     pub(crate) async fn put(
         &self,
         owner: String,
@@ -176,7 +193,8 @@ impl Gateway {
         Ok(name_port_owners(reports).await)
     }
 
-    /// The table holds also if it cannot be written: members hand it in again after a restart.
+    /// Writes the table to disk. A failure is only logged, because the members send their parts again after a
+    /// restart.
     async fn save(&self, state: &State) {
         let saved = SavedTable {
             version: GATEWAY_VERSION,
@@ -185,16 +203,16 @@ impl Gateway {
             ports: state.ports.iter().map(|(key, port)| (key.clone(), *port)).collect(),
             tls: tls::without_keys(&state.tls),
         };
-        let folder = self.folder.clone();
+        let directory = self.directory.clone();
         let written = spawn_blocking(move || {
-            Step::WriteTable(folder, serde_json::to_string(&saved)?).run_blocking()
+            Step::WriteTable(directory, serde_json::to_string(&saved)?).run_blocking()
         });
         if let Ok(Err(error)) = written.await {
             tracing::error!(%error, "the gateway's table is not on disk");
         }
     }
 
-    /// Counts and totals, with what is open in the gateway before.
+    /// Returns the in-flight counts and route totals, including what is still in flight in the predecessor.
     pub(crate) async fn status(&self) -> GatewayStatus {
         let mut state = self.state.lock().await;
         let mut status = state.status();
@@ -207,7 +225,7 @@ impl Gateway {
         status
     }
 
-    /// Opens listeners again that failed or have lost their network. Returns whether the table has any part.
+    /// Reopens the listeners that have failed or lost their network. Returns whether the table has any part.
     pub(crate) async fn retry(&self) -> bool {
         self.connections.task_sockets.repair();
         let mut state = self.state.lock().await;
@@ -219,12 +237,12 @@ impl Gateway {
         !state.parts.is_empty() || !state.tls.is_empty()
     }
 
-    /// Nothing changes while the caller holds this.
+    /// Locks the state, so that the table cannot change while the caller holds the guard.
     pub(crate) async fn freeze(&self) -> MutexGuard<'_, State> {
         self.state.lock().await
     }
 
-    /// Leaves new connections to a newer gateway.
+    /// Stops accepting connections after a handover, and tells the open connections to finish.
     pub(crate) fn leave(&self, state: &mut State) {
         self.has_left.store(true, Ordering::Relaxed);
         state.listening.clear();
@@ -234,6 +252,7 @@ impl Gateway {
         self.connections.leave();
     }
 
+    /// Returns whether this gateway has handed over to a successor.
     pub(crate) fn has_left(&self) -> bool {
         self.has_left.load(Ordering::Relaxed)
     }
@@ -242,7 +261,7 @@ impl Gateway {
         self.connections.open()
     }
 
-    /// Notifies the gateway before that this one accepts connections.
+    /// Completes a handover by telling the predecessor that this gateway now accepts connections.
     pub(crate) async fn follow(&self, predecessor: Predecessor) {
         self.state.lock().await.predecessor = predecessor.leave().await;
     }
@@ -275,7 +294,8 @@ impl State {
             self.parts.insert(owner.to_owned(), part.clone());
         }
         self.apply(connections, may_listen).await;
-        let part = WebPorts::of(&self.tls).place_part(part);
+        let part = WebPorts::of(&self.tls).remap_part(part);
+
         let report = |listener: &Listener| {
             let key = SocketKey::of(&part.cluster, listener);
             let conflict = self.merged.errors.get(&(owner.to_owned(), listener.name.clone()));
@@ -288,15 +308,16 @@ impl State {
         part.listeners.iter().map(report).collect()
     }
 
-    /// None if it does not listen, or only for other members.
+    /// Returns the address of a listener, or `None` if it is not open or serves only other members.
     fn address(&self, key: &SocketKey) -> Option<SocketAddr> {
         match &key.network {
-            Some(network) => self.networks.contains_key(network).then(|| address_in_network(key)),
+            Some(network) if self.networks.contains_key(network) => Some(address_in_network(key)),
+            Some(_) => None,
             None => self.listening.get(key).map(|listening| listening.address),
         }
     }
 
-    /// What became of the ports for HTTP with and without TLS.
+    /// Returns the reports for the shared HTTP and HTTPS ports.
     fn web_reports(&self) -> Vec<ListenerReport> {
         let report = |(key, protocol): (SocketKey, Protocol)| ListenerReport {
             name: format!("{protocol:?}").to_ascii_lowercase(),
@@ -309,11 +330,13 @@ impl State {
     /// Makes routes, backends and sockets match the parts.
     async fn apply(&mut self, connections: &Arc<Connections>, may_listen: bool) {
         if may_listen {
-            // First, or a new task could get a request, and remember Docker's answer for a name.
+            // DNS comes first. Otherwise a new task could get a request, and cache Docker's response for a service
+            // name.
             let parts = self.parts.values().filter(|part| part.machine.may_change_network);
             let containers: Vec<_> = parts.flat_map(|part| &part.containers).collect();
             self.container_dns.update(&containers).await;
         }
+
         self.update_routes(connections);
         self.update_peer_servers(connections, may_listen);
         if may_listen {
@@ -322,29 +345,36 @@ impl State {
         }
     }
 
-    /// Does not await, so that every request sees the table before or after.
+    /// Rebuilds the routes and backends. This does not await, so every request sees either the old table or the new
+    /// one.
     fn update_routes(&mut self, connections: &Connections) {
         let parts = self.parts.values();
         let may_change_network = parts.clone().any(|part| part.machine.may_change_network);
         let mesh = parts.flat_map(|part| part.machine.mesh_ranges.clone()).collect();
         connections.task_sockets.configure(may_change_network, mesh);
+
         let senders = self.parts.values().flat_map(|part| {
             let listed = part.proxy_protocol_ports.iter();
             listed.flat_map(|port| part.trusted_proxies.iter().map(|range| (*port, *range)))
         });
         *lock(&connections.proxy_senders) = senders.collect();
+
         let web = WebPorts::of(&self.tls);
-        self.merged = table::merge(&web.place(&self.parts), &self.merged);
-        web.open(&self.tls, &mut self.merged);
+        self.merged = table::merge(&web.remap_parts(&self.parts), &self.merged);
+        web.add_missing_sockets(&self.tls, &mut self.merged);
         let is_ready = self.ready_targets(connections);
-        self.route();
+        self.rebuild_routes();
+
         let dead: BTreeSet<&NodeId> = self.parts.values().flat_map(|part| &part.dead).collect();
         for (key, target) in &self.targets {
             target.set_draining(!is_ready.get(key).copied().unwrap_or_default());
             target.set_dead(&dead);
         }
-        self.targets.retain(|key, target| is_ready.contains_key(key) || target.open() != (0, 0));
+        self.targets.retain(|key, target| {
+            is_ready.contains_key(key) || target.in_flight() != InFlight::default()
+        });
         self.links.retain(|_, link| Arc::strong_count(link) > 1);
+
         for part in self.parts.values() {
             let routes = part.listeners.iter().flat_map(|listener| &listener.routes);
             for backend in routes.flat_map(|route| &route.backends) {
@@ -361,14 +391,16 @@ impl State {
         let mut servers = lock(&self.peer_servers);
         let mut before = std::mem::take(&mut *servers);
         for (owner, part) in &self.parts {
-            let port = |listener: &Listener| {
-                let routes = self.routes.get(&SocketKey::of(&part.cluster, listener))?;
-                listener.is_internal.then(|| (listener.name.clone(), Arc::clone(routes)))
-            };
             let Some(server) = before.remove(owner).or_else(|| PeerServer::new(connections)) else {
                 continue;
             };
-            let ports: BTreeMap<_, _> = part.listeners.iter().filter_map(port).collect();
+
+            let mut ports = BTreeMap::new();
+            for listener in part.listeners.iter().filter(|listener| listener.is_internal) {
+                if let Some(routes) = self.routes.get(&SocketKey::of(&part.cluster, listener)) {
+                    ports.insert(listener.name.clone(), Arc::clone(routes));
+                }
+            }
             server.set_ports(ports, part.workers.clone());
             server.listen(if may_listen { &part.machine.mesh_addresses } else { &[] });
             servers.insert(owner.clone(), server);
@@ -378,7 +410,8 @@ impl State {
         }
     }
 
-    /// Requests go on while this waits: they never lock the state.
+    /// Joins and leaves Docker networks to match the table. Requests continue meanwhile, because they never lock
+    /// the state.
     async fn update_networks(&mut self, connections: &Arc<Connections>) {
         let mut wanted: BTreeMap<&ContainerNetwork, Vec<_>> = BTreeMap::new();
         for (key, routes) in &self.routes {
@@ -386,11 +419,13 @@ impl State {
                 wanted.entry(network).or_default().push((key, routes));
             }
         }
+
         let unwanted: Vec<_> =
             self.networks.extract_if(.., |network, _| !wanted.contains_key(network)).collect();
         for (network, _) in unwanted {
             container_network::remove(network).await;
         }
+
         for (network, ports) in wanted {
             if !self.networks.contains_key(network) {
                 match NetworkListener::open(network.clone(), connections).await {
@@ -407,7 +442,10 @@ impl State {
                 }
             }
             let port = |(key, routes): (&SocketKey, _)| {
-                ((address_in_network(key), key.is_udp), Arc::clone(routes))
+                (
+                    ServicePort { address: address_in_network(key), is_udp: key.is_udp },
+                    Arc::clone(routes),
+                )
             };
             self.networks[network].set_routes(ports.into_iter().map(port).collect());
         }
@@ -416,12 +454,13 @@ impl State {
     async fn update_sockets(&mut self, connections: &Arc<Connections>) {
         let unwanted =
             self.listening.extract_if(.., |key, _| !self.merged.sockets.contains_key(key));
-        // A new socket may need the same port at another address.
+        // Close old sockets first, because a new socket may need the same port at another address.
         for (_, listening) in unwanted.collect::<Vec<_>>() {
             listening.close().await;
         }
         self.ports.retain(|key, _| self.merged.sockets.contains_key(key));
         self.errors.clear();
+
         let missing: Vec<SocketKey> = self.merged.sockets.keys().cloned().collect();
         for key in missing {
             if self.listening.contains_key(&key) || key.clients() != Clients::Anybody {
@@ -441,7 +480,8 @@ impl State {
         }
     }
 
-    /// Every backend of the table, and whether it gets requests. Adds those that are new.
+    /// Creates the targets that are new in the table. Returns every backend of the table, and whether it is ready
+    /// for requests.
     fn ready_targets(&mut self, connections: &Connections) -> BTreeMap<TargetKey, bool> {
         let mut is_ready: BTreeMap<TargetKey, bool> = BTreeMap::new();
         for backend in self.merged.sockets.values().flat_map(MergedSocket::backends) {
@@ -470,7 +510,8 @@ impl State {
         is_ready
     }
 
-    fn route(&mut self) {
+    /// Updates the routes of every socket from the merged table. Unchanged routes keep their totals.
+    fn rebuild_routes(&mut self) {
         self.routes.retain(|key, routes| {
             let is_wanted = self.merged.sockets.contains_key(key);
             if !is_wanted {
@@ -478,6 +519,7 @@ impl State {
             }
             is_wanted
         });
+
         for (key, socket) in &self.merged.sockets {
             let new = || Arc::new(Routes::new(socket.protocol, key.clients()));
             let routes = self.routes.entry(key.clone()).or_insert_with(new);
@@ -490,15 +532,21 @@ impl State {
                     let upstream = renamed.map(|route| Arc::clone(&route.upstream));
                     Arc::new(ActiveRoute::new(key.clone(), upstream.unwrap_or_default()))
                 });
-                // One of the members that share the gateway shows each line.
-                let owner = self.parts.iter().find(|(_, part)| part.cluster == key.cluster);
-                let owner = owner.filter(|_| routes.clients() == Clients::Anybody);
+                // Log under one of the members that share the gateway, so that each line is shown once.
+                let owner = match routes.clients() {
+                    Clients::Anybody => {
+                        self.parts.iter().find(|(_, part)| part.cluster == key.cluster)
+                    }
+                    Clients::Gateways | Clients::Containers => None,
+                };
                 route.set_settings(RouteSettings {
                     options: socket.options.get(key).cloned().unwrap_or_default(),
                     log: owner.map(|(owner, _)| self.access_logs.get(owner, &key.service)),
                 });
                 let hashing = socket.hashings.get(key);
-                route.upstream.set_hashing(hashing.map(|it| activate(&self.targets, it)));
+                route
+                    .upstream
+                    .set_hashing(hashing.map(|hashing| resolve_replicas(&self.targets, hashing)));
                 route.upstream.set(targets_of(&self.targets, backends));
                 route
             };
@@ -507,11 +555,12 @@ impl State {
         self.access_logs.forget_unused();
     }
 
+    /// Opens the listener for `key`, preferring an inherited socket and the port that it had before.
     fn listen(
         &mut self,
         key: &SocketKey,
         connections: &Arc<Connections>,
-    ) -> Result<Listening, ListenerError> {
+    ) -> Result<OpenListener, ListenerError> {
         let port = match &key.port {
             PortKey::Fixed(port) => *port,
             PortKey::Any { .. } => self.ports.get(key).copied().unwrap_or_default(),
@@ -521,16 +570,17 @@ impl State {
         let socket = match self.inherit(address, key) {
             Some(socket) => Ok(socket),
             None => bind(address).or_else(|error| match &key.port {
-                // Another program took the port meanwhile.
+                // Another process has taken the previous port meanwhile.
                 PortKey::Any { .. } if port != 0 => bind((key.address, 0).into()),
                 _ => Err(error),
             }),
         };
+
         let routes = Arc::clone(&self.routes[key]);
-        let listening = socket.and_then(|socket| Listening::start(socket, routes, connections));
+        let listening = socket.and_then(|socket| OpenListener::start(socket, routes, connections));
         listening.map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => {
-                self.own_rival(key, port).unwrap_or(ListenerError::Taken { port, by: None })
+                self.own_conflict(key, port).unwrap_or(ListenerError::Taken { port, by: None })
             }
             io::ErrorKind::PermissionDenied => {
                 ListenerError::Denied { address: address.to_string() }
@@ -539,18 +589,21 @@ impl State {
         })
     }
 
-    /// The service for which this gateway has the port open at an address that overlaps that of `key`.
-    fn own_rival(&self, key: &SocketKey, port: u16) -> Option<ListenerError> {
+    /// Returns a conflict error if this gateway itself occupies `port` for another service, at an address that
+    /// overlaps that of `key`.
+    fn own_conflict(&self, key: &SocketKey, port: u16) -> Option<ListenerError> {
         let (other, _) = self.listening.iter().find(|(other, listening)| {
             let overlaps = other.address.is_unspecified() || key.address.is_unspecified();
             overlaps && other.is_udp == key.is_udp && listening.address.port() == port
         })?;
         let route = self.merged.sockets.get(other)?.routes.keys().next()?;
-        let (service, cluster) = (route.service.clone(), route.cluster.clone());
+        let service = route.service.clone();
+        let cluster = route.cluster.clone();
         Some(ListenerError::Conflict { address: format!("port {port}"), service, cluster })
     }
 
-    /// The socket of the gateway before. One for `::` is bound to `0.0.0.0` where there is no IPv6.
+    /// Takes the predecessor's socket for `address`, if there is one. On a host without IPv6, a socket for `::` is
+    /// bound to `0.0.0.0`.
     fn inherit(&mut self, address: SocketAddr, key: &SocketKey) -> Option<OwnedFd> {
         let is_same = |ip: IpAddr, socket: &OwnedFd| match ip {
             _ if address.ip() != Ipv6Addr::UNSPECIFIED => ip == address.ip(),
@@ -565,12 +618,13 @@ impl State {
                 && handed.address.port() == address.port()
                 && is_same(handed.address.ip(), socket)
         };
-        let place = self.inherited.iter().position(fits)?;
-        Some(self.inherited.swap_remove(place).1)
+        let index = self.inherited.iter().position(fits)?;
+        Some(self.inherited.swap_remove(index).1)
     }
 
+    /// Duplicates the listening sockets for a handover.
     pub(crate) fn sockets(&self) -> io::Result<Vec<InheritedSocket>> {
-        let copy = |(key, listening): (&SocketKey, &Listening)| {
+        let copy = |(key, listening): (&SocketKey, &OpenListener)| {
             let handed = HandedSocket { address: listening.address, is_udp: key.is_udp };
             Ok((handed, listening.as_fd().try_clone_to_owned()?))
         };
@@ -579,23 +633,27 @@ impl State {
 
     fn status(&self) -> GatewayStatus {
         let backends = self.targets.values().map(|target| {
-            let (requests, connections) = target.open();
-            let (task, address) = (target.task.clone(), target.address.clone());
+            let InFlight { requests, connections } = target.in_flight();
+            let task = target.task.clone();
+            let address = target.address.clone();
             BackendCounts { task, address, requests, connections }
         });
-        // What other members ask for counts where it comes in.
-        let published =
-            self.routes.iter().filter_map(|(key, it)| Some((self.address(key)?, it.all())));
-        let routes = published.flat_map(|(address, routes)| {
-            routes.iter().map(|route| totals(route, address)).collect::<Vec<_>>()
-        });
+
+        // Internal listeners have no address, so a request is counted only where it enters the cluster.
+        let mut routes = Vec::new();
+        for (key, listener_routes) in &self.routes {
+            if let Some(address) = self.address(key) {
+                routes.extend(listener_routes.all().iter().map(|route| totals(route, address)));
+            }
+        }
+
         GatewayStatus {
             build: BUILD.to_owned(),
             build_id: raptor_sys::files::build_id().to_owned(),
             pid: std::process::id(),
             is_root: rustix::process::geteuid().is_root(),
             backends: backends.collect(),
-            routes: routes.collect(),
+            routes,
         }
     }
 }
@@ -614,7 +672,11 @@ fn targets_of(
     backends.iter().filter_map(target).collect()
 }
 
-fn activate(targets: &BTreeMap<TargetKey, Arc<Target>>, hashing: &Hashing) -> ActiveHashing {
+/// Resolves the replicas of a `balance: hash` route to their backends.
+fn resolve_replicas(
+    targets: &BTreeMap<TargetKey, Arc<Target>>,
+    hashing: &Hashing,
+) -> ActiveHashing {
     let replica = |Replica { name, node, backend }: &Replica| {
         let target = Arc::clone(targets.get(&(backend.task.clone(), backend.address.clone()))?);
         Some(ActiveReplica { name: hash(name.as_bytes()), node: *node, target })
@@ -624,7 +686,7 @@ fn activate(targets: &BTreeMap<TargetKey, Arc<Target>>, hashing: &Hashing) -> Ac
 }
 
 fn totals(route: &ActiveRoute, listener: SocketAddr) -> RouteTotals {
-    let (requests, errors, time) = route.totals.read();
+    let TotalsSnapshot { requests, errors, time } = route.totals.read();
     let key = route.key.clone();
     RouteTotals {
         cluster: key.cluster,

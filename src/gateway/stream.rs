@@ -1,4 +1,5 @@
-//! A connection over TCP, or one that an agent carries to another member.
+//! Provides one type for TCP connections and for the Unix sockets on which an agent carries a connection to another
+//! member.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -9,9 +10,11 @@ use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
+/// A byte stream to a client or a backend.
 #[derive(Debug)]
 pub(crate) enum Stream {
     Tcp(TcpStream),
+    /// A connection to the local agent, which carries it to another member.
     Unix(UnixStream),
 }
 
@@ -23,7 +26,7 @@ impl Stream {
         }
     }
 
-    /// Waits until the peer has sent something or ended, and leaves it in the socket.
+    /// Waits until the peer has sent data or closed the connection, and copies the data without consuming it.
     pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         let peek = || -> io::Result<usize> { Ok(recv(self, &mut *buffer, RecvFlags::PEEK)?.0) };
         match self {
@@ -104,7 +107,7 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Sockets of the system have no buffer of their own here.
+        // These sockets have no user-space buffer to flush.
         Poll::Ready(Ok(()))
     }
 

@@ -1,4 +1,4 @@
-//! Merges the parts of all members into one table. Pure: opens nothing.
+//! Validates the parts that the members send, and merges them into one routing table. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -13,26 +13,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::route::Clients;
 
+/// The identity of a listening socket. Listeners with the same key share one socket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SocketKey {
     pub(crate) address: IpAddr,
     pub(crate) is_udp: bool,
-    /// It leaves the same port of IPv4 to others. Sockets with routes do not: services share them.
+    /// Whether the socket leaves the same IPv4 port to others. HTTP sockets never do, because services share them.
     #[serde(default)]
     pub(crate) is_ipv6_only: bool,
+    /// Whether the listener serves only the gateways of other members.
     #[serde(default)]
     pub(crate) is_internal: bool,
+    /// The Docker network in which the listener serves containers. `None` for a listener on the host.
     #[serde(default)]
     pub(crate) network: Option<ContainerNetwork>,
     pub(crate) port: PortKey,
 }
 
-/// The port that was asked for.
+/// The port that a listener requests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PortKey {
     Fixed(u16),
-    Any { cluster: String, name: String },
+    /// Any free port. The cluster and the listener's name distinguish it from other such listeners.
+    Any {
+        cluster: String,
+        name: String,
+    },
 }
 
 /// Identifies a route for as long as it leads to the same service.
@@ -45,22 +52,28 @@ pub(crate) struct RouteKey {
     pub(crate) access: Access,
 }
 
-/// What a socket does.
+/// The merged configuration of one socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MergedSocket {
     pub(crate) protocol: Protocol,
     pub(crate) routes: BTreeMap<RouteKey, BTreeSet<Backend>>,
-    /// Of those routes that have `balance: hash`.
+    /// The hash key and replicas of each route that has `balance: hash`.
     pub(crate) hashings: BTreeMap<RouteKey, Hashing>,
-    /// Members learn of a new revision one after the other. Meanwhile a request must satisfy all.
+    /// The options of each route. Members learn of a new revision one after the other, and meanwhile a request must
+    /// satisfy all their options.
     pub(crate) options: BTreeMap<RouteKey, BTreeSet<RouteOptions>>,
     pub(crate) trusted_proxies: BTreeSet<AddressRange>,
 }
 
 impl MergedSocket {
     pub(crate) fn new(protocol: Protocol) -> Self {
-        let (routes, hashings, options) = Default::default();
-        Self { protocol, routes, hashings, options, trusted_proxies: BTreeSet::new() }
+        Self {
+            protocol,
+            routes: BTreeMap::new(),
+            hashings: BTreeMap::new(),
+            options: BTreeMap::new(),
+            trusted_proxies: BTreeSet::new(),
+        }
     }
 
     pub(crate) fn backends(&self) -> impl Iterator<Item = &Backend> {
@@ -69,12 +82,14 @@ impl MergedSocket {
     }
 }
 
+/// The identity of a listener: the member that owns it, and the listener's name.
 pub(crate) type ListenerId = (String, String);
 
-/// The parts of all owners as one.
+/// The routing table that results from merging the parts of all members.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Merged {
+pub(crate) struct MergedTable {
     pub(crate) sockets: BTreeMap<SocketKey, MergedSocket>,
+    /// The listeners that lost a conflict with another service.
     pub(crate) errors: BTreeMap<ListenerId, ListenerError>,
 }
 
@@ -92,9 +107,7 @@ impl SocketKey {
             port: listener.port.filter(|port| *port != 0).map_or_else(any, PortKey::Fixed),
         }
     }
-}
 
-impl SocketKey {
     pub(crate) fn clients(&self) -> Clients {
         match (self.is_internal, &self.network) {
             (true, _) => Clients::Gateways,
@@ -108,7 +121,7 @@ impl RouteKey {
     fn of(cluster: &str, route: &Route) -> Self {
         let trimmed = route.path.trim_end_matches('/');
         Self {
-            host: route.host.as_deref().map(normal_host),
+            host: route.host.as_deref().map(normalise_host),
             path: if trimmed.is_empty() { "/".to_owned() } else { trimmed.to_owned() },
             cluster: cluster.to_owned(),
             service: route.service.clone(),
@@ -120,7 +133,8 @@ impl RouteKey {
         self.host == other.host && self.path == other.path
     }
 
-    /// True if one takes the place of the other when an app renames a service.
+    /// Returns whether both routes have the same host, path, cluster and app. One then replaces the other when the
+    /// app renames a service.
     pub(crate) fn is_same_entrance(&self, other: &Self) -> bool {
         let app = |key: &Self| key.service.split_once('/').map(|(app, _)| app.to_owned());
         self.is_same_place(other)
@@ -133,12 +147,12 @@ impl RouteKey {
     }
 }
 
-/// Host names have no case, and may end with a dot.
-pub(crate) fn normal_host(host: &str) -> String {
+/// Converts a hostname to lower case, and removes any trailing dot.
+pub(crate) fn normalise_host(host: &str) -> String {
     host.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Why the gateway rejects what a member has handed in.
+/// The reason why the gateway rejects a member's part.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PartError {
     #[error("more than {GATEWAY_ENTRIES_MAX} listeners")]
@@ -151,7 +165,7 @@ pub(crate) enum PartError {
     Listener { name: String, fault: ListenerFault },
 }
 
-/// What is wrong with one listener of a part.
+/// The reason why one listener of a part is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ListenerFault {
     #[error("a tcp or udp listener has one route")]
@@ -168,6 +182,7 @@ pub(crate) enum ListenerFault {
     InvalidHost { host: String },
 }
 
+/// Validates a part before it enters the table.
 pub(crate) fn check(part: &GatewayPart) -> Result<(), PartError> {
     if part.listeners.len() > GATEWAY_ENTRIES_MAX {
         return Err(PartError::TooManyListeners);
@@ -219,69 +234,78 @@ fn is_host(host: &str) -> bool {
     !name.is_empty() && name.len() <= 253 && name.bytes().all(is_allowed)
 }
 
-/// Merges the parts. If two services want the same place, the one that has it in `before` keeps it; otherwise
-/// the owner that comes first gets it. Members of this computer hand in their tasks themselves, so that they
-/// are no backends for each other.
-pub(crate) fn merge(parts: &BTreeMap<String, GatewayPart>, before: &Merged) -> Merged {
-    let mut merged = Merged::default();
-    let is_here = |backend: &Backend| match &backend.address {
+/// Merges the members' parts into one table.
+///
+/// If two services want the same port, host and path, the service that has them in `before` keeps them. Otherwise
+/// the first owner gets them. Backends that point to another member on this host are left out, because that member
+/// sends its tasks itself.
+pub(crate) fn merge(parts: &BTreeMap<String, GatewayPart>, before: &MergedTable) -> MergedTable {
+    let mut merged = MergedTable::default();
+    let is_local_member = |backend: &Backend| match &backend.address {
         BackendAddress::Task(_) | BackendAddress::Proxied { .. } => false,
         BackendAddress::Member(member) => parts.contains_key(&member.node.to_string()),
     };
-    let claims: Vec<Claim<'_>> =
-        parts.iter().flat_map(|(owner, part)| claims(owner, part)).collect();
-    let keys = claims.iter().filter_map(|claim| {
-        Some((claim.owner, claim.socket.clone(), claim.route.as_ref()?.0.clone()))
-    });
-    let keys: BTreeSet<_> = keys.collect();
-    let (held, new): (Vec<_>, Vec<_>) = claims.into_iter().partition(|claim| claim.is_held(before));
-    for mut claim in held.into_iter().chain(new) {
-        // Members learn of a new revision one after the other, and disagree on the name meanwhile.
+
+    let route_requests: Vec<RouteRequest<'_>> =
+        parts.iter().flat_map(|(owner, part)| route_requests(owner, part)).collect();
+    let mut keys = BTreeSet::new();
+    for request in &route_requests {
+        if let Some((key, _)) = &request.route {
+            keys.insert((request.owner, request.socket.clone(), key.clone()));
+        }
+    }
+    let (held, new): (Vec<_>, Vec<_>) =
+        route_requests.into_iter().partition(|request| request.is_held(before));
+
+    for mut request in held.into_iter().chain(new) {
+        // Members learn of a new revision one after the other, and disagree on the service's name meanwhile.
         if let (Some((key, _)), Some(socket)) =
-            (&mut claim.route, merged.sockets.get(&claim.socket))
+            (&mut request.route, merged.sockets.get(&request.socket))
             && let Some(other) = socket.routes.keys().find(|other| key.is_same_entrance(other))
-            && !keys.contains(&(claim.owner, claim.socket.clone(), other.clone()))
+            && !keys.contains(&(request.owner, request.socket.clone(), other.clone()))
         {
             key.clone_from(other);
         }
-        let proxies = parts.get(claim.owner).map_or(&[][..], |part| &part.trusted_proxies);
-        let new = || MergedSocket::new(claim.listener.protocol);
+
+        let proxies = parts.get(request.owner).map_or(&[][..], |part| &part.trusted_proxies);
+        let new = || MergedSocket::new(request.listener.protocol);
         merged
             .sockets
-            .entry(claim.socket.clone())
+            .entry(request.socket.clone())
             .or_insert_with(new)
             .trusted_proxies
             .extend(proxies);
-        claim.add_to(&mut merged, &is_here);
+        request.add_to(&mut merged, &is_local_member);
     }
     merged
 }
 
-/// One route of one owner, or a listener without any.
-struct Claim<'a> {
+/// One owner's request for a route on a socket, or for a socket without routes.
+struct RouteRequest<'a> {
     owner: &'a str,
     listener: &'a Listener,
     socket: SocketKey,
     route: Option<(RouteKey, &'a Route)>,
 }
 
-fn claims<'a>(owner: &'a str, part: &'a GatewayPart) -> Vec<Claim<'a>> {
-    let mut claims = Vec::new();
+fn route_requests<'a>(owner: &'a str, part: &'a GatewayPart) -> Vec<RouteRequest<'a>> {
+    let mut route_requests = Vec::new();
     for listener in &part.listeners {
         let socket = SocketKey::of(&part.cluster, listener);
         for route in &listener.routes {
             let route = Some((RouteKey::of(&part.cluster, route), route));
-            claims.push(Claim { owner, listener, socket: socket.clone(), route });
+            route_requests.push(RouteRequest { owner, listener, socket: socket.clone(), route });
         }
         if listener.routes.is_empty() {
-            claims.push(Claim { owner, listener, socket, route: None });
+            route_requests.push(RouteRequest { owner, listener, socket, route: None });
         }
     }
-    claims
+    route_requests
 }
 
-impl Claim<'_> {
-    fn is_held(&self, before: &Merged) -> bool {
+impl RouteRequest<'_> {
+    /// Returns whether the previous table already had this route.
+    fn is_held(&self, before: &MergedTable) -> bool {
         let socket = before.sockets.get(&self.socket);
         socket.is_some_and(|socket| {
             socket.protocol == self.listener.protocol
@@ -289,35 +313,41 @@ impl Claim<'_> {
         })
     }
 
-    fn add_to(self, merged: &mut Merged, is_here: &dyn Fn(&Backend) -> bool) {
+    /// Adds the route to `merged`, or records a conflict with the service that already has its place.
+    fn add_to(self, merged: &mut MergedTable, is_local_member: &dyn Fn(&Backend) -> bool) {
         let protocol = self.listener.protocol;
         let socket =
             merged.sockets.entry(self.socket).or_insert_with(|| MergedSocket::new(protocol));
         let Some((key, route)) = self.route else { return };
+
         let rival = socket.routes.keys().find(|other| {
             socket.protocol != protocol || (key.is_same_place(other) && !key.is_same_service(other))
         });
         if let Some(rival) = rival {
-            let address = place(self.listener, &key);
-            let (service, cluster) = (rival.service.clone(), rival.cluster.clone());
+            let address = describe_place(self.listener, &key);
+            let service = rival.service.clone();
+            let cluster = rival.cluster.clone();
             let error = ListenerError::Conflict { address, service, cluster };
             merged.errors.insert((self.owner.to_owned(), self.listener.name.clone()), error);
             return;
         }
+
         if let Some(hashing) = &route.hashing {
             let new = || Hashing { key: hashing.key.clone(), replicas: Vec::new() };
-            let replicas = hashing.replicas.iter().filter(|replica| !is_here(&replica.backend));
+            let replicas =
+                hashing.replicas.iter().filter(|replica| !is_local_member(&replica.backend));
             let merged = socket.hashings.entry(key.clone()).or_insert_with(new);
             merged.replicas.extend(replicas.cloned());
         }
+
         socket.options.entry(key.clone()).or_default().insert(route.options.clone());
-        let backends = route.backends.iter().filter(|backend| !is_here(backend));
+        let backends = route.backends.iter().filter(|backend| !is_local_member(backend));
         socket.routes.entry(key).or_default().extend(backends.cloned());
     }
 }
 
-/// Address, host and path, for a person.
-fn place(listener: &Listener, route: &RouteKey) -> String {
+/// Describes a route's port, host and path for an error message.
+fn describe_place(listener: &Listener, route: &RouteKey) -> String {
     let port = listener.port.map_or_else(|| "any".to_owned(), |port| port.to_string());
     let host = route.host.as_deref().unwrap_or_default();
     let path = if route.path == "/" { "" } else { &route.path };
@@ -352,7 +382,7 @@ mod tests {
         for port in [Some(80), None] {
             let parts =
                 parts(&[("a", part("x", port, "web", "1")), ("b", part("x", port, "web", "2"))]);
-            let merged = merge(&parts, &Merged::default());
+            let merged = merge(&parts, &MergedTable::default());
             assert_eq!((merged.sockets.len(), merged.errors.len()), (1, 0));
             let socket = merged.sockets.values().next().unwrap();
             assert_eq!(socket.routes.values().next().unwrap().len(), 2);
@@ -361,7 +391,8 @@ mod tests {
 
     #[test]
     fn member_of_this_computer_is_no_backend_of_another() {
-        let (near, far) = (key(1).node_id(), key(2).node_id());
+        let near = key(1).node_id();
+        let far = key(2).node_id();
         let mut own = part("x", Some(80), "web", "1");
         let others = [near, far].map(|node| Backend {
             task: node.to_string(),
@@ -375,7 +406,7 @@ mod tests {
         own.listeners[0].routes[0].backends.extend(others);
         let near = near.to_string();
         let parts = parts(&[("a", own), (&near, part("x", Some(80), "web", "2"))]);
-        let merged = merge(&parts, &Merged::default());
+        let merged = merge(&parts, &MergedTable::default());
         let routes = &merged.sockets.values().next().unwrap().routes;
         let backends = routes.values().next().unwrap();
         let tasks: Vec<&str> = backends.iter().map(|backend| backend.task.as_str()).collect();
@@ -385,20 +416,21 @@ mod tests {
     #[test]
     fn another_cluster_with_the_same_service_gets_its_own_port_or_a_conflict() {
         let any = parts(&[("a", part("x", None, "web", "1")), ("b", part("y", None, "web", "2"))]);
-        assert_eq!(merge(&any, &Merged::default()).sockets.len(), 2);
+        assert_eq!(merge(&any, &MergedTable::default()).sockets.len(), 2);
 
         let fixed = parts(&[
             ("a", part("x", Some(80), "web", "1")),
             ("b", part("y", Some(80), "web", "2")),
         ]);
-        let merged = merge(&fixed, &Merged::default());
+        let merged = merge(&fixed, &MergedTable::default());
         let error = &merged.errors[&("b".to_owned(), "web:80".to_owned())];
         assert_eq!(error.to_string(), "port 80 already leads to web of cluster x");
     }
 
     #[test]
     fn service_that_has_a_port_keeps_it_whoever_comes_first() {
-        let before = merge(&parts(&[("b", part("y", Some(80), "web", "2"))]), &Merged::default());
+        let before =
+            merge(&parts(&[("b", part("y", Some(80), "web", "2"))]), &MergedTable::default());
         let both = parts(&[
             ("a", part("x", Some(80), "web", "1")),
             ("b", part("y", Some(80), "web", "2")),
@@ -413,7 +445,7 @@ mod tests {
         tcp.listeners[0].protocol = Protocol::Tcp;
         let merged = merge(
             &parts(&[("a", tcp), ("b", part("x", Some(80), "web", "2"))]),
-            &Merged::default(),
+            &MergedTable::default(),
         );
         assert_eq!(merged.errors.len(), 1);
         assert_eq!(merged.sockets.values().next().unwrap().protocol, Protocol::Tcp);

@@ -1,5 +1,5 @@
-//! A backend: whether it gets requests, what is open to it, and how long it takes. Requests read all of that
-//! without a lock.
+//! Represents a backend: whether it gets requests, what is in flight to it, and its latency. Requests read all of
+//! that without a lock.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -21,86 +21,99 @@ use crate::client_address::{Client, TaskSockets};
 use crate::http::BackendConnections;
 use crate::network_rules::DUMMY_ADDRESSES;
 use crate::peer::client::PeerLink;
-use crate::peer::{PeerAnswer, PeerRequest};
+use crate::peer::{PeerRequest, PeerResponse};
 use crate::stream::Stream;
 use crate::udp::KnownLink;
 use crate::{proxy_protocol, tcp};
 
-/// How long a task may take to accept a connection. It is on this machine.
+/// How long a task on this host may take to accept a connection.
 const TASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the only backend may take if it is another member, and the same if that has died. Slow is not
-/// dead: usually the wait ends because the members say that it is.
+/// How long another member may take to accept a connection if there is no other backend. A slow member is not dead,
+/// and usually the wait finishes early because the cluster declares the member dead.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The shorter connection timeout for a member that the cluster has already declared dead.
 const DEAD_MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long another member may be silent about a request before the gateway probes it. The
-/// time doubles up to the second value, because some answers do take long.
-const SILENCE_MIN: Duration = Duration::from_millis(300);
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// How long a request waits for another member's response before the gateway first probes that member.
+const PROBE_DELAY_MIN: Duration = Duration::from_millis(300);
+/// The longest time between two probes. The interval doubles up to this value, because some responses do take long.
+const PROBE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// How long a backend that failed is skipped while others are healthy.
 const SUSPECT_TIME: Duration = Duration::from_secs(1);
 
-/// How soon it is tried again if there is no other.
+/// How soon a backend that failed is tried again if there is no other backend.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How long the measured latency of a member counts. Otherwise a slow moment would keep requests away for
-/// ever.
+/// How long a latency measurement is used. Without an expiry, one slow moment would keep requests away from a
+/// member for ever.
 const LATENCY_VALIDITY: Duration = Duration::from_secs(10);
 
-/// Whether a backend gets new requests. It follows from the table and from the time since its last failure,
-/// so that no timer and no lock is needed: `Failed` becomes `Suspect`, then `Recovering`; a success makes
-/// each of them `Healthy`.
+/// The health of a backend, which decides whether it gets new requests.
+///
+/// The state is derived from the table and from the time since the last failure, so it needs no timer and no lock.
+/// `Failed` becomes `Suspect` and then `Recovering`, and a success makes any of them `Healthy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TargetState {
     Healthy,
-    /// It failed less than [`RETRY_DELAY`] ago, and gets nothing.
+    /// The backend failed less than [`RETRY_DELAY`] ago, and gets no requests.
     Failed,
-    /// It failed less than [`SUSPECT_TIME`] ago, and is only tried if there is no other.
+    /// The backend failed less than [`SUSPECT_TIME`] ago, and is tried only if there is no other.
     Suspect,
-    /// It takes its turn again, with one request on trial.
+    /// The backend takes its turn again, with one trial request.
     Recovering,
-    /// It finishes what is open, and gets nothing new.
+    /// The backend finishes what is in flight, and gets nothing new.
     Draining,
 }
 
-/// A task that is asked for any port does not listen on this one. Nothing is wrong with the task.
+/// The error when a task that is reachable on every port does not listen on the requested one. It does not count as
+/// a failure of the task.
 #[derive(Debug, thiserror::Error)]
 #[error("the task does not listen on that port")]
 pub(crate) struct PortClosed;
 
 impl PortClosed {
+    /// Returns whether `error` wraps a [`PortClosed`].
     pub(crate) fn is(error: &io::Error) -> bool {
         matches!(error.get_ref(), Some(inner) if inner.is::<Self>())
     }
 }
 
-/// How a backend is reached.
+/// The way to connect to a backend.
 #[derive(Debug)]
 pub(crate) enum Dialer {
+    /// A task on this host, at this address.
     Task(Arc<TaskSockets>, SocketAddr),
-    /// With the name of its port.
+    /// The gateway of another member, with the name of the service port to request there.
     Member(Arc<PeerLink>, String),
 }
 
-/// A backend, in all routes that lead to it.
+/// The traffic that is in flight to one backend.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct InFlight {
+    pub(crate) requests: u64,
+    pub(crate) connections: u64,
+}
+
+/// A backend: a local task or another member's gateway. All routes that lead to it share one instance.
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) task: String,
     pub(crate) address: BackendAddress,
     dialer: Dialer,
     is_draining: AtomicBool,
-    /// Whether the members say that its machine has died. Only a death wakes the receivers.
+    /// Whether the cluster has declared the backend's member dead. Only a change to `true` wakes the receivers.
     is_dead: watch::Sender<bool>,
-    /// Wakes UDP flows and idle connections when it begins to drain.
+    /// A notification that wakes UDP flows and connection attempts when the backend begins to drain.
     pub(crate) drains: Notify,
     requests: AtomicU64,
     connections: AtomicU64,
     failed_at: AtomicTime,
     pub(crate) latency: Latency,
     pub(crate) datagrams: KnownLink,
-    /// Whether a task in the machine's network has bound only loopback. Set when its socket is first seen.
+    /// Whether a task in the host's network has bound its UDP socket only to loopback. It is set when that socket
+    /// is first seen.
     is_udp_on_loopback: OnceLock<bool>,
     pub(crate) http: BackendConnections,
 }
@@ -124,6 +137,7 @@ impl Target {
         }
     }
 
+    /// Returns whether the backend is the gateway of another member.
     pub(crate) fn is_member(&self) -> bool {
         matches!(self.address, BackendAddress::Member(_))
     }
@@ -142,7 +156,7 @@ impl Target {
         self.is_draining.load(Ordering::SeqCst)
     }
 
-    /// A backend that begins to drain closes its idle connections.
+    /// Sets whether the backend is draining. When it begins to drain, its idle connections are closed.
     pub(crate) fn set_draining(&self, is_draining: bool) {
         if self.is_draining.swap(is_draining, Ordering::SeqCst) != is_draining && is_draining {
             self.http.close_idle();
@@ -150,8 +164,8 @@ impl Target {
         }
     }
 
-    /// Ends what is open to it if its member is among those that have died. New connections are tried all the
-    /// same: nobody hears of its return earlier.
+    /// Aborts the traffic to this backend if its member has newly appeared in `dead`. New connections are still
+    /// attempted, because they are the quickest way to notice that the member is back.
     pub(crate) fn set_dead(&self, dead: &BTreeSet<&NodeId>) {
         let BackendAddress::Member(member) = &self.address else { return };
         let is_dead = dead.contains(&member.node);
@@ -166,16 +180,19 @@ impl Target {
         });
     }
 
-    /// Open requests and connections.
-    pub(crate) fn open(&self) -> (u64, u64) {
-        (self.requests.load(Ordering::SeqCst), self.connections.load(Ordering::SeqCst))
+    pub(crate) fn in_flight(&self) -> InFlight {
+        InFlight {
+            requests: self.requests.load(Ordering::SeqCst),
+            connections: self.connections.load(Ordering::SeqCst),
+        }
     }
 
     pub(crate) fn mark_failed(&self) {
         self.failed_at.set(Instant::now());
     }
 
-    /// One request finds out whether it works again. Until that succeeds, the others take it for failed.
+    /// Starts a trial request to a backend that has failed. Until the trial succeeds, other requests treat the
+    /// backend as failed.
     pub(crate) fn begin_trial(&self) {
         self.mark_failed();
     }
@@ -184,24 +201,32 @@ impl Target {
         self.failed_at.clear();
     }
 
-    /// Whether it stands for all ports of a task, most of which are closed.
+    /// Returns whether the backend stands for all ports of a task, most of which are closed.
     pub(crate) fn has_every_port(&self) -> bool {
         matches!(self.dialer, Dialer::Task(_, address) if address.port() == EVERY_PORT)
     }
 
-    /// Whether both would fall silent together.
-    pub(crate) fn is_beside(&self, other: &Self) -> bool {
+    /// Returns whether both backends are the same, or are on the same remote member and would become unreachable
+    /// together.
+    pub(crate) fn shares_member_with(&self, other: &Self) -> bool {
         match (&self.dialer, &other.dialer) {
             (Dialer::Member(one, _), Dialer::Member(other, _)) => Arc::ptr_eq(one, other),
             _ => std::ptr::eq(self, other),
         }
     }
 
-    /// Connects to it, and notes if it refuses. `is_hurried`: there are others to try.
-    pub(crate) async fn connect(&self, client: &Client, is_hurried: bool) -> io::Result<Stream> {
+    /// Connects to the backend, and updates its health from the result. `has_alternatives` selects a short timeout,
+    /// because there are other backends to try.
+    pub(crate) async fn connect(
+        &self,
+        client: &Client,
+        has_alternatives: bool,
+    ) -> io::Result<Stream> {
         let connected = match &self.dialer {
             Dialer::Task(sockets, address) => self.connect_task(sockets, *address, client).await,
-            Dialer::Member(link, port) => self.connect_member(link, port, client, is_hurried).await,
+            Dialer::Member(link, port) => {
+                self.connect_member(link, port, client, has_alternatives).await
+            }
         };
         match &connected {
             Err(error) if !PortClosed::is(error) => {
@@ -221,7 +246,7 @@ impl Target {
     ) -> io::Result<Stream> {
         let address = with_port_of(client, address);
         let has_header = matches!(self.address, BackendAddress::Proxied { .. });
-        // A task believes the header only if the gateway sends it.
+        // A task trusts the PROXY header only if the connection comes from the gateway's address.
         let shown = if has_header { &Client::GATEWAY } else { client };
         let socket = TcpSocket::from_std_stream(sockets.open(Type::STREAM, shown, address)?.into());
         let mut stream = match timeout(TASK_TIMEOUT, socket.connect(address)).await? {
@@ -230,6 +255,7 @@ impl Target {
             }
             connected => connected?,
         };
+
         tcp::prepare(&stream);
         if has_header {
             stream.write_all(&proxy_protocol::header(client)).await?;
@@ -242,29 +268,31 @@ impl Target {
         link: &Arc<PeerLink>,
         port: &str,
         client: &Client,
-        is_hurried: bool,
+        has_alternatives: bool,
     ) -> io::Result<Stream> {
-        let (mut deaths, drains) = (self.is_dead.subscribe(), self.drains.notified());
+        let mut deaths = self.is_dead.subscribe();
+        let drains = self.drains.notified();
         link.find_path().await;
-        let limit = match (is_hurried, *deaths.borrow()) {
-            (true, _) => link.patience(),
+        let limit = match (has_alternatives, *deaths.borrow()) {
+            (true, _) => link.response_timeout(),
             (false, true) => DEAD_MEMBER_TIMEOUT,
             (false, false) => MEMBER_TIMEOUT,
         };
+
         let asking = link.ask(PeerRequest::Connect { port: port.to_owned(), client: *client });
-        let (stream, answer) = tokio::select! {
+        let (stream, response) = tokio::select! {
             asked = timeout(limit, asking) => asked??,
             _ = deaths.changed() => return Err(ErrorKind::TimedOut.into()),
             () = drains => return Err(ErrorKind::TimedOut.into()),
         };
-        match answer {
-            PeerAnswer::Ready => Ok(stream),
-            PeerAnswer::PortClosed => Err(io::Error::other(PortClosed)),
+        match response {
+            PeerResponse::Ready => Ok(stream),
+            PeerResponse::PortClosed => Err(io::Error::other(PortClosed)),
             _ => Err(ErrorKind::ConnectionRefused.into()),
         }
     }
 
-    /// A socket for one client's datagrams to a task. None for a member.
+    /// Opens a socket for one client's datagrams to a local task. Returns `None` if the backend is another member.
     pub(crate) fn connect_udp(&self, client: &Client) -> Option<io::Result<UdpSocket>> {
         let Dialer::Task(sockets, address) = &self.dialer else { return None };
         let address = with_port_of(client, *address);
@@ -275,14 +303,17 @@ impl Target {
         }))
     }
 
-    /// A server on all addresses of this machine answers one of them from that same address, so a socket
-    /// there would not take its answers for those of loopback.
+    /// Returns the address to which datagrams from `source` must be sent to reach `task`.
+    ///
+    /// A server that listens on all addresses replies to one of this host's addresses from that same address. A
+    /// socket that is connected to loopback would discard those replies.
     fn udp_destination(&self, source: IpAddr, task: SocketAddr) -> SocketAddr {
         let is_interface =
             !source.is_unspecified() && !source.is_loopback() && !DUMMY_ADDRESSES.contains(&source);
         if !is_interface || !task.ip().is_loopback() {
             return task;
         }
+
         let known = self.is_udp_on_loopback.get().copied().or_else(|| {
             let found = sockets::udp_socket_at(task.port())?.is_loopback;
             Some(*self.is_udp_on_loopback.get_or_init(|| found))
@@ -290,57 +321,62 @@ impl Target {
         if known == Some(false) { (source, task.port()).into() } else { task }
     }
 
-    fn counter(&self, kind: LeaseKind) -> &AtomicU64 {
+    fn counter(&self, kind: TrafficKind) -> &AtomicU64 {
         match kind {
-            LeaseKind::Request => &self.requests,
-            LeaseKind::Connection => &self.connections,
+            TrafficKind::Request => &self.requests,
+            TrafficKind::Connection => &self.connections,
         }
     }
 
-    /// Ends when a member that owes an answer does not react any more. Tasks of this machine cannot fall
-    /// silent like this: their system closes their connections.
+    /// Returns when the backend's member fails a probe. Never returns for a local task, because the kernel closes
+    /// the connections of a task that dies.
     pub(crate) async fn until_unresponsive(&self) {
         let Dialer::Member(link, _) = &self.dialer else { return std::future::pending().await };
-        let mut silence = SILENCE_MIN;
+        let mut delay = PROBE_DELAY_MIN;
         loop {
-            sleep(silence).await;
+            sleep(delay).await;
             if !link.probe().await {
                 return;
             }
-            silence = SILENCE_MAX.min(silence * 2);
+            delay = PROBE_DELAY_MAX.min(delay * 2);
         }
     }
 }
 
+/// Returns the address of `task`, with the port that `client` connected to if the task is reachable on every port.
 fn with_port_of(client: &Client, task: SocketAddr) -> SocketAddr {
     let port = if task.port() == EVERY_PORT { client.destination.port() } else { task.port() };
     SocketAddr::new(task.ip(), port)
 }
 
+/// The kind of traffic that a [`BackendGuard`] counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LeaseKind {
+pub(crate) enum TrafficKind {
     Request,
     Connection,
 }
 
-/// Something open to a backend. The backend is not stopped while this exists.
+/// A guard that counts one request or connection as in flight to a backend. The backend's task is not stopped while
+/// a guard exists.
 #[derive(Debug)]
-pub(crate) struct Lease {
+pub(crate) struct BackendGuard {
     target: Arc<Target>,
-    kind: LeaseKind,
-    /// Whether another backend could take its place.
+    kind: TrafficKind,
+    /// Whether another backend could serve this traffic instead.
     has_others: bool,
     deaths: watch::Receiver<bool>,
 }
 
-impl Lease {
-    /// None if the backend drains. The count goes up before the check: whoever lets it drain and then reads
-    /// the count misses nothing.
-    pub(crate) fn new(target: &Arc<Target>, kind: LeaseKind, has_others: bool) -> Option<Self> {
+impl BackendGuard {
+    /// Counts one more request or connection for `target`. Returns `None` if the backend is draining.
+    ///
+    /// The count is incremented before the check, so a caller that starts the draining and then reads the count
+    /// misses nothing.
+    pub(crate) fn new(target: &Arc<Target>, kind: TrafficKind, has_others: bool) -> Option<Self> {
         target.counter(kind).fetch_add(1, Ordering::SeqCst);
         let deaths = target.is_dead.subscribe();
-        let lease = Self { target: Arc::clone(target), kind, has_others, deaths };
-        (!target.is_draining()).then_some(lease)
+        let backend_guard = Self { target: Arc::clone(target), kind, has_others, deaths };
+        if target.is_draining() { None } else { Some(backend_guard) }
     }
 
     pub(crate) fn target(&self) -> &Arc<Target> {
@@ -351,40 +387,42 @@ impl Lease {
         self.target.connect(client, self.has_others).await
     }
 
-    /// Makes it wait for its backend, although there are others.
-    pub(crate) fn be_patient(&mut self) {
+    /// Selects the long connection timeout, even if there are other backends.
+    pub(crate) fn use_long_timeout(&mut self) {
         self.has_others = false;
     }
 
-    /// A request that became a connection, such as a WebSocket.
+    /// Converts the guard of a request into that of a connection, for example after an upgrade to WebSocket.
     pub(crate) fn into_connection(self) -> Self {
-        let (target, kind) = (Arc::clone(&self.target), LeaseKind::Connection);
+        let target = Arc::clone(&self.target);
+        let kind = TrafficKind::Connection;
         target.connections.fetch_add(1, Ordering::SeqCst);
         Self { target, kind, has_others: self.has_others, deaths: self.deaths.clone() }
     }
 
-    /// Ends when the backend's member dies after this lease was taken.
+    /// Returns a future that resolves if the backend's member dies after this guard was created.
     pub(crate) fn member_died(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut deaths = self.deaths.clone();
         async move {
             if deaths.changed().await.is_err() {
-                // The target is gone, and its last lease with it.
+                // The target was dropped, which does not mean that its member has died.
                 std::future::pending::<()>().await;
             }
         }
     }
 }
 
-impl Drop for Lease {
+impl Drop for BackendGuard {
     fn drop(&mut self) {
         self.target.counter(self.kind).fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-/// A time that several threads read and write. It is kept as microseconds from 1; 0 stands for never.
+/// An optional instant that several threads can read and write without a lock.
 #[derive(Debug)]
 pub(crate) struct AtomicTime {
     base: Instant,
+    /// The microseconds since `base`, plus one. Zero means that no time is set.
     microseconds: AtomicU64,
 }
 
@@ -403,7 +441,7 @@ impl AtomicTime {
         self.microseconds.store(0, Ordering::Relaxed);
     }
 
-    /// [`Duration::MAX`] for never.
+    /// Returns the time from the stored instant to `now`, or [`Duration::MAX`] if none is set.
     pub(crate) fn elapsed(&self, now: Instant) -> Duration {
         match self.microseconds.load(Ordering::Relaxed) {
             0 => Duration::MAX,
@@ -412,7 +450,7 @@ impl AtomicTime {
     }
 }
 
-/// The smoothed time until an answer begins.
+/// A moving average of the time until a backend's response begins.
 #[derive(Debug)]
 pub(crate) struct Latency {
     microseconds: AtomicU64,
@@ -424,7 +462,7 @@ impl Latency {
         Self { microseconds: AtomicU64::new(0), measured_at: AtomicTime::never() }
     }
 
-    /// Two threads may lose one of their values, which does no harm.
+    /// Adds a sample. Concurrent calls may lose one of their samples, which does no harm.
     pub(crate) fn add(&self, now: Instant, time: Duration) {
         let time = u64::try_from(time.as_micros()).unwrap_or(u64::MAX).max(1);
         let smoothed = match self.get(now) {
@@ -435,10 +473,10 @@ impl Latency {
         self.measured_at.set(now);
     }
 
-    /// In microseconds. None: it was not measured lately.
+    /// Returns the average in microseconds, or `None` if there is no recent measurement.
     pub(crate) fn get(&self, now: Instant) -> Option<u64> {
         let is_valid = self.measured_at.elapsed(now) < LATENCY_VALIDITY;
-        is_valid.then(|| self.microseconds.load(Ordering::Relaxed).max(1))
+        if is_valid { Some(self.microseconds.load(Ordering::Relaxed).max(1)) } else { None }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Passes on TCP connections as they are.
+//! Relays TCP connections between clients and backends, without changing their bytes.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -18,38 +18,41 @@ use crate::client_address::Client;
 use crate::connections::ConnectionGuard;
 use crate::route::{ActiveRoute, Routes, WAITING_TIME};
 use crate::stream::Stream;
-use crate::target::{Lease, LeaseKind, PortClosed};
+use crate::target::{BackendGuard, PortClosed, TrafficKind};
 
-/// When and how often a silent peer is asked whether it is there.
+/// How long a connection may be idle before the kernel sends the first keep-alive probe.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_RETRIES: u32 = 4;
 
-/// How many backends are asked for a port that is closed. One of them may be starting.
+/// The maximum number of backends that are tried for a port that is closed. One of them may still be starting.
 const CLOSED_TRIES_MAX: usize = 3;
 
-/// How long other backends are tried after a failure, also by a caller that waits for none to become ready.
-const TRYING_TIME_MIN: Duration = Duration::from_secs(3);
+/// The minimum time for which other backends are tried after a failure, even if the caller does not wait for a
+/// backend to become ready.
+const RETRY_TIME_MIN: Duration = Duration::from_secs(3);
 
-/// How much is read at once, in bytes. The largest datagram fits.
+/// The size of the read buffer, in bytes. The largest datagram fits.
 const BUFFER_SIZE: usize = 64 * 1024;
 
 thread_local! {
-    /// All connections read into this buffer, so that one that is idle has none.
+    /// The read buffer that all connections of a thread share, so that an idle connection needs none.
     static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
+/// Disables Nagle's algorithm and enables keep-alive probes.
 pub(crate) fn prepare(stream: &TcpStream) {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_TIME)
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_RETRIES);
-    // A connection that the peer has closed already refuses options. The next read reports it.
+    // Setting options fails if the peer has already closed the connection. The next read reports that.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
 
-/// Passes on a client's connection until both sides have ended it.
+/// Relays a client's connection to a backend until both sides have closed it. Resets the connection if no backend
+/// accepts.
 pub(crate) async fn serve(
     stream: TcpStream,
     client: &Client,
@@ -57,78 +60,86 @@ pub(crate) async fn serve(
     guard: &ConnectionGuard,
 ) {
     match connect_client(routes, client).await {
-        Some((lease, backend)) => {
-            join(Stream::Tcp(stream).into(), backend.into(), &lease, guard).await;
+        Some((backend_guard, backend)) => {
+            relay(Stream::Tcp(stream).into(), backend.into(), &backend_guard, guard).await;
         }
         None => abort(&stream),
     }
 }
 
-pub(crate) type Connected = (Lease, Stream);
+/// An established connection to a backend, with the guard that counts it.
+pub(crate) type Connected = (BackendGuard, Stream);
 
-/// Waits for a backend that accepts, and counts the connection.
+/// Waits for a backend that accepts the connection, and counts it in the route's totals. Returns `None` if none
+/// accepts.
 pub(crate) async fn connect_client(routes: &Routes, client: &Client) -> Option<Connected> {
-    let (route, started) = (routes.only()?, Instant::now());
+    let route = routes.only()?;
+    let started = Instant::now();
     let connected = connect_any(&route, client, started + WAITING_TIME).await;
     route.totals.add(started.elapsed(), matches!(connected, Err(Unreachable::NoneReady)));
     connected.ok()
 }
 
+/// The reason why no backend of a route accepted a connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Unreachable {
     NoneReady,
-    /// See [`PortClosed`].
+    /// The tasks are running, but do not listen on the requested port.
     PortClosed,
 }
 
+/// Tries the route's backends until one accepts. Waits until `deadline` for a backend to become ready.
 pub(crate) async fn connect_any(
     route: &ActiveRoute,
     client: &Client,
     deadline: Instant,
 ) -> Result<Connected, Unreachable> {
-    let (mut closed, last_try) = (Vec::new(), deadline.max(Instant::now() + TRYING_TIME_MIN));
+    let mut closed = Vec::new();
+    let last_try = deadline.max(Instant::now() + RETRY_TIME_MIN);
     loop {
-        let lease = route.upstream.wait(LeaseKind::Connection, closed.last(), deadline).await;
-        let lease = lease.map_err(|_| Unreachable::NoneReady)?;
-        match lease.connect(client).await {
-            Ok(backend) => return Ok((lease, backend)),
+        let backend_guard =
+            route.upstream.wait(TrafficKind::Connection, closed.last(), deadline).await;
+        let backend_guard = backend_guard.map_err(|_| Unreachable::NoneReady)?;
+        match backend_guard.connect(client).await {
+            Ok(backend) => return Ok((backend_guard, backend)),
             Err(error) if PortClosed::is(&error) => {
-                let is_again = closed.iter().any(|other| Arc::ptr_eq(other, lease.target()));
-                closed.push(Arc::clone(lease.target()));
-                let has_other = route.upstream.has_other(lease.target());
+                let is_again =
+                    closed.iter().any(|other| Arc::ptr_eq(other, backend_guard.target()));
+                closed.push(Arc::clone(backend_guard.target()));
+                let has_other = route.upstream.has_other(backend_guard.target());
                 if is_again || !has_other || closed.len() >= CLOSED_TRIES_MAX {
                     return Err(Unreachable::PortClosed);
                 }
             }
-            // Backends that fail slowly would take turns for ever.
+            // Without this limit, backends that fail slowly would take turns for ever.
             Err(_) if Instant::now() >= last_try => return Err(Unreachable::NoneReady),
             Err(_) => {}
         }
     }
 }
 
-/// One side of a connection that is passed on. Unless all went well it is closed with a reset, so that a
+/// One side of a relayed connection. Unless the relay completes, dropping it resets the connection, so that a
 /// broken transfer does not look complete.
-pub(crate) struct Side {
+pub(crate) struct RelaySide {
     stream: Stream,
-    /// What has been read from it already.
+    /// The bytes that have already been read from the stream, and must be relayed first.
     read: Bytes,
     is_complete: bool,
 }
 
-impl Side {
+impl RelaySide {
     pub(crate) fn new(stream: Stream, read: Bytes) -> Self {
         Self { stream, read, is_complete: false }
     }
 }
 
-impl From<Stream> for Side {
+impl From<Stream> for RelaySide {
     fn from(stream: Stream) -> Self {
         Self::new(stream, Bytes::new())
     }
 }
 
-impl Drop for Side {
+impl Drop for RelaySide {
     fn drop(&mut self) {
         if !self.is_complete {
             abort(&self.stream);
@@ -136,14 +147,15 @@ impl Drop for Side {
     }
 }
 
-/// Copies in both directions until both have ended, or the backend's member dies.
-pub(crate) async fn join(
-    mut client: Side,
-    mut backend: Side,
-    lease: &Lease,
+/// Copies bytes in both directions until both sides have closed the connection, or the backend's member dies.
+pub(crate) async fn relay(
+    mut client: RelaySide,
+    mut backend: RelaySide,
+    backend_guard: &BackendGuard,
     guard: &ConnectionGuard,
 ) {
-    let (from_client, from_backend) = (take(&mut client.read), take(&mut backend.read));
+    let from_client = take(&mut client.read);
+    let from_backend = take(&mut backend.read);
     let copying = async {
         tokio::try_join!(
             copy(&client.stream, &backend.stream, from_client, guard),
@@ -152,22 +164,25 @@ pub(crate) async fn join(
     };
     let is_complete = tokio::select! {
         copied = copying => copied.is_ok(),
-        () = lease.member_died() => false,
+        () = backend_guard.member_died() => false,
     };
-    (client.is_complete, backend.is_complete) = (is_complete, is_complete);
+    client.is_complete = is_complete;
+    backend.is_complete = is_complete;
 }
 
+/// Makes the socket send a reset when it is closed.
 pub(crate) fn abort(stream: &impl AsFd) {
-    // If the option is refused, the connection is gone.
+    // If setting the option fails, the connection is already gone.
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
+/// Writes `first`, copies one direction of a connection until end of file, and then half-closes `to`.
 async fn copy(from: &Stream, to: &Stream, first: Bytes, guard: &ConnectionGuard) -> io::Result<()> {
     write(to, &first).await?;
     drop(first);
     loop {
         from.readable().await?;
-        // A sender that never pauses must leave time for the others.
+        // Yield regularly, so that a sender that never pauses does not starve other connections.
         consume_budget().await;
         guard.touch();
         match transfer(from, to) {
@@ -184,14 +199,16 @@ async fn copy(from: &Stream, to: &Stream, first: Bytes, guard: &ConnectionGuard)
     }
 }
 
+/// The result of one non-blocking read and write.
 enum Transfer {
     Done,
-    /// The receiver did not take this.
+    /// The receiver could not take these bytes yet.
     Rest(Vec<u8>),
+    /// The sender has closed its side of the connection.
     End,
 }
 
-/// Lends the buffer of this thread.
+/// Calls `action` with this thread's shared read buffer.
 pub(crate) fn with_buffer<T>(action: impl FnOnce(&mut [u8]) -> T) -> T {
     BUFFER.with_borrow_mut(|buffer| {
         buffer.resize(BUFFER_SIZE, 0);

@@ -1,4 +1,4 @@
-//! The gateway with real sockets on the loopback interface.
+//! Tests the gateway with real sockets on the loopback interface.
 
 mod fixture;
 mod hashing;

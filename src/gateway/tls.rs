@@ -1,5 +1,5 @@
-//! Certificates, and the ports on which HTTP arrives. What the members hand in changes while connections are
-//! open: only new ones get a new certificate.
+//! Selects TLS certificates, and maps the standard HTTP and HTTPS ports to this host's ports. Certificates can be
+//! replaced while connections are open, which affects only new connections.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -27,22 +27,23 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::table::{Merged, MergedSocket, PartError, PortKey, SocketKey, normal_host};
+use crate::table::{MergedSocket, MergedTable, PartError, PortKey, SocketKey, normalise_host};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The name in the certificate for hosts that are not published.
+/// The name in the self-signed certificate for hostnames that are not published.
 const NO_HOST: &str = "host.invalid";
 
-/// What the server offers, best first.
+/// The protocols that the server offers through ALPN, in order of preference.
 const APPLICATION_PROTOCOLS: [&[u8]; 2] = [HTTP2, b"http/1.1"];
 
 const HTTP2: &[u8] = b"h2";
 
-/// What the members of this computer know about TLS, by owner. The one that changed last comes last, and
-/// wins.
+/// The TLS settings of each member on this host, with its owner. The most recently changed entry comes last, and
+/// takes precedence.
 pub(crate) type TlsParts = Vec<(String, GatewayTls)>;
 
+/// Replaces the TLS settings of `owner`, or removes them if they have no hostnames.
 pub(crate) fn put(parts: &mut TlsParts, owner: String, tls: GatewayTls) -> Result<(), PartError> {
     if tls.hosts.len().max(tls.certificates.len()) > GATEWAY_ENTRIES_MAX {
         return Err(PartError::TooManyTlsHosts);
@@ -54,7 +55,7 @@ pub(crate) fn put(parts: &mut TlsParts, owner: String, tls: GatewayTls) -> Resul
     Ok(())
 }
 
-/// The parts without keys, for the disk.
+/// Returns the settings without certificates and private keys, so that they can be written to disk.
 pub(crate) fn without_keys(parts: &TlsParts) -> TlsParts {
     let strip = |(owner, tls): &(String, GatewayTls)| {
         (owner.clone(), GatewayTls { certificates: BTreeMap::new(), ..tls.clone() })
@@ -62,8 +63,8 @@ pub(crate) fn without_keys(parts: &TlsParts) -> TlsParts {
     parts.iter().map(strip).collect()
 }
 
-/// Where this machine listens for what visitors send to the ports 80 and 443. A router may forward them to
-/// other ports.
+/// The local ports that receive what visitors send to ports 80 and 443. They differ if a router forwards those
+/// ports to others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WebPorts {
     http: u16,
@@ -72,28 +73,31 @@ pub(crate) struct WebPorts {
 
 impl WebPorts {
     pub(crate) fn of(parts: &TlsParts) -> Self {
-        let last = parts.last().map(|(_, tls)| (tls.http_port, tls.https_port));
-        let (http, https) = last.unwrap_or((HTTP_PORT, HTTPS_PORT));
-        Self { http, https }
+        match parts.last() {
+            Some((_, tls)) => Self { http: tls.http_port, https: tls.https_port },
+            None => Self { http: HTTP_PORT, https: HTTPS_PORT },
+        }
     }
 
-    /// The parts with the ports of this machine.
-    pub(crate) fn place(
+    /// Applies [`Self::remap_part`] to all parts. Borrows them if this host uses the standard ports.
+    pub(crate) fn remap_parts(
         self,
         parts: &BTreeMap<String, GatewayPart>,
     ) -> Cow<'_, BTreeMap<String, GatewayPart>> {
         if (self.http, self.https) == (HTTP_PORT, HTTPS_PORT) {
             return Cow::Borrowed(parts);
         }
-        let place = |(owner, part): (&String, &GatewayPart)| (owner.clone(), self.place_part(part));
-        Cow::Owned(parts.iter().map(place).collect())
+        let remap = |(owner, part): (&String, &GatewayPart)| (owner.clone(), self.remap_part(part));
+        Cow::Owned(parts.iter().map(remap).collect())
     }
 
-    /// The same for one part.
-    pub(crate) fn place_part(self, part: &GatewayPart) -> GatewayPart {
+    /// Moves a part's HTTP listeners from ports 80 and 443 to this host's ports, unless a route demands its exact
+    /// port.
+    pub(crate) fn remap_part(self, part: &GatewayPart) -> GatewayPart {
         let mut part = part.clone();
-        let is_web = |it: &&mut Listener| {
-            it.protocol.has_routes() && !it.routes.iter().any(|route| route.options.is_exact_port)
+        let is_web = |listener: &&mut Listener| {
+            listener.protocol.has_routes()
+                && !listener.routes.iter().any(|route| route.options.is_exact_port)
         };
         for listener in part.listeners.iter_mut().filter(is_web) {
             listener.port = listener.port.map(|port| match port {
@@ -105,13 +109,14 @@ impl WebPorts {
         part
     }
 
-    /// Opens both ports where no service has done so: any gateway may be asked for the answer to a challenge.
-    pub(crate) fn open(self, parts: &TlsParts, merged: &mut Merged) {
+    /// Adds sockets for both ports unless a service already uses them, because any gateway may receive an ACME
+    /// challenge.
+    pub(crate) fn add_missing_sockets(self, parts: &TlsParts, merged: &mut MergedTable) {
         if parts.is_empty() {
             return;
         }
         for (key, protocol) in self.sockets() {
-            // A network of containers has ports of its own.
+            // A Docker network has its own ports, which do not conflict with the host's.
             let mut others = merged.sockets.keys().filter(|other| other.network.is_none());
             let is_taken = others.any(|other| !other.is_udp && other.port == key.port);
             if !is_taken {
@@ -120,7 +125,7 @@ impl WebPorts {
         }
     }
 
-    /// The sockets for all addresses.
+    /// Returns the keys and protocols of the HTTP and HTTPS sockets, which listen on all addresses.
     pub(crate) fn sockets(self) -> [(SocketKey, Protocol); 2] {
         [(self.http, Protocol::Http), (self.https, Protocol::Https)].map(|(port, protocol)| {
             let address = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
@@ -138,6 +143,7 @@ impl WebPorts {
     }
 }
 
+/// The current certificates of all published hostnames, which can be replaced atomically.
 #[derive(Debug, Default)]
 pub(crate) struct CertificateStore {
     current: Mutex<Arc<Certificates>>,
@@ -146,20 +152,22 @@ pub(crate) struct CertificateStore {
 #[derive(Debug, Default)]
 struct Certificates {
     hosts: BTreeMap<String, TlsHost>,
-    /// For hosts that are not published.
+    /// The certificate for hostnames that are not published.
     self_signed: SelfSigned,
 }
 
-/// Made when the first visitor comes.
+/// A self-signed certificate that is generated when the first visitor needs it. It holds `None` if that failed.
 type SelfSigned = OnceLock<Option<Arc<CertifiedKey>>>;
 
+/// The TLS settings of one hostname that is published with HTTPS.
 #[derive(Debug, Clone)]
 pub(crate) struct TlsHost {
-    /// The port that its visitors use.
+    /// The HTTPS port that visitors use, to which plain HTTP is redirected.
     pub(crate) port: u16,
+    /// The thumbprint of the ACME account's key, which completes the response to an HTTP-01 challenge.
     pub(crate) acme_thumbprint: Option<String>,
     certificate: Option<Arc<CertifiedKey>>,
-    /// While it has no other.
+    /// The fallback certificate while `certificate` is `None`.
     self_signed: SelfSigned,
 }
 
@@ -167,10 +175,10 @@ impl CertificateStore {
     pub(crate) fn replace(&self, parts: &TlsParts) {
         let provider = ring::default_provider();
         let mut hosts = BTreeMap::new();
-        for (host, port, tls) in parts
+        let entries = parts
             .iter()
-            .flat_map(|(_, tls)| tls.hosts.iter().map(move |(host, it)| (host, it, tls)))
-        {
+            .flat_map(|(_, tls)| tls.hosts.iter().map(move |(host, port)| (host, port, tls)));
+        for (host, port, tls) in entries {
             let certificate = tls.certificates.get(host);
             let certificate = certificate.and_then(|pem| match certified_key(pem, &provider) {
                 Ok(certified) => Some(Arc::new(certified)),
@@ -179,9 +187,11 @@ impl CertificateStore {
                     None
                 }
             });
-            let host = normal_host(host);
-            // A member that cannot read the key takes no certificate away.
-            let earlier = hosts.remove(&host).and_then(|it: TlsHost| it.certificate);
+
+            let host = normalise_host(host);
+            // A member that cannot decrypt the key must not remove the certificate that another member has
+            // provided.
+            let earlier = hosts.remove(&host).and_then(|earlier: TlsHost| earlier.certificate);
             let certificate = certificate.or(earlier);
             let acme_thumbprint = tls.acme_thumbprint.clone();
             hosts.insert(
@@ -189,6 +199,7 @@ impl CertificateStore {
                 TlsHost { port: *port, acme_thumbprint, certificate, self_signed: OnceLock::new() },
             );
         }
+
         let new = Certificates { hosts, self_signed: OnceLock::new() };
         *lock(&self.current) = Arc::new(new);
     }
@@ -201,8 +212,8 @@ impl CertificateStore {
         self.current().hosts.is_empty()
     }
 
-    /// What is known about a host; none if it is not published as `https`. `host` is in lower case, without
-    /// a port.
+    /// Returns the TLS settings of `host`, or `None` if it is not published with HTTPS. `host` must be in lower
+    /// case and without a port.
     pub(crate) fn host(&self, host: &str) -> Option<TlsHost> {
         self.current().find(host).map(|(_, host)| host.clone())
     }
@@ -214,10 +225,13 @@ impl Certificates {
         self.hosts.get_key_value(host).or_else(wildcard)
     }
 
-    /// No certificate of the gateway's own names another host than the one that was asked for.
+    /// Chooses the certificate for the server name that a client requests. A self-signed certificate never reveals
+    /// another published hostname.
     fn choose(&self, name: Option<&str>) -> Option<Arc<CertifiedKey>> {
-        match name.and_then(|name| self.find(&normal_host(name))) {
-            Some((_, TlsHost { certificate: Some(it), .. })) => Some(Arc::clone(it)),
+        match name.and_then(|name| self.find(&normalise_host(name))) {
+            Some((_, TlsHost { certificate: Some(certificate), .. })) => {
+                Some(Arc::clone(certificate))
+            }
             Some((name, host)) => host.self_signed.get_or_init(|| self_signed(name)).clone(),
             None => self.self_signed.get_or_init(|| self_signed(NO_HOST)).clone(),
         }
@@ -230,11 +244,13 @@ impl ResolvesServerCert for CertificateStore {
     }
 }
 
-/// Why a certificate cannot be used for a host.
+/// The reason why a certificate cannot be used for a hostname.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
+    /// The certificate chain or its private key cannot be loaded.
     #[error("it is no certificate with its private key, as PEM ({0})")]
     Unreadable(KeyPairError),
+    /// The hostname is not a valid DNS name.
     #[error(transparent)]
     InvalidHost(#[from] InvalidDnsNameError),
     /// The certificate is malformed, or is for other hosts.
@@ -242,11 +258,13 @@ pub enum CertificateError {
     Rejected(#[from] rustls::Error),
 }
 
-/// Why a certificate chain and its private key cannot be loaded.
+/// The reason why a certificate chain and its private key cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyPairError {
+    /// The chain or the key is not valid PEM.
     #[error(transparent)]
     Pem(#[from] pem::Error),
+    /// The PEM text contains no certificate.
     #[error("the chain is empty")]
     EmptyChain,
     /// The key has an unsupported type, or does not belong to the certificate.
@@ -294,7 +312,7 @@ fn self_signed(host: &str) -> Option<Arc<CertifiedKey>> {
     certified.ok().map(Arc::new)
 }
 
-/// Accepts TLS 1.2 and 1.3 with the certificates of the store.
+/// Creates an acceptor for TLS 1.2 and 1.3 that takes its certificates from `store`.
 pub(crate) fn acceptor(store: Arc<CertificateStore>) -> Result<TlsAcceptor, rustls::Error> {
     let provider = Arc::new(ring::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
@@ -305,7 +323,7 @@ pub(crate) fn acceptor(store: Arc<CertificateStore>) -> Result<TlsAcceptor, rust
     Ok(Arc::new(config).into())
 }
 
-/// Makes the handshake. None: the client does not speak TLS, or went away.
+/// Performs the TLS handshake. Returns `None` if it fails or times out.
 pub(crate) async fn accept(
     acceptor: &TlsAcceptor,
     stream: TcpStream,
@@ -334,12 +352,13 @@ mod tests {
     #[test]
     fn port_80_in_a_network_of_containers_is_not_that_of_the_machine() {
         let parts = vec![("a".to_owned(), GatewayTls::default())];
-        let (web, mut merged) = (WebPorts::of(&parts), Merged::default());
+        let web = WebPorts::of(&parts);
+        let mut merged = MergedTable::default();
         let [(http, _), _] = web.sockets();
         let network = ContainerNetwork::new("br-0", "172.18.0.0/16");
         let inner = SocketKey { address: [172, 18, 128, 1].into(), network, ..http.clone() };
         merged.sockets.insert(inner, MergedSocket::new(Protocol::Tcp));
-        web.open(&parts, &mut merged);
+        web.add_missing_sockets(&parts, &mut merged);
         assert!(merged.sockets.contains_key(&http));
     }
 
@@ -351,7 +370,7 @@ mod tests {
                 "name": "web", "address": "::", "port": 80, "protocol": "http", "routes": [route],
             });
             let part = serde_json::from_value(json!({"cluster": "x", "listeners": [listener]}));
-            WebPorts { http: 8080, https: 8443 }.place_part(&part.unwrap()).listeners[0].port
+            WebPorts { http: 8080, https: 8443 }.remap_part(&part.unwrap()).listeners[0].port
         };
         assert_eq!([placed(true), placed(false)], [Some(80), Some(8080)]);
     }

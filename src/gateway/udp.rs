@@ -1,8 +1,9 @@
-//! Passes on datagrams. Those from one source go to one backend until the source is silent for a while.
+//! Forwards UDP datagrams. All datagrams from one source form a flow, which stays with one backend until it has
+//! been idle for a while.
 //!
-//! On their way to another member, all sources of a port share one connection to its gateway, with the number
-//! of the source in front of each datagram. Over the mesh they then travel as UDP, beside that connection. A
-//! slow stream loses datagrams, as a slow network does.
+//! On their way to another member, all flows of a port share one connection to that member's gateway, and each
+//! datagram is prefixed with the number of its flow. Over the mesh, the datagrams travel as UDP beside that
+//! connection. A slow stream drops datagrams, as a slow network does.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -29,46 +30,51 @@ use crate::client_address::{Caller, Client};
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::route::Routes;
 use crate::stream::Stream;
-use crate::target::{Lease, LeaseKind, Target};
+use crate::target::{BackendGuard, Target, TrafficKind};
 use crate::tcp::with_buffer;
 
-/// How long a silent source keeps its backend.
+/// How long an idle flow keeps its backend.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The same while the backend drains.
+/// How long an idle flow keeps a backend that is draining.
 const DRAINING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Largest datagram, and how much the system joins to one read, in bytes.
+/// The size of a receive buffer in bytes. It fits the largest datagram, and the largest batch that the kernel
+/// coalesces into one read.
 pub(crate) const BUFFER_SIZE: usize = 64 * 1024;
 
-/// How many answers of one backend are passed on in a row.
-const ANSWERS_AT_ONCE: usize = 16;
+/// The maximum number of replies from one backend that are forwarded in a row.
+const REPLIES_AT_ONCE: usize = 16;
 
-/// Datagrams that wait for a stream.
+/// The maximum number of datagrams that wait for a stream to another member.
 const STREAM_QUEUE: usize = 256;
 
-/// Answers that wait for one source.
+/// The maximum number of replies that wait for one flow.
 const SOURCE_QUEUE: usize = 64;
 
-/// Most bytes in front of a datagram on its way to another member: its source's number and its client.
+/// The maximum size in bytes of the prefix, with flow number and client, of a datagram on its way to another
+/// member.
 const PREFIX_MAX: usize = 64;
 
-/// A longer message may not fit into one datagram.
+/// The size in bytes above which a message to another member is sent on the stream, because it may not fit into one
+/// datagram.
 const DATAGRAM_MAX: usize = 65_000;
 
+/// The side from which datagrams arrive and to which replies go: a local socket, or another member's gateway.
 pub(crate) trait Origin: Send + Sync + 'static {
+    /// The key that identifies one flow.
     type Source: Copy + Eq + Hash + Send + Sync + 'static;
 
     fn client(&self, source: Self::Source) -> Client;
 
-    /// Sends an answer. A full socket loses it, as a full network does.
-    fn answer(&self, source: Self::Source, contents: &[u8]);
+    /// Sends a reply to `source`. If the buffer is full, the reply is lost, as on a congested network.
+    fn reply(&self, source: Self::Source, contents: &[u8]);
 
-    /// Ends when nobody can get answers any more.
+    /// Returns when replies can no longer be delivered.
     fn gone(&self) -> impl Future<Output = ()> + Send;
 }
 
-/// The sources of one listener with their backends.
+/// The flows of one listener, each with its backend.
 pub(crate) struct Flows<O: Origin> {
     origin: O,
     routes: Arc<Routes>,
@@ -76,13 +82,13 @@ pub(crate) struct Flows<O: Origin> {
     by_source: Mutex<HashMap<O::Source, Arc<Flow>>>,
 }
 
-/// A source's way to its backend.
+/// The association between one source and its backend.
 struct Flow {
     backend: FlowBackend,
-    /// Signals that the backend's system has refused a datagram: the task has ended.
+    /// A notification that the backend's kernel has refused a datagram, which means that the task has exited.
     refused: Notify,
     last_used: Mutex<Instant>,
-    lease: Lease,
+    backend_guard: BackendGuard,
     guard: ConnectionGuard,
 }
 
@@ -96,9 +102,9 @@ impl<O: Origin> Flows<O> {
         Arc::new(Self { origin, routes, connections, by_source: Mutex::default() })
     }
 
-    /// Passes on datagrams of equal length that the system has joined. False: no backend is ready, and the
-    /// client has to ask again.
-    pub(crate) async fn pass_on(
+    /// Forwards the datagrams in `joined`, which the kernel has coalesced and which are `stride` bytes long, except
+    /// for the last. Returns `false` if no backend is ready, so that the client has to retry.
+    pub(crate) async fn forward(
         self: &Arc<Self>,
         source: O::Source,
         joined: &[u8],
@@ -112,8 +118,10 @@ impl<O: Origin> Flows<O> {
                 None => return false,
             },
         };
+
         *lock(&flow.last_used) = Instant::now();
         flow.guard.touch();
+
         let mut rest = joined;
         loop {
             let (datagram, others) = rest.split_at(stride.min(rest.len()));
@@ -128,58 +136,61 @@ impl<O: Origin> Flows<O> {
         }
     }
 
-    /// Chooses a backend for a new source.
+    /// Chooses a backend for a new source, and spawns the task that forwards its replies.
     async fn open(self: &Arc<Self>, source: O::Source) -> Option<Arc<Flow>> {
         let route = self.routes.only()?;
         let client = self.origin.client(source);
-        let flow = match route.upstream.claim(LeaseKind::Connection, None) {
-            Some(lease) => connect(lease, client, &self.connections).await.ok(),
+        let flow = match route.upstream.claim(TrafficKind::Connection, None) {
+            Some(backend_guard) => connect(backend_guard, client, &self.connections).await.ok(),
             None => None,
         };
         route.totals.add(Duration::ZERO, flow.is_none());
+
         let flow = Arc::new(flow?);
         lock(&self.by_source).insert(source, Arc::clone(&flow));
-        let (flows, answering) = (Arc::clone(self), Arc::clone(&flow));
+
+        let flows = Arc::clone(self);
+        let task_flow = Arc::clone(&flow);
         spawn(async move {
-            let target = answering.lease.target();
+            let target = task_flow.backend_guard.target();
             let failing = async {
                 tokio::select! {
-                    () = flows.pass_answers(source, &answering) => {}
-                    () = answering.refused.notified() => {}
+                    () = flows.forward_replies(source, &task_flow) => {}
+                    () = task_flow.refused.notified() => {}
                 }
             };
             let serving = async {
                 tokio::select! {
                     () = failing => if !target.has_every_port() { target.mark_failed() },
-                    () = answering.expired() => {}
-                    () = answering.lease.member_died() => {}
+                    () = task_flow.expired() => {}
+                    () = task_flow.backend_guard.member_died() => {}
                     () = flows.origin.gone() => {}
                 }
             };
-            answering.guard.until_evicted(serving).await;
+            task_flow.guard.until_evicted(serving).await;
             lock(&flows.by_source).remove(&source);
         });
         Some(flow)
     }
 
-    /// Passes the backend's answers on. Ends when it fails.
-    async fn pass_answers(&self, source: O::Source, flow: &Flow) {
+    /// Forwards the backend's replies to `source`. Returns when the backend fails.
+    async fn forward_replies(&self, source: O::Source, flow: &Flow) {
         match &flow.backend {
             FlowBackend::Task(socket) => {
                 while socket.readable().await.is_ok()
-                    && self.pass_task_answers(source, flow, socket).is_ok()
+                    && self.forward_task_replies(source, flow, socket).is_ok()
                 {}
             }
             FlowBackend::Member(member) => {
-                while let Some(answer) = member.answer().await {
+                while let Some(reply) = member.reply().await {
                     *lock(&flow.last_used) = Instant::now();
-                    self.origin.answer(source, &answer);
+                    self.origin.reply(source, &reply);
                 }
             }
         }
     }
 
-    fn pass_task_answers(
+    fn forward_task_replies(
         &self,
         source: O::Source,
         flow: &Flow,
@@ -187,10 +198,10 @@ impl<O: Origin> Flows<O> {
     ) -> io::Result<()> {
         *lock(&flow.last_used) = Instant::now();
         with_buffer(|buffer| {
-            // Others get their turn, too.
-            for _ in 0..ANSWERS_AT_ONCE {
+            // Limit the batch, so that other flows get their turn.
+            for _ in 0..REPLIES_AT_ONCE {
                 match socket.try_recv(buffer) {
-                    Ok(length) => self.origin.answer(source, &buffer[..length]),
+                    Ok(length) => self.origin.reply(source, &buffer[..length]),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                     Err(error) => return Err(error),
                 }
@@ -200,28 +211,32 @@ impl<O: Origin> Flows<O> {
     }
 }
 
-async fn connect(lease: Lease, client: Client, connections: &Arc<Connections>) -> io::Result<Flow> {
-    let backend = match lease.target().connect_udp(&client).transpose()? {
+async fn connect(
+    backend_guard: BackendGuard,
+    client: Client,
+    connections: &Arc<Connections>,
+) -> io::Result<Flow> {
+    let backend = match backend_guard.target().connect_udp(&client).transpose()? {
         Some(socket) => {
-            lease.target().mark_healthy();
-            // The first datagram must not find the socket unready.
+            backend_guard.target().mark_healthy();
+            // Wait until the socket is writable, or the first datagram would be dropped.
             socket.writable().await?;
             FlowBackend::Task(socket)
         }
-        None => FlowBackend::Member(MemberFlow::open(lease.target(), &client)),
+        None => FlowBackend::Member(MemberFlow::open(backend_guard.target(), &client)),
     };
     let guard = connections.admit(Transport::Udp, client.source.ip());
     Ok(Flow {
         backend,
         refused: Notify::new(),
         last_used: Mutex::new(Instant::now()),
-        lease,
+        backend_guard,
         guard,
     })
 }
 
 impl FlowBackend {
-    /// An error may belong to an earlier datagram.
+    /// Sends a datagram without blocking. An error may have been caused by an earlier datagram.
     fn send(&self, datagram: &[u8]) -> io::Result<()> {
         match self {
             Self::Task(socket) => socket.try_send(datagram).map(drop),
@@ -234,9 +249,9 @@ impl FlowBackend {
 }
 
 impl Flow {
-    /// Ends when source and backend are silent.
+    /// Returns when neither the source nor the backend has sent anything for the idle timeout.
     async fn expired(&self) {
-        let target = self.lease.target();
+        let target = self.backend_guard.target();
         loop {
             let drains = target.drains.notified();
             let waiting_time = if target.is_draining() { DRAINING_TIMEOUT } else { IDLE_TIMEOUT };
@@ -253,6 +268,7 @@ impl Flow {
     }
 }
 
+/// A UDP socket that reports the local address to which each datagram was sent.
 #[derive(Debug)]
 pub(crate) struct UdpListener {
     pub(crate) socket: UdpSocket,
@@ -280,45 +296,54 @@ impl UdpListener {
     }
 }
 
-/// The clients of a listener.
-struct NearClients {
+/// The two ends of a datagram that has arrived at a listener.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct LocalSource {
+    sender: SocketAddr,
+    /// The local address that the sender used, if it is known.
+    local_address: Option<IpAddr>,
+}
+
+/// The clients that send datagrams directly to one of this gateway's listeners.
+struct LocalClients {
     listener: Arc<UdpListener>,
-    /// Its sender is dropped when nobody reads the socket any more.
+    /// A channel whose sender is dropped when the listener stops reading its socket.
     reading: watch::Receiver<()>,
 }
 
-impl Origin for NearClients {
-    /// Where datagrams come from, and to which of this machine's addresses.
-    type Source = (SocketAddr, Option<IpAddr>);
+impl Origin for LocalClients {
+    type Source = LocalSource;
 
-    fn client(&self, (source, asked): Self::Source) -> Client {
+    fn client(&self, source: LocalSource) -> Client {
+        let LocalSource { sender, local_address } = source;
         let own = self.listener.address;
         if self.listener.is_for_containers {
-            return Client::container(source, own);
+            return Client::container(sender, own);
         }
-        Client::visitor(source, (asked.unwrap_or(own.ip()), own.port()).into())
+        Client::visitor(sender, (local_address.unwrap_or(own.ip()), own.port()).into())
     }
 
-    /// Answers from the address that was asked.
-    fn answer(&self, (client, asked): Self::Source, contents: &[u8]) {
+    /// Sends a reply from the local address that the client used.
+    fn reply(&self, source: LocalSource, contents: &[u8]) {
         let transmit = Transmit {
-            destination: client,
+            destination: source.sender,
             ecn: None,
             contents,
             segment_size: None,
-            src_ip: asked,
+            src_ip: source.local_address,
         };
         let UdpListener { socket, state, .. } = &*self.listener;
         let send = || state.try_send(UdpSockRef::from(socket), &transmit);
         let _ = socket.try_io(Interest::WRITABLE, send);
     }
 
-    /// A flow that kept the socket would keep its port from being opened again.
+    /// Returns when the listener closes. A flow that kept the socket would keep its port from being opened again.
     async fn gone(&self) {
         let _ = self.reading.clone().changed().await;
     }
 }
 
+/// Receives datagrams on `listener` for ever, and forwards those that the routes admit.
 pub(crate) async fn serve(
     listener: Arc<UdpListener>,
     routes: Arc<Routes>,
@@ -326,50 +351,54 @@ pub(crate) async fn serve(
 ) {
     let (_reading, reading) = watch::channel(());
     let flows =
-        Flows::new(NearClients { listener: Arc::clone(&listener), reading }, routes, connections);
+        Flows::new(LocalClients { listener: Arc::clone(&listener), reading }, routes, connections);
     let mut buffer = vec![0; BUFFER_SIZE];
     loop {
         let Ok(meta) = listener.receive(&mut buffer).await else {
-            // Such as an ICMP message about an earlier answer. The next call waits again.
+            // The error may be an ICMP message about an earlier reply. The next call waits again.
             tokio::task::yield_now().await;
             continue;
         };
-        let (source, dialed) = (meta.addr.ip(), meta.dst_ip.unwrap_or(meta.addr.ip()));
+        let source = meta.addr.ip();
+        let dialed = meta.dst_ip.unwrap_or(meta.addr.ip());
         // An IPv6 packet from `::ffff:127.0.0.1` has passed none of the kernel's checks for IPv4.
         let is_forged = source.to_canonical().is_ipv4() != dialed.to_canonical().is_ipv4();
         if !is_forged && flows.routes.admits(source, dialed) {
-            flows.pass_on((meta.addr, meta.dst_ip), &buffer[..meta.len], meta.stride).await;
+            let source = LocalSource { sender: meta.addr, local_address: meta.dst_ip };
+            flows.forward(source, &buffer[..meta.len], meta.stride).await;
         }
     }
 }
 
-/// Where the answers for each source go.
+/// The channel that receives the replies of each flow, by the flow's number.
 type Sources = Arc<Mutex<HashMap<u32, mpsc::Sender<Bytes>>>>;
 
-/// The stream to another member, for one port. It ends with its last source.
+/// The connection that carries the datagrams of one port to another member. It closes with its last flow.
 #[derive(Debug)]
 pub(crate) struct DatagramLink {
     queue: mpsc::Sender<Vec<u8>>,
     sources: Sources,
+    /// The number for the next flow.
     next: AtomicU32,
 }
 
-/// One source's share of the stream.
+/// One flow on a [`DatagramLink`].
 pub(crate) struct MemberFlow {
     link: Arc<DatagramLink>,
     number: u32,
-    /// What goes in front of each datagram.
+    /// The encoded flow number and client, which precede each datagram.
     prefix: Vec<u8>,
-    answers: tokio::sync::Mutex<mpsc::Receiver<Bytes>>,
+    replies: tokio::sync::Mutex<mpsc::Receiver<Bytes>>,
 }
 
 impl DatagramLink {
-    /// The open stream to `target`, or a new one.
+    /// Returns the open link to `target`, or opens a new one.
     fn to(target: &Arc<Target>) -> Arc<Self> {
         let mut known = lock(&target.datagrams);
         if let Some(link) = known.upgrade().filter(|link| !link.queue.is_closed()) {
             return link;
         }
+
         let (queue, queued) = mpsc::channel(STREAM_QUEUE);
         let sources = Sources::default();
         let link = Self { queue, sources: Arc::clone(&sources), next: AtomicU32::new(0) };
@@ -377,35 +406,38 @@ impl DatagramLink {
         *known = Arc::downgrade(&link);
         let target = Arc::clone(target);
         spawn(async move {
-            if let Err(error) = carry(&target, queued, &sources).await {
+            if let Err(error) = run_link(&target, queued, &sources).await {
                 tracing::debug!(%error, "datagrams do not reach a member");
             }
-            // Their flows end, and the next datagram looks for another backend.
+            // Closing the channels finishes the flows, so the next datagram looks for another backend.
             lock(&sources).clear();
         });
         link
     }
 }
 
-/// Carries datagrams until the stream or its last source ends.
-async fn carry(
+/// Connects to `target`, sends the queued datagrams, and dispatches the replies to their flows. Returns when the
+/// stream or its last flow closes.
+async fn run_link(
     target: &Target,
     queued: mpsc::Receiver<Vec<u8>>,
     sources: &Sources,
 ) -> io::Result<()> {
     let stream = target.connect(&Client::GATEWAY, false).await?;
-    let (arrive, mut arrived) = mpsc::channel::<Bytes>(STREAM_QUEUE);
-    let sorting = async {
+    let (incoming, mut arrived) = mpsc::channel::<Bytes>(STREAM_QUEUE);
+    let dispatching = async {
         while let Some(message) = arrived.recv().await {
             let Some(number) = message.first_chunk() else { continue };
             let source = lock(sources).get(&u32::from_be_bytes(*number)).cloned();
-            // A full queue loses it.
-            let _ = source.map(|source| source.try_send(message.slice(number.len()..)));
+            // If the flow's queue is full, the reply is lost.
+            if let Some(source) = source {
+                let _ = source.try_send(message.slice(number.len()..));
+            }
         }
     };
     tokio::select! {
-        ended = exchange(stream, queued, arrive) => ended,
-        () = sorting => Ok(()),
+        result = exchange(stream, queued, incoming) => result,
+        () = dispatching => Ok(()),
     }
 }
 
@@ -413,25 +445,25 @@ impl MemberFlow {
     pub(crate) fn open(target: &Arc<Target>, client: &Client) -> Self {
         let link = DatagramLink::to(target);
         let number = link.next.fetch_add(1, Ordering::Relaxed);
-        let (sender, answers) = mpsc::channel(SOURCE_QUEUE);
+        let (sender, replies) = mpsc::channel(SOURCE_QUEUE);
         lock(&link.sources).insert(number, sender);
         if link.queue.is_closed() {
-            // The stream has just ended, and nobody else would remove this.
+            // The stream has just closed, and nothing else would remove the new entry.
             lock(&link.sources).clear();
         }
         // Numbers and addresses can always be encoded.
         let prefix = postcard::to_allocvec(&(number, client)).unwrap_or_default();
-        Self { link, number, prefix, answers: tokio::sync::Mutex::new(answers) }
+        Self { link, number, prefix, replies: tokio::sync::Mutex::new(replies) }
     }
 
     pub(crate) fn send(&self, datagram: &[u8]) {
-        // A full queue loses it, and a closed one ends this flow.
+        // If the queue is full, the datagram is lost. If it is closed, this flow finishes anyway.
         let _ = self.link.queue.try_send([&self.prefix, datagram].concat());
     }
 
-    /// None: the stream has ended.
-    pub(crate) async fn answer(&self) -> Option<Bytes> {
-        self.answers.lock().await.recv().await
+    /// Waits for the next reply. Returns `None` if the stream has closed.
+    pub(crate) async fn reply(&self) -> Option<Bytes> {
+        self.replies.lock().await.recv().await
     }
 }
 
@@ -441,30 +473,35 @@ impl Drop for MemberFlow {
     }
 }
 
-/// The sources behind the gateway of another member.
-struct FarClients(mpsc::Sender<Vec<u8>>, Arc<Connections>, Caller);
+/// The clients whose datagrams arrive through the gateway of another member.
+struct RemoteClients {
+    replies: mpsc::Sender<Vec<u8>>,
+    connections: Arc<Connections>,
+    caller: Caller,
+}
 
-impl Origin for FarClients {
+impl Origin for RemoteClients {
+    /// The flow's number and its client, as they precede each datagram.
     type Source = (u32, Client);
 
     fn client(&self, (_, client): Self::Source) -> Client {
-        self.1.task_sockets.claimed(self.2.believed(client))
+        self.connections.task_sockets.sanitise_reported(self.caller.limit_trust(client))
     }
 
-    fn answer(&self, (number, _): Self::Source, contents: &[u8]) {
+    fn reply(&self, (number, _): Self::Source, contents: &[u8]) {
         let message = [&number.to_be_bytes(), contents].concat();
-        if let Err(TrySendError::Full(_)) = self.0.try_send(message) {
+        if let Err(TrySendError::Full(_)) = self.replies.try_send(message) {
             tracing::trace!("an answer is lost, because its stream is slow");
         }
     }
 
     async fn gone(&self) {
-        self.0.closed().await;
+        self.replies.closed().await;
     }
 }
 
-/// Passes the datagrams of another member's gateway on to the tasks of this one. Ends the stream when none is
-/// ready, so that the other gateway looks elsewhere.
+/// Forwards the datagrams from another member's gateway to the tasks of this member. Closes the stream when no task
+/// is ready, so that the other gateway tries elsewhere.
 pub(crate) async fn serve_member(
     stream: Stream,
     caller: Caller,
@@ -473,42 +510,46 @@ pub(crate) async fn serve_member(
 ) -> io::Result<()> {
     let is_ready = || routes.only().is_some_and(|route| route.upstream.has_ready());
     let (queue, queued) = mpsc::channel(STREAM_QUEUE);
-    let (arrive, mut arrived) = mpsc::channel::<Bytes>(STREAM_QUEUE);
-    let clients = FarClients(queue, Arc::clone(&connections), caller);
+    let (incoming, mut arrived) = mpsc::channel::<Bytes>(STREAM_QUEUE);
+    let clients = RemoteClients { replies: queue, connections: Arc::clone(&connections), caller };
     let flows = Flows::new(clients, Arc::clone(&routes), connections);
     let passing = async {
         while let Some(message) = arrived.recv().await {
             let Ok((source, datagram)) = postcard::take_from_bytes(&message) else { continue };
-            if !flows.pass_on(source, datagram, datagram.len()).await && !is_ready() {
+            if !flows.forward(source, datagram, datagram.len()).await && !is_ready() {
                 break;
             }
         }
     };
     tokio::select! {
-        ended = exchange(stream, queued, arrive) => ended,
+        result = exchange(stream, queued, incoming) => result,
         () = passing => Ok(()),
     }
 }
 
-/// Sends the messages of `queued` to the other gateway, and gives its messages to `arrive`, until either side
-/// ends.
+/// Sends the messages from `queued` to the other gateway, and passes its messages to `incoming`, until either side
+/// closes.
 async fn exchange(
     mut stream: Stream,
     mut queued: mpsc::Receiver<Vec<u8>>,
-    arrive: mpsc::Sender<Bytes>,
+    incoming: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
     let socket = match &mut stream {
-        Stream::Tcp(stream) => Some(socket_beside(stream).await?),
+        Stream::Tcp(stream) => Some(open_side_socket(stream).await?),
         Stream::Unix(_) => None,
     };
     let (reader, writer) = split(stream);
-    let (mut reader, mut writer) = (BufReader::new(reader), BufWriter::new(writer));
+    let mut reader = BufReader::new(reader);
+    let mut writer = BufWriter::new(writer);
+
     let sending = async {
         while let Some(message) = queued.recv().await {
-            match socket.as_ref().filter(|_| message.len() <= DATAGRAM_MAX) {
-                // Otherwise it is lost, as any datagram may be.
-                Some(socket) => end_if_refused(socket.send(&message).await)?,
-                None => write_frame(&mut writer, &message).await.map_err(io::Error::other)?,
+            match &socket {
+                // After any other error the message is simply lost, as any datagram may be.
+                Some(socket) if message.len() <= DATAGRAM_MAX => {
+                    fail_if_refused(socket.send(&message).await)?;
+                }
+                _ => write_frame(&mut writer, &message).await.map_err(io::Error::other)?,
             }
             if queued.is_empty() || socket.is_some() {
                 writer.flush().await?;
@@ -516,48 +557,59 @@ async fn exchange(
         }
         Ok(())
     };
+
     let reading = async {
         let limit = PREFIX_MAX + BUFFER_SIZE;
         while let Some(message) = read_frame(&mut reader, limit).await.map_err(io::Error::other)? {
-            let _ = arrive.send(message).await;
+            let _ = incoming.send(message).await;
         }
         Ok(())
     };
+
     let receiving = async {
         let Some(socket) = &socket else { return std::future::pending().await };
-        let (mut buffer, peer) = (vec![0; BUFFER_SIZE], socket.peer_addr()?);
+        let mut buffer = vec![0; BUFFER_SIZE];
+        let peer = socket.peer_addr()?;
         loop {
-            // Strangers could send until the socket was connected.
+            // Check the sender, because anybody could send to the socket before it was connected.
             match socket.recv_from(&mut buffer).await {
                 Ok((length, from)) if from == peer && length > 0 => {
-                    let _ = arrive.send(Bytes::copy_from_slice(&buffer[..length])).await;
+                    let _ = incoming.send(Bytes::copy_from_slice(&buffer[..length])).await;
                 }
-                other => end_if_refused(other)?,
+                other => fail_if_refused(other)?,
             }
         }
     };
+
     tokio::select! {
-        ended = sending => ended,
-        ended = reading => ended,
-        ended = receiving => ended,
+        result = sending => result,
+        result = reading => result,
+        result = receiving => result,
     }
 }
 
-/// The other machine has rebooted. The idle connection beside the datagrams would take a minute to notice.
-fn end_if_refused<T>(outcome: io::Result<T>) -> io::Result<()> {
-    outcome.err().filter(|error| error.kind() == ErrorKind::ConnectionRefused).map_or(Ok(()), Err)
+/// Passes on a `ConnectionRefused` error, and ignores all others.
+///
+/// A refusal means that the other host has rebooted. The idle TCP connection beside the datagrams would take a
+/// minute to notice that.
+fn fail_if_refused<T>(outcome: io::Result<T>) -> io::Result<()> {
+    match outcome {
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => Err(error),
+        _ => Ok(()),
+    }
 }
 
-/// A socket that is connected to that of the other gateway, which does the same.
-async fn socket_beside(stream: &mut TcpStream) -> io::Result<UdpSocket> {
+/// Opens a UDP socket and connects it to that of the other gateway, which does the same. The ports are exchanged
+/// over `stream`.
+async fn open_side_socket(stream: &mut TcpStream) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((stream.local_addr()?.ip(), 0)).await?;
     stream.write_u16(socket.local_addr()?.port()).await?;
     let peer: (IpAddr, u16) = (stream.peer_addr()?.ip(), stream.read_u16().await?);
     socket.connect(peer).await?;
-    // A firewall that lets only answers in now takes the other's datagrams for answers.
+    // Send an empty datagram, so that a stateful firewall treats the other gateway's datagrams as replies.
     socket.send(&[]).await?;
     Ok(socket)
 }
 
-/// A target's stream for datagrams.
+/// A backend's current [`DatagramLink`], if it has one.
 pub(crate) type KnownLink = Mutex<Weak<DatagramLink>>;

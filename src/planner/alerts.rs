@@ -1,4 +1,4 @@
-//! Decides when a problem enters the journal, and when people are told about it (decision 70).
+//! Decides when a problem enters the journal, and when operators are notified of it (decision 70).
 //!
 //! The journal is the only lasting state. It records the beginning and the end of each problem, and each message
 //! that a target has accepted. So any member can continue where another member has stopped.
@@ -24,7 +24,7 @@ pub use crate::alerts::wording::{MessageSender, test_notification};
 /// How long a problem must last before it enters the journal. A lost probe or the restart of a task is shorter.
 const RECORD_AFTER: Duration = Duration::from_secs(10);
 
-/// How long a problem must last before people are told.
+/// How long a problem must last before operators are notified.
 const NOTIFY_AFTER: Duration = Duration::from_secs(60);
 
 /// How long a problem must be gone before it counts as ended. If it returns earlier, it is still the same problem.

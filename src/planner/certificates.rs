@@ -1,5 +1,7 @@
-//! Decides when a certificate is ordered, and says what is wrong when a host's DNS record does not lead to
-//! the cluster: an ACME server would see the same, and count it as a failure.
+//! Decides when to order a TLS certificate, and diagnoses a hostname whose DNS record does not lead to the cluster.
+//!
+//! The diagnosis comes before an order, because an ACME server would hit the same problem and count it as a
+//! failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,11 +15,11 @@ use sha2::{Digest, Sha256};
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
-/// The issuer that is the cluster's own certificate authority.
+/// The name of the issuer that stands for the cluster's own certificate authority.
 pub const INTERNAL: &str = "internal";
 
-/// Pauses after the first failed orders. Let's Encrypt accepts five failures an hour for each host.
-const PAUSES: [Duration; 6] = [
+/// The retry delays after the first failed orders. Let's Encrypt accepts five failures an hour for each hostname.
+const RETRY_DELAYS: [Duration; 6] = [
     Duration::from_secs(2 * 60),
     Duration::from_secs(10 * 60),
     Duration::from_secs(30 * 60),
@@ -26,29 +28,32 @@ const PAUSES: [Duration; 6] = [
     Duration::from_secs(12 * 3600),
 ];
 
-/// Pause after more of them.
-const PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The retry delay once all of [`RETRY_DELAYS`] have been used.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Minimum age of a certificate that is replaced because an evicted member knows its key. Let's Encrypt
-/// issues the same one five times a week.
-const EXPOSED_AGE: Duration = Duration::from_secs(48 * 3600);
+/// The minimum age at which a certificate is replaced because an evicted member knows its key. Let's Encrypt issues
+/// at most five duplicate certificates a week.
+const EXPOSED_KEY_AGE_MIN: Duration = Duration::from_secs(48 * 3600);
 
-/// The jitter is this part of a certificate's life.
-const JITTER_PART: u32 = 30;
+/// The renewal time varies by up to the certificate's lifetime divided by this number.
+const JITTER_DIVISOR: u32 = 30;
 
 /// Top-level domains that no public authority certifies.
 pub const PRIVATE_DOMAINS: [&str; 8] =
     ["home.arpa", "internal", "invalid", "lan", "local", "localhost", "raptor", "test"];
 
+/// A certificate that the cluster currently has for a hostname.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldCertificate {
+    /// The period in which clients accept the certificate.
     pub validity: Validity,
+    /// When the certificate was stored in the cluster.
     pub set_at: Timestamp,
-    /// Whether a machine that is not a member any more knows its key.
+    /// Whether a former member knows the certificate's private key.
     pub is_exposed: bool,
 }
 
-/// When the next certificate of a host must be ordered from `issuer`. A time in the past: now.
+/// Returns when the next certificate for `host` must be ordered from `issuer`. A time in the past means now.
 pub fn due_at(
     host: &str,
     held: Option<&HeldCertificate>,
@@ -61,36 +66,40 @@ pub fn due_at(
         if record.issuer != issuer || is_unwanted {
             Timestamp::default()
         } else if held.is_exposed {
-            renewal.min(held.set_at.after(EXPOSED_AGE))
+            renewal.min(held.set_at.after(EXPOSED_KEY_AGE_MIN))
         } else {
             renewal
         }
     });
+
     match record.tried_at {
-        // Another issuer has nothing to do with the failures.
+        // Failures count only against the issuer at which they happened.
         Some(tried_at) if record.failures > 0 && record.asked == issuer => {
-            needed.max(tried_at.after(pause(record.failures)))
+            needed.max(tried_at.after(retry_delay(record.failures)))
         }
         _ => needed,
     }
 }
 
-/// Two thirds of the certificate's life, and a little more that differs between hosts.
+/// Returns when to renew a certificate: after two thirds of its lifetime, plus a jitter that differs between
+/// hostnames.
 pub fn renewal_at(host: &str, validity: Validity) -> Timestamp {
-    let life = validity.until.since(validity.from);
+    let lifetime = validity.until.since(validity.from);
     let digest =
         Sha256::digest([host.as_bytes(), &validity.from.as_millis().to_le_bytes()].concat());
     let share = u32::from(u16::from_le_bytes([digest[0], digest[1]]));
-    let jitter = life / JITTER_PART * share / u32::from(u16::MAX);
-    validity.from.after(life / 3 * 2 + jitter)
+    let jitter = lifetime / JITTER_DIVISOR * share / u32::from(u16::MAX);
+    validity.from.after(lifetime / 3 * 2 + jitter)
 }
 
-fn pause(failures: u32) -> Duration {
+/// Returns how long to wait after `failures` consecutive failed orders.
+fn retry_delay(failures: u32) -> Duration {
     let index = usize::try_from(failures).unwrap_or(usize::MAX).saturating_sub(1);
-    PAUSES.get(index).copied().unwrap_or(PAUSE_MAX)
+    RETRY_DELAYS.get(index).copied().unwrap_or(RETRY_DELAY_MAX)
 }
 
-/// Whether only the cluster's own authority can certify a host: its name means something else elsewhere.
+/// Returns whether `host` is a private name, such as `nas` or `shop.local`, which only the cluster's own authority
+/// can certify.
 pub fn is_private_host(host: &str) -> bool {
     let ends_with = |domain: &&str| {
         host.strip_suffix(*domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
@@ -98,40 +107,48 @@ pub fn is_private_host(host: &str) -> bool {
     !host.contains('.') || PRIVATE_DOMAINS.iter().any(ends_with)
 }
 
-/// Why an ACME server can never certify a host by HTTP-01.
+/// Returns why an ACME server can never validate `host` with the HTTP-01 challenge, or `None` if it can.
 pub fn unsupported_by_acme(host: &str) -> Option<String> {
-    host.contains('*').then(|| {
-        "a wildcard needs a proof by DNS, which raptor does not do: publish each host, or set \
-         certificates.issuer to internal"
-            .to_owned()
-    })
+    if !host.contains('*') {
+        return None;
+    }
+
+    let reason = "a wildcard needs a proof by DNS, which raptor does not do: publish each host, or set \
+                  certificates.issuer to internal";
+    Some(reason.to_owned())
 }
 
-const ADVISED_MAX: usize = 3;
+/// The maximum number of addresses that a message suggests for a DNS record.
+const SUGGESTED_ADDRESSES_MAX: usize = 3;
 
-/// What answered at port 80 of one of a host's addresses.
+/// The result of an HTTP request to port 80 of one of a hostname's addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostAnswer {
+    /// A gateway of this cluster responded.
     Gateway,
+    /// Some other server responded.
     Other,
-    /// Nobody; and why.
+    /// There was no response. Contains the error message.
     Nobody(String),
 }
 
+/// The IP addresses of the cluster's members.
 #[derive(Debug, Clone, Default)]
 pub struct MemberAddresses {
-    /// Which member has an address.
+    /// The name of the member that has each address.
     pub all: BTreeMap<IpAddr, Name>,
-    /// Those of the member that asks. Its router may not let it reach its own public address.
+    /// The addresses of the member that runs the check. Its router may not let it reach its own public address.
     pub own: BTreeSet<IpAddr>,
 }
 
 impl MemberAddresses {
-    /// Where a DNS record could lead.
-    fn advice(&self) -> String {
+    /// Describes the addresses that a DNS record should point to, for an error message.
+    fn suggested_addresses(&self) -> String {
         let public = self.all.iter().filter(|(address, _)| is_public(**address));
-        let public: Vec<String> =
-            public.take(ADVISED_MAX).map(|(address, name)| format!("{address} ({name})")).collect();
+        let public: Vec<String> = public
+            .take(SUGGESTED_ADDRESSES_MAX)
+            .map(|(address, name)| format!("{address} ({name})"))
+            .collect();
         if public.is_empty() {
             "the public address of a member, or of a router that forwards the ports 80 and 443 to one"
                 .to_owned()
@@ -141,44 +158,49 @@ impl MemberAddresses {
     }
 }
 
-/// What is wrong with the DNS record of `host`, and what to do; none if an ACME server would reach the
-/// cluster.
+/// Returns what is wrong with the DNS record of `host` and how to fix it, or `None` if an ACME server would reach
+/// the cluster.
 pub fn reachability_problem(
     host: &str,
-    answers: &BTreeMap<IpAddr, HostAnswer>,
+    responses: &BTreeMap<IpAddr, HostAnswer>,
     members: &MemberAddresses,
 ) -> Option<String> {
-    if answers.is_empty() {
-        let advice = members.advice();
-        return Some(format!("{host} has no DNS record: add one that leads to {advice}"));
+    if responses.is_empty() {
+        let suggested_addresses = members.suggested_addresses();
+        return Some(format!(
+            "{host} has no DNS record: add one that leads to {suggested_addresses}"
+        ));
     }
-    answers.iter().find_map(|(address, answer)| {
-        let why = match (answer, members.all.get(address)) {
+
+    responses.iter().find_map(|(address, response)| {
+        let reason = match (response, members.all.get(address)) {
             (HostAnswer::Gateway, _) => return None,
             _ if members.own.contains(address) => return None,
-            (HostAnswer::Nobody(why), Some(member)) => {
+            (HostAnswer::Nobody(reason), Some(member)) => {
                 return Some(format!(
-                    "{host} leads to {member} ({address}), whose port 80 does not answer ({why}): open the \
+                    "{host} leads to {member} ({address}), whose port 80 does not answer ({reason}): open the \
                      ports 80 and 443 in its firewall, or forward them in its router"
                 ));
             }
-            (HostAnswer::Nobody(why), None) => format!("whose port 80 does not answer ({why})"),
+            (HostAnswer::Nobody(reason), None) => format!("whose port 80 does not answer ({reason})"),
             (HostAnswer::Other, _) => "where another program answers at port 80".to_owned(),
         };
-        let advice = members.advice();
-        Some(format!("{host} leads to {address}, {why}: change its DNS record to {advice}"))
+        let suggested_addresses = members.suggested_addresses();
+        Some(format!("{host} leads to {address}, {reason}: change its DNS record to {suggested_addresses}"))
     })
 }
 
+/// The period in which an X.509 certificate is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// Not before.
+    /// The start of the period (`notBefore`).
     pub from: Timestamp,
-    /// Not after.
+    /// The end of the period (`notAfter`).
     pub until: Timestamp,
 }
 
 impl Validity {
+    /// Reads the validity of the first certificate in a PEM chain. Returns `None` if it cannot be parsed.
     pub fn of_pem(chain: &str) -> Option<Self> {
         Self::of_der(&CertificateDer::from_pem_slice(chain.as_bytes()).ok()?)
     }
@@ -268,7 +290,7 @@ mod tests {
             let in_hour = orders[index..].iter().filter(|order| **order < hour).count();
             assert!(in_hour < 5, "{in_hour} orders in an hour");
         }
-        assert_eq!(orders[11].since(orders[10]), PAUSE_MAX);
+        assert_eq!(orders[11].since(orders[10]), RETRY_DELAY_MAX);
         let elsewhere = due_at("a.org", None, &record(9), "another directory");
         assert_eq!(elsewhere, Timestamp::default());
     }
@@ -283,7 +305,7 @@ mod tests {
         }
     }
 
-    fn problem(answers: &[(&str, HostAnswer)]) -> Option<String> {
+    fn problem(responses: &[(&str, HostAnswer)]) -> Option<String> {
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         let member = |text: &str, name: &str| (address(text), name.parse::<Name>().unwrap());
         let members = MemberAddresses {
@@ -295,8 +317,9 @@ mod tests {
             .into(),
             own: [address("203.0.113.9")].into(),
         };
-        let answers = answers.iter().map(|(at, answer)| (address(at), answer.clone())).collect();
-        reachability_problem("shop.org", &answers, &members)
+        let responses =
+            responses.iter().map(|(at, response)| (address(at), response.clone())).collect();
+        reachability_problem("shop.org", &responses, &members)
     }
 
     #[test]
@@ -305,7 +328,7 @@ mod tests {
         assert_eq!(problem(&[("192.0.2.1", HostAnswer::Gateway)]), None);
         // A router may not let a member reach itself by its public address.
         assert_eq!(problem(&[("203.0.113.9", nobody())]), None);
-        for (answers, expected) in [
+        for (responses, expected) in [
             (
                 &[][..],
                 "shop.org has no DNS record: add one that leads to 198.51.100.1 (a) or 203.0.113.9 (c)",
@@ -321,11 +344,11 @@ mod tests {
                  ports 80 and 443 in its firewall, or forward them in its router",
             ),
         ] {
-            assert_eq!(problem(answers).as_deref(), Some(expected));
+            assert_eq!(problem(responses).as_deref(), Some(expected));
         }
         // Each address must lead to the cluster, because the server chooses one.
-        let answers = [("192.0.2.1", HostAnswer::Gateway), ("192.0.2.2", nobody())];
-        assert!(problem(&answers).unwrap().contains("192.0.2.2"));
+        let responses = [("192.0.2.1", HostAnswer::Gateway), ("192.0.2.2", nobody())];
+        assert!(problem(&responses).unwrap().contains("192.0.2.2"));
     }
 
     fn certificate(from: (i32, u8, u8), until: (i32, u8, u8)) -> rcgen::Certificate {

@@ -1,36 +1,38 @@
-//! Which members share a computer, and so fail together.
+//! Finds the members that share a host, and therefore fail together.
 //!
-//! `local` members share the computer that spawned them, and so do the containers and virtual machines that
-//! raptor creates. A machine that was added with `slave` or `join` counts as a computer of its own, unless
-//! another member sees the same root directory.
+//! `local` members share the host that spawned them, and so do the containers and virtual machines that raptor
+//! creates. A machine that was added with `slave` or `join` counts as a separate host, unless another member sees
+//! the same root directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::{MachineRecord, MachineRecords, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
 
-/// Key in a machine's record: the members that run inside it. This outlives the facts of its member.
+/// The key in a machine's record that lists the members running inside the machine. Unlike the facts that a member
+/// publishes, the record survives the member's eviction.
 pub const GUESTS: &str = "guests";
 
-/// Reads [`GUESTS`].
+/// Returns the members that are recorded as running inside `machine`, under the key [`GUESTS`].
 pub fn recorded_guests(machine: &MachineRecord) -> BTreeSet<NodeId> {
     let Some(guests) = machine.rest.get(GUESTS) else { return BTreeSet::new() };
     BTreeSet::deserialize(guests).unwrap_or_default()
 }
 
-/// A place on one computer where a driver creates machines. Each variant holds the driver's scope.
+/// A place on one host where a driver creates machines. Each variant holds the driver's scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Site {
-    /// `HOSTNAME:DIRECTORY`
+    /// A directory of `local` members, as `HOSTNAME:DIRECTORY`.
     Local(String),
-    /// `HOSTNAME:DIRECTORY`
+    /// A directory of Vagrant machines, as `HOSTNAME:DIRECTORY`.
     Vagrant(String),
-    /// The id of the engine.
+    /// A Docker engine, identified by its id.
     Docker(String),
 }
 
 impl Site {
-    /// Returns `None` for a driver whose machines may be on different computers, such as a cloud.
+    /// Returns the site of a driver's scope. Returns `None` if the scope is empty, or if the driver's machines may
+    /// be on different hosts, as in a cloud.
     pub fn new(driver: &str, scope: &str) -> Option<Self> {
         match driver {
             _ if scope.is_empty() => None,
@@ -41,64 +43,65 @@ impl Site {
         }
     }
 
-    /// Whether `driver` creates all its machines on one computer.
+    /// Returns whether `driver` creates all its machines on one host.
     pub fn is_used_by(driver: &str) -> bool {
         Self::new(driver, "any").is_some()
     }
 
-    /// The host name or the engine's id.
-    fn computer(&self) -> &str {
+    /// Returns the hostname or the Docker engine's id, which identifies the site's host.
+    fn host_id(&self) -> &str {
         let (Self::Local(scope) | Self::Vagrant(scope) | Self::Docker(scope)) = self;
         scope.split_once(':').map_or(scope, |(host, _)| host)
     }
 }
 
-/// What is known about where one member runs.
+/// The evidence about which host a member runs on.
 #[derive(Debug, Clone, Default)]
 pub struct Location {
-    /// Identifies the root directory that its agent sees.
+    /// An identifier of the root directory that the member's agent sees.
     pub root: Option<String>,
-    /// Where its machine was created.
+    /// The site at which the member's machine was created.
     pub site: Option<Site>,
-    /// Where it can create machines itself.
+    /// The sites at which the member can create machines.
     pub drives: Vec<Site>,
-    /// The members that are recorded as running inside its machine.
+    /// The members that are recorded as running inside this member's machine.
     pub guests: BTreeSet<NodeId>,
 }
 
-/// The members of a cluster, grouped by computer. An unknown member has a computer of its own.
+/// The members of a cluster, grouped by host. An unknown member counts as having its own host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Computers {
-    /// A union-find forest. Each member points to a member with a lower id on the same computer.
+    /// A union-find forest. Each member points to a member with a lower id on the same host.
     parents: BTreeMap<NodeId, NodeId>,
     /// For each member, the members that run directly inside its machine.
     guests: BTreeMap<NodeId, BTreeSet<NodeId>>,
 }
 
 impl Computers {
+    /// Groups the members by host, and works out which members run inside which.
     pub fn new(locations: &BTreeMap<NodeId, Location>) -> Self {
         let mut computers = Self::default();
-        let mut first_with_mark = BTreeMap::<&str, NodeId>::new();
-        let mut created = BTreeMap::<&Site, BTreeSet<NodeId>>::new();
+        let mut first_on_host = BTreeMap::<&str, NodeId>::new();
+        let mut created_at_site = BTreeMap::<&Site, BTreeSet<NodeId>>::new();
         for (node, location) in locations {
-            let marks = [location.root.as_deref(), location.site.as_ref().map(Site::computer)];
-            for mark in marks.into_iter().flatten() {
-                computers.join(*node, *first_with_mark.entry(mark).or_insert(*node));
+            let host_ids = [location.root.as_deref(), location.site.as_ref().map(Site::host_id)];
+            for host_id in host_ids.into_iter().flatten() {
+                computers.join(*node, *first_on_host.entry(host_id).or_insert(*node));
             }
             if !location.guests.is_empty() {
                 computers.guests.insert(*node, location.guests.clone());
             }
             if let Some(site) = &location.site {
-                created.entry(site).or_default().insert(*node);
+                created_at_site.entry(site).or_default().insert(*node);
             }
         }
 
-        for (site, guests) in created {
+        for (site, guests) in created_at_site {
             let hosts: Vec<(&NodeId, &Location)> = locations
                 .iter()
                 .filter(|(node, location)| location.drives.contains(site) && !guests.contains(node))
                 .collect();
-            // An engine that several computers drive is a remote engine, and its host is unknown.
+            // An engine that several hosts use is a remote engine, and its own host is unknown.
             if hosts.windows(2).any(|pair| !computers.is_shared(*pair[0].0, *pair[1].0)) {
                 continue;
             }
@@ -116,12 +119,12 @@ impl Computers {
         computers
     }
 
-    /// Whether both members are on one computer. A member shares its computer with itself.
+    /// Returns whether both members are on the same host. A member shares its host with itself.
     pub fn is_shared(&self, one: NodeId, other: NodeId) -> bool {
         self.representative(one) == self.representative(other)
     }
 
-    /// The members that run inside the machine of `host`, at any depth.
+    /// Returns the members that run inside the machine of `host`, at any depth.
     pub fn nested_in(&self, host: NodeId) -> BTreeSet<NodeId> {
         let mut nested = BTreeSet::new();
         let mut unvisited = vec![host];
@@ -135,12 +138,12 @@ impl Computers {
         nested
     }
 
-    /// The `hosts`, and all members that would die with them.
+    /// Returns `hosts` together with all members that run inside them, and would die with them.
     pub fn with_guests(&self, hosts: impl IntoIterator<Item = NodeId>) -> BTreeSet<NodeId> {
         hosts.into_iter().flat_map(|host| self.nested_in(host).into_iter().chain([host])).collect()
     }
 
-    /// The innermost member inside whose machine `guest` runs.
+    /// Returns the innermost member inside whose machine `guest` runs.
     pub fn host_of(&self, guest: NodeId) -> Option<NodeId> {
         let hosts = self.guests.iter().filter(|(_, guests)| guests.contains(&guest));
         hosts.map(|(host, _)| *host).min_by_key(|host| self.nested_in(*host).len())
@@ -157,8 +160,8 @@ impl Computers {
         (guests != recorded_guests(machine)).then_some((*id, guests))
     }
 
-    /// Takes a description of each member's data, and adds the members whose machines contain such a member.
-    /// No rule may destroy those machines either.
+    /// Extends `data`, which describes the service data on each member, with the members whose machines contain a
+    /// member with data. No rule may destroy those machines either.
     pub fn with_nested_data(&self, mut data: BTreeMap<NodeId, String>) -> BTreeMap<NodeId, String> {
         for host in self.guests.keys() {
             if self.nested_in(*host).iter().any(|guest| data.contains_key(guest)) {
@@ -168,7 +171,7 @@ impl Computers {
         data
     }
 
-    /// Returns the same member for all members of one computer.
+    /// Returns the member that represents the host of `node`. The result is the same for all members of one host.
     pub fn representative(&self, mut node: NodeId) -> NodeId {
         // The comparison rules out a cycle in a forest that was received from an agent.
         while let Some(parent) = self.parents.get(&node).filter(|parent| **parent < node) {
@@ -177,6 +180,7 @@ impl Computers {
         node
     }
 
+    /// Records that both members are on the same host.
     pub(crate) fn join(&mut self, one: NodeId, other: NodeId) {
         let one = self.representative(one);
         let other = self.representative(other);

@@ -1,7 +1,21 @@
-//! Decides what should happen next: which machines to create or destroy, where tasks run, how an update
-//! proceeds, when a certificate is renewed. The same plans serve `--dry-run` and the agents.
+//! Decides what should happen next in a cluster: which machines to create or destroy, where tasks run, how an
+//! update proceeds, and when a certificate is renewed.
 //!
-//! It must stay pure: state and time come in as arguments, and a plan comes out as data.
+//! This crate must stay pure: it has no clock, randomness, files or sockets. State and time come in as arguments,
+//! and a plan comes out as data. The agents and the command line execute those plans, and `--dry-run` prints the
+//! same plans.
+//!
+//! # Tour
+//!
+//! - [`services`] places the tasks of apps, and plans rolling updates, replication and failover.
+//! - [`machines`] plans the commands that add and remove machines. [`machines::fleet::reconcile`] plans what the
+//!   members do by themselves to satisfy the scaling rules.
+//! - [`computers`] finds the members that share a host, and therefore fail together.
+//! - [`workers`] derives the services, secrets and ports that a worker may use.
+//! - [`secret_recipients`] decides which members can decrypt each secret.
+//! - [`certificates`] schedules the orders of TLS certificates, and diagnoses DNS records.
+//! - [`upgrade`] decides in which order the members replace their raptor binary.
+//! - [`alerts`] turns problems into journal events and notifications.
 
 pub mod alerts;
 pub mod certificates;

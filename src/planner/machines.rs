@@ -1,7 +1,9 @@
-//! Plans for machines. What a person requests (`spawn`, `slave`, `remove`) is a function of the request and
-//! of the [`ClusterState`] as it is known; what the members do by themselves is in [`fleet`].
+//! Plans the creation and removal of machines.
+//!
+//! [`spawn`], [`keep`] and [`remove`] plan an operator's commands from the request and the [`ClusterState`].
+//! [`fleet`] plans what the members do by themselves.
 
-pub mod cluster_state;
+mod cluster_state;
 pub mod fleet;
 pub mod keep;
 pub mod remove;
@@ -10,7 +12,9 @@ pub mod spawn;
 pub use crate::secret_recipients::{
     EVICTED, RecipientCandidate, Recipients, Rewrap, UnknownHolders,
 };
-pub use cluster_state::{ADOPTED, Checked, ClusterState, KnownMember, is_existing_host};
+pub use cluster_state::{
+    ADOPTED, Checked, ClusterState, KnownMember, MachineRef, ResolveError, is_existing_host,
+};
 pub use fleet::change_set::{ChangeSet, DocumentEdit};
 pub use fleet::executor::{
     EvictionCheck, FleetExecutor, FleetStep, Operation, OperationId, StepOutcome,

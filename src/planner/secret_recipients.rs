@@ -7,58 +7,69 @@ use raptor_model::{
     EncryptedValue, Member, Moment, Name, NodeId, Role, SecretRecord, SecretRecords, Selector,
 };
 
-/// Why an evicted member may not read a secret.
+/// The reason that is recorded when an evicted member loses access to a secret.
 pub const EVICTED: &str = "it is not a member any more";
 
-/// Why a member may not read a secret that it could read before.
+/// The reason that is recorded when a secret's selector no longer matches a member.
 pub(crate) const NOT_SELECTED: &str = "the secret does not select it any more";
 
-/// Why a machine may not read a secret that it could read before, although nobody evicted it.
-pub const UNKNOWN: &str = "the cluster has no record of it";
+/// The reason that is recorded when a machine loses access to a secret because its member record is lost.
+const UNKNOWN: &str = "the cluster has no record of it";
 
 /// How long the record of a new member may take to arrive after a secret that it can read.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A member that might be allowed to decrypt secrets.
 #[derive(Debug, Clone)]
 pub struct RecipientCandidate<'a> {
+    /// The member's name in the cluster.
     pub name: &'a Name,
+    /// Whether the member is a full member or a worker.
     pub role: Role,
-    /// The secrets that it needs, if it is a worker.
+    /// The names of the secrets that the member is granted, if it is a worker.
     pub granted: Option<&'a BTreeSet<String>>,
-    /// What it reported about itself; none before its first report.
+    /// The attributes that the member has reported about itself. `None` before its first report.
     pub seen: Option<&'a Member>,
 }
 
 impl RecipientCandidate<'_> {
-    /// Whether it may read the secret `name` for `select`; none while that is not known.
+    /// Returns whether the member may read the secret `name`, whose selector is `select`. Returns `None` if that
+    /// depends on attributes that the member has not reported yet.
     pub fn may_hold(&self, name: &Name, select: &Selector) -> Option<bool> {
-        if self.role.is_worker() && !self.granted.is_some_and(|it| it.contains(name.as_str())) {
+        if self.role.is_worker()
+            && !self.granted.is_some_and(|granted| granted.contains(name.as_str()))
+        {
             return Some(false);
         }
         if select.is_empty() { Some(true) } else { self.seen.map(|member| select.matches(member)) }
     }
 }
 
+/// The current and former members and the recovery keys, which together decide who can decrypt each secret.
 #[derive(Debug, Clone, Default)]
 pub struct Recipients<'a> {
+    /// The current members.
     pub members: BTreeMap<NodeId, RecipientCandidate<'a>>,
-    /// Names of evicted members.
+    /// The names of the evicted members.
     pub gone: BTreeMap<NodeId, &'a Name>,
-    /// Machines whose record is lost.
+    /// The machines that can decrypt a secret, but whose member record is lost. See [`UnknownHolders`].
     pub lost: BTreeSet<NodeId>,
-    /// Public recovery keys.
+    /// The public recovery keys for which every secret is encrypted.
     pub recovery: BTreeSet<String>,
 }
 
-/// Machines that can read a secret although the document has no record of them. Either the record is still on
-/// its way, or it was lost together with the only members that had it.
+/// Tracks the machines that can decrypt a secret although the document has no record of them.
+///
+/// Either the record is still on its way, or it was lost together with the only members that had it.
 #[derive(Debug, Clone, Default)]
 pub struct UnknownHolders {
+    /// When each unknown recipient was first noticed.
     since: BTreeMap<NodeId, Moment>,
 }
 
 impl UnknownHolders {
-    /// Compares them with the document's secrets and members. Returns those whose record is lost.
+    /// Updates the set of unknown recipients from `secrets`. Returns those that have had no record for so long that
+    /// the record counts as lost.
     pub fn update(
         &mut self,
         now: Moment,
@@ -66,56 +77,60 @@ impl UnknownHolders {
         has_record: impl Fn(&NodeId) -> bool,
     ) -> BTreeSet<NodeId> {
         let values = secrets.values().filter_map(|secret| secret.current());
-        let holders = values.flat_map(|(_, value)| value.keys.keys());
-        let unknown = holders.filter(|node| !has_record(node));
+        let readers = values.flat_map(|(_, value)| value.keys.keys());
+        let unknown = readers.filter(|node| !has_record(node));
         self.since =
             unknown.map(|node| (*node, self.since.get(node).copied().unwrap_or(now))).collect();
         let is_lost = |since: Moment| since + RECORD_TIMEOUT <= now;
         self.since.iter().filter(|(_, since)| is_lost(**since)).map(|(node, _)| *node).collect()
     }
 
-    /// When the next record counts as lost.
+    /// Returns when the next missing record will count as lost, or `None` if no record is awaited.
     pub fn next_timeout(&self, now: Moment) -> Option<Moment> {
         self.since.values().map(|since| *since + RECORD_TIMEOUT).filter(|due| *due > now).min()
     }
 }
 
+/// The changes that give a secret the right recipients, by encrypting its data key for them or deleting their copy
+/// of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rewrap {
+    /// The name of the secret.
     pub secret: Name,
-    /// Its current value.
+    /// The id of the secret's current value.
     pub value: String,
-    /// Members to encrypt its key for.
+    /// The members for which the value's key must be encrypted.
     pub add: Vec<NodeId>,
-    /// Recovery keys to encrypt its key for.
+    /// The recovery keys for which the value's key must be encrypted.
     pub add_recovery: Vec<String>,
-    /// Members that may not read it any more: name and reason.
+    /// The members that lose access, each with its name and the reason.
     pub remove: BTreeMap<NodeId, (Name, &'static str)>,
-    /// Recovery keys that are not valid any more.
+    /// The recovery keys that lose access, because they have been replaced.
     pub remove_recovery: Vec<String>,
-    /// Outdated values to delete.
+    /// The ids of the outdated values to delete.
     pub forget: Vec<String>,
 }
 
 impl Rewrap {
+    /// Returns whether the change adds recipients, which only a member that can decrypt the value can do.
     pub fn needs_opening(&self) -> bool {
         !self.add.is_empty() || !self.add_recovery.is_empty()
     }
 
-    /// Whether there are changes that any full member can write.
-    pub(crate) fn is_more_than_opening(&self) -> bool {
+    /// Returns whether the change removes recipients or old values, which any full member can do.
+    pub(crate) fn has_removals(&self) -> bool {
         !self.remove.is_empty() || !self.remove_recovery.is_empty() || !self.forget.is_empty()
     }
 
-    fn is_nothing(&self) -> bool {
-        !self.needs_opening() && !self.is_more_than_opening()
+    fn is_empty(&self) -> bool {
+        !self.needs_opening() && !self.has_removals()
     }
 }
 
-/// The changes that make each secret readable by exactly those who may read it.
+/// Returns the changes that make each secret readable by exactly those who may read it.
 pub fn due_rewraps(secrets: &SecretRecords, recipients: &Recipients<'_>) -> Vec<Rewrap> {
-    let each = secrets.iter().filter_map(|(name, record)| rewrap_of(name, record, recipients));
-    each.filter(|rewrap| !rewrap.is_nothing()).collect()
+    let rewraps = secrets.iter().filter_map(|(name, record)| rewrap_of(name, record, recipients));
+    rewraps.filter(|rewrap| !rewrap.is_empty()).collect()
 }
 
 fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) -> Option<Rewrap> {
@@ -125,6 +140,7 @@ fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) ->
     let missing = recipients.members.iter().filter(|(node, candidate)| {
         takes_new_readers && !value.keys.contains_key(node) && may_hold(candidate) == Some(true)
     });
+
     // A machine without a record may come back and bring it. If it is the last reader, it keeps its access.
     let is_readable = !value.recovery.is_empty()
         || value.keys.keys().any(|node| recipients.members.contains_key(node));
@@ -144,6 +160,7 @@ fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) ->
         };
         remove.insert(*node, removal);
     }
+
     let sealed = |key: &&String| value.recovery.contains_key(*key);
     let wanted = |key: &&String| recipients.recovery.contains(*key);
     // Old recovery keys stay until a new one can read the value: without them, it may be lost.
@@ -164,9 +181,11 @@ fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) ->
     })
 }
 
-/// The member that writes the changes: of the running members that can, the one with the lowest key. Two
-/// members that see different members running may both write, which does no harm. When no running member can
-/// decrypt the value, any of them writes the changes that do not need it, such as removing and listing
+/// Chooses the member that writes `rewrap`: the running full member with the lowest key among those that are able
+/// to. Returns `None` if no running member is able to write any part of it.
+///
+/// Two members that see different members running may both write, which does no harm. If no running member can
+/// decrypt the value, another member writes the changes that need no decryption, such as removing and listing
 /// evicted members.
 pub fn assigned_member(
     rewrap: &Rewrap,
@@ -178,10 +197,10 @@ pub fn assigned_member(
         recipients.members.get(node).is_some_and(|member| member.role == Role::Full)
     };
     let mut full = living.iter().filter(is_full).copied();
-    let opener = full.clone().find(|node| value.keys.contains_key(node));
-    match opener {
-        Some(opener) if rewrap.needs_opening() => Some(opener),
-        None if !rewrap.is_more_than_opening() => None,
+    let decryptor = full.clone().find(|node| value.keys.contains_key(node));
+    match decryptor {
+        Some(decryptor) if rewrap.needs_opening() => Some(decryptor),
+        None if !rewrap.has_removals() => None,
         _ => full.next(),
     }
 }
@@ -212,12 +231,12 @@ mod tests {
         serde_json::from_value(json).unwrap()
     }
 
-    fn record(select: &str, holders: &[u64]) -> SecretRecord {
+    fn record(select: &str, readers: &[u64]) -> SecretRecord {
         let value = EncryptedValue {
             public: None,
             set_at: Timestamp::from_millis(2),
             sealed: String::new(),
-            keys: holders.iter().map(|number| (node(*number), String::new())).collect(),
+            keys: readers.iter().map(|number| (node(*number), String::new())).collect(),
             recovery: [("age1old".to_owned(), String::new())].into(),
             exposed: BTreeMap::new(),
             rest: serde_json::Map::new(),
@@ -267,7 +286,7 @@ mod tests {
         assert_eq!(all.remove_recovery, [""; 0], "the new key cannot read it yet");
         let home = &due[1];
         assert_eq!(home.add, [node(2)]);
-        // What the first one is, is unknown at the moment: it keeps its access.
+        // The first member has not reported its attributes yet, so it keeps its access.
         let out = [(node(3), (name("m-3"), NOT_SELECTED)), (node(4), (name("m-4"), NOT_SELECTED))];
         assert_eq!(home.remove, out.into());
 
@@ -302,7 +321,7 @@ mod tests {
         unread.values.remove("b");
         let due = due_rewraps(&[(name("s"), unread.clone().into())].into(), &recipients);
         assert_eq!(due[0].add_recovery, ["age1new"]);
-        assert!(!due[0].is_more_than_opening(), "{due:?}");
+        assert!(!due[0].has_removals(), "{due:?}");
         let value = unread.values.get_mut("a").unwrap();
         value.recovery.insert("age1new".to_owned(), String::new());
         let due = due_rewraps(&[(name("s"), unread.into())].into(), &recipients);
@@ -373,7 +392,7 @@ mod tests {
         assert_eq!(only.secret, name("shared"));
         assert_eq!(only.remove[&node(9)].1, UNKNOWN);
 
-        // Its record arrives late, and is lost again later: the time starts anew.
+        // The record arrives late and is lost again later, which restarts the timeout.
         assert_eq!(unknown.update(at(170), &secrets, |_| true), BTreeSet::new());
         assert_eq!(unknown.update(at(180), &secrets, is_first), BTreeSet::new());
     }

@@ -1,7 +1,8 @@
-//! Replaces raptor on all members: the order, who goes when, and who lags (decision 37).
+//! Plans a rolling upgrade of the raptor binary: the order of the members, whose turn it is, and who lags behind
+//! (decision 37).
 //!
-//! The document says which program all shall run. Each member says in its facts how far it is, and decides
-//! from both whether it is its turn. So nobody has to drive an upgrade, and it survives any interruption.
+//! The document says which binary all members must run. Each member publishes its progress in its facts, and
+//! decides from both whether it is its turn. No member has to drive an upgrade, so it survives any interruption.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,47 +12,59 @@ use raptor_model::{Name, NodeId, Problem, Reason, Role, Status, Subject, Timesta
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A batch has a quarter of the members, as a rolling update of Kubernetes has, and at most so many.
+/// The maximum size of a default batch. Up to this size, a batch has a quarter of the members, as in a Kubernetes
+/// rolling update.
 const BATCH_SIZE_MAX: usize = 10;
 
-/// Limit of the names in one sentence.
+/// The maximum number of names in one message.
 const NAMES_MAX: usize = 8;
 
+/// The reason that is shown for a member whose local configuration rejects upgrades.
 pub const REFUSED: &str = "`accept` in its own file refuses upgrades";
 
-/// `upgrades.<id>` in the document. It stays when all have upgraded, for members that were away.
+/// An upgrade of the cluster, stored at `upgrades.<id>` in the document. The record stays after the upgrade has
+/// finished, so that members that were offline can catch up.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Upgrade {
-    /// Random. Each run of `raptor upgrade` has a new one, so it also retries a member that has failed.
+    /// A random id. Each run of `raptor upgrade` has a new id, so it also retries members that have failed.
     pub id: String,
+    /// The version of raptor that all members must run.
     pub version: String,
-    /// By architecture.
+    /// The binary to install, by CPU architecture.
     pub programs: BTreeMap<String, ProgramFile>,
+    /// The groups of members that upgrade together, in order.
     pub batches: Vec<Vec<NodeId>>,
-    /// The other members at the start. They follow the last batch, one at a time.
+    /// The members that existed at the start but are in no batch. They follow the last batch, one at a time.
     pub later: BTreeSet<NodeId>,
     /// Whether the user has agreed to replace newer versions.
     pub is_downgrade: bool,
     /// How long a new agent has to become healthy.
     pub timeout_ms: u64,
-    /// The person, as `USER@COMPUTER`.
+    /// The operator who started the upgrade, as `USER@HOST`.
     pub by: String,
+    /// When the upgrade was started.
     pub at: Timestamp,
-    /// Set after the first failure of a full member, which may not be there to tell.
+    /// The first failure of a full member, which stops the upgrade. It is recorded here because the failed member
+    /// may not stay reachable to report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped: Option<String>,
 }
 
+/// The identity of a raptor binary that members download.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramFile {
+    /// The SHA-256 digest of the binary.
     pub sha256: String,
+    /// The size of the binary.
     pub bytes: u64,
 }
 
 impl Upgrade {
-    /// From the document's section, which has several if people have started them at the same time.
+    /// Returns the most recent upgrade in the document's `upgrades` section. The section has several if operators
+    /// started them concurrently.
     pub fn latest(section: &Value) -> Option<Self> {
-        let records = section.as_object()?.values().filter_map(|it| Self::deserialize(it).ok());
+        let records =
+            section.as_object()?.values().filter_map(|record| Self::deserialize(record).ok());
         records.max_by(|one, other| (one.at, &one.id).cmp(&(other.at, &other.id)))
     }
 
@@ -59,7 +72,8 @@ impl Upgrade {
         self.batches.iter().position(|batch| batch.contains(&node))
     }
 
-    /// A member that has joined since, or that was upgraded by hand, must not lose a newer program.
+    /// Returns whether `member` must install this upgrade. A member that has joined since the start, or that was
+    /// upgraded by hand, must not lose a newer binary.
     pub fn concerns(&self, member: &UpgradeMember) -> bool {
         if self.batch_of(member.id).is_some() || self.later.contains(&member.id) {
             self.is_downgrade || !is_newer(&member.build, &self.version)
@@ -68,6 +82,8 @@ impl Upgrade {
         }
     }
 
+    /// Returns how far `member` is with this upgrade. Progress in another upgrade counts only while the member is
+    /// switching binaries.
     pub fn phase_of(&self, member: &UpgradeMember) -> UpgradePhase {
         match &member.progress {
             Some(progress) if progress.upgrade == self.id || progress.phase.is_switching() => {
@@ -78,98 +94,129 @@ impl Upgrade {
     }
 }
 
+/// The stage that one member has reached in an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpgradePhase {
+    /// The member is downloading the new binary.
     Downloading,
+    /// The member has the new binary and is waiting for its turn.
     Waiting,
-    /// From the stop of the old agent until the new one has started.
+    /// The old agent is stopping, and the new agent has not started yet.
     Restarting,
-    /// The new agent runs, and may still go back.
+    /// The new agent is running, but may still roll back.
     Checking,
+    /// The member runs the new version.
     Done,
+    /// The upgrade failed on this member, which stops the rollout.
     Failed,
+    /// The member does not take part, and the others continue without it.
     Skipped,
-    /// It has not begun, or a newer version uses another word.
+    /// The member has not begun, or reports a phase that this version does not know.
     #[default]
     #[serde(other)]
     Idle,
 }
 
 impl UpgradePhase {
+    /// Returns whether the member is in the middle of replacing its agent.
     pub fn is_switching(self) -> bool {
         matches!(self, Self::Restarting | Self::Checking)
     }
 }
 
-/// What a member says about itself.
+/// The progress that a member publishes about its own upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpgradeProgress {
     /// The id of the upgrade.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub upgrade: String,
+    /// The stage that the member has reached.
     pub phase: UpgradePhase,
-    /// Why it has failed, is skipped, or does not get on. If it is done: why nothing had to change.
+    /// Why the member has failed, is skipped, or makes no progress. In the phase `Done`, why nothing had to change.
+    /// Empty if there is nothing to explain.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }
 
+/// A member's version and upgrade progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeMember {
+    /// The member's node id.
     pub id: NodeId,
+    /// The member's name in the cluster.
     pub name: Name,
+    /// Whether the member is a full member or a worker.
     pub role: Role,
+    /// The member's status according to the failure detector.
     pub status: Status,
-    /// Empty, like the architecture, if it has not been heard of since the agent that answers started.
+    /// The version that the member runs. Empty if the responding agent has not heard from the member since it
+    /// started.
     pub build: String,
+    /// The member's CPU architecture. Empty whenever `build` is.
     pub architecture: String,
+    /// The version of the protocol that the member speaks.
     pub protocol: u32,
+    /// Whether the member's local configuration accepts upgrades.
     pub takes_upgrades: bool,
-    /// None also for a build from before the first release, which cannot upgrade itself.
+    /// The progress that the member has published. `None` if it is unknown, or if the member runs a build from
+    /// before the first release, which cannot upgrade itself.
     pub progress: Option<UpgradeProgress>,
 }
 
 impl UpgradeMember {
+    /// Returns whether the member is alive or only suspected of having failed.
     pub fn answers(&self) -> bool {
         matches!(self.status, Status::Alive | Status::Suspect)
     }
 
-    /// Why it will not follow an upgrade, as far as is known.
+    /// Returns why the member will not take part in an upgrade, or `None` if no reason is known.
     pub fn obstacle(&self) -> Option<&'static str> {
         if !self.takes_upgrades {
             return Some(REFUSED);
         }
-        let is_too_old = self.progress.is_none() && !self.build.is_empty();
-        is_too_old.then_some("its raptor is too old to upgrade itself")
+        if self.progress.is_none() && !self.build.is_empty() {
+            return Some("its raptor is too old to upgrade itself");
+        }
+        None
     }
 
+    /// Returns the member's explanation of its phase, or an empty string if it gave none.
     pub fn reason(&self) -> &str {
         self.progress.as_ref().map_or("", |progress| &progress.reason)
     }
 
-    /// The new program may be the cause, so the others wait. It is no failure: so may a cable.
+    /// Returns whether the member became unreachable while it was replacing its agent.
+    ///
+    /// The other members wait, because the new binary may be the cause. It does not count as a failure, because the
+    /// network may be the cause too.
     pub fn is_lost_in_switch(&self) -> bool {
-        !self.answers() && self.progress.as_ref().is_some_and(|it| it.phase.is_switching())
+        !self.answers()
+            && self.progress.as_ref().is_some_and(|progress| progress.phase.is_switching())
     }
 }
 
-/// `GET /v1/upgrade`.
+/// The current upgrade and the progress of all members. This is the response to `GET /v1/upgrade`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct UpgradeView {
+    /// The most recent upgrade, if there is one.
     pub upgrade: Option<Upgrade>,
-    /// By name.
+    /// All members, sorted by name.
     pub members: Vec<UpgradeMember>,
 }
 
-/// The batches, and the members that are in none. The first member of each architecture goes alone. All full
-/// members go before the first worker, because a worker could lie about its health.
+/// Divides the members into batches of `size`. Returns the batches, and the members that are in no batch because
+/// they are unreachable or cannot upgrade.
+///
+/// The first member of each architecture goes alone. All full members go before the first worker, because a worker
+/// could lie about its health.
 pub fn batches(
     members: &[UpgradeMember],
     size: Option<usize>,
 ) -> (Vec<Vec<NodeId>>, BTreeSet<NodeId>) {
     let (able, later): (Vec<_>, Vec<_>) =
-        members.iter().partition(|it| it.answers() && it.obstacle().is_none());
+        members.iter().partition(|member| member.answers() && member.obstacle().is_none());
     let size = size.unwrap_or_else(|| (able.len() / 4).min(BATCH_SIZE_MAX)).max(1);
     let ids =
         |members: &[&UpgradeMember]| members.iter().map(|member| member.id).collect::<Vec<_>>();
@@ -186,64 +233,82 @@ pub fn batches(
 }
 
 impl UpgradeView {
+    /// Looks up a member by its node id.
     pub fn member(&self, node: NodeId) -> Option<&UpgradeMember> {
         self.members.iter().find(|member| member.id == node)
     }
 
-    /// The members whose progress can hold up a member with this role. A worker holds up only workers.
+    /// Returns the members whose progress can delay a member with this role. A worker delays only other workers.
     fn members_that_count_for(&self, role: Role) -> impl Iterator<Item = &UpgradeMember> {
         self.members.iter().filter(move |member| role.is_worker() || !member.role.is_worker())
     }
 
-    /// Why the upgrade has stopped, for all members or only for the workers.
+    /// Returns why the upgrade has stopped, for all members or only for the workers. Returns `None` if it has not
+    /// stopped.
     pub fn failure(&self) -> Option<String> {
         self.failure_for(Role::Full).or_else(|| self.failure_for(Role::Worker))
     }
 
-    /// Why the upgrade has stopped for the members with this role.
+    /// Returns why the upgrade has stopped for the members with this role, or `None` if they can continue.
     pub fn failure_for(&self, role: Role) -> Option<String> {
         let upgrade = self.upgrade.as_ref()?;
         let mut members = self.members_that_count_for(role);
         let failed = members.find(|member| upgrade.phase_of(member) == UpgradePhase::Failed);
-        upgrade.stopped.clone().or_else(|| failed.map(|it| format!("{}: {}", it.name, it.reason())))
+        upgrade
+            .stopped
+            .clone()
+            .or_else(|| failed.map(|member| format!("{}: {}", member.name, member.reason())))
     }
 
-    /// A member that must be done before it is the turn of `me`.
+    /// Returns a member that must finish its upgrade before `me` can start, or `None` if `me` need not wait.
     pub fn predecessor(&self, me: NodeId) -> Option<&UpgradeMember> {
         let upgrade = self.upgrade.as_ref()?;
-        let place = |node| upgrade.batch_of(node).map_or((usize::MAX, Some(node)), |it| (it, None));
+        // Members that are in no batch come last, in the order of their ids.
+        let position = |node| match upgrade.batch_of(node) {
+            Some(batch) => (batch, None),
+            None => (usize::MAX, Some(node)),
+        };
         let members = self.members_that_count_for(self.member(me)?.role);
-        let mut earlier = members.filter(|member| place(member.id) < place(me));
-        let is_tried = self.is_tried(upgrade);
+        let mut earlier = members.filter(|member| position(member.id) < position(me));
+        let is_proven = self.is_proven(upgrade);
         earlier.find(|member| {
             if upgrade.batch_of(member.id).is_some() {
-                return holds_up(upgrade, member, is_tried);
+                return blocks_later_members(upgrade, member, is_proven);
             }
-            // One that cannot download must not keep the others from catching up.
+            // A member that cannot download the binary must not keep the others from catching up.
             let phase = upgrade.phase_of(member);
             member.answers() && (phase == UpgradePhase::Waiting || phase.is_switching())
         })
     }
 
-    /// The members that `raptor upgrade` still waits for.
+    /// Returns the members that `raptor upgrade` is still waiting for.
     pub fn pending(&self) -> Vec<&UpgradeMember> {
         let Some(upgrade) = &self.upgrade else { return Vec::new() };
-        let is_tried = self.is_tried(upgrade);
+        let is_proven = self.is_proven(upgrade);
         let members = upgrade.batches.iter().flatten().filter_map(|node| self.member(*node));
-        let waiting = members.filter(|member| holds_up(upgrade, member, is_tried));
+        let waiting = members.filter(|member| blocks_later_members(upgrade, member, is_proven));
         waiting.filter(|member| self.failure_for(member.role).is_none()).collect()
     }
 
-    fn is_tried(&self, upgrade: &Upgrade) -> bool {
-        let is_done = |it: &&UpgradeMember| upgrade.phase_of(it) == UpgradePhase::Done;
-        let has_full_member =
-            self.members.iter().any(|it| !it.role.is_worker() && upgrade.batch_of(it.id).is_some());
-        self.members.iter().filter(is_done).any(|it| !it.role.is_worker() || !has_full_member)
+    /// Returns whether the new binary has worked on some member. A worker counts only if no full member is in a
+    /// batch.
+    fn is_proven(&self, upgrade: &Upgrade) -> bool {
+        let is_done = |member: &&UpgradeMember| upgrade.phase_of(member) == UpgradePhase::Done;
+        let has_full_member = self
+            .members
+            .iter()
+            .any(|member| !member.role.is_worker() && upgrade.batch_of(member.id).is_some());
+        self.members
+            .iter()
+            .filter(is_done)
+            .any(|member| !member.role.is_worker() || !has_full_member)
     }
 
-    /// All are warnings: members of two versions work together, and one that has failed runs its old program.
+    /// Returns the problems with the upgrade and with mixed versions. All are warnings, because members of two
+    /// versions work together, and a member whose upgrade has failed runs its old binary.
     pub fn problems(&self) -> Vec<Problem> {
-        let (mut problems, mut named) = (Vec::new(), BTreeSet::new());
+        let mut problems = Vec::new();
+        let mut named = BTreeSet::new();
         if let Some(upgrade) = &self.upgrade {
             let lags = |member: &&UpgradeMember| {
                 !member.build.is_empty()
@@ -254,8 +319,12 @@ impl UpgradeView {
             named.extend(lagging.iter().map(|member| member.id));
             problems = self.upgrade_problems(upgrade, &lagging);
         }
-        // A worker could claim any version.
-        let full = self.members.iter().filter(|it| !it.role.is_worker() && !it.build.is_empty());
+
+        // Only full members define the newest version, because a worker could claim any version.
+        let full = self
+            .members
+            .iter()
+            .filter(|member| !member.role.is_worker() && !member.build.is_empty());
         let newest =
             full.reduce(|one, other| if is_newer(&other.build, &one.build) { other } else { one });
         let mut older = BTreeMap::<&str, Vec<&UpgradeMember>>::new();
@@ -264,6 +333,7 @@ impl UpgradeView {
                 older.entry(&member.build).or_default().push(member);
             }
         }
+
         for (build, members) in older {
             let newest = newest.map_or("", |newest| &newest.build);
             let message =
@@ -277,37 +347,43 @@ impl UpgradeView {
     fn upgrade_problems(&self, upgrade: &Upgrade, lagging: &[&UpgradeMember]) -> Vec<Problem> {
         let subject = format!("the upgrade to raptor {}", upgrade.version);
         if let Some(failure) = self.failure() {
-            let behind = Some(names(lagging)).filter(|names| !names.is_empty());
-            let behind =
-                behind.map(|names| format!(" (not upgraded: {names})")).unwrap_or_default();
+            let behind = if lagging.is_empty() {
+                String::new()
+            } else {
+                format!(" (not upgraded: {})", names(lagging))
+            };
             let remedy = "run `raptor upgrade` again, or give it up with `raptor upgrade --cancel`";
             let message = format!("{subject} has stopped at {failure}{behind}");
             return vec![warning(Reason::UpgradeStopped, lagging, message, remedy)];
         }
+
         let mut groups = BTreeMap::<(String, &str), Vec<&UpgradeMember>>::new();
         for member in lagging {
             groups.entry(lag(upgrade, member)).or_default().push(member);
         }
-        let problem = |((why, remedy), members): ((String, &str), Vec<&UpgradeMember>)| {
-            let message = format!("{subject} is not done on {}: {why}", names(&members));
-            warning(Reason::UpgradeUnfinished, &members, message, remedy)
-        };
-        groups.into_iter().map(problem).collect()
+
+        let mut problems = Vec::new();
+        for ((reason, remedy), members) in groups {
+            let message = format!("{subject} is not done on {}: {reason}", names(&members));
+            problems.push(warning(Reason::UpgradeUnfinished, &members, message, remedy));
+        }
+        problems
     }
 }
 
-/// A member that is away is passed over, once the program has worked somewhere.
-fn holds_up(upgrade: &Upgrade, member: &UpgradeMember, is_tried: bool) -> bool {
+/// Returns whether later members must wait for `member`. An unreachable member is skipped once the new binary has
+/// worked somewhere.
+fn blocks_later_members(upgrade: &Upgrade, member: &UpgradeMember, is_proven: bool) -> bool {
     match upgrade.phase_of(member) {
         UpgradePhase::Done | UpgradePhase::Skipped => false,
         UpgradePhase::Restarting | UpgradePhase::Checking | UpgradePhase::Failed => true,
         UpgradePhase::Idle | UpgradePhase::Downloading | UpgradePhase::Waiting => {
-            member.answers() || !is_tried
+            member.answers() || !is_proven
         }
     }
 }
 
-/// Why a member is not done, and the remedy.
+/// Returns why a member has not finished the upgrade, and what the operator can do about it.
 pub fn lag(upgrade: &Upgrade, member: &UpgradeMember) -> (String, &'static str) {
     const BY_HAND: &str = "`raptor slave USER@HOST` upgrades a machine over SSH";
     const GOES_ON: &str = "the members go on by themselves";
@@ -335,6 +411,7 @@ fn warning(reason: Reason, members: &[&UpgradeMember], message: String, remedy: 
     Problem::new(reason, subjects, message, remedy).warning()
 }
 
+/// Formats the names of `members` as a list for a message, abridged if there are many.
 pub fn names(members: &[&UpgradeMember]) -> String {
     abridged_list(members.iter().map(|member| &member.name), NAMES_MAX)
 }

@@ -1,6 +1,6 @@
-//! What a worker gets: only what the files of the apps ask it for (decision 32).
+//! Derives what a worker may access: only what the apps' Compose files assign to it (decision 32).
 //!
-//! Every member derives this from the document, and checks a worker's requests and reports against it.
+//! Every member derives the grants from the document, and checks a worker's requests and reports against them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,18 +14,21 @@ use raptor_model::{
 
 use crate::services::desired::owning_service;
 
-/// Precedes advice that a worker wrote. Users paste the commands in raptor's messages into a root shell.
+/// The prefix for advice that a worker wrote. It is needed because users paste the commands in raptor's messages
+/// into a root shell.
 pub const WORKER_MARK: &str = "a worker wrote this, so check it first: ";
 
-/// The most characters of a text from a worker. The longest path fits.
+/// The maximum number of characters in a text from a worker. The longest file path fits.
 const TEXT_LENGTH_MAX: usize = 4096;
 
 /// A worker as the full members have recorded it in the document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Worker {
+    /// The worker's id, name, role and labels.
     pub member: MemberAttributes,
+    /// The resources that the worker may access.
     pub grant: Grant,
-    /// Whether its compute type is `local`. No other worker shares a host with another member.
+    /// Whether the worker's compute type is `local`. No other worker shares a host with another member.
     pub is_local: bool,
 }
 
@@ -40,7 +43,7 @@ pub fn mark_worker_text(text: &str) -> String {
     format!("{prefix}{}", line.replacen("; ", &format!("; {WORKER_MARK}"), 1))
 }
 
-/// Like [`mark_worker_text`], for a text that is advice as a whole, however harmless it looks.
+/// Like [`mark_worker_text`], but marks the whole text as advice, however harmless it looks.
 pub fn mark_worker_advice(advice: &str) -> String {
     format!("{WORKER_MARK}{}", one_line(advice))
 }
@@ -50,51 +53,62 @@ fn one_line(text: &str) -> String {
     shortened.replace(char::is_control, " ")
 }
 
-/// By worker. A member without an entry is a full member, or unknown.
+/// The grant of each worker. A member without an entry is a full member, or unknown.
 pub type Grants = BTreeMap<NodeId, Grant>;
 
+/// The services, secrets, images and ports that one worker may access.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Grant {
-    /// The services that it may run, as `APP/SERVICE`.
+    /// The services that the worker may run, as `APP/SERVICE`.
     pub services: BTreeSet<String>,
-    /// The apps of which it runs or publishes something.
+    /// The names of the apps for which the worker runs a service or publishes a port.
     pub apps: BTreeSet<String>,
-    /// The hosts of the routes that it publishes.
+    /// The hostnames of the HTTP routes that the worker publishes.
     pub hosts: BTreeSet<String>,
     /// The secrets that each app asks for. [`Self::secrets`] decides which of them the worker gets.
     pub requested_secrets: BTreeMap<String, BTreeSet<String>>,
-    /// The secrets with the keys of the HTTPS hosts that it publishes.
+    /// The names of the secrets that hold the private keys of the worker's HTTPS hostnames.
     pub certificate_keys: BTreeSet<String>,
+    /// The references of the images that the worker's services use.
     pub images: BTreeSet<String>,
-    /// Those of project folders.
+    /// The manifests of the project directories that the worker's services mount.
     pub manifests: BTreeSet<String>,
+    /// The services and ports on other members that the worker may connect to.
     pub access: WorkerAccess,
 }
 
 impl Grant {
-    /// It covers the last good revision too, whose tasks run until their successors are ready.
+    /// Derives a worker's grant from all apps. The grant also covers each last good revision, whose tasks run until
+    /// their successors are ready.
     pub fn of(worker: &MemberAttributes, apps: &AppRecords) -> Self {
         let specs: Vec<&AppSpec> = apps.values().flat_map(|app| app.current_specs()).collect();
         Self::in_revisions(worker, &specs)
     }
 
+    /// Derives a worker's grant from the given app revisions.
     pub fn in_revisions(worker: &MemberAttributes, specs: &[&AppSpec]) -> Self {
-        let (mut grant, mut networks) = (Self::default(), BTreeSet::new());
-        let services = || {
-            specs.iter().flat_map(|app| app.services.iter().map(move |(name, it)| (*app, name, it)))
-        };
-        for (app, name, service) in services() {
-            if service.placement.allows(worker, "") {
-                grant.add_tasks(app, name, service);
-                networks.extend(networks_of(app, service));
-            }
-            for port in service.ports.iter().filter(|port| service.is_published_by(port, worker)) {
-                grant.add_port(&app.name, name, port);
+        let mut grant = Self::default();
+        let mut networks = BTreeSet::new();
+        for app in specs {
+            for (name, service) in &app.services {
+                if service.placement.allows(worker, "") {
+                    grant.add_tasks(app, name, service);
+                    networks.extend(networks_of(app, service));
+                }
+                for port in
+                    service.ports.iter().filter(|port| service.is_published_by(port, worker))
+                {
+                    grant.add_port(&app.name, name, port);
+                }
             }
         }
-        for (app, name, service) in services() {
-            if networks_of(app, service).any(|network| networks.contains(&network)) {
-                grant.access.services.insert(format!("{}/{name}", app.name));
+
+        // The worker's tasks may connect to every service with which they share a network.
+        for app in specs {
+            for (name, service) in &app.services {
+                if networks_of(app, service).any(|network| networks.contains(&network)) {
+                    grant.access.services.insert(format!("{}/{name}", app.name));
+                }
             }
         }
         grant
@@ -116,6 +130,7 @@ impl Grant {
         secrets
     }
 
+    /// Returns whether the worker may run the tasks of `service`, which may also name one of a service's hooks.
     pub fn runs(&self, app: &str, service: &str) -> bool {
         self.services.contains(&format!("{app}/{}", owning_service(service)))
     }
@@ -145,12 +160,14 @@ impl Grant {
         secrets.extend(route.secrets().map(str::to_owned));
         if !route.host.is_empty() {
             self.hosts.insert(route.host.clone());
-            self.certificate_keys.extend(route.https.then(|| secret_name(&route.host)));
+            if route.https {
+                self.certificate_keys.insert(secret_name(&route.host));
+            }
         }
     }
 }
 
-/// What the tasks behind a port speak.
+/// Returns the protocol that the tasks behind a published port speak.
 pub fn task_protocol(port: &PublishedPort) -> Protocol {
     match (&port.http, port.protocol) {
         (Some(_), _) => Protocol::Http,
@@ -159,7 +176,8 @@ pub fn task_protocol(port: &PublishedPort) -> Protocol {
     }
 }
 
-/// Each network with its app, unless it has a name of its own, which apps share.
+/// Returns the networks of `service` as pairs of app and network name. The app is `None` for a network with an
+/// explicit name, which several apps can share.
 fn networks_of<'a>(
     app: &'a AppSpec,
     service: &'a ServiceSpec,

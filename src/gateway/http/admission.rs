@@ -1,4 +1,4 @@
-//! Which route a request takes, and what its options make of it. Pure.
+//! Matches a request to a route, and enforces the route's access options. This module does no I/O.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -13,97 +13,130 @@ use raptor_model::route_options::{BasicAuth, RouteOptions};
 use subtle::ConstantTimeEq as _;
 
 use crate::http::path;
-use crate::http::refused::Refused;
+use crate::http::refused::Rejection;
 use crate::route::{ActiveRoute, Routes};
 
-/// What a path cannot have as it is, besides all that is not ASCII.
+/// The characters that must be percent-encoded in a path, in addition to all non-ASCII characters.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
 
-/// The route of a request, whose path becomes the one that was matched.
+/// Finds the route of a request, and rewrites the request's path to the normalised path that was matched.
+///
+/// Rejects a path that a lenient server could read as belonging to another, restricted route.
 pub(super) fn route(
     routes: &Routes,
     host: &str,
     parts: &mut Parts,
-) -> Result<Option<Arc<ActiveRoute>>, Refused> {
+) -> Result<Option<Arc<ActiveRoute>>, Rejection> {
     let all = routes.all();
     let with_paths = all.iter().filter(|route| route.key.path != "/" && route.covers(host));
     if with_paths.clone().next().is_none() {
         return Ok(routes.find(host, "/"));
     }
-    let normal = path::without_dots(parts.uri.path());
-    let Some(route) = routes.find(host, &normal) else { return Ok(None) };
-    if !with_paths.map(|it| it.key.path.as_str()).chain([&*normal]).all(path::has_one_reading) {
-        let readings = path::lenient_readings(&normal);
-        for (folding, reading) in readings.iter().flat_map(|it| it.iter().enumerate()) {
-            let covers = |it: &&Arc<ActiveRoute>| {
-                it.covers(host) && path::after(&it.folded_paths[folding], reading).is_some()
-            };
-            let other = all.iter().find(covers).filter(|other| !Arc::ptr_eq(other, &route));
-            let restricts = |it: &Arc<ActiveRoute>| {
-                !it.key.access.is_unlimited()
-                    || it.settings().options.iter().any(RouteOptions::is_restricted)
-            };
-            if other.is_some_and(restricts) || reading.split('/').any(|it| it == ".." || it == ".")
-            {
-                return Err(Refused::AmbiguousPath);
-            }
-        }
+
+    let normalised = path::without_dots(parts.uri.path());
+    let Some(route) = routes.find(host, &normalised) else { return Ok(None) };
+    let is_unambiguous = with_paths
+        .map(|route| route.key.path.as_str())
+        .chain([&*normalised])
+        .all(path::has_one_reading);
+    if !is_unambiguous {
+        check_lenient_readings(&all, &route, host, &normalised)?;
     }
-    if matches!(normal, Cow::Owned(_)) || !normal.starts_with(&route.key.path) {
-        let rest = path::after(&route.key.path, &normal).unwrap_or_default();
+
+    if matches!(normalised, Cow::Owned(_)) || !normalised.starts_with(&route.key.path) {
+        let rest = path::after(&route.key.path, &normalised).unwrap_or_default();
         let matched = format!("{}{rest}", prefix(&route));
         parts.uri = with_path(&parts.uri, &matched)?;
     }
     Ok(Some(route))
 }
 
-/// The route's path as a request has it; empty for the root.
+/// Rejects `normalised` if one of its lenient readings has a dot segment, or leads to a restricted route other than
+/// `matched`.
+fn check_lenient_readings(
+    routes: &[Arc<ActiveRoute>],
+    matched: &Arc<ActiveRoute>,
+    host: &str,
+    normalised: &str,
+) -> Result<(), Rejection> {
+    let is_restricted = |route: &Arc<ActiveRoute>| {
+        !route.key.access.is_unlimited()
+            || route.settings().options.iter().any(RouteOptions::is_restricted)
+    };
+
+    for foldings in &path::lenient_readings(normalised) {
+        for (folding, reading) in foldings.iter().enumerate() {
+            let covers = |route: &&Arc<ActiveRoute>| {
+                route.covers(host) && path::after(&route.folded_paths[folding], reading).is_some()
+            };
+            let other = routes.iter().find(covers).filter(|other| !Arc::ptr_eq(other, matched));
+            if other.is_some_and(is_restricted)
+                || reading.split('/').any(|segment| segment == ".." || segment == ".")
+            {
+                return Err(Rejection::AmbiguousPath);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the route's path in percent-encoded form, without a trailing slash. The result is empty for the root.
 fn prefix(route: &ActiveRoute) -> String {
     utf8_percent_encode(route.key.path.trim_end_matches('/'), ESCAPED).to_string()
 }
 
-fn with_path(uri: &Uri, path: &str) -> Result<Uri, Refused> {
+fn with_path(uri: &Uri, path: &str) -> Result<Uri, Rejection> {
     let path = if path.is_empty() { "/" } else { path };
     let target = uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
-    Uri::try_from(target).map_err(|_| Refused::AmbiguousPath)
+    Uri::try_from(target).map_err(|_| Rejection::AmbiguousPath)
 }
 
-/// Takes the route's part off the path, and returns it.
-pub(super) fn strip_prefix(route: &ActiveRoute, parts: &mut Parts) -> Result<String, Refused> {
-    let rest = path::after(&route.key.path, parts.uri.path()).ok_or(Refused::AmbiguousPath)?;
+/// Removes the route's path from the start of the request's path, and returns the removed prefix.
+pub(super) fn strip_prefix(route: &ActiveRoute, parts: &mut Parts) -> Result<String, Rejection> {
+    let rest = path::after(&route.key.path, parts.uri.path()).ok_or(Rejection::AmbiguousPath)?;
     parts.uri = with_path(&parts.uri, rest)?;
     Ok(prefix(route))
 }
 
+/// Checks a request against the route's list of allowed addresses and its basic authentication.
 pub(super) fn admit(
     options: &RouteOptions,
     client: IpAddr,
     headers: &HeaderMap,
-) -> Result<(), Refused> {
+) -> Result<(), Rejection> {
     if !options.allow.is_empty() && !options.allow.iter().any(|range| range.contains(client)) {
-        return Err(Refused::NotAllowed);
+        return Err(Rejection::NotAllowed);
     }
     match &options.basic_auth {
-        Some(auth) if auth.digests.is_empty() => Err(Refused::NoUsers),
-        Some(auth) if !login(headers).is_some_and(|login| is_known(auth, &login)) => {
-            Err(Refused::NoLogin)
+        Some(auth) if auth.digests.is_empty() => Err(Rejection::NoUsers),
+        Some(auth)
+            if !credentials(headers).is_some_and(|credentials| is_known(auth, &credentials)) =>
+        {
+            Err(Rejection::NoLogin)
         }
         _ => Ok(()),
     }
 }
 
-/// `USER:PASSWORD` (RFC 7617).
-fn login(headers: &HeaderMap) -> Option<Vec<u8>> {
+/// Returns the decoded `USER:PASSWORD` of basic authentication (RFC 7617), or `None` if it is missing or malformed.
+fn credentials(headers: &HeaderMap) -> Option<Vec<u8>> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
-    // The task could take its user from the other one.
-    let only = values.next().filter(|_| values.next().is_none())?;
-    let (scheme, login) = only.to_str().ok()?.split_once(' ')?;
-    BASE64.decode(login.trim().as_bytes()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))
+    let value = values.next()?;
+    // With a second header, the task could take its user from the one that was not checked.
+    if values.next().is_some() {
+        return None;
+    }
+
+    let (scheme, credentials) = value.to_str().ok()?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    BASE64.decode(credentials.trim().as_bytes()).ok()
 }
 
-/// Takes the same time for every user and password.
-fn is_known(auth: &BasicAuth, login: &[u8]) -> bool {
-    let digest = auth.digest(login);
+/// Returns whether `credentials` matches one of the allowed users. The comparison takes constant time.
+fn is_known(auth: &BasicAuth, credentials: &[u8]) -> bool {
+    let digest = auth.digest(credentials);
     let matches = auth.digests.iter().map(|known| known.as_bytes().ct_eq(digest.as_bytes()));
-    matches.fold(0, |any, it| any | it.unwrap_u8()) == 1
+    matches.fold(0, |any, is_match| any | is_match.unwrap_u8()) == 1
 }

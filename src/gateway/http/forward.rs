@@ -1,5 +1,5 @@
-//! Passes a request on to a backend, and the answer back. Bodies go through piece by piece, and connections
-//! to backends are used again.
+//! Forwards an HTTP request to a backend, and the response back to the client. Bodies are streamed, and connections
+//! to backends are pooled.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -29,74 +29,86 @@ use crate::hashing::hash_request;
 use crate::http::framing::{frame_request, frame_response};
 use crate::http::headers;
 use crate::http::http2::{SHARED_WINDOW, STREAM_WINDOW, note_waiting};
-use crate::http::refused::Refused;
-use crate::http::{HEADERS_MAX, HttpConnection, admission, own_answer, redirect};
+use crate::http::refused::Rejection;
+use crate::http::{HEADERS_MAX, HttpConnection, admission, own_response, redirect};
 use crate::picker::Picker;
 use crate::route::{ActiveRoute, Clients, RouteSettings, Upstream, WAITING_TIME};
 use crate::stream::Stream;
 use crate::table::RouteKey;
-use crate::target::{Lease, Target};
-use crate::tcp::{self, Side};
+use crate::target::{BackendGuard, Target};
+use crate::tcp::{self, RelaySide};
 
-/// Further gRPC calls to one replica share a connection: all services share the streams between two members.
+/// The maximum number of concurrent gRPC calls to one replica that each get a new connection. Further calls share a
+/// connection, because all services share the limited streams between two members.
 const CHECKED_CALLS_MAX: u64 = 32;
 
-/// How often a request is sent again after a backend got it. One that crashes or overloads its backend must
-/// not do that to them all.
-const REPEATS_MAX: u32 = 2;
+/// The maximum number of retries after a backend has received a request. A request that crashes or overloads its
+/// backend must not do that to all backends.
+const RETRIES_MAX: u32 = 2;
 
-/// Distinguishes the answer [`Refused::NotHere`] of a gateway from one of a task.
+/// The header that distinguishes a gateway's [`Rejection::NotHere`] response from a task's response with the same
+/// status.
 const NOT_HERE_HEADER: &str = "raptor-not-here";
 
 /// How long a client may pause in the middle of a body.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How much of that time a byte gives back, so that a trickle does not hold a request for ever.
-const PATIENCE_PER_BYTE: Duration = Duration::from_millis(10);
+/// How much of the [`STALL_TIMEOUT`] a client earns back with each byte, so that a trickle cannot hold a request
+/// for ever.
+const PAUSE_EARNED_PER_BYTE: Duration = Duration::from_millis(10);
 
-/// Longest body that is kept so that it can be sent a second time, in bytes.
+/// The maximum size in bytes of a request body that is buffered, so that the request can be retried.
 const BUFFERED_MAX: u64 = 16 * 1024;
 
-pub(super) async fn answer(
+/// Handles one request: responds to it directly or forwards it, and records it in the access log and the totals.
+pub(super) async fn handle_request(
     connection: &HttpConnection,
     request: Request<Incoming>,
-) -> Response<AnswerBody> {
+) -> Response<ResponseBody> {
     let started = Instant::now();
     connection.guard.touch();
     let version = request.version();
     let (mut parts, body) = request.into_parts();
-    let own = own_answer(connection, &parts);
-    let mut answer = match own.map_or_else(|| find(connection, &mut parts).map_err(text), Err) {
-        Err(answer) => answer,
-        Ok((route, host, client)) => {
-            let settings = route.settings();
-            let name = host.to_str().unwrap_or_default();
-            let mut entry = settings.log.as_ref().map(|log| log.begin(client, name, &parts));
-            let request = Routed { route: &route, settings: &settings, host, client };
-            let passed = pass_on(connection, request, parts, body).await;
-            let why = passed.as_ref().err().map_or("", |refused| refused.message());
-            let answer = passed.unwrap_or_else(text);
-            if let Some(entry) = &mut entry {
-                (entry.status, entry.why) = (Some(answer.status()), why);
+
+    let mut response = if let Some(response) = own_response(connection, &parts) {
+        response
+    } else {
+        match find_route(connection, &mut parts) {
+            Err(rejection) => error_response(rejection),
+            Ok(RouteMatch { route, host, client }) => {
+                let settings = route.settings();
+                let name = host.to_str().unwrap_or_default();
+                let mut entry = settings.log.as_ref().map(|log| log.begin(client, name, &parts));
+
+                let request = Routed { route: &route, settings: &settings, host, client };
+                let forwarded = forward(connection, request, parts, body).await;
+                let reason = forwarded.as_ref().err().map_or("", |rejection| rejection.message());
+                let response = forwarded.unwrap_or_else(error_response);
+
+                if let Some(entry) = &mut entry {
+                    entry.status = Some(response.status());
+                    entry.reason = reason;
+                }
+                route.totals.add(started.elapsed(), response.status().is_server_error());
+                response
             }
-            route.totals.add(started.elapsed(), answer.status().is_server_error());
-            answer
         }
     };
-    let is_upgraded = answer.status() == StatusCode::SWITCHING_PROTOCOLS;
+
+    let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     if version < Version::HTTP_2 && !is_upgraded && connection.guard.is_leaving() {
-        // An idle connection stays open: the client could be sending a request just now.
-        answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        // Close after a response, never while idle: the client could be sending a request at that moment.
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    answer
+    response
 }
 
-fn text(refused: Refused) -> Response<AnswerBody> {
-    let status = refused.status();
-    let why = refused.message();
-    let mut answer = Response::new(AnswerBody::Text(Bytes::from(format!("{why}\n"))));
-    *answer.status_mut() = status;
-    let headers = answer.headers_mut();
+fn error_response(rejection: Rejection) -> Response<ResponseBody> {
+    let status = rejection.status();
+    let reason = rejection.message();
+    let mut response = Response::new(ResponseBody::Text(Bytes::from(format!("{reason}\n"))));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     if status == StatusCode::SERVICE_UNAVAILABLE {
         headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
@@ -105,32 +117,43 @@ fn text(refused: Refused) -> Response<AnswerBody> {
         let challenge = HeaderValue::from_static("Basic realm=\"restricted\", charset=\"UTF-8\"");
         headers.insert(WWW_AUTHENTICATE, challenge);
     }
-    if refused == Refused::NotHere {
+    if rejection == Rejection::NotHere {
         headers.insert(NOT_HERE_HEADER, HeaderValue::from_static("1"));
     }
-    answer
+    response
 }
 
-/// The route, the host and the client of a request.
-type Found = (Arc<ActiveRoute>, HeaderValue, IpAddr);
+/// The result of routing a request.
+struct RouteMatch {
+    route: Arc<ActiveRoute>,
+    host: HeaderValue,
+    /// The client's address, after skipping trusted proxies.
+    client: IpAddr,
+}
 
-fn find(connection: &HttpConnection, parts: &mut Parts) -> Result<Found, Refused> {
+/// Validates a request, and finds a route that is open to its client.
+fn find_route(connection: &HttpConnection, parts: &mut Parts) -> Result<RouteMatch, Rejection> {
     headers::check(parts)?;
     let host = headers::host(parts)?;
     let route = admission::route(&connection.routes, &headers::host_name(&host), parts)?;
     let Client { source, destination, .. } = connection.peer;
-    let client = connection.visitor.client(&parts.headers, |it| connection.routes.is_trusted(it));
-    let route = route.filter(|it| {
-        let RouteKey { access, host, .. } = &it.key;
+    let client =
+        connection.visitor.client(&parts.headers, |address| connection.routes.is_trusted(address));
+    let route = route.filter(|route| {
+        let RouteKey { access, host, .. } = &route.key;
         access.admits(source.ip(), destination.ip())
             && (host.is_none() || access.admits_forwarded(source.ip(), client))
     });
-    // The listener for other members goes with the last task, and their connections stay.
-    let is_internal = connection.routes.clients() == Clients::Gateways;
-    Ok((route.ok_or(if is_internal { Refused::NotHere } else { Refused::NoRoute })?, host, client))
+
+    match route {
+        Some(route) => Ok(RouteMatch { route, host, client }),
+        // The internal listener is removed with the last task, but other members' connections stay open.
+        None if connection.routes.clients() == Clients::Gateways => Err(Rejection::NotHere),
+        None => Err(Rejection::NoRoute),
+    }
 }
 
-/// What is known about a request once it has a route.
+/// A routed request's route, settings, host and client.
 struct Routed<'a> {
     route: &'a ActiveRoute,
     settings: &'a RouteSettings,
@@ -138,92 +161,117 @@ struct Routed<'a> {
     client: IpAddr,
 }
 
-/// The same scheme and port at another host.
+/// Returns the origin of the hostname `other`, with the request's scheme and the port of its `host` header.
 fn origin(scheme: &Scheme, host: &HeaderValue, other: &str) -> String {
     let port = host.to_str().ok().and_then(|host| host.rsplit_once(':')?.1.parse::<u16>().ok());
     format!("{scheme}://{other}{}", port.map(|port| format!(":{port}")).unwrap_or_default())
 }
 
-async fn pass_on(
+/// Applies the route's options to a request, sends it to a backend, and prepares the backend's response for the
+/// client.
+async fn forward(
     connection: &HttpConnection,
-    Routed { route, settings, host, client: address }: Routed<'_>,
+    routed: Routed<'_>,
     mut parts: Parts,
     body: Incoming,
-) -> Result<Response<AnswerBody>, Refused> {
+) -> Result<Response<ResponseBody>, Rejection> {
+    let Routed { route, settings, host, client: address } = routed;
     for options in &settings.options {
         if let Some(other) = &options.redirect_to {
             return redirect(&origin(&connection.visitor.scheme, &host, other), &parts)
-                .ok_or(Refused::NoRoute);
+                .ok_or(Rejection::NoRoute);
         }
         admission::admit(options, address, &parts.headers)?;
     }
+
     let protocol = headers::wanted_upgrade(&parts);
-    let client = parts.extensions.remove::<OnUpgrade>().filter(|_| protocol.is_some());
+    let client = if protocol.is_some() { parts.extensions.remove::<OnUpgrade>() } else { None };
     parts.extensions.clear();
     let client_version = parts.version;
     let is_http2 = headers::is_grpc(&parts);
-    // PUT and DELETE have an effect: a late copy could undo what their client did next.
-    let is_repeatable = parts.method.is_safe();
+    // PUT and DELETE are idempotent but not retried, because a late copy could undo what their client did next.
+    let is_retryable = parts.method.is_safe();
     let is_bound = headers::binds_connection(&parts.headers);
+
     let strips = settings.options.iter().any(|options| options.strip_prefix);
-    let prefix = strips.then(|| admission::strip_prefix(route, &mut parts)).transpose()?;
+    let prefix = if strips { Some(admission::strip_prefix(route, &mut parts)?) } else { None };
     headers::to_backend(&mut parts, &connection.visitor, host, protocol, is_http2)?;
     if let Some(prefix) = prefix {
         headers::add_prefix(&mut parts.headers, &prefix);
     }
+
     let hashing = route.upstream.hashing();
-    let hash = hashing.and_then(|it| hash_request(&it.key, &parts, address));
+    let hash = hashing.and_then(|hashing| hash_request(&hashing.key, &parts, address));
     let body = RequestBody::new(body, client_version, is_http2).await?;
     frame_request(&mut parts, body.size_hint().exact());
     let fault = body.fault();
     let request = Request::from_parts(parts, body);
+
     let is_internal = connection.routes.clients() == Clients::Gateways;
     let waiting_time = if is_internal { Duration::ZERO } else { WAITING_TIME };
     let deadline = Instant::now() + waiting_time;
     let reserved = if is_internal { lock(&connection.reserved).take() } else { None };
     let picker = Picker::new(&route.upstream, hash, deadline, reserved);
-    let sent = send(picker, request, is_http2, is_repeatable).await;
-    let sent = sent.map_err(|why| fault.and_then(|it| it.get().copied()).unwrap_or(why));
-    let (answer, sender, lease) = sent.map_err(|why| {
-        if is_internal && why == Refused::NoneReady { Refused::NotHere } else { why }
+    let sent = send(picker, request, is_http2, is_retryable).await;
+    let sent =
+        sent.map_err(|reason| fault.and_then(|fault| fault.get().copied()).unwrap_or(reason));
+    let BackendResponse { response, sender, backend_guard } = sent.map_err(|reason| {
+        if is_internal && reason == Rejection::NoneReady { Rejection::NotHere } else { reason }
     })?;
 
-    let (mut head, body) = answer.into_parts();
+    let (mut head, body) = response.into_parts();
     head.version = Version::HTTP_11;
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
         let backend = head.extensions.remove::<OnUpgrade>();
         let (Some(client), Some(backend)) = (client, backend) else {
-            return Err(Refused::BrokenOff);
+            return Err(Rejection::BrokenOff);
         };
         headers::to_client(&mut head.headers, true);
-        spawn(join(client, backend, lease.into_connection(), connection.guard.clone()));
-        return Ok(Response::from_parts(head, AnswerBody::Text(Bytes::new())));
+        spawn(relay_upgraded(
+            client,
+            backend,
+            backend_guard.into_connection(),
+            connection.guard.clone(),
+        ));
+        return Ok(Response::from_parts(head, ResponseBody::Text(Bytes::new())));
     }
+
     frame_response(&mut head.headers)?;
     headers::to_client(&mut head.headers, false);
-    let body = BackendBody::new(body, sender.into_http1().filter(|_| !is_bound), lease);
-    Ok(Response::from_parts(head, AnswerBody::Backend(body)))
+    // A connection that is authenticated for one client must not return to the pool.
+    let reusable = if is_bound { None } else { sender.into_http1() };
+    let body = BackendBody::new(body, reusable, backend_guard);
+    Ok(Response::from_parts(head, ResponseBody::Backend(body)))
 }
 
-/// Sends the request to one backend after another until one answers. A request of which a backend got a part
-/// is only sent again if that does no harm.
+/// A backend's response, with the connection that it arrives on and the guard that counts it as in flight.
+struct BackendResponse {
+    response: Response<Incoming>,
+    sender: Sender,
+    backend_guard: BackendGuard,
+}
+
+/// Sends the request to one backend after another until one responds. Once a backend has received any part of the
+/// request, it is retried only if that is harmless.
 async fn send(
     mut picker: Picker<'_>,
     mut request: Request<RequestBody>,
     is_http2: bool,
-    is_repeatable: bool,
-) -> Result<(Response<Incoming>, Sender, Lease), Refused> {
+    is_retryable: bool,
+) -> Result<BackendResponse, Rejection> {
     let upstream = picker.upstream;
-    let mut repeats = 0;
+    let mut retries = 0;
     loop {
-        let lease = picker.next().await.map_err(|_| Refused::NoneReady)?;
-        let target = lease.target();
-        let copy = if is_repeatable || target.is_member() { copy(&request) } else { None };
-        // A member may have no ready task any more. A new connection shows that before the request is sent.
-        // gRPC pays for that only if it asks for one replica, which is missing more often than all.
-        let is_checked = picker.is_hashed() && target.open().0 <= CHECKED_CALLS_MAX;
+        let backend_guard = picker.next().await.map_err(|_| Rejection::NoneReady)?;
+        let target = backend_guard.target();
+        let copy = if is_retryable || target.is_member() { copy(&request) } else { None };
+
+        // A member may no longer have a ready task. A new connection reveals that before the request is sent. gRPC
+        // pays for a new connection only if it needs one specific replica, which is missing more often than all
+        // replicas.
+        let is_checked = picker.is_hashed() && target.in_flight().requests <= CHECKED_CALLS_MAX;
         let may_reuse = copy.is_some() || !target.is_member() || (is_http2 && !is_checked);
-        let connected = lease.connect_http(is_http2, is_repeatable, may_reuse).await;
+        let connected = backend_guard.connect_http(is_http2, is_retryable, may_reuse).await;
         let (mut sender, is_new) = match connected {
             Ok(connected) => connected,
             Err(error) => {
@@ -231,48 +279,55 @@ async fn send(
                 continue;
             }
         };
-        let started = upstream.has_members().then(Instant::now);
-        let may_move = is_repeatable && copy.is_some() && repeats < REPEATS_MAX;
-        let others = may_move.then_some(upstream);
-        let mut failure = match send_watched(&mut sender, request, &lease, others).await {
-            Some(Ok(answer)) if !is_not_here(&answer, target) => {
+
+        let started = if upstream.has_members() { Some(Instant::now()) } else { None };
+        let may_fail_over = is_retryable && copy.is_some() && retries < RETRIES_MAX;
+        let others = if may_fail_over { Some(upstream) } else { None };
+        let mut failure = match send_watched(&mut sender, request, &backend_guard, others).await {
+            Some(Ok(response)) if !is_not_here(&response, target) => {
                 target.mark_healthy();
-                if let Some(started) = started.filter(|_| !answer.status().is_server_error()) {
+                if let Some(started) = started
+                    && !response.status().is_server_error()
+                {
                     upstream.record_latency(target, started, started.elapsed());
                 }
-                return Ok((answer, sender, lease));
+                return Ok(BackendResponse { response, sender, backend_guard });
             }
             Some(Err(failure)) => failure,
             Some(Ok(_)) => {
                 picker.failed(target, false);
-                request = copy.ok_or(Refused::NoneReady)?;
+                request = copy.ok_or(Rejection::NoneReady)?;
                 continue;
             }
-            // Its task may have begun with the request.
+            // The member has become unreachable, but its task may have started to process the request.
             None => {
                 picker.failed(target, true);
-                request = copy.filter(|_| may_move).ok_or(Refused::MemberDied)?;
-                repeats += 1;
+                request = match copy {
+                    Some(copy) if may_fail_over => copy,
+                    _ => return Err(Rejection::MemberDied),
+                };
+                retries += 1;
                 continue;
             }
         };
-        let is_answered = failure.error().is_parse();
-        request = match (failure.take_message(), copy.filter(|_| is_repeatable)) {
+
+        let is_unparsable = failure.error().is_parse();
+        request = match (failure.take_message(), copy) {
             (Some(unsent), _) => {
                 if is_new {
                     target.mark_failed();
                 }
                 unsent
             }
-            (None, Some(copy)) if repeats < REPEATS_MAX && !is_answered => {
-                repeats += 1;
+            (None, Some(copy)) if is_retryable && retries < RETRIES_MAX && !is_unparsable => {
+                retries += 1;
                 copy
             }
             _ => {
-                return Err(if is_answered {
-                    Refused::UnreadableResponse
+                return Err(if is_unparsable {
+                    Rejection::UnreadableResponse
                 } else {
-                    Refused::BrokenOff
+                    Rejection::BrokenOff
                 });
             }
         };
@@ -280,16 +335,17 @@ async fn send(
     }
 }
 
-/// Sends a request. None: the member does not answer any more. A request that may go to one of `others` is
-/// given up when the member is slower than usual and another backend is there; any other only when the
-/// members agree that it has died.
+/// Sends a request while watching the backend's member. Returns `None` if that member becomes unreachable.
+///
+/// If `others` is given, the request is abandoned as soon as the member is unusually slow and another backend is
+/// available. Otherwise it is abandoned only when the cluster agrees that the member has died.
 async fn send_watched(
     sender: &mut Sender,
     request: Request<RequestBody>,
-    lease: &Lease,
+    backend_guard: &BackendGuard,
     others: Option<&Upstream>,
 ) -> Option<Result<Response<Incoming>, TrySendError<Request<RequestBody>>>> {
-    let target = lease.target();
+    let target = backend_guard.target();
     if !target.is_member() {
         return Some(sender.send(request).await);
     }
@@ -307,17 +363,19 @@ async fn send_watched(
             target.http.close_idle();
             None
         }
-        () = lease.member_died() => None,
+        () = backend_guard.member_died() => None,
     }
 }
 
-/// Whether another member's gateway says that it has no ready task. Then no task has seen the request.
-fn is_not_here(answer: &Response<Incoming>, target: &Target) -> bool {
-    answer.status() == StatusCode::MISDIRECTED_REQUEST
+/// Returns whether another member's gateway reports that it has no ready task. In that case no task has seen the
+/// request.
+fn is_not_here(response: &Response<Incoming>, target: &Target) -> bool {
+    response.status() == StatusCode::MISDIRECTED_REQUEST
         && target.is_member()
-        && answer.headers().contains_key(NOT_HERE_HEADER)
+        && response.headers().contains_key(NOT_HERE_HEADER)
 }
 
+/// Clones a request for a retry. Returns `None` if its body is streamed.
 fn copy(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
     let mut copy = Request::new(request.body().copy()?);
     *copy.method_mut() = request.method().clone();
@@ -327,24 +385,30 @@ fn copy(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
     Some(copy)
 }
 
-/// Connects client and backend after both changed their protocol.
-async fn join(client: OnUpgrade, backend: OnUpgrade, lease: Lease, guard: ConnectionGuard) {
+/// Relays bytes between client and backend after a protocol upgrade, such as to WebSocket.
+async fn relay_upgraded(
+    client: OnUpgrade,
+    backend: OnUpgrade,
+    backend_guard: BackendGuard,
+    guard: ConnectionGuard,
+) {
     let Ok((client, backend)) = tokio::try_join!(client, backend) else { return };
     let copying = async {
         match client.downcast::<TokioIo<Stream>>() {
             Ok(client) => {
                 if let Ok(backend) = backend.downcast::<TokioIo<Stream>>() {
-                    let client = Side::new(client.io.into_inner(), client.read_buf);
-                    let backend = Side::new(backend.io.into_inner(), backend.read_buf);
-                    tcp::join(client, backend, &lease, &guard).await;
+                    let client = RelaySide::new(client.io.into_inner(), client.read_buf);
+                    let backend = RelaySide::new(backend.io.into_inner(), backend.read_buf);
+                    tcp::relay(client, backend, &backend_guard, &guard).await;
                 }
             }
-            // TLS. An error means that one side went away.
+            // The client uses TLS. A copy error only means that one side has disconnected.
             Err(client) => {
-                let (mut client, mut backend) = (TokioIo::new(client), TokioIo::new(backend));
+                let mut client = TokioIo::new(client);
+                let mut backend = TokioIo::new(backend);
                 tokio::select! {
                     _ = copy_bidirectional(&mut client, &mut backend) => {}
-                    () = lease.member_died() => {}
+                    () = backend_guard.member_died() => {}
                 }
             }
         }
@@ -354,56 +418,59 @@ async fn join(client: OnUpgrade, backend: OnUpgrade, lease: Lease, guard: Connec
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
+/// The body of a request on its way to a backend.
 #[derive(Debug)]
 pub(super) enum RequestBody {
-    /// All of it.
+    /// A short body that has been read completely.
     Buffered(Bytes),
     Stream(ClientBody),
 }
 
-/// A body as it comes from the client.
+/// A request body that is streamed from the client, with a timeout for stalls.
 #[derive(Debug)]
 pub(super) struct ClientBody {
     body: Incoming,
     /// The protocol in which the client sends the body.
     version: Version,
-    /// How long the client may pause now. None: as long as it likes.
-    patience: Option<Duration>,
+    /// How long the client may currently pause. `None` means that there is no limit.
+    allowed_pause: Option<Duration>,
+    /// The timer that runs while the client is pausing.
     pause: Option<Pin<Box<Sleep>>>,
-    /// What the client has done wrong. The task's connection only knows that the body broke off.
-    fault: Arc<OnceLock<Refused>>,
+    /// The client's error, if the body failed. The connection to the task only learns that the body was cut off.
+    fault: Arc<OnceLock<Rejection>>,
 }
 
 impl ClientBody {
     fn poll_frame(
         &mut self,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Refused>>> {
-        let fault = match (Pin::new(&mut self.body).poll_frame(context), &mut self.patience) {
-            // hyper reports a stream that was reset with `NO_ERROR` as complete. The task must not take a
-            // part of an upload for all of it.
+    ) -> Poll<Option<Result<Frame<Bytes>, Rejection>>> {
+        let fault = match (Pin::new(&mut self.body).poll_frame(context), &mut self.allowed_pause) {
+            // hyper reports a stream that was reset with `NO_ERROR` as complete. The task must not mistake a
+            // partial upload for a complete one.
             (Poll::Ready(None), _)
                 if self.version == Version::HTTP_2 && !self.body.is_end_stream() =>
             {
-                Refused::BodyBroken
+                Rejection::BodyBroken
             }
             (Poll::Ready(None), _) => return Poll::Ready(None),
-            (Poll::Ready(Some(Ok(frame))), patience) => {
-                if let Some(patience) = patience {
-                    let left = |it: Pin<Box<Sleep>>| it.deadline().duration_since(Instant::now());
+            (Poll::Ready(Some(Ok(frame))), allowed_pause) => {
+                if let Some(allowed_pause) = allowed_pause {
+                    let left =
+                        |timer: Pin<Box<Sleep>>| timer.deadline().duration_since(Instant::now());
                     let bytes = frame.data_ref().map_or(0, Bytes::len);
-                    let earned = PATIENCE_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
-                    *patience =
-                        STALL_TIMEOUT.min(self.pause.take().map_or(*patience, left) + earned);
+                    let earned = PAUSE_EARNED_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
+                    *allowed_pause =
+                        STALL_TIMEOUT.min(self.pause.take().map_or(*allowed_pause, left) + earned);
                 }
                 return Poll::Ready(Some(Ok(frame)));
             }
-            (Poll::Ready(Some(Err(_))), _) => Refused::BodyBroken,
+            (Poll::Ready(Some(Err(_))), _) => Rejection::BodyBroken,
             (Poll::Pending, None) => return Poll::Pending,
-            (Poll::Pending, Some(patience)) => {
-                let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(*patience)));
+            (Poll::Pending, Some(allowed_pause)) => {
+                let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(*allowed_pause)));
                 ready!(pause.as_mut().poll(context));
-                Refused::BodyStalled
+                Rejection::BodyStalled
             }
         };
         Poll::Ready(Some(Err(*self.fault.get_or_init(|| fault))))
@@ -411,18 +478,24 @@ impl ClientBody {
 }
 
 impl RequestBody {
-    /// Reads a short body whole: then it can be sent again, and no task sees one of the wrong length. A gRPC
-    /// client may send one message and then listen for hours.
-    async fn new(body: Incoming, version: Version, is_grpc: bool) -> Result<Self, Refused> {
+    /// Buffers a short body, so that the request can be retried and no task sees a body of the wrong length. Longer
+    /// bodies are streamed.
+    ///
+    /// A streamed gRPC body has no stall timeout, because a gRPC client may send one message and then listen for
+    /// hours.
+    async fn new(body: Incoming, version: Version, is_grpc: bool) -> Result<Self, Rejection> {
         if body.is_end_stream() {
             return Ok(Self::Buffered(Bytes::new()));
         }
+
         let is_short = body.size_hint().upper().is_some_and(|size| size <= BUFFERED_MAX);
-        let patience = (is_short || !is_grpc).then_some(STALL_TIMEOUT);
-        let mut body = ClientBody { body, version, patience, pause: None, fault: Arc::default() };
+        let allowed_pause = if is_short || !is_grpc { Some(STALL_TIMEOUT) } else { None };
+        let mut body =
+            ClientBody { body, version, allowed_pause, pause: None, fault: Arc::default() };
         if !is_short {
             return Ok(Self::Stream(body));
         }
+
         let mut buffer = Vec::new();
         while let Some(frame) = poll_fn(|context| body.poll_frame(context)).await {
             if let Ok(data) = frame?.into_data() {
@@ -432,14 +505,14 @@ impl RequestBody {
         Ok(Self::Buffered(buffer.into()))
     }
 
-    fn fault(&self) -> Option<Arc<OnceLock<Refused>>> {
+    fn fault(&self) -> Option<Arc<OnceLock<Rejection>>> {
         match self {
             Self::Buffered(_) => None,
             Self::Stream(body) => Some(Arc::clone(&body.fault)),
         }
     }
 
-    /// The same body again, if all of it is here.
+    /// Returns a copy of a buffered body, or `None` for a streamed body.
     pub(super) fn copy(&self) -> Option<Self> {
         match self {
             Self::Buffered(bytes) => Some(Self::Buffered(bytes.clone())),
@@ -460,7 +533,7 @@ impl Body for RequestBody {
             Self::Buffered(bytes) if bytes.is_empty() => Poll::Ready(None),
             Self::Buffered(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
             Self::Stream(body) => {
-                body.poll_frame(context).map_err(|refused| refused.message().into())
+                body.poll_frame(context).map_err(|rejection| rejection.message().into())
             }
         }
     }
@@ -480,28 +553,35 @@ impl Body for RequestBody {
     }
 }
 
-pub(crate) enum AnswerBody {
-    /// The gateway's own.
+/// The body of a response on its way to the client.
+pub(crate) enum ResponseBody {
+    /// A body that the gateway has generated itself.
     Text(Bytes),
     Backend(BackendBody),
 }
 
-/// The body of a backend's answer. The request is open until this is dropped.
+/// The body of a backend's response. The request counts as in flight until this is dropped.
 pub(crate) struct BackendBody {
     body: Incoming,
     is_complete: bool,
-    /// The HTTP/1.1 connection that it comes from, which can be used again afterwards.
+    /// The HTTP/1.1 connection that the body arrives on. It returns to the pool once the body is complete.
     sender: Option<Http1Sender>,
-    lease: Lease,
-    /// Ends when the member dies from which it comes. Nothing else would notice for half a minute.
+    backend_guard: BackendGuard,
+    /// A future that resolves when the member that sends the body dies. Nothing else would notice that for half a
+    /// minute.
     member_died: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl BackendBody {
-    pub(super) fn new(body: Incoming, sender: Option<Http1Sender>, lease: Lease) -> Self {
-        let is_far = lease.target().is_member() && !body.is_end_stream();
-        let member_died = is_far.then(|| Box::pin(lease.member_died()) as _);
-        Self { body, is_complete: false, sender, lease, member_died }
+    pub(super) fn new(
+        body: Incoming,
+        sender: Option<Http1Sender>,
+        backend_guard: BackendGuard,
+    ) -> Self {
+        let is_remote = backend_guard.target().is_member() && !body.is_end_stream();
+        let member_died =
+            if is_remote { Some(Box::pin(backend_guard.member_died()) as _) } else { None };
+        Self { body, is_complete: false, sender, backend_guard, member_died }
     }
 
     fn poll_frame(
@@ -524,12 +604,12 @@ impl Drop for BackendBody {
         if (self.is_complete || self.body.is_end_stream())
             && let Some(sender) = self.sender.take()
         {
-            self.lease.target().give_back(sender, Instant::now());
+            self.backend_guard.target().return_to_pool(sender, Instant::now());
         }
     }
 }
 
-impl Body for AnswerBody {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -561,47 +641,49 @@ impl Body for AnswerBody {
     }
 }
 
-/// How long an idle connection is kept. Some servers close theirs after 5 s, and a request must not meet
-/// that.
+/// How long an idle backend connection is kept. Some servers close theirs after 5 seconds, and a request must not
+/// race with that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The same for requests that cannot be sent twice.
-const IDLE_TIMEOUT_ONCE: Duration = Duration::from_secs(1);
+/// The maximum idle time of a pooled connection that is used for a request which cannot be retried.
+const IDLE_TIMEOUT_WITHOUT_RETRY: Duration = Duration::from_secs(1);
 
+/// The maximum number of idle connections to one backend.
 const IDLE_MAX: usize = 256;
 
-/// How long a backend may take to get ready for the next request, after it answered one.
+/// How long a pooled connection may take to become ready for the next request.
 const READY_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Largest buffer of a connection to a backend, and so the longest header of an answer, in bytes.
+/// The maximum buffer size of a backend connection in bytes, which also limits the size of a response's headers.
 const BUFFER_MAX: usize = 64 * 1024;
 
 pub(super) type Http1Sender = http1::SendRequest<RequestBody>;
 type Http2Sender = http2::SendRequest<RequestBody>;
 
-/// The connections to one backend that no request uses.
+/// The pool of reusable HTTP connections to one backend.
 #[derive(Debug, Default)]
 pub(crate) struct BackendConnections {
-    idle: Mutex<Idle>,
-    /// gRPC requests share one connection.
+    idle: Mutex<IdlePool>,
+    /// The HTTP/2 connection that gRPC requests share.
     http2: Mutex<Option<Http2Sender>>,
 }
 
 #[derive(Debug, Default)]
-struct Idle {
+struct IdlePool {
+    /// The idle connections, each with the time at which it became idle.
     connections: Vec<(Http1Sender, Instant)>,
-    /// Whether a task closes the old ones.
+    /// Whether a background task is running that closes old connections.
     is_swept: bool,
 }
 
-/// A connection that takes one request.
+/// A backend connection that is ready to send one request.
 pub(super) enum Sender {
     Http1(Http1Sender),
     Http2(Http2Sender),
 }
 
 impl Sender {
-    /// Sends a request. The error gives it back if no byte of it was written.
+    /// Sends a request. The error contains the request if none of it was written.
     pub(super) async fn send(
         &mut self,
         request: Request<RequestBody>,
@@ -612,7 +694,7 @@ impl Sender {
         }
     }
 
-    /// The part that can be used again after the answer.
+    /// Returns the connection if it uses HTTP/1.1, so that it can be pooled after the response.
     pub(super) fn into_http1(self) -> Option<Http1Sender> {
         match self {
             Self::Http1(sender) => Some(sender),
@@ -627,24 +709,27 @@ impl BackendConnections {
         *lock(&self.http2) = None;
     }
 
+    /// Takes the most recently used idle connection. Returns `None` if there is none, or if it has been idle for
+    /// `idle_timeout`.
     fn take(&self, idle_timeout: Duration) -> Option<Http1Sender> {
         let (sender, since) = lock(&self.idle).connections.pop()?;
-        (since.elapsed() < idle_timeout).then_some(sender)
+        if since.elapsed() < idle_timeout { Some(sender) } else { None }
     }
 }
 
-impl Lease {
-    /// An idle connection if the request may use one, else a new one, and whether it is new.
+impl BackendGuard {
+    /// Returns a connection to the backend, and whether that connection is new. A pooled connection is used only if
+    /// `may_reuse` is set.
     pub(super) async fn connect_http(
         &self,
         is_http2: bool,
-        is_repeatable: bool,
+        is_retryable: bool,
         may_reuse: bool,
     ) -> io::Result<(Sender, bool)> {
         if is_http2 {
             return self.connect_http2(may_reuse).await;
         }
-        let idle_timeout = if is_repeatable { IDLE_TIMEOUT } else { IDLE_TIMEOUT_ONCE };
+        let idle_timeout = if is_retryable { IDLE_TIMEOUT } else { IDLE_TIMEOUT_WITHOUT_RETRY };
         while may_reuse && let Some(mut sender) = self.target().http.take(idle_timeout) {
             let is_ready = sender.is_ready()
                 || (!sender.is_closed()
@@ -653,6 +738,7 @@ impl Lease {
                 return Ok((Sender::Http1(sender), false));
             }
         }
+
         let stream = self.connect(&Client::PROXY).await?;
         let mut builder = http1::Builder::new();
         builder
@@ -663,7 +749,7 @@ impl Lease {
             .allow_spaces_after_header_name_in_responses(true);
         let (sender, connection) =
             builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        // Whoever sent a request hears of its errors.
+        // Errors of the connection are reported to whoever sent a request on it.
         spawn(async move { connection.with_upgrades().await.ok() });
         Ok((Sender::Http1(sender), true))
     }
@@ -671,9 +757,10 @@ impl Lease {
     async fn connect_http2(&self, may_reuse: bool) -> io::Result<(Sender, bool)> {
         let target = self.target();
         let shared = lock(&target.http.http2).clone().filter(|sender| !sender.is_closed());
-        if let Some(sender) = shared.filter(|_| may_reuse) {
+        if may_reuse && let Some(sender) = shared {
             return Ok((Sender::Http2(sender), false));
         }
+
         let stream = self.connect(&Client::PROXY).await?;
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
@@ -690,20 +777,21 @@ impl Lease {
 }
 
 impl Target {
-    pub(super) fn give_back(self: &Arc<Self>, sender: Http1Sender, now: Instant) {
+    /// Returns a connection to the pool, unless it is closed, the backend is draining, or the pool is full.
+    pub(super) fn return_to_pool(self: &Arc<Self>, sender: Http1Sender, now: Instant) {
         let mut idle = lock(&self.http.idle);
         if sender.is_closed() || self.is_draining() || idle.connections.len() >= IDLE_MAX {
             return;
         }
         idle.connections.push((sender, now));
         if !std::mem::replace(&mut idle.is_swept, true) {
-            spawn(sweep(Arc::clone(self)));
+            spawn(close_expired_connections(Arc::clone(self)));
         }
     }
 }
 
-/// Closes old connections, and ends with the last.
-async fn sweep(target: Arc<Target>) {
+/// Regularly closes the backend's expired idle connections. Returns when none are left.
+async fn close_expired_connections(target: Arc<Target>) {
     loop {
         sleep(IDLE_TIMEOUT / 2).await;
         let mut idle = lock(&target.http.idle);

@@ -1,4 +1,4 @@
-//! What changes in the headers of a request and of its answer. Pure.
+//! Validates and rewrites the headers of forwarded requests and responses. This module does no I/O.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -11,8 +11,8 @@ use hyper::http::uri::{Authority, PathAndQuery, Scheme};
 use hyper::{Method, Uri, Version};
 
 use crate::client_address::{Caller, as_public};
-use crate::http::refused::Refused;
-use crate::table::normal_host;
+use crate::http::refused::Rejection;
+use crate::table::normalise_host;
 
 /// Headers that belong to one connection (RFC 9110, 7.6.1), besides those that `Connection` names.
 const HOP_BY_HOP: [HeaderName; 7] = [
@@ -25,8 +25,9 @@ const HOP_BY_HOP: [HeaderName; 7] = [
     UPGRADE,
 ];
 
-/// How the names of headers begin from which tasks learn who has asked, and for what.
-const FORWARDING: [&str; 12] = [
+/// The name prefixes of the headers from which tasks learn the original client, host and URL. Untrusted clients
+/// must not set them.
+const FORWARDING_PREFIXES: [&str; 12] = [
     "forwarded",
     "x-forwarded",
     "x-original-url",
@@ -46,28 +47,37 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
+/// The sender of the requests on one HTTP connection.
 #[derive(Debug, Clone)]
 pub(crate) struct Visitor {
     pub(crate) address: IpAddr,
     pub(crate) scheme: Scheme,
-    /// Whether to pass on what it says about its own clients. Others could claim any address.
+    /// Whether the visitor is a trusted proxy, whose forwarding headers are kept. Any other visitor could claim any
+    /// address.
     pub(crate) is_trusted: bool,
-    /// Set if it is another member's gateway, which has named its client already.
+    /// The kind of member, if the visitor is another member's gateway. That gateway has already added the
+    /// forwarding headers.
     pub(crate) caller: Option<Caller>,
 }
 
 impl Visitor {
-    /// Who has sent a request: the nearest on its way that is no trusted proxy.
+    /// Returns the address of a request's real client: the nearest hop in `X-Forwarded-For` that is not a trusted
+    /// proxy.
     pub(super) fn client(
         &self,
         headers: &HeaderMap,
         is_trusted: impl Fn(IpAddr) -> bool,
     ) -> IpAddr {
-        let values = headers.get_all(FORWARDED_FOR).iter().rev().filter(|_| self.is_trusted);
+        if !self.is_trusted {
+            return self.address;
+        }
+
+        let values = headers.get_all(FORWARDED_FOR).iter().rev();
         let mut client = self.address;
         for entry in values.flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b',')) {
             let text = str::from_utf8(entry).unwrap_or_default().trim();
-            let address = text.parse().or_else(|_| text.parse().map(|it: SocketAddr| it.ip()));
+            let address =
+                text.parse().or_else(|_| text.parse().map(|with_port: SocketAddr| with_port.ip()));
             // An unknown client must not get the rights of its proxy.
             client = address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()).to_canonical();
             if !is_trusted(client) {
@@ -78,40 +88,43 @@ impl Visitor {
     }
 }
 
-/// The host that a request is for, as the client wrote it, with a port if it has one.
-pub(super) fn host(parts: &Parts) -> Result<HeaderValue, Refused> {
+/// Returns the host that a request is for, as the client wrote it, including any port. Rejects a missing, duplicate
+/// or malformed host.
+pub(super) fn host(parts: &Parts) -> Result<HeaderValue, Rejection> {
     let mut headers = parts.headers.get_all(HOST).iter();
     let header = headers.next();
     if headers.next().is_some() {
-        return Err(Refused::InvalidHost);
+        return Err(Rejection::InvalidHost);
     }
+
     // The URI wins over the header (RFC 9112, 3.2.2).
     let value = match (parts.uri.authority(), header) {
         (Some(authority), _) => {
-            HeaderValue::from_str(authority.as_str()).map_err(|_| Refused::InvalidHost)?
+            HeaderValue::from_str(authority.as_str()).map_err(|_| Rejection::InvalidHost)?
         }
         (None, Some(header)) => header.clone(),
         (None, None) if parts.version == Version::HTTP_10 => {
             return Ok(HeaderValue::from_static(""));
         }
-        (None, None) => return Err(Refused::InvalidHost),
+        (None, None) => return Err(Rejection::InvalidHost),
     };
+
     let is_valid = value.is_empty()
         || (!value.as_bytes().contains(&b'@') && Authority::try_from(value.as_bytes()).is_ok());
-    if is_valid { Ok(value) } else { Err(Refused::InvalidHost) }
+    if is_valid { Ok(value) } else { Err(Rejection::InvalidHost) }
 }
 
-/// The host in the form of a route: lower case, no port.
+/// Converts a `Host` value to the form that routes use: lower case, without a port.
 pub(super) fn host_name(host: &HeaderValue) -> String {
     let text = host.to_str().unwrap_or_default();
     let end = text.rfind(':').filter(|colon| !text[*colon..].contains(']')).unwrap_or(text.len());
-    normal_host(&text[..end])
+    normalise_host(&text[..end])
 }
 
-/// Refuses what a backend could read in another way than the gateway.
-pub(super) fn check(parts: &Parts) -> Result<(), Refused> {
+/// Rejects `CONNECT` requests, and transfer encodings that a backend could interpret differently from the gateway.
+pub(super) fn check(parts: &Parts) -> Result<(), Rejection> {
     if parts.method == Method::CONNECT {
-        return Err(Refused::ForwardProxy);
+        return Err(Rejection::ForwardProxy);
     }
     let mut encodings = parts.headers.get_all(TRANSFER_ENCODING).iter();
     let is_plain = encodings
@@ -120,48 +133,54 @@ pub(super) fn check(parts: &Parts) -> Result<(), Refused> {
     if is_plain && encodings.next().is_none() {
         Ok(())
     } else {
-        Err(Refused::UnknownRequestEncoding)
+        Err(Rejection::UnknownRequestEncoding)
     }
 }
 
-/// The protocol that a client wants to change to, such as `websocket`. HTTP/2 is spoken from the start or not
-/// at all.
+/// Returns the protocol that a client wants to upgrade to, such as `websocket`. Upgrades to `h2c` are ignored,
+/// because the gateway speaks HTTP/2 from the start or not at all.
 pub(super) fn wanted_upgrade(parts: &Parts) -> Option<HeaderValue> {
-    let wants = parts.version == Version::HTTP_11 && names(&parts.headers, b"upgrade");
-    let protocol = parts.headers.get(UPGRADE).filter(|_| wants)?;
-    (!protocol.as_bytes().eq_ignore_ascii_case(b"h2c")).then(|| protocol.clone())
+    if parts.version != Version::HTTP_11 || !has_connection_option(&parts.headers, b"upgrade") {
+        return None;
+    }
+
+    let protocol = parts.headers.get(UPGRADE)?;
+    if protocol.as_bytes().eq_ignore_ascii_case(b"h2c") { None } else { Some(protocol.clone()) }
 }
 
-/// gRPC needs HTTP/2 all the way. gRPC-Web does not.
+/// Returns whether the request is a gRPC call, which needs HTTP/2 all the way to the task. gRPC-Web does not count.
 pub(super) fn is_grpc(parts: &Parts) -> bool {
     let content = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
     let rest = content.and_then(|content| content.strip_prefix(b"application/grpc"));
     parts.version == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
 }
 
-/// Whether the request logs in for its whole connection, which no other client may get then.
+/// Returns whether the request uses NTLM or Negotiate. Those authenticate the whole backend connection, so no other
+/// client may reuse it.
 pub(super) fn binds_connection(headers: &HeaderMap) -> bool {
-    let mut schemes = headers.get_all(AUTHORIZATION).iter().filter_map(|it| it.as_bytes().get(..4));
+    let mut schemes =
+        headers.get_all(AUTHORIZATION).iter().filter_map(|value| value.as_bytes().get(..4));
     schemes.any(|start| start.eq_ignore_ascii_case(b"ntlm") || start.eq_ignore_ascii_case(b"nego"))
 }
 
-fn options(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+fn connection_options(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let values = headers.get_all(CONNECTION).iter();
     values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
 }
 
-fn names(headers: &HeaderMap, option: &[u8]) -> bool {
-    options(headers).any(|named| named.eq_ignore_ascii_case(option))
+fn has_connection_option(headers: &HeaderMap, option: &[u8]) -> bool {
+    connection_options(headers).any(|named| named.eq_ignore_ascii_case(option))
 }
 
-/// Removes what belongs to the connection, and gives back whether trailers are welcome.
+/// Removes the hop-by-hop headers. Returns whether the sender accepts trailers.
 fn remove_hop_by_hop(headers: &mut HeaderMap) -> bool {
     let trailers = headers.get(TE).is_some_and(|te| {
         te.as_bytes().split(|byte| *byte == b',').any(|coding| coding.trim_ascii() == b"trailers")
     });
     if headers.contains_key(CONNECTION) {
-        let named: Vec<HeaderName> =
-            options(headers).filter_map(|name| HeaderName::from_bytes(name).ok()).collect();
+        let named: Vec<HeaderName> = connection_options(headers)
+            .filter_map(|name| HeaderName::from_bytes(name).ok())
+            .collect();
         for name in named {
             headers.remove(name);
         }
@@ -172,18 +191,21 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) -> bool {
     trailers
 }
 
+/// Rewrites a client's request for the backend: replaces the hop-by-hop and forwarding headers, and converts the
+/// URI to the backend's HTTP version.
 pub(super) fn to_backend(
     parts: &mut Parts,
     visitor: &Visitor,
     host: HeaderValue,
     upgrade: Option<HeaderValue>,
     is_http2: bool,
-) -> Result<(), Refused> {
+) -> Result<(), Rejection> {
     let headers = &mut parts.headers;
     if remove_hop_by_hop(headers) {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    // The gateway has answered `100 Continue` itself.
+
+    // The gateway has sent `100 Continue` itself.
     headers.remove(EXPECT);
     // CGI makes it `HTTP_PROXY`, which sends the task's own requests to the client (CVE-2016-5385).
     headers.remove("proxy");
@@ -196,15 +218,16 @@ pub(super) fn to_backend(
     }
     match visitor.caller {
         None => add_forwarded(headers, visitor, &host),
-        Some(Caller::Worker { .. }) => check_forwarded(headers),
+        Some(Caller::Worker { .. }) => sanitise_forwarded(headers),
         Some(Caller::FullMember) => {}
     }
+
     let target = parts.uri.path_and_query().cloned();
     let target = target.unwrap_or_else(|| PathAndQuery::from_static("/"));
     parts.uri = if is_http2 {
         headers.remove(HOST);
         let uri = Uri::builder().scheme(Scheme::HTTP).authority(host.as_bytes());
-        uri.path_and_query(target).build().map_err(|_| Refused::InvalidTarget)?
+        uri.path_and_query(target).build().map_err(|_| Rejection::InvalidTarget)?
     } else {
         headers.insert(HOST, host);
         Uri::from(target)
@@ -213,39 +236,48 @@ pub(super) fn to_backend(
     Ok(())
 }
 
-/// CGI and its heirs read `_` and other signs in a name as `-`.
+/// Returns whether `name` is a forwarding header. Any punctuation counts as `-`, because CGI and its successors
+/// treat `_` and other characters that way.
 fn is_forwarding(name: &HeaderName) -> bool {
     let name = name.as_str().as_bytes();
     let plain = name.iter().map(|byte| if byte.is_ascii_alphanumeric() { *byte } else { b'-' });
-    FORWARDING.iter().any(|start| plain.clone().take(start.len()).eq(start.bytes()))
+    FORWARDING_PREFIXES.iter().any(|start| plain.clone().take(start.len()).eq(start.bytes()))
 }
 
-/// Tells the task what was taken off the path, after what a trusted proxy has taken.
+/// Appends the stripped `prefix` to `X-Forwarded-Prefix`, after any prefix that a trusted proxy has stripped.
 pub(super) fn add_prefix(headers: &mut HeaderMap, prefix: &str) {
-    let before = headers.get(FORWARDED_PREFIX).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    let before =
+        headers.get(FORWARDED_PREFIX).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if let Ok(value) = HeaderValue::try_from(format!("{}{prefix}", before.trim_end_matches('/'))) {
         headers.insert(FORWARDED_PREFIX, value);
     }
 }
 
-/// Leaves of what a worker says about its client only what a gateway adds, and no private address.
-fn check_forwarded(headers: &mut HeaderMap) {
+/// Sanitises the forwarding headers from a worker. Keeps only the headers that a gateway adds, and replaces private
+/// client addresses with pseudo addresses.
+fn sanitise_forwarded(headers: &mut HeaderMap) {
     let values = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok());
-    let named = values.flat_map(|value| value.split(',')).filter_map(|it| it.trim().parse().ok());
+    let named =
+        values.flat_map(|value| value.split(',')).filter_map(|entry| entry.trim().parse().ok());
     let mut clients: Vec<IpAddr> = named.collect();
-    // Without the header a task takes the gateway for the client.
-    clients.extend(clients.is_empty().then_some(IpAddr::from(Ipv6Addr::UNSPECIFIED)));
+    // Without the header, a task would take the gateway for the client.
+    if clients.is_empty() {
+        clients.push(IpAddr::from(Ipv6Addr::UNSPECIFIED));
+    }
+
     let kept = [FORWARDED_HOST, FORWARDED_PROTO, FORWARDED_PREFIX];
     let forged = headers.keys().filter(|name| is_forwarding(name) && !kept.contains(name));
     for name in forged.cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
+
     let shown = clients.into_iter().map(|ip| as_public((ip, 0).into()).ip().to_string());
     if let Ok(chain) = HeaderValue::try_from(shown.collect::<Vec<_>>().join(", ")) {
         headers.insert(FORWARDED_FOR, chain);
     }
 }
 
+/// Adds the `X-Forwarded-*` headers. First removes all forwarding headers, unless the visitor is a trusted proxy.
 fn add_forwarded(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderValue) {
     let address = visitor.address.to_string();
     let mut chain = String::new();
@@ -258,11 +290,12 @@ fn add_forwarded(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderValue)
         }
     } else {
         let forged: Vec<HeaderName> =
-            headers.keys().filter(|it| is_forwarding(it)).cloned().collect();
+            headers.keys().filter(|name| is_forwarding(name)).cloned().collect();
         for name in forged {
             headers.remove(name);
         }
     }
+
     chain.push_str(&address);
     if let Ok(chain) = HeaderValue::try_from(chain) {
         headers.insert(FORWARDED_FOR, chain);
@@ -276,7 +309,8 @@ fn add_forwarded(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderValue)
     }
 }
 
-/// HTTP/2 clients may send one header for each cookie; HTTP/1.1 allows one in all (RFC 9113, 8.2.3).
+/// Joins all `Cookie` headers into one. HTTP/2 clients may send a header for each cookie, but HTTP/1.1 allows only
+/// one (RFC 9113, 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
     let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
@@ -286,9 +320,10 @@ fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Makes the answer that the client gets. `upgrade`: the connection changes its protocol.
+/// Rewrites the headers of a backend's response for the client. `upgrade` says that the connection is switching
+/// protocols.
 pub(super) fn to_client(headers: &mut HeaderMap, upgrade: bool) {
-    let protocol = headers.get(UPGRADE).filter(|_| upgrade).cloned();
+    let protocol = if upgrade { headers.get(UPGRADE).cloned() } else { None };
     remove_hop_by_hop(headers);
     if let Some(protocol) = protocol {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
@@ -376,7 +411,7 @@ mod tests {
         let host_of = |version, uri, headers: &[(&str, &str)]| {
             host(&parts(version, uri, headers))
                 .map(|host| host_name(&host))
-                .map_err(Refused::status)
+                .map_err(Rejection::status)
         };
         let version = Version::HTTP_11;
         assert_eq!(

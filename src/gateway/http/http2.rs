@@ -1,5 +1,5 @@
-//! Serves HTTP/2, with a time limit for each state in which a client can rest. Its answers to pings, and its
-//! system's to TCP, show only that it is there.
+//! Serves HTTP/2, with a timeout for every state in which a client can stall. Responses to pings and TCP
+//! keep-alives show only that the client exists, not that it makes progress.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -18,35 +18,43 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::http::{HEADER_SIZE_MAX, HEADER_TIMEOUT, HttpConnection, SEND_TIMEOUT, forward};
 
-/// Limit of open requests of a visitor's connection, and of one that another gateway shares among visitors.
+/// The maximum number of concurrent requests on a visitor's connection.
 const STREAMS_MAX: u32 = 128;
+/// The maximum number of concurrent requests on a connection that another gateway shares among visitors.
 const SHARED_STREAMS_MAX: u32 = 8192;
 
-/// How much of a body waits in the gateway for each request, and for all of a connection, in bytes.
+/// The flow-control window of one request: how many bytes of its body the gateway buffers.
 pub(super) const STREAM_WINDOW: u32 = 256 * 1024;
+/// The flow-control window of a visitor's whole connection, in bytes.
 const CONNECTION_WINDOW: u32 = 1024 * 1024;
 
-/// The same for a connection that visitors share: the most that there is. Those that read nothing must not
-/// use up the window of the others.
+/// The flow-control window of a connection that visitors share. It is the largest possible value, so that visitors
+/// who read nothing cannot use up the window of the others.
 pub(super) const SHARED_WINDOW: u32 = u32::MAX / 2;
 
-/// How often the gateway asks a silent client whether it is there.
+/// How often the gateway pings an idle client.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long a client may take for its preface and first request, and then to go when it is told to.
+/// How long a client may take to send its preface and its first request.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client without any request may take to disconnect after a `GOAWAY` frame.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
-    /// Since when a piece of this stream's answer waits for the client's window.
+    /// The time since which a frame of this stream's response has been waiting for the client's flow-control
+    /// window.
     static OFFERED_AT: Cell<Option<Instant>>;
 }
 
-/// Notes whether an answer waits for the client, or for its task. Does nothing for HTTP/1.1.
+/// Records whether the current stream's response is waiting for the client, or for the backend. Does nothing for
+/// HTTP/1.1.
 pub(super) fn note_waiting(is_for_client: bool) {
-    let _ = OFFERED_AT.try_with(|at| at.set(is_for_client.then(Instant::now)));
+    let _ = OFFERED_AT.try_with(|offered_at| {
+        offered_at.set(if is_for_client { Some(Instant::now()) } else { None });
+    });
 }
 
+/// Returns when the client has not accepted a frame of the current stream for [`SEND_TIMEOUT`].
 async fn until_stalled() {
     loop {
         let offered_at = OFFERED_AT.with(Cell::get);
@@ -57,14 +65,21 @@ async fn until_stalled() {
     }
 }
 
-/// Runs the streams of one connection, each with a clone. Holds when the last of them ended.
+/// An executor that spawns the streams of one connection, and tracks their activity to detect an idle connection.
 #[derive(Clone, Default)]
-struct Streams(Arc<Mutex<(usize, Option<Instant>)>>);
+struct Streams(Arc<Mutex<StreamActivity>>);
+
+#[derive(Clone, Copy, Default)]
+struct StreamActivity {
+    open: usize,
+    /// When the most recent stream finished. `None` if none has finished yet.
+    last_finished_at: Option<Instant>,
+}
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     fn execute(&self, stream: F) {
         let state = Arc::clone(&self.0);
-        lock(&state).0 += 1;
+        lock(&state).open += 1;
         tokio::spawn(OFFERED_AT.scope(Cell::new(None), async move {
             tokio::select! {
                 biased;
@@ -72,20 +87,23 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
                 () = until_stalled() => {}
             }
             let mut state = lock(&state);
-            *state = (state.0 - 1, Some(Instant::now()));
+            state.open -= 1;
+            state.last_finished_at = Some(Instant::now());
         }));
     }
 }
 
 impl Streams {
-    /// Ends when no stream has been open for `limit`, or after `unused` if there never was one.
+    /// Returns when no stream has been open for `limit`, or after `unused` if there never was a stream.
     async fn until_idle(&self, unused: Duration, limit: Duration) {
         let mut pause = unused;
         while !pause.is_zero() {
             sleep(pause).await;
             pause = match *lock(&self.0) {
-                (0, None) => Duration::ZERO,
-                (0, Some(ended_at)) => limit.saturating_sub(ended_at.elapsed()),
+                StreamActivity { open: 0, last_finished_at: None } => Duration::ZERO,
+                StreamActivity { open: 0, last_finished_at: Some(finished_at) } => {
+                    limit.saturating_sub(finished_at.elapsed())
+                }
                 _ => limit,
             };
         }
@@ -96,11 +114,13 @@ pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     connection: Arc<HttpConnection>,
 ) -> hyper::Result<()> {
-    let (guard, is_shared) = (connection.guard.clone(), connection.visitor.caller.is_some());
+    let guard = connection.guard.clone();
+    let is_shared = connection.visitor.caller.is_some();
     let service = service_fn(move |request: Request<Incoming>| {
         let connection = Arc::clone(&connection);
-        async move { Ok::<_, Infallible>(forward::answer(&connection, request).await) }
+        async move { Ok::<_, Infallible>(forward::handle_request(&connection, request).await) }
     });
+
     let streams = Streams::default();
     let mut builder = Builder::new(streams.clone());
     builder
@@ -110,16 +130,18 @@ pub(super) async fn serve(
         .max_header_list_size(u32::from(HEADER_SIZE_MAX))
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(if is_shared { SHARED_WINDOW } else { CONNECTION_WINDOW });
+
     let mut serving = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
-        ended = serving.as_mut() => return ended,
+        result = serving.as_mut() => return result,
         () = guard.leaving() => {}
         () = streams.until_idle(FIRST_REQUEST_TIMEOUT, HEADER_TIMEOUT) => {}
     }
+
     serving.as_mut().graceful_shutdown();
     tokio::select! {
-        ended = serving => ended,
-        // The end of the last answer may still be on its way.
+        result = serving => result,
+        // The end of the last response may still be on its way.
         () = streams.until_idle(GOAWAY_TIMEOUT, SEND_TIMEOUT) => Ok(()),
     }
 }

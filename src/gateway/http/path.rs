@@ -1,21 +1,24 @@
-//! How the path of a request is read. The gateway and the task must not read it differently. Pure.
+//! Normalises request paths, and predicts how lenient servers would read them. A task must not read a path
+//! differently from the gateway, or a client could bypass a route's access rules. This module does no I/O.
 
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
-/// Whether two segments are equal once their escapes are decoded.
+/// Returns whether two path segments are equal after percent-decoding.
 fn is_same(one: &str, other: &str) -> bool {
     one == other || percent_decode_str(one).eq(percent_decode_str(other))
 }
 
-/// The path without the segments `.` and `..`, however they are written (RFC 3986, 5.2.4). Any other path
-/// stays as it is: signatures cover it, and `//` may be data.
+/// Resolves the segments `.` and `..`, even if they are percent-encoded (RFC 3986, 5.2.4).
+///
+/// A path without such segments is returned unchanged, because a signature may cover it, and `//` may be data.
 pub(super) fn without_dots(path: &str) -> Cow<'_, str> {
     let is_dots = |segment: &str| is_same(segment, ".") || is_same(segment, "..");
     if !path.split('/').any(is_dots) {
         return Cow::Borrowed(path);
     }
+
     let mut kept = vec![""];
     for segment in path.split('/').filter(|segment| !segment.is_empty()) {
         if !is_dots(segment) {
@@ -32,12 +35,13 @@ pub(super) fn without_dots(path: &str) -> Cow<'_, str> {
     Cow::Owned(kept.join("/"))
 }
 
-/// What follows the segments of `prefix` in `path`. None if it does not begin with them.
+/// Returns the rest of `path` after the segments of `prefix`, or `None` if `path` does not begin with those
+/// segments.
 pub(crate) fn after<'a>(prefix: &str, mut path: &'a str) -> Option<&'a str> {
     for wanted in prefix.split('/').filter(|segment| !segment.is_empty()) {
         let rest = path.trim_start_matches('/');
-        let segment;
-        (segment, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let (segment, remainder) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        path = remainder;
         if !is_same(segment, wanted) {
             return None;
         }
@@ -45,7 +49,7 @@ pub(crate) fn after<'a>(prefix: &str, mut path: &'a str) -> Option<&'a str> {
     Some(path)
 }
 
-/// False if [`lenient_readings`] can differ from the path.
+/// Returns whether the path is so plain that none of its [`lenient_readings`] can differ from it.
 pub(super) fn has_one_reading(path: &str) -> bool {
     let is_plain = |byte: u8| {
         byte.is_ascii_graphic() && !byte.is_ascii_uppercase() && !b"%;\\".contains(&byte)
@@ -53,29 +57,32 @@ pub(super) fn has_one_reading(path: &str) -> bool {
     path.bytes().all(is_plain) && !path.split('/').any(|segment| segment.ends_with('.'))
 }
 
-/// What the most lenient servers make of a path: they take `%2f` and `\` for `/`, ignore case, drop
-/// `;parameters` before or after they decode, trim segments, and stop at a zero byte.
-/// Each reading comes with every one of [`foldings`].
+/// Returns the three ways in which the most lenient servers read a path, each with all its [`foldings`].
+///
+/// Such servers treat `%2f` and `\` as `/`, ignore case, drop `;parameters` before or after decoding, trim
+/// segments, and stop at a zero byte.
 pub(super) fn lenient_readings(path: &str) -> [[String; 3]; 3] {
     let decode = |path: &str| percent_decode_str(path).decode_utf8_lossy().replace('\\', "/");
-    let cut = |path: &str| {
+    let drop_parameters = |path: &str| {
         let segments = path.split('/').filter_map(|segment| segment.split(';').next());
         segments.collect::<Vec<_>>().join("/")
     };
-    let decoded = cut(&decode(path));
+    let decoded = drop_parameters(&decode(path));
     let until_zero = decoded.split('\0').next().unwrap_or_default();
-    [&decode(&cut(path)), &decoded, until_zero].map(foldings)
+    [&decode(&drop_parameters(path)), &decoded, until_zero].map(foldings)
 }
 
-/// The path as it is; in lower case; and also without the spaces and final dots that Java's servers and
-/// Windows trim off a segment. A server that folds less can land in another route than one that folds more.
+/// Returns three forms of a path: unchanged, in lower case, and in lower case without the spaces and trailing dots
+/// that Java servers and Windows trim from a segment.
+///
+/// All three are needed, because a server that folds less can reach a different route than one that folds more.
 pub(crate) fn foldings(path: &str) -> [String; 3] {
-    // Through upper case, in which a dotless i and a long s equal the letters of ASCII.
+    // Convert to upper case first, which maps a dotless i and a long s to ASCII letters.
     let lower = path.to_uppercase().to_lowercase().replace("i\u{307}", "i");
-    let is_blank = |it: char| it.is_whitespace() || it.is_control();
+    let is_blank = |character: char| character.is_whitespace() || character.is_control();
     let segments = lower.split('/').map(|segment| {
         let segment = segment.trim_matches(is_blank);
-        let name = segment.trim_end_matches(|it| it == '.' || is_blank(it));
+        let name = segment.trim_end_matches(|character| character == '.' || is_blank(character));
         if name.is_empty() { segment } else { name }
     });
     let trimmed = segments.collect::<Vec<_>>().join("/");
@@ -87,7 +94,7 @@ mod tests {
     use super::*;
 
     fn is_found(path: &str) -> bool {
-        lenient_readings(path).iter().flatten().any(|it| after("/int", it).is_some())
+        lenient_readings(path).iter().flatten().any(|reading| after("/int", reading).is_some())
     }
 
     #[test]

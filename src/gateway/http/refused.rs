@@ -2,8 +2,9 @@
 
 use hyper::StatusCode;
 
+/// The reason why the gateway responds with an error instead of a backend's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum Rejection {
     InvalidHost,
     InvalidTarget,
     AmbiguousPath,
@@ -24,7 +25,7 @@ pub(super) enum Refused {
     UnknownResponseEncoding,
 }
 
-impl Refused {
+impl Rejection {
     pub(super) fn status(self) -> StatusCode {
         match self {
             Self::InvalidHost | Self::InvalidTarget | Self::AmbiguousPath | Self::BodyBroken => {

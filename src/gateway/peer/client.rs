@@ -1,4 +1,4 @@
-//! The way to the gateway of one other member, and how long it takes.
+//! Connects to the gateway of another member, over the mesh or through a stream, and estimates the round-trip time.
 
 use std::io::{self, ErrorKind, Write as _};
 use std::net::{IpAddr, SocketAddr};
@@ -18,45 +18,49 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::helper::Step;
-use crate::peer::{Greeting, Hello, PeerAnswer, PeerRequest, Token, receive, send};
+use crate::peer::{Greeting, Hello, PeerRequest, PeerResponse, Token, receive, send};
 use crate::stream::Stream;
 use crate::tcp;
 
-/// The least time that a member gets to answer, however near it is.
-const PATIENCE_MIN: Duration = Duration::from_millis(400);
+/// The lower bound of the adaptive timeout for a member's response, however near the member is.
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 
-/// The most time that it gets for a probe, or to name its endpoints.
-const PATIENCE_MAX: Duration = Duration::from_secs(10);
+/// The upper bound of the adaptive timeout. It also limits a probe, and the discovery of a member's endpoints.
+const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
-/// How long the handshake over the mesh may take beyond the usual, so that a lost SYN is sent again.
+/// The extra time for a TCP handshake over the mesh, which lets a lost SYN be retransmitted.
 const HANDSHAKE_MARGIN: Duration = Duration::from_millis(1200);
 
-/// How long streams are used before the mesh is tried again: a firewall may have been opened.
-const STREAMS_TIME: Duration = Duration::from_secs(10);
+/// How long streams are used before the mesh is tried again, in case a firewall has been opened.
+const MESH_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// How long the result of a probe is shared.
+/// How long the result of a probe is reused.
 const PROBE_VALIDITY: Duration = Duration::from_millis(300);
 
+/// The maximum size in bytes of the HTTP head with which an agent responds to a stream request.
 const HEAD_SIZE_MAX: usize = 1024;
 
+/// The transport by which a member's gateway is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Path {
     Unknown,
-    /// Connections wait a moment for the result.
+    /// The mesh is being tried. New connections wait a moment for the result.
     Searching,
     Mesh(Endpoint),
-    /// The mesh is tried again then. None: that is under way.
+    /// The agents carry the connections. Contains the time at which to try the mesh again, or `None` while an
+    /// attempt is in progress.
     Streams(Option<Instant>),
 }
 
+/// The mesh address of another member's gateway, with the tokens that authenticate both sides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Endpoint {
     address: SocketAddr,
     own_token: Token,
-    its_token: Token,
+    peer_token: Token,
 }
 
-/// The time from the start of a connection to its greeting, estimated as in RFC 6298.
+/// An estimate of the time from the start of a connection to its greeting, computed as in RFC 6298.
 #[derive(Debug, Default)]
 struct RoundTrip {
     smoothed: Duration,
@@ -66,29 +70,38 @@ struct RoundTrip {
 impl RoundTrip {
     fn add(&mut self, sample: Duration) {
         if self.smoothed.is_zero() {
-            (self.smoothed, self.variation) = (sample, sample / 2);
+            self.smoothed = sample;
+            self.variation = sample / 2;
         } else {
             self.variation = (self.variation * 3 + self.smoothed.abs_diff(sample)) / 4;
             self.smoothed = (self.smoothed * 7 + sample) / 8;
         }
     }
 
-    fn patience(&self) -> Duration {
-        (self.smoothed * 2 + self.variation * 4).clamp(PATIENCE_MIN, PATIENCE_MAX)
+    fn response_timeout(&self) -> Duration {
+        (self.smoothed * 2 + self.variation * 4).clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX)
     }
 }
 
+/// The client for the gateway of one other member, shared by all backends on that member.
 #[derive(Debug)]
 pub(crate) struct PeerLink {
     node: NodeId,
-    /// The API's socket of this computer's agent, which opens streams.
+    /// The API socket of the local agent that opens streams.
     agent: PathBuf,
     /// The mesh addresses of that agent's member.
     own_addresses: Mutex<Vec<IpAddr>>,
     path: watch::Sender<Path>,
     round_trip: Mutex<RoundTrip>,
-    /// Time and result of the last probe. Locked while one runs, so that all requests share it.
-    last_probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    /// The most recent probe. The lock is held while a probe runs, so that all requests share it.
+    last_probe: tokio::sync::Mutex<Option<Probe>>,
+}
+
+/// The result of a ping to a member's gateway.
+#[derive(Debug, Clone, Copy)]
+struct Probe {
+    finished_at: Instant,
+    is_responsive: bool,
 }
 
 impl PeerLink {
@@ -111,17 +124,18 @@ impl PeerLink {
         }
     }
 
-    /// After this time without a greeting, another backend is the better choice.
-    pub(crate) fn patience(&self) -> Duration {
-        lock(&self.round_trip).patience()
+    /// Returns how long to wait for this member's greeting before another backend is the better choice.
+    pub(crate) fn response_timeout(&self) -> Duration {
+        lock(&self.round_trip).response_timeout()
     }
 
-    /// Finds out whether the mesh leads to the member, and waits a moment for the result. The caller's time
-    /// limit should begin afterwards.
+    /// Starts to find out whether the member is reachable over the mesh, if that is due, and waits a moment for the
+    /// result. The caller's timeout should begin afterwards.
     pub(crate) async fn find_path(self: &Arc<Self>) {
         if lock(&self.own_addresses).is_empty() {
             return;
         }
+
         let is_due = self.path.send_if_modified(|path| {
             *path = match *path {
                 Path::Unknown => Path::Searching,
@@ -133,37 +147,41 @@ impl PeerLink {
         if is_due {
             spawn(Arc::clone(self).search());
         }
+
         let mut path = self.path.subscribe();
         let found = path.wait_for(|path| *path != Path::Searching);
-        if timeout(self.patience(), found).await.is_err() {
+        if timeout(self.response_timeout(), found).await.is_err() {
             self.change_path(Path::Searching, Path::Streams(None));
         }
     }
 
-    /// Does nothing if somebody else has changed it meanwhile.
+    /// Changes the path to `to`, unless another task has changed it from `from` meanwhile.
     fn change_path(&self, from: Path, to: Path) {
         self.path.send_modify(|path| *path = if *path == from { to } else { *path });
     }
 
     async fn search(self: Arc<Self>) {
-        let path = match timeout(PATIENCE_MAX, self.endpoint()).await {
+        let path = match timeout(RESPONSE_TIMEOUT_MAX, self.endpoint()).await {
             Ok(Ok(Some(endpoint))) => Path::Mesh(endpoint),
-            Ok(Ok(None)) => Path::Streams(Some(Instant::now() + STREAMS_TIME)),
-            // An agent restarts, or the member is away.
+            Ok(Ok(None)) => Path::Streams(Some(Instant::now() + MESH_RETRY_DELAY)),
+            // An agent is restarting, or the member is unreachable.
             Ok(Err(_)) | Err(_) => Path::Unknown,
         };
         self.path.send_replace(path);
     }
 
-    /// None: the member answers, but not over the mesh.
+    /// Finds a working mesh endpoint of the member. Returns `None` if the member responds through a stream, but not
+    /// over the mesh.
     async fn endpoint(&self) -> io::Result<Option<Endpoint>> {
         let (_, greeting) = self.ask_by_stream(PeerRequest::Endpoints).await?;
-        let PeerAnswer::Endpoints { addresses, token } = greeting.answer else { return Ok(None) };
+        let PeerResponse::Endpoints { addresses, token } = greeting.answer else { return Ok(None) };
+
         let own = lock(&self.own_addresses).clone();
-        let is_usable =
-            |address: &SocketAddr| own.iter().any(|it| it.is_ipv4() == address.is_ipv4());
+        let is_usable = |address: &SocketAddr| {
+            own.iter().any(|own_address| own_address.is_ipv4() == address.is_ipv4())
+        };
         for address in addresses.into_iter().filter(is_usable) {
-            let endpoint = Endpoint { address, own_token: token, its_token: greeting.token };
+            let endpoint = Endpoint { address, own_token: token, peer_token: greeting.token };
             match self.ask_over_mesh(endpoint, PeerRequest::Ping).await {
                 Ok(_) => return Ok(Some(endpoint)),
                 Err(error) => tracing::debug!(%address, %error, "a member is reached by streams"),
@@ -172,14 +190,15 @@ impl PeerLink {
         Ok(None)
     }
 
-    /// Has no time limit of its own. Call [`Self::find_path`] before.
-    pub(crate) async fn ask(&self, request: PeerRequest) -> io::Result<(Stream, PeerAnswer)> {
+    /// Opens a connection and sends `request`, over the mesh if possible. This has no overall timeout. Call
+    /// [`Self::find_path`] first.
+    pub(crate) async fn ask(&self, request: PeerRequest) -> io::Result<(Stream, PeerResponse)> {
         let path = *self.path.borrow();
         if let Path::Mesh(endpoint) = path {
             if let Ok(asked) = self.ask_over_mesh(endpoint, request.clone()).await {
                 return Ok(asked);
             }
-            // Its gateway may be a new one, with another port.
+            // The member may have a new gateway, which listens on another port.
             self.change_path(path, Path::Unknown);
         }
         let (stream, greeting) = self.ask_by_stream(request).await?;
@@ -190,16 +209,18 @@ impl PeerLink {
         &self,
         endpoint: Endpoint,
         request: PeerRequest,
-    ) -> io::Result<(Stream, PeerAnswer)> {
-        let (started, limit) = (Instant::now(), self.patience() + HANDSHAKE_MARGIN);
+    ) -> io::Result<(Stream, PeerResponse)> {
+        let started = Instant::now();
+        let limit = self.response_timeout() + HANDSHAKE_MARGIN;
         let stream = timeout(limit, TcpStream::connect(endpoint.address)).await??;
         if !lock(&self.own_addresses).contains(&stream.local_addr()?.ip()) {
             return Err(io::Error::other("the route to it does not lead into the mesh"));
         }
         tcp::prepare(&stream);
+
         let hello = Hello { token: Some(endpoint.own_token), request };
         let (stream, greeting) = self.greet(Stream::Tcp(stream), &hello, started).await?;
-        if greeting.token != endpoint.its_token {
+        if greeting.token != endpoint.peer_token {
             return Err(io::Error::other("another program has the port of its gateway"));
         }
         Ok((stream, greeting.answer))
@@ -209,7 +230,7 @@ impl PeerLink {
         let started = Instant::now();
         let open = Step::OpenStream { agent: self.agent.clone(), node: self.node };
         let mut stream = UnixStream::from_std(open.run().await?.take_socket()?.into())?;
-        // Nothing follows the head before the hello.
+        // Nothing follows the HTTP head until the hello is sent, so this cannot read too much.
         let mut head = Vec::with_capacity(HEAD_SIZE_MAX);
         while !head.ends_with(b"\r\n\r\n") {
             let is_end = head.len() >= HEAD_SIZE_MAX || stream.read_buf(&mut head).await? == 0;
@@ -232,23 +253,30 @@ impl PeerLink {
         Ok((stream, greeting))
     }
 
-    /// Whether the member answers in its usual time. A late answer still counts for what is usual.
+    /// Returns whether the member responds to a ping within its usual time. A late response still updates the
+    /// round-trip estimate.
     pub(crate) async fn probe(self: &Arc<Self>) -> bool {
         let mut last_probe = self.last_probe.lock().await;
-        if let Some((_, does_answer)) = last_probe.filter(|(at, _)| at.elapsed() < PROBE_VALIDITY) {
-            return does_answer;
+        if let Some(probe) = *last_probe
+            && probe.finished_at.elapsed() < PROBE_VALIDITY
+        {
+            return probe.is_responsive;
         }
+
         let link = Arc::clone(self);
-        let ping =
-            spawn(async move { timeout(PATIENCE_MAX, link.ask(PeerRequest::Ping)).await.is_ok() });
-        let does_answer = timeout(self.patience(), ping).await.is_ok();
-        *last_probe = Some((Instant::now(), does_answer));
-        does_answer
+        let ping = spawn(async move {
+            timeout(RESPONSE_TIMEOUT_MAX, link.ask(PeerRequest::Ping)).await.is_ok()
+        });
+        let is_responsive = timeout(self.response_timeout(), ping).await.is_ok();
+        *last_probe = Some(Probe { finished_at: Instant::now(), is_responsive });
+        is_responsive
     }
 }
 
-/// Connects to an agent and asks for a stream, without waiting. If the agent refuses, `close` keeps it from
-/// reading further requests: whoever gets the connection cannot command it.
+/// Connects to an agent and requests a stream, without waiting for the response.
+///
+/// If the agent rejects the request, `connection: close` keeps it from reading further requests. The unprivileged
+/// gateway that gets this connection therefore cannot send commands to the agent.
 pub(crate) fn request_stream(agent: &std::path::Path, node: NodeId) -> io::Result<OwnedFd> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
@@ -270,7 +298,7 @@ mod tests {
         let mut round_trip = RoundTrip::default();
         let mut after = |milliseconds, count| {
             (0..count).for_each(|_| round_trip.add(Duration::from_millis(milliseconds)));
-            round_trip.patience().as_millis()
+            round_trip.response_timeout().as_millis()
         };
         assert_eq!(after(1, 10), 400);
         assert!(after(1600, 1) > 1600, "one slow answer is enough");

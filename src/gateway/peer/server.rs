@@ -1,4 +1,4 @@
-//! Answers the gateways of other members, and connects them with the tasks of this one.
+//! Serves the gateways of other members, and connects them to the tasks of this member.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,24 +22,28 @@ use crate::client_address::{Caller, Client};
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::http::{self, HttpConnection, Visitor};
 use crate::listener::{BACKLOG, accept};
-use crate::peer::{Greeting, Hello, PeerAnswer, PeerRequest, Token, receive, send};
+use crate::peer::{Greeting, Hello, PeerRequest, PeerResponse, Token, receive, send};
 use crate::route::Routes;
 use crate::stream::Stream;
 use crate::tcp::{self, Unreachable};
 use crate::udp;
 
-/// A link that is full may take seconds, and lose the packet once or twice.
+/// How long a caller may take to send its hello. A congested link may take seconds, and lose the packet once or
+/// twice.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What one member of this computer offers to the others.
+/// The server through which other members reach the tasks of one member on this host.
 #[derive(Debug)]
 pub(crate) struct PeerServer {
     connections: Arc<Connections>,
-    callers_token: Token,
+    /// The token that full members must present.
+    full_members_token: Token,
+    /// The token that workers must present.
     workers_token: Token,
+    /// The token with which this server authenticates itself.
     own_token: Token,
     workers: Mutex<BTreeMap<NodeId, WorkerAccess>>,
-    /// By the names of the member's internal listeners.
+    /// The routes of the member's internal listeners, by the name of the listener.
     ports: Mutex<BTreeMap<String, Arc<Routes>>>,
     listening: Mutex<Listening>,
 }
@@ -51,13 +55,13 @@ struct Listening {
 }
 
 impl PeerServer {
-    /// None: the system has no random numbers.
+    /// Creates a server with new random tokens. Returns `None` if the system cannot provide random numbers.
     pub(crate) fn new(connections: &Arc<Connections>) -> Option<Arc<Self>> {
         let random = ring::rand::SystemRandom::new();
         let half = || Some(u64::from_ne_bytes(ring::rand::generate(&random).ok()?.expose()));
         Some(Arc::new(Self {
             connections: Arc::clone(connections),
-            callers_token: Token([half()?, half()?]),
+            full_members_token: Token([half()?, half()?]),
             workers_token: Token([half()?, half()?]),
             own_token: Token([half()?, half()?]),
             workers: Mutex::default(),
@@ -75,7 +79,7 @@ impl PeerServer {
         *lock(&self.ports) = ports;
     }
 
-    /// Listens on a free port of exactly these addresses. Open connections stay.
+    /// Listens on a free port of each of `addresses`, and on no other address. Open connections are not affected.
     pub(crate) fn listen(self: &Arc<Self>, addresses: &[IpAddr]) {
         let mut listening = lock(&self.listening);
         if listening.addresses.iter().map(SocketAddr::ip).eq(addresses.iter().copied()) {
@@ -98,53 +102,57 @@ impl PeerServer {
 
     async fn serve_mesh(self: Arc<Self>, mut stream: TcpStream, peer: IpAddr) {
         tcp::prepare(&stream);
-        let (guard, mut hello) = (self.connections.admit(Transport::Tcp, peer), None::<Hello>);
+        let guard = self.connections.admit(Transport::Tcp, peer);
+        let mut hello: Option<Hello> = None;
         let receiving = timeout(HELLO_TIMEOUT, receive(&mut stream));
         guard.until_evicted(async { hello = receiving.await.ok().and_then(Result::ok) }).await;
         drop(guard);
-        // By the address: a machine that was a full member before still knows the other token.
+
+        // Identify a worker by its address, because a machine that used to be a full member still knows the other
+        // token.
         let is_caller = |(_, access): &(&NodeId, &WorkerAccess)| access.addresses.contains(&peer);
         let worker = lock(&self.workers).iter().find(is_caller).map(|(node, _)| *node);
         if let Some(hello) = hello.filter(|hello| hello.token == Some(self.token_of(worker))) {
-            // An error means that the caller went away.
-            let _ = self.answer(Stream::Tcp(stream), hello.request, worker).await;
+            // An error means that the caller has disconnected.
+            let _ = self.respond(Stream::Tcp(stream), hello.request, worker).await;
         }
     }
 
     fn token_of(&self, worker: Option<NodeId>) -> Token {
-        if worker.is_some() { self.workers_token } else { self.callers_token }
+        if worker.is_some() { self.workers_token } else { self.full_members_token }
     }
 
-    /// Serves a stream of the member's agent, which has checked who calls.
+    /// Serves a stream from the member's agent, which has already authenticated the caller.
     pub(crate) async fn serve_stream(
         &self,
         mut stream: BufReader<UnixStream>,
         worker: Option<NodeId>,
     ) -> io::Result<()> {
         let hello: Hello = timeout(HELLO_TIMEOUT, receive(&mut stream)).await??;
-        // The buffer is empty: the caller waits for the greeting.
-        self.answer(Stream::Unix(stream.into_inner()), hello.request, worker).await
+        // No buffered bytes are lost, because the caller sends nothing more until it gets the greeting.
+        self.respond(Stream::Unix(stream.into_inner()), hello.request, worker).await
     }
 
-    async fn greet(&self, stream: &mut Stream, answer: PeerAnswer) -> io::Result<()> {
+    async fn greet(&self, stream: &mut Stream, answer: PeerResponse) -> io::Result<()> {
         send(stream, &Greeting { token: self.own_token, answer }).await
     }
 
-    async fn answer(
+    async fn respond(
         &self,
         mut stream: Stream,
         request: PeerRequest,
         worker: Option<NodeId>,
     ) -> io::Result<()> {
         let (port, client) = match request {
-            PeerRequest::Ping => return self.greet(&mut stream, PeerAnswer::Ready).await,
+            PeerRequest::Ping => return self.greet(&mut stream, PeerResponse::Ready).await,
             PeerRequest::Endpoints => {
-                let (addresses, token) =
-                    (lock(&self.listening).addresses.clone(), self.token_of(worker));
-                return self.greet(&mut stream, PeerAnswer::Endpoints { addresses, token }).await;
+                let addresses = lock(&self.listening).addresses.clone();
+                let token = self.token_of(worker);
+                return self.greet(&mut stream, PeerResponse::Endpoints { addresses, token }).await;
             }
             PeerRequest::Connect { port, client } => (port, client),
         };
+
         let caller = worker.map_or(Some(Caller::FullMember), |worker| {
             let workers = lock(&self.workers);
             let access = workers.get(&worker).filter(|access| access.reaches(&port))?;
@@ -152,15 +160,17 @@ impl PeerServer {
         });
         let routes = lock(&self.ports).get(&port).cloned();
         let (Some(routes), Some(caller)) = (routes, caller) else {
-            return self.greet(&mut stream, PeerAnswer::NotReady).await;
+            return self.greet(&mut stream, PeerResponse::NotReady).await;
         };
+
         let guard = self.connections.admit(Transport::Tcp, client.source.ip());
-        // An error means that one side went away.
+        // An error means that one side has disconnected.
         let serving = async { drop(self.connect(stream, caller, client, routes, &guard).await) };
         guard.until_evicted(serving).await;
         Ok(())
     }
 
+    /// Tells the caller whether a task is ready, and then forwards the caller's traffic to it.
     async fn connect(
         &self,
         mut stream: Stream,
@@ -171,37 +181,43 @@ impl PeerServer {
     ) -> io::Result<()> {
         let protocol = routes.protocol();
         let route = routes.only().filter(|route| route.upstream.has_ready());
-        let Some(route) = route else { return self.greet(&mut stream, PeerAnswer::NotReady).await };
+        let Some(route) = route else {
+            return self.greet(&mut stream, PeerResponse::NotReady).await;
+        };
         if protocol == Protocol::Udp {
-            self.greet(&mut stream, PeerAnswer::Ready).await?;
+            self.greet(&mut stream, PeerResponse::Ready).await?;
             return tokio::select! {
-                ended = udp::serve_member(stream, caller, routes, Arc::clone(&self.connections)) => ended,
-                // The next datagram finds the newer gateway. A busy link would never end.
+                result = udp::serve_member(stream, caller, routes, Arc::clone(&self.connections)) => result,
+                // A busy link would never close by itself. The next datagram finds the successor.
                 () = guard.leaving() => Ok(()),
             };
         }
-        let client = caller.believed(client);
+
+        let client = caller.limit_trust(client);
         let client = match protocol {
-            Protocol::Tcp => self.connections.task_sockets.claimed(client),
+            Protocol::Tcp => self.connections.task_sockets.sanitise_reported(client),
             _ => Client::PROXY,
         };
         let connected = tcp::connect_any(&route, &client, Instant::now()).await;
         let answer = match connected {
-            Ok(_) => PeerAnswer::Ready,
-            Err(Unreachable::NoneReady) => PeerAnswer::NotReady,
-            Err(Unreachable::PortClosed) => PeerAnswer::PortClosed,
+            Ok(_) => PeerResponse::Ready,
+            Err(Unreachable::NoneReady) => PeerResponse::NotReady,
+            Err(Unreachable::PortClosed) => PeerResponse::PortClosed,
         };
         self.greet(&mut stream, answer).await?;
-        let Ok((lease, backend)) = connected else { return Ok(()) };
+        let Ok((backend_guard, backend)) = connected else { return Ok(()) };
+
         if protocol == Protocol::Tcp {
-            tcp::join(stream.into(), backend.into(), &lease, guard).await;
+            tcp::relay(stream.into(), backend.into(), &backend_guard, guard).await;
             return Ok(());
         }
         drop(backend);
+
         let address = client.source.ip();
         let visitor =
             Visitor { address, scheme: Scheme::HTTP, is_trusted: true, caller: Some(caller) };
-        let (guard, reserved) = (guard.clone(), Mutex::new(Some(lease)));
+        let guard = guard.clone();
+        let reserved = Mutex::new(Some(backend_guard));
         Box::pin(http::serve(
             stream,
             HttpConnection { routes, visitor, peer: client, guard, reserved },
@@ -211,7 +227,7 @@ impl PeerServer {
     }
 }
 
-/// Also while the address is missing, because the agent restarts.
+/// Listens on a free port of `address`, even if the address is temporarily missing because the agent is restarting.
 fn bind(address: IpAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let address = SocketAddr::new(address, 0);
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;

@@ -1,4 +1,4 @@
-//! A gateway, tasks behind it, and a client that counts everything that goes wrong.
+//! Provides a test gateway, fake tasks behind it, and an HTTP client that hides no failure.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -27,7 +27,7 @@ use crate::client::GatewayClient;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct Fixture {
-    pub(super) folder: TempDir,
+    pub(super) directory: TempDir,
     pub(super) client: GatewayClient,
     running: AbortHandle,
 }
@@ -38,21 +38,21 @@ impl Drop for Fixture {
     }
 }
 
-pub(super) fn run(folder: &Path) -> AbortHandle {
-    let folder = folder.to_owned();
-    tokio::spawn(async move { crate::run(&folder, true, false).await.unwrap() }).abort_handle()
+pub(super) fn run(directory: &Path) -> AbortHandle {
+    let directory = directory.to_owned();
+    tokio::spawn(async move { crate::run(&directory, true, false).await.unwrap() }).abort_handle()
 }
 
 impl Fixture {
     pub(super) async fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let client = GatewayClient::new(folder.path());
-        let running = run(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let client = GatewayClient::new(directory.path());
+        let running = run(directory.path());
         until(async || client.status().await.is_ok()).await;
-        Self { folder, client, running }
+        Self { directory, client, running }
     }
 
-    /// Whether this gateway has left everything to a newer one.
+    /// Returns whether this gateway has exited after handing over to a newer one.
     pub(super) fn has_ended(&self) -> bool {
         self.running.is_finished()
     }
@@ -61,11 +61,11 @@ impl Fixture {
     pub(super) async fn restart(&mut self, address: SocketAddr) {
         self.running.abort();
         until(async || TcpStream::connect(address).await.is_err()).await;
-        self.running = run(self.folder.path());
+        self.running = run(self.directory.path());
         until(async || self.client.status().await.is_ok()).await;
     }
 
-    /// Publishes a service on any port, or the one it has.
+    /// Publishes a service on a free port, or on the port that it already has.
     pub(super) async fn publish(&self, protocol: Protocol, backends: &[Backend]) -> SocketAddr {
         let reports = self.put("member", part(protocol, None, backends)).await;
         assert_eq!(reports[0].error, None);
@@ -77,7 +77,8 @@ impl Fixture {
         self.client.put(owner, &part).await.unwrap()
     }
 
-    pub(super) async fn open(&self, task: &str) -> u64 {
+    /// Returns the number of requests and connections that are in flight to `task`.
+    pub(super) async fn in_flight(&self, task: &str) -> u64 {
         self.client.status().await.unwrap().open(task)
     }
 }
@@ -104,7 +105,7 @@ pub(super) fn part(protocol: Protocol, port: Option<u16>, backends: &[Backend]) 
     GatewayPart { cluster: "test".to_owned(), listeners: vec![listener], ..GatewayPart::default() }
 }
 
-/// Waits for something that happens outside the test's control.
+/// Polls until `is_true` holds, and panics after [`TIMEOUT`].
 pub(super) async fn until(mut is_true: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !is_true().await {
@@ -114,7 +115,7 @@ pub(super) async fn until(mut is_true: impl AsyncFnMut() -> bool) {
     timeout(TIMEOUT, waiting).await.expect("it did not happen");
 }
 
-/// A task that answers. Dropping it kills it with all its connections.
+/// A fake task that serves a TCP port. Dropping it kills it with all its connections.
 pub(super) struct Task {
     pub(super) name: String,
     pub(super) address: SocketAddr,
@@ -128,7 +129,7 @@ impl Drop for Task {
 }
 
 impl Task {
-    /// `serve` gets each connection.
+    /// Starts a task that calls `serve` for each connection.
     pub(super) async fn new<F: Future<Output = ()> + Send + 'static>(
         name: &str,
         serve: impl Fn(TcpStream) -> F + Send + 'static,
@@ -148,17 +149,17 @@ impl Task {
 
     pub(super) async fn http<F, B>(
         name: &str,
-        answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+        respond: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
     ) -> Self
     where
         F: Future<Output = Response<B>> + Send + 'static,
         B: Body<Data: Send, Error: std::error::Error + Send + Sync> + Send + 'static,
     {
         Self::new(name, move |stream| {
-            let answer = answer.clone();
+            let respond = respond.clone();
             let service = service_fn(move |request| {
-                let answering = answer(request);
-                async move { Ok::<_, Infallible>(answering.await) }
+                let responding = respond(request);
+                async move { Ok::<_, Infallible>(responding.await) }
             });
             async move {
                 let serving = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
@@ -178,7 +179,7 @@ impl Task {
     }
 }
 
-/// A plain HTTP/1.1 client, which repeats nothing.
+/// A minimal HTTP/1.1 client that never retries a request.
 pub(super) struct Browser {
     address: SocketAddr,
     connection: Option<BufReader<TcpStream>>,
@@ -189,13 +190,13 @@ impl Browser {
         Self { address, connection: None }
     }
 
-    /// Sends a request and reads the whole answer: the status, and the body.
+    /// Sends a request, and returns the status and the body of the response.
     pub(super) async fn ask(&mut self, request: &str) -> std::io::Result<(u16, String)> {
-        let asked = timeout(TIMEOUT, self.ask_without_timeout(request)).await?;
-        if asked.is_err() {
+        let result = timeout(TIMEOUT, self.ask_without_timeout(request)).await?;
+        if result.is_err() {
             self.connection = None;
         }
-        asked
+        result
     }
 
     async fn ask_without_timeout(&mut self, request: &str) -> std::io::Result<(u16, String)> {
@@ -204,7 +205,9 @@ impl Browser {
             None => BufReader::new(TcpStream::connect(self.address).await?),
         };
         stream.write_all(request.as_bytes()).await?;
-        let (mut length, mut status, mut closes) = (None, 0, false);
+        let mut length = None;
+        let mut status = 0;
+        let mut closes = false;
         loop {
             let mut line = String::new();
             if stream.read_line(&mut line).await? == 0 {

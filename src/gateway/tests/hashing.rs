@@ -1,4 +1,4 @@
-//! `balance: hash` with two members: the first has the slots 1 and 2, the second has slot 3.
+//! Tests `balance: hash` with two members. The first has the slots 1 and 2, and the second has slot 3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -26,24 +26,24 @@ use tokio::time::Instant;
 use crate::client_address::Client;
 use crate::hashing::tests::upstream;
 use crate::hashing::{hash, rank};
-use crate::peer::{self, Greeting, Hello, PeerAnswer, PeerRequest};
+use crate::peer::{self, Greeting, Hello, PeerRequest, PeerResponse};
 use crate::picker::Picker;
 use crate::tests::fixture::{Browser, Fixture, Task, part, until};
 use crate::tests::members::{Load, pass_on, requests};
 
 const KEYS: usize = 60;
 
-/// In place of a slot: all tasks of a member.
+/// A pseudo slot that stands for all tasks of a member.
 const ALL: u32 = 0;
 
 struct Cluster {
     key: HashKey,
     gateways: [Fixture; 2],
-    /// Where visitors enter.
+    /// The address at which visitors reach each gateway.
     entries: Vec<SocketAddr>,
     /// The member of each slot, and its ready task.
     slots: BTreeMap<u32, (usize, Option<Backend>)>,
-    /// Silences the agents.
+    /// A switch that makes the agents stop forwarding, as in a network partition.
     is_cut: watch::Sender<bool>,
     agents: JoinSet<()>,
 }
@@ -66,8 +66,9 @@ impl Cluster {
             let reports = cluster.gateways[member].put("member", cluster.part(member)).await;
             cluster.entries.push(reports[0].address.unwrap());
             let gateway = &cluster.gateways[member];
-            let listener = UnixListener::bind(gateway.folder.path().join("agent.sock")).unwrap();
-            let (client, is_cut) = (gateway.client.clone(), cluster.is_cut.subscribe());
+            let listener = UnixListener::bind(gateway.directory.path().join("agent.sock")).unwrap();
+            let client = gateway.client.clone();
+            let is_cut = cluster.is_cut.subscribe();
             cluster.agents.spawn(async move {
                 let mut streams = JoinSet::new();
                 loop {
@@ -80,20 +81,25 @@ impl Cluster {
     }
 
     fn far(&self, member: usize, slot: u32) -> Backend {
-        let (node, port) = (node(member), slot.to_string());
-        let agent = self.gateways[member].folder.path().join("agent.sock");
+        let node = node(member);
+        let port = slot.to_string();
+        let agent = self.gateways[member].directory.path().join("agent.sock");
         let address = BackendAddress::Member(MemberPort { node, port, agent });
         Backend { task: node.to_string(), address, state: BackendState::Ready }
     }
 
-    /// What the agent of a member publishes. It does not know which tasks of the other are ready.
+    /// Returns the part that the agent of member `me` publishes. That agent does not know which tasks of the other
+    /// member are ready.
     fn part(&self, me: usize) -> GatewayPart {
         let internal = |slot: u32, backends: &[Backend]| {
             let mut listener = part(Protocol::Http, None, backends).listeners.remove(0);
-            (listener.name, listener.is_internal) = (slot.to_string(), true);
+            listener.name = slot.to_string();
+            listener.is_internal = true;
             listener
         };
-        let (mut own, mut replicas, mut listeners) = (Vec::new(), Vec::new(), Vec::new());
+        let mut own = Vec::new();
+        let mut replicas = Vec::new();
+        let mut listeners = Vec::new();
         for (slot, (member, task)) in &self.slots {
             let backend = if *member == me {
                 own.extend(task.clone());
@@ -102,8 +108,11 @@ impl Cluster {
             } else {
                 Some(self.far(*member, *slot))
             };
-            let (name, node) = (slot.to_string(), node(*member));
-            replicas.extend(backend.map(|backend| Replica { name, node, backend }));
+            let name = slot.to_string();
+            let node = node(*member);
+            if let Some(backend) = backend {
+                replicas.push(Replica { name, node, backend });
+            }
         }
         listeners.push(internal(ALL, &own));
         own.push(self.far(1 - me, ALL));
@@ -113,7 +122,7 @@ impl Cluster {
         part
     }
 
-    /// Only the task's own member hears of it.
+    /// Replaces the task of `slot`. Only the gateway of the task's own member is told.
     async fn set(&mut self, slot: u32, task: Option<&Task>) {
         let (member, backend) = self.slots.get_mut(&slot).unwrap();
         *backend = task.map(Task::ready);
@@ -121,7 +130,8 @@ impl Cluster {
         self.gateways[member].put("member", self.part(member)).await;
     }
 
-    /// Waits until both entries give each path to its first among `slots`. No request may fail meanwhile.
+    /// Waits until both gateways send each path to its best-ranked slot among `slots`. No request may fail
+    /// meanwhile.
     async fn wait_for_owners(&self, slots: &[u32]) {
         until(async || {
             let mut is_right = true;
@@ -141,7 +151,8 @@ impl Cluster {
 }
 
 fn owner(key: &str, slots: &[u32]) -> String {
-    let (names, node) = (slots.iter().map(u32::to_string), node(0));
+    let names = slots.iter().map(u32::to_string);
+    let node = node(0);
     names.min_by_key(|name| rank(hash(key.as_bytes()), hash(name.as_bytes()), node)).unwrap()
 }
 
@@ -155,10 +166,12 @@ async fn task(name: &'static str) -> Task {
 
 #[tokio::test]
 async fn keys_of_a_dead_task_go_to_the_same_heirs_from_both_members_and_come_back() {
-    let (one, two, three) = (task("1").await, task("2").await, task("3").await);
+    let one = task("1").await;
+    let two = task("2").await;
+    let three = task("3").await;
     let mut cluster = Cluster::start("path", &[(0, &one), (0, &two), (1, &three)]).await;
     cluster.wait_for_owners(&[1, 2, 3]).await;
-    // Before its agent notices, and afterwards.
+    // The keys move before the task's agent notices its death, and stay moved afterwards.
     drop(two);
     cluster.wait_for_owners(&[1, 3]).await;
     cluster.set(2, None).await;
@@ -168,11 +181,12 @@ async fn keys_of_a_dead_task_go_to_the_same_heirs_from_both_members_and_come_bac
     cluster.wait_for_owners(&[1, 2, 3]).await;
     drop(cluster);
 
-    // Waiting hides where the request goes that meets the dead task, and above a new task took its place.
-    // So ask the picker itself, on a clock that stands still.
+    // The waiting above hides where a request goes that hits the dead task, and a new task took its place. So test
+    // the picker directly, with a paused clock.
     tokio::time::pause();
     for path in (0..KEYS).map(|number| format!("/{number}")) {
-        let (upstream, request) = (upstream(&[1, 2, 3]), Some(hash(path.as_bytes())));
+        let upstream = upstream(&[1, 2, 3]);
+        let request = Some(hash(path.as_bytes()));
         let mut picker = Picker::new(&upstream, request, Instant::now(), None);
         let dead = picker.next().await.unwrap();
         picker.failed(dead.target(), false);
@@ -187,7 +201,9 @@ async fn keys_of_a_dead_task_go_to_the_same_heirs_from_both_members_and_come_bac
 
 #[tokio::test]
 async fn client_keeps_its_task_whichever_member_it_asks_also_behind_a_trusted_proxy() {
-    let (one, two, three) = (task("1").await, task("2").await, task("3").await);
+    let one = task("1").await;
+    let two = task("2").await;
+    let three = task("3").await;
     let cluster = Cluster::start("client", &[(0, &one), (0, &two), (1, &three)]).await;
     until(async || {
         let mut is_right = true;
@@ -203,11 +219,11 @@ async fn client_keeps_its_task_whichever_member_it_asks_also_behind_a_trusted_pr
             for entry in &cluster.entries {
                 let socket = TcpSocket::new_v4().unwrap();
                 socket.bind(client).unwrap();
-                let (mut stream, mut answer) =
-                    (socket.connect(*entry).await.unwrap(), String::new());
+                let mut stream = socket.connect(*entry).await.unwrap();
+                let mut response = String::new();
                 stream.write_all(request.as_bytes()).await.unwrap();
-                stream.read_to_string(&mut answer).await.unwrap();
-                is_right &= answer.ends_with(&owner(&key, &[1, 2, 3]));
+                stream.read_to_string(&mut response).await.unwrap();
+                is_right &= response.ends_with(&owner(&key, &[1, 2, 3]));
             }
         }
         is_right
@@ -217,9 +233,12 @@ async fn client_keeps_its_task_whichever_member_it_asks_also_behind_a_trusted_pr
 
 #[tokio::test]
 async fn requests_without_the_key_are_spread() {
-    let (one, two, three) = (task("1").await, task("2").await, task("3").await);
+    let one = task("1").await;
+    let two = task("2").await;
+    let three = task("3").await;
     let cluster = Cluster::start("cookie:id", &[(0, &one), (0, &two), (1, &three)]).await;
-    let (mut browser, mut names) = (Browser::new(cluster.entries[0]), BTreeSet::new());
+    let mut browser = Browser::new(cluster.entries[0]);
+    let mut names = BTreeSet::new();
     until(async || {
         names.insert(browser.ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap().1);
         names.contains("1") && names.contains("2")
@@ -241,9 +260,9 @@ async fn replicas_that_drain_under_load_fail_no_request_however_long() {
     let load = Load::start(cluster.entries[1], texts.leak());
     for (slot, task) in [(1, &tasks[0]), (2, &tasks[1]), (1, &tasks[0]), (2, &tasks[1])] {
         let before = requests(&cluster.gateways[1]).await;
-        until(async || cluster.gateways[0].open(&task.name).await > 0).await;
+        until(async || cluster.gateways[0].in_flight(&task.name).await > 0).await;
         cluster.set(slot, None).await;
-        until(async || cluster.gateways[0].open(&task.name).await == 0).await;
+        until(async || cluster.gateways[0].in_flight(&task.name).await == 0).await;
         until(async || requests(&cluster.gateways[1]).await > before + 100).await;
         cluster.set(slot, Some(task)).await;
     }
@@ -252,27 +271,28 @@ async fn replicas_that_drain_under_load_fail_no_request_however_long() {
 
 #[tokio::test]
 async fn member_that_said_ready_takes_one_request_and_then_sends_the_others_away() {
-    let (task, gateway) = (task("1").await, Fixture::start().await);
+    let task = task("1").await;
+    let gateway = Fixture::start().await;
     let mut internal = part(Protocol::Http, None, &[task.ready()]);
     internal.listeners[0].is_internal = true;
     gateway.put("member", internal.clone()).await;
     let mut stream = gateway.client.connect_peer("member".to_owned(), None).await.unwrap();
     let request = PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
     peer::send(&mut stream, &Hello { token: None, request }).await.unwrap();
-    assert_eq!(peer::receive::<Greeting>(&mut stream).await.unwrap().answer, PeerAnswer::Ready);
+    assert_eq!(peer::receive::<Greeting>(&mut stream).await.unwrap().answer, PeerResponse::Ready);
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
     let mut ask = async || {
         sender.ready().await.unwrap();
         let request = hyper::Request::get("/").header("host", "a").body(String::new()).unwrap();
-        let answer = sender.send_request(request).await.unwrap();
-        let status = answer.status().as_u16();
-        answer.into_body().collect().await.unwrap();
+        let response = sender.send_request(request).await.unwrap();
+        let status = response.status().as_u16();
+        response.into_body().collect().await.unwrap();
         status
     };
     internal.listeners[0].routes[0].backends = vec![task.draining()];
     gateway.put("member", internal).await;
-    assert_eq!(gateway.open("1").await, 1, "it must not be stopped yet");
+    assert_eq!(gateway.in_flight("1").await, 1, "it must not be stopped yet");
     assert_eq!([ask().await, ask().await], [200, 421]);
     gateway.put("member", GatewayPart::default()).await;
     assert_eq!(ask().await, 421);
@@ -280,17 +300,18 @@ async fn member_that_said_ready_takes_one_request_and_then_sends_the_others_away
 
 #[tokio::test]
 async fn silent_member_with_many_replicas_does_not_hold_a_request_for_ever() {
-    let (own, far) = (task("own").await, task("far").await);
+    let own = task("own").await;
+    let far = task("far").await;
     let mut tasks = vec![(0, &own)];
     tasks.extend([(1, &far); 99]);
     let cluster = Cluster::start("path", &tasks).await;
     cluster.is_cut.send_replace(true);
-    // The path for which the own task comes latest.
-    let place = |path: &String| rank(hash(path.as_bytes()), hash(b"1"), node(0));
-    let path = (0..KEYS).map(|number| format!("/{number}")).max_by_key(place).unwrap();
+    // Use the path for which the local task ranks lowest.
+    let local_rank = |path: &String| rank(hash(path.as_bytes()), hash(b"1"), node(0));
+    let path = (0..KEYS).map(|number| format!("/{number}")).max_by_key(local_rank).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n");
-    let answer = Browser::new(cluster.entries[0]).ask(&request).await.unwrap();
-    assert_eq!(answer, (200, "own".to_owned()));
+    let response = Browser::new(cluster.entries[0]).ask(&request).await.unwrap();
+    assert_eq!(response, (200, "own".to_owned()));
 }
 
 async fn grpc_task(name: &'static str) -> Task {
@@ -307,7 +328,8 @@ async fn grpc_task(name: &'static str) -> Task {
 
 #[tokio::test]
 async fn grpc_call_for_a_replica_that_has_drained_goes_to_the_next() {
-    let (one, two) = (grpc_task("1").await, grpc_task("2").await);
+    let one = grpc_task("1").await;
+    let two = grpc_task("2").await;
     let mut cluster = Cluster::start("header:user", &[(0, &one), (0, &two)]).await;
     let stream = TokioIo::new(TcpStream::connect(cluster.entries[1]).await.unwrap());
     let builder = client_http2::Builder::new(TokioExecutor::new());
@@ -316,9 +338,9 @@ async fn grpc_call_for_a_replica_that_has_drained_goes_to_the_next() {
     let mut call = async || {
         let request = Request::post("http://a/x.Y/Z").header("content-type", "application/grpc");
         let request = request.header("user", "ann").body("x".repeat(20_000)).unwrap();
-        let answer = sender.send_request(request).await.unwrap();
-        assert_eq!(answer.status(), 200);
-        answer.into_body().collect().await.unwrap().to_bytes()
+        let response = sender.send_request(request).await.unwrap();
+        assert_eq!(response.status(), 200);
+        response.into_body().collect().await.unwrap().to_bytes()
     };
     let first = owner("ann", &[1, 2]);
     until(async || call().await == first).await;

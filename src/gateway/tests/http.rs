@@ -1,4 +1,4 @@
-//! What HTTP needs: upgrades, streams, trailers, HTTP/2, and what is refused.
+//! Tests HTTP forwarding: upgrades, streaming, trailers, HTTP/2, and rejected requests.
 
 use std::convert::Infallible;
 
@@ -22,7 +22,7 @@ async fn named_task(name: &'static str) -> Task {
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 
-/// Answers an upgrade, and then with every byte that it gets.
+/// Starts a task that accepts an upgrade, and then echoes every byte.
 async fn websocket_task(name: &str) -> Task {
     Task::http(name, |mut request: Request<Incoming>| async move {
         tokio::spawn(async move {
@@ -30,11 +30,11 @@ async fn websocket_task(name: &str) -> Task {
             let (mut read, mut write) = tokio::io::split(TokioIo::new(stream));
             let _ = tokio::io::copy(&mut read, &mut write).await;
         });
-        let mut answer = Response::new(String::new());
-        *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-        answer.headers_mut().insert("connection", "Upgrade".parse().unwrap());
-        answer.headers_mut().insert("upgrade", "websocket".parse().unwrap());
-        answer
+        let mut response = Response::new(String::new());
+        *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+        response.headers_mut().insert("connection", "Upgrade".parse().unwrap());
+        response.headers_mut().insert("upgrade", "websocket".parse().unwrap());
+        response
     })
     .await
 }
@@ -61,12 +61,12 @@ async fn websocket_outlives_the_draining_of_its_task() {
 
     let new = named_task("new").await;
     gateway.publish(Protocol::Http, &[new.ready(), old.draining()]).await;
-    assert_eq!(gateway.open("old").await, 1);
+    assert_eq!(gateway.in_flight("old").await, 1);
     client.write_all(b"still here;").await.unwrap();
     assert_eq!(read_until(&mut client, ";").await, "still here;");
     assert_eq!(Browser::new(address).ask(GET).await.unwrap(), (200, "new".to_owned()));
     drop(client);
-    until(async || gateway.open("old").await == 0).await;
+    until(async || gateway.in_flight("old").await == 0).await;
 }
 
 #[tokio::test]
@@ -83,7 +83,8 @@ async fn request_waits_while_no_task_is_ready() {
 #[tokio::test]
 async fn dead_task_does_not_fail_requests_while_another_is_ready() {
     let gateway = Fixture::start().await;
-    let (dead, alive) = (named_task("dead").await, named_task("alive").await);
+    let dead = named_task("dead").await;
+    let alive = named_task("alive").await;
     let address = gateway.publish(Protocol::Http, &[dead.ready(), alive.ready()]).await;
     let mut browser = Browser::new(address);
     for _ in 0..4 {
@@ -109,12 +110,12 @@ async fn bodies_stream_in_both_directions() {
     client.write_all(head.as_bytes()).await.unwrap();
     for piece in ["one;", "two;"] {
         client.write_all(format!("4\r\n{piece}\r\n").as_bytes()).await.unwrap();
-        // The answer to this piece comes before the next is sent.
+        // The response to this chunk arrives before the next chunk is sent.
         assert!(read_until(&mut client, &format!("{piece}\r\n")).await.contains(piece));
     }
     client.write_all(b"0\r\n\r\n").await.unwrap();
     read_until(&mut client, "0\r\n\r\n").await;
-    until(async || gateway.open("1").await == 0).await;
+    until(async || gateway.in_flight("1").await == 0).await;
 }
 
 #[tokio::test]
@@ -130,9 +131,9 @@ async fn task_hears_at_once_that_the_client_has_gone() {
     let mut client = TcpStream::connect(address).await.unwrap();
     client.write_all(GET.as_bytes()).await.unwrap();
     requests.recv().await.unwrap();
-    assert_eq!(gateway.open("1").await, 1);
+    assert_eq!(gateway.in_flight("1").await, 1);
     drop(client);
-    until(async || gateway.open("1").await == 0).await;
+    until(async || gateway.in_flight("1").await == 0).await;
 }
 
 #[tokio::test]
@@ -149,8 +150,8 @@ async fn ambiguous_requests_are_refused() {
         ("POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked, x\r\n\r\n0\r\n\r\n", 400),
         ("CONNECT a:80 HTTP/1.1\r\nhost: a\r\n\r\n", 405),
     ] {
-        let answer = Browser::new(address).ask(request).await;
-        assert_eq!(answer.unwrap().0, status, "{request}");
+        let response = Browser::new(address).ask(request).await;
+        assert_eq!(response.unwrap().0, status, "{request}");
     }
     let long = format!("GET / HTTP/1.1\r\nhost: a\r\nx: {}\r\n\r\n", "y".repeat(70_000));
     assert!(Browser::new(address).ask(&long).await.is_ok_and(|(status, _)| status == 431));
@@ -169,7 +170,7 @@ async fn unknown_host_has_no_service() {
     assert_eq!(browser.ask(request).await.unwrap().0, 200);
 }
 
-/// A body of one piece and trailers.
+/// A body that consists of one data frame and trailers.
 struct WithTrailers(Vec<Frame<Bytes>>);
 
 impl hyper::body::Body for WithTrailers {
@@ -209,17 +210,17 @@ async fn grpc_goes_through_with_its_trailers() {
     tokio::spawn(connection);
     let request = Request::post("http://a/x.Y/Z").header("content-type", "application/grpc");
     let request = request.header("te", "trailers").body(with_trailers()).unwrap();
-    let mut answer = sender.send_request(request).await.unwrap();
+    let mut response = sender.send_request(request).await.unwrap();
     let mut trailers = None;
     while let Some(frame) = std::future::poll_fn(|context| {
-        hyper::body::Body::poll_frame(std::pin::Pin::new(answer.body_mut()), context)
+        hyper::body::Body::poll_frame(std::pin::Pin::new(response.body_mut()), context)
     })
     .await
     {
         trailers = frame.unwrap().into_trailers().ok().or(trailers);
     }
     assert_eq!(trailers.unwrap()["grpc-status"], "0");
-    until(async || gateway.open("1").await == 0).await;
+    until(async || gateway.in_flight("1").await == 0).await;
 }
 
 #[tokio::test]

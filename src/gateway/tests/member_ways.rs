@@ -1,4 +1,4 @@
-//! What goes to another member besides short requests: datagrams, and whatever is open when the member dies.
+//! Tests datagrams to another member, and what happens to open connections when that member dies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,12 +13,14 @@ use tokio::time::{Instant, timeout};
 use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, run, until};
 use crate::tests::members::{Member, part_on_mesh};
 
-/// It upgrades `/chat`, gives half of an answer to another `GET`, and none to a `POST`. It counts all.
+/// Starts a task that upgrades `/chat`, sends half a response to any other `GET`, and never responds to a `POST`.
+/// It counts all requests.
 async fn slow_task(requests: Arc<AtomicUsize>) -> Task {
     Task::new("far", move |stream| {
         let requests = Arc::clone(&requests);
         async move {
-            let (mut stream, mut line) = (BufReader::new(stream), String::new());
+            let mut stream = BufReader::new(stream);
+            let mut line = String::new();
             while stream.read_line(&mut line).await.is_ok_and(|length| length > 0) {
                 if line.starts_with("GET /chat") {
                     let upgrade = b"HTTP/1.1 101 OK\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n";
@@ -39,10 +41,10 @@ async fn slow_task(requests: Arc<AtomicUsize>) -> Task {
 }
 
 /// Reads until the text ends with `end`.
-async fn hear(stream: &mut TcpStream, end: &str) {
-    let mut heard = Vec::new();
-    while !heard.ends_with(end.as_bytes()) {
-        heard.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
+async fn read_until(stream: &mut TcpStream, end: &str) {
+    let mut received_bytes = Vec::new();
+    while !received_bytes.ends_with(end.as_bytes()) {
+        received_bytes.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
     }
 }
 
@@ -65,10 +67,10 @@ async fn kill_member_with_open_connections() -> Duration {
     let far = Member::start(Protocol::Http, &[task.ready()]).await;
     let near = Fixture::start().await;
     let address = near.publish(Protocol::Http, &[far.backend()]).await;
-    let ask = async |text: &str, answer: &str| {
+    let ask = async |text: &str, response: &str| {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(text.as_bytes()).await.unwrap();
-        hear(&mut stream, answer).await;
+        read_until(&mut stream, response).await;
         stream
     };
     let plain = ask(
@@ -81,7 +83,7 @@ async fn kill_member_with_open_connections() -> Duration {
     let post = ask(post, "").await;
     // A connection counts before its request is sent, and a request that is not sent waits for another task.
     until(async || requests.load(Ordering::Relaxed) == 3).await;
-    until(async || far.gateway.open("far").await == 3).await;
+    until(async || far.gateway.in_flight("far").await == 3).await;
 
     far.is_dead.send_replace(true);
     let mut part = part(Protocol::Http, None, &[far.backend()]);
@@ -98,7 +100,7 @@ async fn kill_member_with_open_connections() -> Duration {
     assert_eq!(ends[0], (false, String::new()), "it must not look complete");
     assert_eq!(ends[1].1, "");
     assert!(ends[2].1.starts_with("HTTP/1.1 502 "), "{ends:?}");
-    until(async || near.open(&far.backend().task).await == 0).await;
+    until(async || near.in_flight(&far.backend().task).await == 0).await;
     took
 }
 
@@ -116,7 +118,8 @@ async fn exchange_datagrams(part: fn(&[Backend]) -> GatewayPart) {
     let near = Fixture::start().await;
     let address = near.put("member", part(&[far.backend()])).await[0].address.unwrap();
     let mut buffer = vec![0; 65_536];
-    let (mut clients, mut sources) = (Vec::new(), Vec::new());
+    let mut clients = Vec::new();
+    let mut sources = Vec::new();
     for length in [0, 1, 65_507] {
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         client.send_to(&vec![7; length], address).await.unwrap();
@@ -133,29 +136,29 @@ async fn exchange_datagrams(part: fn(&[Backend]) -> GatewayPart) {
             timeout(TIMEOUT, client.recv_from(&mut buffer)).await.unwrap().unwrap();
         assert_eq!((&buffer[..length], from), (text.as_bytes(), address));
     }
-    assert_eq!(far.gateway.open("far").await, 3);
-    // All clients share one stream, which ends with them.
+    assert_eq!(far.gateway.in_flight("far").await, 3);
+    // All clients share one stream, which closes with the last of them.
     let ended = Backend { state: BackendState::Draining, ..far.backend() };
     near.publish(Protocol::Udp, &[ended]).await;
-    until(async || far.gateway.open("far").await == 0).await;
+    until(async || far.gateway.in_flight("far").await == 0).await;
 }
 
 #[tokio::test]
 async fn datagrams_reach_a_task_of_another_member_again_that_was_away() {
-    let place = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let address = BackendAddress::Task(place);
+    let task_address = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let address = BackendAddress::Task(task_address);
     let backend = Backend { task: "far".to_owned(), address, state: BackendState::Ready };
     let far = Member::start(Protocol::Udp, &[backend]).await;
     let near = Fixture::start().await;
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     client.connect(near.publish(Protocol::Udp, &[far.backend()]).await).await.unwrap();
     let mut buffer = [0; 9];
-    // Its system refuses the first, and others follow soon.
+    // The task's kernel refuses the first datagram, and more datagrams follow quickly.
     for _ in 0..20 {
         client.send(b"hello").await.unwrap();
         assert!(timeout(Duration::from_millis(10), client.recv(&mut buffer)).await.is_err());
     }
-    let task = UdpSocket::bind(place).await.unwrap();
+    let task = UdpSocket::bind(task_address).await.unwrap();
     until(async || {
         client.send(b"hello").await.unwrap();
         timeout(Duration::from_millis(100), task.recv(&mut buffer)).await.is_ok()
@@ -178,7 +181,7 @@ async fn busy_stream_of_datagrams_does_not_keep_an_older_gateway() {
         timeout(Duration::from_millis(100), task.recv(&mut buffer)).await.is_ok()
     };
     until(&mut say).await;
-    let newer = run(far.gateway.folder.path());
+    let newer = run(far.gateway.directory.path());
     until(async || say().await && far.gateway.has_ended()).await;
     newer.abort();
 }

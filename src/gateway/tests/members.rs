@@ -1,4 +1,4 @@
-//! Two gateways: requests to the one reach tasks behind the other.
+//! Tests two gateways, where requests to one gateway reach the tasks behind the other.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -21,17 +21,17 @@ use tokio::time::{Instant, timeout};
 
 use crate::client::GatewayClient;
 use crate::client_address::Client;
-use crate::peer::{self, Greeting, Hello, PeerAnswer, PeerRequest};
+use crate::peer::{self, Greeting, Hello, PeerRequest, PeerResponse};
 use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, part, run, until};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
 
-/// A member with a gateway, and the agents between it and another one.
+/// A member with a gateway, and a fake agent that carries streams to that gateway.
 pub(super) struct Member {
     pub(super) gateway: Fixture,
     protocol: Protocol,
-    folder: TempDir,
+    directory: TempDir,
     pub(super) is_dead: watch::Sender<bool>,
     agent: AbortHandle,
 }
@@ -44,11 +44,13 @@ impl Drop for Member {
 
 impl Member {
     pub(super) async fn start(protocol: Protocol, tasks: &[Backend]) -> Self {
-        let (gateway, folder) = (Fixture::start().await, tempfile::tempdir().unwrap());
+        let gateway = Fixture::start().await;
+        let directory = tempfile::tempdir().unwrap();
         let is_dead = watch::Sender::new(false);
-        let listener = UnixListener::bind(folder.path().join("agent.sock")).unwrap();
+        let listener = UnixListener::bind(directory.path().join("agent.sock")).unwrap();
         publish(&gateway, protocol, tasks).await;
-        let (dies, client) = (is_dead.subscribe(), gateway.client.clone());
+        let dies = is_dead.subscribe();
+        let client = gateway.client.clone();
         let agent = tokio::spawn(async move {
             let mut streams = JoinSet::new();
             loop {
@@ -56,18 +58,19 @@ impl Member {
                 streams.spawn(pass_on(stream, client.clone(), dies.clone()));
             }
         });
-        Self { gateway, protocol, folder, is_dead, agent: agent.abort_handle() }
+        Self { gateway, protocol, directory, is_dead, agent: agent.abort_handle() }
     }
 
-    /// How another gateway sees it.
+    /// Returns the backend through which another gateway reaches this member.
     pub(super) fn backend(&self) -> Backend {
-        let (node, agent) = (key(1).node_id(), self.folder.path().join("agent.sock"));
+        let node = key(1).node_id();
+        let agent = self.directory.path().join("agent.sock");
         let port = MemberPort { node, port: "shop/web:80".to_owned(), agent };
         let address = BackendAddress::Member(port);
         Backend { task: node.to_string(), address, state: BackendState::Ready }
     }
 
-    /// Ends its streams, and takes no more.
+    /// Closes the agent's streams, and accepts no new ones.
     pub(super) fn stop_agent(&self) {
         self.agent.abort();
     }
@@ -84,14 +87,15 @@ async fn publish(gateway: &Fixture, protocol: Protocol, tasks: &[Backend]) {
     gateway.put("member", part).await;
 }
 
-/// The part of a member that has a network interface. Loopback stands for the mesh.
+/// Returns the part of a member that has a mesh interface. Loopback stands in for the mesh.
 pub(super) fn part_on_mesh(protocol: Protocol, backends: &[Backend]) -> GatewayPart {
     let mut part = part(protocol, None, backends);
     part.machine.mesh_addresses = vec![Ipv4Addr::LOCALHOST.into()];
     part
 }
 
-/// Does what the agents do with a stream. A member that has died keeps its streams open and says nothing.
+/// Carries a stream to `gateway`, as the agents do. While the member is dead, the stream stays open but carries
+/// nothing.
 pub(super) async fn pass_on(
     near: UnixStream,
     gateway: GatewayClient,
@@ -138,8 +142,8 @@ async fn task_of_another_member_answers_and_hears_of_the_client() {
         let mut browser = Browser::new(address);
         for _ in 0..3 {
             let request = "GET / HTTP/1.1\r\nhost: a\r\nx-forwarded-for: 9.9.9.9\r\n\r\n";
-            let answer = browser.ask(request).await.unwrap();
-            assert_eq!(answer, (200, seen.to_owned()));
+            let response = browser.ask(request).await.unwrap();
+            assert_eq!(response, (200, seen.to_owned()));
         }
     }
 }
@@ -169,15 +173,16 @@ async fn tcp_server_of_another_member_may_speak_first() {
 #[tokio::test]
 async fn connections_over_the_mesh_need_no_agent_and_find_a_newer_gateway() {
     let task = task("far").await;
-    let (far, near) = (Member::start(Protocol::Tcp, &[task.ready()]).await, Fixture::start().await);
+    let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
+    let near = Fixture::start().await;
     let address =
         near.put("member", part_on_mesh(Protocol::Tcp, &[far.backend()])).await[0].address;
     let ask = async |browser: &mut Browser| assert_eq!(browser.ask(GET).await.unwrap().1, "far");
     let browser = || Browser::new(address.unwrap());
     ask(&mut browser()).await;
-    let newer = run(far.gateway.folder.path());
+    let newer = run(far.gateway.directory.path());
     until(async || far.gateway.has_ended()).await;
-    // The first finds the old port closed, and takes a stream.
+    // The first connection finds the old port closed, and falls back to a stream.
     ask(&mut browser()).await;
     let mut open = browser();
     ask(&mut open).await;
@@ -193,8 +198,8 @@ async fn program_on_the_mesh_reaches_no_task_without_the_token() {
     let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
     let mut stream = far.gateway.client.connect_peer("member".to_owned(), None).await.unwrap();
     peer::send(&mut stream, &Hello { token: None, request: PeerRequest::Endpoints }).await.unwrap();
-    let Greeting { token: wrong, answer } = peer::receive(&mut stream).await.unwrap();
-    let PeerAnswer::Endpoints { addresses, token } = answer else { panic!("{answer:?}") };
+    let Greeting { token: wrong, answer: response } = peer::receive(&mut stream).await.unwrap();
+    let PeerResponse::Endpoints { addresses, token } = response else { panic!("{response:?}") };
     for (token, is_answered) in [(None, false), (Some(wrong), false), (Some(token), true)] {
         let mut stream = TcpStream::connect(addresses[0]).await.unwrap();
         let request =
@@ -209,8 +214,10 @@ async fn worker_reaches_only_its_ports_and_cannot_name_a_private_client() {
     let headers = |request: Request<Incoming>| async move {
         Response::new(format!("{:?}\n", request.headers()))
     };
-    let (task, gateway) = (Task::http("far", headers).await, Fixture::start().await);
-    let (allowed, other) = (key(1).node_id(), key(2).node_id());
+    let task = Task::http("far", headers).await;
+    let gateway = Fixture::start().await;
+    let allowed = key(1).node_id();
+    let other = key(2).node_id();
     let mut part = part_on_mesh(Protocol::Http, &[task.ready()]);
     part.listeners[0].is_internal = true;
     let access =
@@ -224,7 +231,7 @@ async fn worker_reaches_only_its_ports_and_cannot_name_a_private_client() {
     };
     let connect =
         || PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
-    assert!(matches!(ask(Some(other), connect()).await.0, PeerAnswer::NotReady));
+    assert!(matches!(ask(Some(other), connect()).await.0, PeerResponse::NotReady));
 
     let (_, mut stream) = ask(Some(allowed), connect()).await;
     let request = "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\nx-real-ip: 10.0.0.1\r\n\
@@ -237,9 +244,9 @@ async fn worker_reaches_only_its_ports_and_cannot_name_a_private_client() {
         "{seen}"
     );
 
-    // Its token does not count from another address, where it would pass for a full member.
-    let (answer, _) = ask(Some(allowed), PeerRequest::Endpoints).await;
-    let PeerAnswer::Endpoints { addresses, token } = answer else { panic!("{answer:?}") };
+    // The worker's token is not valid from another address, where it would pass for a full member.
+    let (response, _) = ask(Some(allowed), PeerRequest::Endpoints).await;
+    let PeerResponse::Endpoints { addresses, token } = response else { panic!("{response:?}") };
     let mut stream = TcpStream::connect(addresses[0]).await.unwrap();
     peer::send(&mut stream, &Hello { token: Some(token), request: connect() }).await.unwrap();
     assert!(peer::receive::<Greeting>(&mut stream).await.is_err());
@@ -252,7 +259,8 @@ async fn process_does_not_take_a_client_of_another_member_for_a_local_one() {
         stream.write_all(peer.as_bytes()).await.unwrap();
     })
     .await;
-    let (far, near) = (Member::start(Protocol::Tcp, &[task.ready()]).await, Fixture::start().await);
+    let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
+    let near = Fixture::start().await;
     for (backend, is_local) in [(task.ready(), true), (far.backend(), false)] {
         let mut client =
             TcpStream::connect(near.publish(Protocol::Tcp, &[backend]).await).await.unwrap();
@@ -262,22 +270,27 @@ async fn process_does_not_take_a_client_of_another_member_for_a_local_one() {
     }
 }
 
-/// The member is silent for longer than any time limit that is not the last resort.
+/// The member stalls for longer than every timeout except the final one.
 #[tokio::test]
 async fn slow_member_is_awaited_and_gets_each_request_once() {
-    let (seen, is_slow) = (Arc::new(AtomicUsize::new(0)), watch::Sender::new(true));
-    let (counter, slowness) = (Arc::clone(&seen), is_slow.subscribe());
+    let seen = Arc::new(AtomicUsize::new(0));
+    let is_slow = watch::Sender::new(true);
+    let counter = Arc::clone(&seen);
+    let slowness = is_slow.subscribe();
     let slow = Task::http("far", move |_| {
-        let (counter, mut slowness) = (Arc::clone(&counter), slowness.clone());
+        let counter = Arc::clone(&counter);
+        let mut slowness = slowness.clone();
         async move {
             counter.fetch_add(1, Ordering::Relaxed);
             drop(slowness.wait_for(|is_slow| !is_slow).await);
             Response::new("far".to_owned())
         }
     });
-    let (slow, own) = (slow.await, task("own").await);
+    let slow = slow.await;
+    let own = task("own").await;
     let far = Member::start(Protocol::Http, &[slow.ready()]).await;
-    let (alone, with_other) = (Fixture::start().await, Fixture::start().await);
+    let alone = Fixture::start().await;
+    let with_other = Fixture::start().await;
     let ask = |address, request: &'static str| {
         tokio::spawn(async move { Browser::new(address).ask(request).await.unwrap() })
     };
@@ -297,7 +310,7 @@ async fn slow_member_is_awaited_and_gets_each_request_once() {
     assert_eq!(seen.load(Ordering::Relaxed), 2);
 }
 
-/// Sends requests on many connections until it is told to stop. Returns the failures, and the longest time.
+/// A load generator that sends requests on many connections, and records the failures and the highest latency.
 pub(super) struct Load {
     clients: JoinSet<(Vec<String>, Duration)>,
     stop: watch::Sender<bool>,
@@ -305,21 +318,23 @@ pub(super) struct Load {
 
 impl Load {
     pub(super) fn start(address: SocketAddr, requests: &'static [&'static str]) -> Self {
-        let (mut clients, stop) = (JoinSet::new(), watch::Sender::new(false));
+        let mut clients = JoinSet::new();
+        let stop = watch::Sender::new(false);
         for _ in 0..30 {
             let stop = stop.subscribe();
             clients.spawn(async move {
-                let (mut browser, mut failures) = (Browser::new(address), Vec::new());
+                let mut browser = Browser::new(address);
+                let mut failures = Vec::new();
                 let mut longest = Duration::ZERO;
                 for request in requests.iter().cycle() {
                     if *stop.borrow() {
                         break;
                     }
                     let started = Instant::now();
-                    let answer = browser.ask(request).await;
+                    let response = browser.ask(request).await;
                     longest = longest.max(started.elapsed());
-                    if !matches!(answer, Ok((200, _))) {
-                        failures.push(format!("{answer:?}"));
+                    if !matches!(response, Ok((200, _))) {
+                        failures.push(format!("{response:?}"));
                     }
                 }
                 (failures, longest)
@@ -330,7 +345,8 @@ impl Load {
 
     pub(super) async fn finish(self) -> (Vec<String>, Duration) {
         self.stop.send_replace(true);
-        let (mut failures, mut longest) = (Vec::new(), Duration::ZERO);
+        let mut failures = Vec::new();
+        let mut longest = Duration::ZERO;
         for (failed, time) in self.clients.join_all().await {
             failures.extend(failed);
             longest = longest.max(time);
@@ -345,12 +361,13 @@ pub(super) async fn requests(gateway: &Fixture) -> u64 {
 
 /// Kills a member under load and asserts that no request fails. Returns the highest latency.
 async fn kill_member_under_load() -> Duration {
-    let (own_task, far_task) = (task("own").await, task("far").await);
+    let own_task = task("own").await;
+    let far_task = task("far").await;
     let far = Member::start(Protocol::Http, &[far_task.ready()]).await;
     let near = Fixture::start().await;
     let address = near.publish(Protocol::Http, &[own_task.ready(), far.backend()]).await;
     let load = Load::start(address, &[GET]);
-    until(async || near.open(&far.backend().task).await > 0).await;
+    until(async || near.in_flight(&far.backend().task).await > 0).await;
     far.is_dead.send_replace(true);
     // Long enough for the member to be tried again.
     let died = Instant::now();
@@ -370,21 +387,22 @@ async fn member_that_dies_under_load_fails_no_get() {
 #[ignore = "asserts real time: run by ./runtests.sh --all"]
 async fn member_that_dies_under_load_delays_no_get_for_long() {
     let longest = kill_member_under_load().await;
-    // It is 0.7 s on an idle computer.
+    // It takes 0.7 seconds on an idle host.
     assert!(longest < Duration::from_secs(2), "{longest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_whose_tasks_drain_under_load_fails_no_request() {
-    let (own_task, far_task) = (task("own").await, task("far").await);
+    let own_task = task("own").await;
+    let far_task = task("far").await;
     let far = Member::start(Protocol::Http, &[far_task.ready()]).await;
     let near = Fixture::start().await;
     let address = near.publish(Protocol::Http, &[own_task.ready(), far.backend()]).await;
     let load = Load::start(address, &[GET, POST]);
     for _ in 0..20 {
-        until(async || far.gateway.open("far").await > 0).await;
+        until(async || far.gateway.in_flight("far").await > 0).await;
         far.set(&[far_task.draining()]).await;
-        until(async || far.gateway.open("far").await == 0).await;
+        until(async || far.gateway.in_flight("far").await == 0).await;
         let before = requests(&near).await;
         until(async || requests(&near).await > before + 100).await;
         far.set(&[far_task.ready()]).await;

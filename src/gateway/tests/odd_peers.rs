@@ -1,4 +1,4 @@
-//! Clients that rest or send nonsense, and tasks with unusual answers.
+//! Tests clients that stall or send invalid data, and tasks with unusual responses.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -21,21 +21,21 @@ use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, until};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Kinds of frames of HTTP/2.
+/// The type code of an HTTP/2 `DATA` frame. The following constants are other frame types.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 
-/// Gives this answer to the header of each request, without waiting for a body.
-async fn raw_task(answer: String) -> Task {
+/// Starts a task that sends `response` after the headers of each request, without waiting for a body.
+async fn raw_task(response: String) -> Task {
     Task::new("1", move |stream| {
-        let answer = answer.clone();
+        let response = response.clone();
         async move {
             let mut lines = BufReader::new(stream).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 if line.is_empty() {
-                    lines.get_mut().write_all(answer.as_bytes()).await.unwrap();
+                    lines.get_mut().write_all(response.as_bytes()).await.unwrap();
                 }
             }
         }
@@ -51,14 +51,14 @@ async fn published(task: &Task) -> (Fixture, SocketAddr) {
     (gateway, address)
 }
 
-async fn sent(address: SocketAddr, bytes: &[u8]) -> TcpStream {
+async fn connect_and_send(address: SocketAddr, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(bytes).await.unwrap();
     stream
 }
 
-/// Lets a time pass at once, in steps between which the sockets are served.
-async fn pass(seconds: u64) {
+/// Advances the clock by `seconds`, in small steps between which the sockets are served.
+async fn advance_clock(seconds: u64) {
     pause();
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end {
@@ -67,8 +67,8 @@ async fn pass(seconds: u64) {
     resume();
 }
 
-/// What comes until the gateway closes the connection, which it has done or does at once.
-async fn rest(mut stream: TcpStream) -> String {
+/// Reads until the gateway closes the connection, which must happen promptly.
+async fn read_until_closed(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
     let _ = timeout(Duration::from_secs(5), stream.read_to_end(&mut bytes)).await.unwrap();
     String::from_utf8_lossy(&bytes).into_owned()
@@ -78,7 +78,7 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     [&[0, 0, u8::try_from(payload.len()).unwrap(), kind, flags, 0, 0, 0, stream], payload].concat()
 }
 
-/// The kind and payload of the next frame of a stream; frames of other streams are an error.
+/// Returns the type and payload of the next frame of `stream`. Panics on a frame of another request's stream.
 async fn next_frame(connection: &mut TcpStream, stream: u8) -> (u8, Vec<u8>) {
     loop {
         let mut head = [0; 9];
@@ -92,10 +92,10 @@ async fn next_frame(connection: &mut TcpStream, stream: u8) -> (u8, Vec<u8>) {
     }
 }
 
-/// A body that the test feeds.
-struct Fed(mpsc::UnboundedReceiver<Bytes>);
+/// A body whose frames the test sends through a channel.
+struct ChannelBody(mpsc::UnboundedReceiver<Bytes>);
 
-impl Body for Fed {
+impl Body for ChannelBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -107,8 +107,8 @@ impl Body for Fed {
     }
 }
 
-/// A client that answers pings, and has a small window.
-async fn http2_client(address: SocketAddr) -> SendRequest<Fed> {
+/// Connects an HTTP/2 client that responds to pings, and has a small flow-control window.
+async fn http2_client(address: SocketAddr) -> SendRequest<ChannelBody> {
     let stream = TokioIo::new(TcpStream::connect(address).await.unwrap());
     let mut builder = Builder::new(TokioExecutor::new());
     let (sender, connection) =
@@ -117,20 +117,20 @@ async fn http2_client(address: SocketAddr) -> SendRequest<Fed> {
     sender
 }
 
-/// The request stays open as long as the sender lives.
+/// Starts a streaming request, which stays open as long as the returned sender lives.
 async fn call(
-    client: &mut SendRequest<Fed>,
+    client: &mut SendRequest<ChannelBody>,
     content: &str,
     path: &str,
 ) -> (mpsc::UnboundedSender<Bytes>, Response<Incoming>) {
     let (feed, body) = mpsc::unbounded_channel();
     feed.send("hello".into()).unwrap();
     let request = Request::post(format!("http://a{path}")).header("content-type", content);
-    let answer = client.send_request(request.body(Fed(body)).unwrap());
-    (feed, timeout(TIMEOUT, answer).await.unwrap().unwrap())
+    let response = client.send_request(request.body(ChannelBody(body)).unwrap());
+    (feed, timeout(TIMEOUT, response).await.unwrap().unwrap())
 }
 
-/// Repeats each message. To `/flood` it sends 16 MiB instead.
+/// Starts a gRPC task that echoes each message. For `/flood` it first sends 16 MiB.
 async fn grpc_task() -> Task {
     Task::new("1", |stream| async {
         let service = service_fn(|request: Request<Incoming>| async move {
@@ -145,7 +145,7 @@ async fn grpc_task() -> Task {
                     let _ = feed.send(frame.into_data().unwrap_or_default());
                 }
             });
-            Ok::<_, Infallible>(Response::new(Fed(body)))
+            Ok::<_, Infallible>(Response::new(ChannelBody(body)))
         });
         let builder = server_http2::Builder::new(TokioExecutor::new());
         let _ = builder.serve_connection(TokioIo::new(stream), service).await;
@@ -153,8 +153,8 @@ async fn grpc_task() -> Task {
     .await
 }
 
-async fn next_message(answer: &mut Response<Incoming>) -> Bytes {
-    let frame = timeout(TIMEOUT, answer.body_mut().frame()).await.unwrap();
+async fn next_message(response: &mut Response<Incoming>) -> Bytes {
+    let frame = timeout(TIMEOUT, response.body_mut().frame()).await.unwrap();
     frame.unwrap().unwrap().into_data().unwrap()
 }
 
@@ -169,15 +169,15 @@ async fn grpc_clients_that_read_nothing_stop_nobody_and_are_dropped_but_one_that
     for _ in 0..30 {
         unread.push(call(&mut lazy, GRPC, "/flood").await);
     }
-    pass(5).await;
+    advance_clock(5).await;
     let mut client = http2_client(address).await;
-    let (feed, mut answer) = call(&mut client, GRPC, "/watch").await;
-    assert_eq!(next_message(&mut answer).await, "hello");
-    assert_eq!(gateway.open("1").await, 31);
-    pass(300).await;
-    assert_eq!(gateway.open("1").await, 1);
+    let (feed, mut response) = call(&mut client, GRPC, "/watch").await;
+    assert_eq!(next_message(&mut response).await, "hello");
+    assert_eq!(gateway.in_flight("1").await, 31);
+    advance_clock(300).await;
+    assert_eq!(gateway.in_flight("1").await, 1);
     feed.send("again".into()).unwrap();
-    assert_eq!(next_message(&mut answer).await, "again");
+    assert_eq!(next_message(&mut response).await, "again");
 }
 
 #[tokio::test]
@@ -186,9 +186,9 @@ async fn grpc_web_reaches_a_task_that_speaks_http1_and_an_idle_http2_connection_
     let (_gateway, address) = published(&task).await;
     let mut client = http2_client(address).await;
     assert_eq!(call(&mut client, "application/grpc-web+proto", "/").await.1.status(), 200);
-    pass(40).await;
+    advance_clock(40).await;
     assert!(!client.is_closed());
-    pass(30).await;
+    advance_clock(30).await;
     until(async || client.is_closed()).await;
 }
 
@@ -196,14 +196,14 @@ async fn grpc_web_reaches_a_task_that_speaks_http1_and_an_idle_http2_connection_
 async fn http2_client_without_a_request_is_closed() {
     let task = raw_task(EMPTY.to_owned()).await;
     let (_gateway, address) = published(&task).await;
-    let begun = sent(address, b"PRI ").await;
-    let greeted = sent(address, &[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await;
-    pass(13).await;
-    rest(begun).await;
-    rest(greeted).await;
+    let begun = connect_and_send(address, b"PRI ").await;
+    let greeted = connect_and_send(address, &[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await;
+    advance_clock(13).await;
+    read_until_closed(begun).await;
+    read_until_closed(greeted).await;
 }
 
-/// The case 8.1.2.6/1 of h2spec.
+/// This is case 8.1.2.6/1 of h2spec.
 #[tokio::test]
 async fn http2_body_of_the_wrong_length_is_reset_and_not_answered() {
     let task = raw_task(EMPTY.to_owned()).await;
@@ -212,7 +212,8 @@ async fn http2_body_of_the_wrong_length_is_reset_and_not_answered() {
     let post = frame(HEADERS, 4, 1, b"\x83\x86\x84\x01\x01a\x0f\x0d\x011");
     let get = frame(HEADERS, 5, 3, b"\x82\x86\x84\x01\x01a");
     let mut client =
-        sent(address, &[PREFACE, &frame(SETTINGS, 0, 0, &[]), &post, &get].concat()).await;
+        connect_and_send(address, &[PREFACE, &frame(SETTINGS, 0, 0, &[]), &post, &get].concat())
+            .await;
     assert_eq!(next_frame(&mut client, 3).await.0, HEADERS);
     client.write_all(&frame(DATA, 1, 1, b"test")).await.unwrap();
     assert_eq!(next_frame(&mut client, 1).await, (RST_STREAM, vec![0, 0, 0, 1]));
@@ -223,17 +224,19 @@ async fn fault_of_the_client_is_not_blamed_on_the_task() {
     let task = raw_task(String::new()).await;
     let (_gateway, address) = published(&task).await;
     let post = |rest: &str| format!("POST / HTTP/1.1\r\nhost: a\r\n{rest}").into_bytes();
-    let broken = sent(address, &post("transfer-encoding: chunked\r\n\r\n1\r\nx\r\nzz\r\n")).await;
-    assert!(rest(broken).await.starts_with("HTTP/1.1 400"));
-    let short = sent(address, &post("content-length: 9\r\n\r\nx")).await;
-    let mut trickle = sent(address, &post("content-length: 99999\r\n\r\nx")).await;
-    let mut slow = sent(address, &post("content-length: 99999\r\n\r\nx")).await;
-    pass(40).await;
+    let broken =
+        connect_and_send(address, &post("transfer-encoding: chunked\r\n\r\n1\r\nx\r\nzz\r\n"))
+            .await;
+    assert!(read_until_closed(broken).await.starts_with("HTTP/1.1 400"));
+    let short = connect_and_send(address, &post("content-length: 9\r\n\r\nx")).await;
+    let mut trickle = connect_and_send(address, &post("content-length: 99999\r\n\r\nx")).await;
+    let mut slow = connect_and_send(address, &post("content-length: 99999\r\n\r\nx")).await;
+    advance_clock(40).await;
     trickle.write_all(b"x").await.unwrap();
     slow.write_all(&[b'x'; 8000]).await.unwrap();
-    pass(40).await;
-    assert!(rest(short).await.starts_with("HTTP/1.1 408"));
-    assert!(rest(trickle).await.starts_with("HTTP/1.1 408"));
+    advance_clock(40).await;
+    assert!(read_until_closed(short).await.starts_with("HTTP/1.1 408"));
+    assert!(read_until_closed(trickle).await.starts_with("HTTP/1.1 408"));
     assert!(slow.try_read(&mut [0]).is_err());
 }
 
@@ -245,9 +248,9 @@ async fn unusual_messages_pass_and_an_unreadable_answer_is_named() {
     let (gateway, address) = published(&task).await;
     let request = format!("GET / HTTP/1.1\r\nhost: a\r\n{many}\r\n");
     assert_eq!(Browser::new(address).ask(&request).await.unwrap(), (200, "ok".to_owned()));
-    let mut half = sent(address, b"GET / HTTP/1.0\r\n\r\n").await;
+    let mut half = connect_and_send(address, b"GET / HTTP/1.0\r\n\r\n").await;
     half.shutdown().await.unwrap();
-    assert!(rest(half).await.ends_with("\r\n\r\nok"));
+    assert!(read_until_closed(half).await.ends_with("\r\n\r\nok"));
 
     let task = raw_task("SSH-2.0\r\n".to_owned()).await;
     gateway.publish(Protocol::Http, &[task.ready()]).await;
@@ -258,12 +261,13 @@ async fn unusual_messages_pass_and_an_unreadable_answer_is_named() {
 #[tokio::test]
 async fn connection_that_has_logged_in_serves_no_other_client() {
     let task = Task::new("1", |stream| async move {
-        let (mut lines, mut user) = (BufReader::new(stream).lines(), 0);
+        let mut lines = BufReader::new(stream).lines();
+        let mut user = 0;
         while let Ok(Some(line)) = lines.next_line().await {
             user |= u8::from(line.contains("NTLM"));
             if line.is_empty() {
-                let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{user}");
-                lines.get_mut().write_all(answer.as_bytes()).await.unwrap();
+                let response = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{user}");
+                lines.get_mut().write_all(response.as_bytes()).await.unwrap();
             }
         }
     })
@@ -295,7 +299,7 @@ async fn request_body_of_unknown_length_arrives_with_every_method() {
                 "{method} / HTTP/1.1\r\nhost: a\r\n{length}transfer-encoding: chunked\r\n\r\n\
                  5\r\nhello\r\n0\r\n\r\n"
             );
-            let _connection = sent(address, request.as_bytes()).await;
+            let _connection = connect_and_send(address, request.as_bytes()).await;
             let body = timeout(TIMEOUT, bodies.recv()).await.unwrap().unwrap();
             assert_eq!(body, "hello", "{request}");
         }
@@ -303,7 +307,8 @@ async fn request_body_of_unknown_length_arrives_with_every_method() {
         let (feed, body) = mpsc::unbounded_channel();
         feed.send("hello".into()).unwrap();
         drop(feed);
-        let request = Request::builder().method(method).uri("http://a/").body(Fed(body)).unwrap();
+        let request =
+            Request::builder().method(method).uri("http://a/").body(ChannelBody(body)).unwrap();
         timeout(TIMEOUT, client.send_request(request)).await.unwrap().unwrap();
         assert_eq!(bodies.try_recv().unwrap(), "hello", "{method} over HTTP/2");
     }
@@ -336,7 +341,7 @@ async fn upload_that_the_client_resets_is_not_passed_on_as_complete() {
         frame(HEADERS, END_HEADERS, 1, POST),
         frame(DATA, 0, 1, b"he"),
     ];
-    let mut connection = sent(address, &[PREFACE, &frames.concat()].concat()).await;
+    let mut connection = connect_and_send(address, &[PREFACE, &frames.concat()].concat()).await;
     while next_line().await.unwrap() != "he" {}
     connection.write_all(&frame(RST_STREAM, 0, 1, &NO_ERROR)).await.unwrap();
 
@@ -357,7 +362,7 @@ async fn response_with_a_transfer_encoding_arrives_whole_or_is_rejected() {
         let (_gateway, address) = published(&task).await;
 
         let request = b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
-        let response = rest(sent(address, request).await).await;
+        let response = read_until_closed(connect_and_send(address, request).await).await;
 
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{headers}: {response}");
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Which route a request takes, the options of a route, and its access log.
+//! Tests route selection, the options of a route, and its access log.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::access_log;
 use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, until};
 
-/// Answers with the target and the headers that it has got.
+/// Starts a task that responds with the target and the headers that it received.
 async fn mirror() -> Task {
     Task::http("1", |request: Request<Incoming>| async move {
         Response::new(format!("{} {:?}", request.uri(), request.headers()))
@@ -26,7 +26,8 @@ fn routes(task: &Task, routes: &[(&str, RouteOptions)]) -> GatewayPart {
     let mut part = part(Protocol::Http, None, &[task.ready()]);
     let first = part.listeners[0].routes.remove(0);
     for (path, options) in routes {
-        let (path, options) = ((*path).to_owned(), options.clone());
+        let path = (*path).to_owned();
+        let options = options.clone();
         part.listeners[0].routes.push(Route { path, options, ..first.clone() });
     }
     part
@@ -36,26 +37,29 @@ async fn publish(gateway: &Fixture, owner: &str, part: GatewayPart) -> SocketAdd
     gateway.put(owner, part).await[0].address.unwrap()
 }
 
-/// The whole answer, from its status on.
+/// Sends a request, and returns the whole response from the status code on.
 async fn ask_whole(address: SocketAddr, target: &str, headers: &str) -> String {
     let mut stream = TcpSocket::new_v4().unwrap().connect(address).await.unwrap();
     let request =
         format!("GET {target} HTTP/1.1\r\nhost: a:81\r\nconnection: close\r\n{headers}\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    timeout(TIMEOUT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-    answer.split_off("HTTP/1.1 ".len())
+    let mut response = String::new();
+    timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    response.split_off("HTTP/1.1 ".len())
 }
 
-/// The target that the task has got, or the status of a refusal.
+/// Sends a request, and returns the target that the task received, or the status code of a rejection.
 async fn ask(address: SocketAddr, target: &str, headers: &str) -> String {
-    let answer = ask_whole(address, target, headers).await;
-    let text =
-        if answer.starts_with("200") { answer.split_once("\r\n\r\n").unwrap().1 } else { &answer };
+    let response = ask_whole(address, target, headers).await;
+    let text = if response.starts_with("200") {
+        response.split_once("\r\n\r\n").unwrap().1
+    } else {
+        &response
+    };
     text.split(' ').next().unwrap().to_owned()
 }
 
-/// For `ann:secret`.
+/// Returns options that require basic authentication, and accept `ann:secret`.
 fn with_password() -> RouteOptions {
     let mut auth = BasicAuth { salt: "salt".to_owned(), ..BasicAuth::default() };
     auth.digests = vec![auth.digest(b"ann:secret"), auth.digest(b"bob:other")];
@@ -66,7 +70,8 @@ const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==\r\n";
 
 #[tokio::test]
 async fn no_spelling_leaves_a_published_path() {
-    let (gateway, task) = (Fixture::start().await, mirror().await);
+    let gateway = Fixture::start().await;
+    let task = mirror().await;
     let address =
         publish(&gateway, "a", routes(&task, &[("/public", RouteOptions::default())])).await;
     for (target, expected) in [
@@ -86,14 +91,15 @@ async fn no_spelling_leaves_a_published_path() {
     ] {
         assert_eq!(ask(address, target, "").await, expected, "{target}");
     }
-    // Where no path decides anything, none changes.
+    // If no route depends on the path, the path is forwarded unchanged.
     publish(&gateway, "a", routes(&task, &[("/", RouteOptions::default())])).await;
     assert_eq!(ask(address, "//a/../..%2fb", "").await, "//a/../..%2fb");
 }
 
 #[tokio::test]
 async fn no_spelling_gets_round_a_password() {
-    let (gateway, task) = (Fixture::start().await, mirror().await);
+    let gateway = Fixture::start().await;
+    let task = mirror().await;
     let open = RouteOptions::default;
     let all = [("/", open()), ("/admin", with_password()), ("/admin/pub", open())];
     let address = publish(&gateway, "a", routes(&task, &all)).await;
@@ -118,7 +124,7 @@ async fn no_spelling_gets_round_a_password() {
         assert_eq!(ask(address, target, headers).await, expected, "{target} {headers}");
     }
     assert!(ask_whole(address, "/admin", "").await.contains("Www-Authenticate: Basic realm="));
-    // A member of this computer that does not know of the password yet opens nothing.
+    // A member on this host that does not know of the password yet must not open the route.
     publish(&gateway, "0", routes(&task, &[("/admin", RouteOptions::default())])).await;
     assert_eq!(ask(address, "/admin", "").await, "401");
     let unreadable = RouteOptions { basic_auth: Some(BasicAuth::default()), ..with_password() };
@@ -128,7 +134,8 @@ async fn no_spelling_gets_round_a_password() {
 
 #[tokio::test]
 async fn allow_list_sees_the_nearest_address_that_is_no_trusted_proxy() {
-    let (gateway, task) = (Fixture::start().await, mirror().await);
+    let gateway = Fixture::start().await;
+    let task = mirror().await;
     let allow = ["192.0.2.0/24", "127.0.0.1"].map(|range| range.parse().unwrap()).into();
     let mut part = routes(&task, &[("/", RouteOptions { allow, ..RouteOptions::default() })]);
     part.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
@@ -148,7 +155,8 @@ async fn allow_list_sees_the_nearest_address_that_is_no_trusted_proxy() {
 
 #[tokio::test]
 async fn prefix_is_stripped_and_another_host_redirected() {
-    let (gateway, task) = (Fixture::start().await, mirror().await);
+    let gateway = Fixture::start().await;
+    let task = mirror().await;
     let strip = RouteOptions { strip_prefix: true, ..RouteOptions::default() };
     let redirect = RouteOptions { redirect_to: Some("b".to_owned()), ..RouteOptions::default() };
     let address = publish(&gateway, "a", routes(&task, &[("/api/", strip), ("/", redirect)])).await;
@@ -156,26 +164,27 @@ async fn prefix_is_stripped_and_another_host_redirected() {
         assert_eq!(ask(address, target, "").await, expected);
     }
     assert!(ask_whole(address, "/api/x", "").await.contains(r#""x-forwarded-prefix": "/api""#));
-    let answer = ask_whole(address, "/x?y", "").await;
+    let response = ask_whole(address, "/x?y", "").await;
     assert!(
-        answer.starts_with("308") && answer.contains("Location: http://b:81/x?y\r"),
-        "{answer}"
+        response.starts_with("308") && response.contains("Location: http://b:81/x?y\r"),
+        "{response}"
     );
 }
 
 #[tokio::test]
 async fn access_log_has_each_request_once_and_no_control_character() {
-    let (gateway, task) = (Fixture::start().await, mirror().await);
+    let gateway = Fixture::start().await;
+    let task = mirror().await;
     let both = [("/", RouteOptions::default()), ("/admin", with_password())];
     let address = publish(&gateway, "a", routes(&task, &both)).await;
     publish(&gateway, "b", routes(&task, &both)).await;
     ask(address, "/x?\u{9b}2J", "x-forwarded-for: 192.0.2.1\r\n").await;
     ask(address, "/admin", "").await;
-    let folder = |owner| access_log::folder(gateway.folder.path(), owner, "shop/web");
-    let read = || std::fs::read_to_string(file_path(&folder("a"), 1)).unwrap_or_default();
+    let directory = |owner| access_log::folder(gateway.directory.path(), owner, "shop/web");
+    let read = || std::fs::read_to_string(file_path(&directory("a"), 1)).unwrap_or_default();
     until(async || read().lines().count() == 2).await;
     let log = read();
     assert!(log.contains(r" out 192.0.2.1 GET a:81 /x?\xc2\x9b2J 200 "), "{log}");
     assert!(log.contains(" GET a:81 /admin 401 ") && log.ends_with("a password\n"), "{log}");
-    assert!(!folder("b").exists());
+    assert!(!directory("b").exists());
 }

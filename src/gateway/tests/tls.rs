@@ -1,4 +1,4 @@
-//! `https`: certificates by name, their renewal, and what port 80 answers.
+//! Tests HTTPS: certificate selection by name, renewal, and the responses on port 80.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -29,13 +29,13 @@ fn certificate(host: &str) -> TlsCertificate {
     TlsCertificate { chain, key: PrivateKeyPem::new(key.serialize_pem()) }
 }
 
-/// Both are open at the same time, so that they differ.
+/// Returns two free ports. Both are bound at the same time, so that they differ.
 async fn free_ports() -> [u16; 2] {
     let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
     [listen().await, listen().await].map(|listener| listener.local_addr().unwrap().port())
 }
 
-/// TLS for `shop.org`, whose visitors use the port 443, and `www.shop.org` at 8443.
+/// Returns TLS settings for `shop.org` on port 443, and for `www.shop.org` on port 8443.
 async fn tls(certificate: Option<&TlsCertificate>) -> GatewayTls {
     let certificates = certificate.map(|certificate| ("shop.org".to_owned(), certificate.clone()));
     let ports = free_ports().await;
@@ -69,14 +69,14 @@ async fn connect(
 
 async fn ask(stream: &mut TlsStream<TcpStream>) -> String {
     stream.write_all(GET.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"https") {
-        answer.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
+    let mut response = Vec::new();
+    while !response.ends_with(b"https") {
+        response.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
     }
-    String::from_utf8(answer).unwrap()
+    String::from_utf8(response).unwrap()
 }
 
-/// Answers with the scheme that the client has used.
+/// Starts a task that responds with the scheme that the client has used.
 async fn task() -> Task {
     Task::http("1", |request: Request<Incoming>| async move {
         let scheme = request.headers()["x-forwarded-proto"].to_str().unwrap().to_owned();
@@ -90,7 +90,8 @@ async fn renewed_certificate_is_for_new_connections_and_ends_no_open_one() {
     let gateway = Fixture::start().await;
     let task = task().await;
     let address = gateway.publish(Protocol::Https, &[task.ready()]).await;
-    let (old, new) = (certificate("shop.org"), certificate("shop.org"));
+    let old = certificate("shop.org");
+    let new = certificate("shop.org");
     let mut settings = tls(Some(&old)).await;
     gateway.client.put_tls("member", &settings).await.unwrap();
     let mut open = connect(address, "shop.org", &old, b"http/1.1").await.unwrap();
@@ -120,7 +121,7 @@ async fn http2_and_websockets_work_over_tls() {
     let request = Request::get("https://shop.org/").body(String::new()).unwrap();
     assert_eq!(sender.send_request(request).await.unwrap().status(), 200);
 
-    // A task that answers an upgrade, and then with every byte that it gets.
+    // This task accepts an upgrade, and then echoes every byte.
     let echo = Task::new("2", |mut stream| async move {
         let mut byte = [0];
         let mut head = Vec::new();
@@ -128,8 +129,8 @@ async fn http2_and_websockets_work_over_tls() {
             stream.read_exact(&mut byte).await.unwrap();
             head.push(byte[0]);
         }
-        let answer = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
-        stream.write_all(answer.as_bytes()).await.unwrap();
+        let response = "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
+        stream.write_all(response.as_bytes()).await.unwrap();
         let (mut read, mut write) = stream.split();
         let _ = tokio::io::copy(&mut read, &mut write).await;
     });
@@ -139,21 +140,21 @@ async fn http2_and_websockets_work_over_tls() {
     let request =
         "GET / HTTP/1.1\r\nhost: shop.org\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
     stream.write_all(format!("{request}echo").as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"echo") {
-        answer.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
+    let mut response = Vec::new();
+    while !response.ends_with(b"echo") {
+        response.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
     }
-    assert!(answer.starts_with(b"HTTP/1.1 101"));
+    assert!(response.starts_with(b"HTTP/1.1 101"));
 }
 
-/// The status and the `location` of a redirect, or the body.
+/// Sends a plain HTTP request. Returns the status, followed by the `location` of a redirect or else the body.
 async fn ask_plainly(port: u16, host: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    timeout(TIMEOUT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let location = head.lines().find_map(|line| line.strip_prefix("Location: "));
     format!("{} {}", &head[9..12], location.unwrap_or(body.trim_end()))
 }
@@ -200,14 +201,14 @@ async fn newer_gateway_takes_over_the_certificates_and_no_disk_has_a_key() {
     let address = gateway.publish(Protocol::Https, &[task.ready()]).await;
     let mut open = connect(address, "shop.org", &certificate, b"http/1.1").await.unwrap();
     ask(&mut open).await;
-    let newer = run(gateway.folder.path());
-    // The newer one answers once it counts the backend that the older one has.
+    let newer = run(gateway.directory.path());
+    // The status lists the backend twice once the newer gateway responds and includes its predecessor.
     until(async || gateway.client.status().await.unwrap().backends.len() == 2).await;
     connect(address, "shop.org", &certificate, b"http/1.1").await.unwrap();
     ask(&mut open).await;
     newer.abort();
     let mut files = 0;
-    for entry in std::fs::read_dir(gateway.folder.path()).unwrap() {
+    for entry in std::fs::read_dir(gateway.directory.path()).unwrap() {
         if let Ok(content) = std::fs::read_to_string(entry.unwrap().path()) {
             files += usize::from(content.contains("shop.org"));
             assert!(!content.contains("PRIVATE KEY"), "{content}");

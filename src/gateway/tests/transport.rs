@@ -1,4 +1,4 @@
-//! TCP, UDP and listeners.
+//! Tests TCP and UDP forwarding, and the opening of listeners.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::proxy_protocol;
 use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, until};
 
-/// Answers with everything that it got, once the client has ended its side.
+/// Starts a task that reads until the client half-closes, and responds with the bytes in reverse order.
 async fn reversing_task() -> Task {
     Task::new("1", |mut stream| async move {
         let mut text = Vec::new();
@@ -30,15 +30,15 @@ async fn tcp_client_that_ends_its_side_still_gets_the_answer() {
     let task = reversing_task().await;
     let address = gateway.publish(Protocol::Tcp, &[task.ready()]).await;
     let mut client = TcpStream::connect(address).await.unwrap();
-    // More than all buffers on the way hold.
+    // Send more than all buffers on the way can hold.
     let text: Vec<u8> = (0..20_000_000u32).map(|number| number.to_le_bytes()[0]).collect();
     client.write_all(&text).await.unwrap();
     client.shutdown().await.unwrap();
-    let mut answer = Vec::new();
-    timeout(TIMEOUT, client.read_to_end(&mut answer)).await.unwrap().unwrap();
-    answer.reverse();
-    assert!(answer == text);
-    until(async || gateway.open("1").await == 0).await;
+    let mut response = Vec::new();
+    timeout(TIMEOUT, client.read_to_end(&mut response)).await.unwrap().unwrap();
+    response.reverse();
+    assert!(response == text);
+    until(async || gateway.in_flight("1").await == 0).await;
 }
 
 #[tokio::test]
@@ -51,8 +51,8 @@ async fn broken_tcp_transfer_does_not_look_complete() {
     .await;
     let address = gateway.publish(Protocol::Tcp, &[task.ready()]).await;
     let mut client = TcpStream::connect(address).await.unwrap();
-    let mut answer = Vec::new();
-    let read = timeout(TIMEOUT, client.read_to_end(&mut answer)).await.unwrap();
+    let mut response = Vec::new();
+    let read = timeout(TIMEOUT, client.read_to_end(&mut response)).await.unwrap();
     assert_eq!(read.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 }
 
@@ -81,12 +81,12 @@ async fn udp_source_keeps_its_backend_and_gets_the_answers() {
         task.send_to(b"answer", from).await.unwrap();
         assert_eq!(receive(client).await, (b"answer".to_vec(), address));
     }
-    assert_eq!(gateway.open("1").await, 2);
+    assert_eq!(gateway.in_flight("1").await, 2);
 
     let (other, other_task) = udp_task("2").await;
     let draining = Backend { state: BackendState::Draining, ..backend };
     gateway.publish(Protocol::Udp, &[other, draining]).await;
-    until(async || gateway.open("1").await == 0).await;
+    until(async || gateway.in_flight("1").await == 0).await;
     clients[0].send_to(b"again", address).await.unwrap();
     assert_eq!(receive(&other_task).await.0, b"again");
 }
@@ -131,7 +131,7 @@ async fn server_that_speaks_first_is_heard() {
     assert_eq!(&text, b"welcome");
 }
 
-/// What `ports` once changed, because it looked like HTTP.
+/// A regression test: traffic on a `ports` port was once modified because it looked like HTTP.
 #[tokio::test]
 async fn tcp_port_carries_http_unchanged() {
     let gateway = Fixture::start().await;
@@ -145,10 +145,10 @@ async fn tcp_port_carries_http_unchanged() {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(text).await.unwrap();
         client.shutdown().await.unwrap();
-        let mut answer = Vec::new();
-        timeout(TIMEOUT, client.read_to_end(&mut answer)).await.unwrap().unwrap();
-        answer.reverse();
-        assert_eq!(answer, text);
+        let mut response = Vec::new();
+        timeout(TIMEOUT, client.read_to_end(&mut response)).await.unwrap().unwrap();
+        response.reverse();
+        assert_eq!(response, text);
     }
 }
 
@@ -187,9 +187,10 @@ async fn client_that_a_trusted_proxy_names_reaches_the_task_by_the_proxy_protoco
     let ask = async |text: &str| {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(text.as_bytes()).await.unwrap();
-        let (mut answer, _) = (String::new(), client.shutdown().await);
-        let _ = timeout(TIMEOUT, client.read_to_string(&mut answer)).await.unwrap();
-        answer
+        let _ = client.shutdown().await;
+        let mut response = String::new();
+        let _ = timeout(TIMEOUT, client.read_to_string(&mut response)).await.unwrap();
+        response
     };
     let header = |client: &str| format!("PROXY TCP4 {client} 192.0.2.1 50000 25\r\nhi");
     let claim = header("203.0.113.7");
@@ -226,7 +227,8 @@ async fn port_moves_to_another_address_at_once_and_names_the_service_in_its_way(
 
 #[tokio::test]
 async fn port_for_ipv6_only_leaves_that_of_ipv4_to_another_program() {
-    let (gateway, task) = (Fixture::start().await, reversing_task().await);
+    let gateway = Fixture::start().await;
+    let task = reversing_task().await;
     let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut part = part(Protocol::Tcp, Some(other.local_addr().unwrap().port()), &[task.ready()]);
     part.listeners[0].address = Ipv6Addr::UNSPECIFIED.into();

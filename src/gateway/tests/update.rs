@@ -1,4 +1,4 @@
-//! Updates of tasks and of the gateway itself lose nothing.
+//! Tests that updates of tasks, and of the gateway itself, lose no request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use crate::tests::members;
 const CONNECTIONS: usize = 50;
 const SWAPS: usize = 100;
 
-/// The fewest requests, unless `RAPTOR_TEST_REQUESTS` is set.
+/// The minimum number of requests, unless `RAPTOR_TEST_REQUESTS` is set.
 const REQUESTS: usize = 20_000;
 
-/// Long enough to arrive in several pieces.
+/// The size of a response body, which is large enough to arrive in several pieces.
 const BODY_SIZE: usize = 3000;
 
-/// A task that takes a moment for each answer, as a real one does.
+/// Starts a task that takes a moment for each response, as a real task does.
 async fn slow_task(name: usize) -> Task {
     Task::http(&name.to_string(), |_| async {
         for _ in 0..3 {
@@ -33,7 +33,7 @@ async fn slow_task(name: usize) -> Task {
     .await
 }
 
-/// Sends requests on many connections until `is_done` and at least `count` were sent.
+/// A load generator that sends requests on many connections, until `is_done` is set and enough requests were sent.
 struct Load {
     clients: JoinSet<usize>,
     is_done: Arc<AtomicBool>,
@@ -42,7 +42,8 @@ struct Load {
 
 impl Load {
     fn start(address: SocketAddr, count: usize) -> Self {
-        let (is_done, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let is_done = Arc::new(AtomicBool::new(false));
+        let sent = Arc::new(AtomicUsize::new(0));
         let mut clients = JoinSet::new();
         for _ in 0..CONNECTIONS {
             clients.spawn(hammer(address, count, Arc::clone(&is_done), Arc::clone(&sent)));
@@ -50,7 +51,7 @@ impl Load {
         Self { clients, is_done, sent }
     }
 
-    /// How many requests failed, of how many.
+    /// Stops the load. Returns the number of failed requests, and the total number.
     async fn finish(self) -> (usize, usize) {
         self.is_done.store(true, Ordering::Relaxed);
         let failed = self.clients.join_all().await.into_iter().sum();
@@ -58,7 +59,7 @@ impl Load {
     }
 }
 
-/// Returns how many were refused, reset, too late, truncated, or answered with an error.
+/// Sends requests in a loop. Returns how many were refused, reset, too late, truncated, or got an error response.
 async fn hammer(
     address: SocketAddr,
     count: usize,
@@ -69,7 +70,7 @@ async fn hammer(
     let mut failed = 0;
     while !is_done.load(Ordering::Relaxed) || sent.load(Ordering::Relaxed) < count {
         let number = sent.fetch_add(1, Ordering::Relaxed);
-        // The gateway may repeat the one and not the other.
+        // The gateway may retry the GET, but not the POST.
         let request = match number % 4 {
             0 => "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi",
             _ => "GET / HTTP/1.1\r\nhost: a\r\n\r\n",
@@ -82,7 +83,7 @@ async fn hammer(
     failed
 }
 
-/// Replaces the task again and again under load.
+/// Replaces the task `swaps` times under load, and returns the number of failed requests.
 async fn failures(swaps: usize, requests: usize, drains: bool) -> usize {
     let gateway = Fixture::start().await;
     let mut old = slow_task(0).await;
@@ -94,7 +95,7 @@ async fn failures(swaps: usize, requests: usize, drains: bool) -> usize {
         until(async || load.sent.load(Ordering::Relaxed) > before + CONNECTIONS).await;
         if drains {
             gateway.publish(Protocol::Http, &[new.ready(), old.draining()]).await;
-            until(async || gateway.open(&old.name).await == 0).await;
+            until(async || gateway.in_flight(&old.name).await == 0).await;
         } else {
             gateway.publish(Protocol::Http, &[new.ready()]).await;
         }
@@ -107,11 +108,12 @@ async fn failures(swaps: usize, requests: usize, drains: bool) -> usize {
 
 #[tokio::test]
 async fn updates_lose_no_request() {
-    let requests = std::env::var("RAPTOR_TEST_REQUESTS").map_or(REQUESTS, |it| it.parse().unwrap());
+    let requests =
+        std::env::var("RAPTOR_TEST_REQUESTS").map_or(REQUESTS, |count| count.parse().unwrap());
     assert_eq!(failures(SWAPS, requests, true).await, 0);
 }
 
-/// `ports: ["8080:80"]` says nothing of HTTP, so a task is busy until its connections end.
+/// `ports: ["8080:80"]` does not declare HTTP, so a task is busy until its connections close.
 #[tokio::test]
 async fn updates_behind_a_tcp_port_refuse_no_connection() {
     const CLOSING: &str = "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
@@ -121,9 +123,9 @@ async fn updates_behind_a_tcp_port_refuse_no_connection() {
     let load = members::Load::start(address, &[CLOSING]);
     for number in 1..=SWAPS / 5 {
         let new = slow_task(number).await;
-        until(async || gateway.open(&old.name).await > 0).await;
+        until(async || gateway.in_flight(&old.name).await > 0).await;
         gateway.publish(Protocol::Tcp, &[new.ready(), old.draining()]).await;
-        until(async || gateway.open(&old.name).await == 0).await;
+        until(async || gateway.in_flight(&old.name).await == 0).await;
         old = new;
     }
     assert_eq!(load.finish().await.0, Vec::<String>::new());
@@ -144,9 +146,9 @@ async fn newer_gateway_takes_over_without_losing_a_request() {
     for _ in 0..10 {
         let before = load.sent.load(Ordering::Relaxed);
         until(async || load.sent.load(Ordering::Relaxed) > before + 10 * CONNECTIONS).await;
-        let next = run(gateway.folder.path());
+        let next = run(gateway.directory.path());
         until(async || load.sent.load(Ordering::Relaxed) > before + 20 * CONNECTIONS).await;
-        // Also during a change of the table.
+        // The table may change during a handover.
         assert_eq!(gateway.publish(Protocol::Http, &[task.ready()]).await, address);
         older.push(next);
     }
@@ -163,15 +165,15 @@ async fn connection_through_an_older_gateway_counts_until_it_ends() {
     let mut client = TcpStream::connect(address).await.unwrap();
     echo_once(&mut client).await;
 
-    let newer = run(gateway.folder.path());
-    // The newer one answers once it counts the connection that the older one has.
+    let newer = run(gateway.directory.path());
+    // The status lists the backend twice once the newer gateway responds and includes its predecessor.
     until(async || gateway.client.status().await.unwrap().backends.len() == 2).await;
     let next = echo_task("new").await;
     gateway.publish(Protocol::Tcp, &[next.ready(), echo.draining()]).await;
-    assert_eq!(gateway.open("old").await, 1);
+    assert_eq!(gateway.in_flight("old").await, 1);
     echo_once(&mut client).await;
     drop(client);
-    until(async || gateway.open("old").await == 0).await;
+    until(async || gateway.in_flight("old").await == 0).await;
     newer.abort();
 }
 
@@ -185,9 +187,9 @@ async fn echo_task(name: &str) -> Task {
 
 async fn echo_once(client: &mut TcpStream) {
     client.write_all(b"ping").await.unwrap();
-    let mut answer = [0; 4];
-    client.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"ping");
+    let mut response = [0; 4];
+    client.read_exact(&mut response).await.unwrap();
+    assert_eq!(&response, b"ping");
 }
 
 #[tokio::test]
@@ -202,9 +204,9 @@ async fn tcp_connection_outlives_the_draining_of_its_task() {
     echo_once(&mut client).await;
     let mut other = TcpStream::connect(address).await.unwrap();
     echo_once(&mut other).await;
-    assert_eq!((gateway.open("old").await, gateway.open("new").await), (1, 1));
+    assert_eq!((gateway.in_flight("old").await, gateway.in_flight("new").await), (1, 1));
     drop(client);
-    until(async || gateway.open("old").await == 0).await;
+    until(async || gateway.in_flight("old").await == 0).await;
 }
 
 /// A server may use its whole `stop_grace_period` for a request, long after its drain has timed out.

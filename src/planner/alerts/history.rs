@@ -1,4 +1,4 @@
-//! What the journal says about problems, machines and delivered messages.
+//! Indexes the journal's events about problems, machines and delivered notifications.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ pub(super) struct Episode {
 }
 
 impl Episode {
-    /// Returns whether the episode is long enough for a message, if it lasts `until` then.
+    /// Returns whether an episode that lasts until `until` is long enough to cause a notification.
     pub(super) fn is_lasting(&self, until: Timestamp) -> bool {
         until.since(self.start.at) >= NOTIFY_AFTER
     }
@@ -32,7 +32,7 @@ pub(super) struct EpisodeEnd {
     /// The id of the event that recorded the end.
     pub(super) id: String,
     pub(super) at: Timestamp,
-    /// See [`EventDetail::ProblemEnded`].
+    /// Whether the problem may have ended before `at`, because its end was not observed.
     pub(super) is_upper_bound: bool,
 }
 
@@ -42,12 +42,12 @@ pub struct History {
     /// The episodes of each problem, oldest first. After a network partition, several can be open.
     episodes: BTreeMap<ProblemKey, Vec<Episode>>,
     pub(super) machines: Vec<MachineChange>,
-    /// The ids of the events that have been reported to each version of a target's URL.
+    /// The ids of the events that have been delivered, keyed by the version of the target's URL.
     delivered: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl History {
-    /// The order of `events` does not matter, and an event may occur twice.
+    /// Builds the index. The order of `events` does not matter, and an event may occur twice.
     pub fn new<'a>(events: impl IntoIterator<Item = &'a Event>) -> Self {
         let events: BTreeMap<&String, &Event> =
             events.into_iter().map(|event| (&event.content.id, event)).collect();

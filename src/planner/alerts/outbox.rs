@@ -1,4 +1,4 @@
-//! Selects what one target has not been told yet.
+//! Selects the problems and changes that a notification target has not received yet.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,23 +15,24 @@ use crate::alerts::{FLAP_WINDOW, NOTIFY_AFTER, derived_id};
 /// needs time to arrive.
 const HANDOVER_TIME: Duration = Duration::from_secs(15);
 
-/// A message that goes out anyway also takes the problems that would be due within this time.
+/// A message that is sent anyway also includes the problems that would become due within this time.
 const GROUP_AHEAD: Duration = Duration::from_secs(20);
 
 /// How long the end of a problem may wait for the ends of other problems.
 const RESOLVED_DELAY_MAX: Duration = Duration::from_mins(3);
 
-/// How long the end of a problem, or the change of a machine, is worth a message.
+/// How long a resolved problem, or a created or destroyed machine, remains worth a notification.
 const NEWS_LIFETIME: Duration = Duration::from_hours(24);
 
 /// The most ids in one receipt, which must fit into an event.
 const RECEIPT_IDS_MAX: usize = 150;
 
-/// A target that gets messages.
+/// A notification target, such as a webhook.
 #[derive(Debug, Clone)]
 pub struct Recipient {
+    /// The name that the operator gave the target.
     pub name: String,
-    /// See [`EventDetail::Delivered`].
+    /// The version of the target's URL. Deliveries are recorded for each version.
     pub url_version: String,
     /// When the URL was set.
     pub added_at: Timestamp,
@@ -40,16 +41,24 @@ pub struct Recipient {
 /// A message, and the events that must enter the journal once the target has accepted it.
 #[derive(Debug, Clone)]
 pub struct OutgoingMessage {
+    /// The message to send to the target.
     pub notification: Notification,
+    /// The events that record the delivery, so that no member sends the message again.
     pub receipts: Vec<NewEvent>,
 }
 
-/// All that decides which messages are due. `tracker` and `history` must be up to date with `observation`.
+/// The inputs that decide which notifications are due. `tracker` and `history` must be up to date with
+/// `observation`.
 pub struct Outbox<'a> {
+    /// The member and cluster that the messages name as their sender.
     pub sender: &'a MessageSender,
+    /// The problems that the cluster has now.
     pub observation: &'a ObservedProblems,
+    /// This member's record of how long each problem has lasted.
     pub tracker: &'a ProblemTracker,
+    /// The journal's record of problems and deliveries.
     pub history: &'a History,
+    /// The time until which no message is sent. `None` if notifications are not muted.
     pub muted_until: Option<Timestamp>,
 }
 
@@ -112,8 +121,9 @@ impl<'a> Outbox<'a> {
         })
     }
 
-    /// Returns whether `recipient` knows that the problem of `episode` is flapping, and still takes it for open.
-    fn is_damped(&self, recipient: &Recipient, episode: &Episode) -> bool {
+    /// Returns whether messages about `episode` are suppressed, because `recipient` was told that the problem is
+    /// flapping and has not been told that it is resolved.
+    fn is_suppressed(&self, recipient: &Recipient, episode: &Episode) -> bool {
         self.history.recurrences_of(episode).any(|other| {
             self.is_delivered(recipient, &other.id) && self.is_unresolved_flap(recipient, other)
         })
@@ -159,7 +169,7 @@ impl<'a> Outbox<'a> {
         subjects
     }
 
-    /// Returns whether `recipient` should hear of something that happened at `time` and is over.
+    /// Returns whether an event at `time` happened after `recipient` was added, and after any muting has expired.
     fn is_news(&self, recipient: &Recipient, time: Timestamp) -> bool {
         time >= recipient.added_at && self.muted_until.is_none_or(|until| time >= until)
     }
@@ -168,7 +178,7 @@ impl<'a> Outbox<'a> {
         self.observation.now.since(time) < NEWS_LIFETIME
     }
 
-    /// Returns the problems that are due, in the words that `raptor status` has now.
+    /// Returns the current problems that are due for `recipient`, worded as `raptor status` shows them now.
     fn firing(&self, recipient: &Recipient) -> Vec<FiringProblem> {
         let mut firing = Vec::new();
         let mut is_due = false;
@@ -181,7 +191,8 @@ impl<'a> Outbox<'a> {
 
                 // Both sides of a partition may have recorded the problem. One message is enough.
                 let is_known = |episode: &&Episode| {
-                    self.is_delivered(recipient, &episode.id) || self.is_damped(recipient, episode)
+                    self.is_delivered(recipient, &episode.id)
+                        || self.is_suppressed(recipient, episode)
                 };
                 if !episodes.iter().any(is_known) {
                     let age = |episode: &&Episode| self.tracker.age(episode, self.observation.now);
@@ -207,7 +218,7 @@ impl<'a> Outbox<'a> {
             let Some(end) = &episode.end else {
                 is_more_expected |= is_announced
                     && self.tracker.is_ending(episode)
-                    && !self.is_damped(recipient, episode);
+                    && !self.is_suppressed(recipient, episode);
                 continue;
             };
 
@@ -216,7 +227,7 @@ impl<'a> Outbox<'a> {
             if !(is_announced || is_missed) || !self.awaits_resolution(recipient, episode) {
                 continue;
             }
-            if self.is_stable(episode) || !self.is_damped(recipient, episode) {
+            if self.is_stable(episode) || !self.is_suppressed(recipient, episode) {
                 due.push(EndedEpisode { episode, end });
             }
         }
@@ -240,6 +251,7 @@ impl<'a> Outbox<'a> {
         due
     }
 
+    /// Returns the recently created and destroyed machines that `recipient` has not been told about.
     fn machines(&self, recipient: &Recipient) -> Vec<MachineChange> {
         let is_due = |change: &&MachineChange| {
             self.is_news(recipient, change.time)
@@ -260,6 +272,7 @@ fn resolved_problem(EndedEpisode { episode, end }: &EndedEpisode<'_>) -> Resolve
     }
 }
 
+/// Builds the journal event which records that `event_ids` were delivered to `recipient`.
 fn receipt(recipient: &Recipient, event_ids: &[String]) -> NewEvent {
     let Recipient { name, url_version, .. } = recipient;
     let id = derived_id(event_ids.iter().chain([url_version]).map(String::as_str));

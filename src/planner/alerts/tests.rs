@@ -1,3 +1,5 @@
+//! Tests the tracker and the outbox together, with a simulated journal and clock.
+
 use std::collections::BTreeSet;
 
 use raptor_model::notification::{Notification, NotificationStatus};
@@ -47,7 +49,11 @@ impl Sender {
                 now: self.now,
                 problems: problems.to_vec(),
                 deploying_apps: self.deploying_apps.clone(),
-                isolated_observer: self.is_isolated.then(|| sender.member.clone()),
+                isolated_observer: if self.is_isolated {
+                    Some(sender.member.clone())
+                } else {
+                    None
+                },
                 workers: ["worker".to_owned()].into(),
             };
             let events = self.tracker.update(&observation, &History::new(&self.journal));
@@ -82,11 +88,11 @@ impl Sender {
     }
 }
 
-fn of_member(reason: Reason, member: &str) -> Problem {
+fn member_problem(reason: Reason, member: &str) -> Problem {
     Problem::new(reason, [Subject::member(member)], format!("{member}: {reason:?}"), "mend it")
 }
 
-fn of_service(reason: Reason) -> Problem {
+fn service_problem(reason: Reason) -> Problem {
     Problem::new(
         reason,
         [Subject::service("shop", "db")],
@@ -102,10 +108,10 @@ fn titles(messages: &[Notification]) -> Vec<&str> {
 #[test]
 fn short_problem_is_recorded_but_not_sent_and_a_warning_is_neither() {
     let mut sender = Sender::new();
-    let warning = of_member(Reason::DiskNearlyFull, "c").warning();
+    let warning = member_problem(Reason::DiskNearlyFull, "c").warning();
 
-    assert_eq!(sender.observe(&[of_member(Reason::MemberSuspect, "b")], 10), []);
-    assert_eq!(sender.observe(&[of_member(Reason::MemberFailed, "b")], 30), []);
+    assert_eq!(sender.observe(&[member_problem(Reason::MemberSuspect, "b")], 10), []);
+    assert_eq!(sender.observe(&[member_problem(Reason::MemberFailed, "b")], 30), []);
     assert_eq!(sender.observe(&[warning], 300), []);
     assert_eq!(sender.problem_texts(), ["b is unreachable", "resolved: b was unreachable for 40s"]);
 }
@@ -113,7 +119,7 @@ fn short_problem_is_recorded_but_not_sent_and_a_warning_is_neither() {
 #[test]
 fn problems_that_begin_together_share_both_messages() {
     let mut sender = Sender::new();
-    let problems = [of_member(Reason::DiskFull, "b"), of_service(Reason::ServiceDown)];
+    let problems = [member_problem(Reason::DiskFull, "b"), service_problem(Reason::ServiceDown)];
 
     sender.observe(&problems[..1], 15);
     let [firing] = &sender.observe(&problems, 300)[..] else { panic!() };
@@ -129,9 +135,9 @@ fn problems_that_begin_together_share_both_messages() {
 fn problem_that_another_problem_hides_is_not_resolved() {
     let apps_unknown = Problem::new(Reason::AppsUnknown, [], "unknown", "wait");
     for (first, second) in [
-        (of_member(Reason::DiskFull, "b"), of_member(Reason::MemberFailed, "b")),
-        (of_service(Reason::TooFewReady), of_service(Reason::ServiceDown)),
-        (of_service(Reason::ServiceDown), apps_unknown),
+        (member_problem(Reason::DiskFull, "b"), member_problem(Reason::MemberFailed, "b")),
+        (service_problem(Reason::TooFewReady), service_problem(Reason::ServiceDown)),
+        (service_problem(Reason::ServiceDown), apps_unknown),
     ] {
         let mut sender = Sender::new();
         sender.observe(&[first], 100);
@@ -147,7 +153,7 @@ fn problem_that_another_problem_hides_is_not_resolved() {
 #[test]
 fn slowly_flapping_problem_falls_silent_until_it_is_stable() {
     let mut sender = Sender::new();
-    let problem = [of_service(Reason::ServiceDown)];
+    let problem = [service_problem(Reason::ServiceDown)];
 
     let mut messages = Vec::new();
     for _ in 0..10 {
@@ -167,9 +173,9 @@ fn slowly_flapping_problem_falls_silent_until_it_is_stable() {
 #[test]
 fn flapping_does_not_hide_an_outage_with_another_cause() {
     let mut sender = Sender::new();
-    let down = of_service(Reason::ServiceDown);
+    let down = service_problem(Reason::ServiceDown);
     let outage =
-        [Problem { consequences: vec![down.clone()], ..of_member(Reason::MemberFailed, "b") }];
+        [Problem { consequences: vec![down.clone()], ..member_problem(Reason::MemberFailed, "b") }];
     for _ in 0..2 {
         sender.observe(&outage, 90);
         sender.observe(&[], 90);
@@ -182,7 +188,7 @@ fn flapping_does_not_hide_an_outage_with_another_cause() {
 fn problem_that_ended_while_the_target_was_down_is_reported_afterwards() {
     let mut sender = Sender::new();
     sender.is_target_up = false;
-    sender.observe(&[of_member(Reason::MemberFailed, "b")], 120);
+    sender.observe(&[member_problem(Reason::MemberFailed, "b")], 120);
     sender.observe(&[], 100);
 
     sender.is_target_up = true;
@@ -192,7 +198,7 @@ fn problem_that_ended_while_the_target_was_down_is_reported_afterwards() {
 #[test]
 fn successor_without_the_receipt_sends_the_same_id() {
     let mut sender = Sender::new();
-    let problem = [of_member(Reason::MemberFailed, "b")];
+    let problem = [member_problem(Reason::MemberFailed, "b")];
     let first = sender.observe(&problem, 70).remove(0);
 
     // The successor has not even received the beginning.
@@ -205,7 +211,7 @@ fn successor_without_the_receipt_sends_the_same_id() {
 #[test]
 fn time_in_which_the_sender_was_suspended_does_not_count() {
     let mut sender = Sender::new();
-    let problem = [of_member(Reason::MemberSuspect, "b")];
+    let problem = [member_problem(Reason::MemberSuspect, "b")];
 
     sender.observe(&problem, 5);
     sender.now = sender.now.after(Duration::from_hours(1));
@@ -245,8 +251,8 @@ fn failed_app_is_not_resolved_while_it_is_deployed_again() {
 #[test]
 fn consequences_that_outlast_their_cause_are_no_new_alarm() {
     for (cause, consequence, seconds) in [
-        (of_service(Reason::ServiceDown), of_service(Reason::TaskRestarts), 100),
-        (of_member(Reason::MemberFailed, "b"), of_member(Reason::CopyBehind, "c"), 30),
+        (service_problem(Reason::ServiceDown), service_problem(Reason::TaskRestarts), 100),
+        (member_problem(Reason::MemberFailed, "b"), member_problem(Reason::CopyBehind, "c"), 30),
     ] {
         let mut sender = Sender::new();
         sender.observe(&[Problem { consequences: vec![consequence.clone()], ..cause }], 300);
@@ -260,7 +266,7 @@ fn consequences_that_outlast_their_cause_are_no_new_alarm() {
 
 #[test]
 fn module_problem_is_sent_once_for_each_member_whatever_its_name() {
-    let of_module = |member, module: u32| {
+    let module_problem = |member, module: u32| {
         let subjects = [Subject::member(member), Subject::new(SubjectKind::Module, module)];
         Problem::new(Reason::ModuleUnhealthy, subjects, member, "mend it")
     };
@@ -268,16 +274,16 @@ fn module_problem_is_sent_once_for_each_member_whatever_its_name() {
     let mut sender = Sender::new();
     let mut messages = Vec::new();
     for module in 0..10 {
-        messages.extend(sender.observe(&[of_module("c", module)], 100));
+        messages.extend(sender.observe(&[module_problem("c", module)], 100));
     }
-    messages.extend(sender.observe(&[of_module("c", 9), of_module("b", 9)], 100));
+    messages.extend(sender.observe(&[module_problem("c", 9), module_problem("b", 9)], 100));
     assert_eq!(titles(&messages), ["c", "b"]);
 }
 
 #[test]
 fn short_outage_does_not_delay_the_end_of_the_next_outage() {
     let mut sender = Sender::new();
-    let problem = [of_member(Reason::MemberFailed, "b")];
+    let problem = [member_problem(Reason::MemberFailed, "b")];
     sender.observe(&problem, 50);
     sender.observe(&[], 60);
 
@@ -288,7 +294,8 @@ fn short_outage_does_not_delay_the_end_of_the_next_outage() {
 #[test]
 fn only_an_announced_problem_is_still_open() {
     let mut sender = Sender::new();
-    let [first, second, late] = ["b", "c", "d"].map(|member| of_member(Reason::DiskFull, member));
+    let [first, second, late] =
+        ["b", "c", "d"].map(|member| member_problem(Reason::DiskFull, member));
     sender.observe(&[first, second.clone()], 100);
 
     let text = sender.observe(&[second, late], 55).remove(0).text;
@@ -298,9 +305,9 @@ fn only_an_announced_problem_is_still_open() {
 #[test]
 fn crash_loop_that_continues_after_an_outage_stays_open() {
     let mut sender = Sender::new();
-    let restarts = of_service(Reason::TaskRestarts);
+    let restarts = service_problem(Reason::TaskRestarts);
     let consequences = vec![restarts.clone()];
-    sender.observe(&[Problem { consequences, ..of_service(Reason::ServiceDown) }], 100);
+    sender.observe(&[Problem { consequences, ..service_problem(Reason::ServiceDown) }], 100);
 
     let [message] = &sender.observe(&[restarts], 600)[..] else { panic!() };
     assert!(message.text.contains("Still open:\n- shop/db: TaskRestarts"), "{}", message.text);
@@ -310,7 +317,7 @@ fn crash_loop_that_continues_after_an_outage_stays_open() {
 fn short_outage_in_a_long_deploy_is_not_sent() {
     let mut sender = Sender::new();
     sender.deploying_apps.insert("shop".to_owned());
-    sender.observe(&[of_service(Reason::ServiceDown)], 20);
+    sender.observe(&[service_problem(Reason::ServiceDown)], 20);
     sender.observe(&[], 100);
 
     sender.deploying_apps.clear();
@@ -323,7 +330,7 @@ fn worker_cannot_flood_a_target_with_changing_reasons() {
     let mut sender = Sender::new();
     let mut messages = Vec::new();
     for reason in [Reason::ClockSkewed, Reason::InterfaceMissing, Reason::BansNotSaved] {
-        messages.extend(sender.observe(&[of_member(reason, "worker")], 200));
+        messages.extend(sender.observe(&[member_problem(reason, "worker")], 200));
     }
     assert_eq!(titles(&messages), ["worker: ClockSkewed"]);
 }
@@ -349,7 +356,7 @@ fn worker_cannot_flood_a_target_with_forks() {
 #[test]
 fn duration_is_an_upper_bound_if_the_coordinator_did_not_see_the_end() {
     let mut sender = Sender::new();
-    sender.observe(&[of_service(Reason::ServiceDown)], 90);
+    sender.observe(&[service_problem(Reason::ServiceDown)], 90);
     sender.observe(&[], 30);
 
     sender.tracker = ProblemTracker::default();
@@ -359,8 +366,8 @@ fn duration_is_an_upper_bound_if_the_coordinator_did_not_see_the_end() {
 #[test]
 fn duration_is_an_upper_bound_if_another_problem_hid_the_end() {
     let mut sender = Sender::new();
-    sender.observe(&[of_member(Reason::DiskFull, "b")], 90);
-    sender.observe(&[of_member(Reason::MemberFailed, "b")], 90);
+    sender.observe(&[member_problem(Reason::DiskFull, "b")], 90);
+    sender.observe(&[member_problem(Reason::MemberFailed, "b")], 90);
     sender.observe(&[], 100);
 
     let texts = sender.problem_texts();
@@ -371,7 +378,7 @@ fn duration_is_an_upper_bound_if_another_problem_hid_the_end() {
 #[test]
 fn wrong_clock_is_not_resolved_while_there_is_no_other_clock_to_compare() {
     let mut sender = Sender::new();
-    sender.observe(&[of_member(Reason::ClockSkewed, "a")], 90);
+    sender.observe(&[member_problem(Reason::ClockSkewed, "a")], 90);
 
     sender.is_isolated = true;
     assert_eq!(sender.observe(&[], 300), []);
@@ -379,9 +386,11 @@ fn wrong_clock_is_not_resolved_while_there_is_no_other_clock_to_compare() {
 
 #[test]
 fn failed_job_is_not_resolved_by_a_failed_deploy_or_a_run_without_a_known_outcome() {
-    for later in [of_service(Reason::RolledBack).warning(), of_service(Reason::JobOutcomeUnknown)] {
+    for later in
+        [service_problem(Reason::RolledBack).warning(), service_problem(Reason::JobOutcomeUnknown)]
+    {
         let mut sender = Sender::new();
-        sender.observe(&[of_service(Reason::JobFailed)], 100);
+        sender.observe(&[service_problem(Reason::JobFailed)], 100);
 
         let messages = sender.observe(&[later], 300);
         assert!(messages.iter().all(|message| message.resolved.is_empty()), "{messages:?}");

@@ -22,12 +22,13 @@ const MEMBERS_MAX: usize = 8;
 /// The problems of the cluster at one time.
 #[derive(Debug, Clone)]
 pub struct ObservedProblems {
+    /// The time of the observation.
     pub now: Timestamp,
-    /// The list of `raptor status`, with its warnings.
+    /// The problems that `raptor status` lists, including warnings.
     pub problems: Vec<Problem>,
     /// The apps whose deploy has neither succeeded nor failed yet.
     pub deploying_apps: BTreeSet<String>,
-    /// The observing member, if it misses so many members that it may be cut off itself.
+    /// The name of the observing member, if so many members are unreachable from it that it may be cut off itself.
     pub isolated_observer: Option<Name>,
     /// The names of the members that are workers.
     pub workers: BTreeSet<String>,
@@ -93,7 +94,7 @@ impl ObservedProblems {
     }
 }
 
-/// What one member has seen since it became the coordinator.
+/// Tracks when each problem appeared and disappeared, as seen by one member since it became the coordinator.
 #[derive(Debug, Default)]
 pub struct ProblemTracker {
     /// The times of the first and the last observation without a gap between them.
@@ -113,7 +114,8 @@ struct TimeSpan {
 }
 
 impl ProblemTracker {
-    /// Returns the events that `history` lacks. The caller must add them before the next call.
+    /// Processes an observation, and returns the events that `history` lacks. The caller must add those events to
+    /// `history` before the next call.
     pub fn update(&mut self, observation: &ObservedProblems, history: &History) -> Vec<NewEvent> {
         let now = observation.now;
         self.note_observation(now);
@@ -121,8 +123,8 @@ impl ProblemTracker {
         let present = observation.present_keys();
         self.update_first_seen(observation, &present, history);
 
-        let mut events = self.beginnings(observation, history);
-        events.extend(self.ends(observation, &present, history));
+        let mut events = self.start_events(observation, history);
+        events.extend(self.end_events(observation, &present, history));
         self.last_present = present;
         events
     }
@@ -181,7 +183,8 @@ impl ProblemTracker {
         }
     }
 
-    fn beginnings(&self, observation: &ObservedProblems, history: &History) -> Vec<NewEvent> {
+    /// Returns an event for each unrecorded problem that has lasted for [`RECORD_AFTER`].
+    fn start_events(&self, observation: &ObservedProblems, history: &History) -> Vec<NewEvent> {
         let mut events = Vec::new();
         let mut handled = BTreeSet::new();
         for problem in observation.recorded_problems() {
@@ -203,13 +206,14 @@ impl ProblemTracker {
                     members: members.map(str::to_owned).collect(),
                     isolated_observer: observation.isolated_observer.clone(),
                 };
-                events.push(beginning(start, problem, history));
+                events.push(start_event(start, problem, history));
             }
         }
         events
     }
 
-    fn ends(
+    /// Returns an event for each open episode whose problem has been gone for [`END_AFTER`].
+    fn end_events(
         &mut self,
         observation: &ObservedProblems,
         present: &BTreeSet<ProblemKey>,
@@ -235,7 +239,7 @@ impl ProblemTracker {
             let app = episode.start.key.subject.as_ref().and_then(Subject::app_name);
             let is_deploying = app.is_some_and(|app| observation.deploying_apps.contains(app));
             if now.since(end.at) >= END_AFTER && !is_deploying {
-                events.push(ending(episode, end));
+                events.push(end_event(episode, end));
             } else {
                 pending_ends.insert(episode.id.clone(), end);
             }
@@ -288,9 +292,9 @@ fn is_hidden(
     }
 }
 
-fn beginning(start: ProblemStart, problem: &Problem, history: &History) -> NewEvent {
-    // Two members that record the same episode choose the same id, so the journal lists it once. The day tells it
-    // from an episode that has expired from the journal.
+fn start_event(start: ProblemStart, problem: &Problem, history: &History) -> NewEvent {
+    // Two members that record the same episode choose the same id, so the journal lists it once. The day
+    // distinguishes it from an episode that has expired from the journal.
     let earlier = history.episodes_of(&start.key);
     let day = start.at.date_and_time();
     let day = day.split(' ').next().unwrap_or(&day);
@@ -303,7 +307,7 @@ fn beginning(start: ProblemStart, problem: &Problem, history: &History) -> NewEv
     NewEvent { detail: Some(EventDetail::ProblemBegan(start)), ..event }
 }
 
-fn ending(episode: &Episode, end: EpisodeEnd) -> NewEvent {
+fn end_event(episode: &Episode, end: EpisodeEnd) -> NewEvent {
     let text = format!("resolved: {}", wording::summary(episode, &end));
     let EpisodeEnd { id, at, is_upper_bound } = end;
     let detail = EventDetail::ProblemEnded { began: episode.id.clone(), at, is_upper_bound };

@@ -26,11 +26,13 @@ const DESCRIBED_MAX: usize = 3;
 /// The member that sends a notification, and its cluster.
 #[derive(Debug, Clone)]
 pub struct MessageSender {
+    /// The name of the cluster that the notification is about.
     pub cluster: Name,
+    /// The name of the member that sends the notification.
     pub member: Name,
 }
 
-/// What a notification reports.
+/// The contents of a notification, before they are formatted.
 #[derive(Debug, Default)]
 pub(super) struct Entries<'a> {
     pub(super) problems: Vec<FiringProblem>,
@@ -141,7 +143,8 @@ pub(super) fn notification(
     }
 }
 
-/// The remedy comes before the consequences, because some services cut off a long message.
+/// Formats a problem as a paragraph. The remedy comes before the consequences, because some services truncate long
+/// messages.
 fn paragraph(problem: &Problem) -> String {
     let message = shortened(&problem.message);
     let remedy = printable_prefix(&problem.remedy, usize::MAX);
@@ -154,7 +157,7 @@ fn paragraph(problem: &Problem) -> String {
     lines.join("\n")
 }
 
-/// Returns `None` if there are no `items`.
+/// Formats a heading and a bulleted list of at most [`LINES_MAX`] items. Returns `None` if there are no `items`.
 fn list<'a>(heading: &str, items: impl ExactSizeIterator<Item = &'a String>) -> Option<String> {
     let count = items.len();
     if count == 0 {

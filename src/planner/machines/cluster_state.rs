@@ -1,4 +1,4 @@
-//! What is known when a plan is made, and which machine or member a user named.
+//! Describes the cluster as a command sees it, and resolves the names that a user gives to machines and members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,45 +9,57 @@ use raptor_model::{
     MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction, RequestId, Role, Status,
 };
 
-/// Compute type of machines that were taken over.
+/// The compute type of existing machines that an operator added to the cluster.
 pub const ADOPTED: &str = "adopted";
 
-/// Whether the machines of a compute type existed before raptor, and are reached with their owner's SSH key.
+/// Returns whether the machines of a compute type existed before raptor, and are reached with their owner's SSH
+/// key.
 pub fn is_existing_host(compute_type: &str) -> bool {
     compute_type == ADOPTED || compute_type == POOL
 }
 
-/// Shortest prefix of an id that identifies a member.
+/// The minimum length of a node id prefix that is accepted in place of a name.
 const ID_PREFIX_LENGTH_MIN: usize = 4;
-const SUGGESTIONS: usize = 3;
-/// Least similarity (Jaro-Winkler, 0 to 1) of a suggested name.
-const LIKENESS_MIN: f64 = 0.7;
 
+/// The maximum number of similar names that are suggested for an unknown name.
+const SUGGESTIONS_MAX: usize = 3;
+
+/// The minimum Jaro-Winkler similarity (0 to 1) of a suggested name.
+const SIMILARITY_MIN: f64 = 0.7;
+
+/// A member's state, as far as the planning of a command needs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownMember {
+    /// The member's name in the cluster.
     pub name: Name,
+    /// Whether the member is a full member or a worker.
     pub role: Role,
+    /// The member's status according to the failure detector.
     pub status: Status,
-    /// Time since its status changed; none when that is unknown and long enough ago.
+    /// The time since the status changed. `None` means an unknown time, which counts as long ago.
     pub status_for: Option<Duration>,
-    /// Time since it stopped for a restart, if it announced one.
+    /// The time since the member stopped for a restart. `None` if it announced no restart.
     pub restarting_for: Option<Duration>,
+    /// The result of checking the member directly, without the mesh.
     pub checked: Checked,
-    /// If it is a stand-in, the member inside whose machine it runs.
+    /// The member inside whose machine this stand-in runs. `None` if this member is not a stand-in.
     pub stand_in_host: Option<Name>,
 }
 
+/// The result of checking an unreachable member directly, without the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Checked {
-    /// It was not checked, or the check proves nothing.
+    /// The member was not checked, or the check was inconclusive.
     #[default]
     Unknown,
+    /// The member's agent responded.
     Answers,
-    /// Its compute type says that its machine does not run.
+    /// The driver reports that the member's machine is not running.
     NotRunning,
 }
 
 impl KnownMember {
+    /// Returns whether the member is alive or only suspected of having failed.
     pub fn is_alive(&self) -> bool {
         matches!(self.status, Status::Alive | Status::Suspect)
     }
@@ -56,24 +68,31 @@ impl KnownMember {
 /// The machines and members of the document, and the status of the members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterState {
+    /// Whether the cluster exists. If not, the first machine founds it.
     pub is_founded: bool,
+    /// The machine records of the document, by request id.
     pub machines: MachineRecords,
+    /// The members that have not been evicted.
     pub members: BTreeMap<NodeId, KnownMember>,
-    /// The member that executes plans. It is removed last, if at all.
+    /// The member through which the command executes its plan. That member is removed last, if at all.
     pub executor: Option<NodeId>,
-    /// The members that have data of services, and a list of it for people.
+    /// A human-readable description of the service data on each member that has any.
     pub data: BTreeMap<NodeId, String>,
 }
 
+/// A reference to a machine, a member, or a machine together with its member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineRef {
+    /// The name of the machine, or of the member if there is no machine record.
     pub name: Name,
+    /// The id of the machine's record. `None` for a member without a record.
     pub request_id: Option<RequestId>,
+    /// The id of the member. `None` if the machine is not a member.
     pub node: Option<NodeId>,
 }
 
 impl ClusterState {
-    /// Every machine and every member once, sorted by name; the executor last.
+    /// Returns every machine and every member once, sorted by name, except that the executor comes last.
     pub fn subjects(&self) -> Vec<MachineRef> {
         let mut subjects = Vec::new();
         let mut paired = BTreeSet::new();
@@ -89,6 +108,7 @@ impl ClusterState {
                 node,
             });
         }
+
         for (node, member) in self.members.iter().filter(|(node, _)| !paired.contains(node)) {
             subjects.push(MachineRef {
                 name: member.name.clone(),
@@ -96,6 +116,7 @@ impl ClusterState {
                 node: Some(*node),
             });
         }
+
         subjects.sort_by_key(|subject| {
             let is_executor = subject.node.is_some() && subject.node == self.executor;
             (is_executor, subject.name.clone())
@@ -110,20 +131,24 @@ impl ClusterState {
         self.members.get(&host.node?)?.is_alive().then_some(host)
     }
 
+    /// Returns the names of all machines and members.
     pub(super) fn names(&self) -> BTreeSet<Name> {
         let machines = self.machines.values().map(|record| record.name.clone());
         machines.chain(self.members.values().map(|member| member.name.clone())).collect()
     }
 
-    /// The names that an added machine cannot have. It may be a machine that left: when it joins, its key
-    /// and its host key tell.
-    pub(super) fn names_of_others(&self) -> BTreeSet<Name> {
-        let is_there = |node: &NodeId| {
+    /// Returns the names that a newly added machine cannot use.
+    ///
+    /// The name of an added machine that has left is allowed, because the same machine may be returning. Its node
+    /// key and its SSH host key show whether that is so when it joins.
+    pub(super) fn reserved_names(&self) -> BTreeSet<Name> {
+        let is_present = |node: &NodeId| {
             self.members.get(node).is_some_and(|member| member.status != Status::Left)
         };
+
         let mut names = BTreeSet::new();
         for record in self.machines.values() {
-            if record.compute_type != ADOPTED || record.node.as_ref().is_none_or(is_there) {
+            if record.compute_type != ADOPTED || record.node.as_ref().is_none_or(is_present) {
                 names.insert(record.name.clone());
             }
         }
@@ -140,35 +165,39 @@ impl ClusterState {
         self.machines.get(&request_id).map(|record| (request_id, record))
     }
 
-    /// All records of a subject: a member may have been added twice, under two addresses.
+    /// Returns all machine records of `subject`. A member has several if it was added under different addresses.
     pub(super) fn records(
         &self,
         subject: &MachineRef,
     ) -> impl Iterator<Item = (RequestId, &MachineRecord)> {
-        let (request_id, node) = (subject.request_id, subject.node);
-        let is_its = move |id: RequestId, record: &MachineRecord| {
+        let request_id = subject.request_id;
+        let node = subject.node;
+        let belongs_to_subject = move |id: RequestId, record: &MachineRecord| {
             Some(id) == request_id || (node.is_some() && record.node == node)
         };
         let machines = self.machines.iter().map(|(id, record)| (*id, record));
-        machines.filter(move |(id, record)| is_its(*id, record))
+        machines.filter(move |(id, record)| belongs_to_subject(*id, record))
     }
 
-    /// Plans to evict a subject's member and destroy its machine. A machine that was taken over stays,
-    /// without raptor if the command `uninstalls` it.
-    pub(super) fn retire(
+    /// Adds the steps that evict the member of `subject` and destroy its machine. An existing machine that an
+    /// operator added is only forgotten, and raptor is removed from it if `uninstalls` is set.
+    pub(super) fn plan_removal(
         &self,
         plan: &mut Plan,
         subject: &MachineRef,
         reason: &str,
         uninstalls: bool,
     ) {
-        let (name, first) = (&subject.name, plan.steps.len());
+        let name = &subject.name;
+        let first_step = plan.steps.len();
+
         if let Some(node) = subject.node {
-            // One that joined by itself has no record, and so no other step that says it.
-            let is_only = uninstalls && subject.request_id.is_none();
-            let also = if is_only { "; raptor is uninstalled from it" } else { "" };
+            // A member that joined by itself has no record, so no later step would mention the uninstallation.
+            let is_only_step = uninstalls && subject.request_id.is_none();
+            let also = if is_only_step { "; raptor is uninstalled from it" } else { "" };
             plan.push(PlanAction::Evict { node, name: name.clone() }, format!("{reason}{also}"));
         }
+
         for (request_id, record) in self.records(subject) {
             if record.compute_type == ADOPTED {
                 plan.push(
@@ -183,17 +212,18 @@ impl ClusterState {
                 );
             }
         }
-        if let (Some(step), Some(data)) = (plan.steps.get_mut(first), self.data_of(subject)) {
+
+        if let (Some(step), Some(data)) = (plan.steps.get_mut(first_step), self.data_of(subject)) {
             step.reason = format!("{}; it has data: {data}", step.reason);
         }
     }
 
-    /// Also of a machine whose member was evicted.
+    /// Returns the description of the service data on `subject`, even if its member was evicted.
     fn data_of(&self, subject: &MachineRef) -> Option<&String> {
         self.data.get(&subject.node.or_else(|| self.record(subject)?.1.node)?)
     }
 
-    /// The data that the cluster loses with the machines of `plan`, for people.
+    /// Describes the service data that the cluster would lose with the machines that `plan` removes.
     pub fn lost_data(&self, plan: &Plan) -> Vec<String> {
         let is_removed = |subject: &MachineRef| {
             plan.steps.iter().any(|step| match &step.action {
@@ -204,15 +234,24 @@ impl ClusterState {
                 _ => false,
             })
         };
-        let describe = |subject: &MachineRef| {
-            let data = self.data_of(subject).filter(|_| is_removed(subject))?;
-            Some(format!("{data} on {}", subject.name))
-        };
-        self.subjects().iter().filter_map(describe).collect()
+
+        let mut lost = Vec::new();
+        for subject in self.subjects() {
+            if let Some(data) = self.data_of(&subject)
+                && is_removed(&subject)
+            {
+                lost.push(format!("{data} on {}", subject.name));
+            }
+        }
+        lost
     }
 
-    /// The machine or member that `text` names: by its name, by its node id or at least four characters of
-    /// its beginning, or by its machine request id.
+    /// Finds the machine or member that `text` refers to. `text` is a name, a machine request id, or at least the
+    /// first four characters of a node id.
+    ///
+    /// # Errors
+    ///
+    /// Fails if nothing matches `text`, or if several machines or members do.
     pub fn resolve(&self, text: &str) -> Result<MachineRef, ResolveError> {
         let subjects = self.subjects();
         let named = subjects.iter().filter(|subject| self.has_name(subject, text));
@@ -220,10 +259,11 @@ impl ClusterState {
         if matching.is_empty() {
             matching = subjects.iter().filter(|subject| self.has_id(subject, text)).collect();
         }
+
         match matching.as_slice() {
             [] => Err(ResolveError::Unknown {
                 text: text.to_owned(),
-                nearest: nearest(text, &subjects),
+                nearest: similar_names(text, &subjects),
             }),
             [subject] => Ok((*subject).clone()),
             several => Err(ResolveError::Ambiguous {
@@ -245,14 +285,23 @@ impl ClusterState {
     }
 }
 
+/// The reason why a name or id does not identify exactly one machine or member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ResolveError {
+    /// No machine or member matches.
     #[error("no machine or member is called {text:?}{}", Suggestions(nearest))]
-    Unknown { text: String, nearest: Vec<Name> },
+    Unknown {
+        /// The name or id that the user gave.
+        text: String,
+        /// Similar names to suggest, the most similar first.
+        nearest: Vec<Name>,
+    },
+    /// Several machines or members match.
     #[error("{text:?} matches {}; give the full id", CandidateList(candidates))]
     Ambiguous {
+        /// The name or id that the user gave.
         text: String,
-        /// Name and id of each match.
+        /// Each match, formatted as `NAME (ID)`.
         candidates: Vec<String>,
     },
 }
@@ -286,12 +335,13 @@ fn describe(subject: &MachineRef) -> String {
     format!("{} ({id})", subject.name)
 }
 
-fn nearest(text: &str, subjects: &[MachineRef]) -> Vec<Name> {
+/// Returns the names that resemble `text`, the most similar first.
+fn similar_names(text: &str, subjects: &[MachineRef]) -> Vec<Name> {
     let mut scored: Vec<(f64, &Name)> = subjects
         .iter()
         .map(|subject| (strsim::jaro_winkler(text, subject.name.as_str()), &subject.name))
-        .filter(|(likeness, _)| *likeness >= LIKENESS_MIN)
+        .filter(|(similarity, _)| *similarity >= SIMILARITY_MIN)
         .collect();
     scored.sort_by(|(left, _), (right, _)| right.total_cmp(left));
-    scored.into_iter().take(SUGGESTIONS).map(|(_, name)| name.clone()).collect()
+    scored.into_iter().take(SUGGESTIONS_MAX).map(|(_, name)| name.clone()).collect()
 }

@@ -1,11 +1,13 @@
-//! The rules about the fleet, and what each member does to keep them: a pure function of what the member
-//! knows. One file for each concern.
+//! Plans what the members do by themselves to satisfy the scaling rules.
 //!
-//! Every action is recorded first: a request before a machine is created, a mark before one is destroyed. So
-//! another member can continue when one dies in between.
+//! [`reconcile`] is a pure function from one member's [`FleetView`] to a [`FleetPlan`]. Every member runs it, and
+//! its [`executor`] performs the actions that the plan assigns to that member.
+//!
+//! Every action is recorded in the document first: a request before a machine is created, and a removal mark before
+//! a machine is destroyed. Another member can therefore continue if the acting member dies.
 
 pub mod assign;
-pub mod change_set;
+pub(super) mod change_set;
 pub mod executor;
 pub mod forecast;
 mod instance_health;
@@ -27,22 +29,24 @@ use crate::machines::fleet::view::FleetView;
 /// Plans what the members do about the fleet as `view` shows it. The same view gives the same plan.
 pub fn reconcile(view: &FleetView) -> FleetPlan {
     let mut builder = PlanBuilder::new(view);
-    // A pause shows also without rules, because it holds for those that are added later.
+    // A pause is reported even without rules, because it also applies to rules that are added later.
     if view.has_nothing_to_tend() && !view.limits.paused {
         return builder.finish();
     }
-    if let Some(why) = &view.not_synced {
-        builder.wait(None, BlockReason::NotSynced, why.clone());
+    if let Some(reason) = &view.not_synced {
+        builder.wait(None, BlockReason::NotSynced, reason.clone());
         return builder.finish();
     }
+
     removal::remove_marked(&mut builder);
     if view.limits.paused {
         builder.wait(None, BlockReason::Paused, "the fleet is paused (fleet.paused)".to_owned());
         return builder.finish();
     }
-    leases::plan_leases(&mut builder);
+
+    leases::plan_claims(&mut builder);
     instance_health::check_health(&mut builder);
-    removal::expire(&mut builder);
+    removal::plan_expiry(&mut builder);
     removal::mark_dead(&mut builder);
     removal::handle_orphans(&mut builder);
     scaling::scale_up(&mut builder);

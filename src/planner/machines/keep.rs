@@ -6,24 +6,27 @@ use raptor_model::{DEFAULT_RULE, MachineRecord, ScalingRule, ScalingRules};
 use crate::machines::cluster_state::{ClusterState, KnownMember};
 use crate::machines::spawn::SpawnRequest;
 
-/// The compute type of the machines inside the first one.
+/// The compute type of the machines that run nested inside the first machine.
 pub const INNER_COMPUTE_TYPE: &str = "docker";
 
-/// A second run recognises its rule by it.
+/// The note of the generated rule. A second run of the command recognises its rule by this note.
 const NOTE: &str = "added by spawn --keep";
 
+/// The rule that `spawn --keep` writes, and the number of machines that it creates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeepPlan {
+    /// The name under which the rule is stored.
     pub name: String,
+    /// The rule that keeps the number of machines.
     pub rule: ScalingRule,
-    /// Machines that the command creates itself.
+    /// The number of machines that the command creates itself. The rule creates the rest.
     pub count: usize,
 }
 
-/// Where the machines of the rule run.
+/// The arrangement of the machines that a `spawn --keep` rule creates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Nesting {
-    /// All machines are like those of the request.
+    /// All machines have the requested compute type and server type, and none is nested.
     SideBySide,
     /// The requested server type has Docker. Containers of the default server type run inside the first machine,
     /// and all members count.
@@ -33,6 +36,7 @@ pub enum Nesting {
 }
 
 impl Nesting {
+    /// Returns whether the rule's machines run inside the first machine.
     pub fn is_nested(self) -> bool {
         self != Self::SideBySide
     }
@@ -65,6 +69,7 @@ pub fn plan_keep(
     if !terms.is_empty() {
         rule.select = terms.join(",").parse()?;
     }
+
     let is_alike = |record: &&MachineRecord| {
         let member = record.node.and_then(|node| cluster.members.get(&node));
         member.is_some_and(KnownMember::is_alive)
@@ -72,24 +77,29 @@ pub fn plan_keep(
             && record.role == *role
             && labels.iter().all(|(key, value)| record.labels.get(key) == Some(value))
     };
+
     let is_counted = nesting.is_nested() || request.count > 1;
-    let own = if is_counted { request.count } else { usize::try_from(min).unwrap_or(usize::MAX) };
+    let wanted =
+        if is_counted { request.count } else { usize::try_from(min).unwrap_or(usize::MAX) };
     let mut alike = cluster.machines.values().filter(is_alike);
     let count = match &request.name {
         Some(name) => usize::from(!alike.any(|record| record.name == *name)),
-        None => own.saturating_sub(alike.count()),
+        None => wanted.saturating_sub(alike.count()),
     };
 
-    // `raptor scale` changes the rule `default`. A rule that somebody else wrote stays as it is, and a
-    // lasting one gets no end.
+    // Prefer the name `default`, because `raptor scale` changes that rule. Never overwrite a rule that somebody
+    // else wrote, and never give a permanent rule an expiry.
     let earlier = rules.iter().find(|(_, other)| {
         let would_end = request.ttl_ms.is_some() && other.expires_at.is_none();
         other.note == NOTE && (&other.select, other.role) == (&rule.select, rule.role) && !would_end
     });
-    let numbered = (1..=rules.len() + 1).map(|number| format!("keep-{number}"));
-    let mut names =
-        (!role.is_worker()).then(|| DEFAULT_RULE.to_owned()).into_iter().chain(numbered);
-    let free = names.find(|name| !rules.contains_key(name));
+
+    let mut names = Vec::new();
+    if !role.is_worker() {
+        names.push(DEFAULT_RULE.to_owned());
+    }
+    names.extend((1..=rules.len() + 1).map(|number| format!("keep-{number}")));
+    let free = names.into_iter().find(|name| !rules.contains_key(name));
     let name = earlier.map(|(name, _)| name.clone()).or(free).unwrap_or_default();
     Ok(KeepPlan { name, rule, count })
 }

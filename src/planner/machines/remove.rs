@@ -14,9 +14,10 @@ use crate::machines::cluster_state::{
     Checked, ClusterState, KnownMember, MachineRef, ResolveError,
 };
 
-/// In one message.
+/// The maximum number of names in one message.
 const NAMES_MAX: usize = 8;
 
+/// The error for a plan that would remove the last full member while workers remain.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "that would leave only workers, which can change nothing; add a full member first, or end the \
@@ -24,27 +25,37 @@ const NAMES_MAX: usize = 8;
 )]
 pub struct OnlyWorkersLeft;
 
-/// Refuses a plan that removes the last full member while workers stay.
+/// Checks that `plan` leaves a full member, or no member at all.
+///
+/// # Errors
+///
+/// Fails if all remaining members would be workers.
 pub fn check_full_member_stays(plan: &Plan, cluster: &ClusterState) -> Result<(), OnlyWorkersLeft> {
-    let goes = |node: &NodeId| {
+    let is_evicted = |node: &NodeId| {
         let mut actions = plan.steps.iter().map(|step| &step.action);
         actions.any(|action| matches!(action, PlanAction::Evict { node: gone, .. } if gone == node))
     };
-    let mut left = cluster.members.iter().filter(|(node, _)| !goes(node)).peekable();
+    let mut left = cluster.members.iter().filter(|(node, _)| !is_evicted(node)).peekable();
     if left.peek().is_some() && left.all(|(_, member)| member.role.is_worker()) {
         return Err(OnlyWorkersLeft);
     }
     Ok(())
 }
 
+/// The machines that `raptor destroy` removes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DestroyRequest {
+    /// The machines with these names or ids.
     Named(Vec<String>),
+    /// Every machine and member, which dissolves the cluster.
     All,
 }
 
-/// Plans `request`. Machines that raptor did not create are evicted and forgotten, not destroyed. One unknown
-/// or ambiguous name refuses the whole request.
+/// Plans `raptor destroy`. Machines that raptor did not create are evicted and forgotten, not destroyed.
+///
+/// # Errors
+///
+/// Fails without planning anything if any name is unknown or ambiguous.
 pub fn plan_destroy(
     request: &DestroyRequest,
     cluster: &ClusterState,
@@ -60,12 +71,12 @@ pub fn plan_destroy(
     let mut plan = Plan::default();
     for subject in &cluster.subjects() {
         if named.contains(subject) {
-            cluster.retire(&mut plan, subject, "destroy requested", true);
+            cluster.plan_removal(&mut plan, subject, "destroy requested", true);
         } else if let Some(host) = cluster.stand_in_host(subject)
             && named.contains(&host)
         {
             // No other member could remove it later.
-            cluster.retire(
+            cluster.plan_removal(
                 &mut plan,
                 subject,
                 &format!("it is a stand-in inside {}", host.name),
@@ -76,54 +87,75 @@ pub fn plan_destroy(
     Ok(plan)
 }
 
+/// The arguments and settings of `raptor prune`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PruneRequest {
-    /// Names or ids of the machines to prune; empty for all that are dead.
+    /// The names or ids of the machines to prune. An empty list selects all dead machines.
     pub names: Vec<String>,
-    /// Also prune members that may return. If the executor may be cut off itself, this needs names.
+    /// Whether to prune members that may return. If the executor may be cut off itself, `names` must be given too.
     pub force: bool,
+    /// How long a member must have been dead, or a machine without a member must have existed, to be pruned.
     pub dead_for: Duration,
     /// How long to wait for a member that announced a restart.
     pub restart_timeout: Duration,
-    /// The wall clock, to compute the age of machines.
+    /// The current wall-clock time, from which the age of machines is computed.
     pub now: Timestamp,
 }
 
+/// The result of planning `raptor prune`.
 #[derive(Debug, Default)]
 pub struct PrunePlan {
+    /// The steps that remove the dead machines.
     pub plan: Plan,
-    /// Members that may return, with the reason, as sentences.
+    /// One sentence for each member that is not pruned because it may return.
     pub kept: Vec<String>,
 }
 
+/// The reason why `raptor prune` removes nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PruneError {
+    /// A name is unknown or ambiguous.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
+    /// The user named a member that is alive.
     #[error("{0} is alive; `raptor destroy {0}` removes it")]
     Alive(Name),
-    /// The executor misses half of the members or more.
+    /// At least half of the members are unreachable from the executor, which may therefore be cut off itself.
     #[error(
         "{executor} does not reach {} of the {members} members: it may be cut off, and they may be healthy",
         .missed.len()
     )]
-    MayBeCutOff { executor: String, missed: Vec<Name>, members: usize },
+    MayBeCutOff {
+        /// The name of the member that would execute the plan.
+        executor: String,
+        /// The members that the executor considers failed.
+        missed: Vec<Name>,
+        /// The total number of members.
+        members: usize,
+    },
 }
 
-/// Plans the removal of members that failed, left or never answered, and of machines that should have a
-/// member and have none. Running and suspected members stay, as do the executor and machines that were never
-/// meant to join. After an error nothing is removed.
+/// Plans the removal of members that have failed, have left or were never seen, and of machines that should have a
+/// member and have none. Running and suspected members stay, as do the executor and machines that were never meant
+/// to join.
+///
+/// # Errors
+///
+/// Fails if a name is unknown or ambiguous, or names a member that is alive. Also fails if the executor may be cut
+/// off from the cluster, unless the request has both names and `force`.
 pub fn plan_prune(request: &PruneRequest, cluster: &ClusterState) -> Result<PrunePlan, PruneError> {
     let mut named = Vec::new();
     for text in &request.names {
         named.push(cluster.resolve(text)?);
     }
+
     let mut pruned = PrunePlan::default();
     for subject in cluster.subjects() {
         let is_named = named.contains(&subject);
         if !named.is_empty() && !is_named {
             continue;
         }
+
         let member = subject.node.and_then(|node| cluster.members.get(&node));
         let is_executor = subject.node.is_some() && subject.node == cluster.executor;
         let is_alive = member.is_some_and(KnownMember::is_alive);
@@ -133,27 +165,32 @@ pub fn plan_prune(request: &PruneRequest, cluster: &ClusterState) -> Result<Prun
         if is_executor {
             continue;
         }
-        let is_meant = is_named || request.force;
-        if let Some(why) =
-            member.filter(|_| !is_meant).and_then(|member| return_reason(request, member))
+
+        let is_forced = is_named || request.force;
+        if !is_forced
+            && let Some(member) = member
+            && let Some(reason) = return_reason(request, member)
         {
             let name = &subject.name;
-            pruned.kept.push(format!("{name} stays: {why}; `raptor prune {name}` removes it now"));
+            pruned
+                .kept
+                .push(format!("{name} stays: {reason}; `raptor prune {name}` removes it now"));
             continue;
         }
-        if let Some(reason) = reason(request, cluster, &subject, is_named) {
-            cluster.retire(&mut pruned.plan, &subject, &reason, false);
+        if let Some(reason) = prune_reason(request, cluster, &subject, is_named) {
+            cluster.plan_removal(&mut pruned.plan, &subject, &reason, false);
         }
     }
+
     let is_explicit = request.force && !named.is_empty();
     if !is_explicit && !pruned.plan.steps.is_empty() {
-        check_view(cluster)?;
+        check_not_cut_off(cluster)?;
     }
     Ok(pruned)
 }
 
-/// Refuses the view of a member that may be cut off: for it, all healthy members seem to be dead.
-fn check_view(cluster: &ClusterState) -> Result<(), PruneError> {
+/// Fails if the executor may be cut off from the cluster, because all healthy members would then look dead to it.
+fn check_not_cut_off(cluster: &ClusterState) -> Result<(), PruneError> {
     let is_missed = |member: &&KnownMember| {
         member.status == Status::Failed && member.checked != Checked::NotRunning
     };
@@ -162,13 +199,17 @@ fn check_view(cluster: &ClusterState) -> Result<(), PruneError> {
     if !is_mass_failure(missed.len(), cluster.members.len()) {
         return Ok(());
     }
+
     let executor = cluster.executor.and_then(|node| cluster.members.get(&node));
     let executor = executor.map_or("the member that was asked", |member| member.name.as_str());
-    let (executor, members) = (executor.to_owned(), cluster.members.len());
-    Err(PruneError::MayBeCutOff { executor, missed, members })
+    Err(PruneError::MayBeCutOff {
+        executor: executor.to_owned(),
+        missed,
+        members: cluster.members.len(),
+    })
 }
 
-/// Why a member that does not answer the others may return.
+/// Returns why an unreachable member may come back, or `None` if nothing suggests that it will.
 fn return_reason(request: &PruneRequest, member: &KnownMember) -> Option<String> {
     if member.is_alive() {
         return None;
@@ -177,11 +218,11 @@ fn return_reason(request: &PruneRequest, member: &KnownMember) -> Option<String>
         return Some("its agent answers this computer, but not the other members".to_owned());
     }
     let since = member.restarting_for.filter(|since| *since < request.restart_timeout)?;
-    Some(format!("it was shut down {} ago and may be restarting", in_words(since)))
+    Some(format!("it was shut down {} ago and may be restarting", format_seconds(since)))
 }
 
-/// Why the subject is removed; none when it stays.
-fn reason(
+/// Returns why `subject` is pruned, or `None` if it stays.
+fn prune_reason(
     request: &PruneRequest,
     cluster: &ClusterState,
     subject: &MachineRef,
@@ -199,7 +240,7 @@ fn member_reason(request: &PruneRequest, member: &KnownMember, is_named: bool) -
         return None;
     }
     let ago = member.status_for.or(member.restarting_for);
-    let ago = ago.map(|since| format!(" {} ago", in_words(since))).unwrap_or_default();
+    let ago = ago.map(|since| format!(" {} ago", format_seconds(since))).unwrap_or_default();
     match member.status {
         Status::Failed => Some(format!("failed{ago}")),
         Status::Left => Some(format!("left{ago}")),
@@ -215,21 +256,24 @@ fn machine_reason(request: &PruneRequest, record: &MachineRecord) -> Option<Stri
     }
     Some(match record.node {
         Some(_) => "its member was evicted".to_owned(),
-        None => format!("requested {} ago and never a member", in_words(age)),
+        None => format!("requested {} ago and never a member", format_seconds(age)),
     })
 }
 
-/// Whole seconds: nobody prunes by milliseconds.
-fn in_words(duration: Duration) -> String {
+/// Formats a duration for a message, rounded down to whole seconds.
+fn format_seconds(duration: Duration) -> String {
     humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
 }
 
-/// A member as rules select it: by the record of its machine, if there is one.
-struct SelectableMember<'w>(Option<&'w MachineRecord>, Role);
+/// A member as a rule's selector sees it. Its attributes come from its machine's record, if there is one.
+struct SelectableMember<'w> {
+    record: Option<&'w MachineRecord>,
+    role: Role,
+}
 
 impl Selectable for SelectableMember<'_> {
     fn attribute(&self, key: &str) -> Option<String> {
-        let record = self.0?;
+        let record = self.record?;
         match key {
             "compute_type" => Some(record.compute_type.clone()),
             "server_type" => Some(record.server_type.clone()),
@@ -238,11 +282,12 @@ impl Selectable for SelectableMember<'_> {
     }
 
     fn role(&self) -> Role {
-        self.1
+        self.role
     }
 }
 
-/// For each rule that will replace machines of `plan`: that it will, and how to prevent it.
+/// Returns a warning for each rule that would replace the machines that `plan` removes. Each warning says how to
+/// prevent that.
 pub fn replacements(plan: &Plan, cluster: &ClusterState, rules: &ScalingRules) -> Vec<String> {
     let evicted = plan.steps.iter().filter_map(|step| match &step.action {
         PlanAction::Evict { node, .. } => Some(*node),
@@ -251,28 +296,35 @@ pub fn replacements(plan: &Plan, cluster: &ClusterState, rules: &ScalingRules) -
     let going: BTreeSet<NodeId> = evicted.collect();
     let records = cluster.machines.values().filter_map(|record| Some((record.node?, record)));
     let records: BTreeMap<NodeId, &MachineRecord> = records.collect();
+
     let mut messages = Vec::new();
     for (name, rule) in rules {
         let counts = |node: &NodeId| {
-            rule.counts(&SelectableMember(records.get(node).copied(), cluster.members[node].role))
+            rule.counts(&SelectableMember {
+                record: records.get(node).copied(),
+                role: cluster.members[node].role,
+            })
         };
-        let runs = cluster.members.iter().filter(|(_, member)| member.status == Status::Alive);
+        let running = cluster.members.iter().filter(|(_, member)| member.status == Status::Alive);
         let (gone, left): (Vec<NodeId>, Vec<NodeId>) =
-            runs.map(|(node, _)| *node).filter(counts).partition(|node| going.contains(node));
+            running.map(|(node, _)| *node).filter(counts).partition(|node| going.contains(node));
         if gone.is_empty() || left.is_empty() || left.len() >= rule.min as usize {
             continue;
         }
-        let (min, left) = (rule.min, left.len());
-        let which = if name == DEFAULT_RULE { String::new() } else { format!(" --rule {name}") };
+
+        let min = rule.min;
+        let left = left.len();
+        let rule_flag =
+            if name == DEFAULT_RULE { String::new() } else { format!(" --rule {name}") };
         messages.push(format!(
             "rule {name} wants {min} machines, so a new one takes the place of each; \
-             `raptor scale {left}{which}` first prevents that"
+             `raptor scale {left}{rule_flag}` first prevents that"
         ));
     }
     messages
 }
 
-/// For each server type: the machines of `plan` that lose raptor, but keep what that type has installed.
+/// Returns a warning for each server type whose software stays on machines from which `plan` uninstalls raptor.
 pub fn leftovers(
     plan: &Plan,
     cluster: &ClusterState,

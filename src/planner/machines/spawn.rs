@@ -1,5 +1,7 @@
-//! Plans that add machines. `spawn` creates them, provisions them and lets them join; the first creates the
-//! cluster. `slave` takes over existing ones through SSH.
+//! Plans the commands that add machines.
+//!
+//! `spawn` creates machines, provisions them and lets them join. The first machine founds the cluster. `slave` adds
+//! existing machines over SSH.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -14,39 +16,65 @@ use crate::machines::cluster_state::ClusterState;
 const WORKER_FOUNDS: &str = "there is no cluster yet, and a worker cannot create one; add a full member first, such as \
      this computer with `raptor spawn`";
 
+/// The arguments and settings of `raptor spawn`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpawnRequest {
+    /// The compute type that provides the machines.
     pub compute_type: String,
+    /// The server type that the machines are provisioned as.
     pub server_type: String,
+    /// The number of machines to create.
     pub count: usize,
+    /// The maximum number of machines that one command may create.
     pub count_max: usize,
-    /// The machine's name, or the stem of several names.
+    /// The machine's name, or the prefix of the names of several machines. `None` derives the names from the
+    /// compute type.
     pub name: Option<Name>,
+    /// The labels that each new machine gets.
     pub labels: Labels,
+    /// Whether the machines join as full members or as workers.
     pub role: Role,
-    /// Lifetime in milliseconds; none keeps them until somebody destroys them.
+    /// The lifetime of the machines in milliseconds. `None` keeps them until somebody destroys them.
     pub ttl_ms: Option<u64>,
+    /// Whether to provision the machines after creating them.
     pub provision: bool,
+    /// Whether the machines join the cluster.
     pub join: bool,
-    /// Name of the cluster to create if there is none.
+    /// The name of the cluster to found if there is none yet.
     pub cluster: Name,
 }
 
+/// The reason why a [`SpawnRequest`] is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpawnError {
+    /// The requested count is zero.
     #[error("0 machines requested; request at least 1")]
     NoMachines,
+    /// The requested count exceeds the limit.
     #[error("{count} machines requested; the limit is {count_max} at once")]
-    TooMany { count: usize, count_max: usize },
+    TooMany {
+        /// The number of requested machines.
+        count: usize,
+        /// The maximum number of machines that one command may create.
+        count_max: usize,
+    },
+    /// A machine or member already has the requested name.
     #[error("the name {0} is taken; choose another, or leave it out")]
     NameTaken(Name),
-    /// The caller passed too few ids.
+    /// The caller passed too few request ids. Contains the number of missing ids.
     #[error("{0} machine request ids are missing")]
     RequestIdsMissing(usize),
+    /// There is no cluster yet, and a worker cannot found one.
     #[error("{WORKER_FOUNDS}")]
     WorkerFounds,
 }
 
+/// Plans `raptor spawn`, taking one id from `request_ids` for each machine.
+///
+/// # Errors
+///
+/// Fails if the count is zero or above the limit, the name is taken, `request_ids` runs out, or a worker would have
+/// to found the cluster.
 pub fn plan_spawn(
     request: &SpawnRequest,
     cluster: &ClusterState,
@@ -59,18 +87,21 @@ pub fn plan_spawn(
     if count > count_max {
         return Err(SpawnError::TooMany { count, count_max });
     }
+
     let names = choose_names(request, cluster)?;
     let request_ids: Vec<RequestId> = request_ids.take(count).collect();
     if request_ids.len() < count {
         return Err(SpawnError::RequestIdsMissing(count - request_ids.len()));
     }
+
     let mut plan = Plan::default();
     if request.join && !cluster.is_founded {
         if request.role.is_worker() {
             return Err(SpawnError::WorkerFounds);
         }
-        found(&mut plan, &request.cluster);
+        plan_founding(&mut plan, &request.cluster);
     }
+
     for (number, (name, request_id)) in names.into_iter().zip(request_ids).enumerate() {
         let reason = format!("machine {} of {count} requested", number + 1);
         plan.push(
@@ -102,7 +133,7 @@ pub fn plan_spawn(
     Ok(plan)
 }
 
-pub(super) fn found(plan: &mut Plan, cluster: &Name) {
+pub(super) fn plan_founding(plan: &mut Plan, cluster: &Name) {
     plan.push(PlanAction::Found { cluster: cluster.clone() }, "there is no cluster yet");
 }
 
@@ -117,22 +148,22 @@ fn choose_names(request: &SpawnRequest, cluster: &ClusterState) -> Result<Vec<Na
         }
         given => {
             let stem = given.clone().unwrap_or_else(|| Name::from_hostname(&request.compute_type));
-            Ok((0..request.count).map(|_| next_free(stem.as_str(), &mut taken)).collect())
+            Ok((0..request.count).map(|_| next_free_name(stem.as_str(), &mut taken)).collect())
         }
     }
 }
 
-/// Longest stem: a DNS label has 63 characters, less `-` and the digits of any number of machines.
+/// The maximum length of a name's prefix. A DNS label has 63 characters, which must also fit a `-` and a number.
 const STEM_LENGTH_MAX: usize = 52;
 
-/// `STEM-SUFFIX`. The stem comes from a valid name, so the result is valid.
+/// Returns the name `STEM-SUFFIX`. The stem comes from a valid name, so the result is valid.
 pub(super) fn with_suffix(stem: &str, suffix: &impl Display) -> Name {
     let stem: String = stem.chars().take(STEM_LENGTH_MAX).collect();
     Name::from_hostname(&format!("{stem}-{suffix}"))
 }
 
-/// The lowest free name of `STEM-1`, `STEM-2`, ...; adds it to `taken`.
-pub(super) fn next_free(stem: &str, taken: &mut BTreeSet<Name>) -> Name {
+/// Returns the first of `STEM-1`, `STEM-2`, ... that is not in `taken`, and adds it to `taken`.
+pub(super) fn next_free_name(stem: &str, taken: &mut BTreeSet<Name>) -> Name {
     let mut number = 1u64;
     loop {
         let name = with_suffix(stem, &number);
@@ -145,64 +176,89 @@ pub(super) fn next_free(stem: &str, taken: &mut BTreeSet<Name>) -> Name {
 
 const SSH_PORT: u16 = 22;
 
-/// One machine to take over: an argument, or an entry of an inventory.
+/// An existing machine that `raptor slave` adds, from an argument or an inventory entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlaveTarget {
+    /// The user, host and port for the SSH login.
     pub destination: SshDestination,
+    /// The jump hosts through which the machine is reached, if any.
     pub via: Option<JumpHosts>,
-    /// Its name; none keeps its host name.
+    /// The machine's name in the cluster. `None` keeps the name of a known machine, and otherwise uses the
+    /// hostname.
     pub name: Option<Name>,
-    /// Its server type; none for the request's.
+    /// The machine's server type. `None` keeps that of a known machine, and otherwise uses the request's.
     pub server_type: Option<String>,
+    /// The labels to add to those that the machine already has.
     pub labels: Labels,
-    /// None keeps that of a known machine, and makes any other a full member.
+    /// The member's role. `None` keeps the role of a known machine, and makes any other machine a full member.
     pub role: Option<Role>,
 }
 
+/// The arguments and settings of `raptor slave`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlaveRequest {
+    /// The machines to add or repair.
     pub targets: Vec<SlaveTarget>,
-    /// Server type for machines without one.
+    /// The server type for new targets that name none.
     pub server_type: String,
+    /// Whether to provision the machines.
     pub provision: bool,
+    /// Whether the machines join the cluster.
     pub join: bool,
-    /// Name of the cluster to create if there is none.
+    /// The name of the cluster to found if there is none yet.
     pub cluster: Name,
 }
 
+/// The reason why a [`SlaveRequest`] is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SlavePlanError {
+    /// The request has no targets.
     #[error("no machine was named; give at least one [USER@]HOST[:PORT], or an inventory")]
     NoMachines,
+    /// The same machine is listed twice with different settings.
     #[error("{0} is named twice with different settings")]
     Contradiction(SshDestination),
+    /// Another machine or member already has the requested name.
     #[error("the name {name} for {destination} is taken")]
-    NameTaken { name: Name, destination: SshDestination },
-    /// The caller passed too few ids.
+    NameTaken {
+        /// The requested name.
+        name: Name,
+        /// The machine for which the name was requested.
+        destination: SshDestination,
+    },
+    /// The caller passed too few request ids, so this machine got none.
     #[error("a machine request id for {0} is missing")]
     RequestIdMissing(SshDestination),
+    /// There is no cluster yet, and a worker cannot found one.
     #[error("{WORKER_FOUNDS}")]
     WorkerFounds,
 }
 
-/// Plans `request`. Each machine without a request id gets one of `request_ids`.
+/// Plans `raptor slave`. Each machine that the cluster does not know yet gets an id from `request_ids`.
+///
+/// # Errors
+///
+/// Fails if there are no targets, two targets contradict each other, a name is taken, `request_ids` runs out, or a
+/// worker would have to found the cluster.
 pub fn plan_slave(
     request: &SlaveRequest,
     cluster: &ClusterState,
     request_ids: &mut impl Iterator<Item = RequestId>,
 ) -> Result<Plan, SlavePlanError> {
-    let targets = merge(&request.targets)?;
+    let targets = deduplicate(&request.targets)?;
     if targets.is_empty() {
         return Err(SlavePlanError::NoMachines);
     }
+
     let mut plan = Plan::default();
     if request.join && !cluster.is_founded {
         if targets.iter().any(|target| target.role == Some(Role::Worker)) {
             return Err(SlavePlanError::WorkerFounds);
         }
-        found(&mut plan, &request.cluster);
+        plan_founding(&mut plan, &request.cluster);
     }
-    let mut taken = cluster.names_of_others();
+
+    let mut taken = cluster.reserved_names();
     for target in targets {
         let destination = &target.destination;
         let known = taken_over_at(cluster, destination, target.via.as_ref());
@@ -210,9 +266,12 @@ pub fn plan_slave(
         if let Some(name) = target.name.as_ref().filter(|name| known_name != Some(*name))
             && !taken.insert(name.clone())
         {
-            let (name, destination) = (name.clone(), destination.clone());
-            return Err(SlavePlanError::NameTaken { name, destination });
+            return Err(SlavePlanError::NameTaken {
+                name: name.clone(),
+                destination: destination.clone(),
+            });
         }
+
         let request_id = match known {
             Some((request_id, _)) => request_id,
             None => request_ids
@@ -228,6 +287,7 @@ pub fn plan_slave(
         } else {
             "not yet in the cluster"
         };
+
         plan.push(
             PlanAction::Slave {
                 request_id,
@@ -250,14 +310,14 @@ pub fn plan_slave(
     Ok(plan)
 }
 
-/// Each machine once, in the order given. The same address and port behind different jump hosts are different
-/// machines.
-fn merge(targets: &[SlaveTarget]) -> Result<Vec<&SlaveTarget>, SlavePlanError> {
+/// Removes duplicate targets and keeps their order. The same address and port behind different jump hosts are
+/// different machines.
+fn deduplicate(targets: &[SlaveTarget]) -> Result<Vec<&SlaveTarget>, SlavePlanError> {
     let mut seen: BTreeMap<_, &SlaveTarget> = BTreeMap::new();
     let mut merged = Vec::new();
     for target in targets {
-        let place = (&target.destination.host, target.destination.port, &target.via);
-        match seen.insert(place, target) {
+        let address = (&target.destination.host, target.destination.port, &target.via);
+        match seen.insert(address, target) {
             None => merged.push(target),
             Some(earlier) if earlier == target => {}
             Some(_) => return Err(SlavePlanError::Contradiction(target.destination.clone())),
@@ -266,26 +326,26 @@ fn merge(targets: &[SlaveTarget]) -> Result<Vec<&SlaveTarget>, SlavePlanError> {
     Ok(merged)
 }
 
-/// The labels that the user gave, otherwise those that the machine has.
+/// Returns the labels of the known machine, overridden and extended by those of `target`.
 fn labels(target: &SlaveTarget, known: Option<&MachineRecord>) -> Labels {
     let mut labels = known.map(|record| record.labels.clone()).unwrap_or_default();
     labels.extend(target.labels.clone());
     labels
 }
 
-/// The machine that was added or created at this address before, with its request id.
+/// Returns the request id and record of the machine that was previously added or created at this SSH address.
 pub fn taken_over_at<'w>(
     cluster: &'w ClusterState,
-    place: &SshDestination,
-    through: Option<&JumpHosts>,
+    address: &SshDestination,
+    jump_hosts: Option<&JumpHosts>,
 ) -> Option<(RequestId, &'w MachineRecord)> {
     let mut records = cluster.machines.iter();
     records.find_map(|(request_id, record)| match &record.access {
-        // The same address behind different jump hosts is another machine; another login is not.
+        // The same address behind different jump hosts is another machine. A different SSH user is not.
         Some(MachineAccess::Ssh { destination, via, .. })
-            if destination.host == place.host
-                && destination.port.unwrap_or(SSH_PORT) == place.port.unwrap_or(SSH_PORT)
-                && (via.is_none() || through.is_none() || via.as_ref() == through) =>
+            if destination.host == address.host
+                && destination.port.unwrap_or(SSH_PORT) == address.port.unwrap_or(SSH_PORT)
+                && (via.is_none() || jump_hosts.is_none() || via.as_ref() == jump_hosts) =>
         {
             Some((*request_id, record))
         }

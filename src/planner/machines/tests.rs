@@ -25,10 +25,11 @@ fn request_ids() -> impl Iterator<Item = RequestId> {
     (100..).map(|number| RequestId::from_bytes([number; 10]))
 }
 
+/// A builder for the [`ClusterState`] of a test.
 #[derive(Default)]
-struct Story(ClusterState);
+struct ClusterBuilder(ClusterState);
 
-impl Story {
+impl ClusterBuilder {
     fn founded() -> Self {
         Self(ClusterState { is_founded: true, ..ClusterState::default() })
     }
@@ -47,12 +48,13 @@ impl Story {
         self
     }
 
-    fn seen(&mut self, number: u8) -> &mut KnownMember {
+    fn member_mut(&mut self, number: u8) -> &mut KnownMember {
         self.0.members.get_mut(&node(number)).unwrap()
     }
 
-    /// A machine that is one day old. The member with that number runs on it if the document names it.
+    /// Adds a machine that is one day old. If there is a member with the same number, it runs on that machine.
     fn machine(mut self, number: u8, name: &str, compute_type: &str) -> Self {
+        let has_member = self.0.members.contains_key(&node(number));
         let record = MachineRecord {
             role: Role::Full,
             name: name.parse().unwrap(),
@@ -62,7 +64,7 @@ impl Story {
             created_at: Timestamp::from_millis(NOW.as_millis() - 86_400_000),
             machine: None,
             access: None,
-            node: self.0.members.contains_key(&node(number)).then(|| node(number)),
+            node: if has_member { Some(node(number)) } else { None },
             lifecycle: raptor_model::Lifecycle::default(),
             rest: serde_json::Map::new(),
         };
@@ -139,9 +141,13 @@ fn first_spawn_creates_the_cluster() {
 
 #[test]
 fn later_machines_take_the_lowest_free_names() {
-    let story =
-        Story::founded().machine(1, "local-1", "local").member(3, "local-3", Status::Alive, DAY);
-    let plan = spawned(&spawn_request(), &story.0).unwrap();
+    let cluster = ClusterBuilder::founded().machine(1, "local-1", "local").member(
+        3,
+        "local-3",
+        Status::Alive,
+        DAY,
+    );
+    let plan = spawned(&spawn_request(), &cluster.0).unwrap();
     let text = plan.to_string();
     assert!(text.starts_with("create machine local-2 ") && text.contains("machine local-4 "));
 }
@@ -164,17 +170,17 @@ fn given_name_is_used_for_one_machine_and_numbered_for_several() {
 
 #[test]
 fn invalid_spawn_requests_are_rejected() {
-    let story = Story::founded().member(1, "web", Status::Alive, DAY);
+    let cluster = ClusterBuilder::founded().member(1, "web", Status::Alive, DAY);
     let request = spawn_request();
     let none = SpawnRequest { count: 0, ..request.clone() };
-    assert!(spawned(&none, &story.0).unwrap_err().starts_with("0 machines requested"));
+    assert!(spawned(&none, &cluster.0).unwrap_err().starts_with("0 machines requested"));
     let many = SpawnRequest { count: 101, ..request.clone() };
-    let error = spawned(&many, &story.0).unwrap_err();
+    let error = spawned(&many, &cluster.0).unwrap_err();
     assert_eq!(error, "101 machines requested; the limit is 100 at once");
     let taken = SpawnRequest { count: 1, name: Some("web".parse().unwrap()), ..request.clone() };
-    let error = spawned(&taken, &story.0).unwrap_err();
+    let error = spawned(&taken, &cluster.0).unwrap_err();
     assert_eq!(error, "the name web is taken; choose another, or leave it out");
-    let error = plan_spawn(&request, &story.0, &mut std::iter::empty()).unwrap_err();
+    let error = plan_spawn(&request, &cluster.0, &mut std::iter::empty()).unwrap_err();
     assert_eq!(error.to_string(), "2 machine request ids are missing");
 }
 
@@ -197,9 +203,9 @@ fn a_machine_named_twice_is_slaved_once() {
 
 #[test]
 fn slaving_a_known_machine_repairs_it_under_its_existing_request() {
-    let mut story =
-        Story::founded().member(1, "old", Status::Alive, DAY).machine(1, "old", ADOPTED);
-    story.record(1).access = Some(MachineAccess::Ssh {
+    let mut cluster =
+        ClusterBuilder::founded().member(1, "old", Status::Alive, DAY).machine(1, "old", ADOPTED);
+    cluster.record(1).access = Some(MachineAccess::Ssh {
         destination: "root@a".parse().unwrap(),
         via: None,
         identity_file: None,
@@ -207,7 +213,7 @@ fn slaving_a_known_machine_repairs_it_under_its_existing_request() {
     });
     let mut request = slave_request(&["root@a"]);
     request.targets[0].via = Some("jump".parse().unwrap());
-    let plan = plan_slave(&request, &story.0, &mut std::iter::empty()).unwrap();
+    let plan = plan_slave(&request, &cluster.0, &mut std::iter::empty()).unwrap();
     assert_plan(
         &plan,
         &[
@@ -215,19 +221,19 @@ fn slaving_a_known_machine_repairs_it_under_its_existing_request() {
         ],
     );
     // The jump host need not be named again.
-    if let Some(MachineAccess::Ssh { via, .. }) = &mut story.record(1).access {
+    if let Some(MachineAccess::Ssh { via, .. }) = &mut cluster.record(1).access {
         *via = Some("jump".parse().unwrap());
     }
-    let again = plan_slave(&slave_request(&["root@a"]), &story.0, &mut std::iter::empty());
+    let again = plan_slave(&slave_request(&["root@a"]), &cluster.0, &mut std::iter::empty());
     assert_eq!(again.unwrap(), plan);
     let mut other = slave_request(&["root@b"]);
     other.targets[0].name = Some("old".parse().unwrap());
-    assert_eq!(slaved(&other, &story.0).unwrap_err(), "the name old for root@b is taken");
+    assert_eq!(slaved(&other, &cluster.0).unwrap_err(), "the name old for root@b is taken");
 }
 
 #[test]
 fn destroy_evicts_first_and_keeps_machines_raptor_did_not_create() {
-    let mut story = Story::founded()
+    let mut cluster = ClusterBuilder::founded()
         .member(1, "web-1", Status::Alive, DAY)
         .member(2, "desk", Status::Alive, DAY)
         .member(3, "guest", Status::Alive, DAY)
@@ -242,28 +248,28 @@ fn destroy_evicts_first_and_keeps_machines_raptor_did_not_create() {
         "evict web-1 (destroy requested)",
         "destroy web-1 on docker (destroy requested)",
     ];
-    assert_plan(&plan_destroy(&DestroyRequest::All, &story.0).unwrap(), &expected);
-    story.0.executor = Some(node(2));
-    let text = plan_destroy(&DestroyRequest::All, &story.0).unwrap().to_string();
+    assert_plan(&plan_destroy(&DestroyRequest::All, &cluster.0).unwrap(), &expected);
+    cluster.0.executor = Some(node(2));
+    let text = plan_destroy(&DestroyRequest::All, &cluster.0).unwrap().to_string();
     assert!(text.lines().last().unwrap().starts_with("uninstall raptor from desk"), "{text}");
     let prefix = node(1).to_string()[..8].to_owned();
     let named = DestroyRequest::Named(vec!["web-1".to_owned(), prefix]);
     assert_plan(
-        &plan_destroy(&named, &story.0).unwrap(),
+        &plan_destroy(&named, &cluster.0).unwrap(),
         &["evict web-1 (destroy requested)", "destroy web-1 on docker (destroy requested)"],
     );
 }
 
 #[test]
 fn stand_in_is_destroyed_with_its_host() {
-    let mut story = Story::founded()
+    let mut cluster = ClusterBuilder::founded()
         .member(1, "a", Status::Alive, DAY)
         .member(2, "b", Status::Alive, DAY)
         .member(3, "guest", Status::Alive, DAY)
         .machine(3, "guest", "docker");
-    story.seen(3).stand_in_host = "a".parse().ok();
+    cluster.member_mut(3).stand_in_host = "a".parse().ok();
     let destroy = |name: &str| {
-        plan_destroy(&DestroyRequest::Named(vec![name.to_owned()]), &story.0).unwrap().to_string()
+        plan_destroy(&DestroyRequest::Named(vec![name.to_owned()]), &cluster.0).unwrap().to_string()
     };
 
     assert!(destroy("a").contains("destroy guest on docker (it is a stand-in inside a)"));
@@ -272,33 +278,37 @@ fn stand_in_is_destroyed_with_its_host() {
 
 #[test]
 fn unknown_machine_name_suggests_similar_names() {
-    let story = Story::founded()
+    let cluster = ClusterBuilder::founded()
         .member(1, "web-1", Status::Alive, DAY)
         .member(2, "web-2", Status::Alive, DAY)
         .member(3, "desk", Status::Alive, DAY);
     let named = DestroyRequest::Named(vec!["web1".to_owned()]);
-    let error = plan_destroy(&named, &story.0).unwrap_err().to_string();
+    let error = plan_destroy(&named, &cluster.0).unwrap_err().to_string();
     assert_eq!(error, "no machine or member is called \"web1\"; similar: web-1, web-2");
     let named = DestroyRequest::Named(vec!["zzz".to_owned()]);
-    let error = plan_destroy(&named, &story.0).unwrap_err().to_string();
+    let error = plan_destroy(&named, &cluster.0).unwrap_err().to_string();
     assert_eq!(error, "no machine or member is called \"zzz\"");
 }
 
 #[test]
 fn ambiguous_machine_name_is_rejected_and_its_id_is_accepted() {
-    let story =
-        Story::founded().member(1, "box", Status::Alive, DAY).member(2, "box", Status::Alive, DAY);
+    let cluster = ClusterBuilder::founded().member(1, "box", Status::Alive, DAY).member(
+        2,
+        "box",
+        Status::Alive,
+        DAY,
+    );
     let named = DestroyRequest::Named(vec!["box".to_owned()]);
-    let error = plan_destroy(&named, &story.0).unwrap_err().to_string();
+    let error = plan_destroy(&named, &cluster.0).unwrap_err().to_string();
     assert!(error.contains(&node(1).to_string()) && error.contains(&node(2).to_string()));
     let named = DestroyRequest::Named(vec![node(2).to_string()]);
-    assert_eq!(plan_destroy(&named, &story.0).unwrap().steps.len(), 1);
+    assert_eq!(plan_destroy(&named, &cluster.0).unwrap().steps.len(), 1);
 }
 
 #[test]
 fn prune_removes_only_dead_members_and_abandoned_machines() {
     let minute = Duration::from_secs(60);
-    let mut story = Story::founded()
+    let mut cluster = ClusterBuilder::founded()
         .member(1, "alive", Status::Alive, DAY)
         .member(2, "dead", Status::Failed, DAY)
         .member(3, "fresh-dead", Status::Failed, minute)
@@ -311,11 +321,11 @@ fn prune_removes_only_dead_members_and_abandoned_machines() {
         .machine(7, "half-made", "docker")
         .machine(8, "loner", "docker")
         .machine(9, "put-out", "docker");
-    story.record(8).set_meant_to_join(false);
-    story.record(9).node = Some(node(9));
+    cluster.record(8).set_meant_to_join(false);
+    cluster.record(9).node = Some(node(9));
     let request = PruneRequest { dead_for: 60 * minute, now: NOW, ..PruneRequest::default() };
     assert_plan(
-        &plan_prune(&request, &story.0).unwrap().plan,
+        &plan_prune(&request, &cluster.0).unwrap().plan,
         &[
             "evict dead (failed 1day ago)",
             "destroy dead on docker (failed 1day ago)",
@@ -327,7 +337,7 @@ fn prune_removes_only_dead_members_and_abandoned_machines() {
         ],
     );
     let later = PruneRequest { dead_for: 3 * DAY, ..request };
-    assert_plan(&plan_prune(&later, &story.0).unwrap().plan, &[]);
+    assert_plan(&plan_prune(&later, &cluster.0).unwrap().plan, &[]);
 }
 
 fn prune(names: &[&str], force: bool) -> PruneRequest {
@@ -342,36 +352,36 @@ fn prune(names: &[&str], force: bool) -> PruneRequest {
 
 #[test]
 fn prune_refuses_the_view_of_a_member_that_may_be_cut_off() {
-    let mut story = Story::founded()
+    let mut cluster = ClusterBuilder::founded()
         .member(1, "a", Status::Alive, DAY)
         .member(2, "b", Status::Failed, DAY)
         .member(3, "c", Status::Failed, DAY);
-    story.0.executor = Some(node(1));
+    cluster.0.executor = Some(node(1));
     for request in [prune(&[], false), prune(&[], true), prune(&["b"], false)] {
-        let error = plan_prune(&request, &story.0).unwrap_err();
+        let error = plan_prune(&request, &cluster.0).unwrap_err();
         assert!(error.to_string().starts_with("a does not reach 2 of the 3 members"), "{error}");
     }
-    let forced = plan_prune(&prune(&["b"], true), &story.0).unwrap();
+    let forced = plan_prune(&prune(&["b"], true), &cluster.0).unwrap();
     assert_plan(&forced.plan, &["evict b (failed 1day ago)"]);
-    // The compute type has another view than the network.
-    story.seen(2).checked = Checked::NotRunning;
-    story.seen(3).checked = Checked::NotRunning;
-    assert_eq!(plan_prune(&prune(&[], false), &story.0).unwrap().plan.steps.len(), 2);
+    // The driver's report is independent of the network.
+    cluster.member_mut(2).checked = Checked::NotRunning;
+    cluster.member_mut(3).checked = Checked::NotRunning;
+    assert_eq!(plan_prune(&prune(&[], false), &cluster.0).unwrap().plan.steps.len(), 2);
 }
 
 #[test]
 fn prune_keeps_members_that_may_return_unless_they_are_named() {
-    let mut story = Story::founded()
+    let mut cluster = ClusterBuilder::founded()
         .member(1, "a", Status::Alive, DAY)
         .member(2, "b", Status::Left, DAY)
         .member(3, "c", Status::Failed, DAY)
         .member(4, "d", Status::Alive, DAY)
         .member(5, "e", Status::Alive, DAY);
-    story.0.executor = Some(node(1));
-    story.seen(2).status_for = None;
-    story.seen(2).restarting_for = Some(Duration::from_secs(5));
-    story.seen(3).checked = Checked::Answers;
-    let pruned = plan_prune(&prune(&[], false), &story.0).unwrap();
+    cluster.0.executor = Some(node(1));
+    cluster.member_mut(2).status_for = None;
+    cluster.member_mut(2).restarting_for = Some(Duration::from_secs(5));
+    cluster.member_mut(3).checked = Checked::Answers;
+    let pruned = plan_prune(&prune(&[], false), &cluster.0).unwrap();
     assert_plan(&pruned.plan, &[]);
     assert_eq!(
         pruned.kept,
@@ -381,25 +391,25 @@ fn prune_keeps_members_that_may_return_unless_they_are_named() {
              it now",
         ]
     );
-    let named = plan_prune(&prune(&["b"], false), &story.0).unwrap();
+    let named = plan_prune(&prune(&["b"], false), &cluster.0).unwrap();
     assert_plan(&named.plan, &["evict b (left 5s ago)"]);
-    assert_eq!(plan_prune(&prune(&[], true), &story.0).unwrap().plan.steps.len(), 2);
-    let error = plan_prune(&prune(&["d"], false), &story.0).unwrap_err().to_string();
+    assert_eq!(plan_prune(&prune(&[], true), &cluster.0).unwrap().plan.steps.len(), 2);
+    let error = plan_prune(&prune(&["d"], false), &cluster.0).unwrap_err().to_string();
     assert_eq!(error, "d is alive; `raptor destroy d` removes it");
 
-    story.seen(2).restarting_for = Some(Duration::from_secs(601));
-    let late = plan_prune(&prune(&[], false), &story.0).unwrap();
+    cluster.member_mut(2).restarting_for = Some(Duration::from_secs(601));
+    let late = plan_prune(&prune(&[], false), &cluster.0).unwrap();
     assert_plan(&late.plan, &["evict b (left 10m 1s ago)"]);
 }
 
 #[test]
 fn member_with_two_records_is_one_machine() {
-    let mut story = Story::founded()
+    let mut cluster = ClusterBuilder::founded()
         .member(1, "a", Status::Alive, DAY)
         .member(2, "b", Status::Alive, DAY)
         .machine(1, "a", ADOPTED)
         .machine(3, "a", ADOPTED);
-    story.record(3).node = Some(node(1));
+    cluster.record(3).node = Some(node(1));
     let expected = [
         "evict a (destroy requested)",
         "uninstall raptor from a (destroy requested; the machine itself stays)",
@@ -408,13 +418,13 @@ fn member_with_two_records_is_one_machine() {
     let request_id = RequestId::from_bytes([3; 10]).to_string();
     for text in ["a".to_owned(), node(1).to_string(), request_id] {
         let named = DestroyRequest::Named(vec![text]);
-        assert_plan(&plan_destroy(&named, &story.0).unwrap(), &expected);
+        assert_plan(&plan_destroy(&named, &cluster.0).unwrap(), &expected);
     }
 }
 
 #[test]
 fn the_name_of_a_machine_that_left_is_free_for_an_added_one() {
-    let story = Story::founded()
+    let cluster = ClusterBuilder::founded()
         .member(1, "here", Status::Alive, DAY)
         .member(2, "left", Status::Left, DAY)
         .member(3, "dead", Status::Failed, DAY)
@@ -423,7 +433,7 @@ fn the_name_of_a_machine_that_left_is_free_for_an_added_one() {
     let named = |name: &str| {
         let mut request = slave_request(&["root@c"]);
         request.targets[0].name = Some(name.parse().unwrap());
-        slaved(&request, &story.0)
+        slaved(&request, &cluster.0)
     };
     assert_eq!(named("left").unwrap().steps.len(), 1);
     for taken in ["here", "dead"] {
@@ -434,22 +444,24 @@ fn the_name_of_a_machine_that_left_is_free_for_an_added_one() {
 
 #[test]
 fn destroy_names_data_that_exists_nowhere_else() {
-    let alive = |story: Story, number, name| {
-        story.member(number, name, Status::Alive, Duration::ZERO).machine(number, name, "local")
+    let alive = |cluster: ClusterBuilder, number, name| {
+        cluster.member(number, name, Status::Alive, Duration::ZERO).machine(number, name, "local")
     };
-    let mut story = alive(alive(Story::founded(), 1, "a"), 2, "b");
-    story.0.data.insert(node(1), "shop_db of shop".to_owned());
-    let plan =
-        |name: &str| plan_destroy(&DestroyRequest::Named(vec![name.to_owned()]), &story.0).unwrap();
+    let mut cluster = alive(alive(ClusterBuilder::founded(), 1, "a"), 2, "b");
+    cluster.0.data.insert(node(1), "shop_db of shop".to_owned());
+    let plan = |name: &str| {
+        plan_destroy(&DestroyRequest::Named(vec![name.to_owned()]), &cluster.0).unwrap()
+    };
     assert!(plan("a").to_string().contains("it has data: shop_db of shop"));
-    assert_eq!(story.0.lost_data(&plan("a")), ["shop_db of shop on a"]);
-    assert!(story.0.lost_data(&plan("b")).is_empty());
+    assert_eq!(cluster.0.lost_data(&plan("a")), ["shop_db of shop on a"]);
+    assert!(cluster.0.lost_data(&plan("b")).is_empty());
 }
 
 #[test]
 fn keep_creates_only_what_is_missing_and_spares_the_rules_of_others() {
     let request = SpawnRequest { count: 1, ..spawn_request() };
-    let (empty, mut rules) = (ClusterState::default(), ScalingRules::new());
+    let empty = ClusterState::default();
+    let mut rules = ScalingRules::new();
     let first = plan_keep(&request, 3, Nesting::SideBySide, &empty, &rules).unwrap();
     assert_eq!((first.name.as_str(), first.count, first.rule.max), ("default", 3, None));
     assert_eq!(first.rule.select.to_string(), "compute_type=local,server_type=headless");
@@ -457,7 +469,8 @@ fn keep_creates_only_what_is_missing_and_spares_the_rules_of_others() {
     assert_eq!((nested.count, nested.rule.sources("local")), (1, vec!["docker"]));
     assert!(nested.rule.select.is_empty());
 
-    let one = Story::founded().member(1, "a", Status::Alive, DAY).machine(1, "a", "local").0;
+    let one =
+        ClusterBuilder::founded().member(1, "a", Status::Alive, DAY).machine(1, "a", "local").0;
     rules.insert(first.name, first.rule);
     let again = plan_keep(&request, 5, Nesting::SideBySide, &one, &rules).unwrap();
     assert_eq!((again.name.as_str(), again.count, again.rule.min), ("default", 4, 5));

@@ -1,3 +1,5 @@
+//! Tests the order of a rolling upgrade, and the problems that it reports.
+
 use proptest::prelude::*;
 use raptor_model::identity::testing::key;
 use serde_json::json;
@@ -20,14 +22,15 @@ fn member(number: u64) -> UpgradeMember {
 
 fn started(members: Vec<UpgradeMember>, size: Option<usize>) -> UpgradeView {
     let (batches, later) = batches(&members, size);
-    let (id, version) = ("u".to_owned(), "2.0.0".to_owned());
+    let id = "u".to_owned();
+    let version = "2.0.0".to_owned();
     UpgradeView {
         upgrade: Some(Upgrade { id, version, batches, later, ..Upgrade::default() }),
         members,
     }
 }
 
-fn set(view: &mut UpgradeView, index: usize, phase: UpgradePhase) {
+fn set_phase(view: &mut UpgradeView, index: usize, phase: UpgradePhase) {
     let progress =
         UpgradeProgress { upgrade: "u".to_owned(), phase, reason: "it crashed".to_owned() };
     view.members[index].progress = Some(progress);
@@ -36,7 +39,7 @@ fn set(view: &mut UpgradeView, index: usize, phase: UpgradePhase) {
     }
 }
 
-fn awaited(view: &UpgradeView, index: usize) -> Option<&str> {
+fn predecessor_name(view: &UpgradeView, index: usize) -> Option<&str> {
     view.predecessor(view.members[index].id).map(|member| member.name.as_str())
 }
 
@@ -53,7 +56,7 @@ fn first_full_member_of_each_architecture_goes_alone() {
     members[5].takes_upgrades = false;
     members[6].progress = None;
     let (batches, later) = batches(&members, None);
-    let ids = |numbers: &[u64]| numbers.iter().map(|it| member(*it).id).collect::<Vec<_>>();
+    let ids = |numbers: &[u64]| numbers.iter().map(|number| member(*number).id).collect::<Vec<_>>();
     assert_eq!(batches, [&[1][..], &[3], &[2, 7], &[8, 9], &[10, 11], &[0]].map(ids));
     assert_eq!(later, ids(&[4, 5, 6]).into_iter().collect());
 }
@@ -62,16 +65,18 @@ fn first_full_member_of_each_architecture_goes_alone() {
 fn member_that_is_away_is_passed_over_unless_it_was_switching_or_nobody_has_tried_the_program() {
     let mut view = started((0..3).map(member).collect(), None);
     view.members[0].status = Status::Failed;
-    assert_eq!(awaited(&view, 1), Some("m0"));
+    assert_eq!(predecessor_name(&view, 1), Some("m0"));
     view.members[0].status = Status::Alive;
-    set(&mut view, 0, UpgradePhase::Done);
-    assert_eq!((awaited(&view, 1), awaited(&view, 2)), (None, Some("m1")));
+    set_phase(&mut view, 0, UpgradePhase::Done);
+    assert_eq!((predecessor_name(&view, 1), predecessor_name(&view, 2)), (None, Some("m1")));
     view.members[1].status = Status::Failed;
-    assert_eq!((awaited(&view, 2), view.pending().len()), (None, 1));
-    set(&mut view, 1, UpgradePhase::Restarting);
-    assert_eq!((awaited(&view, 2), view.failure()), (Some("m1"), None));
+    assert_eq!((predecessor_name(&view, 2), view.pending().len()), (None, 1));
+    set_phase(&mut view, 1, UpgradePhase::Restarting);
+    assert_eq!((predecessor_name(&view, 2), view.failure()), (Some("m1"), None));
     assert!(
-        messages(&view).iter().any(|it| it.ends_with("m1: no answer since the agent restarted"))
+        messages(&view)
+            .iter()
+            .any(|message| message.ends_with("m1: no answer since the agent restarted"))
     );
 }
 
@@ -81,8 +86,8 @@ fn word_of_a_worker_does_not_replace_the_first_member() {
     members[2].role = Role::Worker;
     let mut view = started(members, None);
     view.members[0].status = Status::Failed;
-    set(&mut view, 2, UpgradePhase::Done);
-    assert_eq!(awaited(&view, 1), Some("m0"));
+    set_phase(&mut view, 2, UpgradePhase::Done);
+    assert_eq!(predecessor_name(&view, 1), Some("m0"));
 }
 
 #[test]
@@ -93,25 +98,25 @@ fn worker_that_fails_or_stalls_holds_up_only_workers() {
     members[3].architecture = "invented".to_owned();
     members[4].role = Role::Worker;
     let mut view = started(members, None);
-    set(&mut view, 0, UpgradePhase::Done);
+    set_phase(&mut view, 0, UpgradePhase::Done);
 
-    set(&mut view, 3, UpgradePhase::Failed);
+    set_phase(&mut view, 3, UpgradePhase::Failed);
     assert_eq!(view.failure_for(Role::Full), None);
     assert_eq!(view.failure_for(Role::Worker).as_deref(), Some("m3: it crashed"));
-    assert_eq!(awaited(&view, 1), None);
+    assert_eq!(predecessor_name(&view, 1), None);
     assert_eq!(names(&view.pending()), "m1");
 
     // The full member that was away follows the last batch.
-    set(&mut view, 1, UpgradePhase::Done);
-    set(&mut view, 3, UpgradePhase::Restarting);
-    assert_eq!(awaited(&view, 2), None);
-    assert_eq!(awaited(&view, 4), Some("m3"));
+    set_phase(&mut view, 1, UpgradePhase::Done);
+    set_phase(&mut view, 3, UpgradePhase::Restarting);
+    assert_eq!(predecessor_name(&view, 2), None);
+    assert_eq!(predecessor_name(&view, 4), Some("m3"));
 }
 
 #[test]
 fn failure_stops_only_the_upgrade_in_which_it_happened() {
     let mut view = started((0..2).map(member).collect(), None);
-    set(&mut view, 0, UpgradePhase::Failed);
+    set_phase(&mut view, 0, UpgradePhase::Failed);
     let stopped =
         "the upgrade to raptor 2.0.0 has stopped at m0: it crashed (not upgraded: m0, m1)";
     assert_eq!(messages(&view), [stopped]);
@@ -132,7 +137,7 @@ fn newer_program_is_replaced_only_with_consent_and_a_newcomer_only_if_it_is_olde
 #[test]
 fn members_that_lag_are_named_with_or_without_an_upgrade() {
     let mut view = started((0..3).map(member).collect(), None);
-    set(&mut view, 0, UpgradePhase::Done);
+    set_phase(&mut view, 0, UpgradePhase::Done);
     view.members[1].takes_upgrades = false;
     view.members[2].status = Status::Failed;
     let start = "the upgrade to raptor 2.0.0 is not done on";
@@ -174,11 +179,11 @@ proptest! {
             let phase = upgrade.phase_of(&view.members[index]);
             view.members[index].status = if leaves { Status::Failed } else { Status::Alive };
             if !leaves && phase.is_switching() {
-                set(&mut view, index, UpgradePhase::Done);
-            } else if !leaves && phase == UpgradePhase::Idle && awaited(&view, index).is_none() {
+                set_phase(&mut view, index, UpgradePhase::Done);
+            } else if !leaves && phase == UpgradePhase::Idle && predecessor_name(&view, index).is_none() {
                 let is_first_done = upgrade.phase_of(&view.members[0]) == UpgradePhase::Done;
                 prop_assert!(index == 0 || is_first_done);
-                set(&mut view, index, UpgradePhase::Restarting);
+                set_phase(&mut view, index, UpgradePhase::Restarting);
             }
         }
         prop_assert!(view.pending().is_empty() && view.problems().is_empty());

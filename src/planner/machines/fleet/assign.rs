@@ -7,15 +7,19 @@ use sha2::{Digest, Sha512};
 
 use crate::machines::fleet::view::FleetView;
 
-/// The candidate with the highest hash over `subject` and itself (rendezvous hashing, Thaler and Ravishankar
-/// 1998). When a candidate leaves, only its subjects move to others.
+/// Returns the candidate that is responsible for `subject`, or `None` if there are no candidates.
+///
+/// This is rendezvous hashing (Thaler and Ravishankar 1998): the candidate with the highest hash of `subject` and
+/// its own id wins. When a candidate leaves, only its subjects move to other candidates.
 pub fn choose(subject: &str, candidates: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
     let subject = u64::from_le_bytes(digest(&[b"raptor/1 chosen\0", subject.as_bytes()]));
     candidates.into_iter().max_by_key(|node| (weight(subject, *node), *node))
 }
 
-/// Keys are random, so mixing one with the subject's hash is enough. The mixer is the finalizer of
-/// `SplitMix64` (Steele and others 2014). Choosing among 10,000 takes microseconds.
+/// Returns the rendezvous weight of `node` for a hashed subject.
+///
+/// Node keys are random, so mixing the key with the subject's hash is enough. The mixer is the finalizer of
+/// `SplitMix64` (Steele and others 2014). Choosing among 10,000 nodes takes microseconds.
 fn weight(subject: u64, node: NodeId) -> u64 {
     let mut seed = [0; 8];
     seed.copy_from_slice(&node.as_bytes()[..8]);
@@ -25,9 +29,9 @@ fn weight(subject: u64, node: NodeId) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Id of a new machine request. It is unique for each member, moment and place in the plan.
-pub(crate) fn new_request_id(by: NodeId, rule: &str, now: Timestamp, place: usize) -> RequestId {
-    let place = u64::try_from(place).unwrap_or(u64::MAX).to_le_bytes();
+/// Derives the id of a new machine request. The id is unique for each member, rule, time and serial number.
+pub(crate) fn new_request_id(by: NodeId, rule: &str, now: Timestamp, serial: usize) -> RequestId {
+    let serial = u64::try_from(serial).unwrap_or(u64::MAX).to_le_bytes();
     let millis = now.as_millis().to_le_bytes();
     RequestId::from_bytes(digest(&[
         b"raptor/1 request\0",
@@ -35,7 +39,7 @@ pub(crate) fn new_request_id(by: NodeId, rule: &str, now: Timestamp, place: usiz
         rule.as_bytes(),
         b"\0",
         &millis,
-        &place,
+        &serial,
     ]))
 }
 
@@ -48,8 +52,8 @@ fn digest<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     std::array::from_fn(|index| digest[index])
 }
 
-/// Caches which members can act and which compute types each can use. Thousands of machines ask for the same
-/// answers in one plan.
+/// A cache of the members that can act, and of the compute types that each can use. One plan may repeat the same
+/// lookup for thousands of machines.
 pub(super) struct EligibleMembers<'v> {
     view: &'v FleetView,
     actors: Vec<NodeId>,
@@ -61,8 +65,16 @@ pub(super) struct EligibleMembers<'v> {
 struct DriverAccess<'v> {
     anywhere: Vec<NodeId>,
     by_scope: BTreeMap<&'v str, Vec<NodeId>>,
-    /// Members chosen so far: all machines of a scope share one subject.
-    chosen: BTreeMap<(String, Option<String>, Option<NodeId>), Option<NodeId>>,
+    /// The cached choices. All machines of a scope share one subject, so most lookups hit.
+    chosen: BTreeMap<ChoiceKey, Option<NodeId>>,
+}
+
+/// The arguments that determine which member is chosen for a compute type.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ChoiceKey {
+    subject: String,
+    scope: Option<String>,
+    except: Option<NodeId>,
 }
 
 impl<'v> EligibleMembers<'v> {
@@ -75,39 +87,46 @@ impl<'v> EligibleMembers<'v> {
         &self.actors
     }
 
-    /// The members that can use `compute_type`, in `scope` when it is known.
+    /// Returns the members that can use `compute_type` in `scope`, or in any scope if `scope` is `None`.
     pub(super) fn drivers(&mut self, compute_type: &str, scope: Option<&str>) -> &[NodeId] {
-        self.of(compute_type).of(scope)
+        self.access_to(compute_type).in_scope(scope)
     }
 
-    /// The member that handles `subject`, not `except`; preferably one that is not to be removed.
+    /// Chooses the member that handles `subject` among those that can use `compute_type`. Never chooses `except`,
+    /// and prefers members for which `stays` is true.
     pub(super) fn chosen_driver(
         &mut self,
         subject: &str,
-        (compute_type, scope): (&str, Option<&str>),
+        compute_type: &str,
+        scope: Option<&str>,
         except: Option<NodeId>,
         stays: impl Fn(&NodeId) -> bool,
     ) -> Option<NodeId> {
-        let drivers = self.of(compute_type);
-        let able = drivers.of(scope);
+        let drivers = self.access_to(compute_type);
+        let candidates = drivers.in_scope(scope);
+
         // Excluding a member that is not in the list changes nothing. This keeps the cache small: most
         // excluded members are dead ones.
-        let except = except.filter(|node| able.binary_search(node).is_ok());
-        let key = (subject.to_owned(), scope.map(str::to_owned), except);
+        let except = except.filter(|node| candidates.binary_search(node).is_ok());
+        let key =
+            ChoiceKey { subject: subject.to_owned(), scope: scope.map(str::to_owned), except };
         if let Some(chosen) = drivers.chosen.get(&key) {
             return *chosen;
         }
-        let chosen = choose_staying(subject, able, except, stays);
+
+        let chosen = choose_staying(subject, candidates, except, stays);
         drivers.chosen.insert(key, chosen);
         chosen
     }
 
-    fn of(&mut self, compute_type: &str) -> &mut DriverAccess<'v> {
-        let (view, actors) = (self.view, &self.actors);
+    fn access_to(&mut self, compute_type: &str) -> &mut DriverAccess<'v> {
+        let view = self.view;
+        let actors = &self.actors;
         self.drivers.entry(compute_type.to_owned()).or_insert_with(|| {
             let mut drivers = DriverAccess::default();
             for node in actors {
-                let Some(scope) = view.members.get(node).and_then(|seen| seen.scope(compute_type))
+                let Some(scope) =
+                    view.members.get(node).and_then(|member| member.scope(compute_type))
                 else {
                     continue;
                 };
@@ -120,7 +139,7 @@ impl<'v> EligibleMembers<'v> {
 }
 
 impl DriverAccess<'_> {
-    fn of(&self, scope: Option<&str>) -> &[NodeId] {
+    fn in_scope(&self, scope: Option<&str>) -> &[NodeId] {
         match scope {
             None => &self.anywhere,
             Some(scope) => self.by_scope.get(scope).map(Vec::as_slice).unwrap_or_default(),
@@ -128,15 +147,16 @@ impl DriverAccess<'_> {
     }
 }
 
-/// The one of `able` that handles `subject`, not `except`; preferably one that is not to be removed.
+/// Chooses the member of `candidates` that handles `subject`. Never chooses `except`, and prefers members for which
+/// `stays` is true.
 pub(super) fn choose_staying(
     subject: &str,
-    able: &[NodeId],
+    candidates: &[NodeId],
     except: Option<NodeId>,
     stays: impl Fn(&NodeId) -> bool,
 ) -> Option<NodeId> {
-    let able = || able.iter().copied().filter(|node| Some(*node) != except);
-    choose(subject, able().filter(stays)).or_else(|| choose(subject, able()))
+    let candidates = || candidates.iter().copied().filter(|node| Some(*node) != except);
+    choose(subject, candidates().filter(stays)).or_else(|| choose(subject, candidates()))
 }
 
 #[cfg(test)]
@@ -164,7 +184,8 @@ mod tests {
     #[test]
     fn machine_request_ids_differ_by_member_rule_time_and_position() {
         let now = Timestamp::from_millis(7);
-        let (one, two) = (key(0).node_id(), key(1).node_id());
+        let one = key(0).node_id();
+        let two = key(1).node_id();
         let request_id = new_request_id(one, "a", now, 0);
         assert_eq!(request_id, new_request_id(one, "a", now, 0));
         assert_ne!(request_id, new_request_id(two, "a", now, 0));

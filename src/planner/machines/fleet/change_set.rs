@@ -1,4 +1,4 @@
-//! Changes to the document about the fleet.
+//! Builds the writes to the document that record the fleet's actions.
 
 use raptor_model::{
     CreationLease, Labels, Lifecycle, MachineRecord, Name, PlanAction, RemovalMark, RequestId,
@@ -12,17 +12,21 @@ use crate::machines::fleet::view::FleetView;
 const MACHINES: &str = "machines";
 const RETIRED: &str = "retired";
 
+/// A group of edits that is written to the document atomically.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ChangeSet {
-    /// The reason, for the history.
+    /// The reason for the change, which the document's history shows.
     pub note: String,
+    /// The edits, in the order in which they are applied.
     pub edits: Vec<DocumentEdit>,
 }
 
+/// A change to one value of the document.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DocumentEdit {
+    /// The keys that lead from the document's root to the value.
     pub path: Vec<String>,
-    /// The new value; none removes the old one.
+    /// The new value. `None` deletes the value.
     pub value: Option<Value>,
 }
 
@@ -33,18 +37,19 @@ impl DocumentEdit {
         Self { path: path.collect(), value }
     }
 
-    /// Records under `key` why a machine is removed.
-    fn ending(
+    /// Returns the edit that stores a [`RemovalMark`] under `key` in a machine's record.
+    fn removal_mark(
         request_id: RequestId,
         key: &str,
         reason: &str,
         failed: bool,
         now: Timestamp,
     ) -> Self {
-        let retirement = RemovalMark { reason: reason.to_owned(), at: now, failed };
-        Self::machine(request_id, &[key], Some(json!(retirement)))
+        let mark = RemovalMark { reason: reason.to_owned(), at: now, failed };
+        Self::machine(request_id, &[key], Some(json!(mark)))
     }
 
+    /// Returns the edit that adds the record of a requested machine, including its creator's claim.
     pub(super) fn request(request: &MachineRequest, now: Timestamp) -> Self {
         let record = MachineRecord {
             name: request.name.clone(),
@@ -75,7 +80,7 @@ impl ChangeSet {
         Self { note: note.to_owned(), edits: Vec::new() }
     }
 
-    fn one(note: String, edit: DocumentEdit) -> Self {
+    fn single(note: String, edit: DocumentEdit) -> Self {
         Self { note, edits: vec![edit] }
     }
 
@@ -87,13 +92,14 @@ impl ChangeSet {
         self.edits.is_empty()
     }
 
-    /// The changes for an action that only writes; none when there is nothing to write.
-    pub(super) fn of(action: &FleetAction, reason: &str, view: &FleetView) -> Option<Self> {
+    /// Returns the changes that perform `action`. Returns `None` if the action is not a plain write, or if the
+    /// record that it needs is gone.
+    pub(super) fn for_action(action: &FleetAction, reason: &str, view: &FleetView) -> Option<Self> {
         let now = view.now;
         Some(match action {
             FleetAction::RenewLease { request_id, name } => {
                 let lease = view.machines.get(request_id)?.lifecycle.lease.as_ref()?;
-                lease_edits(
+                write_claim(
                     *request_id,
                     &CreationLease { at: now, ..lease.clone() },
                     format!("still creating {name}"),
@@ -101,25 +107,25 @@ impl ChangeSet {
             }
             FleetAction::AcquireLease { request_id, name, attempt } => {
                 let lease = CreationLease { holder: view.me, at: now, attempt: *attempt };
-                lease_edits(*request_id, &lease, format!("take over the creation of {name}"))
+                write_claim(*request_id, &lease, format!("take over the creation of {name}"))
             }
             FleetAction::ReleaseLease { request_id, name } => Self::release(*request_id, name),
             FleetAction::RecordPowerState { request_id, name, stopped } => {
-                let value = stopped.then(|| json!(now));
+                let value = if *stopped { Some(json!(now)) } else { None };
                 let what = if *stopped { "is stopped" } else { "is running" };
                 let edit = DocumentEdit::machine(*request_id, &["stopped_at"], value);
-                Self::one(format!("{name} {what}"), edit)
+                Self::single(format!("{name} {what}"), edit)
             }
             FleetAction::AnnounceExpiry { request_id, name, expires_at } => {
                 let edit = DocumentEdit::machine(*request_id, &["warned_at"], Some(json!(now)));
-                Self::one(format!("{name} expires at {expires_at}"), edit)
+                Self::single(format!("{name} expires at {expires_at}"), edit)
             }
             FleetAction::MarkForRemoval { request_id, name, failed } => {
                 Self::retire(*request_id, name, reason, *failed, now)
             }
             FleetAction::CancelRemoval { request_id, name } => {
                 let edit = DocumentEdit::machine(*request_id, &["removal"], None);
-                Self::one(format!("keep {name} after all"), edit)
+                Self::single(format!("keep {name} after all"), edit)
             }
             FleetAction::Machine(PlanAction::Forget { request_id, .. }) => Self::write_tombstone(
                 *request_id,
@@ -135,16 +141,19 @@ impl ChangeSet {
         })
     }
 
+    /// Returns the change that releases the claim on a machine that has been created.
     pub(super) fn release(request_id: RequestId, name: &Name) -> Self {
         let edit = DocumentEdit::machine(request_id, &["lease"], None);
-        Self::one(format!("machine {name} is created"), edit)
+        Self::single(format!("machine {name} is created"), edit)
     }
 
-    pub(super) fn answered(request_id: RequestId, name: &Name, now: Timestamp) -> Self {
+    /// Returns the change which records that a machine responded to a direct probe.
+    pub(super) fn probe_response(request_id: RequestId, name: &Name, now: Timestamp) -> Self {
         let edit = DocumentEdit::machine(request_id, &["answered_at"], Some(json!(now)));
-        Self::one(format!("{name} answers a direct check"), edit)
+        Self::single(format!("{name} answers a direct check"), edit)
     }
 
+    /// Returns the change that marks a machine for removal. `failed` says that its creation has failed.
     pub fn retire(
         request_id: RequestId,
         name: &Name,
@@ -152,11 +161,11 @@ impl ChangeSet {
         failed: bool,
         now: Timestamp,
     ) -> Self {
-        let edit = DocumentEdit::ending(request_id, "removal", reason, failed, now);
-        Self::one(format!("remove {name}: {reason}"), edit)
+        let edit = DocumentEdit::removal_mark(request_id, "removal", reason, failed, now);
+        Self::single(format!("remove {name}: {reason}"), edit)
     }
 
-    /// The member of a machine that is to be removed was evicted.
+    /// Returns the change which records that a machine's member was evicted so that the machine can be removed.
     pub(super) fn evicted_for(
         request_id: RequestId,
         name: &Name,
@@ -164,11 +173,12 @@ impl ChangeSet {
         failed: bool,
         now: Timestamp,
     ) -> Self {
-        let edit = DocumentEdit::ending(request_id, "evicted_for", reason, failed, now);
-        Self::one(format!("{name} was evicted: {reason}"), edit)
+        let edit = DocumentEdit::removal_mark(request_id, "evicted_for", reason, failed, now);
+        Self::single(format!("{name} was evicted: {reason}"), edit)
     }
 
-    pub fn write_tombstone(
+    /// Returns the change that replaces the record of a destroyed machine with a tombstone.
+    pub(super) fn write_tombstone(
         request_id: RequestId,
         record: &MachineRecord,
         reason: &str,
@@ -187,11 +197,12 @@ impl ChangeSet {
     }
 }
 
-fn lease_edits(request_id: RequestId, lease: &CreationLease, note: String) -> ChangeSet {
-    ChangeSet::one(note, DocumentEdit::machine(request_id, &["lease"], Some(json!(lease))))
+fn write_claim(request_id: RequestId, lease: &CreationLease, note: String) -> ChangeSet {
+    ChangeSet::single(note, DocumentEdit::machine(request_id, &["lease"], Some(json!(lease))))
 }
 
-/// The record of a machine that only a compute type knows; the member that found it creates its member.
+/// Returns the change that adds a record for an orphan: a machine that a driver lists and the document lacks. This
+/// member claims the machine, so that it can provision the machine and let it join.
 fn adopt(
     request_id: RequestId,
     name: &Name,
@@ -204,7 +215,7 @@ fn adopt(
         compute_type: compute_type.to_owned(),
         server_type: view.default_server_type.clone(),
         labels: Labels::new(),
-        // Its request is lost, and it may have been for a worker.
+        // The original request is lost, and it may have been for a worker.
         role: if view.has_workers() { Role::Worker } else { Role::Full },
         created_at: view.now,
         machine: None,
@@ -218,5 +229,5 @@ fn adopt(
         rest: serde_json::Map::new(),
     };
     let edit = DocumentEdit::machine(request_id, &[], Some(json!(record)));
-    Some(ChangeSet::one(format!("adopt {name}"), edit))
+    Some(ChangeSet::single(format!("adopt {name}"), edit))
 }

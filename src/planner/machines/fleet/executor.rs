@@ -1,8 +1,8 @@
-//! Executes a plan step by step: chooses the next step from the outcome of the last. It does no I/O; the
-//! agent runs the steps.
+//! Executes a fleet plan as a state machine that chooses each step from the outcome of the previous step. It does
+//! no I/O: the agent runs the steps.
 //!
-//! It remembers only the steps in progress. Everything else is in the document and at the compute types, so a
-//! restarted member can continue.
+//! The executor remembers only the steps in progress. Everything else is in the document or known to the drivers,
+//! so a restarted member can continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,90 +15,117 @@ use crate::machines::fleet::plan::{FleetAction, FleetPlan};
 use crate::machines::fleet::view::FleetView;
 use crate::services::evacuation::{DiskCheck, UnreachableMember, may_run_unseen};
 
-/// Shortest and longest wait before something that failed is tried again.
+/// The delay before the first retry of a failed operation.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
+/// The longest delay between two retries of a failed operation.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Identifies a step until its outcome is known.
+/// An identifier that matches a step with its outcome.
 pub type OperationId = u64;
 
+/// A step that the agent must run now.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Operation {
+    /// The id to pass to [`FleetExecutor::finished`] with the outcome.
     pub id: OperationId,
+    /// The work to do.
     pub step: FleetStep,
 }
 
+/// One unit of I/O that the agent performs for the [`FleetExecutor`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum FleetStep {
-    /// Change the document, all or nothing; done once it is on disk.
+    /// Change the document atomically. The step is done once the change is on disk.
     Write(ChangeSet),
-    /// Create the machine of a request. It may exist already.
+    /// Create the machine of a request. The machine may exist already.
     Create {
+        /// The id of the machine to create.
         request_id: RequestId,
+        /// The machine's record when the work began.
         record: Box<MachineRecord>,
     },
     /// Provision the machine, install an agent, let it join, and wait until members see it.
     Enter {
+        /// The id of the machine to provision.
         request_id: RequestId,
+        /// The machine's record when the work began.
         record: Box<MachineRecord>,
     },
-    /// Fail if a machine may have data on its disk.
+    /// Check a machine's disk, and fail if the disk may contain service data.
     CheckDisk {
+        /// The conditions that the disk must meet.
         check: DiskCheck,
+        /// The id of the machine to check.
         request_id: RequestId,
+        /// The machine's record when the work began.
         record: Box<MachineRecord>,
     },
-    /// Evict a member. It may be gone already.
+    /// Evict a member. The member may be gone already.
     Evict {
+        /// The member to evict.
         node: NodeId,
+        /// The data that prevents the eviction.
         check: EvictionCheck,
     },
+    /// Destroy a machine through its driver.
     Destroy {
+        /// The id of the machine to destroy.
         request_id: RequestId,
+        /// The compute type that the machine was created with.
         compute_type: String,
     },
     /// Destroy the machine on which this member runs.
     End {
+        /// The name of this member's machine.
         name: Name,
     },
-    /// Check a machine directly, without the mesh. If its agent answers, send it the members' addresses, and
-    /// record the answer.
+    /// Probe a machine directly, without the mesh. If its agent responds, send it the members' addresses, and
+    /// record the response.
     Visit {
+        /// The id of the machine to probe.
         request_id: RequestId,
+        /// The machine's record, which says how to reach it.
         record: Box<MachineRecord>,
-        /// What to write when it answers.
+        /// The change to write if the agent responds.
         answered: ChangeSet,
     },
     /// List the machines of this cluster that a compute type has.
     List {
+        /// The compute type whose driver is queried.
         compute_type: String,
     },
 }
 
-/// Whose data makes [`FleetStep::Evict`] fail.
+/// Selects whose service data makes a [`FleetStep::Evict`] step fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EvictionCheck {
-    /// No data counts, because the machine is gone or has expired.
+    /// No data prevents the eviction, because the machine is gone or has expired.
     Skip,
-    /// The member's data counts. The machine has passed its disk check, or has never run as a member.
+    /// Data on the member prevents the eviction. The machine has passed its disk check, or has never run as a
+    /// member.
     Member,
-    /// The data of the member and its guests counts. No disk check was made, so all of them must respond.
+    /// Data on the member, or on a member inside its machine, prevents the eviction. No disk check was made, so
+    /// all of those members must respond.
     RunningMachine,
 }
 
+/// The result of running a [`FleetStep`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepOutcome {
+    /// The step succeeded.
     Done,
+    /// The step failed with this error message.
     Failed(String),
 }
 
+/// The target of an operation. Each target has at most one operation in flight, and its own backoff.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum OperationKey {
     Machine(RequestId),
     Listing(String),
     Requests,
-    /// A change of the document only, with its note.
-    Note(String),
+    /// Any other action, identified by its description.
+    Action(String),
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -107,50 +134,55 @@ struct Backoff {
     until: Moment,
 }
 
+/// Turns the actions that a [`FleetPlan`] assigns to this member into steps, and retries failures with backoff.
 #[derive(Debug, Default)]
 pub struct FleetExecutor {
-    next: OperationId,
+    last_id: OperationId,
     machines_in_progress: BTreeMap<RequestId, MachineOperation>,
     in_flight: BTreeMap<OperationId, OperationKey>,
-    /// Machines whose last step is done and whose next one is due.
+    /// The machines whose previous step has finished, and whose next step has not been issued yet.
     due: BTreeSet<RequestId>,
     backoffs: BTreeMap<OperationKey, Backoff>,
-    /// Most machines to create or destroy at the same time.
-    concurrent: usize,
+    /// The maximum number of machines that are created or destroyed at the same time.
+    max_parallel: usize,
 }
 
 impl FleetExecutor {
-    pub fn new(concurrent: usize) -> Self {
-        Self { concurrent: concurrent.max(1), ..Self::default() }
+    /// Creates an executor that works on at most `max_parallel` machines at a time. Zero counts as one.
+    pub fn new(max_parallel: usize) -> Self {
+        Self { max_parallel: max_parallel.max(1), ..Self::default() }
     }
 
+    /// Returns the machines that this member is creating or destroying.
     pub fn busy(&self) -> BTreeSet<RequestId> {
         self.machines_in_progress.keys().copied().collect()
     }
 
-    /// When something that failed may be tried again.
+    /// Returns the earliest future time at which a failed operation may be retried.
     #[cfg(test)]
     fn next_retry(&self, now: Moment) -> Option<Moment> {
         self.backoffs.values().map(|retry| retry.until).filter(|until| *until > now).min()
     }
 
-    /// The steps that are due: the next ones of work in progress, and the first ones of new actions planned
-    /// for this member.
+    /// Returns the steps to run now: the next steps of the work in progress, and the first steps of the new actions
+    /// that `plan` assigns to this member.
     pub fn advance(&mut self, now: Moment, view: &FleetView, plan: &FleetPlan) -> Vec<Operation> {
         let mut operations = Vec::new();
         for request_id in std::mem::take(&mut self.due) {
-            self.proceed(view, request_id, &mut operations);
+            self.issue_next_step(view, request_id, &mut operations);
         }
+
         let mut requests = ChangeSet::new("request more machines");
         for planned in plan.actions.iter().filter(|planned| planned.by == view.me) {
             match &planned.action {
                 FleetAction::RequestMachine(request) => {
                     requests.push(DocumentEdit::request(request, view.now));
                 }
-                action => self.begin(now, view, action, &planned.reason, &mut operations),
+                action => self.start_action(now, view, action, &planned.reason, &mut operations),
             }
         }
-        // One batch at a time: a second one would not know of the first.
+
+        // Only one batch of requests is in flight at a time, because a second batch would not count the first.
         if !requests.is_empty() {
             self.issue_once(
                 now,
@@ -162,7 +194,8 @@ impl FleetExecutor {
         operations
     }
 
-    /// Takes the outcome of step `id`. [`FleetExecutor::advance`] then continues the work on its machine.
+    /// Records the outcome of step `id`. The next call of [`FleetExecutor::advance`] continues the work on its
+    /// machine.
     pub fn finished(&mut self, now: Moment, id: OperationId, outcome: &StepOutcome) {
         let Some(key) = self.in_flight.remove(&id) else { return };
         if let OperationKey::Machine(request_id) = key
@@ -174,6 +207,7 @@ impl FleetExecutor {
             }
             self.machines_in_progress.remove(&request_id);
         }
+
         if *outcome == StepOutcome::Done {
             self.backoffs.remove(&key);
         } else {
@@ -185,12 +219,12 @@ impl FleetExecutor {
         let retry = self.backoffs.entry(key).or_default();
         retry.until = now + backoff(BACKOFF_MIN, BACKOFF_MAX, retry.failures);
         retry.failures += 1;
-        // Forget old failures: nobody may want the action any more.
+        // Forget old failures, because their actions may never be planned again.
         self.backoffs.retain(|_, retry| retry.until + BACKOFF_MAX > now);
     }
 
-    /// Starts what is planned and not in progress.
-    fn begin(
+    /// Starts `action`, unless it is already in progress or waiting for a retry.
+    fn start_action(
         &mut self,
         now: Moment,
         view: &FleetView,
@@ -201,7 +235,7 @@ impl FleetExecutor {
         match action {
             FleetAction::CreateMachine { request_id, .. } => {
                 if let Some(record) = view.machines.get(request_id) {
-                    self.start(
+                    self.start_machine(
                         now,
                         view,
                         *request_id,
@@ -212,7 +246,7 @@ impl FleetExecutor {
             }
             FleetAction::Machine(PlanAction::Destroy { request_id, compute_type, .. }) => {
                 let machine = MachineOperation::destroy(view, *request_id, compute_type, reason);
-                self.start(now, view, *request_id, machine, operations);
+                self.start_machine(now, view, *request_id, machine, operations);
             }
             FleetAction::ListInstances { compute_type } => {
                 let key = OperationKey::Listing(compute_type.clone());
@@ -222,18 +256,24 @@ impl FleetExecutor {
             FleetAction::RequestMachine(_) => {}
             FleetAction::Probe { request_id, name } => {
                 if let Some(record) = view.machines.get(request_id) {
-                    let answered = ChangeSet::answered(*request_id, name, view.now);
-                    let (request_id, record) = (*request_id, Box::new(record.clone()));
+                    let answered = ChangeSet::probe_response(*request_id, name, view.now);
+                    let request_id = *request_id;
+                    let record = Box::new(record.clone());
                     let step = || FleetStep::Visit { request_id, record, answered };
-                    self.issue_once(now, OperationKey::Note(action.to_string()), step, operations);
+                    self.issue_once(
+                        now,
+                        OperationKey::Action(action.to_string()),
+                        step,
+                        operations,
+                    );
                 }
             }
             FleetAction::DestroySelf { name, .. } => {
-                let key = OperationKey::Note(action.to_string());
+                let key = OperationKey::Action(action.to_string());
                 self.issue_once(now, key, || FleetStep::End { name: name.clone() }, operations);
             }
             FleetAction::Machine(PlanAction::Evict { node, .. }) => {
-                let key = OperationKey::Note(action.to_string());
+                let key = OperationKey::Action(action.to_string());
                 self.issue_once(
                     now,
                     key,
@@ -241,9 +281,9 @@ impl FleetExecutor {
                     operations,
                 );
             }
-            note => {
-                if let Some(edits) = ChangeSet::of(note, reason, view) {
-                    let key = OperationKey::Note(note.to_string());
+            write => {
+                if let Some(edits) = ChangeSet::for_action(write, reason, view) {
+                    let key = OperationKey::Action(write.to_string());
                     self.issue_once(now, key, || FleetStep::Write(edits), operations);
                 }
             }
@@ -254,7 +294,9 @@ impl FleetExecutor {
         self.backoffs.get(key).is_some_and(|retry| retry.until > now)
     }
 
-    fn start(
+    /// Starts the work on a machine, unless the machine is busy or backing off, or too many machines are in
+    /// progress.
+    fn start_machine(
         &mut self,
         now: Moment,
         view: &FleetView,
@@ -262,16 +304,16 @@ impl FleetExecutor {
         machine: MachineOperation,
         operations: &mut Vec<Operation>,
     ) {
-        let is_free = self.machines_in_progress.len() < self.concurrent
+        let is_free = self.machines_in_progress.len() < self.max_parallel
             && !self.machines_in_progress.contains_key(&request_id);
         if is_free && !self.is_backing_off(now, &OperationKey::Machine(request_id)) {
             self.machines_in_progress.insert(request_id, machine);
-            self.proceed(view, request_id, operations);
+            self.issue_next_step(view, request_id, operations);
         }
     }
 
     /// Issues the current step of the work on a machine.
-    fn proceed(
+    fn issue_next_step(
         &mut self,
         view: &FleetView,
         request_id: RequestId,
@@ -284,6 +326,7 @@ impl FleetExecutor {
         }
     }
 
+    /// Issues `step`, unless an operation with the same key is in flight or backing off.
     fn issue_once(
         &mut self,
         now: Moment,
@@ -298,42 +341,54 @@ impl FleetExecutor {
     }
 
     fn issue(&mut self, key: OperationKey, step: FleetStep, operations: &mut Vec<Operation>) {
-        self.next += 1;
-        self.in_flight.insert(self.next, key);
-        operations.push(Operation { id: self.next, step });
+        self.last_id += 1;
+        self.in_flight.insert(self.last_id, key);
+        operations.push(Operation { id: self.last_id, step });
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OperationStage {
     Creating,
-    Entering,
+    Joining,
     Releasing,
     CheckingDisk,
     Evicting,
-    /// The reason of the eviction is recorded.
+    /// The reason for the eviction is being written to the machine's record.
     RecordingEviction,
     Destroying,
     WritingTombstone,
-    /// The machine is marked for removal: before its member is evicted, or because it could not be destroyed.
+    /// The machine is being marked for removal, either before its member is evicted or because it could not be
+    /// destroyed.
     Marking,
 }
 
+/// Whether the work on a machine continues after a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextStep {
     Step,
     End,
 }
 
+/// The reason why a machine is being destroyed.
+#[derive(Debug, Clone)]
+struct Removal {
+    reason: String,
+    /// Whether the machine's creation has failed.
+    failed: bool,
+}
+
+/// The progress of creating or destroying one machine.
 #[derive(Debug, Clone)]
 pub(super) struct MachineOperation {
     stage: OperationStage,
-    /// Its record when the work began; none for a machine that only a compute type knows.
+    /// The machine's record when the work began. `None` for an orphan, which only its driver knows.
     record: Option<MachineRecord>,
     compute_type: String,
     node: Option<NodeId>,
-    /// Why it is destroyed, and whether its creation failed; none while it is created.
-    ending: Option<(String, bool)>,
+    /// Why the machine is being destroyed. `None` while it is being created.
+    removal: Option<Removal>,
+    /// Whether the document already says that the machine is to be removed.
     is_marked: bool,
     /// Whether the disk was checked, or needs no check.
     is_disk_cleared: bool,
@@ -346,7 +401,7 @@ impl MachineOperation {
             record: Some(record.clone()),
             compute_type: record.compute_type.clone(),
             node: None,
-            ending: None,
+            removal: None,
             is_marked: false,
             is_disk_cleared: false,
         }
@@ -361,8 +416,8 @@ impl MachineOperation {
         let record = view.machines.get(&request_id);
         let node = record.and_then(|record| record.node);
         let node = node.filter(|node| view.members.contains_key(node));
-        let retire = record.and_then(|record| record.lifecycle.ending());
-        let failed = retire.is_some_and(|retire| retire.failed);
+        let mark = record.and_then(|record| record.lifecycle.ending());
+        let failed = mark.is_some_and(|mark| mark.failed);
         Self {
             stage: if node.is_some() {
                 OperationStage::Evicting
@@ -372,13 +427,13 @@ impl MachineOperation {
             record: record.cloned(),
             compute_type: compute_type.to_owned(),
             node,
-            ending: Some((reason.to_owned(), failed)),
+            removal: Some(Removal { reason: reason.to_owned(), failed }),
             is_marked: true,
             is_disk_cleared: false,
         }
     }
 
-    /// Chooses what follows the outcome of the last step.
+    /// Moves to the stage that follows `outcome`, and returns whether another step is needed.
     pub(super) fn finished(&mut self, outcome: &StepOutcome) -> NextStep {
         match (self.stage, outcome) {
             (OperationStage::Marking, StepOutcome::Done)
@@ -397,15 +452,15 @@ impl MachineOperation {
                 OperationStage::Evicting | OperationStage::RecordingEviction,
                 StepOutcome::Failed(_),
             ) => return NextStep::End,
-            // It was created and joined before, so it may well run: an error of its compute type proves
-            // nothing. Ask again.
+            // The machine has joined before, so it may well be running. An error of its driver proves nothing, so
+            // retry later.
             (OperationStage::Creating, StepOutcome::Failed(_)) if self.has_joined() => {
                 return NextStep::End;
             }
-            (OperationStage::Creating, StepOutcome::Done) => self.stage = OperationStage::Entering,
-            (OperationStage::Entering, StepOutcome::Done) => self.stage = OperationStage::Releasing,
-            (OperationStage::Creating | OperationStage::Entering, StepOutcome::Failed(why)) => {
-                self.end(why, true);
+            (OperationStage::Creating, StepOutcome::Done) => self.stage = OperationStage::Joining,
+            (OperationStage::Joining, StepOutcome::Done) => self.stage = OperationStage::Releasing,
+            (OperationStage::Creating | OperationStage::Joining, StepOutcome::Failed(reason)) => {
+                self.switch_to_destroying(reason, true);
             }
             (OperationStage::CheckingDisk, StepOutcome::Done) => {
                 self.is_disk_cleared = true;
@@ -424,7 +479,7 @@ impl MachineOperation {
             (OperationStage::Destroying, StepOutcome::Done) => {
                 self.stage = OperationStage::WritingTombstone;
             }
-            // It is planned again later.
+            // The machine is marked for removal, so a later plan retries.
             (OperationStage::CheckingDisk | OperationStage::Destroying, StepOutcome::Failed(_))
                 if self.is_marked =>
             {
@@ -438,8 +493,8 @@ impl MachineOperation {
     }
 
     /// Switches from creating to destroying.
-    fn end(&mut self, why: &str, failed: bool) {
-        self.ending = Some((why.to_owned(), failed));
+    fn switch_to_destroying(&mut self, reason: &str, failed: bool) {
+        self.removal = Some(Removal { reason: reason.to_owned(), failed });
         self.stage = OperationStage::Destroying;
     }
 
@@ -448,25 +503,27 @@ impl MachineOperation {
     }
 
     fn has_failed(&self) -> bool {
-        !self.is_marked && self.ending.as_ref().is_some_and(|(_, failed)| *failed)
+        !self.is_marked && self.removal.as_ref().is_some_and(|removal| removal.failed)
     }
 
+    /// Returns the next step for the machine, or `None` if `view` shows that the work must stop.
     pub(super) fn next_step(
         &mut self,
         view: &FleetView,
         request_id: RequestId,
     ) -> Option<FleetStep> {
-        if matches!(self.stage, OperationStage::Creating | OperationStage::Entering) {
+        if matches!(self.stage, OperationStage::Creating | OperationStage::Joining) {
             let record = view.machines.get(&request_id);
             let lease = record.and_then(|record| record.lifecycle.lease.as_ref());
             if lease.is_some_and(|lease| lease.holder != view.me) {
-                // Another member does it.
+                // Another member has claimed the machine.
                 return None;
             }
-            if let Some(why) = reason_to_stop(view, request_id) {
-                self.end(why, false);
+            if let Some(reason) = reason_to_stop(view, request_id) {
+                self.switch_to_destroying(reason, false);
             }
         }
+
         if self.stage == OperationStage::Destroying && self.node.is_none() {
             self.node = view.machines.get(&request_id).and_then(|record| record.node);
             let member = self.node.and_then(|node| view.members.get(&node));
@@ -475,19 +532,22 @@ impl MachineOperation {
                 return None;
             }
             if member.is_some() {
-                // Mark it before the eviction: otherwise it would look like one that a person evicted.
+                // Mark the machine before the eviction. Otherwise it would look as if an operator had evicted its
+                // member.
                 self.stage =
                     if self.is_marked { OperationStage::Evicting } else { OperationStage::Marking };
             }
         }
-        // It can still be kept while its member is there.
-        if self.stage == OperationStage::Evicting && is_kept(view, request_id) {
+
+        // A removal can be cancelled until the member has been evicted.
+        if self.stage == OperationStage::Evicting && is_removal_cancelled(view, request_id) {
             return None;
         }
         let removes = matches!(self.stage, OperationStage::Marking | OperationStage::Evicting);
         if removes && view.data_to_keep(request_id).is_some() {
             return None;
         }
+
         let is_irreversible =
             matches!(self.stage, OperationStage::Evicting | OperationStage::Destroying);
         if is_irreversible && !self.is_disk_cleared {
@@ -502,12 +562,18 @@ impl MachineOperation {
             self.is_disk_cleared = true;
         }
 
-        let (compute_type, now) = (self.compute_type.clone(), view.now);
+        self.step_of_stage(view, request_id)
+    }
+
+    /// Returns the step that performs the current stage, or `None` if the stage has nothing to do.
+    fn step_of_stage(&self, view: &FleetView, request_id: RequestId) -> Option<FleetStep> {
+        let compute_type = self.compute_type.clone();
+        let now = view.now;
         Some(match (self.stage, &self.record) {
             (OperationStage::Creating, Some(record)) => {
                 FleetStep::Create { request_id, record: Box::new(record.clone()) }
             }
-            (OperationStage::Entering, Some(record)) => {
+            (OperationStage::Joining, Some(record)) => {
                 FleetStep::Enter { request_id, record: Box::new(record.clone()) }
             }
             (OperationStage::Releasing, Some(record)) => {
@@ -518,7 +584,7 @@ impl MachineOperation {
                 check: eviction_check(view, request_id, self.node?),
             },
             (OperationStage::RecordingEviction, Some(record)) => {
-                let (reason, failed) = self.ending.as_ref()?;
+                let Removal { reason, failed } = self.removal.as_ref()?;
                 FleetStep::Write(ChangeSet::evicted_for(
                     request_id,
                     &record.name,
@@ -529,13 +595,13 @@ impl MachineOperation {
             }
             (OperationStage::Destroying, _) => FleetStep::Destroy { request_id, compute_type },
             (OperationStage::WritingTombstone, Some(record)) => {
-                let (reason, failed) = self.ending.as_ref()?;
+                let Removal { reason, failed } = self.removal.as_ref()?;
                 FleetStep::Write(ChangeSet::write_tombstone(
                     request_id, record, reason, *failed, now,
                 ))
             }
             (OperationStage::Marking, Some(record)) => {
-                let (reason, failed) = self.ending.as_ref()?;
+                let Removal { reason, failed } = self.removal.as_ref()?;
                 FleetStep::Write(ChangeSet::retire(request_id, &record.name, reason, *failed, now))
             }
             (OperationStage::CheckingDisk, _) | (_, None) => return None,
@@ -569,7 +635,8 @@ fn disk_check(view: &FleetView, request_id: RequestId) -> Option<DiskCheck> {
     Some(check)
 }
 
-/// Whether a rule has tried to create the machine, and no unreachable member can have heard of it.
+/// Returns whether this is a rule's first attempt to create the machine, and no unreachable member can have heard
+/// of the machine.
 fn is_unknown_to_unreachable_members(view: &FleetView, record: &MachineRecord) -> bool {
     let lifecycle = &record.lifecycle;
     let is_first_attempt = lifecycle.lease.as_ref().is_some_and(|lease| lease.attempt == 0);
@@ -584,14 +651,15 @@ fn is_unknown_to_unreachable_members(view: &FleetView, record: &MachineRecord) -
     })
 }
 
-/// Whether its removal was cancelled.
-fn is_kept(view: &FleetView, request_id: RequestId) -> bool {
+/// Returns whether the machine's removal has been cancelled.
+fn is_removal_cancelled(view: &FleetView, request_id: RequestId) -> bool {
     let record = view.machines.get(&request_id);
     record.is_some_and(|record| record.lifecycle.removal.is_none())
         && !view.tombstones.contains_key(&request_id)
 }
 
-/// Why a machine should not be created any more: a person may have changed the document.
+/// Returns why the creation of a machine must stop, or `None` if it can continue. An operator may have changed the
+/// document in the meantime.
 fn reason_to_stop(view: &FleetView, request_id: RequestId) -> Option<&'static str> {
     let Some(record) = view.machines.get(&request_id) else {
         return Some("its request was withdrawn");

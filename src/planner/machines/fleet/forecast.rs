@@ -13,27 +13,31 @@ use crate::machines::fleet::reconcile;
 use crate::machines::fleet::sources::{Source, Supply};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
 
-/// Longer than any delay that the `fleet` settings allow.
-const LONG: Duration = Duration::from_secs(30 * 86_400);
+/// A duration that exceeds every delay that the `fleet` settings allow.
+const LONG_AGO: Duration = Duration::from_secs(30 * 86_400);
 
+/// The maximum number of names in one message.
 pub(super) const NAMES_SHOWN: usize = 5;
 
-/// Who could replace the machines of one rule.
+/// A forecast of how the machines of one rule could be replaced if they died.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replacements {
     /// The sources that have free capacity, best first.
     pub sources: Vec<ReplacementSource>,
-    /// The machines whose death would leave the rule with too few members for good.
+    /// The machines whose death would permanently leave the rule with too few members.
     pub irreplaceable: Vec<Name>,
     /// Whether a member is still checking its drivers, so that more sources may appear.
     pub is_provisional: bool,
 }
 
+/// A compute type from which a rule could get a replacement machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacementSource {
+    /// The name of the compute type.
     pub compute_type: String,
+    /// Whether the replacement would be a stand-in: a temporary machine inside another member's machine.
     pub stand_in: bool,
-    /// The members that can create such a machine.
+    /// The names of the members that can create a machine of this compute type.
     pub creators: BTreeSet<String>,
 }
 
@@ -45,7 +49,8 @@ impl fmt::Display for ReplacementSource {
     }
 }
 
-/// Like [`reconcile`], and also finds the [`Replacements`] of each rule, which the control loop does not need.
+/// Plans like [`reconcile`], and also computes the [`Replacements`] of each rule, which the control loop does not
+/// need.
 pub fn plan_with_replacements(view: &FleetView) -> FleetPlan {
     let mut plan = reconcile(view);
     let builder = PlanBuilder::new(view);
@@ -59,32 +64,32 @@ fn replacements<'v>(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule
     let view = builder.view;
     let supply = Supply::of(builder, name, rule);
 
-    let counted = builder.counted(rule).into_iter().map(|index| &builder.units[index]);
-    let coming = counted.clone().filter(|unit| unit.state == MachinePhase::Creating).count();
+    let counted = builder.counted(rule).into_iter().map(|index| &builder.inventory[index]);
+    let coming = counted.clone().filter(|machine| machine.phase == MachinePhase::Creating).count();
     let running: Vec<&MachineState<'_>> = counted
-        .filter(|unit| matches!(unit.state, MachinePhase::Alive | MachinePhase::Suspect))
+        .filter(|machine| matches!(machine.phase, MachinePhase::Alive | MachinePhase::Suspect))
         .collect();
-    let nodes: BTreeSet<NodeId> = running.iter().filter_map(|unit| unit.node).collect();
+    let nodes: BTreeSet<NodeId> = running.iter().filter_map(|machine| machine.node).collect();
     let expected = running.len() + coming;
     let is_growing = running.len() < rule.min as usize;
 
     let mut irreplaceable = Vec::new();
-    for unit in running {
-        let dead = view.computers.with_guests(unit.node);
+    for machine in running {
+        let dead = view.computers.with_guests(machine.node);
         let needed =
             (rule.min as usize).saturating_sub(expected - dead.intersection(&nodes).count());
-        // The machines that are about to join can use the same accounts and spare hosts.
+        // The machines that are about to join can use the same accounts and pool hosts.
         let outlives_creators = |source: &Source<'_>| {
             is_growing && !view.sources.guest_kinds.contains_key(source.compute_type)
         };
-        let slots = slots_without(&supply, unit, &dead, outlives_creators);
+        let slots = slots_without(&supply, machine, &dead, outlives_creators);
         // The same death may leave other rules short. Only the planner knows which rule gets a scarce slot.
         let is_contested = needed > 0
             && !is_growing
             && view.rules.len() > 1
             && slots < dead.len() * view.rules.len();
-        if slots < needed || (is_contested && runs_out(view, name, &dead)) {
-            irreplaceable.push(unit.name.clone());
+        if slots < needed || (is_contested && runs_out_of_sources(view, name, &dead)) {
+            irreplaceable.push(machine.name.clone());
         }
     }
     irreplaceable.sort();
@@ -97,29 +102,30 @@ fn replacements<'v>(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule
     }
 }
 
-/// Whether the rule `name` would find no source for a machine after the members in `dead` have died.
-fn runs_out(view: &FleetView, name: &str, dead: &BTreeSet<NodeId>) -> bool {
+/// Returns whether the rule `name` would find no source for a machine after the members in `dead` have died.
+fn runs_out_of_sources(view: &FleetView, name: &str, dead: &BTreeSet<NodeId>) -> bool {
     let plan = reconcile(&after_deaths(view.clone(), dead));
     plan.waits
         .iter()
         .any(|wait| wait.rule.as_deref() == Some(name) && wait.why == BlockReason::NoDriver)
 }
 
-/// How many machines the other members could create after `unit` has died, together with the rest of `dead`.
+/// Returns how many machines the other members could create after `machine` has died, together with the rest of
+/// `dead`.
 fn slots_without(
     supply: &Supply<'_>,
-    unit: &MachineState<'_>,
+    machine: &MachineState<'_>,
     dead: &BTreeSet<NodeId>,
     outlives_creators: impl Fn(&Source<'_>) -> bool,
 ) -> usize {
-    let scope = unit.record.and_then(|record| record.lifecycle.driver_scope.as_deref());
+    let scope = machine.record.and_then(|record| record.lifecycle.driver_scope.as_deref());
     let mut slots = 0_usize;
     for source in &supply.sources {
         for backend in &source.backends {
             if outlives_creators(source)
                 || backend.creators.iter().any(|creator| !dead.contains(creator))
             {
-                let frees_slot = unit.is_stand_in() && scope == Some(backend.scope);
+                let frees_slot = machine.is_stand_in() && scope == Some(backend.scope);
                 slots = slots.saturating_add(backend.free_slots).saturating_add(frees_slot.into());
             }
         }
@@ -137,29 +143,37 @@ fn describe(view: &FleetView, source: &Source<'_>) -> ReplacementSource {
     }
 }
 
-/// What the rules would do after some members have died.
+/// A forecast of what the rules would do after some members have died.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineForecast {
+    /// The machines that the rules would request as replacements.
     pub created: Vec<CreatedMachine>,
     /// Sentences that say why other machines would not be replaced.
     pub blocked: Vec<String>,
 }
 
+/// A machine that a rule would create in a [`MachineForecast`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreatedMachine {
+    /// The name of the rule that would request the machine.
     pub rule: String,
+    /// The compute type that would provide the machine.
     pub compute_type: String,
+    /// The server type that the machine would be provisioned as.
     pub server_type: String,
+    /// Whether the machine would be a stand-in: a temporary machine inside another member's machine.
     pub stand_in: bool,
+    /// The name of the pool host that would be used. `None` for a newly created machine.
     pub spare_host: Option<String>,
     /// The name of the member that creates the machine.
     pub by: String,
 }
 
+/// Returns `view` as if the members in `dead` had failed long ago, and no rule had a cooldown.
 fn after_deaths(mut view: FleetView, dead: &BTreeSet<NodeId>) -> FleetView {
     for (_, member) in view.members.iter_mut().filter(|(node, _)| dead.contains(node)) {
         member.status = Status::Failed;
-        member.status_for = LONG;
+        member.status_for = LONG_AGO;
     }
     for rule in view.rules.values_mut() {
         rule.cooldown_ms = 0;

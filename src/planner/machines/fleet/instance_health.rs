@@ -1,6 +1,8 @@
-//! Finds out why members do not answer. Compute types are asked whether the machine runs: a stopped machine
-//! is replaced at once, and only a stopped one is destroyed. A running machine whose member failed is checked
-//! directly, since only the mesh may have failed.
+//! Finds out why members are unreachable.
+//!
+//! The driver is asked whether the member's machine is running. A stopped machine is replaced at once, and only a
+//! stopped machine is destroyed. A running machine whose member has failed is probed directly, because only the
+//! mesh may have failed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,102 +13,118 @@ use raptor_model::{MachineRecord, RequestId, Timestamp};
 use crate::machines::fleet::plan::{FleetAction, PlanBuilder, PlannedAction};
 use crate::machines::fleet::view::{MachinePhase, MachineState, PROBE_DURATION, SeenMember};
 
-/// How often a compute type is asked again about machines that it lists as running.
+/// How often a driver is queried again about unreachable machines that it lists as running.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Least time between two questions about suspected members. On a bad network there is always one.
+/// The minimum time between two driver queries about suspected members. On a bad network, some member is always
+/// suspected.
 const SUSPECT_LIST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long the record of a member that is alive here may say "stopped" before it counts as wrong. The member
-/// that wrote it may know of a suspicion that has not arrived here yet.
+/// How long the record of a reachable member may say "stopped" before the record counts as wrong. The member that
+/// wrote it may know of a suspicion that has not arrived here yet.
 const GOSSIP_DELAY: Duration = Duration::from_secs(5);
 
-/// How often a machine that answers a direct check is checked again.
+/// How often a machine that responds to a direct probe is probed again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Most machines to check directly at the same time; the others follow.
+/// The maximum number of direct probes in one plan. The remaining machines are probed later.
 const PROBES_MAX: usize = 32;
 
-/// Plans the questions about suspected and failed members, and records the answers.
+/// Plans driver queries and direct probes for suspected and failed members, and plans to record the results.
 pub(super) fn check_health(builder: &mut PlanBuilder<'_>) {
     if builder.view.rules.is_empty() {
         return;
     }
-    let mut asked = BTreeSet::new();
-    for unit in builder.units.clone() {
-        let Some((request_id, record)) = unit.ours() else { continue };
-        // Nothing can tell a spare host that is off from one behind a network partition.
+
+    let mut queried = BTreeSet::new();
+    for machine in builder.inventory.clone() {
+        let Some((request_id, record)) = machine.managed_record() else { continue };
+        // A pool host that is powered off cannot be distinguished from one behind a network partition.
         if record.compute_type == POOL {
             continue;
         }
+
         let stopped_at = record.lifecycle.stopped_at;
-        let is_noted = stopped_at.is_some();
-        match unit.state {
+        let is_recorded_as_stopped = stopped_at.is_some();
+        match machine.phase {
             MachinePhase::Alive
-                if stopped_at.is_some_and(|at| answers_again(builder, &unit, at)) =>
+                if stopped_at.is_some_and(|at| is_reachable_again(builder, &machine, at)) =>
             {
                 let action = FleetAction::RecordPowerState {
                     request_id,
-                    name: unit.name.clone(),
+                    name: machine.name.clone(),
                     stopped: false,
                 };
                 if let Some(by) = builder.chosen(&request_id.to_string(), None) {
                     builder.push(by, action, None, "its member answers again");
                 }
             }
-            MachinePhase::Creating if !is_noted && is_overdue(builder, &unit, record) => {
-                ask(builder, &unit, request_id, record, &mut asked);
+            MachinePhase::Creating
+                if !is_recorded_as_stopped && is_overdue(builder, &machine, record) =>
+            {
+                investigate(builder, &machine, request_id, record, &mut queried);
             }
             MachinePhase::Suspect
             | MachinePhase::Unreachable { .. }
             | MachinePhase::Restarting { .. }
             | MachinePhase::Dead
-                if !is_noted =>
+                if !is_recorded_as_stopped =>
             {
-                ask(builder, &unit, request_id, record, &mut asked);
+                investigate(builder, &machine, request_id, record, &mut queried);
             }
             _ => {}
         }
     }
 }
 
-/// Whether a member that is alive here proves its "stopped" record wrong.
-fn answers_again(
+/// Returns whether a reachable member proves that the "stopped" entry in its record is out of date.
+fn is_reachable_again(
     builder: &PlanBuilder<'_>,
-    unit: &MachineState<'_>,
+    machine: &MachineState<'_>,
     stopped_at: Timestamp,
 ) -> bool {
-    let noted_for = builder.view.since(stopped_at);
-    noted_for >= GOSSIP_DELAY || unit.member.is_some_and(|member| member.status_for < noted_for)
+    let recorded_for = builder.view.since(stopped_at);
+    recorded_for >= GOSSIP_DELAY
+        || machine.member.is_some_and(|member| member.status_for < recorded_for)
 }
 
-/// Whether a created machine has not answered for so long that its member may have died before this member
-/// started: a member that has just started has not seen any other yet.
-fn is_overdue(builder: &PlanBuilder<'_>, unit: &MachineState<'_>, record: &MachineRecord) -> bool {
+/// Returns whether a created machine has been unreachable for so long that its member may have died before this
+/// member started. A member that has just started has not seen any other member yet.
+fn is_overdue(
+    builder: &PlanBuilder<'_>,
+    machine: &MachineState<'_>,
+    record: &MachineRecord,
+) -> bool {
     let limit = Duration::from_millis(builder.view.limits.replace_after_ms);
-    let unheard = unit.member.filter(|_| record.lifecycle.lease.is_none());
-    unheard.is_some_and(|member| member.status_for >= limit)
+    record.lifecycle.lease.is_none()
+        && machine.member.is_some_and(|member| member.status_for >= limit)
 }
 
-fn ask(
+/// Plans the next step in finding out whether a machine is running. `queried` holds the subjects for which this plan
+/// already has a driver query.
+fn investigate(
     builder: &mut PlanBuilder<'_>,
-    unit: &MachineState<'_>,
+    machine: &MachineState<'_>,
     request_id: RequestId,
     record: &MachineRecord,
-    asked: &mut BTreeSet<String>,
+    queried: &mut BTreeSet<String>,
 ) {
-    let Some(member) = unit.member else { return };
+    let Some(member) = machine.member else { return };
     let view = builder.view;
-    let (compute_type, scope) = (&record.compute_type, record.lifecycle.driver_scope.as_deref());
+    let compute_type = &record.compute_type;
+    let scope = record.lifecycle.driver_scope.as_deref();
     let subject =
         scope.map_or_else(|| request_id.to_string(), |scope| format!("{compute_type} {scope}"));
-    let Some(by) = builder.chosen_driver(&subject, compute_type, scope, unit.node) else { return };
-    // A list from before the failure proves nothing.
+    let Some(by) = builder.chosen_driver(&subject, compute_type, scope, machine.node) else {
+        return;
+    };
+
+    // A listing from before the failure proves nothing.
     let listing = view
         .listings
         .get(compute_type)
         .filter(|listing| by == view.me && listing.age < member.status_for);
-    let is_suspect = unit.state == MachinePhase::Suspect;
+    let is_suspect = machine.phase == MachinePhase::Suspect;
     let is_stopped = listing.is_some_and(|listing| match listing.machines.get(&request_id) {
         // A machine that reboots may be listed as stopped for a moment.
         Some(listed) => !listed.running && view.restarts_within(member).is_none(),
@@ -114,29 +132,32 @@ fn ask(
         // weaker evidence than a stopped one, so a suspected member gets its full time.
         None => scope.is_some() && !is_suspect,
     });
+
     if is_stopped {
         let action =
-            FleetAction::RecordPowerState { request_id, name: unit.name.clone(), stopped: true };
+            FleetAction::RecordPowerState { request_id, name: machine.name.clone(), stopped: true };
         builder.push(by, action, None, format!("its member is {}", member.status));
         return;
     }
+
     let runs = listing
         .and_then(|listing| listing.machines.get(&request_id))
         .is_some_and(|listed| listed.running);
     if runs && !is_suspect && is_probe_due(builder, member, record) {
-        let action = FleetAction::Probe { request_id, name: unit.name.clone() };
+        let action = FleetAction::Probe { request_id, name: machine.name.clone() };
         let reason =
             format!("its member is {}, but its compute type lists it as running", member.status);
         builder.push(by, action, None, reason);
     }
+
     let is_too_soon = is_suspect && by == view.me && {
         let last = view.listings.get(compute_type);
         last.is_some_and(|last| last.age < SUSPECT_LIST_INTERVAL)
     };
     let is_old = listing.is_none_or(|listing| listing.age >= LIST_INTERVAL);
-    if is_old && !is_too_soon && asked.insert(subject) {
+    if is_old && !is_too_soon && queried.insert(subject) {
         let action = FleetAction::ListInstances { compute_type: compute_type.clone() };
-        builder.push(by, action, None, format!("{} is {}", unit.name, member.status));
+        builder.push(by, action, None, format!("{} is {}", machine.name, member.status));
     }
 }
 

@@ -1,7 +1,8 @@
-//! Leases of machine requests: who creates a machine, for how long, and who takes over.
+//! Plans the claims on machine requests: which member creates a machine, for how long, and which member continues
+//! if the first one fails.
 //!
-//! Several members may request a machine for the same shortage. So each request waits until all members know
-//! all requests, and surplus requests are withdrawn. Never more machines are created than the document asks
+//! Several members may request a machine for the same shortage. Each request therefore waits until all members know
+//! all requests, and surplus requests are withdrawn. The members never create more machines than the document asks
 //! for.
 
 use std::collections::BTreeSet;
@@ -13,61 +14,69 @@ use raptor_model::{CreationLease, MachineRecord, RequestId, Role, ScalingRule, S
 use crate::machines::fleet::plan::{BlockReason, FleetAction, PlanBuilder};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
 
-/// Members that may try to create one machine, one after the other.
+/// The maximum number of members that try, one after the other, to create the same machine.
 const ATTEMPTS_MAX: u32 = 4;
 
-/// How long a request is known before its machine is created. Changes reach all members in well under half of
-/// that.
+/// How long a request must be known before its machine is created. Changes reach all members in well under half of
+/// this time.
 const REQUEST_PROPAGATION: Duration = Duration::from_secs(1);
 
-/// How long members may take to report which compute types they can use. Until then each member knows only
-/// its own, and each would think that it has to act.
+/// How long members may take to report which compute types they can use. Until then, each member knows only its own
+/// compute types, and would conclude that it has to act.
 const DRIVER_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Plans the next action for every open request, and for those just fulfilled.
-pub(super) fn plan_leases(builder: &mut PlanBuilder<'_>) {
+/// Plans the next action for every open machine request, and releases the claims of fulfilled requests.
+pub(super) fn plan_claims(builder: &mut PlanBuilder<'_>) {
     let surplus = surplus(builder);
-    for unit in builder.units.clone() {
-        let Some((request_id, record)) = unit.ours() else { continue };
-        match (&record.lifecycle.lease, unit.state) {
-            (Some(lease), MachinePhase::Alive) => release(builder, &unit, request_id, lease),
+    for machine in builder.inventory.clone() {
+        let Some((request_id, record)) = machine.managed_record() else { continue };
+        match (&record.lifecycle.lease, machine.phase) {
+            (Some(lease), MachinePhase::Alive) => {
+                release_claim(builder, &machine, request_id, lease);
+            }
             (Some(_), MachinePhase::Creating)
-                if surplus.contains(&request_id) && is_unstarted(builder, &unit) =>
+                if surplus.contains(&request_id) && is_unstarted(builder, &machine) =>
             {
-                withdraw(builder, &unit, request_id);
+                withdraw(builder, &machine, request_id);
             }
             (Some(lease), MachinePhase::Creating) => {
-                create(builder, &unit, request_id, record, lease);
+                plan_claimed(builder, &machine, request_id, record, lease);
             }
             (None, MachinePhase::Creating | MachinePhase::Late) => {
-                wait_for(builder, &unit, request_id, record);
+                plan_unclaimed(builder, &machine, request_id, record);
             }
             _ => {}
         }
     }
 }
 
-/// Handles a machine in creation that no member works on: a person creates it, or it joined and this member
-/// has not seen it. If that lasts, another member lets it join again, since the members that it knew may have
-/// died.
-fn wait_for(
+/// Handles a machine that is being created but has no claim. Either an operator's command is creating it, or it has
+/// joined and this member has not seen it yet.
+///
+/// If a joined machine stays unreachable, another member lets it join again, because the members that it knew may
+/// have died.
+fn plan_unclaimed(
     builder: &mut PlanBuilder<'_>,
-    unit: &MachineState<'_>,
+    machine: &MachineState<'_>,
     request_id: RequestId,
     record: &MachineRecord,
 ) {
-    let name = unit.name.clone();
-    let (Some(rule), Some(member)) = (record.lifecycle.rule.as_deref(), unit.member) else {
+    let name = machine.name.clone();
+    let (Some(rule), Some(member)) = (record.lifecycle.rule.as_deref(), machine.member) else {
         let message = format!(
             "{name} was requested with `raptor spawn` and has not joined yet; if that command has ended, \
              `raptor destroy {name}` removes it"
         );
         return builder.wait(None, BlockReason::HeldByPerson, message);
     };
-    let lease_time = Duration::from_millis(builder.view.limits.lease_ms);
+
+    let claim_timeout = Duration::from_millis(builder.view.limits.lease_ms);
     let scope = record.lifecycle.driver_scope.as_deref();
-    let by = builder.chosen_driver(&request_id.to_string(), &record.compute_type, scope, unit.node);
-    if let Some(by) = by.filter(|_| member.status_for >= lease_time) {
+    let by =
+        builder.chosen_driver(&request_id.to_string(), &record.compute_type, scope, machine.node);
+    if let Some(by) = by
+        && member.status_for >= claim_timeout
+    {
         let action = FleetAction::AcquireLease { request_id, name, attempt: 1 };
         builder.push(by, action, Some(rule), "it was created, but does not answer");
     } else {
@@ -76,57 +85,62 @@ fn wait_for(
     }
 }
 
-/// Whether this member holds a request and has not started to create its machine or let it join.
-fn is_unstarted(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
-    let (view, record) = (builder.view, unit.record);
+/// Returns whether this member has claimed the machine, but has not started to create it or to let it join.
+fn is_unstarted(builder: &PlanBuilder<'_>, machine: &MachineState<'_>) -> bool {
+    let view = builder.view;
+    let record = machine.record;
     let holder =
         record.and_then(|record| record.lifecycle.lease.as_ref()).map(|lease| lease.holder);
-    let is_busy = unit.request_id.is_some_and(|request_id| view.busy.contains(&request_id));
-    holder == Some(view.me) && unit.node.is_none() && !is_busy
+    let is_busy = machine.request_id.is_some_and(|request_id| view.busy.contains(&request_id));
+    holder == Some(view.me) && machine.node.is_none() && !is_busy
 }
 
-fn withdraw(builder: &mut PlanBuilder<'_>, unit: &MachineState<'_>, request_id: RequestId) {
-    let rule = unit.record.and_then(|record| record.lifecycle.rule.as_deref());
-    let action = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed: false };
+fn withdraw(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>, request_id: RequestId) {
+    let rule = machine.record.and_then(|record| record.lifecycle.rule.as_deref());
+    let action =
+        FleetAction::MarkForRemoval { request_id, name: machine.name.clone(), failed: false };
     builder.push(builder.view.me, action, rule, "enough machines run or were requested before it");
 }
 
-fn release(
+fn release_claim(
     builder: &mut PlanBuilder<'_>,
-    unit: &MachineState<'_>,
+    machine: &MachineState<'_>,
     request_id: RequestId,
     lease: &CreationLease,
 ) {
     let view = builder.view;
     let holder = view.members.get(&lease.holder).filter(|holder| holder.can_act());
-    // Its creator releases the lease itself while it still works on it.
+    // A creator that is still working on the machine releases the claim itself.
     let by = match holder {
         Some(_) if lease.holder == view.me && view.busy.contains(&request_id) => return,
         Some(_) => Some(lease.holder),
         None => builder.chosen(&request_id.to_string(), None),
     };
-    let action = FleetAction::ReleaseLease { request_id, name: unit.name.clone() };
+    let action = FleetAction::ReleaseLease { request_id, name: machine.name.clone() };
     if let Some(by) = by {
         builder.push(by, action, None, "it is a running member");
     }
 }
 
-fn create(
+/// Plans the next action for a claimed request: create the machine, renew the claim, wait, or reassign the claim.
+fn plan_claimed(
     builder: &mut PlanBuilder<'_>,
-    unit: &MachineState<'_>,
+    machine: &MachineState<'_>,
     request_id: RequestId,
     record: &MachineRecord,
     lease: &CreationLease,
 ) {
     let view = builder.view;
-    let (name, rule) = (unit.name.clone(), record.lifecycle.rule.as_deref());
+    let name = machine.name.clone();
+    let rule = record.lifecycle.rule.as_deref();
     let known_for = view.lease_known_for.get(&request_id).copied().unwrap_or_default();
-    let lease_time = Duration::from_millis(view.limits.lease_ms);
-    // Members that plan at the same time choose the same spare host, and only one claim succeeds there.
+    let claim_timeout = Duration::from_millis(view.limits.lease_ms);
+    // Members that plan at the same time choose the same pool host, and only one of them can acquire that host.
     let may_be_surplus = rule.is_some() && lease.attempt == 0 && record.compute_type != POOL;
+
     if lease.holder == view.me {
         if view.busy.contains(&request_id) {
-            if known_for * 2 >= lease_time {
+            if known_for * 2 >= claim_timeout {
                 builder.push(
                     view.me,
                     FleetAction::RenewLease { request_id, name },
@@ -134,8 +148,8 @@ fn create(
                     "it is still being created",
                 );
             }
-        } else if known_for >= lease_time * ATTEMPTS_MAX {
-            give_up(builder, unit, request_id, rule, "its compute type does not answer");
+        } else if known_for >= claim_timeout * ATTEMPTS_MAX {
+            give_up(builder, machine, request_id, rule, "its compute type does not answer");
         } else if may_be_surplus && !has_propagated(view, known_for) {
             let message = format!("{name} is created once the other members know of it");
             builder.wait(rule, BlockReason::Stabilizing, message);
@@ -149,10 +163,11 @@ fn create(
         }
         return;
     }
+
     let holder = view.members.get(&lease.holder);
     let holder_name = view.name_of(lease.holder);
-    let gone = match holder.map(|holder| holder.status) {
-        Some(Status::Alive | Status::Booting) if known_for < lease_time => {
+    let holder_problem = match holder.map(|holder| holder.status) {
+        Some(Status::Alive | Status::Booting) if known_for < claim_timeout => {
             let message = format!("{name} is being created by {holder_name}");
             builder.wait(rule, BlockReason::HeldByOther, message);
             return;
@@ -167,103 +182,120 @@ fn create(
         Some(Status::Failed | Status::Left) => "is gone",
         None => "was evicted",
     };
+
     let attempt = lease.attempt + 1;
     let subject = format!("{request_id} {attempt}");
     let scope = record.lifecycle.driver_scope.as_deref();
     let next = builder.chosen_driver(&subject, &record.compute_type, scope, Some(lease.holder));
-    match next.filter(|_| attempt < ATTEMPTS_MAX) {
-        Some(by) => {
-            let reason = format!("{holder_name} {gone}");
+    match next {
+        Some(by) if attempt < ATTEMPTS_MAX => {
+            let reason = format!("{holder_name} {holder_problem}");
             builder.push(by, FleetAction::AcquireLease { request_id, name, attempt }, rule, reason);
         }
-        None => give_up(builder, unit, request_id, rule, &format!("{holder_name} {gone}")),
+        _ => {
+            give_up(builder, machine, request_id, rule, &format!("{holder_name} {holder_problem}"));
+        }
     }
 }
 
-/// No other member can take over: withdraws the request, and a new one replaces it.
+/// Marks a request as failed because no other member can create its machine. A new request then replaces it.
 fn give_up(
     builder: &mut PlanBuilder<'_>,
-    unit: &MachineState<'_>,
+    machine: &MachineState<'_>,
     request_id: RequestId,
     rule: Option<&str>,
-    why: &str,
+    reason: &str,
 ) {
-    let by = builder.chosen(&request_id.to_string(), unit.node);
-    let action = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed: true };
+    let by = builder.chosen(&request_id.to_string(), machine.node);
+    let action =
+        FleetAction::MarkForRemoval { request_id, name: machine.name.clone(), failed: true };
     if let Some(by) = by {
-        builder.push(by, action, rule, format!("{why}, and no other member can create it"));
+        builder.push(by, action, rule, format!("{reason}, and no other member can create it"));
     }
 }
 
-/// Whether other members had time to see a request and write theirs. A single member does not wait.
+/// Returns whether the other members have had time to see a request and to write their own. A lone member does not
+/// wait.
 pub(super) fn has_propagated(view: &FleetView, known_for: Duration) -> bool {
     let may_request = |status| matches!(status, Status::Alive | Status::Suspect);
     let mut others = view.members.iter().filter(|(node, _)| **node != view.me);
     known_for >= REQUEST_PROPAGATION
-        || !others.any(|(_, seen)| seen.role == Role::Full && may_request(seen.status))
+        || !others.any(|(_, member)| member.role == Role::Full && may_request(member.status))
 }
 
-/// A running member that has not yet reported which compute types it can use, while it still may.
-pub(super) fn unreported(view: &FleetView) -> Option<String> {
+/// Returns the name of a running full member that has not reported its compute types yet. Returns `None` once
+/// [`DRIVER_REPORT_TIMEOUT`] has passed.
+pub(super) fn member_without_driver_report(view: &FleetView) -> Option<String> {
     if view.tended_for >= DRIVER_REPORT_TIMEOUT {
         return None;
     }
     view.members
         .values()
-        .find(|seen| {
-            seen.role == Role::Full && seen.status == Status::Alive && seen.drives.is_none()
+        .find(|member| {
+            member.role == Role::Full && member.status == Status::Alive && member.drives.is_none()
         })
-        .map(|seen| seen.name.to_string())
+        .map(|member| member.name.to_string())
 }
 
-/// Requests that no rule needs. Of requests written at the same time, the oldest stay. Members that may still
-/// come back are not replaced either.
+/// Returns the open requests that no rule needs. Among competing requests, the oldest are kept. A member that may
+/// still come back needs no replacement.
 pub(super) fn surplus(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
     let mut surplus = BTreeSet::new();
-    for unit in &builder.units {
-        let Some(record) = unit.record else { continue };
-        if unit.state == MachinePhase::Creating
+    for machine in &builder.inventory {
+        let Some(record) = machine.record else { continue };
+        if machine.phase == MachinePhase::Creating
             && record.lifecycle.rule.is_some()
             && record.lifecycle.lease.is_some()
+            && let Some(request_id) = machine.request_id
         {
-            surplus.extend(unit.request_id);
+            surplus.insert(request_id);
         }
     }
     if surplus.is_empty() {
         return surplus;
     }
+
     for (name, rule) in &builder.view.rules {
         let counted = builder.counted(rule);
         // A request that replaces a stand-in is needed too.
         let mut lasting = counted.clone();
-        lasting.retain(|index| !builder.units[*index].is_temporary(builder.view, name));
+        lasting.retain(|index| !builder.inventory[*index].is_temporary(builder.view, name));
 
-        for request_id in [counted, lasting].iter().flat_map(|units| needed(builder, rule, units)) {
+        for request_id in
+            [counted, lasting].iter().flat_map(|indices| needed_requests(builder, rule, indices))
+        {
             surplus.remove(&request_id);
         }
     }
     surplus
 }
 
-/// The machines in creation that `rule` needs to fill its shortage. Those that a person creates come first:
-/// they are not withdrawn.
-fn needed(builder: &PlanBuilder<'_>, rule: &ScalingRule, counted: &[usize]) -> Vec<RequestId> {
-    let mut there = 0;
+/// Returns the machines being created that `rule` needs to reach its minimum. Machines that an operator is creating
+/// count first, because they are never withdrawn.
+fn needed_requests(
+    builder: &PlanBuilder<'_>,
+    rule: &ScalingRule,
+    counted: &[usize],
+) -> Vec<RequestId> {
+    let mut existing = 0;
     let mut coming = Vec::new();
     for index in counted {
-        let unit = &builder.units[*index];
-        match unit.state {
+        let machine = &builder.inventory[*index];
+        match machine.phase {
             MachinePhase::Creating => {
-                let is_asked_for =
-                    unit.record.is_some_and(|record| record.lifecycle.rule.is_some());
-                coming.push((is_asked_for, unit.born_at, unit.request_id));
+                coming.push(machine);
             }
             MachinePhase::Dead | MachinePhase::Late | MachinePhase::Unclaimed => {}
-            _ => there += 1,
+            _ => existing += 1,
         }
     }
-    let there = there + builder.kept(rule);
-    let lacking = usize::try_from(rule.min).unwrap_or(usize::MAX).saturating_sub(there);
-    coming.sort_unstable();
-    coming.into_iter().take(lacking).filter_map(|(_, _, request_id)| request_id).collect()
+
+    let existing = existing + builder.kept(rule);
+    let lacking = usize::try_from(rule.min).unwrap_or(usize::MAX).saturating_sub(existing);
+    coming.sort_unstable_by_key(|machine| {
+        let is_requested_by_rule =
+            machine.record.is_some_and(|record| record.lifecycle.rule.is_some());
+        (is_requested_by_rule, machine.created_at, machine.request_id)
+    });
+    coming.into_iter().take(lacking).filter_map(|machine| machine.request_id).collect()
 }

@@ -1,5 +1,5 @@
-//! What the members will do about the fleet, and what is waiting and why: plain data, printed as it is, and
-//! its builder.
+//! Defines the [`FleetPlan`], which lists what the members will do about the fleet and what is blocked, and the
+//! builder that assembles it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,98 +13,140 @@ use crate::machines::fleet::forecast::{NAMES_SHOWN, Replacements};
 use crate::machines::fleet::removal;
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState, inventory};
 
+/// An action that one member takes to satisfy the scaling rules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum FleetAction {
-    /// Request a machine, and say which member creates it.
+    /// Record a request for a machine, including which member creates it.
     RequestMachine(Box<MachineRequest>),
-    /// Create the machine of a request that this member holds.
+    /// Create the machine of a request that this member has claimed.
     CreateMachine {
+        /// The id of the machine to create.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
     },
+    /// Renew this member's claim on a machine that it is still creating.
     RenewLease {
+        /// The id of the claimed machine.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
     },
-    /// Take over a request whose member is gone or silent.
+    /// Claim a request whose previous creator is gone or makes no progress.
     AcquireLease {
+        /// The id of the machine to claim.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
-        /// How many members tried before.
+        /// The number of members that have tried to create the machine before.
         attempt: u32,
     },
+    /// Release the claim on a machine that has become a running member.
     ReleaseLease {
+        /// The id of the claimed machine.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
     },
+    /// Ask a driver which machines of this cluster it has, and whether they are running.
     ListInstances {
+        /// The compute type whose driver is queried.
         compute_type: String,
     },
-    /// Check a machine directly: its agent may answer although the mesh does not reach it.
+    /// Probe a machine directly. Its agent may respond although the mesh does not reach it.
     Probe {
+        /// The id of the machine to probe.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
     },
     /// Record whether the compute type lists a machine as stopped.
     RecordPowerState {
+        /// The id of the listed machine.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
-        /// Whether it is stopped; `false` removes the record.
+        /// Whether the machine is stopped. `false` deletes an earlier "stopped" entry.
         stopped: bool,
     },
+    /// Record the warning that a machine's lifetime is about to expire.
     AnnounceExpiry {
+        /// The id of the expiring machine.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
+        /// When the machine will be destroyed.
         expires_at: Timestamp,
     },
+    /// Mark a machine for removal. A later plan evicts its member and destroys it.
     MarkForRemoval {
+        /// The id of the machine to mark.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
+        /// Whether the machine is removed because its creation has failed.
         failed: bool,
     },
+    /// Delete a machine's removal mark, because the machine is needed or has data.
     CancelRemoval {
+        /// The id of the machine to keep.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
     },
-    /// Destroy this member's own machine: it has expired, and no other member is left.
+    /// Destroy this member's own machine, because it has expired and no other member is left.
     DestroySelf {
+        /// The id of this member's machine.
         request_id: RequestId,
+        /// The machine's name, for messages.
         name: Name,
     },
-    /// Add a machine to the document that a compute type lists and the document does not know.
+    /// Add a record for a machine that a driver lists and the document lacks.
     Adopt {
-        /// Id of the request that its tags name.
+        /// The request id in the machine's tags.
         request_id: RequestId,
+        /// The name under which the driver lists the machine.
         name: Name,
+        /// The compute type that lists the machine.
         compute_type: String,
     },
-    /// Evict a member, destroy a machine with its member, or forget its record, as a person does.
+    /// Evict a member, destroy a machine with its member, or delete a machine's record, as an operator's command
+    /// would.
     #[serde(untagged)]
     Machine(PlanAction),
 }
 
+/// A rule's request for one new machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineRequest {
+    /// The id that identifies the machine from now on.
     pub request_id: RequestId,
+    /// The generated name of the machine, such as `local-7fqk2`.
     pub name: Name,
+    /// The compute type that provides the machine.
     pub compute_type: String,
+    /// The server type that the machine is provisioned as.
     pub server_type: String,
+    /// The labels that make the machine match the rule's selector.
     pub labels: Labels,
+    /// Whether the machine joins as a full member or as a worker.
     #[serde(default)]
     pub role: Role,
-    /// The rule that needs it. JSON output puts these fields beside those of [`PlannedAction`], which has a
-    /// rule, too.
+    /// The name of the rule that needs the machine. It is serialised as `for_rule`, because the JSON output
+    /// flattens this struct into [`PlannedAction`], which also has a `rule`.
     #[serde(rename = "for_rule")]
     pub rule: String,
-    /// The member that creates it.
+    /// The member that claims the request and creates the machine.
     pub holder: NodeId,
-    /// The scope in which that member uses the compute type.
+    /// The driver scope, such as a cloud account or a Docker engine, in which the machine is created.
     pub scope: String,
+    /// When the machine is destroyed. `None` if its lifetime is unlimited.
     pub expires_at: Option<Timestamp>,
-    /// See [`raptor_model::Lifecycle::stand_in`].
+    /// Whether the machine is a stand-in: a temporary machine inside another member's machine.
     #[serde(default)]
     pub stand_in: bool,
+    /// The name of the pool host to use. `None` if a new machine is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spare_host: Option<String>,
 }
@@ -113,7 +155,7 @@ impl fmt::Display for FleetAction {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RequestMachine(request) => {
-                // Each run of the planner draws another name, so the one that comes is not known yet.
+                // Each run of the planner generates a different name, so the final name is not known yet.
                 let MachineRequest { compute_type, server_type, .. } = request.as_ref();
                 if let Some(host) = &request.spare_host {
                     return write!(formatter, "take over the spare host {host} as {server_type}");
@@ -149,76 +191,99 @@ impl fmt::Display for FleetAction {
     }
 }
 
+/// A [`FleetAction`] together with the member that performs it and the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedAction {
+    /// The action to perform.
     #[serde(flatten)]
     pub action: FleetAction,
+    /// The member that performs the action. All other members ignore it.
     pub by: NodeId,
+    /// The name of the member `by`, for messages.
     pub by_name: String,
+    /// The name of the rule that the action serves, if any.
     pub rule: Option<String>,
+    /// A human-readable explanation of why the action is needed.
     pub reason: String,
 }
 
+/// The reason why the fleet planner is waiting instead of acting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
 pub enum BlockReason {
+    /// An operator has set `fleet.paused`.
     Paused,
-    /// The planning member does not know enough.
+    /// The planning member's view of the cluster is too incomplete to act on.
     NotSynced,
     /// No running member can use any of the compute types.
     NoDriver,
     /// The compute type failed and is tried again later.
     BackOff,
-    /// A machine was requested a moment ago.
+    /// The rule requested a machine too recently to request another.
     Cooldown,
+    /// The rule or the fleet has reached its `max_creates_per_hour`.
     RateLimited,
+    /// The cluster has as many machines as `fleet.max` allows.
     FleetMaximum,
-    /// A suspected member may still answer.
+    /// A suspected member may still respond.
     Suspect,
     /// A failed member may still come back.
     AwaitingRecovery,
     /// A member announced a restart and is expected back.
     Restarting,
-    /// Half of the members or more have failed: this one may be cut off.
+    /// At least half of the members have failed, so the planning member may be the one that is cut off.
     TooManyUnhealthy,
+    /// Another member has claimed the machine and is creating it.
     HeldByOther,
-    /// A command is creating it.
+    /// An operator's command is creating the machine.
     HeldByPerson,
-    /// The members changed a moment ago.
+    /// A recent change must settle or reach the other members first.
     Stabilizing,
-    /// No compute type of ours created it.
+    /// A surplus machine was added by an operator, so no rule may remove it.
     Unmanaged,
-    /// Another rule needs it.
+    /// Another rule needs a machine that is surplus to this rule.
     NeededElsewhere,
-    /// It has data of a service. Only a person decides to delete that.
+    /// The machine has service data, which only an operator may delete.
     HasData,
+    /// The machine's expiry has been announced, and the machine will be destroyed soon.
     Expiring,
-    /// It expires later; nothing to do for a long time.
+    /// The machine has a limited lifetime, but its expiry is still far away.
     NotExpiring,
-    /// It removes the others first.
+    /// The machine is marked for removal, but its member must remove the other machines first, or is the last
+    /// member.
     WaitsForOthers,
 }
 
+/// Something that the fleet planner is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedAction {
+    /// The name of the affected rule. `None` if the wait concerns no particular rule.
     pub rule: Option<String>,
+    /// The reason for waiting, in machine-readable form.
     #[serde(flatten)]
     pub why: BlockReason,
+    /// A human-readable explanation.
     pub message: String,
 }
 
+/// How many members a scaling rule has, compared with how many it wants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleState {
+    /// The name of the rule.
     pub rule: String,
-    /// Running members that stay, including suspected ones.
+    /// The number of running members that are not marked for removal, including suspected members.
     pub alive: u32,
-    /// Machines that are being created.
+    /// The number of machines that are being created.
     pub coming: u32,
-    /// Running members that are marked for removal. A member stays marked while it has the last copy of some data.
+    /// The number of running members that are marked for removal. A member stays marked while it has the last copy
+    /// of some data.
     #[serde(default)]
     pub leaving: u32,
+    /// The minimum number of members that the rule wants.
     pub min: u32,
+    /// The maximum number of members. `None` if there is no limit.
     pub max: Option<u32>,
+    /// The free-form note of the rule's author. May be empty.
     pub note: String,
     /// How many of the running members are stand-ins.
     #[serde(default)]
@@ -226,13 +291,15 @@ pub struct RuleState {
     /// The members that would count if they were reachable.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<Name>,
-    /// Only a plan for an operator has this.
+    /// The forecast of how the rule's machines could be replaced. Only plans that are shown to an operator include
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replacements: Option<Replacements>,
 }
 
 impl RuleState {
-    /// Says which machines could not be replaced. Returns `None` if all could be, or if that is not known yet.
+    /// Returns a warning that names the machines that could not be replaced. Returns `None` if all could be, or if
+    /// that is not known yet.
     pub fn replacement_warning(&self) -> Option<String> {
         let replacements = self.replacements.as_ref()?;
         if replacements.is_provisional || replacements.irreplaceable.is_empty() {
@@ -242,7 +309,7 @@ impl RuleState {
         Some(format!("no other member could create a replacement for {names}"))
     }
 
-    /// Whether the number of members is right.
+    /// Returns whether the number of members is between the rule's minimum and maximum.
     pub fn holds(&self) -> bool {
         self.alive >= self.min && self.surplus() == 0
     }
@@ -252,13 +319,16 @@ impl RuleState {
     }
 }
 
-/// What the members will do about the fleet, as one of them sees it.
+/// The actions that the members will take to satisfy the scaling rules, as one member sees them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FleetPlan {
+    /// The state of each rule, sorted by name.
     pub rules: Vec<RuleState>,
+    /// The actions that are due now, for all members.
     pub actions: Vec<PlannedAction>,
+    /// The reasons why further actions are not due yet.
     pub waits: Vec<BlockedAction>,
-    /// Machines that expired a while ago and are still there.
+    /// The machines that expired a while ago but still exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overdue: Vec<Name>,
 }
@@ -297,7 +367,7 @@ impl fmt::Display for RuleState {
 }
 
 impl FleetPlan {
-    /// The machines that the plan requests.
+    /// Returns the new machines that the plan requests.
     pub fn requests(&self) -> impl Iterator<Item = &MachineRequest> {
         self.actions.iter().filter_map(|planned| match &planned.action {
             FleetAction::RequestMachine(request) => Some(request.as_ref()),
@@ -305,7 +375,7 @@ impl FleetPlan {
         })
     }
 
-    /// Whether there is nothing to do, now or soon.
+    /// Returns whether the plan has nothing to do, now or soon.
     pub fn is_calm(&self) -> bool {
         self.actions.is_empty()
             && self.waits.iter().all(|wait| wait.why == BlockReason::NotExpiring)
@@ -336,18 +406,19 @@ impl fmt::Display for FleetPlan {
     }
 }
 
-/// Subject under which members that are all to be removed choose who goes last.
-const LAST: &str = "the last to go";
+/// The rendezvous subject that selects which member is removed last, when all members are marked for removal.
+const LAST_TO_GO: &str = "the last to go";
 
-/// The plan so far, and the view that it is based on.
+/// A [`FleetPlan`] under construction, with the view that it is based on.
 pub(super) struct PlanBuilder<'v> {
     pub(super) view: &'v FleetView,
-    pub(super) units: Vec<MachineState<'v>>,
+    /// Every machine and member of the view. Other code refers to them by their index.
+    pub(super) inventory: Vec<MachineState<'v>>,
     /// Whether half of the members or more have failed.
     pub(super) mass_failure: bool,
-    /// Members whose machines are to be removed. They act only when nobody else can.
-    going: BTreeSet<NodeId>,
-    /// Indices of units that were to be removed and are kept after all.
+    /// The members whose machines are to be removed. They act only when no other member can.
+    marked_for_removal: BTreeSet<NodeId>,
+    /// The indices in `inventory` of the machines whose removal this plan cancels.
     kept: BTreeSet<usize>,
     eligible: EligibleMembers<'v>,
     plan: FleetPlan,
@@ -356,16 +427,20 @@ pub(super) struct PlanBuilder<'v> {
 impl<'v> PlanBuilder<'v> {
     pub(super) fn new(view: &'v FleetView) -> Self {
         let mass_failure = view.is_mass_failure();
-        let units = inventory(view, mass_failure);
+        let inventory = inventory(view, mass_failure);
+
         let mut plan = FleetPlan::default();
         for (name, rule) in &view.rules {
-            plan.rules.push(state(name, rule, &units));
+            plan.rules.push(rule_state(name, rule, &inventory));
         }
-        plan.overdue = removal::overdue(view, &units);
-        let going = units.iter().filter(|unit| unit.state == MachinePhase::Destroying);
-        let going = going.filter_map(|unit| unit.node).collect();
-        let (kept, eligible) = (BTreeSet::new(), EligibleMembers::new(view));
-        Self { view, units, mass_failure, going, kept, eligible, plan }
+        plan.overdue = removal::overdue(view, &inventory);
+
+        let destroying =
+            inventory.iter().filter(|machine| machine.phase == MachinePhase::Destroying);
+        let marked_for_removal = destroying.filter_map(|machine| machine.node).collect();
+        let kept = BTreeSet::new();
+        let eligible = EligibleMembers::new(view);
+        Self { view, inventory, mass_failure, marked_for_removal, kept, eligible, plan }
     }
 
     pub(super) fn finish(self) -> FleetPlan {
@@ -376,6 +451,7 @@ impl<'v> PlanBuilder<'v> {
         &self.plan
     }
 
+    /// Adds an action that the member `by` must perform.
     pub(super) fn push(
         &mut self,
         by: NodeId,
@@ -393,21 +469,25 @@ impl<'v> PlanBuilder<'v> {
         self.plan.actions.push(planned);
     }
 
+    /// Adds an explanation of why an action cannot be taken yet.
     pub(super) fn wait(&mut self, rule: Option<&str>, why: BlockReason, message: String) {
         self.plan.waits.push(BlockedAction { rule: rule.map(str::to_owned), why, message });
     }
 
+    /// Returns whether the machine of `node` is not marked for removal.
     pub(super) fn stays(&self, node: &NodeId) -> bool {
-        !self.going.contains(node)
+        !self.marked_for_removal.contains(node)
     }
 
-    /// The member that handles `subject`, not `except`.
+    /// Chooses the member that handles `subject`, other than `except`.
     pub(super) fn chosen(&self, subject: &str, except: Option<NodeId>) -> Option<NodeId> {
-        choose_staying(subject, self.eligible.actors(), except, |node| !self.going.contains(node))
+        choose_staying(subject, self.eligible.actors(), except, |node| {
+            !self.marked_for_removal.contains(node)
+        })
     }
 
-    /// The member that handles `subject` and can use its compute type; not `except`, the member on the
-    /// machine.
+    /// Chooses the member that handles `subject` among those that can use `compute_type`. `except` is the member on
+    /// the affected machine, which is never chosen.
     pub(super) fn chosen_driver(
         &mut self,
         subject: &str,
@@ -415,27 +495,31 @@ impl<'v> PlanBuilder<'v> {
         scope: Option<&str>,
         except: Option<NodeId>,
     ) -> Option<NodeId> {
-        let going = &self.going;
-        let stays = |node: &NodeId| !going.contains(node);
-        self.eligible.chosen_driver(subject, (compute_type, scope), except, stays)
+        let marked_for_removal = &self.marked_for_removal;
+        let stays = |node: &NodeId| !marked_for_removal.contains(node);
+        self.eligible.chosen_driver(subject, compute_type, scope, except, stays)
     }
 
-    /// The member that marks the machines of `leaving` for removal: one that stays, if there is any. All
-    /// machines get the same one: two members that marked each other would both be removed.
+    /// Chooses the member that marks the machines of `leaving` for removal, preferably a member that stays.
+    ///
+    /// If no member stays, the same member is chosen for all machines. Two members that marked each other would
+    /// both be removed.
     pub(super) fn chosen_of_staying(
         &self,
         subject: &str,
         leaving: &BTreeSet<NodeId>,
     ) -> Option<NodeId> {
-        let able = self.eligible.actors();
-        let stays = |node: &NodeId| !leaving.contains(node) && !self.going.contains(node);
-        let staying = able.iter().copied().filter(stays);
-        choose(subject, staying).or_else(|| choose(LAST, able.iter().copied()))
+        let candidates = self.eligible.actors();
+        let stays =
+            |node: &NodeId| !leaving.contains(node) && !self.marked_for_removal.contains(node);
+        let staying = candidates.iter().copied().filter(stays);
+        choose(subject, staying).or_else(|| choose(LAST_TO_GO, candidates.iter().copied()))
     }
 
-    /// The member that destroys the machine of a request; `node` is the member on it. When every able member
-    /// is to be removed, one of them destroys the others, and nobody destroys that one: two that evicted each
-    /// other would both stop half-way.
+    /// Chooses the member that destroys a machine. `node` is the member on that machine.
+    ///
+    /// If every eligible member is marked for removal, one of them destroys the others, and nobody destroys that
+    /// one. Two members that evicted each other would both stop half-way.
     pub(super) fn chosen_destroyer(
         &mut self,
         subject: &str,
@@ -443,37 +527,40 @@ impl<'v> PlanBuilder<'v> {
         scope: Option<&str>,
         node: Option<NodeId>,
     ) -> Option<NodeId> {
-        let able = self.eligible.drivers(compute_type, scope);
-        let staying = able.iter().copied().filter(|by| !self.going.contains(by));
-        let last = || choose(LAST, able.iter().copied()).filter(|last| Some(*last) != node);
+        let candidates = self.eligible.drivers(compute_type, scope);
+        let staying = candidates.iter().copied().filter(|by| !self.marked_for_removal.contains(by));
+        let last =
+            || choose(LAST_TO_GO, candidates.iter().copied()).filter(|last| Some(*last) != node);
         choose(subject, staying).or_else(last)
     }
 
+    /// Records that this plan cancels the removal of the machine at `index`.
     pub(super) fn keep(&mut self, index: usize) {
         self.kept.insert(index);
     }
 
-    /// How many of the units kept after all count for `rule`.
+    /// Returns how many of the machines whose removal this plan cancels count for `rule`.
     pub(super) fn kept(&self, rule: &ScalingRule) -> usize {
-        self.kept.iter().filter(|index| rule.counts(&self.units[**index])).count()
+        self.kept.iter().filter(|index| rule.counts(&self.inventory[**index])).count()
     }
 
-    /// Whether a member that can act can use the compute type.
-    pub(super) fn is_driven(&mut self, compute_type: &str, scope: Option<&str>) -> bool {
+    /// Returns whether any member that can act is able to use `compute_type` in `scope`.
+    pub(super) fn has_driver(&mut self, compute_type: &str, scope: Option<&str>) -> bool {
         !self.eligible.drivers(compute_type, scope).is_empty()
     }
 
-    /// Indices of the units that count for `rule`: those it selects, without those to be removed.
+    /// Returns the indices of the machines that count for `rule`: those that it selects, except unmanaged machines
+    /// and those marked for removal.
     pub(super) fn counted(&self, rule: &ScalingRule) -> Vec<usize> {
-        let counts = |unit: &MachineState<'_>| {
-            !matches!(unit.state, MachinePhase::Destroying | MachinePhase::Unmanaged)
-                && rule.counts(unit)
+        let counts = |machine: &MachineState<'_>| {
+            !matches!(machine.phase, MachinePhase::Destroying | MachinePhase::Unmanaged)
+                && rule.counts(machine)
         };
-        (0..self.units.len()).filter(|index| counts(&self.units[*index])).collect()
+        (0..self.inventory.len()).filter(|index| counts(&self.inventory[*index])).collect()
     }
 }
 
-fn state(name: &str, rule: &ScalingRule, units: &[MachineState<'_>]) -> RuleState {
+fn rule_state(name: &str, rule: &ScalingRule, inventory: &[MachineState<'_>]) -> RuleState {
     let mut state = RuleState {
         rule: name.to_owned(),
         alive: 0,
@@ -486,18 +573,18 @@ fn state(name: &str, rule: &ScalingRule, units: &[MachineState<'_>]) -> RuleStat
         unreachable: BTreeSet::new(),
         replacements: None,
     };
-    for unit in units.iter().filter(|unit| rule.counts(*unit)) {
-        match unit.state {
+    for machine in inventory.iter().filter(|machine| rule.counts(*machine)) {
+        match machine.phase {
             MachinePhase::Alive | MachinePhase::Suspect => {
                 state.alive += 1;
-                state.stand_ins += u32::from(unit.is_stand_in());
+                state.stand_ins += u32::from(machine.is_stand_in());
             }
             MachinePhase::Creating => state.coming += 1,
-            MachinePhase::Destroying if unit.is_running() => state.leaving += 1,
+            MachinePhase::Destroying if machine.is_running() => state.leaving += 1,
             MachinePhase::Unreachable { .. }
             | MachinePhase::Restarting { .. }
             | MachinePhase::Dead => {
-                state.unreachable.insert(unit.name.clone());
+                state.unreachable.insert(machine.name.clone());
             }
             _ => {}
         }

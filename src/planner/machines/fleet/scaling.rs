@@ -1,8 +1,9 @@
-//! Keeps the number of members of each rule.
+//! Keeps the number of members of each rule between its minimum and its maximum.
 //!
-//! A rule with too few requests more machines, within the limits. A rule with too many removes those with
-//! a lifetime, then the newest, once the number of members is stable. Those with data of services stay,
-//! because a rule must not delete it. Stand-ins are removed as soon as their rule holds without them.
+//! A rule with too few members requests more machines, within the rate limits. A rule with too many waits until the
+//! number is stable, and then removes machines with a limited lifetime first, and the newest next. Machines with
+//! service data stay, because a rule must not delete data. Stand-ins are removed as soon as their rule is satisfied
+//! without them.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::machines::spawn::with_suffix;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// How many more machines a rule needs.
+/// The number of machines that a rule lacks.
 #[derive(Debug, Clone, Copy)]
 struct Shortage {
     missing: usize,
@@ -37,23 +38,24 @@ pub(super) fn scale_up(builder: &mut PlanBuilder<'_>) {
     }
 }
 
-/// Also adds the members that may still come back to the plan.
+/// Counts the machines that `rule` lacks. Also adds a wait to the plan for each needed member that may still come
+/// back.
 fn shortage(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> Shortage {
-    let mut held = 0;
+    let mut secured = 0;
     let mut stand_ins = 0;
-    let mut doubtful = Vec::new();
+    let mut may_recover = Vec::new();
     for index in builder.counted(rule) {
-        let unit = &builder.units[index];
-        match unit.state {
+        let machine = &builder.inventory[index];
+        match machine.phase {
             MachinePhase::Alive => {
-                held += 1;
-                stand_ins += usize::from(unit.is_temporary(builder.view, name));
+                secured += 1;
+                stand_ins += usize::from(machine.is_temporary(builder.view, name));
             }
-            MachinePhase::Creating => held += 1,
+            MachinePhase::Creating => secured += 1,
             MachinePhase::Suspect
             | MachinePhase::Unreachable { .. }
             | MachinePhase::Restarting { .. } => {
-                doubtful.push(index);
+                may_recover.push(index);
             }
             MachinePhase::Dead
             | MachinePhase::Late
@@ -64,36 +66,37 @@ fn shortage(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> Sh
     }
 
     // Machines that earlier rules have requested may also count for this rule.
-    held += builder.plan().requests().filter(|request| rule.counts(*request)).count();
-    held += builder.kept(rule);
+    secured += builder.plan().requests().filter(|request| rule.counts(*request)).count();
+    secured += builder.kept(rule);
 
     let wanted = rule.min as usize;
-    for index in doubtful.iter().take(wanted.saturating_sub(held)) {
+    for index in may_recover.iter().take(wanted.saturating_sub(secured)) {
         wait_for_recovery(builder, name, *index);
     }
 
-    let expected = held + doubtful.len();
+    let expected = secured + may_recover.len();
     Shortage {
         missing: wanted.saturating_sub(expected),
         without_stand_ins: wanted.saturating_sub(expected - stand_ins),
     }
 }
 
+/// Adds a wait that explains why the unreachable machine at `index` is not replaced yet.
 fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
-    let unit = builder.units[index].clone();
-    let name_of = unit.name;
-    let (why, message) = match unit.state {
+    let machine = builder.inventory[index].clone();
+    let machine_name = machine.name;
+    let (why, message) = match machine.phase {
         MachinePhase::Restarting { left } => {
             let left = format_duration(left);
             let message = format!(
-                "{name_of} was shut down or is rebooting; replacing it in {left} unless it comes back"
+                "{machine_name} was shut down or is rebooting; replacing it in {left} unless it comes back"
             );
             (BlockReason::Restarting, message)
         }
         MachinePhase::Unreachable { left, answers: true } => {
             let left = format_duration(left);
             let message = format!(
-                "{name_of} answers a direct check, but not in the mesh; replacing it in {left} \
+                "{machine_name} answers a direct check, but not in the mesh; replacing it in {left} \
                  unless it answers again"
             );
             (BlockReason::AwaitingRecovery, message)
@@ -101,24 +104,25 @@ fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
         MachinePhase::Unreachable { left, .. } if builder.mass_failure => {
             let left = format_duration(left);
             let message = format!(
-                "{name_of} is not responding, nor are half of the members: this machine may be the \
+                "{machine_name} is not responding, nor are half of the members: this machine may be the \
                  one that is cut off; replacing it in {left}"
             );
             (BlockReason::TooManyUnhealthy, message)
         }
         MachinePhase::Unreachable { left, .. } => {
             let left = format_duration(left);
-            let message = format!("{name_of} is not responding; replacing it in {left}");
+            let message = format!("{machine_name} is not responding; replacing it in {left}");
             (BlockReason::AwaitingRecovery, message)
         }
         _ => {
-            let message = format!("{name_of} is not responding; checking whether it is down");
+            let message = format!("{machine_name} is not responding; checking whether it is down");
             (BlockReason::Suspect, message)
         }
     };
     builder.wait(Some(name), why, message);
 }
 
+/// Requests machines from the rule's sources, best first, until the shortage is covered or a limit is reached.
 fn request_machines<'v>(
     builder: &mut PlanBuilder<'v>,
     name: &str,
@@ -135,7 +139,7 @@ fn request_machines<'v>(
         let source = sources.into_iter().find(|source| source.free_slots() > 0);
 
         // A slow check must not cause a stand-in where a better machine is available.
-        let mut checking = leases::unreported(view);
+        let mut checking = leases::member_without_driver_report(view);
         if source.as_ref().is_some_and(|source| source.is_stand_in) {
             checking = view.member_checking_sources().map(Name::to_string);
         }
@@ -192,7 +196,7 @@ fn request_from(
     let Some(by) = builder.chosen(&format!("rule {name}"), None) else { return 0 };
     let allowed = allowed(builder, name, rule, u32::try_from(wanted).unwrap_or(u32::MAX)) as usize;
     let planned = builder.plan().requests().filter(|request| request.rule == name).count();
-    let first_serial = asked_times(view, Some(name)).count() + planned;
+    let first_serial = request_times(view, Some(name)).count() + planned;
 
     for index in 0..allowed {
         // The creator does not depend on the time, so that `plan --without` can name it. It does change with
@@ -226,6 +230,7 @@ fn request_from(
     allowed
 }
 
+/// Adds a wait that explains why no source can provide the `missing` machines.
 fn explain_shortage(
     builder: &mut PlanBuilder<'_>,
     name: &str,
@@ -267,8 +272,8 @@ fn explain_shortage(
     builder.wait(Some(name), why, message);
 }
 
-/// `local-7fqk2`: the suffix keeps names unique when two halves of a split network choose names at the same
-/// time.
+/// Returns a name such as `local-7fqk2`. The suffix keeps names unique when both sides of a network partition
+/// choose names at the same time.
 fn machine_name(compute_type: &str, request_id: RequestId) -> Name {
     let digits: String = request_id.to_string().chars().take(5).collect();
     with_suffix(compute_type, &digits)
@@ -288,53 +293,58 @@ impl Selectable for MachineRequest {
     }
 }
 
+/// Marks the surplus machines of each rule for removal.
 pub(super) fn scale_down(builder: &mut PlanBuilder<'_>) {
     let mut retired = Vec::new();
     for (name, rule) in &builder.view.rules {
         let counted = builder.counted(rule);
         let mut alive = counted.clone();
         alive.retain(|index| {
-            builder.units[*index].state == MachinePhase::Alive && !retired.contains(index)
+            builder.inventory[*index].phase == MachinePhase::Alive && !retired.contains(index)
         });
 
         // Stand-ins go first, and on their own, because another surplus machine may be their host.
-        let is_temporary = |unit: &MachineState<'_>| unit.is_temporary(builder.view, name);
+        let is_temporary = |machine: &MachineState<'_>| machine.is_temporary(builder.view, name);
         let running = alive.len();
         let has_stand_ins =
-            builder.units.iter().any(|unit| is_temporary(unit) && unit.is_running());
+            builder.inventory.iter().any(|machine| is_temporary(machine) && machine.is_running());
         let surplus = if has_stand_ins {
-            alive.retain(|index| is_temporary(&builder.units[*index]));
+            alive.retain(|index| is_temporary(&builder.inventory[*index]));
             running.saturating_sub(rule.min as usize).min(alive.len())
         } else {
             rule.max.map_or(0, |max| running.saturating_sub(max as usize))
         };
 
         if surplus > 0 && is_stable(builder, name, &counted, surplus) {
-            retired.extend(retire(builder, name, alive, surplus, running - surplus));
+            retired.extend(mark_surplus(builder, name, alive, surplus, running - surplus));
         }
     }
 }
 
-/// Whether nothing is in progress that could change the surplus.
+/// Returns whether nothing is in progress that could change the surplus. Otherwise, adds a wait that says why.
 fn is_stable(builder: &mut PlanBuilder<'_>, name: &str, counted: &[usize], surplus: usize) -> bool {
-    let rest = Duration::from_millis(builder.view.limits.stabilization_window_ms);
-    let left = rest.saturating_sub(builder.view.settled_for);
-    let is_moving = |index: &usize| {
+    let window = Duration::from_millis(builder.view.limits.stabilization_window_ms);
+    let left = window.saturating_sub(builder.view.settled_for);
+    let is_unsettled = |index: &usize| {
         matches!(
-            builder.units[*index].state,
+            builder.inventory[*index].phase,
             MachinePhase::Creating | MachinePhase::Suspect | MachinePhase::Unreachable { .. }
         )
     };
-    let moving = counted.iter().copied().find(|index| is_moving(index));
+    let unsettled = counted.iter().copied().find(|index| is_unsettled(index));
+
     let (why, message) = if builder.mass_failure {
         let message = "half of the members are not responding, so nothing is removed".to_owned();
         (BlockReason::TooManyUnhealthy, message)
-    } else if let Some(index) = moving {
-        let unit = &builder.units[index];
-        let what =
-            if unit.state == MachinePhase::Creating { "being created" } else { "not responding" };
+    } else if let Some(index) = unsettled {
+        let machine = &builder.inventory[index];
+        let what = if machine.phase == MachinePhase::Creating {
+            "being created"
+        } else {
+            "not responding"
+        };
         let message =
-            format!("{surplus} too many; removing them later, as {} is {what}", unit.name);
+            format!("{surplus} too many; removing them later, as {} is {what}", machine.name);
         (BlockReason::Stabilizing, message)
     } else if !left.is_zero() {
         let left = format_duration(left);
@@ -346,65 +356,81 @@ fn is_stable(builder: &mut PlanBuilder<'_>, name: &str, counted: &[usize], surpl
     false
 }
 
-fn expires(unit: &MachineState<'_>) -> bool {
-    unit.record.is_some_and(|record| record.lifecycle.expires_at.is_some())
+fn has_limited_lifetime(machine: &MachineState<'_>) -> bool {
+    machine.record.is_some_and(|record| record.lifecycle.expires_at.is_some())
 }
 
-/// Marks `surplus` of `alive` for removal so that `most` stay, and returns them: first those with a lifetime, or
-/// the cluster could be left with machines that all expire; then the newest.
-fn retire(
+/// Marks up to `surplus` of the machines in `alive` for removal, and returns their indices. `remaining` is the number
+/// that should remain.
+///
+/// Machines with a limited lifetime go first, because the cluster could otherwise be left with machines that all
+/// expire. The newest machines go next.
+fn mark_surplus(
     builder: &mut PlanBuilder<'_>,
     name: &str,
     mut alive: Vec<usize>,
     surplus: usize,
-    most: usize,
+    remaining: usize,
 ) -> Vec<usize> {
     alive.sort_by_key(|index| {
-        let unit = &builder.units[*index];
-        Reverse((expires(unit), unit.born_at, unit.request_id, unit.node))
+        let machine = &builder.inventory[*index];
+        Reverse((
+            has_limited_lifetime(machine),
+            machine.created_at,
+            machine.request_id,
+            machine.node,
+        ))
     });
-    let is_mixed = alive
-        .windows(2)
-        .any(|pair| expires(&builder.units[pair[0]]) != expires(&builder.units[pair[1]]));
-    let first = if alive.iter().all(|index| builder.units[*index].is_stand_in()) {
+
+    let is_mixed = alive.windows(2).any(|pair| {
+        has_limited_lifetime(&builder.inventory[pair[0]])
+            != has_limited_lifetime(&builder.inventory[pair[1]])
+    });
+    let first = if alive.iter().all(|index| builder.inventory[*index].is_stand_in()) {
         "stand-ins"
     } else if is_mixed {
         "those with a lifetime"
     } else {
         "the newest"
     };
-    let (mut retired, mut acts, mut needed, mut holding) = (Vec::new(), Vec::new(), None, None);
+
+    let mut retired = Vec::new();
+    let mut actions = Vec::new();
+    let mut conflicting_rule = None;
+    let mut machine_with_data = None;
     for index in alive {
         if retired.len() == surplus {
             break;
         }
-        let unit = builder.units[index].clone();
-        let Some((request_id, _)) = unit.ours() else { continue };
-        if let Some(by) = needed_by(builder, name, index, &retired) {
-            needed = needed.or(Some(by));
+        let machine = builder.inventory[index].clone();
+        let Some((request_id, _)) = machine.managed_record() else { continue };
+        if let Some(other_rule) = needed_by(builder, name, index, &retired) {
+            conflicting_rule = conflicting_rule.or(Some(other_rule));
             continue;
         }
-        let data = unit.node.and_then(|node| builder.view.data.get(&node));
+        let data = machine.node.and_then(|node| builder.view.data.get(&node));
         if let Some(data) = data {
-            holding = holding.or(Some((unit.name, data)));
+            machine_with_data = machine_with_data.or(Some((machine.name, data)));
             continue;
         }
-        acts.push(FleetAction::MarkForRemoval {
+        actions.push(FleetAction::MarkForRemoval {
             request_id,
-            name: unit.name.clone(),
+            name: machine.name.clone(),
             failed: false,
         });
         retired.push(index);
     }
-    let leaving = retired.iter().filter_map(|index| builder.units[*index].node).collect();
+
+    let leaving = retired.iter().filter_map(|index| builder.inventory[*index].node).collect();
     if let Some(by) = builder.chosen_of_staying(&format!("rule {name}"), &leaving) {
-        for action in acts {
+        for action in actions {
             let reason = format!("{surplus} too many, {first} go first");
             builder.push(by, action, Some(name), reason);
         }
     }
+
     let kept = surplus - retired.len();
-    match (needed, holding) {
+    match (conflicting_rule, machine_with_data) {
         _ if kept == 0 => {}
         (_, Some((machine, data))) => {
             let message = format!(
@@ -415,7 +441,7 @@ fn retire(
         }
         (Some((other, min)), None) => {
             let message = format!(
-                "rules {name} and {other} contradict each other: {name} allows at most {most} \
+                "rules {name} and {other} contradict each other: {name} allows at most {remaining} \
                  machines, {other} needs {min} of the same; `raptor scale {min} --rule {name}` \
                  allows as many"
             );
@@ -431,7 +457,7 @@ fn retire(
     retired
 }
 
-/// Another rule that would have too few members without this machine, and how many it needs.
+/// Returns the name and minimum of another rule that would have too few members without the machine at `index`.
 fn needed_by<'v>(
     builder: &PlanBuilder<'v>,
     name: &str,
@@ -446,10 +472,10 @@ fn needed_by<'v>(
         if !left.contains(&index) {
             continue;
         }
-        left.retain(|unit| {
-            *unit != index
-                && !retired.contains(unit)
-                && builder.units[*unit].state == MachinePhase::Alive
+        left.retain(|other_index| {
+            *other_index != index
+                && !retired.contains(other_index)
+                && builder.inventory[*other_index].phase == MachinePhase::Alive
         });
         if left.len() < usize::try_from(rule.min).unwrap_or(usize::MAX) {
             return Some((other.as_str(), rule.min));
@@ -458,7 +484,8 @@ fn needed_by<'v>(
     None
 }
 
-/// How many of the `wanted` machines may be requested for `rule`; the plan says what limits them.
+/// Returns how many of the `wanted` machines the limits allow `rule` to request. If that is fewer, adds a wait that
+/// names the limit.
 pub(super) fn allowed(
     builder: &mut PlanBuilder<'_>,
     name: &str,
@@ -466,8 +493,7 @@ pub(super) fn allowed(
     wanted: u32,
 ) -> u32 {
     let view = builder.view;
-    let asked = |mine: bool| asked_times(view, mine.then_some(name));
-    let last = asked(true).map(|time| view.since(time)).min();
+    let last = request_times(view, Some(name)).map(|time| view.since(time)).min();
     if let Some(left) = last.and_then(|last| rule.cooldown().checked_sub(last)) {
         let message = format!(
             "{wanted} more needed; the next request is in {} (cooldown_ms)",
@@ -476,16 +502,20 @@ pub(super) fn allowed(
         builder.wait(Some(name), BlockReason::Cooldown, message);
         return 0;
     }
-    let in_hour = |mine: bool| count(asked(mine).filter(|time| view.since(*time) < HOUR));
+
+    let in_last_hour =
+        |rule_name| count(request_times(view, rule_name).filter(|time| view.since(*time) < HOUR));
     let planned = count(builder.plan().requests());
     let planned_for_rule = count(builder.plan().requests().filter(|request| request.rule == name));
-    let by_rule = rule.max_creates_per_hour.saturating_sub(in_hour(true) + planned_for_rule);
-    let by_fleet = view.limits.max_creates_per_hour.saturating_sub(in_hour(false) + planned);
-    let by_maximum = view.limits.max.saturating_sub(count(builder.units.iter()) + planned);
+    let by_rule =
+        rule.max_creates_per_hour.saturating_sub(in_last_hour(Some(name)) + planned_for_rule);
+    let by_fleet = view.limits.max_creates_per_hour.saturating_sub(in_last_hour(None) + planned);
+    let by_maximum = view.limits.max.saturating_sub(count(builder.inventory.iter()) + planned);
     let allowed = wanted.min(by_rule).min(by_fleet).min(by_maximum);
     if allowed == wanted {
         return allowed;
     }
+
     let (why, cap) = if allowed == by_maximum {
         (BlockReason::FleetMaximum, format!("at most {} machines (fleet.max)", view.limits.max))
     } else if allowed == by_rule {
@@ -502,24 +532,29 @@ pub(super) fn allowed(
     allowed
 }
 
-fn asked_times<'v>(
+/// Returns when `rule` requested each of its machines, including destroyed ones. `None` selects all rules.
+fn request_times<'v>(
     view: &'v FleetView,
     rule: Option<&'v str>,
 ) -> impl Iterator<Item = Timestamp> + 'v {
-    let serves = move |of: &Option<String>| match rule {
-        Some(rule) => of.as_deref() == Some(rule),
-        None => of.is_some(),
+    let serves = move |requesting_rule: &Option<String>| match rule {
+        Some(rule) => requesting_rule.as_deref() == Some(rule),
+        None => requesting_rule.is_some(),
     };
-    let there = view.machines.values().map(|record| (&record.lifecycle.rule, record.created_at));
-    let gone = view.tombstones.values().map(|tombstone| (&tombstone.rule, tombstone.created_at));
-    there.chain(gone).filter(move |(of, _)| serves(of)).map(|(_, time)| time)
+    let existing = view.machines.values().map(|record| (&record.lifecycle.rule, record.created_at));
+    let destroyed =
+        view.tombstones.values().map(|tombstone| (&tombstone.rule, tombstone.created_at));
+    existing
+        .chain(destroyed)
+        .filter(move |(requesting_rule, _)| serves(requesting_rule))
+        .map(|(_, time)| time)
 }
 
 fn count(items: impl Iterator) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)
 }
 
-/// Whole seconds, at least one; minutes above 180 s.
+/// Formats a duration as whole seconds (at least one), or as minutes if it exceeds 180 seconds.
 pub(super) fn format_duration(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ 0..=180 => format!("{} s", seconds.max(1)),

@@ -18,21 +18,25 @@ use crate::services::plan::ZONE_LABEL;
 /// After this many failures, a rule moves on to its next compute type.
 const FAILURES_MAX: usize = 3;
 
-/// Failures older than this do not count.
+/// How long a failed creation counts against a compute type or pool host.
 const FAILURES_COUNT_FOR: Duration = Duration::from_secs(1_800);
 
-/// Shortest and longest wait before a failed compute type or spare host is tried again.
+/// The delay before the first retry of a failed compute type or pool host.
 const BACK_OFF_MIN: Duration = Duration::from_secs(2);
+/// The longest delay between two retries of a failed compute type or pool host.
 const BACK_OFF_MAX: Duration = Duration::from_secs(300);
 
-/// Waking a host takes minutes to fail. Without this pause, two dead hosts would take turns for ever, and the
-/// rule would never get to its next compute type.
+/// How long after a failure no unreachable pool host with a poor record is woken.
+///
+/// Waking a host takes minutes to fail. Without this pause, two dead hosts would take turns for ever, and the rule
+/// would never get to its next compute type.
 const WAKE_PAUSE: Duration = Duration::from_secs(120);
 
 const LOCAL: &str = "local";
 
-/// The built-in server types for stand-ins that cannot use the default server type.
+/// The built-in server type for stand-ins that may run containers, if the default server type is unsuitable.
 const DOCKER_SERVER_TYPE: &str = "docker";
+/// The built-in server type for all other stand-ins for which the default server type is unsuitable.
 const PLAIN_SERVER_TYPE: &str = "headless";
 
 /// The parts of the configuration that decide where machines can come from.
@@ -40,21 +44,25 @@ const PLAIN_SERVER_TYPE: &str = "headless";
 pub struct SourceSettings {
     /// The compute types whose machines run inside the member that creates them.
     pub guest_kinds: BTreeMap<String, GuestKind>,
-    /// What the modules of each server type need.
+    /// The system features that each server type's modules need, by the name of the server type.
     pub server_needs: BTreeMap<String, Needs>,
     /// For each compute type, the server types that its machines cannot be set up as.
     pub unsupported: BTreeMap<String, BTreeSet<String>>,
+    /// The pool hosts that rules may use, by name.
     pub spare_hosts: SpareHosts,
 }
 
+/// The kind of a machine that runs inside another member's machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GuestKind {
+    /// A container, created by the `docker` driver.
     Container,
+    /// A virtual machine, created by the `vagrant` driver.
     VirtualMachine,
 }
 
 impl GuestKind {
-    /// Returns `None` for a driver whose machines do not run inside a member.
+    /// Returns the kind of machine that `driver` creates, or `None` if its machines do not run inside a member.
     pub fn of_driver(driver: &str) -> Option<Self> {
         match driver {
             "docker" => Some(Self::Container),
@@ -63,7 +71,8 @@ impl GuestKind {
         }
     }
 
-    /// An estimate for an idle guest. A container runs an agent, sshd and perhaps a Docker engine.
+    /// Returns the estimated memory use of an idle guest. A container runs an agent, sshd and perhaps a Docker
+    /// engine.
     fn memory_bytes(self) -> u64 {
         match self {
             Self::Container => 200_000_000,
@@ -72,18 +81,18 @@ impl GuestKind {
     }
 }
 
-/// What a member publishes about the machines that it could create, besides its compute types.
+/// The resources that a member has for creating machines. Each member publishes this beside its compute types.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Capacity {
-    /// The memory that the member's guests may use together.
+    /// The total memory that the machines inside this member may use.
     pub guest_memory_bytes: u64,
     /// Whether some of the member's drivers have not responded yet.
     pub is_checking_drivers: bool,
     /// The compute types whose containers must not be privileged on this member, because its owner has not agreed.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unprivileged_types: BTreeSet<String>,
-    /// The state of each spare host that no machine uses.
+    /// The state of each unused pool host, by name.
     pub spare_hosts: BTreeMap<String, SpareState>,
 }
 
@@ -98,18 +107,18 @@ pub(super) struct Source<'v> {
     pub(super) backends: Vec<Backend<'v>>,
 }
 
-/// One cloud account, Docker engine, hypervisor or spare host.
+/// One cloud account, Docker engine, hypervisor or pool host.
 #[derive(Debug, Clone)]
 pub(super) struct Backend<'v> {
     pub(super) scope: &'v str,
     pub(super) spare_host: Option<&'v str>,
-    /// The members that can create a machine there. This is never empty.
+    /// The members that can create a machine on this backend. This is never empty.
     pub(super) creators: Vec<NodeId>,
-    /// How many more machines fit.
+    /// The number of additional machines that fit. `usize::MAX` means no known limit.
     pub(super) free_slots: usize,
 }
 
-/// Where one machine is created, and by which member.
+/// The place where one machine is created, and the member that creates it.
 pub(super) struct Slot<'v> {
     pub(super) creator: NodeId,
     pub(super) scope: &'v str,
@@ -129,7 +138,7 @@ impl<'v> Source<'v> {
     ) -> Option<Slot<'v>> {
         self.backends.retain(|backend| backend.free_slots > 0);
 
-        // Spare hosts are sorted, and the best one is first.
+        // Pool hosts are sorted, and the best one is first.
         let candidates = if self.compute_type == POOL { 1 } else { self.backends.len() };
         let backends = self.backends.iter().take(candidates);
         let creators: Vec<NodeId> =
@@ -143,7 +152,7 @@ impl<'v> Source<'v> {
     }
 }
 
-/// Why a compute type that a member can use provides no machine now.
+/// The reason why an otherwise usable compute type cannot provide a machine now.
 pub(super) enum Obstacle<'v> {
     BackOff {
         compute_type: &'v str,
@@ -162,7 +171,7 @@ pub(super) struct Supply<'v> {
 }
 
 impl<'v> Supply<'v> {
-    /// Leaves out the slots that the plan of `builder` has already taken.
+    /// Finds the sources of `rule`, without the slots that the plan in `builder` has already taken.
     pub(super) fn of(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule) -> Self {
         let view = builder.view;
         let mut supply = Self { sources: Vec::new(), obstacle: None };
@@ -206,7 +215,7 @@ impl<'v> Supply<'v> {
                 }
             }
 
-            // Each spare host has a backoff of its own, and costs nothing after a failure.
+            // Each pool host has a backoff of its own, and costs nothing after a failure.
             if compute_type != POOL {
                 // A machine that may have data is kept. Without this limit, a failing rule would rent more
                 // and more.
@@ -262,7 +271,8 @@ impl Selectable for NewMachine<'_> {
     }
 }
 
-/// Returns `None` if a stand-in cannot have the server type that the rule selects.
+/// Returns the server type for a new machine of `rule`, or `None` if a stand-in cannot have the server type that
+/// the rule selects.
 ///
 /// Vagrant may choose its Docker provider, so every stand-in is treated as a container.
 fn server_type<'v>(
@@ -292,6 +302,7 @@ fn server_type<'v>(
     }
 }
 
+/// Returns one backend for each scope in which a member can use `compute_type`.
 fn driver_scopes<'v>(
     builder: &PlanBuilder<'v>,
     rule: &ScalingRule,
@@ -316,7 +327,7 @@ fn driver_scopes<'v>(
         if is_stand_in && let Some(kind) = guest_kind {
             let is_in_zone =
                 zone.is_none() || member.labels.get(ZONE_LABEL).map(String::as_str) == zone;
-            // Another process replaces a `local` member. A stand-in would only burden the same computer.
+            // Another process replaces a `local` member. A stand-in would only burden the same host.
             let has_local = uses_local && member.scope(LOCAL).is_some();
             if has_local || !is_in_zone || !builder.stays(&node) {
                 continue;
@@ -331,19 +342,20 @@ fn driver_scopes<'v>(
     backends.into_values().collect()
 }
 
+/// Returns how many bytes of memory `host` has left for guests, after the existing and the planned ones.
 fn free_guest_memory(builder: &PlanBuilder<'_>, host: NodeId) -> u64 {
     let view = builder.view;
     let member = &view.members[&host];
     let memory_of = |compute_type: &str, scope: &str| {
         let kind = view.sources.guest_kinds.get(compute_type)?;
-        (member.scope(compute_type) == Some(scope)).then(|| kind.memory_bytes())
+        if member.scope(compute_type) == Some(scope) { Some(kind.memory_bytes()) } else { None }
     };
 
     let existing = builder
-        .units
+        .inventory
         .iter()
-        .filter(|unit| unit.state != MachinePhase::Dead)
-        .filter_map(|unit| unit.record)
+        .filter(|machine| machine.phase != MachinePhase::Dead)
+        .filter_map(|machine| machine.record)
         .filter_map(|record| {
             memory_of(&record.compute_type, record.lifecycle.driver_scope.as_ref()?)
         });
@@ -354,7 +366,8 @@ fn free_guest_memory(builder: &PlanBuilder<'_>, host: NodeId) -> u64 {
     member.capacity.guest_memory_bytes.saturating_sub(existing.chain(planned).sum())
 }
 
-/// Hosts that have not failed come first, and running hosts come before those that must be woken.
+/// Returns the pool hosts that `rule` can use, best first. Hosts that have not failed come first, and running hosts
+/// come before those that must be woken.
 fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Backend<'v>> {
     let view = builder.view;
     if rule.role.is_worker() {
@@ -388,7 +401,8 @@ fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Backend
     ranked.into_values().collect()
 }
 
-/// Names the machines that `rule` has failed to create with `source`, and that are not destroyed yet.
+/// Returns the names of the machines that `rule` has failed to create with `source`, and that are not destroyed
+/// yet.
 fn failed_machines(view: &FleetView, rule: &str, source: &str) -> Vec<String> {
     let mut names = Vec::new();
     for record in view.machines.values().filter(|record| record.compute_type == source) {

@@ -16,9 +16,9 @@ use crate::machines::fleet::sources::{Capacity, SourceSettings};
 use crate::machines::fleet::view::{DriverListing, FleetView, ListedMachine, SeenMember};
 
 pub(super) const NOW: Timestamp = Timestamp::from_millis(1_795_246_200_000);
-/// Longer than any time limit.
+/// A duration that exceeds every timeout.
 pub(super) const LONG: Duration = Duration::from_secs(86_400);
-/// The scope of most tests.
+/// The driver scope of most machines in the tests.
 pub(super) const HERE: &str = "here";
 
 pub(super) fn node(number: u8) -> NodeId {
@@ -33,13 +33,16 @@ pub(super) fn ago(seconds: u64) -> Timestamp {
     Timestamp::from_millis(NOW.as_millis() - seconds * 1_000)
 }
 
-pub(super) struct FleetScenario(pub(super) FleetView);
+/// A builder for the [`FleetView`] of a test.
+pub(super) struct FleetScenario {
+    pub(super) view: FleetView,
+}
 
 impl FleetScenario {
-    /// `count` running local machines, `local-1` and so on, one day old, with their members, as the first
-    /// member sees them. The newest has the highest number.
+    /// Returns a fleet of `count` running local machines, `local-1` and so on, as the first member sees it. The
+    /// machines are one day old, and the newest has the highest number.
     pub(super) fn of(count: u8) -> Self {
-        let mut story = Self(FleetView {
+        let view = FleetView {
             me: node(1),
             now: NOW,
             rules: BTreeMap::new(),
@@ -62,11 +65,13 @@ impl FleetScenario {
             settled_for: LONG,
             tended_for: LONG,
             not_synced: None,
-        });
+        };
+
+        let mut scenario = Self { view };
         for number in 1..=count {
-            story.add(number);
+            scenario.add(number);
         }
-        story
+        scenario
     }
 
     pub(super) fn add(&mut self, number: u8) {
@@ -98,75 +103,75 @@ impl FleetScenario {
             capacity: Capacity::default(),
             is_restarting: false,
         };
-        self.0.machines.insert(request_id(number), record);
-        self.0.members.insert(node(number), member);
+        self.view.machines.insert(request_id(number), record);
+        self.view.members.insert(node(number), member);
         self.list(number, true);
     }
 
     pub(super) fn rule(mut self, name: &str, min: u32, max: Option<u32>) -> Self {
-        self.0.rules.insert(name.to_owned(), ScalingRule { min, max, ..ScalingRule::default() });
+        self.view.rules.insert(name.to_owned(), ScalingRule { min, max, ..ScalingRule::default() });
         self
     }
 
     pub(super) fn status(mut self, number: u8, status: Status, seconds: u64) -> Self {
-        let member = self.0.members.get_mut(&node(number)).unwrap();
+        let member = self.view.members.get_mut(&node(number)).unwrap();
         member.status = status;
         member.status_for = Duration::from_secs(seconds);
         self
     }
 
-    /// This member's local compute type has just listed the machine.
+    /// Adds the machine to the listing of the `local` compute type.
     pub(super) fn list(&mut self, number: u8, running: bool) {
         let name = format!("local-{number}").parse().unwrap();
         let listed = ListedMachine { name, running, listed_for: LONG };
-        self.0.listings.get_mut("local").unwrap().machines.insert(request_id(number), listed);
+        self.view.listings.get_mut("local").unwrap().machines.insert(request_id(number), listed);
     }
 
-    /// Adds a request without a machine, held by a member.
+    /// Adds a request that has no machine yet, and that the member `holder` has claimed.
     pub(super) fn request(mut self, number: u8, holder: u8, known_for: Duration) -> Self {
         self.add(number);
-        self.0.members.remove(&node(number));
-        self.0.listings.get_mut("local").unwrap().machines.remove(&request_id(number));
-        let record = self.0.machines.get_mut(&request_id(number)).unwrap();
+        self.view.members.remove(&node(number));
+        self.view.listings.get_mut("local").unwrap().machines.remove(&request_id(number));
+        let record = self.view.machines.get_mut(&request_id(number)).unwrap();
         record.node = None;
         record.lifecycle.rule = Some("default".to_owned());
         record.lifecycle.lease = Some(CreationLease { holder: node(holder), at: NOW, attempt: 0 });
-        self.0.lease_known_for.insert(request_id(number), known_for);
+        self.view.lease_known_for.insert(request_id(number), known_for);
         self
     }
 
     pub(super) fn record(&mut self, number: u8) -> &mut MachineRecord {
-        self.0.machines.get_mut(&request_id(number)).unwrap()
+        self.view.machines.get_mut(&request_id(number)).unwrap()
     }
 
     /// Marks a machine for removal, long enough ago to act on it.
     pub(super) fn retire(&mut self, number: u8, reason: &str, failed: bool) {
         let retire = RemovalMark { reason: reason.to_owned(), at: NOW, failed };
         self.record(number).lifecycle.removal = Some(retire);
-        self.0.mark_known_for.insert(request_id(number), LONG);
+        self.view.mark_known_for.insert(request_id(number), LONG);
     }
 
     pub(super) fn seen_by(mut self, number: u8) -> Self {
-        self.0.me = node(number);
+        self.view.me = node(number);
         self
     }
 
     pub(super) fn plan(&self) -> FleetPlan {
-        let plan = reconcile(&self.0);
+        let plan = reconcile(&self.view);
         let text = serde_json::to_string(&plan).unwrap();
         assert_eq!(serde_json::from_str::<FleetPlan>(&text).unwrap(), plan);
         plan
     }
 
-    /// The plan's lines without the acting member, which depends on hashes and has its own test.
+    /// Returns the plan's lines without the acting member, which depends on hashes and has its own test.
     pub(super) fn lines(&self) -> Vec<String> {
         lines(&self.plan())
     }
 
-    /// Lines of the actions of the planning member.
+    /// Returns the lines of the actions that the planning member must perform itself.
     pub(super) fn own_lines(&self) -> Vec<String> {
         let mut plan = self.plan();
-        plan.actions.retain(|planned| planned.by == self.0.me);
+        plan.actions.retain(|planned| planned.by == self.view.me);
         plan.waits.clear();
         lines(&plan)
     }

@@ -9,28 +9,28 @@ use crate::machines::fleet::testing::{FleetScenario, LONG, NOW, ago, node, reque
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The plan without lists of compute types: another member may request those.
-fn unasked(story: &FleetScenario) -> Vec<String> {
-    story.lines().into_iter().filter(|line| !line.starts_with("list ")).collect()
+/// Returns the plan's lines without the driver listings, which any member may be assigned.
+fn lines_without_listings(scenario: &FleetScenario) -> Vec<String> {
+    scenario.lines().into_iter().filter(|line| !line.starts_with("list ")).collect()
 }
 
 fn none() -> Vec<String> {
     Vec::new()
 }
 
-fn requested(story: &FleetScenario) -> usize {
-    let actions = story.plan().actions;
+fn requested(scenario: &FleetScenario) -> usize {
+    let actions = scenario.plan().actions;
     actions
         .iter()
         .filter(|planned| matches!(planned.action, FleetAction::RequestMachine(_)))
         .count()
 }
 
-fn waits(story: &FleetScenario) -> Vec<BlockReason> {
-    story.plan().waits.into_iter().map(|wait| wait.why).collect()
+fn waits(scenario: &FleetScenario) -> Vec<BlockReason> {
+    scenario.plan().waits.into_iter().map(|wait| wait.why).collect()
 }
 
-/// Whether all members plan the same actions, with the same acting members.
+/// Returns whether all members plan the same actions, with the same acting members.
 fn all_agree(count: u8, make: impl Fn() -> FleetScenario) -> bool {
     let plan = |number| {
         let plan = make().seen_by(number).plan();
@@ -44,9 +44,9 @@ fn all_agree(count: u8, make: impl Fn() -> FleetScenario) -> bool {
 fn fleet_that_satisfies_its_rules_needs_no_action() {
     assert_eq!(FleetScenario::of(5).rule("default", 5, Some(5)).lines(), none());
     // Without a rule, nothing is done.
-    let story =
+    let scenario =
         FleetScenario::of(5).status(2, Status::Failed, 9_999).status(3, Status::Failed, 9_999);
-    assert_eq!(story.lines(), none());
+    assert_eq!(scenario.lines(), none());
 }
 
 #[test]
@@ -64,51 +64,51 @@ fn missing_machines_are_requested_by_one_member() {
     );
     assert_eq!(plan.actions[0].by, plan.actions[1].by);
     // Machines in creation count.
-    let story = make().request(8, 2, SECOND).request(9, 2, SECOND);
-    assert_eq!(requested(&story), 0);
-    assert_eq!(waits(&story), [BlockReason::HeldByOther, BlockReason::HeldByOther]);
+    let scenario = make().request(8, 2, SECOND).request(9, 2, SECOND);
+    assert_eq!(requested(&scenario), 0);
+    assert_eq!(waits(&scenario), [BlockReason::HeldByOther, BlockReason::HeldByOther]);
 }
 
 #[test]
 fn stopped_machine_is_replaced_at_once_and_a_failed_one_after_a_delay() {
-    let story =
+    let scenario =
         |status, seconds| FleetScenario::of(5).rule("default", 5, None).status(5, status, seconds);
-    let lines = unasked(&story(Status::Suspect, 2));
+    let lines = lines_without_listings(&scenario(Status::Suspect, 2));
     assert_eq!(
         lines,
         ["waiting: local-5 is not responding; checking whether it is down (rule default)"]
     );
-    // The list is new and says that the machine runs.
-    let lines = unasked(&story(Status::Failed, 2));
+    // The listing is fresh and says that the machine is running.
+    let lines = lines_without_listings(&scenario(Status::Failed, 2));
     let expected = "waiting: local-5 is not responding; replacing it in 28 s (rule default)";
     assert_eq!(lines, [expected]);
-    assert_eq!(requested(&story(Status::Failed, 31)), 1);
+    assert_eq!(requested(&scenario(Status::Failed, 31)), 1);
 
     let make = |by: u8| {
-        let mut story = story(Status::Failed, 2).seen_by(by);
-        story.list(5, false);
-        story.0.listings.get_mut("local").unwrap().age = SECOND;
-        story
+        let mut scenario = scenario(Status::Failed, 2).seen_by(by);
+        scenario.list(5, false);
+        scenario.view.listings.get_mut("local").unwrap().age = SECOND;
+        scenario
     };
-    // Exactly one of them lists the machines, and records the result.
+    // Exactly one member lists the machines, and records the result.
     let noted = (1..=4).map(|by| make(by).lines().join("\n"));
     let noted = noted.filter(|lines| lines.contains("note that local-5 is stopped"));
     assert_eq!(noted.count(), 1);
-    let mut story = make(1);
-    story.record(5).lifecycle.stopped_at = Some(NOW);
-    assert_eq!(requested(&story), 1);
+    let mut scenario = make(1);
+    scenario.record(5).lifecycle.stopped_at = Some(NOW);
+    assert_eq!(requested(&scenario), 1);
 }
 
 #[test]
 fn machine_list_from_before_the_failure_is_not_used() {
-    let story = |by| {
-        let mut story =
+    let scenario = |by| {
+        let mut scenario =
             FleetScenario::of(5).rule("default", 5, None).status(5, Status::Failed, 2).seen_by(by);
-        story.list(5, false);
-        story.0.listings.get_mut("local").unwrap().age = SECOND * 3;
-        story
+        scenario.list(5, false);
+        scenario.view.listings.get_mut("local").unwrap().age = SECOND * 3;
+        scenario
     };
-    let lines: Vec<String> = (1..=4).flat_map(|by| story(by).lines()).collect();
+    let lines: Vec<String> = (1..=4).flat_map(|by| scenario(by).lines()).collect();
     assert!(!lines.iter().any(|line| line.contains("is stopped (its")), "{lines:?}");
     assert!(lines.iter().any(|line| line == "list the machines of local (local-5 is failed)"));
 }
@@ -116,11 +116,11 @@ fn machine_list_from_before_the_failure_is_not_used() {
 #[test]
 fn mass_failure_delays_replacement_unless_the_machines_are_stopped() {
     let dead = |seconds| {
-        let mut story = FleetScenario::of(4).rule("default", 4, Some(4));
+        let mut scenario = FleetScenario::of(4).rule("default", 4, Some(4));
         for number in 2..=4 {
-            story = story.status(number, Status::Failed, seconds);
+            scenario = scenario.status(number, Status::Failed, seconds);
         }
-        story
+        scenario
     };
     assert_eq!(
         waits(&dead(40)),
@@ -132,86 +132,87 @@ fn mass_failure_delays_replacement_unless_the_machines_are_stopped() {
     );
     assert_eq!(requested(&dead(40)), 0);
     assert_eq!(requested(&dead(61)), 3);
-    let mut story = dead(4);
+    let mut scenario = dead(4);
     for number in 2..=4 {
-        story.record(number).lifecycle.stopped_at = Some(NOW);
+        scenario.record(number).lifecycle.stopped_at = Some(NOW);
     }
-    assert_eq!(requested(&story), 3, "the last member does not wait for others");
-    // Meanwhile it removes nothing.
-    let mut story = dead(9_999);
-    story.0.rules.get_mut("default").unwrap().max = Some(0);
-    story.0.rules.get_mut("default").unwrap().min = 0;
-    assert!(waits(&story).contains(&BlockReason::TooManyUnhealthy));
+    assert_eq!(requested(&scenario), 3, "the last member does not wait for others");
+    // Nothing is removed during a mass failure.
+    let mut scenario = dead(9_999);
+    scenario.view.rules.get_mut("default").unwrap().max = Some(0);
+    scenario.view.rules.get_mut("default").unwrap().min = 0;
+    assert!(waits(&scenario).contains(&BlockReason::TooManyUnhealthy));
 }
 
 #[test]
 fn unsynced_and_paused_members_and_workers_take_no_fleet_action() {
-    let mut story = FleetScenario::of(3).rule("default", 5, None);
-    story.0.not_synced = Some("the disk is full".to_owned());
-    assert_eq!(story.lines(), ["waiting: the disk is full"]);
-    let mut story = FleetScenario::of(3).rule("default", 5, None);
-    story.0.limits.paused = true;
-    assert_eq!(waits(&story), [BlockReason::Paused]);
+    let mut scenario = FleetScenario::of(3).rule("default", 5, None);
+    scenario.view.not_synced = Some("the disk is full".to_owned());
+    assert_eq!(scenario.lines(), ["waiting: the disk is full"]);
+    let mut scenario = FleetScenario::of(3).rule("default", 5, None);
+    scenario.view.limits.paused = true;
+    assert_eq!(waits(&scenario), [BlockReason::Paused]);
     // A worker never acts.
-    let mut story = FleetScenario::of(2).rule("default", 3, None);
-    story.0.members.get_mut(&node(1)).unwrap().role = Role::Worker;
-    assert!(story.plan().actions.iter().all(|planned| planned.by == node(2)));
+    let mut scenario = FleetScenario::of(2).rule("default", 3, None);
+    scenario.view.members.get_mut(&node(1)).unwrap().role = Role::Worker;
+    assert!(scenario.plan().actions.iter().all(|planned| planned.by == node(2)));
 }
 
 #[test]
 fn machine_creation_limits_are_enforced_and_reported() {
     let base = || FleetScenario::of(3).rule("default", 9, None);
-    let mut story = base();
-    story.0.limits.max = 5;
-    assert_eq!((requested(&story), waits(&story)), (2, vec![BlockReason::FleetMaximum]));
-    let mut story = base();
-    story.0.rules.get_mut("default").unwrap().max_creates_per_hour = 1;
-    assert_eq!((requested(&story), waits(&story)), (1, vec![BlockReason::RateLimited]));
-    let mut story = base();
-    story.0.limits.max_creates_per_hour = 4;
-    assert_eq!((requested(&story), waits(&story)), (4, vec![BlockReason::RateLimited]));
-    let mut story = base().request(7, 1, SECOND);
-    story.record(7).created_at = NOW;
-    assert!(waits(&story).contains(&BlockReason::Cooldown));
-    story.record(7).created_at = ago(2);
-    assert_eq!(requested(&story), 5);
+    let mut scenario = base();
+    scenario.view.limits.max = 5;
+    assert_eq!((requested(&scenario), waits(&scenario)), (2, vec![BlockReason::FleetMaximum]));
+    let mut scenario = base();
+    scenario.view.rules.get_mut("default").unwrap().max_creates_per_hour = 1;
+    assert_eq!((requested(&scenario), waits(&scenario)), (1, vec![BlockReason::RateLimited]));
+    let mut scenario = base();
+    scenario.view.limits.max_creates_per_hour = 4;
+    assert_eq!((requested(&scenario), waits(&scenario)), (4, vec![BlockReason::RateLimited]));
+    let mut scenario = base().request(7, 1, SECOND);
+    scenario.record(7).created_at = NOW;
+    assert!(waits(&scenario).contains(&BlockReason::Cooldown));
+    scenario.record(7).created_at = ago(2);
+    assert_eq!(requested(&scenario), 5);
     // A clock that is a year ahead blocks nobody.
-    story.record(7).created_at = NOW.after(LONG * 365);
-    assert_eq!(requested(&story), 5);
+    scenario.record(7).created_at = NOW.after(LONG * 365);
+    assert_eq!(requested(&scenario), 5);
 }
 
 #[test]
 fn next_compute_type_is_used_after_repeated_failures() {
-    let story = |failures: u8| {
-        let mut story = FleetScenario::of(2).rule("default", 3, None);
-        story.0.rules.get_mut("default").unwrap().compute_types =
+    let scenario = |failures: u8| {
+        let mut scenario = FleetScenario::of(2).rule("default", 3, None);
+        scenario.view.rules.get_mut("default").unwrap().compute_types =
             vec!["cloud".to_owned(), "docker".to_owned(), "local".to_owned()];
-        for member in story.0.members.values_mut() {
+        for member in scenario.view.members.values_mut() {
             member.drives.as_mut().unwrap().insert("docker".to_owned(), "engine".to_owned());
         }
         for number in 0..failures {
-            let mut record = story.record(1).clone();
+            let mut record = scenario.record(1).clone();
             record.compute_type = "docker".to_owned();
             record.lifecycle.rule = Some("default".to_owned());
             let tombstone = record.tombstone(ago(1), "the engine is full", true);
-            story.0.tombstones.insert(request_id(100 + number), tombstone);
+            scenario.view.tombstones.insert(request_id(100 + number), tombstone);
         }
-        story
+        scenario
     };
-    let source = |story: &FleetScenario| {
-        let requested = story.plan().actions.into_iter().find_map(|planned| match planned.action {
-            FleetAction::RequestMachine(request) => Some(request.compute_type),
-            _ => None,
-        });
-        requested.unwrap_or_else(|| format!("{:?}", waits(story)))
+    let source = |scenario: &FleetScenario| {
+        let requested =
+            scenario.plan().actions.into_iter().find_map(|planned| match planned.action {
+                FleetAction::RequestMachine(request) => Some(request.compute_type),
+                _ => None,
+            });
+        requested.unwrap_or_else(|| format!("{:?}", waits(scenario)))
     };
     // No member can use the cloud.
-    assert_eq!(source(&story(0)), "docker");
-    assert_eq!(source(&story(1)), "[BackOff]");
-    assert_eq!(source(&story(3)), "local");
-    let mut story = story(0);
-    story.0.rules.get_mut("default").unwrap().compute_types = vec!["cloud".to_owned()];
-    assert_eq!(waits(&story), [BlockReason::NoDriver]);
+    assert_eq!(source(&scenario(0)), "docker");
+    assert_eq!(source(&scenario(1)), "[BackOff]");
+    assert_eq!(source(&scenario(3)), "local");
+    let mut scenario = scenario(0);
+    scenario.view.rules.get_mut("default").unwrap().compute_types = vec!["cloud".to_owned()];
+    assert_eq!(waits(&scenario), [BlockReason::NoDriver]);
 }
 
 #[test]
@@ -239,27 +240,27 @@ fn another_member_takes_over_creation_when_the_lease_holder_fails() {
 
 #[test]
 fn lease_is_renewed_during_creation_and_released_at_the_end() {
-    let mut story = FleetScenario::of(3).rule("default", 4, None).request(7, 1, SECOND);
-    story.0.busy.insert(request_id(7));
-    assert_eq!(story.lines(), none());
-    story.0.lease_known_for.insert(request_id(7), SECOND * 30);
+    let mut scenario = FleetScenario::of(3).rule("default", 4, None).request(7, 1, SECOND);
+    scenario.view.busy.insert(request_id(7));
+    assert_eq!(scenario.lines(), none());
+    scenario.view.lease_known_for.insert(request_id(7), SECOND * 30);
     assert_eq!(
-        story.lines(),
+        scenario.lines(),
         ["continue to create local-7 (rule default: it is still being created)"]
     );
-    let mut story = FleetScenario::of(3).rule("default", 3, None).request(7, 1, SECOND);
-    let lease = story.record(7).lifecycle.lease.take();
-    story.0.machines.remove(&request_id(7));
-    story.record(3).lifecycle.lease = lease;
-    assert_eq!(story.lines(), ["note that local-3 is created (it is a running member)"]);
+    let mut scenario = FleetScenario::of(3).rule("default", 3, None).request(7, 1, SECOND);
+    let lease = scenario.record(7).lifecycle.lease.take();
+    scenario.view.machines.remove(&request_id(7));
+    scenario.record(3).lifecycle.lease = lease;
+    assert_eq!(scenario.lines(), ["note that local-3 is created (it is a running member)"]);
 }
 
 #[test]
 fn surplus_machine_with_a_lifetime_goes_before_a_newer_one() {
-    let mut story = FleetScenario::of(3).rule("default", 2, Some(2));
-    story.record(1).lifecycle.expires_at = Some(NOW.after(SECOND * 86_400));
+    let mut scenario = FleetScenario::of(3).rule("default", 2, Some(2));
+    scenario.record(1).lifecycle.expires_at = Some(NOW.after(SECOND * 86_400));
     let reason = "(rule default: 1 too many, those with a lifetime go first)";
-    assert_eq!(story.lines()[0], format!("remove local-1 {reason}"));
+    assert_eq!(scenario.lines()[0], format!("remove local-1 {reason}"));
 }
 
 #[test]
@@ -269,43 +270,43 @@ fn newest_surplus_machines_are_removed_once_the_fleet_is_stable() {
     let reason = "(rule default: 2 too many, the newest go first)";
     assert_eq!(lines, [format!("remove local-6 {reason}"), format!("remove local-5 {reason}")]);
     assert!(all_agree(6, make));
-    let mut story = make();
-    story.0.settled_for = SECOND;
-    assert_eq!(waits(&story), [BlockReason::Stabilizing]);
+    let mut scenario = make();
+    scenario.view.settled_for = SECOND;
+    assert_eq!(waits(&scenario), [BlockReason::Stabilizing]);
     assert_eq!(waits(&make().status(2, Status::Suspect, 1)), [BlockReason::Stabilizing]);
     // Machines that raptor did not create, and those that another rule needs, stay.
-    let mut story = make();
-    story.record(6).compute_type = "adopted".to_owned();
-    assert!(story.lines().iter().all(|line| !line.contains("remove local-6")));
-    let mut story = make();
-    story.0.data = [6, 5].map(|number| (node(number), "db of shop".to_owned())).into();
-    assert!(story.lines()[0].starts_with("remove local-4"), "data stays");
-    story.0.data = (1..=6).map(|number| (node(number), "db of shop".to_owned())).collect();
-    assert_eq!(waits(&story), [BlockReason::HasData]);
-    assert!(!story.lines().iter().any(|line| line.starts_with("remove")));
-    let mut story = make();
-    story.record(6).labels.insert("zone".to_owned(), "home".to_owned());
+    let mut scenario = make();
+    scenario.record(6).compute_type = "adopted".to_owned();
+    assert!(scenario.lines().iter().all(|line| !line.contains("remove local-6")));
+    let mut scenario = make();
+    scenario.view.data = [6, 5].map(|number| (node(number), "db of shop".to_owned())).into();
+    assert!(scenario.lines()[0].starts_with("remove local-4"), "data stays");
+    scenario.view.data = (1..=6).map(|number| (node(number), "db of shop".to_owned())).collect();
+    assert_eq!(waits(&scenario), [BlockReason::HasData]);
+    assert!(!scenario.lines().iter().any(|line| line.starts_with("remove")));
+    let mut scenario = make();
+    scenario.record(6).labels.insert("zone".to_owned(), "home".to_owned());
     let zoned =
         ScalingRule { select: "zone=home".parse().unwrap(), min: 1, ..ScalingRule::default() };
-    story.0.rules.insert("zoned".to_owned(), zoned);
-    assert_eq!(waits(&story), [], "others are removed instead");
-    assert!(story.lines().iter().any(|line| line.starts_with("remove local-4")));
+    scenario.view.rules.insert("zoned".to_owned(), zoned);
+    assert_eq!(waits(&scenario), [], "others are removed instead");
+    assert!(scenario.lines().iter().any(|line| line.starts_with("remove local-4")));
 }
 
 #[test]
 fn an_unknown_machine_of_this_cluster_is_adopted_by_one_member() {
-    let story = |by, listed_for| {
-        let mut story = FleetScenario::of(3).rule("default", 3, None).seen_by(by);
-        story.list(9, true);
-        let listing = story.0.listings.get_mut("local").unwrap();
+    let scenario = |by, listed_for| {
+        let mut scenario = FleetScenario::of(3).rule("default", 3, None).seen_by(by);
+        scenario.list(9, true);
+        let listing = scenario.view.listings.get_mut("local").unwrap();
         listing.machines.get_mut(&request_id(9)).unwrap().listed_for = listed_for;
-        story.lines()
+        scenario.lines()
     };
-    let adopted =
-        (1..=3).filter(|by| story(*by, LONG).iter().any(|line| line.starts_with("adopt local-9")));
+    let adopted = (1..=3)
+        .filter(|by| scenario(*by, LONG).iter().any(|line| line.starts_with("adopt local-9")));
     assert_eq!(adopted.count(), 1);
     assert_eq!(
-        (1..=3).flat_map(|by| story(by, SECOND)).count(),
+        (1..=3).flat_map(|by| scenario(by, SECOND)).count(),
         0,
         "its request may still be on the way"
     );
@@ -315,29 +316,29 @@ fn an_unknown_machine_of_this_cluster_is_adopted_by_one_member() {
 fn failed_machine_is_removed_only_when_it_is_stopped() {
     let dead =
         |seconds| FleetScenario::of(5).rule("default", 4, None).status(5, Status::Failed, seconds);
-    let lines = unasked(&dead(9_999));
+    let lines = lines_without_listings(&dead(9_999));
     assert!(lines[0].contains("`raptor prune` removes it"), "{lines:?}");
-    let mut story = dead(30);
-    story.record(5).lifecycle.stopped_at = Some(NOW);
-    assert_eq!(story.lines(), none());
-    let mut story = dead(61);
-    story.record(5).lifecycle.stopped_at = Some(NOW);
-    assert_eq!(story.lines(), ["remove local-5 (it failed, and its machine is stopped)"]);
-    // A machine that answers again is not removed.
-    let mut story = FleetScenario::of(5).rule("default", 5, None);
-    story.record(5).lifecycle.stopped_at = Some(ago(30));
-    assert_eq!(story.lines(), ["note that local-5 is running (its member answers again)"]);
+    let mut scenario = dead(30);
+    scenario.record(5).lifecycle.stopped_at = Some(NOW);
+    assert_eq!(scenario.lines(), none());
+    let mut scenario = dead(61);
+    scenario.record(5).lifecycle.stopped_at = Some(NOW);
+    assert_eq!(scenario.lines(), ["remove local-5 (it failed, and its machine is stopped)"]);
+    // A machine whose member is reachable again is not removed.
+    let mut scenario = FleetScenario::of(5).rule("default", 5, None);
+    scenario.record(5).lifecycle.stopped_at = Some(ago(30));
+    assert_eq!(scenario.lines(), ["note that local-5 is running (its member answers again)"]);
 }
 
 #[test]
 fn expiry_of_a_machine_is_announced_before_its_removal() {
     let ends = |seconds: u64, warned: bool| -> Vec<String> {
-        let mut story = FleetScenario::of(4).rule("default", 3, None);
-        story.record(4).lifecycle.expires_at = Some(NOW.after(SECOND * 100));
-        story.record(4).lifecycle.warned_at = warned.then_some(NOW);
-        story.0.limits.ttl_warning_ms = 60_000;
-        story.0.now = NOW.after(Duration::from_secs(seconds));
-        story.lines().iter().map(|line| line.split(' ').next().unwrap().to_owned()).collect()
+        let mut scenario = FleetScenario::of(4).rule("default", 3, None);
+        scenario.record(4).lifecycle.expires_at = Some(NOW.after(SECOND * 100));
+        scenario.record(4).lifecycle.warned_at = if warned { Some(NOW) } else { None };
+        scenario.view.limits.ttl_warning_ms = 60_000;
+        scenario.view.now = NOW.after(Duration::from_secs(seconds));
+        scenario.lines().iter().map(|line| line.split(' ').next().unwrap().to_owned()).collect()
     };
     let text = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     assert_eq!(ends(30, false), text(&["waiting:"]));
@@ -350,27 +351,27 @@ fn expiry_of_a_machine_is_announced_before_its_removal() {
 #[test]
 fn fleet_plan_respects_manual_changes() {
     // An evicted member does not count; a new machine replaces it.
-    let mut story = FleetScenario::of(4).rule("default", 4, None);
-    story.0.members.remove(&node(4));
-    assert_eq!(requested(&story), 1);
-    assert!(story.lines().iter().all(|line| !line.contains("local-4")));
-    // Not meant to be a member.
-    let mut story = FleetScenario::of(4).rule("default", 3, Some(3));
-    story.record(4).node = None;
-    story.record(4).set_meant_to_join(false);
-    story.0.members.remove(&node(4));
-    assert_eq!(story.lines(), none());
+    let mut scenario = FleetScenario::of(4).rule("default", 4, None);
+    scenario.view.members.remove(&node(4));
+    assert_eq!(requested(&scenario), 1);
+    assert!(scenario.lines().iter().all(|line| !line.contains("local-4")));
+    // A machine that was never meant to be a member is ignored.
+    let mut scenario = FleetScenario::of(4).rule("default", 3, Some(3));
+    scenario.record(4).node = None;
+    scenario.record(4).set_meant_to_join(false);
+    scenario.view.members.remove(&node(4));
+    assert_eq!(scenario.lines(), none());
     // A machine created by hand counts; one abandoned long ago is removed.
     let by_hand = |seconds| {
-        let mut story = FleetScenario::of(3).rule("default", 4, None).request(7, 1, LONG);
-        story.record(7).lifecycle.lease = None;
-        story.record(7).created_at = ago(seconds);
-        story.record(7).lifecycle.rule = None;
-        story
+        let mut scenario = FleetScenario::of(3).rule("default", 4, None).request(7, 1, LONG);
+        scenario.record(7).lifecycle.lease = None;
+        scenario.record(7).created_at = ago(seconds);
+        scenario.record(7).lifecycle.rule = None;
+        scenario
     };
     assert_eq!(waits(&by_hand(20)), [BlockReason::HeldByPerson]);
     assert_eq!(requested(&by_hand(20)), 0);
-    // Its command may have been killed: the rule goes on, and the request stays.
+    // The command may have been killed, so the rule stops waiting for it. The request stays.
     assert_eq!(waits(&by_hand(60)), [BlockReason::HeldByPerson]);
     assert_eq!(requested(&by_hand(60)), 1);
     assert!(by_hand(601).lines()[0].starts_with("remove local-7"));

@@ -1,7 +1,7 @@
-//! What one member knows when it plans: the document, the state of the other members, and the machines that
-//! its own compute types list.
+//! Defines the input of the fleet planner: the document, the state of the other members, and the machines that this
+//! member's drivers list.
 //!
-//! From it follows the inventory: every machine and every member once, with its phase.
+//! `inventory` derives from that view a list of every machine and member, each with its phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,109 +16,132 @@ use crate::computers::Computers;
 use crate::machines::cluster_state::ADOPTED;
 use crate::machines::fleet::sources::{Capacity, SourceSettings};
 
-/// How long a member may take to check all its drivers and spare hosts. Vagrant needs seconds to start.
+/// How long a member may take to check all its drivers and pool hosts. Vagrant needs seconds to start.
 pub const SOURCE_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Everything that one member knows when it plans the fleet.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FleetView {
-    /// The member that plans.
+    /// The id of the member that is planning.
     pub me: NodeId,
-    /// The wall clock.
+    /// The current wall-clock time.
     pub now: Timestamp,
+    /// The scaling rules, by name.
     pub rules: ScalingRules,
+    /// The `fleet` settings, which contain the limits and timeouts for all rules.
     pub limits: FleetLimits,
-    /// Compute type for rules without one.
+    /// The compute type for rules that name none.
     pub default_compute_type: String,
-    /// Server type for rules without one.
+    /// The server type for rules that name none.
     pub default_server_type: String,
+    /// The settings that decide where new machines can come from.
     pub sources: SourceSettings,
+    /// The grouping of the members by host.
     pub computers: Computers,
+    /// The machine records of the document, by request id.
     pub machines: MachineRecords,
+    /// The records of destroyed machines, by request id.
     pub tombstones: Tombstones,
     /// The members in the document, without evicted ones.
     pub members: BTreeMap<NodeId, SeenMember>,
-    /// How long this member has known the current lease of each request, by its own clock: a wrong clock
-    /// elsewhere must not cause an early takeover.
+    /// How long this member has known the current claim on each request. This is measured with the member's own
+    /// clock, so that a wrong clock elsewhere cannot make a claim expire early.
     pub lease_known_for: BTreeMap<RequestId, Duration>,
     /// How long this member has known, by its own clock, that a machine is marked for removal.
     pub mark_known_for: BTreeMap<RequestId, Duration>,
-    /// Remaining lifetime of machines with a time to live. For a machine that is missing here, the wall
-    /// clock decides.
+    /// The remaining lifetime of each machine that expires. For a machine that is missing here, the wall clock
+    /// decides.
     pub time_left: BTreeMap<RequestId, Duration>,
-    /// Latest list of each compute type that this member can use.
+    /// The latest listing of each compute type that this member can use, by the name of the compute type.
     pub listings: BTreeMap<String, DriverListing>,
-    /// Requests that this member is working on.
+    /// The machines that this member is currently creating or destroying.
     pub busy: BTreeSet<RequestId>,
-    /// The members that have data of services, and a list of it for people.
+    /// A human-readable description of the service data on each member that has any.
     pub data: BTreeMap<NodeId, String>,
     /// The members that run tasks.
     pub serving: BTreeSet<NodeId>,
     /// The members on which a job is running or about to start.
     pub running_jobs: BTreeSet<NodeId>,
-    /// Time since the members last changed.
+    /// The time since the membership last changed.
     pub settled_for: Duration,
-    /// How long this member has known that there is something to manage.
+    /// How long this member has known that there are rules or machines to manage.
     pub tended_for: Duration,
-    /// Why this member does not know enough to act; none when it does.
+    /// The reason why this member's view is too incomplete to act on. `None` if the member can act.
     pub not_synced: Option<String>,
 }
 
-/// A member as this one sees it.
+/// A member of the cluster, as the planning member sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeenMember {
+    /// The member's name in the cluster.
     pub name: Name,
+    /// Whether the member is a full member or a worker.
     pub role: Role,
+    /// The member's status according to the failure detector.
     pub status: Status,
+    /// The time since the status last changed.
     pub status_for: Duration,
+    /// When the member was added to the document.
     pub added_at: Timestamp,
-    /// Id of its machine's request, if it joined with one.
+    /// The request id of the member's machine, if the member joined with one.
     pub request_id: Option<RequestId>,
+    /// The compute type that the member reports. The machine's record takes precedence.
     pub compute_type: String,
+    /// The server type that the member reports. The machine's record takes precedence.
     pub server_type: String,
+    /// The member's labels, which rules use if the machine has no record.
     pub labels: Labels,
-    /// The compute types that it can use, and the scope of each; none from a member that does not manage the
-    /// fleet.
+    /// The scope of each compute type that the member can use, by the name of the compute type. `None` if the
+    /// member does not manage the fleet, or has not reported yet.
     pub drives: Option<BTreeMap<String, String>>,
+    /// The resources that the member has for creating machines.
     pub capacity: Capacity,
-    /// Whether it announced a restart: its machine reboots, or its service was stopped.
+    /// Whether the member has announced a restart, because its machine reboots or its service was stopped.
     pub is_restarting: bool,
 }
 
 impl SeenMember {
-    /// Whether it can act: it answers, may write, and manages the fleet.
+    /// Returns whether the member can perform fleet actions: it is reachable, is a full member, and manages the
+    /// fleet.
     pub(crate) fn can_act(&self) -> bool {
         self.status == Status::Alive && self.role == Role::Full && self.drives.is_some()
     }
 
-    /// The scope in which it can use `compute_type`, if it can.
+    /// Returns the scope in which the member can use `compute_type`, or `None` if it cannot use that compute type.
     pub fn scope(&self, compute_type: &str) -> Option<&str> {
         self.drives.as_ref()?.get(compute_type).map(String::as_str)
     }
 }
 
+/// A driver's response when asked which machines of this cluster it has.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DriverListing {
+    /// The age of the listing.
     pub age: Duration,
-    /// The cluster's machines on it.
+    /// The listed machines, by request id.
     pub machines: BTreeMap<RequestId, ListedMachine>,
 }
 
+/// One machine in a [`DriverListing`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedMachine {
+    /// The name under which the driver knows the machine.
     pub name: Name,
+    /// Whether the machine is running. `false` means that it is stopped.
     pub running: bool,
-    /// How long this member's lists have contained it.
+    /// How long the machine has been appearing in this member's listings.
     pub listed_for: Duration,
 }
 
 impl FleetView {
-    /// Whether the cluster has a worker, or a rule that wants one.
+    /// Returns whether the cluster has a worker, or a rule that wants one.
     pub(super) fn has_workers(&self) -> bool {
         let members = self.members.values().map(|member| member.role);
         members.chain(self.rules.values().map(|rule| rule.role)).any(Role::is_worker)
     }
 
-    /// Whether there are no rules and no spare hosts, and no machine expires, stands in or must be removed.
+    /// Returns whether the planner has nothing to manage: there are no rules and no pool hosts, and no machine
+    /// expires, is a stand-in or is marked for removal.
     pub fn has_nothing_to_tend(&self) -> bool {
         let is_left_alone = |MachineRecord { lifecycle, .. }: &MachineRecord| {
             lifecycle.removal.is_none() && lifecycle.expires_at.is_none() && !lifecycle.stand_in
@@ -133,15 +156,16 @@ impl FleetView {
         record.is_some_and(|record| record.lifecycle.stand_in)
     }
 
-    /// The spare hosts for which the document has no machine.
-    pub fn unused_spare_hosts(&self) -> impl Iterator<Item = (&String, &SpareHost)> {
+    /// Returns the pool hosts for which the document has no machine, with their names.
+    pub(super) fn unused_spare_hosts(&self) -> impl Iterator<Item = (&String, &SpareHost)> {
         self.sources
             .spare_hosts
             .iter()
             .filter(|(name, _)| machine_on(&self.machines, name).is_none())
     }
 
-    /// A member that has not yet reported everything that it can create, while it still may.
+    /// Returns a member that is still checking its drivers or pool hosts, and has not exceeded
+    /// [`SOURCE_CHECK_TIMEOUT`].
     pub(super) fn member_checking_sources(&self) -> Option<&Name> {
         let is_checking = |member: &SeenMember| {
             let is_unchecked = |name| !member.capacity.spare_hosts.contains_key(name);
@@ -158,54 +182,60 @@ impl FleetView {
             .map(|member| &member.name)
     }
 
-    /// Time since `time`. A time in the future, beyond normal clock differences, counts as long ago: a wrong
-    /// clock must not block the fleet for ever.
+    /// Returns the time that has passed since `time`. A time further in the future than normal clock skew counts as
+    /// long ago, so that a wrong clock cannot block the fleet for ever.
     pub fn since(&self, time: Timestamp) -> Duration {
         const SKEW_MAX: Duration = Duration::from_secs(300);
         if time.since(self.now) > SKEW_MAX { Duration::MAX } else { self.now.since(time) }
     }
 
+    /// Returns the members that can perform fleet actions and satisfy `wanted`.
     pub(crate) fn actors<'v>(
         &'v self,
         wanted: impl Fn(NodeId, &SeenMember) -> bool + 'v,
     ) -> impl Iterator<Item = NodeId> + 'v {
-        let able =
-            self.members.iter().filter(move |(node, seen)| seen.can_act() && wanted(**node, seen));
-        able.map(|(node, _)| *node)
+        let eligible = self
+            .members
+            .iter()
+            .filter(move |(node, member)| member.can_act() && wanted(**node, member));
+        eligible.map(|(node, _)| *node)
     }
 
-    /// The members that can act and use `compute_type`, in `scope` when it is known.
+    /// Returns the members that can act and can use `compute_type` in `scope`, or in any scope if `scope` is
+    /// `None`.
     pub fn drivers<'v>(
         &'v self,
         compute_type: &'v str,
         scope: Option<&'v str>,
     ) -> impl Iterator<Item = NodeId> + 'v {
-        self.actors(move |_, seen| {
-            let drives = seen.scope(compute_type);
+        self.actors(move |_, member| {
+            let drives = member.scope(compute_type);
             drives.is_some_and(|drives| scope.is_none_or(|scope| scope == drives))
         })
     }
 
-    /// The data of the member on a machine, unless a person has destroyed the machine or its lifetime ends.
+    /// Returns the description of the service data that prevents a machine's removal. Returns `None` if there is no
+    /// data, if an operator has destroyed the machine, or if its lifetime is expiring.
     pub(super) fn data_to_keep(&self, request_id: RequestId) -> Option<&String> {
         let record = self.machines.get(&request_id)?;
         let node = record.node.filter(|node| self.members.contains_key(node))?;
         if self.ends_with_its_data(request_id) { None } else { self.data.get(&node) }
     }
 
-    /// Whether an operator has destroyed the machine, or its lifetime ends.
+    /// Returns whether the machine is removed even if it has data, because an operator has destroyed it or its
+    /// lifetime is expiring.
     pub(super) fn ends_with_its_data(&self, request_id: RequestId) -> bool {
         let record = self.machines.get(&request_id);
         record.is_some_and(|record| record.lifecycle.warned_at.is_some())
             || self.tombstones.contains_key(&request_id)
     }
 
+    /// Returns the name of a member, or its abbreviated id if the member is unknown.
     pub fn name_of(&self, node: NodeId) -> String {
-        self.members.get(&node).map_or_else(|| node.short(), |seen| seen.name.to_string())
+        self.members.get(&node).map_or_else(|| node.short(), |member| member.name.to_string())
     }
 
-    /// Whether a member is missing: it failed, or it was there before this member started and has not been
-    /// seen since.
+    /// Returns whether `member` has failed or left, or has not been seen although its startup timeout has passed.
     pub fn is_missing(&self, member: &SeenMember) -> bool {
         match member.status {
             Status::Failed | Status::Left => true,
@@ -217,64 +247,69 @@ impl FleetView {
         }
     }
 
-    /// How much longer to wait for a member that announced a restart; none without an announcement, after its
-    /// return, or after too long.
+    /// Returns how much longer to wait for a member that announced a restart. Returns `None` if the member
+    /// announced none, is back, or has been away for too long.
     pub(crate) fn restarts_within(&self, member: &SeenMember) -> Option<Duration> {
+        if !member.is_restarting || member.status == Status::Alive {
+            return None;
+        }
+
         let limit = Duration::from_millis(self.limits.replace_stopped_after_ms);
-        let left = limit.checked_sub(member.status_for).filter(|left| !left.is_zero());
-        left.filter(|_| member.is_restarting && member.status != Status::Alive)
+        limit.checked_sub(member.status_for).filter(|left| !left.is_zero())
     }
 
-    /// Whether half of the members or more are missing: then this member may be the one that is cut off.
-    /// Members that announced a shutdown or a restart do not count.
+    /// Returns whether at least half of the members are missing, in which case this member may be the one that is
+    /// cut off. Members that announced a shutdown or a restart do not count.
     pub fn is_mass_failure(&self) -> bool {
-        let dead = |seen: &&SeenMember| {
-            seen.status != Status::Left && !seen.is_restarting && self.is_missing(seen)
+        let dead = |member: &&SeenMember| {
+            member.status != Status::Left && !member.is_restarting && self.is_missing(member)
         };
         let dead = self.members.values().filter(dead).count();
         is_mass_failure(dead, self.members.len())
     }
 }
 
+/// The stage of its lifecycle that a machine is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MachinePhase {
     Alive,
-    /// Its member does not answer, but has not failed yet.
+    /// The member is unreachable, but has not been declared failed yet.
     Suspect,
-    /// Its member failed, but not long enough ago to be replaced.
+    /// The member has failed, but not long enough ago to be replaced.
     Unreachable {
-        /// Time until it is replaced.
+        /// The time until the machine is replaced.
         left: Duration,
-        /// Whether its agent answered a direct check.
+        /// Whether the machine's agent responded to a direct probe.
         answers: bool,
     },
-    /// Its member announced a restart and is expected back.
+    /// The member has announced a restart and is expected back.
     Restarting {
-        /// Time until it is replaced.
+        /// The time until the machine is replaced.
         left: Duration,
     },
-    /// Its member failed for good, or is suspected and its machine is stopped.
+    /// The member has failed permanently, or is suspected while its machine is stopped.
     Dead,
     Creating,
-    /// The command that requested it is silent, and may have been killed. No rule waits for it.
+    /// The command that requested the machine has not renewed the request, and may have been killed. No rule waits
+    /// for the machine.
     Late,
-    /// It was requested, and no member creates it.
+    /// The machine was requested, and no member has created it within the startup timeout.
     Unclaimed,
     Destroying,
-    /// Rules ignore it: it was never meant to be a member, or a person evicted it.
+    /// Rules ignore the machine, because it was never meant to be a member or an operator has evicted it.
     Unmanaged,
 }
 
-/// How long rules count a machine after a person's command has requested it, or renewed the request.
+/// How long rules count a machine after an operator's command has requested it, or renewed the request.
 const COMMAND_COUNTS_FOR: Duration = Duration::from_secs(30);
 
-/// How long the answer to a direct check counts.
-const ANSWER_HOLDS: Duration = Duration::from_secs(60);
+/// How long a response to a direct probe delays the replacement of a failed member.
+const PROBE_RESPONSE_GRACE: Duration = Duration::from_secs(60);
 
-/// How long a failed member is checked directly. Afterwards it is replaced, even if it answers.
+/// How long a failed member is probed directly. Afterwards it is replaced, even if it responds.
 pub(super) const PROBE_DURATION: Duration = Duration::from_secs(600);
 
-/// A machine, its member, or both.
+/// An entry of the inventory: a machine, a member without a machine record, or a machine with its member.
 #[derive(Debug, Clone)]
 pub(super) struct MachineState<'v> {
     pub(super) name: &'v Name,
@@ -282,13 +317,14 @@ pub(super) struct MachineState<'v> {
     pub(super) record: Option<&'v MachineRecord>,
     pub(super) node: Option<NodeId>,
     pub(super) member: Option<&'v SeenMember>,
-    pub(super) born_at: Timestamp,
-    pub(super) state: MachinePhase,
+    pub(super) created_at: Timestamp,
+    pub(super) phase: MachinePhase,
 }
 
 impl<'v> MachineState<'v> {
-    /// The record and its request id, when one of our compute types created the machine.
-    pub(super) fn ours(&self) -> Option<(RequestId, &'v MachineRecord)> {
+    /// Returns the request id and the record of a machine that a driver manages. Returns `None` for a machine that
+    /// an operator added, or that has no record.
+    pub(super) fn managed_record(&self) -> Option<(RequestId, &'v MachineRecord)> {
         let record = self.record.filter(|record| record.compute_type != ADOPTED)?;
         Some((self.request_id?, record))
     }
@@ -301,7 +337,8 @@ impl<'v> MachineState<'v> {
         self.record.is_some_and(|record| record.lifecycle.stand_in)
     }
 
-    /// Whether the rule `name` removes this machine as soon as it has a better one. A stand-in with data stays.
+    /// Returns whether the rule `name` removes this machine as soon as it has a better one. A stand-in with data
+    /// stays.
     pub(super) fn is_temporary(&self, view: &FleetView, name: &str) -> bool {
         self.is_stand_in()
             && self.record.is_some_and(|record| record.lifecycle.rule.as_deref() == Some(name))
@@ -331,65 +368,77 @@ impl Selectable for MachineState<'_> {
     }
 }
 
-/// Every machine and every member of the view. `mass_failure` is [`FleetView::is_mass_failure`].
+/// Lists every machine and every member of the view once. `mass_failure` is [`FleetView::is_mass_failure`].
 pub(super) fn inventory(view: &FleetView, mass_failure: bool) -> Vec<MachineState<'_>> {
-    let mut units = Vec::with_capacity(view.machines.len());
+    let mut inventory = Vec::with_capacity(view.machines.len());
     let mut paired = BTreeSet::new();
     for (request_id, record) in &view.machines {
         let member = record.node.and_then(|node| view.members.get(&node));
-        paired.extend(record.node);
-        let mut unit = MachineState {
+        if let Some(node) = record.node {
+            paired.insert(node);
+        }
+        inventory.push(MachineState {
             name: &record.name,
             request_id: Some(*request_id),
             record: Some(record),
             node: record.node,
             member,
-            born_at: record.created_at,
-            state: MachinePhase::Unmanaged,
-        };
-        unit.state = recorded_state(view, *request_id, record, member, mass_failure);
-        units.push(unit);
+            created_at: record.created_at,
+            phase: recorded_phase(view, *request_id, record, member, mass_failure),
+        });
     }
+
     for (node, member) in view.members.iter().filter(|(node, _)| !paired.contains(node)) {
-        units.push(MachineState {
+        inventory.push(MachineState {
             name: &member.name,
             request_id: None,
             record: None,
             node: Some(*node),
             member: Some(member),
-            born_at: member.added_at,
-            state: if is_left_over(view, *node, member) {
-                MachinePhase::Destroying
-            } else if member.status == Status::Booting
-                && !view.is_missing(member)
-                && member
-                    .request_id
-                    .and_then(|id| view.machines.get(&id))
-                    .is_some_and(|it| is_late(view, it))
-            {
-                MachinePhase::Late
-            } else {
-                member_state(view, member, None, mass_failure)
-            },
+            created_at: member.added_at,
+            phase: unrecorded_phase(view, *node, member, mass_failure),
         });
     }
-    units
+    inventory
 }
 
-/// Whether a member without a record belongs to a machine that was destroyed or created again.
+/// Returns the phase of a member that no machine record refers to.
+fn unrecorded_phase(
+    view: &FleetView,
+    node: NodeId,
+    member: &SeenMember,
+    mass_failure: bool,
+) -> MachinePhase {
+    if is_left_over(view, node, member) {
+        return MachinePhase::Destroying;
+    }
+
+    let request = member.request_id.and_then(|id| view.machines.get(&id));
+    if member.status == Status::Booting
+        && !view.is_missing(member)
+        && request.is_some_and(|record| is_late(view, record))
+    {
+        return MachinePhase::Late;
+    }
+
+    member_phase(view, member, None, mass_failure)
+}
+
+/// Returns whether a member without a record belongs to a machine that was destroyed or created again.
 fn is_left_over(view: &FleetView, node: NodeId, member: &SeenMember) -> bool {
     let Some(request_id) = member.request_id else { return false };
     let has_another = view.machines.get(&request_id).is_some_and(|record| record.node.is_some());
     (has_another && !view.data.contains_key(&node)) || view.tombstones.contains_key(&request_id)
 }
 
+/// Returns whether the command that requested the machine has not renewed its request in time.
 fn is_late(view: &FleetView, record: &MachineRecord) -> bool {
     let is_of_command = record.lifecycle.lease.is_none() && record.node.is_none();
     let heard_at = record.lifecycle.renewed_at.unwrap_or(record.created_at);
     is_of_command && view.since(heard_at) >= COMMAND_COUNTS_FOR
 }
 
-fn recorded_state(
+fn recorded_phase(
     view: &FleetView,
     request_id: RequestId,
     record: &MachineRecord,
@@ -402,13 +451,14 @@ fn recorded_state(
     if !record.is_meant_to_join() {
         return MachinePhase::Unmanaged;
     }
-    let has_lease = record.lifecycle.lease.is_some();
+
+    let is_claimed = record.lifecycle.lease.is_some();
     let boot_timeout = Duration::from_millis(view.limits.node_startup_timeout_ms);
     match member {
-        Some(member) => member_state(view, member, Some(record), mass_failure),
+        Some(member) => member_phase(view, member, Some(record), mass_failure),
         None if record.lifecycle.evicted_for.is_some() => MachinePhase::Destroying,
-        None if has_lease => MachinePhase::Creating,
-        // A person evicted its member.
+        None if is_claimed => MachinePhase::Creating,
+        // An operator has evicted the machine's member.
         None if record.node.is_some() => MachinePhase::Unmanaged,
         None if view.since(record.created_at) >= boot_timeout => MachinePhase::Unclaimed,
         None if is_late(view, record) => MachinePhase::Late,
@@ -416,26 +466,30 @@ fn recorded_state(
     }
 }
 
-fn member_state(
+fn member_phase(
     view: &FleetView,
     member: &SeenMember,
     record: Option<&MachineRecord>,
     mass_failure: bool,
 ) -> MachinePhase {
-    let has_lease = record.is_some_and(|record| record.lifecycle.lease.is_some());
+    let is_claimed = record.is_some_and(|record| record.lifecycle.lease.is_some());
     let is_stopped = record.is_some_and(|record| record.lifecycle.stopped_at.is_some());
-    if let Some(left) = view.restarts_within(member).filter(|_| !has_lease && !is_stopped) {
+    if !is_claimed
+        && !is_stopped
+        && let Some(left) = view.restarts_within(member)
+    {
         return MachinePhase::Restarting { left };
     }
-    // One with data has run. As a machine in creation it could be given up.
+
+    // A machine with data has run before. It must not count as being created, because a creation can be abandoned.
     let is_new =
         record.and_then(|record| record.node).is_none_or(|node| !view.data.contains_key(&node));
     match member.status {
         Status::Alive => MachinePhase::Alive,
-        // Two signs agree: it does not answer, and its compute type lists it as stopped.
+        // Two signs agree: the member is unreachable, and its driver lists the machine as stopped.
         Status::Suspect if is_stopped => MachinePhase::Dead,
         Status::Suspect => MachinePhase::Suspect,
-        Status::Booting if is_new && has_lease => MachinePhase::Creating,
+        Status::Booting if is_new && is_claimed => MachinePhase::Creating,
         Status::Booting if is_new && !is_stopped && !view.is_missing(member) => {
             MachinePhase::Creating
         }
@@ -446,8 +500,10 @@ fn member_state(
                 view.limits.replace_after_ms
             };
             let left = Duration::from_millis(millis).saturating_sub(member.status_for);
-            let held = record.map(|record| holds_for(view, member, record)).unwrap_or_default();
-            let (left, answers) = (left.max(held), !held.is_zero());
+            let grace =
+                record.map(|record| probe_grace_left(view, member, record)).unwrap_or_default();
+            let left = left.max(grace);
+            let answers = !grace.is_zero();
             if is_stopped || left.is_zero() {
                 MachinePhase::Dead
             } else {
@@ -457,8 +513,12 @@ fn member_state(
     }
 }
 
-/// How much longer a failed member counts as running because it answered a direct check.
-fn holds_for(view: &FleetView, member: &SeenMember, record: &MachineRecord) -> Duration {
-    let answered = record.lifecycle.answered_at.filter(|_| member.status_for < PROBE_DURATION);
-    answered.map(|at| ANSWER_HOLDS.saturating_sub(view.since(at))).unwrap_or_default()
+/// Returns how much longer a failed member counts as running because it responded to a direct probe.
+fn probe_grace_left(view: &FleetView, member: &SeenMember, record: &MachineRecord) -> Duration {
+    match record.lifecycle.answered_at {
+        Some(at) if member.status_for < PROBE_DURATION => {
+            PROBE_RESPONSE_GRACE.saturating_sub(view.since(at))
+        }
+        _ => Duration::ZERO,
+    }
 }

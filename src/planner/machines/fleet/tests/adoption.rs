@@ -1,4 +1,4 @@
-//! Machines that a compute type lists and this member does not know.
+//! Tests the adoption of machines that a driver lists and the document lacks.
 
 use serde_json::Value;
 
@@ -8,10 +8,11 @@ use crate::machines::fleet::plan::FleetAction;
 
 #[test]
 fn adopting_a_machine_does_not_overwrite_fields_set_by_others() {
-    let story = FleetScenario::of(1);
-    let (name, compute_type) = ("local-9".parse().unwrap(), "local".to_owned());
+    let scenario = FleetScenario::of(1);
+    let name = "local-9".parse().unwrap();
+    let compute_type = "local".to_owned();
     let adopt = FleetAction::Adopt { request_id: request_id(9), name, compute_type };
-    let edits = ChangeSet::of(&adopt, "nobody knows it", &story.0).unwrap().edits;
+    let edits = ChangeSet::for_action(&adopt, "nobody knows it", &scenario.view).unwrap().edits;
     let [edit] = &edits[..] else { panic!("one record: {edits:?}") };
     let record = edit.value.as_ref().and_then(Value::as_object).unwrap();
     assert!(record.contains_key("lease"), "{record:?}");

@@ -1,14 +1,14 @@
-//! Requests that several members wrote at the same time.
+//! Tests machine requests that several members wrote at the same time.
 
 use super::*;
 
-/// Three machines exist and four are wanted; this member has just seen three requests, one from each.
+/// Returns a fleet with three of four wanted machines, in which each member has just requested the fourth.
 fn requested_by_all(by: u8, known_for: Duration) -> FleetScenario {
-    let mut story = FleetScenario::of(3).rule("default", 4, Some(4));
+    let mut scenario = FleetScenario::of(3).rule("default", 4, Some(4));
     for holder in 1..=3 {
-        story = story.request(6 + holder, holder, known_for);
+        scenario = scenario.request(6 + holder, holder, known_for);
     }
-    story.seen_by(by)
+    scenario.seen_by(by)
 }
 
 #[test]
@@ -24,55 +24,55 @@ fn surplus_simultaneous_machine_requests_are_removed() {
     assert_eq!(created, ["create local-7 (rule default: it is assigned to this member)"]);
     // A machine that is being created is finished; if it is surplus, it is removed later.
     let mut busy = requested_by_all(3, SECOND);
-    busy.0.busy.insert(request_id(9));
+    busy.view.busy.insert(request_id(9));
     assert_eq!(busy.own_lines(), none());
 }
 
 #[test]
 fn machine_request_is_not_delayed_when_no_other_member_is_alive() {
-    let mut story = FleetScenario::of(2).rule("default", 3, None).request(7, 1, Duration::ZERO);
-    assert_eq!(waits(&story), [BlockReason::Stabilizing]);
-    story = story.status(2, Status::Failed, 9_999);
-    assert!(story.own_lines().iter().any(|line| line.starts_with("create local-7")));
+    let mut scenario = FleetScenario::of(2).rule("default", 3, None).request(7, 1, Duration::ZERO);
+    assert_eq!(waits(&scenario), [BlockReason::Stabilizing]);
+    scenario = scenario.status(2, Status::Failed, 9_999);
+    assert!(scenario.own_lines().iter().any(|line| line.starts_with("create local-7")));
 }
 
 #[test]
 fn no_machine_is_requested_until_the_drivers_of_others_are_known() {
     // Each member only knows its own compute types yet, and would think that it has to act.
-    let story = |by: u8, tended_for| {
-        let mut story = FleetScenario::of(3).rule("default", 4, Some(4)).seen_by(by);
+    let scenario = |by: u8, tended_for| {
+        let mut scenario = FleetScenario::of(3).rule("default", 4, Some(4)).seen_by(by);
         for other in (1..=3).filter(|other| *other != by) {
-            story.0.members.get_mut(&node(other)).unwrap().drives = None;
+            scenario.view.members.get_mut(&node(other)).unwrap().drives = None;
         }
-        story.0.tended_for = tended_for;
-        story
+        scenario.view.tended_for = tended_for;
+        scenario
     };
-    assert_eq!((1..=3).map(|by| requested(&story(by, SECOND))).sum::<usize>(), 0);
-    assert_eq!(waits(&story(1, SECOND)), [BlockReason::Stabilizing]);
-    // Some never report any: they do not manage the fleet.
-    assert_eq!(requested(&story(1, SECOND * 5)), 1);
+    assert_eq!((1..=3).map(|by| requested(&scenario(by, SECOND))).sum::<usize>(), 0);
+    assert_eq!(waits(&scenario(1, SECOND)), [BlockReason::Stabilizing]);
+    // Members that do not manage the fleet never report any, so the wait has a timeout.
+    assert_eq!(requested(&scenario(1, SECOND * 5)), 1);
 }
 
 #[test]
 fn machines_whose_removal_is_cancelled_are_not_requested_again() {
-    let mut story = FleetScenario::of(4).rule("default", 4, Some(4));
+    let mut scenario = FleetScenario::of(4).rule("default", 4, Some(4));
     for number in 3..=4 {
-        story.retire(number, "too many", false);
-        story.0.mark_known_for.insert(request_id(number), SECOND);
+        scenario.retire(number, "too many", false);
+        scenario.view.mark_known_for.insert(request_id(number), SECOND);
     }
-    assert_eq!(requested(&story), 0, "{:?}", story.lines());
-    assert_eq!(story.lines().iter().filter(|line| line.starts_with("keep local-")).count(), 2);
-    story.0.rules.get_mut("default").unwrap().min = 5;
-    assert_eq!(requested(&story), 1);
+    assert_eq!(requested(&scenario), 0, "{:?}", scenario.lines());
+    assert_eq!(scenario.lines().iter().filter(|line| line.starts_with("keep local-")).count(), 2);
+    scenario.view.rules.get_mut("default").unwrap().min = 5;
+    assert_eq!(requested(&scenario), 1);
 }
 
 #[test]
 fn contradictory_rules_are_reported() {
-    let story = FleetScenario::of(4).rule("few", 0, Some(2)).rule("many", 4, None);
+    let scenario = FleetScenario::of(4).rule("few", 0, Some(2)).rule("many", 4, None);
     let expected = "waiting: rules few and many contradict each other: few allows at most 2 \
                     machines, many needs 4 of the same; `raptor scale 4 --rule few` allows as many \
                     (rule few)";
-    assert_eq!(story.lines(), [expected]);
+    assert_eq!(scenario.lines(), [expected]);
 }
 
 #[test]
@@ -84,10 +84,12 @@ fn plan_does_not_name_a_machine_that_is_not_requested_yet() {
 #[test]
 fn rule_waits_for_a_slow_command_only_while_it_renews_its_request() {
     for (renewed_at, coming) in [(Some(ago(15)), 1), (Some(ago(45)), 0), (None, 0)] {
-        let mut story = FleetScenario::of(3).rule("default", 4, Some(4)).request(7, 1, SECOND);
-        let record = story.record(7);
-        (record.lifecycle.lease, record.lifecycle.rule) = (None, None);
-        (record.created_at, record.lifecycle.renewed_at) = (ago(90), renewed_at);
-        assert_eq!(story.plan().rules[0].coming, coming);
+        let mut scenario = FleetScenario::of(3).rule("default", 4, Some(4)).request(7, 1, SECOND);
+        let record = scenario.record(7);
+        record.lifecycle.lease = None;
+        record.lifecycle.rule = None;
+        record.created_at = ago(90);
+        record.lifecycle.renewed_at = renewed_at;
+        assert_eq!(scenario.plan().rules[0].coming, coming);
     }
 }

@@ -1,4 +1,4 @@
-//! Where the machines of a rule come from, and what the forecasts say about that.
+//! Tests where the machines of a rule come from, and what the forecasts say about that.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use serde_json::json;
 
 use crate::machines::fleet::forecast::{machines_without, plan_with_replacements};
 use crate::machines::fleet::testing::{FleetScenario, NOW, ago, node, request_id};
-use crate::machines::fleet::tests::unasked;
+use crate::machines::fleet::tests::lines_without_listings;
 use crate::machines::{ADOPTED, GuestKind, SeenMember};
 
-/// Three servers that were added with `slave`, and `raptor scale 3`.
+/// Returns three servers that were added with `slave`, and the rule of `raptor scale 3`.
 fn servers() -> FleetScenario {
     let mut fleet = FleetScenario::of(3).rule("default", 3, Some(3));
-    let sources = &mut fleet.0.sources;
+    let sources = &mut fleet.view.sources;
     sources.guest_kinds.insert("docker".to_owned(), GuestKind::Container);
     sources.guest_kinds.insert("vagrant".to_owned(), GuestKind::VirtualMachine);
     sources.server_needs.insert("headless".to_owned(), [].into());
@@ -28,7 +28,7 @@ fn servers() -> FleetScenario {
     fleet
 }
 
-/// Only the first of [`servers`] is left, and it has Docker.
+/// Returns the fleet of [`servers`] in which only the first is left, and has Docker.
 fn survivor() -> FleetScenario {
     let mut fleet = servers().status(2, Status::Failed, 100).status(3, Status::Failed, 100);
     fleet.install(1, "docker");
@@ -37,11 +37,11 @@ fn survivor() -> FleetScenario {
 
 impl FleetScenario {
     fn member(&mut self, number: u8) -> &mut SeenMember {
-        self.0.members.get_mut(&node(number)).unwrap()
+        self.view.members.get_mut(&node(number)).unwrap()
     }
 
     fn default_rule(&mut self) -> &mut ScalingRule {
-        self.0.rules.get_mut("default").unwrap()
+        self.view.rules.get_mut("default").unwrap()
     }
 
     fn install(&mut self, number: u8, compute_type: &str) {
@@ -49,10 +49,13 @@ impl FleetScenario {
         drives.insert(compute_type.to_owned(), format!("{compute_type} {number}"));
     }
 
-    /// Lists a spare host, which member 1 finds in `state`.
+    /// Adds a pool host, which member 1 finds in `state`.
     fn add_spare(&mut self, name: &str, state: SpareState) {
         let host = json!({"destination": name, "host_keys": [], "added_at": NOW});
-        self.0.sources.spare_hosts.insert(name.to_owned(), serde_json::from_value(host).unwrap());
+        self.view
+            .sources
+            .spare_hosts
+            .insert(name.to_owned(), serde_json::from_value(host).unwrap());
         self.install(1, POOL);
         self.member(1).capacity.spare_hosts.insert(name.to_owned(), state);
     }
@@ -67,7 +70,7 @@ impl FleetScenario {
         record.lifecycle.stand_in = true;
     }
 
-    /// The spare host or the compute type of each requested machine.
+    /// Returns the pool host or the compute type of each requested machine.
     fn origins(&self) -> Vec<String> {
         let plan = self.plan();
         plan.requests()
@@ -88,7 +91,7 @@ fn auto_prefers_the_default_then_spare_hosts_then_guests_and_rents_nothing_else(
     fleet.add_spare("attic", SpareState::Free);
     assert_eq!(fleet.origins(), ["attic", "vagrant"]);
 
-    fleet.0.default_compute_type = "hetzner".to_owned();
+    fleet.view.default_compute_type = "hetzner".to_owned();
     assert_eq!(fleet.origins(), ["hetzner", "hetzner"]);
 }
 
@@ -113,7 +116,7 @@ fn stand_in_is_privileged_only_with_consent_and_never_as_a_worker() {
     let server_type =
         |fleet: &FleetScenario| fleet.plan().requests().next().unwrap().server_type.clone();
     let mut fleet = survivor();
-    fleet.0.default_server_type = "docker".to_owned();
+    fleet.view.default_server_type = "docker".to_owned();
     assert_eq!(server_type(&fleet), "headless");
 
     fleet.default_rule().privileged = Some(true);
@@ -139,15 +142,15 @@ fn spare_host_is_taken_only_if_it_is_free_or_can_be_woken() {
     fleet.add_spare("dirty", SpareState::HasVolumes);
     fleet.add_spare("replaced", SpareState::Unusable);
 
-    let hosts = &mut fleet.0.sources.spare_hosts;
+    let hosts = &mut fleet.view.sources.spare_hosts;
     hosts.get_mut("asleep").unwrap().wake = "00:11:22:aa:bb:cc".parse().ok();
     hosts.get_mut("quarantined").unwrap().quarantined = true;
     let mut failure = fleet.record(1).tombstone(NOW, "no disk", true);
     failure.compute_type = POOL.to_owned();
-    fleet.0.tombstones.insert(request_id(9).bound_to("failed"), failure);
+    fleet.view.tombstones.insert(request_id(9).bound_to("failed"), failure);
     assert_eq!(fleet.origins(), ["free", "asleep"]);
 
-    fleet.0.now = NOW.after(Duration::from_secs(3));
+    fleet.view.now = NOW.after(Duration::from_secs(3));
     assert_eq!(fleet.origins(), ["free", "asleep", "failed"]);
 }
 
@@ -156,15 +159,18 @@ fn better_source_replaces_only_stand_ins_without_data() {
     let mut fleet = survivor();
     fleet.add_stand_in(4);
     fleet.add_stand_in(5);
-    fleet.0.data.insert(node(5), "shop_db".to_owned());
-    assert!(unasked(&fleet).is_empty());
+    fleet.view.data.insert(node(5), "shop_db".to_owned());
+    assert!(lines_without_listings(&fleet).is_empty());
 
     fleet.add_spare("attic", SpareState::Free);
     fleet.add_spare("cellar", SpareState::Free);
     assert_eq!(fleet.origins(), ["attic"]);
 
     let fleet = fleet.request(6, 1, Duration::from_secs(2));
-    assert_eq!(unasked(&fleet), ["create local-6 (rule default: it is assigned to this member)"]);
+    assert_eq!(
+        lines_without_listings(&fleet),
+        ["create local-6 (rule default: it is assigned to this member)"]
+    );
 }
 
 #[test]
@@ -172,31 +178,38 @@ fn stand_in_is_drained_and_removed_even_without_a_maximum() {
     let mut fleet = servers().rule("default", 3, None);
     fleet.install(1, "docker");
     fleet.add_stand_in(4);
-    assert_eq!(unasked(&fleet), ["remove local-4 (rule default: 1 too many, stand-ins go first)"]);
+    assert_eq!(
+        lines_without_listings(&fleet),
+        ["remove local-4 (rule default: 1 too many, stand-ins go first)"]
+    );
 
     fleet.retire(4, "surplus", false);
-    fleet.0.serving.insert(node(4));
-    fleet.0.mark_known_for.insert(request_id(4), Duration::from_secs(60));
+    fleet.view.serving.insert(node(4));
+    fleet.view.mark_known_for.insert(request_id(4), Duration::from_secs(60));
     assert_eq!(
-        unasked(&fleet),
+        lines_without_listings(&fleet),
         ["waiting: local-4 is removed once its tasks have moved or finished (rule default)"]
     );
 
-    fleet.0.serving.clear();
-    assert!(unasked(&fleet)[0].starts_with("destroy local-4"), "{:?}", unasked(&fleet));
+    fleet.view.serving.clear();
+    assert!(
+        lines_without_listings(&fleet)[0].starts_with("destroy local-4"),
+        "{:?}",
+        lines_without_listings(&fleet)
+    );
 }
 
 #[test]
 fn check_names_exactly_the_machines_that_the_planner_would_not_replace() {
     let mut fleet = servers();
     for (number, expected) in [(1, "local-1 local-2 local-3"), (2, "local-1"), (3, "")] {
-        let state = plan_with_replacements(&fleet.0).rules.remove(0);
+        let state = plan_with_replacements(&fleet.view).rules.remove(0);
         assert_eq!(state.to_string().ends_with(": ok"), expected.is_empty(), "{state}");
 
         let irreplaceable = state.replacements.unwrap().irreplaceable;
-        for (node, member) in &fleet.0.members {
+        for (node, member) in &fleet.view.members {
             let is_expected = expected.contains(member.name.as_str());
-            let forecast = machines_without(fleet.0.clone(), &[*node].into());
+            let forecast = machines_without(fleet.view.clone(), &[*node].into());
             assert_eq!(irreplaceable.contains(&member.name), is_expected);
             assert_eq!(forecast.created.is_empty(), is_expected);
             assert_eq!(forecast.blocked.is_empty(), !is_expected);
@@ -210,11 +223,12 @@ fn hosts_that_do_not_wake_up_give_way_to_the_next_compute_type() {
     let mut fleet = survivor();
     for (name, seconds) in [("attic", 200), ("cellar", 10)] {
         fleet.add_spare(name, SpareState::Unreachable);
-        fleet.0.sources.spare_hosts.get_mut(name).unwrap().wake = "00:11:22:aa:bb:cc".parse().ok();
+        fleet.view.sources.spare_hosts.get_mut(name).unwrap().wake =
+            "00:11:22:aa:bb:cc".parse().ok();
 
         let mut failure = fleet.record(1).tombstone(ago(seconds), "unreachable", true);
         failure.compute_type = POOL.to_owned();
-        fleet.0.tombstones.insert(request_id(9).bound_to(name), failure);
+        fleet.view.tombstones.insert(request_id(9).bound_to(name), failure);
     }
     assert_eq!(fleet.origins(), ["docker", "docker"]);
 }
@@ -222,7 +236,13 @@ fn hosts_that_do_not_wake_up_give_way_to_the_next_compute_type() {
 #[test]
 fn spare_host_that_a_rule_is_about_to_use_replaces_nobody() {
     let irreplaceable = |fleet: &FleetScenario| {
-        plan_with_replacements(&fleet.0).rules.remove(0).replacements.unwrap().irreplaceable.len()
+        plan_with_replacements(&fleet.view)
+            .rules
+            .remove(0)
+            .replacements
+            .unwrap()
+            .irreplaceable
+            .len()
     };
     let mut fleet = servers().rule("default", 4, Some(4));
     fleet.add_spare("attic", SpareState::Free);
@@ -235,7 +255,7 @@ fn spare_host_that_a_rule_is_about_to_use_replaces_nobody() {
 #[test]
 fn first_compute_type_needs_consent_for_privileged_containers() {
     let mut fleet = survivor();
-    fleet.0.default_server_type = "docker".to_owned();
+    fleet.view.default_server_type = "docker".to_owned();
     fleet.default_rule().compute_types = vec!["docker".to_owned()];
     assert_eq!(fleet.origins().len(), 2);
 
@@ -252,18 +272,18 @@ fn first_compute_type_needs_consent_for_privileged_containers() {
 #[test]
 fn two_rules_do_not_count_on_the_same_spare_host() {
     let mut fleet = servers();
-    fleet.0.rules.clear();
+    fleet.view.rules.clear();
     for label in ["db", "web"] {
         fleet.record(2).labels.insert(label.to_owned(), "yes".to_owned());
         fleet.member(2).labels.insert(label.to_owned(), "yes".to_owned());
         let select = format!("{label}=yes").parse().unwrap();
         fleet
-            .0
+            .view
             .rules
             .insert(label.to_owned(), ScalingRule { select, min: 1, ..ScalingRule::default() });
     }
     let warnings = |fleet: &FleetScenario| {
-        let rules = plan_with_replacements(&fleet.0).rules;
+        let rules = plan_with_replacements(&fleet.view).rules;
         rules.iter().filter(|rule| rule.replacement_warning().is_some()).count()
     };
 
