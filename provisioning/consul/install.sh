@@ -27,13 +27,13 @@ elif [ "$manager" = apt-get ]; then
     if ! apt-get -qq install -y --no-install-recommends consul 2>/dev/null; then
         add_bullseye || true
         if ! apt-get -qq install -y --no-install-recommends consul; then
-            echo "this distribution has no package consul: set the variables url and sha256" >&2
+            echo "this distribution has no consul package: set the variables url and sha256" >&2
             exit 1
         fi
     fi
 else
     if ! packages_add "$manager" consul; then
-        echo "this distribution has no package consul: set the variables url and sha256" >&2
+        echo "this distribution has no consul package: set the variables url and sha256" >&2
         exit 1
     fi
 fi

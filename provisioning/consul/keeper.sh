@@ -180,7 +180,7 @@ tend() {
     run
     servers=$(consul members 2>/dev/null | awk 'NR > 1 { print $1, $2, $3 }')
     if [ -z "$servers" ]; then
-        note problem "it does not answer; see $data/errors and $data/state/consul.log there"
+        note problem "it is not responding; see $data/errors and $data/state/consul.log there"
         return
     fi
     # Consul would still vote, but it would not handle events such as `consul exec`.

@@ -25,10 +25,10 @@ has_ended() {
 }
 
 case $system in
-    systemd) systemctl enable -q --now docker.service || give_up "dockerd does not start" ;;
+    systemd) systemctl enable -q --now docker.service || give_up "dockerd failed to start" ;;
     openrc)
         rc-update -q add docker default
-        rc-service -q docker start || give_up "dockerd does not start"
+        rc-service -q docker start || give_up "dockerd failed to start"
         ;;
     *)
         file_put run /usr/local/lib/raptor-docker 755 ""
@@ -39,7 +39,7 @@ case $system in
 esac
 deadline=$(($(date +%s) + 75))
 until docker version >/dev/null 2>&1; do
-    if has_ended; then give_up "dockerd has ended; in a container, it may lack the rights"; fi
-    [ "$(date +%s)" -lt $deadline ] || give_up "dockerd runs, but does not answer"
+    if has_ended; then give_up "dockerd has exited; in a container, it may lack the required privileges"; fi
+    [ "$(date +%s)" -lt $deadline ] || give_up "dockerd is running, but is not responding"
     sleep 1
 done

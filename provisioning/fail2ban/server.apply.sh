@@ -18,8 +18,8 @@ esac
 tries=0
 until fail2ban-client get sshd actions >/dev/null 2>&1; do
     tries=$((tries + 1))
-    [ "$tries" -lt 60 ] || { echo "the jail sshd does not start: see fail2ban's log" >&2; exit 1; }
+    [ "$tries" -lt 60 ] || { echo "the sshd jail failed to start: see fail2ban's log" >&2; exit 1; }
     sleep 1
 done
 fail2ban-client get sshd actions | grep -q raptor ||
-    { echo "another file in /etc/fail2ban sets the action of the jail sshd; make it raptor" >&2; exit 1; }
+    { echo "another file in /etc/fail2ban sets the action of the sshd jail; change that action to raptor" >&2; exit 1; }

@@ -92,7 +92,7 @@ launch() {
     : >"$data/errors"
     "$@" >/dev/null 2>>"$data/errors" 9>&- </dev/null &
     echo $! >"$data/pid"
-    say "$module runs as process $!"
+    say "$module is running as process $!"
 }
 stop() {
     is_running || return 0
@@ -145,7 +145,7 @@ main() {
         keeper:) keep ;;
         *:recover | *:recover\ --force | *:recover\ --empty | *:accept\ * | *:serve\ *)
             flock -w 60 9 || fail "the keeper of $module is busy; try again"
-            look && prepare || fail "raptor's agent does not answer here"
+            look && prepare || fail "raptor's agent is not responding on this machine"
             "command_$1" "${2:-}" "${3:-}"
             ;;
         *) fail "usage: raptor-$module recover [--force | --empty]" ;;
@@ -239,7 +239,7 @@ tend() {
     elif [ "$role" = server ] && [ -n "$epoch" ]; then
         tend_server
     elif [ "$role" != none ] && [ -z "$epoch" ]; then
-        note problem "it is in a cluster that raptor did not set up; leave that one, and it joins this one"
+        note problem "it is in a cluster that raptor did not set up; leave that cluster, and it will join raptor's cluster"
     elif [ -e "$private/invitation" ]; then
         pause=1
         said=
@@ -253,16 +253,16 @@ tend() {
         pause=1
         begin
     elif [ -n "$servers" ] && [ -z "$(living_servers)" ]; then
-        note problem "it reaches no $server; start one, or let \`raptor doctor\` check the network. Only if\
- all are gone for good, \`raptor exec NODE raptor-$module recover --empty\` begins again without their data"
+        note problem "it cannot reach any $server; start one, or run \`raptor doctor\` to check the network. Only if\
+ all are gone for good, run \`raptor exec NODE raptor-$module recover --empty\` to start over without their data"
     elif [ "$role" = none ]; then
         pause=1
         note problem "it has not joined yet; wait until the leader invites it"
     fi
     report_data
     for copy in "$private"/superseded-*; do
-        [ ! -e "$copy" ] || note warning "it gave up its data as a $server for that of a recovered cluster;\
- if you miss nothing, delete $copy there"
+        [ ! -e "$copy" ] || note warning "its data was replaced by the $server data of a recovered cluster;\
+ if nothing is missing, delete the old data in $copy there"
     done
 }
 
@@ -289,20 +289,20 @@ begin() {
         # The agent learns its server type after the modules have run.
         note problem "it is starting; wait"
     elif [ -z "$oldest" ]; then
-        note problem "no full member has the server type $server_type; add one: a worker is never a $server"
+        note problem "no full member has the server type $server_type; add one, because a worker cannot be a $server"
     elif [ -n "$current" ]; then
         if said=$(enter "$current" && protect && leave 2>&1 && found 2>&1); then
             rm -f "$data/claim"
-            say "founded the cluster"
+            say "bootstrapped the cluster"
         fi
-        note problem "it is founding the cluster${said:+: $(one_line "$said")}; wait"
+        note problem "it is bootstrapping the cluster${said:+: $(one_line "$said")}; wait"
     else
         if [ "$oldest" = "$name" ] && [ "$joined_as" != "$address" ]; then
             claim=$name-$(date +%s)
             echo "$claim" >"$data/claim" && record "$claim.servers" "$address" &&
                 record current "$claim $(printf '' | sha256sum | cut -c 1-16)"
         fi
-        note problem "it waits until $oldest has founded the cluster; if $oldest is gone, \`raptor prune\`"
+        note problem "it is waiting for $oldest to bootstrap the cluster; if $oldest is gone, run \`raptor prune\`"
     fi
 }
 
@@ -317,17 +317,17 @@ tend_server() {
     if [ -z "$current" ] && [ "$leader" = "$address" ]; then
         record current "$epoch unknown"
     elif [ "$joined_as" != "$address" ]; then
-        note problem "its mesh address has changed; if no other $server works, $(recovery --force) goes on\
- here"
+        note problem "its mesh address has changed; if no other $server works, run $(recovery --force) to\
+ continue from this one"
     elif [ -n "$current" ] && ! is_current; then
-        note problem "another $server has recovered the cluster, and this one has not joined it; if that\
- lasts, both have changes: \`raptor exec NODE raptor-$module recover --force\` keeps those of NODE and drops\
- the others"
+        note problem "another $server has recovered the cluster, and this one has not joined it; if this\
+ persists, both have changes: run \`raptor exec NODE raptor-$module recover --force\` to keep NODE's changes and\
+ discard the others"
     elif [ -z "$leader" ]; then
         without_leader
     elif is_replaced; then
-        note problem "it leads a new cluster that raptor did not set up; leave that one, and it joins again.\
- $(recovery --force) makes the others join it instead"
+        note problem "it leads a new cluster that raptor did not set up; leave that cluster, and it will rejoin.\
+ To make the others join the new cluster instead, run $(recovery --force)"
     else
         note ok "$(awk -v server="$server" '$3 == "ready" { ready++ }
             $2 == "server" { all++; up += $3 == "ready" }
@@ -341,14 +341,14 @@ without_leader() {
         pause=1
         advice="wait for the election"
         if lasts leaderless 60; then
-            advice="check the other ${server}s. If they cannot be mended, $(recovery --force) goes on\
+            advice="check the other ${server}s. If they cannot be repaired, run $(recovery --force) to continue\
  without them"
         fi
         note problem "it has no leader${why:+: $(one_line "$why")}; $advice"
         return
     fi
     note problem "the quorum is lost: $left of $total ${server}s are left; start the others. If they are\
- gone for good, $(recovery) goes on without them"
+ gone for good, run $(recovery) to continue without them"
     if [ "$recover_after_s" != 0 ] && lasts lost "$recover_after_s" &&
         [ "$(living_servers | head -n 1)" = "$address" ]; then
         take_over unknown force
@@ -365,42 +365,42 @@ take_over() {
             printf "%s%s", gap, $2; gap = " "
         }' "$members")
     record "$new.fenced" "$fenced" && record "$new.servers" "$address" && record current "$new $1" &&
-        enter "$new" && prepare && protect && say "going on without the other ${server}s" && "$2"
+        enter "$new" && prepare && protect && say "continuing without the other ${server}s" && "$2"
 }
 
 command_recover() {
-    [ "$own_role" = full ] || fail "$name is a worker in raptor, and so never a $server"
+    [ "$own_role" = full ] || fail "$name is a raptor worker, so it cannot be a $server"
     observe || [ "$role" = server ] || fail "$why"
     if [ "$1" = --empty ]; then
         [ "$role" = server ] || [ -z "$(living_servers | grep -vxF "$address")" ] ||
-            fail "a $server is left: recover there, which keeps the data"
+            fail "a $server is still alive: recover on that $server to keep the data"
         if [ "$role" = server ] && list_nodes >/dev/null; then
             fail "the cluster has a leader, so nothing was changed"
         fi
         set_aside && take_over unknown found
     elif [ "$role" != server ]; then
-        fail "$name is no $server: run this on one that \`raptor status\` names"
+        fail "$name is not a $server: run this on a $server that \`raptor status\` names"
     elif [ "$1" = --force ]; then
         take_over any force
     elif [ -n "$current" ] && ! is_current; then
-        fail "another $server has recovered the cluster; --force drops its changes, and keeps those here"
+        fail "another $server has recovered the cluster; add --force to discard its changes and keep the local ones"
     elif has_majority; then
-        fail "most ${server}s are alive, so nothing was changed; mend them, or add --force"
+        fail "most ${server}s are alive, so nothing was changed; repair them, or add --force"
     elif [ -n "$servers" ] && ! has_word "$servers" "$address"; then
-        fail "$name was replaced as a $server, so its data is old: recover on another one, or add --force"
+        fail "$name was replaced as a $server, so its data is stale: recover on another $server, or add --force"
     else
         take_over unknown force
-    fi || fail "the recovery has failed; \`raptor status\` says more"
+    fi || fail "the recovery has failed; run \`raptor status\` for details"
     rm -f "$home/health/$module" "$private/invitation"
     flock -u 9
     for _ in $(seq 240); do
         if grep -qs '^ok' "$home/health/$module"; then
-            echo "$name leads the cluster, and chooses new ${server}s"
+            echo "$name is now the leader and will choose new ${server}s"
             return
         fi
         sleep 0.5
     done
-    fail "$name has not become the leader yet; \`raptor status\` says more"
+    fail "$name has not become the leader yet; run \`raptor status\` for details"
 }
 
 set_aside() {
@@ -422,14 +422,14 @@ command_accept() {
         return
     elif [ "$role" = server ] && ! is_current; then
         if [ "$base" != any ] && list_nodes >/dev/null && [ "$(digest)" != "$base" ]; then
-            fail "it runs a second cluster with changes of its own"
+            fail "it is running a second cluster with its own changes"
         fi
         set_aside
     elif [ "$role" = server ] && list_nodes >/dev/null && [ "$leader" != "$2" ]; then
         fail "it is a $server in a cluster with another leader"
     else
         leave
-    fi || fail "it cannot leave its old cluster, which a reboot may mend"
+    fi || fail "it cannot leave its old cluster, but a reboot may fix that"
     rm -f "$data/claim"
     cat >"$private/invitation" && enter "$1"
 }
@@ -443,7 +443,7 @@ command_serve() {
 ask() {
     raptor exec --on "$1" --timeout 90s -i -o json -- "/usr/local/bin/raptor-$module" "$2" "$epoch" \
         "$address" 2>/dev/null | jq -rs 'first | if .exit_status == 0 then .stdout else
-            (.error // .stderr // "it does not answer") | halt_error end' 2>&1
+            (.error // .stderr // "it is not responding") | halt_error end' 2>&1
 }
 
 lead() {
@@ -504,7 +504,7 @@ choose_servers() {
             if is_alive "$place"; then [ $((now - since)) -ge 60 ]; else [ -n "$spare" ]; fi || continue
         fi
         demote "$id" "$place" </dev/null || continue
-        say "${other:-$place} is no $server any more"
+        say "${other:-$place} is no longer a $server"
         pause=1
         return
     done <"$nodes"
@@ -522,7 +522,7 @@ choose_servers() {
                 promotion_error=", and $spare cannot become one: $(one_line "$said")"
         fi
     elif [ "$count" -lt 3 ]; then
-        note warning "it has $count of $servers_wanted ${server}s, so the loss of one stops it; add full\
+        note warning "it has $count of $servers_wanted ${server}s, so losing one stops the cluster; add full\
  members with the server type $server_type"
     else
         count_before=
@@ -576,6 +576,6 @@ list_secrets() { raptor secret ls -o json 2>/dev/null | jq -re '"", (.[] | "\(.n
 is_due() { [ "$now" = "$due" ] || { [ $((now - due)) -ge 10 ] && due=$now; }; }
 # store_secret NAME NOTE: its value comes from standard input.
 store_secret() {
-    raptor secret set "$cluster-$1" --note "$2; after \`secret rm\` there is a new one" >/dev/null 2>&1
+    raptor secret set "$cluster-$1" --note "$2; run \`secret rm\` to generate a new one" >/dev/null 2>&1
 }
 read_secret() { raptor secret get "$cluster-$1" 2>/dev/null </dev/null; }

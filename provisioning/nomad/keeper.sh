@@ -44,7 +44,7 @@ unpack() { for part in ca cert key; do jq -re ".$part" "$1" >"$private/$part.pem
 create_secrets() (
     secrets=$(list_secrets) || exit
     lacks() { ! printf '%s\n' "$secrets" | grep -q "^$cluster-$1 "; }
-    if lacks token; then store_secret token "commands Nomad" </proc/sys/kernel/random/uuid || exit; fi
+    if lacks token; then store_secret token "authorises requests to Nomad" </proc/sys/kernel/random/uuid || exit; fi
     if lacks gossip-key; then
         head -c 32 /dev/urandom | base64 | store_secret gossip-key "encrypts Nomad's gossip" || exit
     fi
@@ -62,8 +62,8 @@ renew_credentials() {
     [ "$(echo "$stamp" | wc -l)" = 3 ] || return
     [ "$role $stamp" != "$(cat "$private/stamp" 2>/dev/null)" ] || return
     if ! certificate "$role" >"$private/certificate"; then
-        note problem "it makes no certificate from the secret $cluster-ca, and so keeps its old secrets;\
- after \`raptor secret rm $cluster-ca\` there is a new one"
+        note problem "it cannot create a certificate from the secret $cluster-ca, so it keeps its old secrets;\
+ run \`raptor secret rm $cluster-ca\` to generate a new one"
         # The next round must say so, too.
         due=-999
         return 1
@@ -88,7 +88,7 @@ run() {
         grep -qs "^$role " "$private/stamp" || return
     fi
     curl --silent --fail --max-time 10 --unix-socket /var/run/docker.sock http://docker/_ping >/dev/null ||
-        note problem "Docker does not answer, so it runs no containers; restart it"
+        note problem "Docker does not answer, so Nomad cannot run containers; restart Docker"
     is_running || start
 }
 
@@ -129,7 +129,7 @@ observe() {
         return 0
     fi
     pause=1
-    why="it does not answer; see $data/errors and $storage/nomad.log there"
+    why="it is not responding; see $data/errors and $storage/nomad.log there"
     curl --silent --max-time 10 --noproxy '*' --output /dev/null http://127.0.0.1:4646/ || return
     pause=2
 }
@@ -144,7 +144,7 @@ bootstrap() {
                 said=${said##*index: }
                 echo "${said%%)*}" >"$storage/server/acl-bootstrap-reset"
                 ;;
-            *) why="its token is refused: $said" && return 1 ;;
+            *) why="its token was rejected: $said" && return 1 ;;
         esac
     done
     rm -f "$storage/server/acl-bootstrap-reset"

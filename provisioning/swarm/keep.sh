@@ -1,6 +1,6 @@
 set -eu
 if [ "$managers" = 4 ]; then
-    echo "the variable managers is 3 or 5: four outlive no more losses than three" >&2
+    echo "the variable managers must be 3 or 5: four tolerate no more failures than three" >&2
     exit 1
 fi
 # At a boot, Docker opens its ports before the keeper runs.

@@ -36,7 +36,7 @@ run() {
     pin_address
     [ -e /proc/net/ip_vs ] || modprobe -q ip_vs 2>/dev/null ||
         note warning "the kernel has no IPVS, so the addresses of services and the ingress ports do not\
- work; install the kernel's module ip_vs, or use \`endpoint_mode: dnsrr\` and ports with \`mode: host\`"
+ work; install the kernel module ip_vs, or use \`endpoint_mode: dnsrr\` and ports with \`mode: host\`"
 }
 
 observe() {

@@ -393,7 +393,7 @@ mod tests {
         ]);
         let merged = merge(&fixed, &Merged::default());
         let error = &merged.errors[&("b".to_owned(), "web:80".to_owned())];
-        assert_eq!(error.to_string(), "port 80 already leads to web of cluster x");
+        assert_eq!(error.to_string(), "port 80 is already routed to web of cluster x");
     }
 
     #[test]

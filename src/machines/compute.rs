@@ -194,7 +194,7 @@ pub type SecretLookup =
 #[derive(Debug, thiserror::Error)]
 pub enum SecretLookupError {
     /// The caller has no cluster, and therefore no secrets.
-    #[error("there is no cluster here that could have a secret {name:?}")]
+    #[error("there is no cluster to read the secret {name:?} from")]
     NoCluster {
         /// The name of the requested secret.
         name: String,
@@ -428,7 +428,7 @@ impl fmt::Display for ComputeError {
 #[derive(Debug, thiserror::Error)]
 pub enum ComputeCause {
     /// The compute type names a driver that does not exist.
-    #[error("{driver:?} is not a driver ({})", DRIVERS.join(", "))]
+    #[error("unknown driver {driver:?} ({})", DRIVERS.join(", "))]
     UnknownDriver {
         /// The name that the compute type gives as its driver.
         driver: String,
@@ -462,7 +462,7 @@ pub enum ComputeCause {
         console: String,
     },
     /// The container is running, but this host cannot connect to its sshd.
-    #[error("the container runs, but this computer cannot reach {address}: {why}")]
+    #[error("the container is running, but this computer cannot reach {address}: {why}")]
     ContainerUnreachable {
         /// The address to which the connection failed.
         address: IpAddr,
@@ -530,7 +530,7 @@ impl ComputeCause {
                 "the image needs /bin/sh, ssh-keygen and sshd: choose another `image`".to_owned()
             }
             Self::ContainerUnreachable { .. } => {
-                "use an engine on this computer, and set `publish_ssh` of the compute type to true".to_owned()
+                "use a Docker engine on this computer, and set `publish_ssh` of the compute type to true".to_owned()
             }
             Self::NeedsLinux => {
                 "use `--compute-type docker` or `vagrant`, or add a Linux machine: \
@@ -546,7 +546,7 @@ impl ComputeCause {
                         ", or choose another compute type such as `local`"
                     }
                     SystemError::DoesNotEnd { .. } => {
-                        ", such as a disk that does not answer; when it has ended, run `raptor destroy` again"
+                        ", such as an unresponsive disk; once it has exited, run `raptor destroy` again"
                     }
                     _ => "",
                 };
@@ -589,10 +589,7 @@ mod tests {
     #[test]
     fn error_for_invalid_driver_settings_names_the_key_and_expected_value() {
         for (settings, expected) in [
-            (
-                json!({"driver": "dokcer"}),
-                "\"dokcer\" is not a driver (digitalocean, docker, ec2, ",
-            ),
+            (json!({"driver": "dokcer"}), "unknown driver \"dokcer\" (digitalocean, docker, ec2, "),
             (json!({"driver": "docker", "imgae": "x"}), "unknown field `imgae`"),
             (json!({"driver": "docker", "image": 3}), "image: invalid type"),
             (json!({"driver": "docker", "image": "-v"}), "image: \"-v\" is not a valid image name"),

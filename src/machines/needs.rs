@@ -61,7 +61,7 @@ fn container_rights(compute_type: &str, wanted: &[&ProvisioningModule]) -> Resul
         let name = &module.manifest.name;
         let needs = &module.manifest.needs;
         let reason = if needs.contains(&Need::Kernel) {
-            "changes the kernel, which a container shares with its computer"
+            "changes the kernel, which a container shares with its host"
         } else if needs.contains(&Need::Init) {
             "needs an init system, with its logs and timers"
         } else {
@@ -98,8 +98,8 @@ pub fn check_local(
          {server_type}"
     );
     Err(error.with_hint(
-        "choose another --compute-type; or `--server-type headless`, whose machines use the programs of \
-         this computer, also its Docker",
+        "choose another --compute-type, or use `--server-type headless`, whose machines use the software \
+         on this computer, including Docker",
     ))
 }
 
@@ -200,8 +200,8 @@ impl MachineExecutor {
         }
 
         Err(anyhow!(
-            "they make it root on the computer of the member that creates it, whose owner has not agreed; \
-             `mkdir -p {} && touch {}` there agrees",
+            "these rights give it root access to the host of the member that creates it, and the host's \
+             owner has not agreed; to agree, run `mkdir -p {} && touch {}` on that host",
             hint_argument(directory.display()),
             hint_argument(consent.display())
         )

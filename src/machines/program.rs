@@ -76,15 +76,18 @@ impl Program {
     /// `wanted`.
     pub fn read(file: Vec<u8>, wanted: Option<&str>) -> Result<Self> {
         let bytes = extract_binary(&file).unwrap_or(file);
-        ensure!(!is_mach_o(&bytes), "it is a program for macOS, but members run Linux");
-        let header = elf_header(&bytes)
-            .context("it is neither a program for Linux nor the archive of a release")?;
-        let found = header.architecture.context("it is for an unknown processor")?;
+        ensure!(!is_mach_o(&bytes), "it is a macOS binary, but members run Linux");
+        let header =
+            elf_header(&bytes).context("it is neither a Linux binary nor a release archive")?;
+        let found = header.architecture.context("it is for an unknown architecture")?;
         let wanted = wanted.map_or(found, architecture);
         ensure!(found == wanted, "it is for {found}, not for {wanted}");
-        ensure!(!header.is_dynamic, "it is not static: it needs the C library of the machine");
+        ensure!(
+            !header.is_dynamic,
+            "it is not statically linked: it needs the machine's C library"
+        );
         let version =
-            version_in(&bytes).context("it is not raptor, or too old to name its version")?;
+            version_in(&bytes).context("it is not raptor, or too old to report its version")?;
         Ok(Self { bytes, architecture: found, version })
     }
 
@@ -198,8 +201,8 @@ pub(crate) mod tests {
         dynamic[56] = 1;
         dynamic[40] = 3;
         for (file, wanted, is_recognised, reason) in [
-            (archive("raptor-aarch64-macos/raptor", &for_mac), "arm64", true, "for macOS"),
-            (for_mac, "arm64", true, "for macOS"),
+            (archive("raptor-aarch64-macos/raptor", &for_mac), "arm64", true, "a macOS binary"),
+            (for_mac, "arm64", true, "a macOS binary"),
             (dynamic, "arm64", true, "not static"),
             (program(AARCH64, "1"), "amd64", true, "for aarch64, not for x86_64"),
             (program(AARCH64, "1"), "aarch64-apple-darwin", true, "not for aarch64-apple"),

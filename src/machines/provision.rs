@@ -217,10 +217,10 @@ pub enum ProvisionCause {
     #[error(transparent)]
     Script(#[from] ScriptError),
     /// A command exited with this non-zero status.
-    #[error("it ended with status {0}")]
+    #[error("it exited with status {0}")]
     Status(i32),
     /// The agent printed an error instead of starting.
-    #[error("the agent does not start: {message}")]
+    #[error("the agent failed to start: {message}")]
     AgentFault {
         /// The last error in the agent's log.
         message: String,
@@ -231,13 +231,13 @@ pub enum ProvisionCause {
     )]
     TimedOut,
     /// Another provisioning run holds the lock on the machine.
-    #[error("another raptor command is changing this machine; wait until it has ended")]
+    #[error("another raptor command is changing this machine; wait until it has finished")]
     Busy,
     /// The script exited with this status before it had reported its end.
-    #[error("the script on the machine ended early, with status {0}")]
+    #[error("the script on the machine exited early, with status {0}")]
     CutShort(i32),
     /// The output of `raptor agent init` is not a valid [`InitResponse`].
-    #[error("unexpected answer of the agent: {answer:?}")]
+    #[error("unexpected response from the agent: {answer:?}")]
     BadReply {
         /// The start of the output.
         answer: String,
@@ -276,10 +276,10 @@ impl ProvisionError {
                 hints.join("; ")
             }
             ProvisionCause::Steps(_) => {
-                "remove the module from the server type, or add this system's packages to it"
+                "remove the module from the server type, or add packages for this system to the module"
                     .to_owned()
             }
-            ProvisionCause::Busy => "wait until it ends and try again".to_owned(),
+            ProvisionCause::Busy => "wait until the other command finishes, then try again".to_owned(),
             _ => match &self.log_path {
                 Some(path) => format!("see {path} on {}, then try again", self.machine),
                 None => "try again".to_owned(),

@@ -80,7 +80,7 @@ impl Release {
         let expected_sha256 =
             list.lines().find_map(|line| line.strip_suffix(name.as_str())?.strip_suffix("  "));
         let expected_sha256 =
-            expected_sha256.with_context(|| format!("{url} has no program for {architecture}"))?;
+            expected_sha256.with_context(|| format!("{url} has no binary for {architecture}"))?;
 
         let report = |bytes, total| progress.transferred(machine, bytes, total);
         let archive = self.download(&name, ARTEFACT_BYTES_MAX, report).await?;
@@ -115,7 +115,11 @@ impl Release {
                 http::client(http::is_loopback(&url))?.redirect(Policy::limited(REDIRECTS_MAX));
             let client = client.read_timeout(STALL_TIMEOUT).timeout(DOWNLOAD_TIMEOUT).build()?;
             let mut response = client.get(url).send().await?;
-            ensure!(response.status().is_success(), "the server answers {}", response.status());
+            ensure!(
+                response.status().is_success(),
+                "the server responded with {}",
+                response.status()
+            );
 
             let total = response.content_length();
             let mut bytes = Vec::new();
@@ -131,7 +135,7 @@ impl Release {
 
     /// Verifies with `ssh-keygen` that the release's key has signed the checksum `list`.
     async fn verify(&self, list: &[u8], signature: &[u8]) -> Result<()> {
-        let directory = tempfile::tempdir().context("cannot create a temporary folder")?;
+        let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
         let signers = format!("raptor {}\n", self.public_key);
         for (name, content) in
             [("list", list), ("signature", signature), ("signers", signers.as_bytes())]
@@ -147,10 +151,10 @@ impl Release {
             .stdin(File::open(directory.path().join("list"))?)
             .kill_on_drop(true);
         let output = tokio::time::timeout(STALL_TIMEOUT, command.output()).await;
-        let output = output.context("ssh-keygen hangs")?.context("cannot run ssh-keygen")?;
+        let output = output.context("ssh-keygen timed out")?.context("cannot run ssh-keygen")?;
 
         let is_old = String::from_utf8_lossy(&output.stderr).contains("option -- Y");
-        ensure!(!is_old, "checking a signature needs ssh-keygen of OpenSSH 8.1 or later");
+        ensure!(!is_old, "checking a signature needs ssh-keygen from OpenSSH 8.1 or later");
         ensure!(
             output.status.success(),
             "{}/SHA256SUMS is not signed with the release's key",
@@ -237,7 +241,7 @@ mod tests {
         }
         publish(directory, &good, "2.0.0", "key");
         assert_eq!(release.fetch("aarch64", &NoProgress, "pi").await.unwrap().bytes, good);
-        assert_rejected(&release, "armv7", "has no program for armv7").await;
+        assert_rejected(&release, "armv7", "has no binary for armv7").await;
 
         let files = directory.join("v2.0.0");
         let forged = archive("raptor-aarch64-linux/raptor", &[&good[..], b"!"].concat());
@@ -247,7 +251,7 @@ mod tests {
         fs::write(files.join("SHA256SUMS"), list).unwrap();
         assert_rejected(&release, "aarch64", "is not signed").await;
         fs::remove_file(files.join("SHA256SUMS.sig")).unwrap();
-        assert_rejected(&release, "aarch64", "SHA256SUMS.sig: the server answers 404").await;
+        assert_rejected(&release, "aarch64", "SHA256SUMS.sig: the server responded with 404").await;
         fs::write(files.join("SHA256SUMS"), vec![0; 100_000]).unwrap();
         assert_rejected(&release, "aarch64", "it is longer than").await;
         let offline = Release { url: "http://127.0.0.1:0".to_owned(), ..release };

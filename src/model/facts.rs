@@ -87,7 +87,7 @@ pub enum FactsError {
     #[error("facts of {0} bytes; at most 16 KiB are accepted")]
     TooLarge(usize),
     /// The signature is not from the member that the facts name.
-    #[error("the facts of {0:?} are not signed by it")]
+    #[error("the facts of {0:?} are not signed by that member")]
     Forged(NodeId),
     /// The JSON is invalid, or contradicts the unsigned header.
     #[error("the facts of {node:?} cannot be read: {why}")]

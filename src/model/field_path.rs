@@ -26,7 +26,7 @@ pub enum FieldPathError {
     #[error("{0:?} has an empty key; if that is intended, write \"\"")]
     EmptyKey(String),
     /// The path has an unclosed `"`, or text next to a quoted key.
-    #[error("{0:?}: a quoted key ends with a quote, and then a dot or nothing follows")]
+    #[error("{0:?}: a quoted key needs a closing quote, followed by a dot or the end of the path")]
     Quote(String),
     /// The path has a `~` that is neither `~0` nor `~1` (RFC 6901, section 3).
     #[error("{0:?} has a '~' that is neither ~0 nor ~1")]

@@ -403,7 +403,7 @@ pub enum ListenerError {
         by: Option<String>,
     },
     /// Another service has the same address, host and path.
-    #[error("{address} already leads to {service} of cluster {cluster}")]
+    #[error("{address} is already routed to {service} of cluster {cluster}")]
     Conflict {
         /// The contested address.
         address: String,

@@ -31,8 +31,8 @@ pub enum LabelError {
     NoEquals(String),
     /// The key is empty, or the key or value is too long or has characters that some compute type cannot store.
     #[error(
-        "{0:?}: keys and values of labels have at most 63 letters, digits, '.', '_' \
-         and '-'; a key has at least one"
+        "{0:?}: label keys and values may have at most 63 letters, digits, '.', '_' and '-', and a key \
+         must not be empty"
     )]
     Alphabet(String),
 }
@@ -150,7 +150,7 @@ impl Selector {
 
 /// The error for a string that is not a valid [`Selector`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a selector: NAME, KEY=VALUE or KEY!=VALUE, joined by commas")]
+#[error("{0:?} is not a selector: expected NAME, KEY=VALUE or KEY!=VALUE, separated by commas")]
 pub struct SelectorError(String);
 
 impl FromStr for Selector {

@@ -106,13 +106,13 @@ pub enum ManifestError {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     /// An entry could lead out of its directory, through `..`, an absolute path or a symbolic link.
-    #[error("{path:?} leads out of its folder")]
+    #[error("{path:?} points outside its directory")]
     PathEscapes {
         /// The path of the rejected entry.
         path: String,
     },
     /// The manifest is encrypted with another key, or its ciphertext is damaged.
-    #[error("the app's key does not open it")]
+    #[error("it cannot be decrypted with the app's key")]
     WrongKey,
 }
 

@@ -45,7 +45,9 @@ impl fmt::Display for Name {
 
 /// The error for a string that is not a valid [`Name`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not a name: 1 to 63 of a-z, 0-9 and '-', no '-' at either end")]
+#[error(
+    "{text:?} is not a valid name: use 1 to 63 characters from a-z, 0-9 and '-', with no '-' at either end"
+)]
 pub struct NameError {
     text: String,
 }

@@ -71,7 +71,7 @@ pub enum LoginsError {
     #[error("it has a line that is not USER:PASSWORD")]
     MalformedLine,
     /// A password looks like an `htpasswd` hash, but plain passwords are required.
-    #[error("it has a hash in place of a password")]
+    #[error("it has a hash instead of a password")]
     HashedPassword,
     /// The secret has only blank lines and comments.
     #[error("it names no user")]
@@ -122,7 +122,7 @@ impl AddressRange {
 
 /// The error for a string that is not a valid [`AddressRange`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no address or range such as 10.0.0.0/8")]
+#[error("{text:?} is not an address or a range such as 10.0.0.0/8")]
 pub struct AddressRangeError {
     /// The rejected string.
     pub text: String,

@@ -504,8 +504,8 @@ impl ServiceSpec {
             let target = Path::new(&mount.target);
             let is_inside = target.components().all(|part| matches!(part, Component::Normal(_)));
             if !is_inside || mount.target.is_empty() {
-                let message = "a process has its mounts in its working folder: write a relative path \
-                               without `..`";
+                let message = "the mounts of a process must be inside its working directory: write a relative path \
+                     without `..`";
                 return Some((mount, message.to_owned()));
             }
 
@@ -513,7 +513,7 @@ impl ServiceSpec {
             if let Some(parent) = others.find(|other| target.starts_with(&other.target)) {
                 let outer = &parent.target;
                 let message = format!(
-                    "a process cannot have a mount inside another one: put it beside {outer}"
+                    "a process cannot have a mount inside another mount: put it beside {outer}"
                 );
                 return Some((mount, message));
             }

@@ -135,7 +135,7 @@ impl FromStr for StoreId {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const INVALID: &str = "the id of a store is APP.OWNER";
+        const INVALID: &str = "a repository id must have the form APP.OWNER";
 
         let (app, owner) = text.split_once('.').ok_or(INVALID)?;
         // The id becomes the name of a directory, so the app's name must be as safe as in a task's id.

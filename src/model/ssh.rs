@@ -69,7 +69,9 @@ impl FromStr for SshDestination {
             return Err(invalid("the host is empty"));
         }
         if !is_plain_word(host) || host.contains(['$', '\\']) || !user.is_none_or(is_plain_word) {
-            return Err(invalid("a part starts with '-' or contains blanks or signs of a shell"));
+            return Err(invalid(
+                "a part starts with '-' or contains whitespace or shell metacharacters",
+            ));
         }
         Ok(Self { user: user.map(str::to_owned), host: host.to_owned(), port })
     }
@@ -118,7 +120,7 @@ impl From<JumpHosts> for String {
 
 /// Splits `HOST`, `HOST:PORT`, `[V6]`, `[V6]:PORT` and a bare IPv6 address.
 fn split_port(text: &str) -> Result<(&str, Option<u16>), &'static str> {
-    const BAD_PORT: &str = "the port is not 1 to 65535";
+    const BAD_PORT: &str = "the port is not a number from 1 to 65535";
     let parse = |port: &str| match port.parse::<u16>() {
         Ok(0) | Err(_) => Err(BAD_PORT),
         Ok(port) => Ok(Some(port)),

@@ -110,7 +110,7 @@ pub enum TokenError {
     #[error("it starts with a variable name and `=`: give only the value")]
     Assignment,
     /// The string has more words than are allowed.
-    #[error("it contains a blank or a line end (character {position})")]
+    #[error("it contains whitespace or a line break (character {position})")]
     Whitespace {
         /// The position of the whitespace, in characters starting at 1.
         position: usize,
@@ -130,7 +130,7 @@ pub enum TokenError {
         position: usize,
     },
     /// The string contains a character outside ASCII.
-    #[error("it contains U+{code:04X}, which no token has (character {position})")]
+    #[error("it contains U+{code:04X}, which is not valid in a token (character {position})")]
     NotAscii {
         /// The Unicode code point of the character.
         code: u32,
@@ -264,10 +264,10 @@ mod tests {
             ("HCLOUD_TOKEN=tok3n\n", "starts with a variable name"),
             ("export HCLOUD_TOKEN=tok3n\n", "starts with a variable name"),
             ("\"tok3n\n", "contains a quote (character 1)"),
-            ("Bearer tok3n", "a blank or a line end (character 7)"),
-            ("tok3n\ntok3n", "a blank or a line end (character 6)"),
+            ("Bearer tok3n", "whitespace or a line break (character 7)"),
+            ("tok3n\ntok3n", "whitespace or a line break (character 6)"),
             ("tok\u{200b}3n", "an invisible character (U+200B, character 4)"),
-            ("tok\u{2013}3n", "U+2013, which no token has (character 4)"),
+            ("tok\u{2013}3n", "U+2013, which is not valid in a token (character 4)"),
         ] {
             let error = token(text, 1).unwrap_err().to_string();
             assert!(error.contains(words) && !error.contains("3n"), "{text:?}: {error}");

@@ -42,7 +42,7 @@ pub const HOME_LABEL: &str = "raptor.home";
 #[derive(Debug, thiserror::Error)]
 pub enum DockerError {
     /// The engine is not running, or the connection to it broke.
-    #[error("the Docker engine does not answer: {message}")]
+    #[error("the Docker engine is unreachable: {message}")]
     EngineUnreachable {
         /// The underlying error message.
         message: String,
@@ -108,24 +108,24 @@ impl DockerError {
     pub fn hint(&self) -> String {
         match self {
             Self::EngineUnreachable { .. } => {
-                "start the Docker engine, or set DOCKER_HOST or `docker context use` to one that runs"
+                "start the Docker engine, or select a running engine with DOCKER_HOST or `docker context use`"
                     .to_owned()
             }
             Self::EngineDenied { .. } => {
-                "join the group docker (`usermod -aG docker $USER`, then log in again), or run as root"
+                "join the docker group (`usermod -aG docker $USER`, then log in again), or run as root"
                     .to_owned()
             }
             Self::ImageUnavailable { image, .. } => {
                 format!(
-                    "check the name {image}, the connection to its registry, and the login there; `raptor \
-                     deploy` sends a local image again"
+                    "check the name {image}, the connection to its registry, and the registry login; for \
+                     a local image, run `raptor deploy` to send it again"
                 )
             }
             Self::Unsupported(reason) => reason.remedy().to_owned(),
             Self::NameTaken => "remove or rename that container".to_owned(),
             // The error has only the first words of the command, so the user cannot be told to repeat it.
             Self::Refused { .. } | Self::System(SystemError::Command { .. }) => {
-                "the log of the Docker engine may say more".to_owned()
+                "check the Docker engine's log for details".to_owned()
             }
             Self::System(error) => error.hint(),
         }
@@ -184,7 +184,7 @@ struct DockerOutput {
 }
 
 /// The words that complete "waiting for" when a call is slow.
-const WAITING_FOR: &str = "Docker to answer";
+const WAITING_FOR: &str = "Docker to respond";
 
 impl DockerClient {
     /// Creates a client that runs the executable `program`. Nothing is run yet.
@@ -511,7 +511,7 @@ async fn read_bounded(source: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<
         source.take(OUTPUT_SIZE_MAX as u64 + 1).read_to_end(&mut bytes).await?;
     }
     if bytes.len() > OUTPUT_SIZE_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the answer is too large"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the response is too large"));
     }
     Ok(bytes)
 }
@@ -604,7 +604,7 @@ impl Engine {
         };
         let socket =
             host.strip_prefix("unix://").ok_or_else(|| DockerError::EngineUnreachable {
-                message: format!("it is at {host}, and tasks need one on this computer"),
+                message: format!("it is at {host}, but tasks need an engine on this host"),
             })?;
         Ok(Self { socket: PathBuf::from(socket) })
     }
@@ -758,7 +758,7 @@ impl Answer {
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, DockerError> {
         while let Some(frame) = self.response.body_mut().frame().await {
             let frame = frame.map_err(|error| DockerError::EngineUnreachable {
-                message: format!("its answer broke off: {error}"),
+                message: format!("its response was interrupted: {error}"),
             })?;
             // Other frames are trailers, which are not needed.
             if let Ok(data) = frame.into_data() {
@@ -774,7 +774,7 @@ impl Answer {
             body.extend_from_slice(&chunk);
             if body.len() > RESPONSE_SIZE_MAX {
                 let source = io::Error::new(io::ErrorKind::InvalidData, "it is too large");
-                return Err(SystemError::io("read the answer of", "docker", source).into());
+                return Err(SystemError::io("read the response of", "docker", source).into());
             }
         }
         Ok(body)

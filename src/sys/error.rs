@@ -10,7 +10,7 @@ use crate::files::FileError;
 #[derive(Debug, thiserror::Error)]
 pub enum SystemError {
     /// An executable is not installed.
-    #[error("cannot find the program {program:?}")]
+    #[error("cannot find the executable {program:?}")]
     ProgramMissing {
         /// The name or path of the executable.
         program: String,
@@ -109,14 +109,14 @@ impl SystemError {
                     .to_owned()
             }
             Self::TimedOut { .. } => {
-                "check whether the computer is overloaded, then try again".to_owned()
+                "check whether the host is overloaded, then try again".to_owned()
             }
             Self::Command { command, .. } => format!("run `{command}` yourself to see more"),
             Self::UnreadableOutput { .. } => {
                 "check whether there is a newer version of raptor".to_owned()
             }
             Self::DoesNotEnd { pid } => {
-                format!("`ps -o stat,wchan:32 -p {pid}` shows what it waits for")
+                format!("run `ps -o stat,wchan:32 -p {pid}` to see what the process is waiting for")
             }
             Self::Io { path, .. } => {
                 format!(

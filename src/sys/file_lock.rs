@@ -19,7 +19,7 @@ pub struct FileLock {
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// Another agent has the lock.
-    #[error("an agent (process {holder}) already runs on {}", folder.display())]
+    #[error("an agent (process {holder}) is already running in {}", folder.display())]
     Held {
         /// The directory that contains the lock file.
         folder: PathBuf,

@@ -46,7 +46,7 @@ pub fn create_folder(path: &Path) -> Result<(), FileError> {
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(FileError::new("create folder", path))?;
+        .map_err(FileError::new("create directory", path))?;
     missing.into_iter().rev().for_each(give_to_owner);
     Ok(())
 }
@@ -179,7 +179,7 @@ pub fn sync_folder(directory: &Path) -> Result<(), FileError> {
     let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
     File::open(directory)
         .and_then(|handle| flush(&handle, Flush::File))
-        .map_err(FileError::new("write folder", directory))
+        .map_err(FileError::new("write directory", directory))
 }
 
 /// Reads a whole file of at most `size_max` bytes.

@@ -50,12 +50,12 @@ pub struct ResolvedPath {
 pub enum LocateError {
     /// The path component with this name is a symbolic link.
     #[error(
-        "{} is a link that a task may have planted; remove it, or use the path that it leads to",
+        "{} is a link that a task may have planted; remove it, or use the path that it points to",
         .0.display()
     )]
     Link(OsString),
     /// This path is absolute or contains `..`.
-    #[error("{} leads out of its directory; write the path without `..`", .0.display())]
+    #[error("{} points outside its directory; write the path without `..`", .0.display())]
     Outside(PathBuf),
     /// A component of the path is missing or inaccessible.
     #[error(transparent)]

@@ -48,7 +48,7 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
 #[test]
 fn mounts_that_a_process_cannot_have_are_refused() {
     for (mounts, reason) in
-        [("'db:/db'", "working folder"), ("'db:a/b', 'db:a'", "put it beside a")]
+        [("'db:/db'", "working directory"), ("'db:a/b', 'db:a'", "put it beside a")]
     {
         let process = "provider: {type: process, options: {command: a}}";
         let found = refusals(&format!(
@@ -225,7 +225,7 @@ fn option_of_a_route_that_would_have_no_effect_is_refused() {
         ("{allow: [10.0.0.1]}", "has no `route`"),
         ("{route: '53:53/tcp', allow: [10.0.0.1]}", "only http and https have options"),
         ("{route: 'a.org:80', allow: []}", "names nobody"),
-        ("{route: 'a.org:80', allow: [office]}", "is no address"),
+        ("{route: 'a.org:80', allow: [office]}", "is not an address"),
         ("{route: 'a.org:80', alow: [10.0.0.1]}", "Did you mean `allow`"),
         ("{route: 'a.org:80', basic_auth: users}", "is not declared"),
         ("{route: 'a.org:80/http', certificate: pem}", "needs https"),

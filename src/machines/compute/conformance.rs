@@ -44,7 +44,7 @@ pub enum ConformanceViolation {
         found: String,
     },
     /// The login to a machine that the driver created has failed.
-    #[error("nobody can log in: {0}")]
+    #[error("cannot log in: {0}")]
     Login(LoginError),
     /// The suite itself has failed, because the system provides no random numbers or a name is invalid.
     #[error("the test suite failed: {0}")]
@@ -63,7 +63,7 @@ pub enum LoginError {
     #[error("{}", chain(.0.as_ref()))]
     Ssh(Box<HostError>),
     /// The login succeeded, but the test command `true` failed.
-    #[error("`true` ended with status {status}")]
+    #[error("`true` exited with status {status}")]
     CommandFailed {
         /// The exit status of the command.
         status: i32,

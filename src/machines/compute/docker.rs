@@ -272,7 +272,9 @@ impl DockerDriver {
         match console {
             Ok(console) if ended => ComputeCause::DidNotBoot { console },
             Err(_) if self.inspect(&[id]).await.is_ok_and(|found| found.is_empty()) => {
-                ComputeCause::DidNotBoot { console: "without --ttl, its log is shown".to_owned() }
+                ComputeCause::DidNotBoot {
+                    console: "run the command without --ttl to see the container's log".to_owned(),
+                }
             }
             _ => original,
         }
@@ -617,7 +619,10 @@ fn container_name(request_id: RequestId) -> String {
 fn join_authorized_keys(keys: &[String]) -> Result<String, ComputeCause> {
     let what = "the list of authorized keys";
     if keys.iter().any(|key| key.chars().any(char::is_control)) {
-        return Err(ComputeCause::Request { what, why: "contains a key that is not one line" });
+        return Err(ComputeCause::Request {
+            what,
+            why: "contains a key that is not a single line",
+        });
     }
     let text = keys.join("\n");
     if text.len() > AUTHORIZED_KEYS_SIZE_MAX {
@@ -632,21 +637,21 @@ fn obstacles(info: &Value, endpoint: &str, network_name: &str, network: &Value) 
     let mut found = Vec::new();
     let text = |key: &str| info.get(key).and_then(Value::as_str).unwrap_or_default();
     if !endpoint.is_empty() && !endpoint.starts_with("unix://") {
-        found.push(format!("the engine is on another computer ({endpoint})"));
+        found.push(format!("the engine is on another host ({endpoint})"));
     }
     let containers_can_communicate =
         network.pointer("/0/Options/com.docker.network.bridge.enable_icc");
     if containers_can_communicate.and_then(Value::as_str) == Some("false") {
         found.push(format!(
-            "the network {network_name} isolates containers from each other (enable_icc=false): \
-             set `network` of the compute type to another one"
+            "the network {network_name} isolates containers from each other (enable_icc=false): set \
+             `network` of the compute type to another network"
         ));
     }
     let version = text("ServerVersion");
     if is_too_old(version) {
         found.push(format!(
-            "the engine ({version}) is too old for Debian 12 and later: their programs cannot start \
-             threads; update it, or set `base_image` to debian:bullseye"
+            "the engine ({version}) is too old for Debian 12 and later: their processes cannot start \
+             threads; update the engine, or set `base_image` to debian:bullseye"
         ));
     }
     found

@@ -82,7 +82,7 @@ impl LocalDriver {
                     found.push(LocalMachine { record, directory: entry });
                 }
                 Ok(_) => {
-                    tracing::warn!(?entry, "skipped: its machine.json names another place");
+                    tracing::warn!(?entry, "skipped: its machine.json names another location");
                 }
                 // Another process has just removed it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && !entry.exists() => {}
@@ -191,7 +191,7 @@ impl Driver for LocalDriver {
             super::LOCAL_DRIVER,
         )?;
         create_folder(&self.machines)
-            .map_err(|error| self.error(None, "use its folder", error.into()))?;
+            .map_err(|error| self.error(None, "use its directory", error.into()))?;
         Ok(Availability { summary: format!("processes under {}", self.machines.display()) })
     }
 
@@ -201,7 +201,7 @@ impl Driver for LocalDriver {
     }
 
     async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
-        let step = "create its folder";
+        let step = "create its directory";
         let fail = |cause| self.error(Some(&spec.name), step, cause);
         let lock = lock_machines(&self.machines).await.map_err(fail)?;
         self.create_machine(spec, &lock).map_err(fail)

@@ -343,7 +343,7 @@ impl Driver for PluginDriver {
 #[derive(Debug, thiserror::Error)]
 pub enum PluginCause {
     /// The plug-in's executable is not installed.
-    #[error("cannot find the program {PREFIX}{name} in {}", join_paths(folders))]
+    #[error("cannot find the executable {PREFIX}{name} in {}", join_paths(folders))]
     Missing {
         /// The name of the plug-in, without the prefix `raptor-driver-`.
         name: String,
@@ -377,7 +377,7 @@ pub enum PluginCause {
         why: PluginSecretError,
     },
     /// The plug-in exited without a response, or printed a result but exited unsuccessfully.
-    #[error("`{call}` ended without an answer ({ending}): {message}")]
+    #[error("`{call}` exited without a response ({ending}): {message}")]
     Silent {
         /// The command that was run, such as `raptor-driver-NAME create`.
         call: String,
@@ -446,26 +446,27 @@ impl PluginCause {
         match self {
             Self::Missing { name, folders } => {
                 let folder = folders.first().map(|folder| folder.display().to_string());
-                let folder = folder.unwrap_or_else(|| "a folder of PATH".to_owned());
+                let folder = folder.unwrap_or_else(|| "a directory in PATH".to_owned());
                 format!(
-                    "put an executable {PREFIX}{name} into {folder}; `raptor compute ls` lists the installed ones"
+                    "put an executable {PREFIX}{name} into {folder}; run `raptor compute ls` to list the \
+                     installed plug-ins"
                 )
             }
             Self::Distrusted { path, .. } => {
                 format!(
-                    "check that {} is a program and that only its owner can write it (`chmod 0755`)",
+                    "check that {} is an executable and that only its owner can write to it (`chmod 0755`)",
                     path.display()
                 )
             }
             Self::Digest { .. } => {
-                "check what changed in it, then update `sha256` of the compute type".to_owned()
+                "check what changed in the plug-in, then update `sha256` of the compute type".to_owned()
             }
             Self::Secret { .. } => {
-                "set it in `secrets` of the compute type to a file of mode 0600 or to `$VARIABLE`"
+                "in `secrets` of the compute type, set the secret to a file of mode 0600 or to `$VARIABLE`"
                     .to_owned()
             }
             Self::Silent { .. } | Self::Malformed { .. } => {
-                "test it with `raptor compute conformance`, or ask its author".to_owned()
+                "test the plug-in with `raptor compute conformance`, or ask its author".to_owned()
             }
             Self::Refused { code, .. } => match code {
                 PluginErrorCode::Auth => "check that its secrets are set and still valid",

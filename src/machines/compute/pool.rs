@@ -138,14 +138,14 @@ impl PoolError {
     /// Returns advice for the user on how to fix the problem.
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::Empty => "`raptor pool add USER@HOST` adds one",
+            Self::Empty => "run `raptor pool add USER@HOST` to add a spare host",
             Self::Unassigned => {
-                "`raptor pool add` lists a host; only a running cluster takes one over"
+                "add a spare host with `raptor pool add`; only a running cluster can use spare hosts"
             }
             Self::NoKey(_) => {
-                "run the command on a full member, or on the computer with the recovery key"
+                "run the command on a full member, or on the host that has the recovery key"
             }
-            _ => "`raptor pool ls` shows the state of each spare host",
+            _ => "run `raptor pool ls` to see the state of each spare host",
         }
     }
 
@@ -222,7 +222,9 @@ impl Finding {
             None if inspection.leftover_volumes.is_empty() => Self::new(SpareState::Free, ""),
             None => {
                 let volumes = abridged_list(&inspection.leftover_volumes, VOLUMES_SHOWN);
-                let detail = format!("delete {volumes}, or accept that with `raptor pool add`");
+                let detail = format!(
+                    "delete {volumes}, or run `raptor pool add` to accept the leftover volumes"
+                );
                 Self::new(SpareState::HasVolumes, &detail)
             }
         }

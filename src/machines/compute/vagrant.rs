@@ -309,8 +309,9 @@ impl VagrantDriver {
         let hint = match &cause {
             ComputeCause::Docker(DockerError::ImageUnavailable { .. })
             | ComputeCause::DidNotBoot { .. } => format!(
-                "`raptor config set {setting_path}.provider_settings.image NAME` chooses another image; it \
-                 needs /bin/sh, ssh-keygen and sshd (`docker image ls` lists the local ones)"
+                "run `raptor config set {setting_path}.provider_settings.image NAME` to choose another \
+                 image; the image needs /bin/sh, ssh-keygen and sshd (`docker image ls` lists the local \
+                 images)"
             ),
             ComputeCause::System(SystemError::TimedOut { .. }) => {
                 format!("if it only needs more time, raise {setting_path}.create_timeout_ms")
@@ -343,7 +344,7 @@ impl VagrantDriver {
             _ => None,
         };
         let definition = definition(spec, &self.settings, provider, container.as_ref(), ARCH);
-        let step = "create its folder";
+        let step = "create its directory";
         let project = {
             let lock =
                 lock_machines(&self.root).await.map_err(|cause| FailedStep::new(step, cause))?;
@@ -566,7 +567,7 @@ impl VagrantSettings {
             Err(ComputeCause::Settings { path: path.to_owned(), message })
         };
         if self.program.is_empty() {
-            return reject("program", "expected a program".to_owned());
+            return reject("program", "expected an executable".to_owned());
         }
         if let Some(provider) = self.provider.as_ref().filter(|provider| !is_identifier(provider)) {
             return reject("provider", format!("{provider:?} is not a valid provider name"));

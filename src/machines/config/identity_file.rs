@@ -26,7 +26,7 @@ pub enum IdentityFileError {
     File(#[from] FileError),
     /// The file's permissions give other users access to the key.
     #[error(
-        "other users can read the key {path} (mode {mode:04o}); if nobody did, run: chmod 600 {}",
+        "other users can read the key {path} (mode {mode:04o}); if nobody else has read it, run: chmod 600 {}",
         hint_argument(path.display())
     )]
     Exposed {

@@ -328,7 +328,7 @@ pub enum OrderError {
         nearest: Option<String>,
     },
     /// These modules form a dependency cycle. The first name is repeated at the end.
-    #[error("provisioning modules require each other: {}", .0.join(" -> "))]
+    #[error("provisioning modules have a dependency cycle: {}", .0.join(" -> "))]
     Circle(Vec<String>),
 }
 

@@ -234,7 +234,8 @@ impl Validator {
                     self.check_parameters::<CloudSettings>(name, parameters);
                 }
                 "" => {
-                    let what = format!("the driver is missing: one of {}", DRIVERS.join(", "));
+                    let what =
+                        format!("the driver is missing: expected one of {}", DRIVERS.join(", "));
                     self.reject(&["compute_types", name], what);
                 }
                 other => {
@@ -332,7 +333,7 @@ impl Validator {
     fn check_hooks(&mut self, config: &Config) {
         for (name, hook) in &config.hooks {
             if let Err(error) = name.parse::<Name>() {
-                self.reject(&["hooks", name], format!("invalid name of a hook: {error}"));
+                self.reject(&["hooks", name], format!("invalid hook name: {error}"));
             }
             if hook.command.trim().is_empty() {
                 self.reject(&["hooks", name, "command"], "a hook needs a command".to_owned());
@@ -353,19 +354,19 @@ impl Validator {
         let is_url =
             settings.directory.strip_prefix("https://").is_some_and(|rest| !rest.is_empty());
         if !is_url || settings.directory.contains(char::is_whitespace) {
-            let what = format!("{:?} is no https:// address", settings.directory);
+            let what = format!("{:?} is not an https:// URL", settings.directory);
             reject(self, "directory", what);
         }
         let root = settings.directory_root.as_bytes();
         if !root.is_empty() && CertificateDer::from_pem_slice(root).is_err() {
-            reject(self, "directory_root", "it is no certificate in PEM format".to_owned());
+            reject(self, "directory_root", "it is not a certificate in PEM format".to_owned());
         }
         let is_address = |(user, host): (&str, &str)| !user.is_empty() && host.contains('.');
         let contact = &settings.contact;
         let is_contact = contact.split_once('@').is_some_and(is_address)
             && !contact.contains([' ', ',', ':', '?']);
         if !contact.is_empty() && !is_contact {
-            reject(self, "contact", format!("{contact:?} is no e-mail address"));
+            reject(self, "contact", format!("{contact:?} is not an e-mail address"));
         }
         if settings.http_port == settings.https_port {
             reject(self, "https_port", "it must differ from http_port".to_owned());
@@ -383,7 +384,7 @@ impl Validator {
                 validator.reject(&["rules", name, key], what);
             };
             if let Err(error) = name.parse::<Name>() {
-                self.reject(&["rules", name], format!("invalid name of a rule: {error}"));
+                self.reject(&["rules", name], format!("invalid rule name: {error}"));
             }
             if let Some(max) = rule.max.filter(|max| *max < rule.min) {
                 let what = format!("{max} is less than min, which is {}", rule.min);
@@ -513,9 +514,9 @@ mod tests {
         let valid = json!({"contact": "me@example.org", "issuer": "internal", "https_port": 8443});
         assert_eq!(problems(&json!({"certificates": valid})), "");
         for (settings, expected) in [
-            (json!({"directory": "http://acme.lan/dir"}), "is no https:// address"),
-            (json!({"directory_root": "-----BEGIN"}), "no certificate in PEM format"),
-            (json!({"contact": "mailto:me@example.org"}), "is no e-mail address"),
+            (json!({"directory": "http://acme.lan/dir"}), "is not an https:// URL"),
+            (json!({"directory_root": "-----BEGIN"}), "not a certificate in PEM format"),
+            (json!({"contact": "mailto:me@example.org"}), "is not an e-mail address"),
             (json!({"https_port": 80}), "must differ from http_port"),
             (json!({"http_port": 0}), "expected 1 to 65535, found 0"),
             (json!({"issuer": "letsencrypt"}), "letsencrypt"),
@@ -546,6 +547,6 @@ mod tests {
             assert!(problems.contains(expected), "{rule}: {problems}");
         }
         assert!(problems(&json!({"fleet": {"max": 0}})).contains("expected 1 to 100000, found 0"));
-        assert!(problems(&json!({"rules": {"A b": {}}})).contains("invalid name of a rule"));
+        assert!(problems(&json!({"rules": {"A b": {}}})).contains("invalid rule name"));
     }
 }

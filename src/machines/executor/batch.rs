@@ -135,7 +135,7 @@ impl MachineExecutor {
             if !requests.contains_key(request_id) && record.is_meant_to_join() {
                 let name = &record.name;
                 notes.push(format!(
-                    "{name} of an earlier attempt may still exist; `raptor destroy {name}` removes it"
+                    "{name} may still exist from an earlier attempt; run `raptor destroy {name}` to remove it"
                 ));
             }
         }
@@ -160,7 +160,9 @@ impl MachineExecutor {
         }
         if let Err(error) = batch.binaries.share(self.home(), client).await {
             let cause = executor::error_text(&error);
-            notes.push(format!("the members did not get raptor for the other processor: {cause}"));
+            notes.push(format!(
+                "the members did not receive the raptor binary for the other architecture: {cause}"
+            ));
         }
         for compute_type in batch.drivers.keys() {
             if let Err(error) = self.publish_key(compute_type, client).await {
@@ -203,7 +205,7 @@ impl MachineExecutor {
             .extend(jobs_to_record(jobs).map(|job| (job.request_id, job.record.clone())));
         let save = |pending_cluster: &PendingCluster| {
             let saved = pending_cluster.save(self.home()).context(STEP);
-            saved.map_err(|error| error.with_hint("choose another home folder with --home DIR"))
+            saved.map_err(|error| error.with_hint("choose another home directory with --home DIR"))
         };
         save(&pending_cluster)?;
 
@@ -295,8 +297,8 @@ async fn run_all(
 }
 
 async fn fetch_cluster_id(client: &ApiClient) -> Result<ClusterId> {
-    let id = client.field(&fields::cluster_id()).await.context("ask the cluster")?;
-    id.context("its document has no cluster id").context("ask the cluster")
+    let id = client.field(&fields::cluster_id()).await.context("query the cluster")?;
+    id.context("its document has no cluster id").context("query the cluster")
 }
 
 /// Returns the jobs whose machine request must be recorded before their driver is called.

@@ -107,7 +107,7 @@ impl BatchingTransport {
         self.flush().await;
         drop(write_lock);
         outcome.await.unwrap_or_else(|_| {
-            let why = "the task of another machine ended".to_owned();
+            let why = "the task of another machine has stopped".to_owned();
             Err(ClientError::BrokenOff { request: "a write".to_owned(), why })
         })
     }

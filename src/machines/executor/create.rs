@@ -643,7 +643,7 @@ pub fn startup_error_in(log: &Path, start: u64) -> Option<String> {
     let mut text = String::new();
     file.take(LOG_SEARCH_BYTES_MAX).read_to_string(&mut text).ok()?;
     let message = text.lines().find_map(|line| line.strip_prefix("error: "))?;
-    Some(format!("its agent does not start: {message}"))
+    Some(format!("its agent failed to start: {message}"))
 }
 
 /// Starts a detached `raptor destroy` for the local machine `name`, whose agent is the caller and will be

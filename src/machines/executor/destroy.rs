@@ -242,11 +242,11 @@ impl DestroyJob {
                 "forgotten, but raptor is still installed there ({cause}); a member removes it when the host returns"
             ),
             Some((request_id, compute_type)) => format!(
-                "forgotten, but not destroyed ({cause}). It may still exist and cost money: look at \
+                "forgotten, but not destroyed ({cause}). It may still exist and cost money: search \
                  {compute_type} for a machine with this name or the label {request_id}, and delete it"
             ),
             None => format!(
-                "forgotten, but raptor may still run there ({cause}); `sudo raptor clean` there removes it"
+                "forgotten, but raptor may still run there ({cause}); run `sudo raptor clean` there to remove it"
             ),
         }
     }
@@ -254,7 +254,8 @@ impl DestroyJob {
     /// Returns the failure for the connected member when it is kept because other machines could not be
     /// removed. It still has their records.
     fn kept_as_last_outcome(&self) -> MachineOutcome {
-        let reason = "other machines could not be removed, and only this member still knows them";
+        let reason =
+            "other machines could not be removed, and only this member still has their records";
         let failure = anyhow!(reason).context("left running").with_hint(
             "fix the errors above and run the command again, or add --force to forget those machines",
         );
@@ -366,7 +367,7 @@ impl MachineExecutor {
     fn keep_member(&self, job: &DestroyJob, reason: String) -> MachineOutcome {
         self.progress().failed(job.name.as_str(), "not removed");
         let error = anyhow!(reason).context("check its data");
-        job.outcome(Err(error.with_hint("run the command again for a new plan".to_owned())))
+        job.outcome(Err(error.with_hint("run the command again to get a new plan".to_owned())))
     }
 
     /// Removes one machine and reports its progress. With `--force`, a machine that cannot be removed is
@@ -401,8 +402,9 @@ impl MachineExecutor {
             }
             Err(error) if job.destroy.is_some() => {
                 let first = executor::error_hint(&error).unwrap_or_else(|| "try again".to_owned());
-                let force =
-                    format!("`raptor destroy --force {name}` forgets it without destroying it");
+                let force = format!(
+                    "run `raptor destroy --force {name}` to forget the machine without destroying it"
+                );
                 Err(error.with_hint(format!("{first}; {force}")))
             }
             other => other,
@@ -519,7 +521,8 @@ impl MachineExecutor {
             // If the cluster is gone, there is no key to remove.
             Err(error) if may_be_gone && error.is_agent_gone() => Ok(()),
             Err(error) if error.is_agent_gone() => Err(anyhow!(error).context("evict it").with_hint(
-                "run the command again, so that another member finishes it; that member may need its sudo password",
+                "run the command again, so that another member finishes the eviction; that member may \
+                 need its sudo password",
             )),
             Err(error) => Err(anyhow!(error).context("evict it")),
         }
@@ -620,7 +623,7 @@ impl MachineExecutor {
                     }
 
                     summary = format!(
-                        "evicted; its folder {} was not found in this home",
+                        "evicted; its directory {} was not found in this home directory",
                         home.display()
                     );
                 }
@@ -641,11 +644,13 @@ impl MachineExecutor {
 
 /// Returns the error for a local machine that can only be destroyed from the home directory that created it.
 fn wrong_home_error(machine_home: &Path) -> anyhow::Error {
-    let error =
-        anyhow!("the machine's directory {} belongs to another home", machine_home.display());
+    let error = anyhow!(
+        "the machine's directory {} belongs to another raptor home directory",
+        machine_home.display()
+    );
     error
         .context("destroy it")
-        .with_hint("run the command with the home that has created the machine")
+        .with_hint("run the command with the home directory (--home) that created the machine")
 }
 
 /// Asks the member of `job` again to reject new data, because a job may start long after its plan was made.
@@ -746,8 +751,8 @@ async fn has_left(client: Option<&ApiClient>, node: Option<NodeId>) -> bool {
 /// Returns the error for a machine that stays a member because raptor could not be uninstalled. The cluster is
 /// kept until raptor is gone from all its machines, so that `destroy --all` can be repeated.
 fn still_member_error(reason: &str) -> anyhow::Error {
-    let hint = "run `raptor destroy --all` again when it answers, or after `sudo raptor clean` there; if it \
-                is gone for good, add --force";
+    let hint = "run `raptor destroy --all` again once the machine is reachable, or after running `sudo raptor \
+         clean` there; if it is gone for good, add --force";
     anyhow!(reason.to_owned()).context("uninstall raptor").with_hint(hint)
 }
 
@@ -762,13 +767,13 @@ fn still_installed_error(reason: &str) -> anyhow::Error {
 fn not_informed_error(remains: &UninstallError) -> anyhow::Error {
     let reason = match remains {
         UninstallError::Raptor(reason) => reason.as_str(),
-        UninstallError::OtherMachine => "another machine answers at its address",
+        UninstallError::OtherMachine => "another machine now has its address",
     };
     let reason =
-        format!("it does not answer ({reason}); it may still follow the rules and create machines");
-    anyhow!(reason).context("tell it that the cluster ends").with_hint(
-        "run `raptor destroy --all` again when it answers, or `sudo raptor clean` there; if it is gone for \
-         good, add --force",
+        format!("it is unreachable ({reason}); it may still follow the rules and create machines");
+    anyhow!(reason).context("tell it that the cluster is being destroyed").with_hint(
+        "run `raptor destroy --all` again once the machine is reachable, or run `sudo raptor clean` \
+         there; if it is gone for good, add --force",
     )
 }
 
@@ -805,8 +810,8 @@ impl UninstallError {
                 format!("evicted, but raptor is still installed ({reason}); run `sudo raptor clean` there")
             }
             Self::OtherMachine => {
-                "evicted; another machine answers at its address, so raptor was not uninstalled. If it \
-                 still runs, run `sudo raptor clean` there"
+                "evicted; another machine now has its address, so raptor was not uninstalled. If the \
+                 evicted machine is still running, run `sudo raptor clean` there"
                     .to_owned()
             }
         }

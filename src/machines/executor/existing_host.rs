@@ -670,8 +670,8 @@ impl RelayCandidate<'_> {
         words.push(destination.to_string());
         let port = self.batch.executor.config().mesh.listen.port();
         Some(format!(
-            "UDP is blocked between {destination} and the members, and the link through SSH ends with this \
-             command. Allow UDP port {port} in both directions, or keep `{}` running",
+            "UDP is blocked between {destination} and the members, and the link through SSH closes when \
+             this command exits. Allow UDP port {port} in both directions, or keep `{}` running",
             quote_all(&words)
         ))
     }

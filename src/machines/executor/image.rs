@@ -196,7 +196,7 @@ const RECORD_BYTES_MAX: u64 = 64 * 1024;
 /// The maximum number of cleanup records that are read at once.
 const RECORDS_MAX: usize = 256;
 
-const DESTROY_STEP: &str = "destroy what a killed command left";
+const DESTROY_STEP: &str = "destroy the leftovers of a killed command";
 
 /// The content of the file that identifies a temporary machine, so that a later command can destroy it.
 #[derive(Debug, Clone, Serialize, Deserialize)]

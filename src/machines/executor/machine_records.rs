@@ -89,7 +89,7 @@ pub(super) fn check_proof(challenge: &Challenge, response: &InitResponse) -> Res
     }
     let reason = format!("it cannot prove that it has the key {}", response.node_id.short());
     Err(anyhow!(reason).context(STEP).with_hint(
-        "another program answers instead of raptor; inspect the machine before you trust it",
+        "something other than raptor is responding; inspect the machine before you trust it",
     ))
 }
 
@@ -126,7 +126,7 @@ pub(super) fn copied_member_error(
         format!("it is a copy of the member {name}, which runs elsewhere with the same key");
     let machine = hint_argument(machine);
     anyhow!(reason).context(STEP).with_hint(format!(
-        "`ssh {machine} {sudo}raptor clean --yes` removes the copied key; then run `raptor slave \
+        "run `ssh {machine} {sudo}raptor clean --yes` to remove the copied key; then run `raptor slave \
          {machine}` to add it as a separate member"
     ))
 }

@@ -96,7 +96,7 @@ impl BinaryFinder {
             return executor.program();
         }
 
-        let step = format!("get raptor {BUILD} for its processor, {architecture}");
+        let step = format!("get raptor {BUILD} for its architecture, {architecture}");
         executor.progress().stage(machine, &format!("looking for raptor for {architecture}"));
         let mut searches = self.0.lock().await;
         let found = if let Some(found) = searches.found.get(&architecture) {
@@ -121,7 +121,7 @@ impl BinaryFinder {
     pub(super) async fn share(&self, home: &Home, client: &ApiClient) -> Result<()> {
         for (architecture, found) in &self.0.lock().await.found {
             let Ok(FoundBinary { binary: program, is_shared: false }) = found else { continue };
-            let content = tokio::fs::read(&program.path).await.context("read the program")?;
+            let content = tokio::fs::read(&program.path).await.context("read the binary")?;
             let artefact = Artefact {
                 sha256: program.sha256.clone(),
                 bytes: content.len() as u64,
@@ -131,7 +131,7 @@ impl BinaryFinder {
             };
 
             let request = PutBlob::new(BlobKind::Artefact, program.sha256.clone());
-            client.upload(&request, content).await.context("upload the program")?;
+            client.upload(&request, content).await.context("upload the binary")?;
             let name = program::artefact_name(architecture);
             let setting = Setting::new(&["artefacts", name.as_str()], json!(artefact));
             trust::remember(home, [setting.digest()])?;
@@ -201,11 +201,11 @@ impl MachineExecutor {
     ) -> Result<RaptorBinary> {
         ensure!(
             RELEASED_ARCHITECTURES.iter().any(|released| released.name == architecture),
-            "raptor is not released for it"
+            "there is no raptor release for this architecture"
         );
         let release = Release::of(BUILD, &self.config().release).context(
-            "it is not among the artefacts, and there is no release to download it from \
-             (the settings release.url and release.public_key)",
+            "the binary is not among the artefacts, and there is no release to download it from (see the \
+             settings release.url and release.public_key)",
         )?;
 
         // The file name includes the signing key, because a download that one key verified is not trusted
@@ -251,7 +251,7 @@ fn build_hint(architecture: &str) -> String {
     }) = RELEASED_ARCHITECTURES.iter().find(|released| released.name == architecture)
     else {
         return if architecture.starts_with("armv") {
-            "raptor needs ARMv7 or later: a Raspberry Pi 2 or Zero 2 has that, a Pi 1 or Zero has not".to_owned()
+            "raptor needs ARMv7 or later: a Raspberry Pi 2 or Zero 2 is supported, but a Pi 1 or Zero is not".to_owned()
         } else {
             format!(
                 "build a static raptor {BUILD} for it (untested), then run `raptor artefact add FILE`"
@@ -262,12 +262,10 @@ fn build_hint(architecture: &str) -> String {
     let package = compiler.replace('_', "-");
     let variable = target.replace('-', "_").to_uppercase();
     format!(
-        "to build it yourself, run this on Debian or Ubuntu in the source of raptor {BUILD}, then try again:\n    \
-         rustup target add {target}\n    \
-         sudo apt-get install gcc-{package} libc6-dev-{debian}-cross\n    \
-         export CARGO_TARGET_{variable}_LINKER={compiler}-gcc\n    \
-         cargo build --release --target {target}\n    \
-         raptor artefact add target/{target}/release/raptor"
+        "to build it yourself, run this on Debian or Ubuntu in the source directory of raptor {BUILD}, \
+         then try again:\n    rustup target add {target}\n    sudo apt-get install gcc-{package} \
+         libc6-dev-{debian}-cross\n    export CARGO_TARGET_{variable}_LINKER={compiler}-gcc\n    cargo \
+         build --release --target {target}\n    raptor artefact add target/{target}/release/raptor"
     )
 }
 

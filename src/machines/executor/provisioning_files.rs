@@ -134,7 +134,7 @@ impl MachineExecutor {
             known.clone()
         } else {
             let computed =
-                File::open(&path).and_then(sha256).context("read raptor's own program")?;
+                File::open(&path).and_then(sha256).context("read raptor's own binary")?;
             self.binary_sha256().get_or_init(|| computed).clone()
         };
         Ok(RaptorBinary { path, sha256, version: BUILD.to_owned() })

@@ -49,7 +49,8 @@ pub struct TunnelError {
 
 impl TunnelError {
     /// The advice to show to the user together with this error.
-    pub const HINT: &str = "check that you can write to this folder and that its disk is not full";
+    pub const HINT: &str =
+        "check that you can write to this directory and that its disk is not full";
 }
 
 /// The reason why an SSH session did not reach the agent.

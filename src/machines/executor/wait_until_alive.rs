@@ -68,7 +68,7 @@ pub(super) async fn wait_until_alive_in_batch(
             let seconds = SEEN_TIMEOUT.as_secs();
             let reason = format!("the members do not see it after {seconds} s: {last_status}");
             return Err(anyhow!(reason).context("wait for the members").with_hint(
-                "its agent runs, but UDP to the members seems to be blocked; open their UDP port \
+                "its agent is running, but UDP to the members seems to be blocked; open their UDP port \
                  (4863, or the one in mesh.listen) in both directions",
             ));
         }
@@ -132,7 +132,7 @@ impl<'a> LocalProcessWatch<'a> {
             is_started |= is_alive || record != self.before;
             if is_started && !is_alive {
                 let startup_error = startup_error_in(&self.home.log_file(), self.log_start);
-                let cause = startup_error.unwrap_or_else(|| "its processes have ended".to_owned());
+                let cause = startup_error.unwrap_or_else(|| "its processes have exited".to_owned());
                 return anyhow!(cause).context("wait for its agent");
             }
             tokio::time::sleep(LOCAL_INTERVAL).await;
@@ -371,10 +371,10 @@ mod tests {
 
         leader.kill().and_then(|()| leader.wait()).unwrap();
         let failure = timeout(Duration::from_secs(20), processes.wait_for_exit()).await.unwrap();
-        assert_eq!(error_cause(&failure), "its processes have ended");
+        assert_eq!(error_cause(&failure), "its processes have exited");
         std::fs::write(home.log_file(), "error: UDP port 7 is in use\n").unwrap();
         let failure = processes.wait_for_exit().await;
-        assert_eq!(error_cause(&failure), "its agent does not start: UDP port 7 is in use");
+        assert_eq!(error_cause(&failure), "its agent failed to start: UDP port 7 is in use");
     }
 
     /// A host on which every command fails. The list says whether each reconnection succeeds.
@@ -429,7 +429,7 @@ mod tests {
         let start = u64::try_from(earlier.len()).unwrap();
         let error =
             wait_until_ready(&client, Some((log.clone(), start)), || None).await.unwrap_err();
-        assert_eq!(error.to_string(), "its agent does not start: UDP port 7 is in use");
+        assert_eq!(error.to_string(), "its agent failed to start: UDP port 7 is in use");
         assert!(started.elapsed() < OPEN_TIMEOUT / 2);
         assert_eq!(startup_error_in(&log, start + 100), None);
     }

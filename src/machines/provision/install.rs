@@ -205,8 +205,7 @@ impl AgentSetup<'_> {
 fn no_autostart_note(layout: &InstallPaths) -> String {
     let boot = format!("{}/boot", layout.library());
     format!(
-        "raptor does not start after a reboot, because there is no init system and \
-         no cron; run {boot} at boot"
+        "raptor will not start after a reboot, because there is no init system and no cron; run {boot} at boot"
     )
 }
 
@@ -288,17 +287,17 @@ impl fmt::Display for Leftover {
             Self::PartialChanges => formatter.write_str("partial changes on the machine"),
             Self::Machine { name, cause } => write!(
                 formatter,
-                "the machine may still exist ({cause}); `raptor destroy {name}` tries again"
+                "the machine may still exist ({cause}); run `raptor destroy {name}` to try again"
             ),
             Self::MemberKey { node } => {
                 write!(
                     formatter,
-                    "its key in the cluster; `raptor evict {}` removes it",
+                    "its key in the cluster; run `raptor evict {}` to remove it",
                     node.short()
                 )
             }
             Self::Record { name } => {
-                write!(formatter, "its record; `raptor destroy {name}` removes it")
+                write!(formatter, "its record; run `raptor destroy {name}` to remove it")
             }
         }
     }
@@ -352,7 +351,7 @@ pub(crate) fn rollback_actions(
     let library = quote(&layout.library());
     if checkpoint.release.is_some() || checkpoint.installing {
         if !facts.has_library {
-            add("the program", format!("rm -rf {library}"));
+            add("the binary", format!("rm -rf {library}"));
             return actions;
         }
         let current = format!("{library}/current");

@@ -48,7 +48,7 @@ unlocked() {
     is_locked || return "$code"
     waited=$(($(date +%s) - begun))
     [ "$waited" -lt 900 ] || return "$code"
-    say waiting "$what: ${holder:-another program} is installing packages, $waited s"
+    say waiting "$what: ${holder:-another process} is installing packages, $waited s"
     sleep 3
   done
 }

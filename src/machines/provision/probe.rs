@@ -97,7 +97,7 @@ pub(crate) struct HostFacts {
 
 /// The error when a machine's output does not come from the probe script, or is incomplete.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the machine's answer is incomplete or mixed with other output: {start:?}")]
+#[error("the machine's response is incomplete or mixed with other output: {start:?}")]
 pub struct ProbeError {
     /// The first 200 characters of the output.
     pub start: String,
@@ -286,8 +286,12 @@ impl HostProblem {
             Self::SudoNeedsPassword { .. } => {
                 "add --ask-sudo-pass, or allow sudo without a password"
             }
-            Self::UnsupportedSystem { .. } => "raptor's agent runs on Linux",
-            Self::UnsupportedArchitecture { .. } => "`raptor artefact add FILE` adds raptor for it",
+            Self::UnsupportedSystem { .. } => {
+                "use a Linux machine: raptor's agent only runs on Linux"
+            }
+            Self::UnsupportedArchitecture { .. } => {
+                "run `raptor artefact add FILE` to add a raptor binary for that architecture"
+            }
             Self::DiskTooFull { .. } => "free some space in /usr/local/lib",
             Self::StateDiskTooFull { .. } => "free some space in /var/lib",
             Self::NoExec => "mount /usr/local/lib without noexec",
@@ -299,7 +303,7 @@ impl HostProblem {
                 "pass --force to move it to this cluster, or run `raptor clean` on it"
             }
             Self::NewerRaptor { .. } => {
-                "install that version on this computer, or pass --force to go back"
+                "install that version on this computer, or pass --force to downgrade"
             }
         }
     }
@@ -316,7 +320,10 @@ impl fmt::Display for HostProblem {
             }
             Self::UnsupportedSystem { kernel } => write!(formatter, "{kernel} is not supported"),
             Self::UnsupportedArchitecture { found, needed } => {
-                write!(formatter, "the machine is {found}, this raptor is for {needed}")
+                write!(
+                    formatter,
+                    "the machine's architecture is {found}, but this raptor binary is for {needed}"
+                )
             }
             Self::DiskTooFull { free_bytes, needed_bytes } => write!(
                 formatter,
@@ -330,7 +337,7 @@ impl fmt::Display for HostProblem {
                 free_bytes >> 20,
                 STATE_BYTES_MIN >> 20
             ),
-            Self::NoExec => formatter.write_str("programs cannot be run from /usr/local/lib"),
+            Self::NoExec => formatter.write_str("binaries cannot be run from /usr/local/lib"),
             Self::ReadOnly { directory } => {
                 write!(formatter, "{directory} is on a read-only file system")
             }

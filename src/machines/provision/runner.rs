@@ -280,7 +280,7 @@ impl<'a> ProvisionRun<'a> {
         let release = release_name(&join.program.version, &join.program.sha256);
         match self.facts.release.as_ref().filter(|before| **before != release) {
             Some(before) => self.changes.push(format!("replaced raptor {before} with {release}")),
-            None if self.uploaded => self.changes.push("installed raptor again".to_owned()),
+            None if self.uploaded => self.changes.push("reinstalled raptor".to_owned()),
             None => {}
         }
 
@@ -471,7 +471,7 @@ fn missing_interface_warning(status: &str) -> Option<String> {
     let status: Value = serde_json::from_str(status).ok()?;
     let error = status.get("interface_error")?.as_str()?;
     Some(format!(
-        "it has no network interface, so its programs cannot use the members' addresses and names, \
+        "it has no network interface, so its processes cannot use the members' addresses and names, \
          though raptor's commands work: {error}"
     ))
 }

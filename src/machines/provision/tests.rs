@@ -59,10 +59,10 @@ async fn failed_step_is_named_and_earlier_steps_are_rolled_back() {
     spec.modules[0].steps = vec![good, step("bad", "seq 1 30; echo no luck >&2; exit 7")];
     let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
     assert_eq!(error.to_string(), "here: test/bad failed");
-    assert_eq!(error.cause.to_string(), "it ended with status 7");
+    assert_eq!(error.cause.to_string(), "it exited with status 7");
     assert_eq!(error.exit_status, Some(7));
     assert_eq!((error.last_lines.len(), error.last_lines[19].as_str()), (20, "no luck"));
-    assert_eq!(error.undone, ["step test/good", "the agent's home", "the command", "the program"]);
+    assert_eq!(error.undone, ["step test/good", "the agent's home", "the command", "the binary"]);
     assert_eq!(error.left, ["step test/bad"]);
     assert_eq!(world.installed_files(), Vec::<String>::new());
     let log = fs::read_to_string(error.log_path.as_ref().unwrap()).unwrap();
@@ -77,7 +77,7 @@ async fn agent_that_does_not_start_is_uninstalled() {
     spec.join.as_mut().unwrap().health_timeout = Duration::from_secs(2);
     let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
     assert_eq!(error.step, "waiting for the agent");
-    assert_eq!(error.cause.to_string(), "the agent does not start: UDP port 4863 is in use");
+    assert_eq!(error.cause.to_string(), "the agent failed to start: UDP port 4863 is in use");
     let log = fs::read_to_string(error.log_path.as_ref().unwrap()).unwrap();
     assert!(log.contains("UDP port 4863 is in use"), "{log}");
     assert!(error.left.is_empty(), "{:?}", error.left);
@@ -92,7 +92,7 @@ async fn failure_leaves_no_key_in_a_home_that_existed() {
     spec.modules[0].steps =
         vec![step("bad", "mkdir \"$RAPTOR_ROOT/var/lib/raptor/agent\"; exit 7")];
     let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
-    assert_eq!(error.undone, ["the agent's key", "the command", "the program"]);
+    assert_eq!(error.undone, ["the agent's key", "the command", "the binary"]);
     assert!(world.path("var/lib/raptor").exists() && !world.path("var/lib/raptor/agent").exists());
 }
 
@@ -216,7 +216,7 @@ async fn provisioning_error_lists_what_could_not_be_rolled_back() {
     let host = MockHost::new("box", [response, gone(), gone()]);
     let error = provision(&host, &world.spec(), &no_progress()).await.unwrap_err();
     assert_eq!(error.step, "copying raptor");
-    assert_eq!(error.left, ["the program"]);
+    assert_eq!(error.left, ["the binary"]);
     assert!(error.undone.is_empty());
 }
 

@@ -45,7 +45,7 @@ download_program() (
   folder=$(mktemp -d)
   trap 'rm -rf "$folder"' EXIT
   curl --fail --silent --show-error --location --retry 3 --output "$folder/$1" "$2"
-  echo "$3  $folder/$1" | sha256sum -c - >/dev/null || { echo "$2 has another SHA-256 than $3" >&2; exit 1; }
+  echo "$3  $folder/$1" | sha256sum -c - >/dev/null || { echo "the SHA-256 of $2 is not $3" >&2; exit 1; }
   case $2 in
     *.zip)
       has unzip || packages_add "$(package_manager)" unzip
@@ -160,7 +160,7 @@ wait_until_kept() {
   tries=0
   until is_kept "$1"; do
     tries=$((tries + 1))
-    [ "$tries" -lt 200 ] || { echo "$1 does not start" >&2; return 1; }
+    [ "$tries" -lt 200 ] || { echo "$1 failed to start" >&2; return 1; }
     sleep 0.05 2>/dev/null || sleep 1
   done
 }

@@ -57,7 +57,7 @@ pub enum SshCause {
         detail: String,
     },
     /// The TCP connection was not established in time.
-    #[error("no answer within {} s", after.as_secs())]
+    #[error("no response within {} s", after.as_secs())]
     ConnectTimeout {
         /// The timeout that expired.
         after: Duration,
@@ -69,7 +69,7 @@ pub enum SshCause {
         after: Duration,
     },
     /// Either the jump host or the host behind it did not respond in time.
-    #[error("no answer within {} s through the jump host {jump}", after.as_secs())]
+    #[error("no response within {} s through the jump host {jump}", after.as_secs())]
     SilentBehind {
         /// The last jump host on the way to the host.
         jump: String,
@@ -96,7 +96,7 @@ pub enum SshCause {
     #[error("the host key is not known yet")]
     HostKeyUnknown,
     /// The host's key is not among those that the cluster has recorded for it.
-    #[error("the host key has changed: it is not one of those that the cluster recorded")]
+    #[error("the host key has changed: it does not match any key that the cluster recorded")]
     HostKeyNotRecorded,
     /// The connection to a jump host failed.
     #[error("the jump host {jump} failed")]
@@ -114,7 +114,7 @@ pub enum SshCause {
         detail: String,
     },
     /// The directory for the control sockets of SSH connections cannot be created, or is not private.
-    #[error("cannot use the folder {} for SSH connections: {detail}", directory.display())]
+    #[error("cannot use the directory {} for SSH connections: {detail}", directory.display())]
     ControlFolder {
         /// The path of the directory.
         directory: PathBuf,
@@ -155,7 +155,7 @@ pub enum SshCause {
         file: PathBuf,
     },
     /// `ssh` ignores a private key because other users can read it.
-    #[error("ssh refuses the key {}: other users can read it", file.display())]
+    #[error("ssh rejects the key {}: other users can read it", file.display())]
     KeyUnprotected {
         /// The file of the private key.
         file: PathBuf,
@@ -168,7 +168,7 @@ pub enum SshCause {
     PasswordExpired,
     /// The session exited before raptor's command started.
     #[error(
-        "the login cannot run commands: it ended with status {status}{}",
+        "the SSH user cannot run commands: the session exited with status {status}{}",
         with_message(message)
     )]
     NoShell {
@@ -178,7 +178,7 @@ pub enum SshCause {
         message: String,
     },
     /// The login shell did not start raptor's command in time.
-    #[error("the login shell does not start a command within {} s{}", after.as_secs(), with_message(message))]
+    #[error("the login shell did not start a command within {} s{}", after.as_secs(), with_message(message))]
     ShellStuck {
         /// The timeout that expired.
         after: Duration,
@@ -186,7 +186,7 @@ pub enum SshCause {
         message: String,
     },
     /// The remote command behind a stream exited with a non-zero status.
-    #[error("it ended with status {status}{}", with_message(message))]
+    #[error("it exited with status {status}{}", with_message(message))]
     Ended {
         /// The exit status of the command.
         status: i32,
@@ -194,7 +194,7 @@ pub enum SshCause {
         message: String,
     },
     /// The command needs root, but the login user is not root and the host has no sudo.
-    #[error("the login is not root and sudo is not installed")]
+    #[error("the SSH user is not root and sudo is not installed")]
     SudoMissing,
     /// sudo asked for a password, and none was available.
     #[error("sudo needs a password ({detail})")]
@@ -203,13 +203,13 @@ pub enum SshCause {
         detail: String,
     },
     /// sudo rejected the password.
-    #[error("sudo refused the password")]
+    #[error("sudo rejected the password")]
     SudoRefused,
     /// sudo insists on a terminal, and none could be provided.
     #[error("sudo requires a terminal (requiretty)")]
     SudoNeedsTerminal,
     /// The sudoers rules do not allow the login user to become root.
-    #[error("sudo does not allow the login to become root: {detail}")]
+    #[error("sudo does not allow the SSH user to become root: {detail}")]
     SudoForbidden {
         /// The message of sudo.
         detail: String,
@@ -277,7 +277,7 @@ pub enum SshCause {
 
 /// Formats a host's `message` as the end of an error sentence. Returns an empty string if there is no message.
 fn with_message(message: &str) -> String {
-    if message.is_empty() { String::new() } else { format!(", and said: {message}") }
+    if message.is_empty() { String::new() } else { format!(", and printed: {message}") }
 }
 
 impl SshCause {
@@ -351,8 +351,8 @@ impl SshCause {
                 format!("check the spelling of {host}, or give its address")
             }
             Self::Unreachable { .. } | Self::ConnectTimeout { .. } => format!(
-                "check that {machine} is running and its firewall allows SSH; `raptor slave --via HOST` \
-                 connects through another machine"
+                "check that {machine} is running and its firewall allows SSH; to connect through another \
+                 machine, use `raptor slave --via HOST`"
             ),
             Self::LoginTimeout { .. } => format!(
                 "on {machine}, check the load, the name servers, and `UseDNS` in sshd_config; {RAISE_TIMEOUT_HINT}"
@@ -379,7 +379,7 @@ impl SshCause {
             }
             Self::ControlFolder { directory, .. } => {
                 format!(
-                    "remove {} or set XDG_RUNTIME_DIR to a folder that you own",
+                    "remove {} or set XDG_RUNTIME_DIR to a directory that you own",
                     directory.display()
                 )
             }
@@ -390,30 +390,30 @@ impl SshCause {
     fn key_hint(&self, machine: &str) -> Option<String> {
         Some(match self {
             Self::LoginRefused { .. } => format!(
-                "check the user name, and that your key is in {machine}'s authorized_keys: \
-                 `ssh-copy-id` adds it, -i KEY uses another one; if root may not log in \
+                "check the user name, and that your key is in {machine}'s authorized_keys: add it with \
+                 `ssh-copy-id`, or choose another key with -i KEY; if root may not log in \
                  (PermitRootLogin), use a user with sudo"
             ),
             Self::KeyLocked { file } => {
-                format!("unlock it: `ssh-add {}`", hint_argument(file.display()))
+                format!("unlock the key with `ssh-add {}`", hint_argument(file.display()))
             }
             Self::KeyUnprotected { file } => {
-                format!("make it private: `chmod 600 {}`", hint_argument(file.display()))
+                format!("make the key private with `chmod 600 {}`", hint_argument(file.display()))
             }
             Self::TooManyKeys => {
-                "name the right one with -i KEY: then ssh tries no other".to_owned()
+                "pass the right key with -i KEY, so that ssh tries no other keys".to_owned()
             }
             Self::HostKeyChanged { file, line, .. } => format!(
-                "if {machine} was reinstalled, remove line {line} of {} and try again; if not, \
-                 another computer may be pretending to be it",
+                "if {machine} was reinstalled, remove line {line} of {} and try again; if not, another \
+                 host may be pretending to be it",
                 file.display()
             ),
             Self::HostKeyUnknown => {
                 format!("log in to {machine} once with `ssh`, check its key, and accept it")
             }
             Self::HostKeyNotRecorded => format!(
-                "another computer may be pretending to be {machine}; if it was reinstalled, \
-                 run `raptor destroy` with its name to forget the old keys, then add it again"
+                "another host may be pretending to be {machine}; if it was reinstalled, run `raptor \
+                 destroy` with its name to forget the old keys, then add it again"
             ),
             _ => return None,
         })
@@ -422,7 +422,7 @@ impl SshCause {
     fn session_hint(&self, machine: &str) -> Option<String> {
         Some(match self {
             Self::PasswordExpired => {
-                format!("log in once and set a new one: `ssh -t {}`", ssh_argument(machine))
+                format!("log in once and set a new password: `ssh -t {}`", ssh_argument(machine))
             }
             Self::NoShell { message, .. } => {
                 suggest_user(machine, message).unwrap_or_else(|| shell_hint(machine))
@@ -441,16 +441,16 @@ impl SshCause {
                 "write `Defaults !requiretty` into a file in /etc/sudoers.d on {machine} (`visudo -f`)"
             ),
             Self::SudoForbidden { .. } => {
-                format!("log in as root, or allow the login to use sudo on {machine} (`visudo`)")
+                format!("log in as root, or allow the SSH user to use sudo on {machine} (`visudo`)")
             }
             Self::SudoFailed { .. } => {
-                format!("`ssh -t {} sudo true` must work", ssh_argument(machine))
+                format!("check that `ssh -t {} sudo true` works", ssh_argument(machine))
             }
             Self::CommandTimeout { .. } => format!("check the load of {machine}"),
             Self::OutputTooLong { .. } => "make the command print less".to_owned(),
             Self::DiskFull { .. } => format!("free some disk space on {machine} and try again"),
             Self::NotWritable { .. } => format!(
-                "check the folder's permissions on {machine}, and that its disk is not read-only"
+                "check the directory's permissions on {machine}, and that its disk is not read-only"
             ),
             Self::Damaged { .. } => "try again".to_owned(),
             _ => return None,
@@ -460,8 +460,8 @@ impl SshCause {
 
 fn shell_hint(machine: &str) -> String {
     format!(
-        "`ssh {} true` must work: on the host, check ~/.bashrc (zsh: ~/.zshenv), the login's \
-         shell, and ForceCommand in sshd_config",
+        "make sure that `ssh {} true` works: on the host, check ~/.bashrc (zsh: ~/.zshenv), the user's \
+         login shell, and ForceCommand in sshd_config",
         ssh_argument(machine)
     )
 }
@@ -483,7 +483,7 @@ fn suggest_user(machine: &str, message: &str) -> Option<String> {
         return None;
     }
     let destination = SshDestination { user: Some(user.to_owned()), ..machine.parse().ok()? };
-    Some(format!("this host wants another login: `raptor slave {destination}`"))
+    Some(format!("this host requires another user: run `raptor slave {destination}`"))
 }
 
 /// Returns `machine` as an argument for `ssh`, which accepts a port only as part of a URL.

@@ -241,7 +241,7 @@ impl SudoPassword {
     /// Fails if the password contains a line break or a NUL byte, which `sudo` cannot read.
     pub fn new(password: Zeroizing<String>) -> Result<Self, &'static str> {
         if password.contains(['\n', '\r', '\0']) {
-            return Err("a sudo password cannot contain line ends or NUL");
+            return Err("a sudo password cannot contain line breaks or NUL");
         }
         Ok(Self(password))
     }

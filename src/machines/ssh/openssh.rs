@@ -303,7 +303,7 @@ async fn session_failure(master: &Master, error: openssh::Error) -> SshCause {
         openssh::Error::Disconnected => master.disconnected().await,
         _ if !master.stays_alive().await => master.disconnected().await,
         openssh::Error::RemoteProcessTerminated => {
-            SshCause::Other { detail: "the host ended the session's shell".to_owned() }
+            SshCause::Other { detail: "the host closed the session's shell".to_owned() }
         }
         openssh::Error::ChildIo(error) => stream_error(error),
         _ => SshCause::Other { detail },
@@ -515,7 +515,7 @@ fn prepare(directory: &Path) -> Result<(), SshCause> {
 
     let metadata = fs::symlink_metadata(directory).map_err(|error| reject(error.to_string()))?;
     if !metadata.is_dir() {
-        return Err(reject("it is not a folder".to_owned()));
+        return Err(reject("it is not a directory".to_owned()));
     }
     if metadata.uid() != rustix::process::geteuid().as_raw() {
         return Err(reject("it belongs to another user".to_owned()));
@@ -591,7 +591,7 @@ mod tests {
         assert!(text.contains("other users have access to it"), "{text}");
         let link = directory.path().join("link");
         std::os::unix::fs::symlink(directory.path(), &link).unwrap();
-        assert!(prepare(&link).unwrap_err().to_string().contains("not a folder"));
+        assert!(prepare(&link).unwrap_err().to_string().contains("not a directory"));
     }
 
     #[test]

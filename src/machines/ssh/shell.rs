@@ -152,7 +152,7 @@ pub(crate) enum Elevation {
 pub(crate) fn program_of_command(argv: &[String], stdin: &[u8]) -> Result<String, SshCause> {
     let invalid = |detail: &str| SshCause::Invalid { detail: detail.to_owned() };
     if argv.is_empty() {
-        return Err(invalid("there is no program to run"));
+        return Err(invalid("there is no command to run"));
     }
     if argv.iter().any(|word| word.contains('\0')) {
         return Err(invalid("an argument contains a NUL byte"));

@@ -309,7 +309,10 @@ mod tests {
                 "ssh: Could not resolve hostname nope: Name or service not known\r\n",
                 "cannot resolve the host name nope",
             ),
-            ("ssh: connect to host db1 port 22: Connection timed out\r\n", "no answer within 10 s"),
+            (
+                "ssh: connect to host db1 port 22: Connection timed out\r\n",
+                "no response within 10 s",
+            ),
             (
                 "root@db1: Permission denied (publickey,password).\r\n",
                 "the login was refused; the host accepts: publickey,password",
@@ -389,7 +392,7 @@ mod tests {
         assert!(matches!(classify(end, &attempt(Some("hop"))), SshCause::TurnedAway { .. }));
         let silent = "Connection timed out during banner exchange\r\n\
             Connection to UNKNOWN port 65535 timed out\r\n";
-        assert_eq!(shown(silent, Some("hop")), "no answer within 10 s through the jump host hop");
+        assert_eq!(shown(silent, Some("hop")), "no response within 10 s through the jump host hop");
         let closed = format!(
             "channel 0: open failed: administratively prohibited: open failed\r\n\
              stdio forwarding failed\r\n{end}"

@@ -82,7 +82,5 @@ fn artefact_reaches_all_members_and_those_that_join_later() {
     let wrong = sandbox.raptor(["artefact", "add", "--target", "aarch64"]).arg("/bin/sh").run();
     wrong.status(1).stderr_contains("not for aarch64");
     let wrong = sandbox.raptor(["artefact", "add", "--target", "arm64"]).arg(&file).run();
-    wrong
-        .status(1)
-        .stderr_contains("it is neither a program for Linux nor the archive of a release");
+    wrong.status(1).stderr_contains("it is neither a Linux binary nor a release archive");
 }

@@ -164,7 +164,7 @@ fn second_agent_on_the_same_state_folder_is_refused() {
     let second = sandbox.raptor([&at_home[..], &["run"]].concat()).run().status(78);
     let folder = home.join("agent");
     second.stderr_contains(&format!(
-        "error: an agent (process {}) already runs on {}\n",
+        "error: an agent (process {}) is already running in {}\n",
         agent.pid,
         folder.display()
     ));
@@ -204,7 +204,10 @@ fn agent_start_waits_until_the_state_folder_is_unlocked() {
     drop(lock);
     // The second command ends when the first one's agent is ready.
     let second = second.finish(CONVERGENCE_LIMIT).status(78);
-    second.stderr_contains(&format!("error: an agent (process {}) already runs on", first.pid()));
+    second.stderr_contains(&format!(
+        "error: an agent (process {}) is already running in",
+        first.pid()
+    ));
     sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "status"]).success();
     assert!(agent.is_running() && first.is_running());
 }

@@ -201,7 +201,7 @@ fn home_folder_without_write_permission_is_reported() {
     assert_eq!(
         spawn.stderr,
         format!(
-            "error: record the machine requests: cannot create folder {named}/founding: {denied}\n  hint: choose another home folder with --home DIR\n"
+            "error: record the machine requests: cannot create directory {named}/founding: {denied}\n  hint: choose another home directory with --home DIR\n"
         )
     );
     let set = run(&["config", "set", "mesh.rings", "4"]).status(1);

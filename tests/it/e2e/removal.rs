@@ -142,7 +142,7 @@ fn local_member_that_cannot_destroy_itself_reports_a_failure() {
     sandbox.spawn(2);
 
     let destroy = sandbox.raptor(["destroy", "local-2", "--yes", "--home"]);
-    destroy.arg(sandbox.machine("local-2")).run().stderr_contains("belongs to another home");
+    destroy.arg(sandbox.machine("local-2")).run().stderr_contains("belongs to another raptor home");
 
     sandbox.raptor(["destroy", "local-2", "--yes"]).success();
 }

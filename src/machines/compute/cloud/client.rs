@@ -239,7 +239,7 @@ impl ApiClient {
                 retry_delay(&self.policy, failure.reason, is_repeatable, attempts, random_jitter())
             })
             .notify(|FailedAttempt { cause, .. }, wait| {
-                tracing::debug!(request = title, %cause, ?wait, "asking again");
+                tracing::debug!(request = title, %cause, ?wait, "retrying the request");
             })
             .await
             .map_err(|failure| failure.cause)
@@ -346,7 +346,7 @@ fn classify_error_response(
 enum BodyError {
     #[error("{}", describe_error(.0))]
     Transfer(reqwest::Error),
-    #[error("the answer is too large")]
+    #[error("the response is too large")]
     TooLarge,
 }
 

@@ -104,17 +104,17 @@ pub enum CloudCause {
     #[error("the size is sold out in this region: {message}")]
     SoldOut { message: String },
     /// The provider's rate limit was hit, and retrying did not help or would take too long.
-    #[error("the provider limits requests; it accepts the next one in {} s", after.as_secs())]
+    #[error("the provider's rate limit was reached; it accepts the next request in {} s", after.as_secs())]
     RateLimited { after: Duration },
     #[error("cannot reach the API at {host}: {why}")]
     Unreachable { host: String, why: String },
     /// There was no response. The provider may nevertheless have performed the request.
-    #[error("no answer to {request}: {why}")]
+    #[error("no response to {request}: {why}")]
     Unanswered { request: String, why: String },
     /// The provider reported an internal error. It may nevertheless have performed the request.
     #[error("{request} failed at the provider: {message} (HTTP {status})")]
     Broken { request: String, status: u16, message: String },
-    #[error("the provider refuses {request}: {message} (HTTP {status})")]
+    #[error("the provider rejected {request}: {message} (HTTP {status})")]
     Refused { request: String, status: u16, message: String },
     /// The name or the client token of the new object is already in use at the provider.
     #[error("the name is already in use at the provider: {message}")]
@@ -122,7 +122,7 @@ pub enum CloudCause {
     #[error("{request}: not found at the provider: {message}")]
     Absent { request: String, message: String },
     /// The response does not match the provider's documentation.
-    #[error("cannot read the answer to {request}: {why}")]
+    #[error("cannot read the response to {request}: {why}")]
     Answer { request: String, why: String },
     /// The machine has disappeared or cannot be completed, although the provider reported no error.
     #[error("the machine {what}")]
@@ -149,13 +149,13 @@ impl CloudCause {
             }
             Self::TokenSecret { name, .. } => {
                 format!(
-                    "`raptor secret ls` shows who can read it; `raptor secret set {name}` sets it"
+                    "run `raptor secret ls` to see who can read the secret, or `raptor secret set {name}` to set it"
                 )
             }
             Self::TokenVariable { variable, .. } => {
                 format!("set {variable} to only the token, as the provider shows it")
             }
-            Self::NoPair => "put both into the secret or the file, separated by a blank".to_owned(),
+            Self::NoPair => "put both into the secret or the file, separated by a space".to_owned(),
             Self::TokenFile { path, .. } => {
                 format!("put only the token into {}, and run `chmod 600` on it", path.display())
             }
@@ -167,7 +167,8 @@ impl CloudCause {
                     .to_owned()
             }
             Self::SoldOut { .. } => {
-                "set another `region` or `size`: `raptor compute catalog` shows them".to_owned()
+                "set another `region` or `size`; run `raptor compute catalog` to list them"
+                    .to_owned()
             }
             Self::RateLimited { .. } => "wait, or spawn fewer machines at once".to_owned(),
             Self::Unreachable { .. } => {
@@ -180,7 +181,9 @@ impl CloudCause {
             Self::Refused { .. } => {
                 "check that region, size and image exist: `raptor compute catalog`".to_owned()
             }
-            Self::Taken { .. } => "remove what has the machine's name at the provider".to_owned(),
+            Self::Taken { .. } => {
+                "remove the resource that has the machine's name at the provider".to_owned()
+            }
             Self::Absent { .. } => {
                 "check that region, size, image, network and firewall exist at the provider"
                     .to_owned()

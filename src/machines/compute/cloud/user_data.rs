@@ -22,7 +22,10 @@ pub(super) fn cloud_config(
 ) -> Result<Zeroizing<String>, ComputeCause> {
     let what = "the list of authorized keys";
     if spec.authorized_keys.iter().any(|key| key.chars().any(char::is_control)) {
-        return Err(ComputeCause::Request { what, why: "contains a key that is not one line" });
+        return Err(ComputeCause::Request {
+            what,
+            why: "contains a key that is not a single line",
+        });
     }
     let marker = json!({"version": 1, "request_id": spec.request_id, "cluster": spec.cluster});
     let config = json!({

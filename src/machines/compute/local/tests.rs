@@ -78,7 +78,7 @@ async fn second_machine_with_the_same_name_is_refused() {
     fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
     let error = fixture.local.create(&spec("web-1", 2, 1)).await.unwrap_err();
     assert!(matches!(*error.cause, ComputeCause::NameTaken { .. }), "{error:?}");
-    assert_eq!(error.to_string(), "local: machine web-1: could not create its folder");
+    assert_eq!(error.to_string(), "local: machine web-1: could not create its directory");
     let error = fixture.local.create(&spec("web-2", 1, 2)).await.unwrap_err();
     assert!(
         matches!(*error.cause, ComputeCause::NameTaken { .. }),

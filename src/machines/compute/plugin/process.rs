@@ -296,7 +296,7 @@ pub(super) fn verify_executable(path: &Path, pinned: Option<&str>) -> Result<(),
         return Err(reject("it is not executable".to_owned()));
     }
     if mode & 0o002 != 0 {
-        return Err(reject(format!("every user can write it (mode {:04o})", mode & 0o7777)));
+        return Err(reject(format!("it is writable by all users (mode {:04o})", mode & 0o7777)));
     }
     let Some(pinned) = pinned else { return Ok(()) };
     let found = digest(path)?;
@@ -349,7 +349,7 @@ mod tests {
         let found = find_all(&folders).into_iter().map(|found| found.path).collect::<Vec<_>>();
         assert_eq!(found, [in_given, in_path[1].clone()]);
         let error = find("c", &folders).unwrap_err().to_string();
-        assert!(error.starts_with("cannot find the program raptor-driver-c in /"), "{error}");
+        assert!(error.starts_with("cannot find the executable raptor-driver-c in /"), "{error}");
     }
 
     #[test]
@@ -363,7 +363,7 @@ mod tests {
         let error = verify_executable(&path, Some(&pin)).unwrap_err();
         assert!(matches!(error, PluginCause::Digest { .. }), "{error}");
         for (mode, why) in
-            [(0o644, "not executable"), (0o757, "every user can write it (mode 0757)")]
+            [(0o644, "not executable"), (0o757, "it is writable by all users (mode 0757)")]
         {
             let path = program(root.path(), "b", mode);
             let error = verify_executable(&path, None).unwrap_err().to_string();

@@ -148,7 +148,7 @@ async fn plugin_protocol_errors_are_reported_without_hanging() {
     let fixture = Fixture::new();
     for (script, why) in [
         ("echo hello; sleep 100", "not a JSON object"),
-        ("echo '{\"result\": {}}'; echo '{\"result\": {}}'", "more after its answer"),
+        ("echo '{\"result\": {}}'; echo '{\"result\": {}}'", "more output after its response"),
         ("yes '{\"progress\": \"on\"}'", "more than 10000 steps"),
         ("yes 1 | tr -d '\\n'", "it printed more than"),
         ("echo '{\"result\": 3}'", "invalid type"),
@@ -160,7 +160,7 @@ async fn plugin_protocol_errors_are_reported_without_hanging() {
     }
     let script = "echo 'no route to the moon' >&2; exit 3";
     let error = fixture.scripted_plugin(script, json!({})).describe().await.unwrap_err();
-    let message = "`raptor-driver-it describe` ended without an answer (exit status: 3): \
+    let message = "`raptor-driver-it describe` exited without a response (exit status: 3): \
                 no route to the moon";
     assert_eq!(error.to_string(), message);
     let failing = fixture.scripted_plugin("echo '{\"result\": {}}'; exit 1", json!({}));

@@ -144,17 +144,17 @@ pub enum ProtocolError {
     NotAnObject(serde_json::Error),
     #[error("a line has no progress, result or error")]
     UnknownLine,
-    #[error("it printed more after its answer")]
+    #[error("it printed more output after its response")]
     OutputAfterResponse,
-    #[error("its error has a wrong format: {0}")]
+    #[error("its error has an invalid format: {0}")]
     MalformedError(serde_json::Error),
     #[error(transparent)]
     MalformedResult(serde_json::Error),
     #[error("it supports the protocol versions {supported:?}, and this raptor needs {VERSION}")]
     UnsupportedVersion { supported: Vec<u32> },
-    #[error("the id of a machine, {id:?}: empty, too long, or with control characters")]
+    #[error("the machine id {id:?} is empty, too long, or contains control characters")]
     InvalidId { id: String },
-    #[error("the {field} of a machine, {value:?}: {cause}")]
+    #[error("invalid machine {field} {value:?}: {cause}")]
     InvalidField { field: &'static str, value: String, cause: Box<dyn Error + Send + Sync> },
     #[error("{destination:?} is not a valid SSH destination")]
     InvalidDestination { destination: String },

@@ -130,7 +130,7 @@ async fn probe_docker() -> Result<(), Obstacle> {
         Ok(version) => {
             version.map(drop).map_err(|error| Obstacle::new(error.to_string(), error.hint()))
         }
-        Err(_) => Err(Obstacle::new("the engine does not answer", "restart Docker")),
+        Err(_) => Err(Obstacle::new("the engine is not responding", "restart Docker")),
     }
 }
 
@@ -173,9 +173,9 @@ async fn probe_libvirt(settings: &VagrantSettings) -> Result<bool, Obstacle> {
 /// The reason why a provider's command-line tool, such as `virsh`, has not produced its output.
 #[derive(Debug, thiserror::Error)]
 enum ProbeError {
-    #[error("cannot find the program {program:?}")]
+    #[error("cannot find the executable {program:?}")]
     Missing { program: &'static str },
-    #[error("{program} does not answer")]
+    #[error("{program} is not responding")]
     Timeout { program: &'static str },
     #[error("{stderr}")]
     Failed { stderr: String },

@@ -209,7 +209,10 @@ impl Manifest for ProvisioningManifest {
         let root = FieldPath::root();
         let mut faults = Vec::new();
         for module in self.overrides.keys().filter(|module| !self.requires.contains(module)) {
-            faults.push((root.join("overrides").join(module), "it is not in requires".to_owned()));
+            faults.push((
+                root.join("overrides").join(module),
+                "this module is not listed in `requires`".to_owned(),
+            ));
         }
         if let Some(Err(fault)) = self.client.as_ref().map(|client| client.variables("")) {
             faults.push((root.join("client").join("environment"), fault.to_string()));
@@ -218,7 +221,7 @@ impl Manifest for ProvisioningManifest {
         for (name, variable) in &self.variables {
             let path = root.join("variables").join(name);
             if !is_valid_name(name) {
-                faults.push((path, "not a valid name for a variable of a script".to_owned()));
+                faults.push((path, "not a valid name for a script variable".to_owned()));
             } else if let Some(fault) =
                 variable.default.as_ref().and_then(|value| variable.fault(value))
             {
@@ -229,7 +232,8 @@ impl Manifest for ProvisioningManifest {
         for (index, step) in self.steps.iter().enumerate() {
             let path = root.join("steps").join(index.to_string());
             if step.apply.is_none() && step.packages.is_empty() && step.files.is_empty() {
-                faults.push((path.clone(), "it has neither apply, packages nor files".to_owned()));
+                faults
+                    .push((path.clone(), "a step needs `apply`, `packages` or `files`".to_owned()));
             }
             faults.extend(package_faults(step, &path.join("packages")));
             for (index, file) in step.files.iter().enumerate() {
@@ -399,12 +403,12 @@ fn validate<M: Manifest>(
     let location = ValueLocation { source, text, path: &root };
     let mut problems = Vec::new();
     if manifest.kind() != M::KIND {
-        let what = format!("expected {:?} in this folder, found {:?}", M::KIND, manifest.kind());
+        let what = format!("expected {:?} in this directory, found {:?}", M::KIND, manifest.kind());
         problems.push(location.problem(&root.join("kind"), what));
     }
     if manifest.name() != directory_name {
         let what = format!(
-            "expected {directory_name:?}, the name of its folder, found {:?}",
+            "expected {directory_name:?}, the name of its directory, found {:?}",
             manifest.name()
         );
         problems.push(location.problem(&root.join("name"), what));

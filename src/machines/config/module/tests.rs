@@ -101,11 +101,11 @@ fn error_in_a_module_manifest_names_its_place() {
         ("kind = ", "module.toml:1:8: string values must be quoted, expected literal string"),
         (
             "kind = \"provisioning\"\nname = \"wbe\"",
-            "module.toml: name: expected \"web\", the name of its folder, found \"wbe\"",
+            "module.toml: name: expected \"web\", the name of its directory, found \"wbe\"",
         ),
         (
             "kind = \"compute_type\"\nname = \"web\"",
-            "module.toml: kind: expected \"provisioning\" in this folder, found \"compute_type\"",
+            "module.toml: kind: expected \"provisioning\" in this directory, found \"compute_type\"",
         ),
         (
             WEB,
@@ -134,7 +134,7 @@ fn module_steps_that_cannot_work_are_refused_when_loaded() {
     };
     let packages = |packages: &str| format!("steps = [{{ name = \"a\", packages = {packages} }}]");
     for (text, expected) in [
-        ("steps = [{ name = \"a\" }]".to_owned(), "steps.0: it has neither apply, packages nor"),
+        ("steps = [{ name = \"a\" }]".to_owned(), "steps.0: a step needs `apply`, `packages` or"),
         (file("path = \"etc/conf\""), "steps.0.files.0.path: \"etc/conf\" is not a plain absolute"),
         (file("path = \"/etc/../conf\""), "steps.0.files.0.path: "),
         (
@@ -149,7 +149,10 @@ fn module_steps_that_cannot_work_are_refused_when_loaded() {
             file("path = \"/etc/conf\", template = true"),
             "steps.0.files.0.source: line 2: there is no variable \"prot\"",
         ),
-        ("overrides.docker.a = 1".to_owned(), "overrides.docker: it is not in requires"),
+        (
+            "overrides.docker.a = 1".to_owned(),
+            "overrides.docker: this module is not listed in `requires`",
+        ),
         (
             "client = { server.port = 1, environment.A = \"${port}\" }".to_owned(),
             "client.environment: A: line 1: there is no variable \"port\"",
@@ -158,7 +161,7 @@ fn module_steps_that_cannot_work_are_refused_when_loaded() {
         (packages("{ apk = [\"-y\"] }"), "steps.0.packages.apk: \"-y\" is not a package name"),
         (
             "variables = { PATH = \"/\" }".to_owned(),
-            "variables.PATH: not a valid name for a variable",
+            "variables.PATH: not a valid name for a script variable",
         ),
         (
             "variables = { a = { type = \"integer\", default = \"b\" } }".to_owned(),
@@ -198,7 +201,7 @@ fn modules_are_ordered_after_the_modules_that_they_require() {
     let circle = [("a", "\"b\""), ("b", "\"c\""), ("c", "\"b\"")];
     assert_eq!(
         order(&circle, &["a"]).unwrap_err(),
-        "provisioning modules require each other: b -> c -> b"
+        "provisioning modules have a dependency cycle: b -> c -> b"
     );
     assert_eq!(
         order(&[("a", "\"headles\"")], &["a"]).unwrap_err(),

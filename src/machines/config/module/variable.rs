@@ -84,7 +84,7 @@ fn default_separator() -> String {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VariableError {
     /// The module does not declare a variable of this name.
-    #[error("there is none")]
+    #[error("no such variable")]
     Undeclared,
     /// The variable has neither a configured value nor a default.
     #[error("it has no default and must be set")]

@@ -51,7 +51,7 @@ fn preflight_check_reports_why_a_machine_is_unsuitable() {
         ("kernel=Linux", "kernel=Darwin", "Darwin is not supported"),
         ("free_kib=1000000", "free_kib=0", "0 MiB are free, 1 MiB are needed"),
         ("init=systemd", "state_free_kib=2048", "2 MiB are free in /var/lib, 8 MiB are needed"),
-        ("init=systemd", "noexec=1", "programs cannot be run from /usr/local/lib"),
+        ("init=systemd", "noexec=1", "binaries cannot be run from /usr/local/lib"),
         (
             "init=systemd",
             "read_only=/var/lib/raptor",

@@ -183,5 +183,5 @@ async fn ssh_bridge_distinguishes_a_normal_end_from_a_failure() {
     assert_eq!(text, "done\n");
     let mut bad = host.bridge(argv("exit 3"), false).await.unwrap();
     let error = bad.read_to_string(&mut text).await.unwrap_err();
-    assert_eq!(error.to_string(), "it ended with status 3");
+    assert_eq!(error.to_string(), "it exited with status 3");
 }

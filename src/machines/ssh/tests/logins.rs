@@ -67,7 +67,8 @@ async fn shell_startup_files_that_read_or_write_do_not_break_commands() {
 #[ignore = "needs sshd: run by ./runtests.sh"]
 async fn login_that_cannot_run_commands_reports_the_output_of_the_host() {
     let error = command_error(&Sshd::with_startup_script("echo 'go away' >&2; exit 4")).await;
-    let expected = "the login cannot run commands: it ended with status 4, and said: go away";
+    let expected =
+        "the SSH user cannot run commands: the session exited with status 4, and printed: go away";
     assert_eq!(error.cause.to_string(), expected);
     assert!(error.hint().contains(".bashrc"), "{}", error.hint());
     let error = command_error(&Sshd::with_startup_script("[ -t 0 ] || exit 0")).await;
@@ -89,7 +90,7 @@ async fn ssh_bridge_reports_why_its_program_did_not_run() {
     stream.write_all(&vec![0; 8 * 1024 * 1024]).await.unwrap();
     let error =
         stream.read_to_end(&mut Vec::new()).await.unwrap_err().downcast::<SshCause>().unwrap();
-    let expected = "it ended with status 127, and said: /no/such/raptor: not found";
+    let expected = "it exited with status 127, and printed: /no/such/raptor: not found";
     assert!(error.is_permanent() && error.to_string() == expected, "{error}");
 }
 
@@ -147,8 +148,8 @@ async fn locked_and_unprotected_ssh_keys_are_reported_with_a_fix() {
     let lock = ["-q", "-p", "-P", "", "-N", "correct horse", "-f"];
     assert!(Process::new("ssh-keygen").args(lock).arg(&key).status().unwrap().success());
     let error = OpenSshHost::connect(sshd.target()).await.err().unwrap();
-    assert_eq!(error.hint(), format!("unlock it: `ssh-add {}`", key.display()));
+    assert_eq!(error.hint(), format!("unlock the key with `ssh-add {}`", key.display()));
     std::fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
     let error = OpenSshHost::connect(sshd.target()).await.err().unwrap();
-    assert_eq!(error.hint(), format!("make it private: `chmod 600 {}`", key.display()));
+    assert_eq!(error.hint(), format!("make the key private with `chmod 600 {}`", key.display()));
 }

@@ -66,7 +66,7 @@ fn machine_of_another_architecture_gets_the_program_of_the_release_or_an_artefac
     slave(&first_place)
         .run()
         .status(1)
-        .stderr_contains(&format!("get raptor {BUILD} for its processor, {ARCH}"))
+        .stderr_contains(&format!("get raptor {BUILD} for its architecture, {ARCH}"))
         .stderr_contains(&format!(
             "raptor artefact add target/{ARCH}-unknown-linux-gnu/release/raptor"
         ));

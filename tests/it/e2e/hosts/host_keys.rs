@@ -45,7 +45,7 @@ fn host_with_a_copied_member_key_is_refused() {
     );
     let run = site.slave(&[&site.destination(&copy)]).run().status(1);
     run.stderr_contains("join the cluster: it is a copy of the member first, which runs elsewhere")
-        .stderr_contains("raptor clean --yes` removes the copied key");
+        .stderr_contains("raptor clean --yes` to remove the copied key");
     assert_eq!(names(&site.sandbox.wait_for_alive(1)), ["first"]);
     assert_sound(&[&first]);
 }
@@ -71,8 +71,9 @@ fn every_member_checks_the_host_keys_that_the_cluster_recorded() {
     let refused = one.try_input(&["raptor", "--yes", "slave", "--no-provision", &second], b"");
     let output = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
-        output
-            .contains("the host key has changed: it is not one of those that the cluster recorded"),
+        output.contains(
+            "the host key has changed: it does not match any key that the cluster recorded"
+        ),
         "{output}"
     );
     let shell = one.try_input(&["raptor", "-q", "ssh", "two", "--", "hostname"], b"");

@@ -82,9 +82,9 @@ fn unusable_ssh_login_is_reported_with_a_fix() {
         .stderr_contains("checking: the user's password on the host has expired")
         .stderr_contains(&format!("`ssh -t {root}`"));
     host.sh("chage -d -1 root; usermod -s /bin/false root");
-    site.slave(&[&root]).run().status(1).stderr_contains("the login cannot run commands");
+    site.slave(&[&root]).run().status(1).stderr_contains("the SSH user cannot run commands");
     host.sh("usermod -s /bin/bash root; echo 'echo go away; exit 7' >/root/.bashrc");
-    site.slave(&[&root]).run().status(1).stderr_contains("status 7, and said: go away");
+    site.slave(&[&root]).run().status(1).stderr_contains("status 7, and printed: go away");
     assert_eq!(crate::e2e::hosts::traces(&host), "");
     set_sshd(&host, "AllowTcpForwarding no");
     site.slave(&["--via", &ann, &root])
@@ -131,7 +131,7 @@ fn ssh_key_passphrase_is_asked_for_only_once() {
     // There is no terminal for a password prompt.
     let key = site.key.secret.display();
     let alone = site.slave(&[&hosts[0], &hosts[1]]).run().status(1);
-    alone.stderr_contains(&format!("hint: unlock it: `ssh-add {key}`"));
+    alone.stderr_contains(&format!("hint: unlock the key with `ssh-add {key}`"));
     let line = format!("{} slave -i {key} {}", env!("CARGO_BIN_EXE_raptor"), hosts.join(" "));
     let terminal = site.sandbox.program("script").args(["-qec", &line, "/dev/null"]);
     let (mut running, mut keys) = terminal.start_for_typing();

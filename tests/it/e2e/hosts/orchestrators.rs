@@ -175,7 +175,7 @@ impl Cluster {
         host.boot();
         host.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot");
         self.wait_for(2, 3);
-        self.wait_for_note(&format!("on {}: it gave up its data", host.name));
+        self.wait_for_note(&format!("on {}: its data was replaced", host.name));
     }
 }
 
@@ -252,7 +252,7 @@ fn swarm_forms_behind_closed_ports_replaces_a_manager_and_recovers_by_command() 
     cluster.raptor(&["doctor", "a", &format!("--bundle={}", bundle.display())]).run();
     let log = "raptor-doctor/machines/a/modules.log";
     let unpack = cluster.site.sandbox.program("tar").arg("-xzOf").arg(&bundle).arg(log);
-    unpack.success().stdout_contains("founded the cluster");
+    unpack.success().stdout_contains("bootstrapped the cluster");
 
     let lost = cluster.lose_servers(&servers);
     cluster.wait_for_note("`raptor exec a raptor-swarm recover`");

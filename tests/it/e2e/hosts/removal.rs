@@ -37,7 +37,7 @@ fn cluster_with_rules_ends_only_when_all_members_know_it() {
     site.sandbox.raptor(["scale", "2"]).success();
     two.pause();
     let run = site.sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).run().status(1);
-    run.stderr_contains("two: tell it that the cluster ends: it does not answer");
+    run.stderr_contains("two: tell it that the cluster is being destroyed: it is unreachable");
     two.unpause();
     site.sandbox.wait_for_alive(2);
     let rules = site.sandbox.raptor(["rule", "ls", "-o", "json"]).success();

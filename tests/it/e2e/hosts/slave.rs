@@ -51,7 +51,7 @@ fn repeated_slave_command_repairs_a_host_and_does_not_add_it_twice() {
     one.sh("pkill -9 raptor; rm -rf /usr/local/lib/raptor/current /usr/local/lib/raptor/releases");
     // The key of the first time is used again.
     let repaired = site.sandbox.raptor(["slave", &first]).limit(WORK_LIMIT).success();
-    repaired.stderr_contains("copying raptor").stderr_contains("installed raptor again");
+    repaired.stderr_contains("copying raptor").stderr_contains("reinstalled raptor");
     let back = site.sandbox.wait_for_alive(2);
     let ids = |list: &[serde_json::Value]| {
         let mut ids: Vec<String> = list.iter().map(|member| text(&member["id"])).collect();
@@ -89,7 +89,7 @@ fn hosts_can_be_added_through_sudo_with_or_without_a_password() {
         .stderr_contains(&format!("error: {bob}: checking: sudo needs a password"))
         .stderr_contains("hint: add --ask-sudo-pass");
     let wrong = site.slave(&["--ask-sudo-pass", &bob]).stdin("wrong\n").run().status(1);
-    wrong.stderr_contains("sudo refused the password");
+    wrong.stderr_contains("sudo rejected the password");
     assert_eq!(crate::e2e::hosts::traces(&asked), "", "something was left behind");
 
     let run = site.slave(&["--ask-sudo-pass", &bob]).stdin("open sesame\n").success();

@@ -85,11 +85,11 @@ fn failed_module_is_rolled_back_on_the_host() {
     fs::write(&inventory, hosts.to_string()).unwrap();
     let run = site.slave(&["--inventory", &inventory.display().to_string()]).run().status(3);
     run.stderr_contains(&format!(
-        "error: {}: breaks/fail: it ended with status 7\n  exit status 7\n  | first\n  | the reason\n",
+        "error: {}: breaks/fail: it exited with status 7\n  exit status 7\n  | first\n  | the reason\n",
         site.destination(&bad)
     ))
     .stderr_contains("  rolled back: step breaks/leave-a-file\n")
-    .stderr_contains("  rolled back: the program\n");
+    .stderr_contains("  rolled back: the binary\n");
     assert_eq!(bad.sh("find /etc /usr/local /root /home -xdev | sort"), before);
     assert_eq!(traces(&bad), "");
     assert_eq!(names(&site.sandbox.wait_for_alive(1)), ["good"]);
@@ -118,7 +118,7 @@ CLOCK
     let run = site.slave(&[&a, &b, &c]).run().status(1);
     run.stderr_contains(&format!("error: {a}: checking: 16 MiB are free, 100 MiB are needed\n"))
         .stderr_contains(&format!(
-            "error: {b}: checking: programs cannot be run from /usr/local/lib\n"
+            "error: {b}: checking: binaries cannot be run from /usr/local/lib\n"
         ))
         .stderr_contains(&format!("error: {c}: checking: the clock is "))
         .stderr_contains("hint: set the machine's clock");
@@ -151,7 +151,7 @@ fn a_changed_host_key_is_refused() {
     host.boot();
     let run = site.slave(&[&destination]).run().status(1);
     run.stderr_contains(
-        "the host key has changed: it is not one of those that the cluster recorded",
+        "the host key has changed: it does not match any key that the cluster recorded",
     )
     .stderr_contains("if one was reinstalled, run `raptor destroy one`, then")
     .stderr_contains("another machine may be impersonating it");

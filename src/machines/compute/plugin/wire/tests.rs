@@ -30,11 +30,11 @@ fn malformed_plugin_answer_is_refused_with_a_reason() {
     for (lines, why) in [
         (&["hello"][..], "not a JSON object"),
         (&["[1]"], "not a JSON object"),
-        (&["{\"result\": 1}", "{\"result\": 2}"], "more after its answer"),
-        (&["{\"result\": 1}", "{\"progress\": \"x\"}"], "more after its answer"),
+        (&["{\"result\": 1}", "{\"result\": 2}"], "more output after its response"),
+        (&["{\"result\": 1}", "{\"progress\": \"x\"}"], "more output after its response"),
         (&["{}"], "no progress, result or error"),
         (&["{\"result\": 1, \"error\": {\"message\": \"x\"}}"], "no progress, result or error"),
-        (&["{\"error\": \"x\"}"], "its error has a wrong format"),
+        (&["{\"error\": \"x\"}"], "its error has an invalid format"),
     ] {
         let error = parse_output(lines).unwrap_err();
         assert!(error.contains(why), "{error}");
