@@ -424,7 +424,7 @@ mod tests {
         ]);
         let merged = merge(&fixed, &MergedTable::default());
         let error = &merged.errors[&("b".to_owned(), "web:80".to_owned())];
-        assert_eq!(error.to_string(), "port 80 already leads to web of cluster x");
+        assert_eq!(error.to_string(), "port 80 is already routed to web of cluster x");
     }
 
     #[test]
