@@ -18,6 +18,7 @@ use crate::cli::output::colour::Colour;
 
 // The doc comments of arguments are help texts, where names such as `WebDAV` should not get backticks.
 #[allow(clippy::doc_markdown)]
+#[allow(missing_docs, reason = "a doc comment on a command would replace its help text")]
 pub mod arguments;
 mod clone3_fallback;
 #[allow(clippy::doc_markdown)]

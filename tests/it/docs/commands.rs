@@ -6,7 +6,7 @@ use raptor::cli::arguments::Arguments;
 use raptor_compose::split_words;
 
 use crate::style::assert_none;
-use crate::support::markdown::Page;
+use crate::support::markdown::{CodeBlock, Page};
 
 /// Returns the words of each `raptor` command in a line of shell, including those in pipes and substitutions.
 fn raptor_commands(line: &str) -> Vec<Vec<String>> {
@@ -33,7 +33,7 @@ fn commands_in_code_blocks_are_accepted() {
     let mut count = 0;
     let mut faults = Vec::new();
     for page in Page::all() {
-        let shown = page.code_blocks().flat_map(|block| block.commands());
+        let shown = page.code_blocks().flat_map(CodeBlock::commands);
         for words in shown.flat_map(|command| raptor_commands(&command.line)) {
             count += 1;
             let Err(error) = parser.try_get_matches_from_mut(&words) else { continue };
