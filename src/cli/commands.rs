@@ -336,9 +336,11 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
     let mut globals = GlobalOptions::new(global)?;
     if globals.connect.is_some() && entry.is_local {
         return Err(CommandError::usage(
-            "--connect names another agent, but this command is about this computer",
+            "--connect cannot be used with this command, which only acts on this computer",
         )
-        .with_hint("run the command on that machine: `raptor ssh NODE` opens a shell there"));
+        .with_hint(
+            "open a shell on the other machine with `raptor ssh NODE`, and run the command there",
+        ));
     }
     if is_about_cluster && !finds_cluster {
         use_ci_job_cluster(&mut globals);
@@ -363,7 +365,7 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
             silence_waits();
             let file = file.display();
             print_message(&format!(
-                "the key {file} is locked: type its passphrase when ssh-keygen asks for the old one"
+                "the key {file} is encrypted: type its passphrase when ssh-keygen asks for the old passphrase"
             ));
         });
     }
@@ -420,7 +422,7 @@ fn use_ci_job_cluster(globals: &mut GlobalOptions) {
         && !Home::new(&globals.home).machine_file().exists()
     {
         globals.remark(&format!(
-            "using {name}, the cluster of this CI job; RAPTOR_CLUSTER names another"
+            "using {name}, the cluster of this CI job; set RAPTOR_CLUSTER to use another cluster"
         ));
         globals.session.cluster = Some(name);
     }

@@ -40,8 +40,10 @@ impl GlobalOptions {
             Some(home) => std::path::absolute(&home)
                 .map_err(|error| CommandError::file("find", &home, &error))?,
             None => own_default_home().ok_or_else(|| {
-                CommandError::user("no home folder: neither XDG_STATE_HOME nor HOME is set")
-                    .with_hint("choose one with --home DIR")
+                CommandError::user(
+                    "cannot find a home directory: neither XDG_STATE_HOME nor HOME is set",
+                )
+                .with_hint("choose one with --home DIR")
             })?,
         };
         let connect = global.connect.map(Endpoint::with_absolute_paths).transpose();

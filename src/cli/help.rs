@@ -167,36 +167,48 @@ const SYNONYMS: [(&str, &str); 43] = [
 /// Command names from other tools that have no direct equivalent, each with an explanation to show instead.
 const TIPS: [(&str, &str); 15] = [
     ("build", "`raptor deploy` builds the images of a Compose file, and sends them to the members"),
-    ("compose", "`raptor deploy` is `compose up`; `raptor service --help` has the other commands"),
-    ("config", "what `docker compose config` does is `raptor service config`"),
+    (
+        "compose",
+        "use `raptor deploy` instead of `compose up`; see `raptor service --help` for the other commands",
+    ),
+    ("config", "the equivalent of `docker compose config` is `raptor service config`"),
     ("delete", REMOVAL_TIP),
     (
         "docker",
         "leave out `docker`: `raptor ps`, `raptor logs` and `raptor run` work on the whole cluster",
     ),
-    ("down", "`raptor service rm APP` is `compose down`: it removes the app, and its volumes stay"),
-    ("kill", "`raptor service stop APP/SERVICE` stops a service"),
+    (
+        "down",
+        "use `raptor service rm APP` instead of `compose down`: it removes the app and keeps its volumes",
+    ),
+    ("kill", "use `raptor service stop APP/SERVICE` to stop a service"),
     (
         "leave",
-        "`raptor evict NODE` takes a member out of the cluster; `raptor evict --help` says more",
+        "use `raptor evict NODE` to remove a member from the cluster; see `raptor evict --help` for details",
     ),
-    ("pull", "`raptor deploy` fetches the images of a Compose file"),
+    ("pull", "`raptor deploy` pulls the images of a Compose file"),
     ("remove", REMOVAL_TIP),
     (
         "restart",
-        "`raptor service restart APP/SERVICE` restarts a service; for agents, see `raptor agent`",
+        "use `raptor service restart APP/SERVICE` to restart a service; for agents, see `raptor agent`",
     ),
     ("rm", REMOVAL_TIP),
-    ("stack", "`raptor deploy` is `stack deploy`; `raptor service --help` has the other commands"),
+    (
+        "stack",
+        "use `raptor deploy` instead of `stack deploy`; see `raptor service --help` for the other commands",
+    ),
     (
         "system",
-        "`raptor status` describes the cluster; the members delete unused images by themselves",
+        "use `raptor status` to see the state of the cluster; unused images are deleted automatically",
     ),
-    ("stop", "`raptor service stop APP/SERVICE` stops a service; for agents, see `raptor agent`"),
+    (
+        "stop",
+        "use `raptor service stop APP/SERVICE` to stop a service; for agents, see `raptor agent`",
+    ),
 ];
 
 const REMOVAL_TIP: &str =
-    "`raptor service rm APP` removes an app; for machines, see `raptor destroy --help`";
+    "use `raptor service rm APP` to remove an app; for machines, see `raptor destroy --help`";
 
 /// Advice for options that users of ssh, scp and docker try, but that raptor does not have.
 struct OptionTip {
@@ -211,12 +223,13 @@ const OPTION_TIPS: [OptionTip; 11] = [
     OptionTip {
         commands: &["run"],
         options: &["-i", "-t", "--rm"],
-        tip: "`raptor run` starts a lasting service; `raptor service run APP/SERVICE -- COMMAND` runs one command",
+        tip: "`raptor run` starts a long-running service; for a one-off command, use `raptor service run \
+             APP/SERVICE -- COMMAND`",
     },
     OptionTip {
         commands: &["run"],
         options: &["--restart", "--network", "--entrypoint", "-w", "-u"],
-        tip: "write that into a Compose file, and run `raptor deploy`",
+        tip: "put that setting in a Compose file, and run `raptor deploy`",
     },
     OptionTip {
         commands: &["deploy"],
@@ -226,17 +239,17 @@ const OPTION_TIPS: [OptionTip; 11] = [
     OptionTip {
         commands: &["deploy"],
         options: &["--force-recreate"],
-        tip: "`raptor service restart APP/SERVICE` replaces the tasks of a service",
+        tip: "use `raptor service restart APP/SERVICE` to recreate the containers of a service",
     },
     OptionTip {
         commands: &["deploy"],
         options: &["--scale"],
-        tip: "`raptor service scale APP/SERVICE=N` changes the number of replicas",
+        tip: "use `raptor service scale APP/SERVICE=N` to change the number of replicas",
     },
     OptionTip {
         commands: &["deploy"],
         options: &["-p", "--project-name"],
-        tip: "`--app NAME` names the app",
+        tip: "use `--app NAME` to name the app",
     },
     OptionTip {
         commands: &["services", "ps"],
@@ -256,12 +269,12 @@ const OPTION_TIPS: [OptionTip; 11] = [
     OptionTip {
         commands: &["slave", "add"],
         options: &["-J"],
-        tip: "`--via HOST` names a jump host",
+        tip: "use `--via HOST` to connect through a jump host",
     },
     OptionTip {
         commands: &["spawn"],
         options: &["-n", "--replicas", "--nodes"],
-        tip: "`--count N` creates several machines",
+        tip: "use `--count N` to create several machines",
     },
 ];
 
@@ -337,27 +350,29 @@ fn docker_habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Opti
 
     let tip = match name {
         "run" if is_extra_word && has("-v") => {
-            "`-V` or `--volume` mounts a volume; `-v` is `--verbose`"
+            "use `-V` or `--volume` to mount a volume; `-v` means `--verbose`"
         }
         "run" if is_extra_word => "write the command after `--`: `raptor run IMAGE -- COMMAND`",
         "secret" if is_extra_word && has("set") => {
             "`raptor secret set NAME` reads the value from standard input, which keeps it out of your shell's history"
         }
         "volume" if lacks("inspect") => {
-            "`raptor volume ls -o json` and `raptor volume history VOLUME` describe a volume"
+            "use `raptor volume ls -o json` or `raptor volume history VOLUME` to inspect a volume"
         }
         "volume" if lacks("prune") => {
-            "`raptor volume ls` shows which volumes no app uses; `raptor volume rm VOLUME` deletes one"
+            "use `raptor volume ls` to find unused volumes, and `raptor volume rm VOLUME` to delete them"
         }
         "image" if lacks("prune") || lacks("rm") => {
-            "the members delete an image a day after no app needs it"
+            "images are deleted automatically once no app has needed them for a day"
         }
         "image" if lacks("pull") || lacks("build") => {
-            "`raptor deploy` builds and fetches the images of a Compose file"
+            "`raptor deploy` builds and pulls the images of a Compose file"
         }
-        "secret" if lacks("create") => "`raptor secret set NAME` stores standard input as a secret",
+        "secret" if lacks("create") => {
+            "use `raptor secret set NAME`, which reads the value from standard input"
+        }
         "service" if lacks("create") || lacks("update") => {
-            "`raptor deploy` or `raptor run IMAGE` creates and updates services"
+            "use `raptor deploy` or `raptor run IMAGE` to create or update a service"
         }
         _ => return None,
     };
@@ -370,7 +385,7 @@ fn argument_tip(name: &str, error: &clap::Error) -> Option<String> {
         (ErrorKind::UnknownArgument, ContextValue::String(word)) => {
             match (name, word.parse::<u32>()) {
                 ("spawn", Ok(count)) => {
-                    Some(format!("`--count {count}` says how many machines to create"))
+                    Some(format!("use `--count {count}` to set the number of machines"))
                 }
                 _ => OPTION_TIPS
                     .iter()
@@ -381,7 +396,7 @@ fn argument_tip(name: &str, error: &clap::Error) -> Option<String> {
             }
         }
         (ErrorKind::MissingRequiredArgument, _) if name == "destroy" => Some(
-            "name the machines, which `raptor members` lists; `--all` is the whole cluster"
+            "name the machines to destroy (see `raptor members`), or use `--all` to destroy the whole cluster"
                 .to_owned(),
         ),
         _ => None,

@@ -29,8 +29,8 @@ pub fn check(platform: Platform, command: &Command, has_connect: bool) -> Result
         return Ok(());
     }
     Err(CommandError::user("a Mac cannot be a member: the agent runs only on Linux").with_hint(
-        "`raptor slave USER@HOST` adds a Linux machine, `raptor spawn` creates one in Docker, and \
-         `raptor --connect USER@HOST members` uses a cluster that exists",
+        "add a Linux machine with `raptor slave USER@HOST`, create one in Docker with `raptor spawn`, or \
+         use an existing cluster with `raptor --connect USER@HOST members`",
     ))
 }
 

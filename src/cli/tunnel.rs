@@ -82,7 +82,7 @@ fn listen_error(wanted: SocketAddr, error: &io::Error) -> CommandError {
             .with_hint("choose another port, or 0 for any free port"),
         ErrorKind::PermissionDenied => {
             CommandError::user(format!("this user may not listen on port {}", wanted.port()))
-                .with_hint("choose one above 1023")
+                .with_hint("choose a port above 1023")
         }
         ErrorKind::AddrNotAvailable => {
             CommandError::user(format!("this computer has no address {}", wanted.ip()))

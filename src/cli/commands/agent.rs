@@ -350,11 +350,12 @@ async fn status_of(globals: &GlobalOptions) -> Result<AgentReport, CommandError>
 /// agent, so the hint does not suggest `agent start` there.
 fn unreachable_hint(home: &Home) -> String {
     if matches!(home.identity_file().try_exists(), Ok(false)) {
-        return "this home has no agent of its own; `raptor status` asks a member of its cluster, and \
-                each `local` member has a home of its own under machines/"
+        return "this home directory has no agent; run `raptor status` to check the cluster (each `local` \
+             member has its own home directory under machines/)"
             .to_owned();
     }
-    explain_failing_start(home).unwrap_or_else(|| "`raptor agent start` starts it".to_owned())
+    explain_failing_start(home)
+        .unwrap_or_else(|| "run `raptor agent start` to start the agent".to_owned())
 }
 
 /// Converts `error` and adds a hint, which `raptor slave` prints on the user's own host.
@@ -362,7 +363,8 @@ fn home_error(error: &HomeError) -> CommandError {
     let cli_error = CommandError::caused(ErrorKind::User, error);
     match error {
         HomeError::OtherCluster { .. } => cli_error.with_hint(
-            "`raptor slave --force` moves it to the new cluster; or run `raptor clean` on it",
+            "use `raptor slave --force` to move the machine to the new cluster, or run `raptor clean` on \
+             the machine",
         ),
         _ => cli_error,
     }
@@ -376,7 +378,7 @@ fn explain_failing_start(home: &Home) -> Option<String> {
 
     let path = home.log_file();
     let hint = format!(
-        "its supervisor is running, so the agent hangs or keeps failing; see {}",
+        "the agent's supervisor is running, so the agent hangs or keeps failing; see {}",
         path.display()
     );
 
@@ -400,7 +402,7 @@ fn describe_change(command: &AgentCommand) -> Option<&'static str> {
             Some("leave the cluster and stop the agent")
         }
         AgentCommand::Stop(_) => Some("stop the agent"),
-        AgentCommand::Protect(_) => Some("change the block on the members' addresses"),
+        AgentCommand::Protect(_) => Some("block or unblock the members' addresses"),
         AgentCommand::Gateway(_) => Some("run the gateway"),
         AgentCommand::Expire { .. } => Some("destroy the expired machines"),
         AgentCommand::Status
@@ -541,6 +543,6 @@ mod tests {
         assert!(unreachable_hint(&home).contains("`raptor status`"));
         std::fs::create_dir(home.agent_folder()).unwrap();
         std::fs::write(home.identity_file(), "").unwrap();
-        assert_eq!(unreachable_hint(&home), "`raptor agent start` starts it");
+        assert_eq!(unreachable_hint(&home), "run `raptor agent start` to start the agent");
     }
 }

@@ -105,7 +105,7 @@ pub async fn run(globals: &GlobalOptions, arguments: AgentLogsArguments) -> Comm
 
 fn unreadable(globals: &GlobalOptions, name: &str, reason: &str) -> CommandError {
     CommandError::remote(format!("cannot read the log of {name}: {reason}"))
-        .with_hint(format!("`{} doctor` looks for the cause", globals.command()))
+        .with_hint(format!("run `{} doctor` to find the cause", globals.command()))
 }
 
 /// Opens a shell on the machine whose log is wanted, and returns it with the machine's name.
@@ -168,8 +168,9 @@ async fn find_target(
         None if all.len() == 1 => 0,
         None => {
             let names: Vec<&str> = all.iter().map(|target| target.name.as_str()).collect();
-            return Err(CommandError::usage("name the member whose log you want")
-                .with_hint(format!("`raptor agent logs NODE`, with one of {}", names.join(", "))));
+            return Err(CommandError::usage("name the member whose log you want").with_hint(
+                format!("run `raptor agent logs NODE`, where NODE is one of {}", names.join(", ")),
+            ));
         }
     };
     Ok(all.swap_remove(index))

@@ -82,7 +82,7 @@ impl Report for Backups {
             }
             if let Some(reason) = left {
                 text.message(format!(
-                    "{target}: the backup is written, but old ones are left: {reason}"
+                    "{target}: the backup was written, but old backups could not be deleted: {reason}"
                 ));
             }
         }

@@ -98,7 +98,7 @@ impl Chat<'_> {
         let mode = if self.editor.is_some() { Some(TerminalModeGuard::hidden()?) } else { None };
         self.show(history)?;
         if self.editor.is_some() {
-            self.remark("each line is a note for all; Ctrl-D ends the chat")?;
+            self.remark("each line is sent as a note to all operators; press Ctrl-D to leave")?;
         }
 
         let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
@@ -165,9 +165,9 @@ impl Chat<'_> {
                 match input {
                     Some(Input::Line(line)) => {
                         // Do not wait for space in the queue, so that Ctrl-C works while no member is reachable.
-                        let permit = queue
-                            .try_reserve()
-                            .map_err(|_| CommandError::user("too many notes wait"));
+                        let permit = queue.try_reserve().map_err(|_| {
+                            CommandError::user("too many notes are waiting to be sent")
+                        });
                         if self.submit(&line, permit)? {
                             editor.borrow_mut().clear();
                         }

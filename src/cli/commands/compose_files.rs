@@ -116,9 +116,9 @@ impl ComposeArguments {
         };
         if let Some(word) = self.files.0.iter().find_map(|file| as_service_name(file)) {
             let error = CommandError::usage(format!("there is no Compose file named {word}"));
-            return Err(
-                error.with_hint(format!("`raptor deploy --service {word}` deploys one service"))
-            );
+            return Err(error.with_hint(format!(
+                "to deploy a single service, run `raptor deploy --service {word}`"
+            )));
         }
 
         let inputs = self.files.0.iter().map(|file| InputFile::open(session, file));

@@ -205,7 +205,7 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
             match path.find(&read(globals, &layer).await?) {
                 Some(value) => Ok(AlwaysJson(value.clone()).into()),
                 None => Err(CommandError::user(format!("nothing is set at {path}"))
-                    .with_hint("`raptor config get` prints all values")),
+                    .with_hint("run `raptor config get` to see all values")),
             }
         }
         ConfigCommand::Set { path, value, note } => {
@@ -223,7 +223,8 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
             };
             if force {
                 return Err(CommandError::usage(
-                    "--force is only for pending edits; another file always overwrites",
+                    "--force only applies to pending edits; applying any other file always overwrites the \
+                     current values",
                 ));
             }
             Ok(merge_file(globals, &file, note.note).await?.into())
@@ -262,7 +263,7 @@ fn parse_assignment(first: &str, second: Option<&str>) -> Result<FieldChange, Co
         Some(value) => (first, value),
         None => first.split_once('=').ok_or_else(|| {
             CommandError::usage(format!("the value for {first} is missing"))
-                .with_hint("write `raptor config set PATH VALUE`")
+                .with_hint("use `raptor config set PATH VALUE`")
         })?,
     };
     let parsed = path

@@ -163,7 +163,7 @@ fn describe_step(step: &Step) -> String {
         Step::Resume { task, .. } => format!("start {task} again"),
         Step::Drain { task, .. } => format!("send no new requests to {task}"),
         Step::Stop { task, .. } => format!("stop {task}"),
-        Step::Cancel { task, .. } => format!("cancel {task} unless it has begun"),
+        Step::Cancel { task, .. } => format!("cancel {task} unless it has started"),
         Step::Accept { revision } => format!("accept {revision}"),
         Step::Fail { attempt, failure, .. } => format!("{attempt} fails: {failure}"),
     }
@@ -190,7 +190,7 @@ impl Report for Deployed {
             }
             for command in self.snapshot.iter().flat_map(|snapshot| &snapshot.commands) {
                 error = error.with_detail(format!(
-                    "`{command}` brings back the data from the start of the deploy"
+                    "run `{command}` to restore the data from the start of the deploy"
                 ));
             }
             return text.fail(
@@ -219,7 +219,9 @@ impl Report for Deployed {
 
         let result = match self.result {
             DeployResult::AlreadyDeployed => "already deployed".to_owned(),
-            DeployResult::Started => "started; `raptor services` shows how far it is".to_owned(),
+            DeployResult::Started => {
+                "started; run `raptor services` to see the progress".to_owned()
+            }
             _ => format!("deployed in {:.1} s", self.seconds),
         };
         text.line(format!("{app} {revision}: {result}"));
@@ -234,30 +236,30 @@ impl Report for Deployed {
 fn failure_hint(deployed: &Deployed, kind: FailureKind) -> Option<String> {
     let Deployed { app, result, running, downtime_seconds, is_compose_back, .. } = deployed;
     let more = match (kind, result) {
-        (FailureKind::NoNodes, _) => "`raptor members` lists the members".to_owned(),
-        (_, DeployResult::RolledBack) => format!("`raptor logs {app} --previous` shows more"),
-        _ => format!("`raptor logs {app}` shows more"),
+        (FailureKind::NoNodes, _) => "run `raptor members` to list the members".to_owned(),
+        (_, DeployResult::RolledBack) => format!("see `raptor logs {app} --previous` for details"),
+        _ => format!("see `raptor logs {app}` for details"),
     };
     match result {
         DeployResult::RolledBack if downtime_seconds.is_empty() => {
             Some(format!("{running} runs as before; {more}"))
         }
-        DeployResult::RolledBack => Some(format!("{running} runs again; {more}")),
+        DeployResult::RolledBack => Some(format!("{running} is running again; {more}")),
         DeployResult::NotReady if *is_compose_back == Some(true) => Some(format!(
-            "Compose's containers run again as before; `raptor logs {app} --previous` shows more, \
-             `raptor deploy` tries again"
+            "Compose's containers are running again; see `raptor logs {app} --previous` for details, and \
+             run `raptor deploy` to try again"
         )),
         DeployResult::NotReady if is_compose_back.is_some() => Some(
-            "Compose's containers do not run yet; their member keeps trying, and `raptor status` says \
-             what fails"
+            "Compose's containers are not running yet, and their member keeps trying to start them; run \
+             `raptor status` to see what is failing"
                 .to_owned(),
         ),
         DeployResult::NotReady => {
-            Some(format!("raptor keeps trying: {more}, `raptor service rm {app}` removes it"))
+            Some(format!("raptor keeps trying; {more}, or run `raptor service rm {app}` to remove the app"))
         }
         DeployResult::PortTaken => Some(
-            "the tasks are ready, but nobody reaches them there: free the port, or change `ports`; \
-             `x-machines` at a port leaves members out"
+            "the tasks are ready, but cannot be reached on that port: free the port, change `ports`, or \
+             add `x-machines` to the port to publish it only on some members"
                 .to_owned(),
         ),
         _ => None,

@@ -113,7 +113,7 @@ pub async fn run(globals: &GlobalOptions, arguments: DoctorArguments) -> Command
     if let Some(path) = &path
         && path.symlink_metadata().is_ok()
     {
-        return Err(CommandError::user(format!("{} exists already", path.display()))
+        return Err(CommandError::user(format!("{} already exists", path.display()))
             .with_hint("remove it, or name another file with --bundle=FILE"));
     }
 
@@ -123,18 +123,19 @@ pub async fn run(globals: &GlobalOptions, arguments: DoctorArguments) -> Command
     }
 
     let examining = Box::pin(examine(globals, &targets, node.as_deref(), path.is_some()));
-    let cluster = announced("the machines to answer", examining).await?;
+    let cluster = announced("the machines to respond", examining).await?;
     let diagnosis = diagnose(&cluster);
     let plan = DoctorReport { diagnosis: diagnosis.clone(), bundle: None };
     let Some(path) = path else { return Ok(plan.into()) };
     Ok(Outcome::change(plan, async move {
         let unread = bundle::write(globals, &path, (&targets, &cluster), &diagnosis).await?;
-        globals
-            .note("the bundle has names, addresses and agents' logs: read it before you share it");
+        globals.note(
+            "the bundle contains names, addresses and agent logs: read it before you share it",
+        );
         if unread != Some(0) {
             globals.note(
-                "this computer could not read all of the cluster's secrets, so the logs were searched \
-                 for the rest only by their usual shapes",
+                "this computer could not read all of the cluster's secrets, so the others were removed \
+                 from the logs only where they match a common secret format",
             );
         }
         Ok(DoctorReport { diagnosis, bundle: Some(path) }.into())
@@ -154,11 +155,11 @@ async fn fetch_and_record_host_keys<'a>(
     let name = &target.name;
     let failed = |reason: &str| {
         CommandError::remote(format!("cannot record the host keys of {name}: {reason}"))
-            .with_hint(format!("`raptor doctor {name}` looks for the cause"))
+            .with_hint(format!("run `raptor doctor {name}` to find the cause"))
     };
     let id = match target.request_id {
         Some(id) if !target.host_keys.is_empty() => id,
-        _ => return Err(failed("the cluster keeps none for it")),
+        _ => return Err(failed("the cluster does not store host keys for this member")),
     };
 
     let shell = target.through_agent(Some(&client)).await.map_err(|cause| failed(&cause.why))?;
@@ -173,7 +174,7 @@ async fn fetch_and_record_host_keys<'a>(
     let keys: Vec<String> =
         text.lines().filter(is_key).take(HOST_KEYS_MAX).map(str::to_owned).collect();
     if failure.is_some() || keys.is_empty() {
-        return Err(failed(failure.as_deref().unwrap_or("it has none in /etc/ssh")));
+        return Err(failed(failure.as_deref().unwrap_or("there are no host keys in /etc/ssh")));
     }
 
     let changes = vec![fields::machine(id).host_keys().set(&keys)];

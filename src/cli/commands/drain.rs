@@ -73,7 +73,7 @@ impl Report for Drained {
         }
         if !self.staying.is_empty() {
             let staying = list(&self.staying);
-            text.note(format!("these stay with their data, and stop with the machine: {staying}"));
+            text.note(format!("these services stay with their data, and will stop when the machine stops: {staying}"));
         }
         for (service, reason) in &self.data.staying {
             text.note(format!("{service}: {reason}"));

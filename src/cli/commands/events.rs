@@ -90,7 +90,9 @@ fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
         || Some(now.as_millis().saturating_sub(millis(humantime::parse_duration(text).ok()?)));
     let time =
         unix.map(millis).or_else(ago).or_else(|| parse_time(text)).map(Timestamp::from_millis);
-    time.ok_or_else(|| "write it as 10m, 2026-03-01 or 2026-03-01T14:00:00Z".to_owned())
+    time.ok_or_else(|| {
+        "expected a duration or time such as 10m, 2026-03-01 or 2026-03-01T14:00:00Z".to_owned()
+    })
 }
 
 /// Parses an RFC 3339 timestamp into milliseconds since the Unix epoch. The time, or its last parts, may be omitted.
@@ -118,7 +120,7 @@ pub async fn run(globals: &GlobalOptions, arguments: EventsArguments) -> Command
     if let Some(EventsCommand::Send { name, payload }) = command {
         if follows || kind.is_some() || since.is_some() {
             return Err(CommandError::usage(
-                "--follow, --kind and --since are not for `events send`",
+                "--follow, --kind and --since cannot be used with `events send`",
             ));
         }
         let payload = payload.unwrap_or_default();

@@ -93,7 +93,7 @@ fn read_input() -> Result<String, CommandError> {
     std::io::stdin().lock().take(limit + 1).read_to_end(&mut input)?;
     if input.len() > INPUT_LENGTH_MAX {
         return Err(CommandError::user("standard input is longer than 2 MiB").with_hint(
-            "`raptor cp` copies files; `raptor ssh NODE CMD` takes input of any length",
+            "use `raptor cp` to copy files, or `raptor ssh NODE CMD` for input of any length",
         ));
     }
     Ok(BASE64.encode(&input))
@@ -142,7 +142,8 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
     Ok(Outcome::change(ExecPlan { argv: argv.clone(), on: on.clone() }, async move {
         let input = if arguments.stdin { read_input()? } else { String::new() };
         if !arguments.stdin && is_input_waiting() {
-            globals.note("standard input is ignored; `raptor exec -i` passes it to the programs");
+            globals
+                .note("standard input is ignored; use `raptor exec -i` to pass it to the command");
         }
         let request = ExecRequest { on, argv, timeout_ms, input };
         let mut printer = ExecPrinter::new(globals.format.is_json());
@@ -169,7 +170,7 @@ async fn stream(
     }
     if printer.is_empty() {
         return Err(CommandError::user(format!("no member matches {on:?}", on = on.to_string()))
-            .with_hint("`raptor members` lists all members"));
+            .with_hint("run `raptor members` to list the members"));
     }
     ignore_closed_pipe(write(&printer.end()))?;
     Ok(printer.exit_status())

@@ -58,7 +58,7 @@ struct Pushed {
 
 impl Report for Pushed {
     fn text(&self, text: &mut Text) {
-        text.line(format!("{}: the cluster has it", self.image));
+        text.line(format!("{}: available in the cluster", self.image));
     }
 }
 

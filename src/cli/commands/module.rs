@@ -175,7 +175,7 @@ fn read_payload() -> Result<Option<Value>, CommandError> {
 
     let mut text = String::new();
     let read = input.lock().take(PAYLOAD_SIZE_MAX).read_to_string(&mut text);
-    read.map_err(|error| CommandError::user(format!("standard input cannot be read: {error}")))?;
+    read.map_err(|error| CommandError::user(format!("cannot read standard input: {error}")))?;
     if text.trim().is_empty() {
         return Ok(None);
     }

@@ -88,7 +88,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> Comman
         modules.provisioning(&module).and_then(|found| found.manifest.client.clone())
     else {
         return Err(CommandError::user(format!("there is no module {module:?} with a client"))
-            .with_hint("name swarm, nomad, or a module of your own with a section `client`"));
+            .with_hint("use swarm, nomad, or a module of your own that has a `client` section"));
     };
 
     let node = match node {
@@ -104,7 +104,9 @@ pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> Comman
     Ok(Outcome::change(plan.clone(), async move {
         let ConnectPlan { module, node, argv } = &plan;
         if is_shell {
-            globals.note(&format!("this shell is connected to {module} on {node}; `exit` ends it"));
+            globals.note(&format!(
+                "this shell is connected to {module} on {node}; type `exit` to leave it"
+            ));
         }
         let program = program_name(module);
         let audit = AuditedCommand { kind: EventKind::Exec, place: node.clone(), program };
@@ -141,8 +143,8 @@ async fn choose_server(
     }
 
     servers.first().map(ToString::to_string).ok_or_else(|| {
-        CommandError::user(format!("{module} works on no member")).with_hint(format!(
-            "`raptor status` says why; `raptor slave --server-type {module} HOST` sets it up"
+        CommandError::user(format!("{module} is not working on any member")).with_hint(format!(
+            "run `raptor status` to see why, or `raptor slave --server-type {module} HOST` to set it up"
         ))
     })
 }
@@ -175,7 +177,7 @@ async fn read_headers(
         return Err(CommandError::remote(format!(
             "{node} has no credentials for the module: {reason}"
         ))
-        .with_hint("omit --node, or name a member that `raptor status` lists for it"));
+        .with_hint("omit --node, or name a member that `raptor status` lists for the module"));
     }
 
     // The headers are only added to a connection's first request, so the connection must not be reused.

@@ -125,7 +125,8 @@ pub async fn run(globals: &GlobalOptions, command: NotifyCommand) -> CommandResu
     let targets = Targets::read(agent::open(globals).await?).await?;
     Ok(match command {
         NotifyCommand::Add(arguments) => {
-            let next_step = format!("`raptor notify test {}` tries it", arguments.name);
+            let next_step =
+                format!("run `raptor notify test {}` to send a test message", arguments.name);
             outcome(add(globals, targets, arguments).await?, Some(next_step))
         }
         NotifyCommand::Ls => targets.list().await?.into(),
@@ -181,7 +182,9 @@ impl Report for NotifyChange {
 impl Report for Vec<TargetRow> {
     fn text(&self, text: &mut Text) {
         if self.is_empty() {
-            text.note("there are no notification targets; `raptor notify add NAME URL` adds one");
+            text.note(
+                "there are no notification targets; add one with `raptor notify add NAME URL`",
+            );
             return;
         }
 

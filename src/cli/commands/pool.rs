@@ -111,7 +111,7 @@ impl Report for PublicKey {
 impl Report for Vec<SpareRow> {
     fn text(&self, text: &mut Text) {
         if self.is_empty() {
-            text.note("there are no spare hosts; `raptor pool add USER@HOST` adds one");
+            text.note("there are no spare hosts; add one with `raptor pool add USER@HOST`");
             return;
         }
 
@@ -134,7 +134,9 @@ impl Report for Rotated {
         if self.pending.is_empty() {
             text.note("all spare hosts have the new key, and the old key is removed");
         }
-        text.note("earlier backups do not have the new key; `raptor backup` makes a new one");
+        text.note(
+            "earlier backups do not have the new key; run `raptor backup` to make a new backup",
+        );
         for host in &self.pending {
             text.message(format!(
                 "warning: {host} keeps the old key until a member can log in to it"

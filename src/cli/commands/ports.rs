@@ -54,7 +54,8 @@ pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> Co
     let mut wanted = Vec::new();
     for mut forward in arguments.forwards {
         let member = member_overview::find(&members, &forward.node).map_err(|error| {
-            CommandError::user(error.to_string()).with_hint("`raptor members` lists all members")
+            CommandError::user(error.to_string())
+                .with_hint("run `raptor members` to list the members")
         })?;
         forward.node = member.name.to_string();
         wanted.push((member.id.to_string(), forward));
@@ -180,9 +181,9 @@ pub async fn proxy(globals: &GlobalOptions, arguments: ProxyArguments) -> Comman
     let login = arguments.login_file.as_deref().map(read_login).transpose()?;
     if login.is_none() && !wanted.ip().is_loopback() {
         return Err(CommandError::usage(format!(
-            "a proxy at {wanted} lets everybody who reaches this computer into the mesh"
+            "a proxy at {wanted} would open the mesh to anyone who can reach this computer"
         ))
-        .with_hint("ask for a password with --login-file FILE, or omit the address"));
+        .with_hint("require a password with --login-file FILE, or omit the address"));
     }
 
     let connection = agent::open(globals).await?;
@@ -223,7 +224,7 @@ fn read_login(path: &Path) -> Result<SocksLogin, CommandError> {
             [user, password].iter().all(|word| (1..=255).contains(&word.len()))
         })
         .ok_or_else(|| {
-            CommandError::user(format!("{} has no line NAME:PASSWORD", path.display()))
+            CommandError::user(format!("{} has no line of the form NAME:PASSWORD", path.display()))
         })?;
     Ok(SocksLogin { user: user.to_owned(), password: password.to_owned().into() })
 }
@@ -268,7 +269,7 @@ impl Proxy {
             ProxyDestination::Outside => {
                 let host = printable_host(&host);
                 print_message(&format!(
-                    "{host} is not a member of {}; --direct allows other hosts",
+                    "{host} is not a member of {}; use --direct to allow other hosts",
                     self.cluster
                 ));
                 SocksReply::NotAllowed

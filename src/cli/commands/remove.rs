@@ -96,22 +96,22 @@ impl Report for LockedOut {
         }
         if let Some(path) = &self.recovery_key {
             text.message(format!(
-                "keep a private copy of the new recovery key {} elsewhere; older backups need the old key, \
-                 which stays beside it",
+                "keep a private copy of the new recovery key {} elsewhere; older backups need the old \
+                 key, which stays in the same directory",
                 path.display()
             ));
         }
         if self.had_root {
             let members: Vec<&str> = self.members.iter().map(Name::as_str).collect();
             text.message(format!(
-                "warning: a stolen full member had root on all others ({}); only reinstalling a machine removes \
-                 what a thief has left on it",
+                "warning: a stolen full member had root access to all other members ({}); only \
+                 reinstalling a machine removes what a thief has left on it",
                 members.join(", ")
             ));
         }
         text.message(format!(
-            "on your other computers, first run `raptor --connect HOST status` with a remaining member: they \
-             may still ask {}",
+            "on your other computers, first run `raptor --connect HOST status` with a remaining member as \
+             HOST: otherwise they may still connect to {}",
             self.evicted
         ));
         text.message(

@@ -61,7 +61,7 @@ struct RingPlan(WatchRing);
 impl Report for RingPlan {
     fn text(&self, text: &mut Text) {
         text.line(
-            "send the token round the ring, and run the hook tick on each member in each lap",
+            "send the token round the ring, and run the `tick` hook on each member in each lap",
         );
     }
 }
@@ -144,7 +144,7 @@ async fn print_laps(
     loop {
         let overdue = async move {
             sleep(due_in).await;
-            globals.note("the token is overdue; `raptor status` shows the problems");
+            globals.note("the token is overdue; run `raptor status` to check for problems");
             std::future::pending().await
         };
         let next = tokio::select! {

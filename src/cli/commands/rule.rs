@@ -204,7 +204,7 @@ pub struct ScaleArguments {
 
 fn parse_count(text: &str) -> Result<u32, &'static str> {
     text.parse().map_err(
-        |_| "expected a number of machines; `raptor service scale APP/SERVICE=N` scales a service",
+        |_| "expected a number of machines; to scale a service, use `raptor service scale APP/SERVICE=N`",
     )
 }
 

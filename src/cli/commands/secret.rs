@@ -127,7 +127,9 @@ impl Report for SecretChanged {
 
     fn remarks(&self, text: &mut Text) {
         if let Some(name) = &self.set {
-            text.note(format!("`raptor secret get {name}` prints it on members that can read it"));
+            text.note(format!(
+                "to print the secret, run `raptor secret get {name}` on a member that can read it"
+            ));
         }
     }
 }
@@ -232,13 +234,15 @@ impl Report for RecoveryKey {
         match (&self.public, &self.path) {
             (None, _) => text.fail(
                 CommandError::user("the cluster has no recovery key")
-                    .with_hint("`raptor secret recovery --new` creates one"),
+                    .with_hint("create one with `raptor secret recovery --new`"),
             ),
             (Some(public), None) => text.fail(
-                CommandError::user(format!("the recovery key {public} is not in this home"))
-                    .with_hint(
-                        "look on the computer that created the cluster; `--new` makes a new key",
-                    ),
+                CommandError::user(format!(
+                    "the recovery key {public} is not in this home directory"
+                ))
+                .with_hint(
+                    "look on the host that created the cluster, or use `--new` to create a new key",
+                ),
             ),
             (Some(_), Some(path)) => {
                 text.note("keep a private copy outside this computer");
@@ -250,7 +254,7 @@ impl Report for RecoveryKey {
 
 impl Report for KeptKeys {
     fn text(&self, text: &mut Text) {
-        text.note("no member answers; recovery keys in this home:");
+        text.note("no member is reachable; recovery keys in this home directory:");
         for path in &self.paths {
             text.line(path.display());
         }

@@ -196,7 +196,8 @@ pub struct ScaleArguments {
 }
 
 fn parse_scale(text: &str) -> Result<(ServiceSelector, u32), String> {
-    let (target, count) = text.rsplit_once('=').ok_or("write APP/SERVICE=N, such as shop/web=3")?;
+    let (target, count) =
+        text.rsplit_once('=').ok_or("expected APP/SERVICE=N, such as shop/web=3")?;
     let count = count.parse().map_err(|_| format!("{count:?} is not a number"))?;
     let count = checked_replicas(count).map_err(|error| error.to_string())?;
     Ok((target.parse()?, count))
@@ -399,10 +400,10 @@ impl Report for AppRemoved {
         let app = &self.removed;
         text.note(match (&self.volumes, &self.copied) {
             (OwnVolumes::Kept(volumes), _) if !volumes.is_empty() => {
-                format!("{app} is removed; its volumes stay: {}", describe(volumes))
+                format!("{app} is removed; its volumes are kept: {}", describe(volumes))
             }
             (OwnVolumes::Deleted(_), Some(volume)) => format!(
-                "{app} is removed; `raptor volume history {volume}` lists the snapshots that stay for 7 days"
+                "{app} is removed; its snapshots are kept for 7 days: see `raptor volume history {volume}`"
             ),
             _ => format!("{app} is removed"),
         });
@@ -470,7 +471,7 @@ async fn list_or_renew(
     Ok(Outcome::change(request.clone(), async move {
         client.write(&request).await?;
         globals.note(&format!(
-            "{host} gets a new certificate; `raptor service certificates` shows when it has"
+            "{host} will get a new certificate; run `raptor service certificates` to check on it"
         ));
         Ok(Outcome::ENDED)
     }))

@@ -112,7 +112,7 @@ impl Report for Services {
         text.push(table(&self.apps));
         let mut services = self.apps.iter().flat_map(|app| &app.services);
         if services.any(|service| !service.is_ready() && !service.unreachable_nodes.is_empty()) {
-            text.note("`raptor status` says how to get these services back");
+            text.note("run `raptor status` to see how to get these services back");
         }
 
         let mut gap = "\n";
@@ -327,7 +327,7 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     }
 
     if is_empty && arguments.access {
-        globals.remark("found no requests; only `x-ports` and `app_protocol: http` have a log");
+        globals.remark("found no requests; only ports with `x-ports` or `app_protocol: http` have an access log");
     } else if is_empty
         && let Some(explanation) = explain_empty_log(app, service, arguments.previous)
     {
@@ -347,12 +347,14 @@ fn explain_empty_log(
         None => app.app.clone(),
     };
     if previous {
-        return Some(format!("found no lines of removed tasks of {name}; they are kept for a day"));
+        return Some(format!(
+            "found no logs from removed tasks of {name}; they are kept for a day"
+        ));
     }
     let services = service.map_or(app.services.as_slice(), std::slice::from_ref);
     if let Some(member) = services.iter().flat_map(|service| &service.unreachable_nodes).next() {
         return Some(format!(
-            "found no lines of {name}; {member} may have some, but is unreachable"
+            "found no logs for {name}; {member} may have some, but is unreachable"
         ));
     }
 
@@ -360,8 +362,8 @@ fn explain_empty_log(
         return None;
     }
     Some(format!(
-        "{name} has no task, and logs go with their task; `raptor logs {name} --previous` has the last \
-         lines of those that raptor has removed in the last day"
+        "{name} has no tasks, so it has no logs; run `raptor logs {name} --previous` to see the last \
+         lines of tasks that were removed in the past day"
     ))
 }
 

@@ -87,8 +87,8 @@ pub async fn run(
 ) -> CommandResult<'_> {
     if arguments.name.is_some() && arguments.count > 1 {
         let error =
-            CommandError::usage(format!("{} machines cannot have one name", arguments.count));
-        return Err(error.with_hint("leave out --name: raptor numbers the machines"));
+            CommandError::usage(format!("{} machines cannot have the same name", arguments.count));
+        return Err(error.with_hint("omit --name, and raptor will number the machines"));
     }
     if arguments.check_available {
         return compute::check(globals, arguments.compute_type).await;

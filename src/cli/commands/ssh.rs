@@ -68,7 +68,7 @@ impl Report for SshPlan {
 pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> CommandResult<'_> {
     if let Some(option) = arguments.words.first().filter(|word| word.starts_with('-')) {
         return Err(CommandError::usage(format!("`raptor ssh` has no option {option}")).with_hint(
-            "`raptor ssh NODE --info-only` prints an ssh command that you can add it to",
+            "run `raptor ssh NODE --info-only` to print the ssh command, and add the option to that command",
         ));
     }
 

@@ -42,9 +42,9 @@ impl Report for Started {
         if !self.down.is_empty() {
             let names: Vec<&str> = self.down.iter().map(Name::as_str).collect();
             text.message(format!(
-                "error: still unreachable: {}\n  hint: switch each machine on and run `sudo raptor agent start` \
-                 there; if its agent is running already, `raptor doctor` shows whether it hangs; `raptor prune` \
-                 removes members that will not return",
+                "error: still unreachable: {}\n  hint: switch each machine on and run `sudo raptor agent \
+                 start` there; if its agent is already running, run `raptor doctor` to see whether it \
+                 hangs; use `raptor prune` to remove members that will not return",
                 names.join(", ")
             ));
         } else if self.started.is_empty() {

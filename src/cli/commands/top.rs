@@ -85,7 +85,7 @@ async fn refresh<'a>(
                 // The old numbers must not look current while no member responds.
                 output::print_raw(CLEAR_SCREEN)?;
                 output::print(&format!(
-                    "{} does not respond; reconnecting\n",
+                    "{} is not responding; reconnecting\n",
                     connection.status.name
                 ))?;
                 connection = agent::reopen(globals, &connection).await?;

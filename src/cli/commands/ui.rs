@@ -58,7 +58,7 @@ struct UiPlan {
 impl Report for UiPlan {
     fn text(&self, text: &mut Text) {
         let how = if self.read_only { ", read-only" } else { "" };
-        text.line(format!("serve the page at http://127.0.0.1:{}/{how}", self.port));
+        text.line(format!("serve the web UI at http://127.0.0.1:{}/{how}", self.port));
     }
 }
 
@@ -84,7 +84,7 @@ async fn serve(globals: &GlobalOptions, arguments: UiArguments) -> CommandResult
     let (listener, port) = listener::bind(arguments.port).await?;
     let server = Arc::new(Server::new(globals, port, arguments.read_only)?);
     print_link(globals, &server)?;
-    globals.remark("The link works once, for five minutes. Enter: another link. Ctrl-C: end.");
+    globals.remark("The link works once and expires in five minutes. Press Enter for a new link, or Ctrl-C to quit.");
 
     let opening = async {
         match browser::program() {

@@ -86,18 +86,19 @@ impl Report for UpgradeResult {
 
     fn remarks(&self, text: &mut Text) {
         if let Some(error) = &self.error {
-            let hint = "`raptor agent logs NODE` says more; the same command tries again, and `raptor upgrade --cancel` gives it up";
+            let hint = "see `raptor agent logs NODE` for details; repeat the upgrade to try again, or run \
+                 `raptor upgrade --cancel` to cancel it";
             return text.fail(
                 CommandError::remote(format!("the upgrade has stopped at {error}")).with_hint(hint),
             );
         }
         if self.has("skipped") {
             text.note(
-                "`raptor slave USER@HOST`, run with the new version, upgrades a machine over SSH",
+                "to upgrade a skipped machine over SSH, run `raptor slave USER@HOST` with the new version",
             );
         }
         if self.has("away") {
-            text.note("members that are away catch up when they are back");
+            text.note("unreachable members will upgrade when they are back");
         }
         if is_newer(&self.version, BUILD) {
             text.note(format!(
@@ -132,13 +133,14 @@ pub async fn run(
 
 async fn cancel(globals: &GlobalOptions) -> CommandResult<'_> {
     let Some(change) = plan_cancellation(globals).await? else {
-        globals.note("there is no upgrade");
+        globals.note("there is no upgrade to cancel");
         return Ok(Outcome::ENDED);
     };
     Ok(Outcome::change(change.plan, async move {
         change.perform.await?;
         globals
-            .note("cancelled; a member that has begun finishes, and the others keep their program");
+            .note("cancelled; members that have started to upgrade will finish, and the others keep their \
+                 current version");
         Ok(Outcome::ENDED)
     }))
 }

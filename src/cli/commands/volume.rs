@@ -384,7 +384,7 @@ fn copy_cells(copy: &CopyStatus) -> CopyCells {
     } else if copy.standbys.is_empty() && copy.holder.is_none() {
         "none".to_owned()
     } else {
-        "same computer".to_owned()
+        "same host".to_owned()
     };
 
     CopyCells {

@@ -58,7 +58,7 @@ async fn stop_when_home_is_deleted(home: Home) {
     loop {
         let is_gone = is_home_deleted(&home);
         if was_there && was_gone && is_gone {
-            tracing::warn!(home = %home.root().display(), "the home is gone");
+            tracing::warn!(home = %home.root().display(), "the home directory was deleted");
             let _ = kill_process(getpid(), Signal::TERM);
             return;
         }
@@ -129,7 +129,7 @@ fn end(home: &Home, ending: Ending) -> Result<ExitStatus, CommandError> {
 }
 
 fn restart_error(error: &std::io::Error) -> CommandError {
-    CommandError::user(format!("cannot start the agent again: {error}"))
+    CommandError::user(format!("cannot restart the agent: {error}"))
 }
 
 /// Blocks this machine's traffic to the members' mesh addresses until its agent is running.
@@ -186,9 +186,9 @@ fn failure_to_error(failure: &AgentFailure) -> Result<ExitStatus, CommandError> 
 pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
     let home = Home::new(&globals.home);
     if !home.agent_folder().exists() {
-        let error = format!("{} is not the home of an agent", home.root().display());
+        let error = format!("{} is not the home directory of an agent", home.root().display());
         return Err(CommandError::user(error)
-            .with_local_hint("`raptor agent start` starts this machine's members")
+            .with_local_hint("run `raptor agent start` to start this machine's members")
             .with_exit_status(ExitStatus::NO_RESTART));
     }
 
@@ -260,7 +260,7 @@ async fn retry_while_locked<T, E>(
             return started;
         }
         if reported.as_ref() != Some(&holder) {
-            tracing::info!(holder, "another process uses the home; waiting for it");
+            tracing::info!(holder, "another process is using the home directory; waiting for it");
             reported = Some(holder);
         }
         tokio::time::sleep(LOCK_RETRY_INTERVAL).await;

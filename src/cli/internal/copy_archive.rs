@@ -48,7 +48,7 @@ impl Unpacked {
     /// everything else has been copied.
     fn complete(self) -> io::Result<CopyTotals> {
         let Some(path) = self.skipped else { return Ok(self.copied) };
-        fail(format!("all was copied except devices and pipes, such as {}", path.display()))
+        fail(format!("everything was copied except devices and pipes, such as {}", path.display()))
     }
 }
 
@@ -113,7 +113,7 @@ impl CopyRoot {
             Some(path) if path.parent().is_some_and(|parent| directories.contains(parent)) => {
                 Ok(path)
             }
-            _ => fail(format!("the source sent {}, which was not asked for", name.display())),
+            _ => fail(format!("the source sent {}, which was not requested", name.display())),
         }
     }
 
@@ -168,7 +168,7 @@ fn open_source(source: &Path, links: &LinkPolicy) -> io::Result<Option<File>> {
 fn require_file(opened: io::Result<Option<File>>, path: &Path) -> io::Result<File> {
     match opened.map_err(with_path(path))? {
         Some(file) => Ok(file),
-        None => fail(format!("{} is neither a file nor a folder", path.display())),
+        None => fail(format!("{} is neither a file nor a directory", path.display())),
     }
 }
 
@@ -287,10 +287,10 @@ impl ReceiveArguments {
     /// Decides where the archive's first entry goes. `sent` is the entry's name in the archive.
     fn copy_root(&self, target: &Path, sent: &Path, kind: EntryType) -> io::Result<CopyRoot> {
         if kind.is_dir() && !self.recursive {
-            return fail("the source is a folder; -r copies folders");
+            return fail("the source is a directory; use -r to copy directories");
         }
         if !kind.is_dir() && !kind.is_file() {
-            return fail("the source is neither a file nor a folder");
+            return fail("the source is neither a file nor a directory");
         }
 
         // `start` is trusted. `rest` leads from there to the target, and no link in `rest` may be followed.
@@ -324,7 +324,7 @@ impl ReceiveArguments {
 
         let text = target.to_string_lossy();
         if text.ends_with("/.") || (text.ends_with('/') && kind.is_file()) {
-            return fail(format!("there is no folder {}", text.trim_end_matches('.')));
+            return fail(format!("there is no directory {}", text.trim_end_matches('.')));
         }
         let (parent, name) = split_name(&rest);
         let directory =
@@ -335,7 +335,7 @@ impl ReceiveArguments {
     fn unpack(&self, input: impl Read, target: &Path) -> io::Result<Unpacked> {
         let mut archive = Archive::new(input);
         let mut entries = archive.entries()?;
-        let Some(first) = entries.next().transpose()? else { return fail("nothing has arrived") };
+        let Some(first) = entries.next().transpose()? else { return fail("no data was received") };
         let top = self.copy_root(target, &first.path()?, first.header().entry_type())?;
 
         let mut unpacked = Unpacked { copied: CopyTotals::default(), skipped: None };
@@ -407,7 +407,7 @@ impl ReceiveArguments {
                 fchmod(&file, mode)?;
             }
             if io::copy(entry, file)? < entry.size() {
-                return fail("only a part has arrived");
+                return fail("only part of the file was received");
             }
             if self.preserve {
                 preserve(file, entry.header())?;

@@ -147,7 +147,7 @@ impl ExecPrinter {
             let count = format!("{completed} / {acknowledged} node(s) completed / acknowledged\n");
             printed.stdout.extend_from_slice(count.as_bytes());
             if acknowledged == 0 && !self.targets.is_empty() {
-                printed.stderr.extend_from_slice(b"none of the selected members answered\n");
+                printed.stderr.extend_from_slice(b"none of the selected members responded\n");
             } else if let Some(failures) = self.failures() {
                 printed
                     .stderr
@@ -331,7 +331,7 @@ mod tests {
         let targets = ExecEvent::Targets { nodes: vec![name("a")] };
         let (stdout, stderr, _) = run(false, vec![targets, finished("a", None, Some("it failed"))]);
         assert_eq!(stdout, "0 / 0 node(s) completed / acknowledged\n");
-        assert!(stderr.ends_with("none of the selected members answered\n"), "{stderr}");
+        assert!(stderr.ends_with("none of the selected members responded\n"), "{stderr}");
     }
 
     #[test]

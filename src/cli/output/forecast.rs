@@ -54,7 +54,7 @@ fn list<'a>(names: impl IntoIterator<Item = &'a Name>) -> String {
 fn machine_line(machine: &CreatedMachine) -> String {
     let CreatedMachine { rule, compute_type, server_type, by, .. } = machine;
     let action = match &machine.spare_host {
-        Some(host) => format!("takes over the spare host {host}"),
+        Some(host) => format!("adds the spare host {host}"),
         None if machine.stand_in => format!("creates a {compute_type} stand-in inside itself"),
         None => format!("creates a {compute_type} machine"),
     };

@@ -35,7 +35,7 @@ impl CurrentUsage {
         // The cursor needs the last row, or the first line would scroll away.
         if lines.len() >= rows {
             let hidden = lines.split_off(rows.saturating_sub(2)).len();
-            lines.push(format!("{hidden} more lines; `raptor top | less` shows all"));
+            lines.push(format!("{hidden} more lines; run `raptor top | less` to see them all"));
         }
 
         // A wrapped line would take two rows. Like `top`, the view cuts off what does not fit.
@@ -149,7 +149,7 @@ impl Report for PastUsage {
         }
         for member in self.history.members.iter().filter(|member| member.omitted_services > 0) {
             text.message(format!(
-                "warning: {} runs too many services to record all; the history lacks {} of them",
+                "warning: {} runs too many services to record them all; the history omits {} of them",
                 member.node, member.omitted_services
             ));
         }
@@ -162,7 +162,7 @@ impl Report for PastUsage {
 }
 
 fn warning(member: &UnreachableMember) -> String {
-    format!("warning: {} and its tasks are missing: {}", member.node, printable(&member.error))
+    format!("warning: {} and its tasks are not shown: {}", member.node, printable(&member.error))
 }
 
 fn current_cells(usage: &Usage) -> [String; 6] {
@@ -254,7 +254,7 @@ mod tests {
         let screen = sample().screen(7, 80);
         let lines: Vec<&str> = screen.lines().collect();
         assert_eq!(lines.len(), 6);
-        assert_eq!(lines[0], "warning: b and its tasks are missing: timeout");
+        assert_eq!(lines[0], "warning: b and its tasks are not shown: timeout");
         assert!(lines[5].starts_with("2 more lines"), "{screen}");
     }
 }

@@ -55,7 +55,8 @@ impl Report for Forgotten {
         ));
         for member in &self.unreachable {
             text.message(format!(
-                "warning: {member} may still have it; repeat this when it is back"
+                "warning: {member} may still have the snapshot; repeat this command when that member is \
+                 reachable again"
             ));
         }
     }
@@ -77,14 +78,14 @@ impl Report for Checked {
                 );
                 format!("on {holder}, from {owner}: restic --no-lock {store} snapshots")
             } else if damaged.is_empty() {
-                format!("{holder}: all snapshots of {} from {owner} are whole", self.volume)
+                format!("{holder}: all snapshots of {} from {owner} are intact", self.volume)
             } else {
                 format!("{holder}: damaged snapshots: {}", damaged.join(", "))
             });
         }
         if self.exit_status() != ExitStatus::DONE {
             text.fail(CommandError::user(format!("snapshots of {} are damaged", self.volume)).with_hint(
-                "the damaged data is removed, and the next snapshot sends it again; check that member's disk",
+                "the damaged data was removed, and the next snapshot will send it again; check that member's disk",
             ));
         }
     }
@@ -114,14 +115,14 @@ impl Report for SnapshotRestored {
         }
         if [restored].into_iter().chain(others).any(|volume| volume.ends_with(".project")) {
             text.note(
-                "files that you deploy follow the app's current revision; `raptor service rollback` brings \
-                 back earlier versions of them",
+                "files that you deploy follow the app's current revision; use `raptor service rollback` \
+                 to restore earlier versions of them",
             );
         }
         if let Some(name) = &self.saved_as {
             let all = if others.is_empty() { "" } else { " --all" };
             text.note(format!(
-                "`raptor volume restore {restored} --at {name}{all}` brings back what was there"
+                "to undo this, run `raptor volume restore {restored} --at {name}{all}`"
             ));
         }
     }
@@ -153,7 +154,10 @@ impl Report for Vec<VolumeBackup> {
                 text.message(format!("error: {target}: {}", printable(error)));
             }
             if let Some(reason) = &result.left {
-                text.message(format!("{target}: old files are left: {}", printable(reason)));
+                text.message(format!(
+                    "{target}: old files could not be deleted: {}",
+                    printable(reason)
+                ));
             }
         }
     }

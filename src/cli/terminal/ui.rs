@@ -75,7 +75,7 @@ impl Ui for TerminalUi {
 
         tokio::select! {
             response = response => {
-                response.map_err(|error| CommandError::bug(format!("the question was interrupted: {error}")))?
+                response.map_err(|error| CommandError::bug(format!("the prompt was interrupted: {error}")))?
             }
             _ = tokio::signal::ctrl_c() => Err(CommandError::interrupted()),
         }

@@ -190,7 +190,7 @@ async fn write_note(session: &Session, connection: &Connection, text: &str) -> A
     }
 
     journal::send(session, connection, &note).await?;
-    Ok(ActionResponse::result("The note is in the journal.", Vec::new()))
+    Ok(ActionResponse::result("The note was sent.", Vec::new()))
 }
 
 async fn evict(context: &ActionContext, member: &str, typed_name: Option<String>) -> ActionResult {
@@ -206,7 +206,7 @@ async fn evict(context: &ActionContext, member: &str, typed_name: Option<String>
 
     let name = eviction.name().as_str();
     if typed_name.as_deref() != Some(name) {
-        return Err(CommandError::user(format!("type {name} to confirm that it is to be evicted")));
+        return Err(CommandError::user(format!("type {name} to confirm the eviction")));
     }
 
     let orphans = eviction.perform(session, connection).await?;
@@ -264,7 +264,7 @@ async fn ping(connection: &Connection, member: &str) -> ActionResult {
 async fn trace(connection: &Connection, member: &str) -> ActionResult {
     let member = connection.member(member).await?;
     let hops = probe::trace(&connection.client, &member, TRACE_HOPS_MAX, TRACE_PROBES).await?;
-    let verb = if hops.iter().any(|hop| hop.is_end) { "answers" } else { "does not answer" };
+    let verb = if hops.iter().any(|hop| hop.is_end) { "is reachable" } else { "is unreachable" };
     let message =
         format!("{} {verb}; this is the route from {}.", member.name, connection.status.name);
     Ok(ActionResponse::result(message, hop_table(&hops).lines().map(str::to_owned).collect()))
@@ -278,7 +278,7 @@ async fn set_paused(context: &ActionContext, is_paused: bool) -> ActionResult {
 
     rules::set_paused(session, &connection.client, is_paused).await?;
     Ok(ActionResponse::result(
-        if is_paused { "Healing is paused." } else { "Healing goes on." },
+        if is_paused { "Healing is paused." } else { "Healing has resumed." },
         Vec::new(),
     ))
 }
@@ -303,5 +303,5 @@ async fn change(
 }
 
 fn in_progress_response(request: &WriteRequest) -> ActionResponse {
-    ActionResponse::result(format!("The members now {}.", request.note), Vec::new())
+    ActionResponse::result(format!("The cluster will now {}.", request.note), Vec::new())
 }

@@ -42,8 +42,8 @@ impl DialogUi {
         if *current == self.agreed_plan {
             return Ok(());
         }
-        Err(CommandError::user("raptor has done nothing, because the plan has changed")
-            .with_hint("read the current plan, and agree again"))
+        Err(CommandError::user("nothing was done, because the plan has changed")
+            .with_hint("review the current plan, and confirm again"))
     }
 
     pub(super) fn take_messages(&self) -> Vec<String> {
@@ -84,8 +84,8 @@ impl Ui for DialogUi {
             return Ok(());
         }
         Err(CommandError::user(format!(
-            "raptor has stopped, because you have not agreed to this: {question}?"
+            "the action stopped, because you have not confirmed this: {question}?"
         ))
-        .with_hint("open the dialog again for the current plan, or run the command in a terminal"))
+        .with_hint("reopen the dialog to see the current plan, or run the command in a terminal"))
     }
 }

@@ -79,8 +79,10 @@ impl Guard {
         let host = hosts.next().filter(|host| is_loopback_host(host) && hosts.next().is_none());
         let Some(host) = host else {
             let address = format!("http://127.0.0.1:{}/", self.port);
-            return Err(ErrorResponse::forbidden(format!("this page answers only at {address}"))
-                .with_hint("from another computer, forward the port with `ssh -L`"));
+            return Err(ErrorResponse::forbidden(format!(
+                "the web UI is only available at {address}"
+            ))
+            .with_hint("from another computer, forward the port with `ssh -L`"));
         };
 
         let route = Route::find(request.method.as_str(), request.uri.path());
@@ -93,7 +95,7 @@ impl Guard {
                 .is_none_or(|origin| origin.strip_prefix("http://") == Some(host)),
         };
         if !is_same_origin {
-            return Err(ErrorResponse::forbidden("the request comes from another page"));
+            return Err(ErrorResponse::forbidden("the request comes from another website"));
         }
 
         let Some(route) = route else {
@@ -107,7 +109,7 @@ impl Guard {
             return Err(ErrorResponse::new(
                 StatusCode::FORBIDDEN,
                 "read_only",
-                "this page is read-only",
+                "the web UI is read-only",
             )
             .with_hint("start `raptor ui` without --read-only"));
         }
@@ -117,7 +119,7 @@ impl Guard {
 
 pub fn unauthorized(message: &str) -> ErrorResponse {
     ErrorResponse::new(StatusCode::UNAUTHORIZED, "unauthorized", message)
-        .with_hint("press Enter where `raptor ui` runs, and open the link that it prints")
+        .with_hint("press Enter in the terminal where `raptor ui` is running, and open the link that it prints")
 }
 
 /// Returns a header value as text. A non-ASCII value becomes an empty string, which is present but matches nothing.

@@ -54,7 +54,7 @@ pub async fn bind(port: Option<u16>) -> Result<(TcpListener, u16), CommandError>
     };
     opened.map_err(|error| {
         CommandError::user(format!("cannot listen on 127.0.0.1:{wanted}: {error}"))
-            .with_hint("choose another port; --port 0 takes any free one")
+            .with_hint("choose another port, or use --port 0 for any free port")
     })
 }
 

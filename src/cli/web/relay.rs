@@ -79,7 +79,8 @@ impl Relay {
 
     pub fn connection(&self) -> Result<Arc<Connection>, ErrorResponse> {
         self.connection.borrow().clone().ok_or_else(|| {
-            ErrorResponse::unavailable("no member answers").with_hint("`raptor status` says why")
+            ErrorResponse::unavailable("no member is reachable")
+                .with_hint("run `raptor status` to see why")
         })
     }
 

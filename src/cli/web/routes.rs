@@ -66,7 +66,7 @@ impl Default for Limits {
     fn default() -> Self {
         let limit = |count, what| Limit { permits: Arc::new(Semaphore::new(count)), what };
         Self {
-            routes: limit(1, "questions about routes"),
+            routes: limit(1, "requests for routes"),
             logs: limit(3, "open logs"),
             actions: limit(2, "running actions"),
             tabs: limit(64, "open tabs"),
@@ -157,7 +157,7 @@ pub async fn respond(
         Route::Login => {
             let Login { secret } = read(body).await?;
             if !lock(&server.links).redeem(&secret, wall_clock()) {
-                return Err(unauthorized("this link was used already, or has expired"));
+                return Err(unauthorized("this link has already been used, or has expired"));
             }
             Ok(Json(json!({ "token": server.guard.token })).into_response())
         }
@@ -224,7 +224,7 @@ async fn routes(server: &Server, query: RoutesQuery) -> Result<Response, ErrorRe
     let name = from.clone().unwrap_or_else(|| connection.status.name.to_string());
     match timeout(ROUTES_TIMEOUT, connection.client.call(&GetMesh { node: from })).await {
         Ok(view) => Ok(Json(view?).into_response()),
-        Err(_) => Err(ErrorResponse::unavailable(format!("{name} does not answer"))),
+        Err(_) => Err(ErrorResponse::unavailable(format!("{name} is not responding"))),
     }
 }
 
@@ -257,7 +257,7 @@ async fn logs(server: &Server, query: LogsQuery) -> Result<Response, ErrorRespon
     };
     let records = tokio::select! {
         records = connection.client.lines(&request) => records?,
-        () = &mut lost => return Err(ErrorResponse::unavailable("the connection to the cluster is lost")),
+        () = &mut lost => return Err(ErrorResponse::unavailable("the connection to the cluster was lost")),
     };
     let records = unfold(records, |mut records| async move {
         let record = records.next().await.ok()??;
@@ -280,12 +280,12 @@ fn lines(
 
 fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, ErrorResponse> {
     let query = Query::try_from_uri(uri).map(|Query(query)| query);
-    query.map_err(|error| ErrorResponse::invalid(format!("the request's query: {error}")))
+    query.map_err(|error| ErrorResponse::invalid(format!("invalid query string: {error}")))
 }
 
 async fn read<T: DeserializeOwned>(body: Body) -> Result<T, ErrorResponse> {
     let invalid = |cause: &dyn std::fmt::Display| {
-        ErrorResponse::invalid(format!("the request's body: {cause}"))
+        ErrorResponse::invalid(format!("invalid request body: {cause}"))
     };
     let bytes = timeout(BODY_TIMEOUT, to_bytes(body, BODY_SIZE_MAX)).await;
     let bytes = bytes.map_err(|error| invalid(&error))?.map_err(|error| invalid(&error))?;

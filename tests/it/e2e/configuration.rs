@@ -104,7 +104,7 @@ fn config_file_can_be_checked_applied_edited_and_exported() {
     edit("false")
         .run()
         .status(1)
-        .stderr_contains("error: false ended with exit status 1; nothing was changed\n");
+        .stderr_contains("error: false exited with exit status 1; nothing was changed\n");
     edit("sed -i s/probe_period_ms/probe_perod_ms/")
         .run()
         .status(1)

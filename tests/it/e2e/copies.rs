@@ -200,7 +200,7 @@ fn snapshots_of_a_busy_volume_are_of_one_moment_and_bring_it_back() {
             left => Err(left.to_owned()),
         }
     });
-    app.volume("check", &[]).success().stdout_contains("whole");
+    app.volume("check", &[]).success().stdout_contains("intact");
     restic(&["check", "--read-data"]);
 
     // Its folder is deleted under the running task.

@@ -32,7 +32,7 @@ fn cp_exec_and_ssh_take_members_as_scp_and_ssh_do() {
     raptor("cp -r site local-2:ROOT/up --dry-run")
         .success()
         .stdout_contains("copy site to local-2:");
-    raptor("cp site local-2:ROOT/up").run().status(1).stderr_contains("-r copies folders");
+    raptor("cp site local-2:ROOT/up").run().status(1).stderr_contains("use -r to copy directories");
     assert!(!root.join("up").exists());
     raptor("cp -rp site local-2:ROOT/up").success().stdout_is("");
     assert!(root.join("up/empty").is_dir());

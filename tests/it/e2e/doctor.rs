@@ -89,7 +89,7 @@ fn bundle_has_logs_and_state_but_no_secret() {
     assert_clean(&text);
     assert!(text.contains("it said ***.") && text.contains("\"app\": \"shop\""), "{text}");
     let again = sandbox.raptor(["doctor", "--bundle=whole.tar.gz"]).current_dir(sandbox.path());
-    again.run().status(1).stderr_contains("exists already");
+    again.run().status(1).stderr_contains("already exists");
 }
 
 #[test]

@@ -118,7 +118,7 @@ volumes: {store: {}}
         .status(1)
         .stdout_contains("problem: shop/store is down: ")
         .stdout_contains(&format!("if {home} will not return, `raptor volume "));
-    shop.sandbox.raptor(["services"]).success().stderr_contains("`raptor status` says how");
+    shop.sandbox.raptor(["services"]).success().stderr_contains("`raptor status` to see how");
     stays(Duration::from_secs(2), "it starts nowhere else", || {
         let nodes = nodes(&shop, "store");
         if nodes.is_empty() { Ok(()) } else { Err(format!("{nodes:?}")) }

@@ -133,8 +133,9 @@ fn exec_output_has_the_format_of_consul_exec() {
 
     // The command reads standard input only on request, because it may be the list of a shell loop.
     let run = sandbox.raptor(["exec", "--on", "local-1", "--", "cat"]).stdin("hello").success();
-    run.stdout_is("1 / 1 node(s) completed / acknowledged\n")
-        .stderr_contains("standard input is ignored; `raptor exec -i` passes it to the programs");
+    run.stdout_is("1 / 1 node(s) completed / acknowledged\n").stderr_contains(
+        "standard input is ignored; use `raptor exec -i` to pass it to the command",
+    );
     let run = sandbox.raptor(["exec", "-i", "--on", "name!=local-3", "--", "cat"]).stdin("hello");
     let mut lines: Vec<String> = run.success().stdout.lines().map(str::to_owned).collect();
     lines.sort();
@@ -360,7 +361,7 @@ fn dry_run_of_agent_commands_stops_and_starts_no_agent() {
     // With `--connect`, the command is about that agent only.
     let at = |place: &str, words: &[&str]| sandbox.raptor(["--connect", place]).args(words).run();
     at("unix:/nosuch", &["agent", "stop"]).status(1).stderr_contains("no agent answers");
-    at("unix:/nosuch", &["clean", "--yes"]).status(2).stderr_contains("about this computer");
+    at("unix:/nosuch", &["clean", "--yes"]).status(2).stderr_contains("only acts on this computer");
     sandbox.raptor(["--home", &home, "agent", "status"]).success();
     let socket = format!("unix:{home}/agent/agent.sock");
     let stopped = at(&socket, &["agent", "stop", "-o", "json"]).status(0).stdout_json();

@@ -141,7 +141,7 @@ fn failed_port_forward_reports_the_reason() {
         &["forward", "0:lokal-2:80"],
         1,
         "error: no member \"lokal-2\"; did you mean \"local-2\"?\n  \
-         hint: `raptor members` lists all members\n",
+         hint: run `raptor members` to list the members\n",
     );
     let holder = TcpListener::bind("127.0.0.1:0").unwrap();
     let busy = holder.local_addr().unwrap();
@@ -226,8 +226,8 @@ fn proxy_reaches_members_by_name_or_address_and_refuses_other_hosts() {
             &format!("nothing listens on port {port} of local-2"),
             "no member \"local-9\"; did you mean \"local-2\"?",
             "local-2.other.raptor is not a member of default",
-            "127.0.0.1 is not a member of default; --direct allows other hosts",
-            "localhost is not a member of default; --direct allows other hosts",
+            "127.0.0.1 is not a member of default; use --direct to allow other hosts",
+            "localhost is not a member of default; use --direct to allow other hosts",
         ]
     );
 
@@ -244,8 +244,8 @@ fn proxy_reaches_members_by_name_or_address_and_refuses_other_hosts() {
         curl(&listeners[0], &[], host, service.port).status(97);
     }
     sandbox.raptor(["proxy", "*:0"]).run().status(2).stderr_contains(
-        "error: a proxy at [::]:0 lets everybody who reaches this computer into the mesh\n  \
-         hint: ask for a password with --login-file FILE, or omit the address\n",
+        "error: a proxy at [::]:0 would open the mesh to anyone who can reach this computer\n  \
+         hint: require a password with --login-file FILE, or omit the address\n",
     );
 }
 

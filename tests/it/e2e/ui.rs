@@ -324,7 +324,9 @@ fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
         tab.wait_for_event(start);
     }
     assert!(user.act(&json!({"action": "ping", "member": "local-1"}), 200).contains("4 of 4"));
-    assert!(user.act(&json!({"action": "trace", "member": "local-1"}), 200).contains("answers"));
+    assert!(
+        user.act(&json!({"action": "trace", "member": "local-1"}), 200).contains("is reachable")
+    );
     let evict = json!({"action": "evict", "member": "local-1", "confirm": "local-1"});
     assert!(user.act(&evict, 400).contains("the last member"));
     for (action, is_paused) in [("pause", true), ("resume", false)] {

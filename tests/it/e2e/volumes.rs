@@ -88,7 +88,7 @@ fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
     });
 
     let removed = sandbox.raptor(["service", "rm", "shop"]).success();
-    removed.stderr_contains("its volumes stay: shop_data (6 B)");
+    removed.stderr_contains("its volumes are kept: shop_data (6 B)");
     assert!(Path::new(&path).exists());
     sandbox.raptor(["volume", "rm", "shop_data", "--yes"]).success();
     assert!(!Path::new(&path).exists());

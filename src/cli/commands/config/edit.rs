@@ -20,7 +20,7 @@ pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult
     let draft = EditableConfig::open(globals).await?;
     let parent = std::env::temp_dir();
     let directory = input_file::private_folder(&parent)
-        .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;
+        .map_err(|error| CommandError::file("create a directory in", &parent, &error))?;
     let file = directory.path().join("mutable_config.json");
     std::fs::write(&file, &draft.text)
         .map_err(|error| CommandError::file("write", &file, &error))?;
@@ -43,7 +43,8 @@ pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult
     if let Some(error) = draft.conflict(globals, &source, &edited)? {
         // Keep the temporary directory, so that the user's text is not lost.
         let _ = directory.keep();
-        let hint = "`raptor config edit` starts from the current values; your text is kept in";
+        let hint =
+            "run `raptor config edit` again to start from the current values; your text is kept in";
         return Err(error.with_hint(format!("{hint} {}", file.display())));
     }
     Ok(draft.plan(globals, source, edited, note)?.into())
@@ -67,6 +68,6 @@ fn open_editor(file: &Path) -> Result<(), CommandError> {
         Some(code) => format!("exit status {code}"),
         None => "a signal".to_owned(),
     };
-    Err(CommandError::user(format!("{editor} ended with {how}; nothing was changed"))
-        .with_hint("choose another editor with EDITOR"))
+    Err(CommandError::user(format!("{editor} exited with {how}; nothing was changed"))
+        .with_hint("set EDITOR to choose another editor"))
 }

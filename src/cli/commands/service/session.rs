@@ -147,7 +147,8 @@ pub(super) async fn run(
             records(&client.app_sections().await?).get(&app).map(AsRef::as_ref),
             &service,
         ) {
-            globals.note(&format!("{app}/{service} runs as it was deployed last"));
+            globals
+                .note(&format!("{app}/{service} runs with the configuration of its last deploy"));
         } else {
             request.services.push(service.clone());
             let reading = read(&request, &Project);
@@ -254,6 +255,6 @@ async fn wait_until_created(
         shown = stage;
     }
     let reason =
-        format!("{app}/{target} did not run: its member is silent, or the app was removed");
-    Err(CommandError::remote(reason).with_hint("`raptor status` shows the problems"))
+        format!("{app}/{target} did not run: its member is unreachable, or the app was removed");
+    Err(CommandError::remote(reason).with_hint("run `raptor status` to check for problems"))
 }

@@ -1,4 +1,4 @@
-// Buttons that do something in the cluster. Each shows the command that does the same.
+// Buttons and dialogs that act on the cluster. Each dialog shows the equivalent command.
 
 import { call } from "./api.js";
 import { quote } from "./format.js";
@@ -6,9 +6,11 @@ import { canAct, isLive } from "./store.js";
 import { html, signal, useEffect, useState } from "./vendor/preact.js";
 import { CloseButton, Command, Dialog, Failure, prose } from "./widgets.js";
 
-// An action has `label`, `title`, and `words` and `request` as functions of what was typed into its `field`.
-// An action with an `effect` changes something. Its dialog first shows the plan and the question of its command, or
-// why the command would stop, and waits until the user has agreed. `planRequest` replaces `request` for that.
+// An action has a `label` and a `title`. Its functions `words` (the command line) and `request` (the API request)
+// receive the text that the user typed into its optional `field`.
+//
+// An action with an `effect` changes the cluster. Its dialog first does a dry run, shows the resulting plan and prompt
+// or the error, and waits for confirmation. The dry run uses `planRequest` if there is one, and otherwise `request`.
 
 export const ping = (member) => ({
   label: "Ping",
@@ -27,7 +29,7 @@ export const trace = (member) => ({
 export const evict = (member) => ({
   label: "Evict",
   title: `Evict ${member}`,
-  effect: "Its key leaves the cluster for good, and its tasks stop. The machine is not destroyed.",
+  effect: "The member's key is removed from the cluster permanently, and its tasks stop. The machine is not destroyed.",
   isDangerous: true,
   field: { label: `Type ${member} to confirm`, value: "", isValid: (text) => text === member },
   words: () => `evict ${quote(member)}`,
@@ -38,7 +40,7 @@ export const evict = (member) => ({
 export const pause = {
   label: "Pause healing",
   title: "Pause healing",
-  effect: "The members create and remove no machines until you resume. Services still move.",
+  effect: "The cluster will not create or remove machines until you resume. Services can still move between members.",
   words: () => "config set fleet.paused true",
   request: () => ({ action: "pause" }),
 };
@@ -46,7 +48,7 @@ export const pause = {
 export const resume = {
   label: "Resume healing",
   title: "Resume healing",
-  effect: "The members create and remove machines again, as the rules ask.",
+  effect: "The cluster will create and remove machines again, according to its rules.",
   words: () => "config set fleet.paused false",
   request: () => ({ action: "resume" }),
 };
@@ -69,7 +71,7 @@ export const runJob = (app, service) => ({
 export const scale = (app, service, replicas) => ({
   label: "Scale",
   title: `Scale ${app}/${service}`,
-  effect: "Tasks are started or stopped until this many run.",
+  effect: "Tasks are started or stopped until this many are running.",
   field: { label: "Tasks", type: "number", value: String(replicas), isValid: (text) => /^\d+$/.test(text) },
   words: (text) => `service scale ${quote(`${app}/${service}=${text}`)}`,
   request: (text) => ({ action: "scale", app, service, replicas: Number(text) }),
@@ -86,7 +88,7 @@ export const rollback = (app, revision) => ({
 export const recover = (volume) => ({
   label: "Recover",
   title: `Recover ${volume}`,
-  effect: "The app continues from the last copy, without the later writes. If you can, bring its machine back instead.",
+  effect: "The app continues from the latest snapshot, and anything written after it will be missing. If you can, bring the machine back instead.",
   isDangerous: true,
   words: () => `volume recover ${quote(volume)}`,
   request: () => ({ action: "recover", volume }),

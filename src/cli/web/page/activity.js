@@ -1,4 +1,4 @@
-// The journal, newest first, with the chat.
+// The Activity page: the journal's events, newest first, and the chat.
 
 import { call } from "./api.js";
 import { clock, day, quote } from "./format.js";
@@ -73,7 +73,7 @@ function Present() {
     <${Card} title="Who is here" kind="presence">
       ${people.length > 0 ? html`<ul class="pairs">${people.map(person)}</ul>` : html`<p>Nobody.</p>`}
       <p class="muted small">
-        A person's name is what their computer claims. Only the member that signed an event is proven.
+        Operator names are self-reported. Only the member that signed an event is verified.
       </p>
     <//>`;
 }
@@ -91,13 +91,13 @@ export function Activity() {
     <${Card} key=${title} title=${title}><ul class="events">${ofDay.map(eventRow)}</ul><//>`);
   return html`
     <${PageHead} title="Activity">
-      <div class="filters" role="group" aria-label="Kinds of events">${Object.keys(GROUPS).map(filter)}</div>
+      <div class="filters" role="group" aria-label="Event types">${Object.keys(GROUPS).map(filter)}</div>
     <//>
     <div class="split">
       <div class="stack">
         ${canAct.value && html`<${NoteForm} />`}
         ${days}
-        ${days.length === 0 && html`<div class="card"><${Empty} text="There are no such events." /></div>`}
+        ${days.length === 0 && html`<div class="card"><${Empty} text="There are no matching events." /></div>`}
         <${Command} words="events -f" />
       </div>
       <${Present} />

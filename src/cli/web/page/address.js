@@ -1,4 +1,4 @@
-// The page's own addresses: #/PAGE/NAME?OPTIONS. All that somebody may want to send or bookmark is in them.
+// Routing. URLs have the form #/PAGE/NAME?OPTIONS, and contain all state that is worth sharing or bookmarking.
 
 import { signal } from "./vendor/preact.js";
 
@@ -23,7 +23,7 @@ export function readAddress() {
   address.value = parse(location.hash);
 }
 
-/** The address of a page. Options without a value are left out. */
+/** Returns the URL of a page. Options without a value are left out. */
 export function href(page, name = null, options = {}) {
   const given = Object.entries(options).filter(([, value]) => value != null && value !== "");
   const query = given.length > 0 ? `?${new URLSearchParams(given)}` : "";

@@ -1,14 +1,14 @@
-// Requests to `raptor ui`. The token is in localStorage, which is bound to the port. A cookie is not: it
-// would also be sent to a member's page that `raptor net forward` has put on this computer.
+// Requests to `raptor ui`. The token is kept in localStorage, which is isolated per port. Cookies are not:
+// the browser would also send one to any website that `raptor net forward` serves on this host.
 
 import { signal } from "./vendor/preact.js";
 
 const TOKEN_KEY = "raptor.token";
 
-/** Why this browser may not use the page; null while it may. */
+/** The reason why this browser is not logged in, or null if it is logged in. */
 export const loginProblem = signal(null);
 
-/** The server's refusal. `hint` says what to do next, and may be empty. */
+/** A failed request. `hint` says what to do next, and may be empty. */
 export class ApiError extends Error {
   constructor(message, hint) {
     super(message);
@@ -25,20 +25,20 @@ async function send(path, body, abort) {
     Object.assign(options, { method: "POST", body: JSON.stringify(body) });
   }
   const response = await fetch(path, options).catch(() => {
-    throw new ApiError("raptor ui does not answer.", "Start it again, and open the link that it prints.");
+    throw new ApiError("raptor ui is not responding.", "Start it again, and open the link that it prints.");
   });
   if (response.ok) return response;
   if (response.status === 401) loginProblem.value ??= "This browser is not logged in.";
   const { message, hint } = await response.json().catch(() => ({}));
-  throw new ApiError(message ?? `raptor ui answered with status ${response.status}.`, hint);
+  throw new ApiError(message ?? `raptor ui responded with status ${response.status}.`, hint);
 }
 
-/** Sends a POST if there is a body, and otherwise a GET. Resolves to the answer's JSON. */
+/** Sends a POST if there is a body, and otherwise a GET. Resolves to the response's JSON. */
 export async function call(path, body, abort) {
   return (await send(path, body, abort)).json();
 }
 
-/** Calls `receive` with the JSON lines of each chunk, until the stream ends. EventSource has no headers. */
+/** Calls `receive` with the JSON lines of each chunk, until the stream closes. EventSource cannot send headers. */
 export async function readLines(path, abort, receive) {
   const response = await send(path, undefined, abort);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -52,7 +52,7 @@ export async function readLines(path, abort, receive) {
   }
 }
 
-/** Exchanges the secret of a one-time link for a token, and takes it out of the address. */
+/** Exchanges the secret of a one-time link for a token, and removes the secret from the URL. */
 export async function logIn() {
   const secret = location.hash.slice(1);
   const hasSecret = secret !== "" && !secret.startsWith("/");
@@ -65,9 +65,9 @@ export async function logIn() {
     localStorage.setItem(TOKEN_KEY, (await call("/login", { secret })).token);
     loginProblem.value = null;
   } catch {
-    // A second click on the link is harmless in the browser that has used it.
+    // Opening the link again is not an error in a browser that is already logged in.
     const hasToken = localStorage.getItem(TOKEN_KEY) !== null;
-    loginProblem.value = hasToken ? null : "This link was used already, or it is older than five minutes.";
+    loginProblem.value = hasToken ? null : "This link has already been used, or is more than five minutes old.";
   }
 }
 

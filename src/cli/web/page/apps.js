@@ -1,4 +1,4 @@
-// Apps with their services, and one app with its tasks and its log.
+// The Apps page: the list of apps and their services, and the details of a single app.
 
 import { ActionButton, restart, runJob, scale } from "./actions.js";
 import { address, href } from "./address.js";
@@ -11,7 +11,7 @@ import { html } from "./vendor/preact.js";
 import { Snapshots, Volumes } from "./volumes.js";
 import { Age, Card, Command, Empty, MemberLink, PageHead, prose, Shape, State, Table, toneOf } from "./widgets.js";
 
-/** More tasks than this are only counted. */
+/** A service with more tasks than this shows only their count, without a shape for each task. */
 const SHAPES_MAX = 12;
 
 function Published({ endpoint }) {
@@ -31,7 +31,7 @@ function OpenPorts({ ports, members, address, scope, public_addresses, awaits_co
   return html`
     <div class="muted small">
       ${ports.join(", ")} on ${members.join(", ")}${addresses}: ${SCOPES[scope]}${at}
-      ${awaits_consent && html`; <code>raptor deploy</code> asks whether to open it`}
+      ${awaits_consent && html`; <code>raptor deploy</code> will ask whether to open it`}
     </div>`;
 }
 
@@ -111,7 +111,7 @@ function Tasks({ status }) {
     <${Card} kind="flush" title="Tasks">
       ${tasks.length > 0
         ? html`<${Table} label="Tasks" columns=${columns}>${tasks.map(row)}<//>`
-        : html`<${Empty} text="No task runs." />`}
+        : html`<${Empty} text="No tasks are running." />`}
     <//>`;
 }
 
@@ -146,6 +146,6 @@ export function Apps() {
       ? html`<div class="stack">${apps.value.map(card)}<${Command} words="services" /></div>`
       : html`
         <div class="card">
-          <${Empty} text="No app runs yet. In a folder with a compose.yaml, type:" words="deploy" />
+          <${Empty} text="No apps are deployed yet. In a directory with a compose.yaml, run:" words="deploy" />
         </div>`}`;
 }

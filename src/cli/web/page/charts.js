@@ -71,8 +71,8 @@ export function serviceLines(usage, columns) {
   const names = Object.keys(columns);
   const byService = Map.groupBy(usage.services, (history) => history.service);
   return [...byService].map(([label, histories]) => {
-    // In the interval of a move, the old and the new member both have a value, and their sum would be a false peak.
-    // So a member on which the service has stopped counts only if the service continued nowhere.
+    // While a service moves, the old and the new member both have a value, and their sum would be a false peak.
+    // So a member on which the service has stopped counts only if the service did not continue on any member.
     const values = new Map([...sumByTime(histories, names), ...sumByTime(histories, names, outlastsInterval)]);
     return { label, values, isRunning: histories.some((history) => history.is_running) };
   });
@@ -211,7 +211,7 @@ function Chart({ title, lines, ...content }) {
       <h3>${title}</h3>
       ${known.length > 0
         ? html`<${Plot} lines=${known} ...${content} />`
-        : html`<p class="muted small">There are no measurements.</p>`}
+        : html`<p class="muted small">No data.</p>`}
     </figure>`;
 }
 

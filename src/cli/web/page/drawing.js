@@ -1,17 +1,17 @@
-// A graph as SVG, for the map and the simulator. Members are links, so that focus, names and "open in a new
-// tab" work as everywhere. All lines of one kind are one path, so that 1,000 members stay fast.
+// Draws a graph as SVG, for the map and the simulator. Members are `<a>` elements, so that focus, accessible names and
+// "open in a new tab" work as usual. All lines of one kind share a path, which keeps 1,000 members fast.
 
 import { html, useMemo } from "./vendor/preact.js";
 import { SHAPES } from "./widgets.js";
 
-/** Up to this many members all have their name beside them. */
+/** With up to this many members, every member is labelled with its name. */
 const LABELS_MAX = 60;
-/** Above this many, names point away from the middle, so that they do not overlap. */
+/** With more members than this, labels point away from the centre, so that they do not overlap. */
 const LEVEL_LABELS_MAX = 24;
-/** Up to this many members all links are drawn, and each member is a stop for the Tab key. */
+/** With up to this many members, all links are drawn and every member is a tab stop. */
 export const DETAILS_MAX = 150;
 
-/** The radius that leaves room for the names, in a drawing that is 720 wide. */
+/** Returns a radius that leaves space for the labels in a drawing that is 720 units wide. */
 export function radiusFor(size) {
   return size > LABELS_MAX ? 275 : 250;
 }
@@ -52,7 +52,7 @@ function mark({ name, tone, label, address, isSelected }, point, size, isTabStop
     </a>`;
 }
 
-/** The arrow keys go from member to member. */
+/** Moves the focus between members with the arrow keys. */
 function moveFocus(event) {
   const step = { ArrowRight: 1, ArrowDown: 1, ArrowLeft: -1, ArrowUp: -1 }[event.key];
   if (!step) return;
@@ -62,11 +62,11 @@ function moveFocus(event) {
 }
 
 /**
- * `members` are `{name, tone, label, address, isSelected}`, and `points` has their places. `children` are
- * drawn behind them, and `front` before them.
+ * `members` are `{name, tone, label, address, isSelected}`, and `points` has their positions. `children` are
+ * drawn behind the members, and `front` on top of them.
  */
 export function Drawing({ label, members, points, front, children }) {
-  // Preact skips an element that it has seen, so a change costs what has changed.
+  // Preact skips elements that it has already rendered, so with this cache only changed members are rendered again.
   const cache = useMemo(() => ({ marks: new Map() }), []);
   const size = members.length;
   const tabStop = members.find((member) => member.isSelected) ?? members[0];

@@ -1,4 +1,4 @@
-// Numbers, times and commands as people read them.
+// Formats numbers, times and commands for display.
 
 export function count(number, noun) {
   return `${number} ${noun}${number === 1 ? "" : "s"}`;
@@ -34,14 +34,14 @@ export function day(time) {
   return DAY.format(new Date(time));
 }
 
-/** Orders names as people do: web-2 before web-10. */
+/** Compares names in natural order: web-2 before web-10. */
 export const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 export function sentence(text) {
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
-/** One word for a POSIX shell. */
+/** Quotes `word` for a POSIX shell, if necessary. */
 export function quote(word) {
   return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
 }

@@ -1,4 +1,4 @@
-// Keys that work on every page. Single letters get in the way of speech input, so they can be switched off
+// Keyboard shortcuts for all pages. Single-key shortcuts interfere with speech input, so they can be turned off
 // (WCAG 2.1.4).
 
 import { go, href } from "./address.js";
@@ -60,7 +60,7 @@ export function KeyboardHelp() {
   const keys = [
     ["/", "Find a member or an app"],
     ["j k", "Next and previous member or app"],
-    ["← →", "Along the ring"],
+    ["← →", "Move along the ring"],
     ["Enter", "Open"],
     ["Esc", "Back"],
     ["c", "Copy the command"],
@@ -68,10 +68,10 @@ export function KeyboardHelp() {
   ];
   const rows = keys.map(([names, text]) => [names.split(" ").map((key) => html`<kbd>${key}</kbd> `), text]);
   return isHelpOpen.value && html`
-    <${Dialog} title="Keys" onClose=${() => (isHelpOpen.value = false)}>
+    <${Dialog} title="Keyboard shortcuts" onClose=${() => (isHelpOpen.value = false)}>
       <${Facts} rows=${rows} />
       <label>
-        <input type="checkbox" checked=${areShortcutsOn.value} onChange=${switchShortcuts} /> Use the letters
+        <input type="checkbox" checked=${areShortcutsOn.value} onChange=${switchShortcuts} /> Enable single-key shortcuts
       </label>
       <div class="buttons end"><${CloseButton} /></div>
     <//>`;

@@ -1,5 +1,5 @@
-// Where the members of a graph are drawn. Pure. There is no force layout: raptor's links form an expander,
-// which forces turn into a ball of wool.
+// Pure functions that position the members of a graph. There is no force-directed layout, because raptor's links
+// form an expander graph, which such a layout draws as an unreadable tangle.
 
 /** A point at `turn` (0 to 1) of a circle, clockwise from its top. */
 export function polar(radius, turn) {
@@ -8,14 +8,16 @@ export function polar(radius, turn) {
   return { x: round(radius * Math.sin(angle)), y: round(-radius * Math.cos(angle)), turn };
 }
 
-/** The place of each name on a circle, in the given order. */
+/** Returns a map from each name to its position on a circle, in the given order. */
 export function ringLayout(names, radius) {
   return new Map(names.map((name, index) => [name, polar(radius, index / names.length)]));
 }
 
 /**
- * The member before each member on its route from `view.node`. A route tells its first hop, its length and
- * its round-trip time; the one before it is the neighbour whose own route fits these best.
+ * Returns a map from each member to its predecessor on the route from `view.node`.
+ *
+ * A route only records its first hop, hop count and round-trip time. The predecessor is therefore a guess: the
+ * neighbour whose own route matches these values best.
  */
 export function routeParents(view, graph) {
   const routes = new Map(view.routes.filter((route) => route.hops).map((route) => [route.node, route]));
@@ -39,7 +41,7 @@ export function routeParents(view, graph) {
   return parents;
 }
 
-/** The members on the route to `name`, with both ends; empty if there is no route. */
+/** Returns the members on the route to `name`, including both ends, or an empty array if there is no route. */
 export function pathTo(name, parents) {
   if (!parents.has(name)) return [];
   const path = [name];
@@ -48,8 +50,8 @@ export function pathTo(name, parents) {
 }
 
 /**
- * A tree around `view.node`: one circle for each hop, and for each member a sector as wide as its share of
- * the leaves. Members without a route are on a further circle.
+ * Lays out a radial tree around `view.node`, with one circle per hop. Each member gets a sector in proportion
+ * to its share of the leaves. Members without a route are placed on an extra outer circle.
  */
 export function hopsLayout(view, parents, radius) {
   const children = Map.groupBy(parents.keys(), (name) => parents.get(name));
@@ -75,12 +77,12 @@ export function hopsLayout(view, parents, radius) {
   return { points, radii: Array.from({ length: hopsMax }, (_, index) => (index + 1) * step) };
 }
 
-/** One SVG path of straight lines between pairs of names. */
+/** Returns an SVG path of straight lines between pairs of names. */
 export function lines(pairs, points) {
   return path(pairs, points, (from, to) => `L${to.x} ${to.y}`);
 }
 
-/** The same on a ring: neighbours are joined along the circle, and the others by a curve inside it. */
+/** Like `lines`, but for a ring. Neighbours are joined along the circle, and other pairs by a curve inside it. */
 export function chords(pairs, points, radius) {
   return path(pairs, points, (from, to) => {
     const ahead = (to.turn - from.turn + 1) % 1;

@@ -8,7 +8,7 @@ import { Card, Command, Failure } from "./widgets.js";
 
 const LINES_MAX = 1000;
 const RETRY_MS = 3000;
-// Colours and other sequences for a terminal (ECMA-48, section 5.4).
+// Terminal escape sequences, such as colours (ECMA-48, section 5.4).
 const CONTROL_SEQUENCE = /\u001b\[[0-?]*[ -/]*[@-~]/g;
 
 function line({ task, at, stream, text }, key) {
@@ -20,7 +20,7 @@ function line({ task, at, stream, text }, key) {
     </div>`;
 }
 
-/** `{lines, error}`. The stream is open only while the tab is visible; it begins with the last lines. */
+/** Returns `{lines, error}`. The stream starts with the most recent lines, and is open only while the tab is visible. */
 function useLog(app, service, access) {
   const [log, setLog] = useState({ lines: [] });
   useEffect(() => {
@@ -37,7 +37,7 @@ function useLog(app, service, access) {
         setLog({ lines });
       }).catch((error) => error);
       if (stop.signal.aborted) return;
-      setLog({ lines, error: ended instanceof ApiError ? ended : new ApiError("The log broke off.") });
+      setLog({ lines, error: ended instanceof ApiError ? ended : new ApiError("The log stream was interrupted.") });
       timer = setTimeout(follow, RETRY_MS);
     }
     follow();
@@ -54,7 +54,7 @@ export function Logs({ app, services }) {
   const [access, setAccess] = useState(false);
   const { lines, error } = useLog(app, service, access);
   const [box, isAtEnd] = [useRef(), useRef(true)];
-  // Somebody who has scrolled up is reading, and stays where they are.
+  // Scroll to new lines, unless the user has scrolled up to read.
   useLayoutEffect(() => {
     if (isAtEnd.current) box.current.scrollTop = box.current.scrollHeight;
   }, [lines]);
@@ -76,7 +76,7 @@ export function Logs({ app, services }) {
       <div
         ref=${box} class="log" role="log" aria-live="off" aria-label="Log" tabindex="0" onScroll=${onScroll}
       >
-        ${lines.length > 0 ? lines : "No lines yet."}
+        ${lines.length > 0 ? lines : "No log lines yet."}
       </div>
       <${Command} words="logs -f ${access ? "--access " : ""}${quote(service ? `${app}/${service}` : app)}" />
     <//>`;

@@ -1,4 +1,4 @@
-// The frame around all pages, and the start. docs/guides/web-ui.md describes the page for users.
+// The entry point, and the layout that all pages share. docs/guides/web-ui.md is the user guide.
 
 import { ActionDialog } from "./actions.js";
 import { Activity } from "./activity.js";
@@ -23,7 +23,7 @@ const PAGES = new Map([
   ["simulator", ["Simulator", Simulator]],
 ]);
 
-/** A screen reader hears of the cluster at most this often. */
+/** The minimum interval between announcements of the cluster's state to a screen reader. */
 const ANNOUNCE_MS = 5000;
 
 function Find() {
@@ -62,12 +62,12 @@ function Header() {
     <header>
       <div class="brand">
         <img src="/assets/icon.svg" alt="" width="26" height="26" /><strong>raptor</strong>
-        ${cluster && html`<span class="chip" title="${member} answers this page">${cluster}</span>`}
+        ${cluster && html`<span class="chip" title="Connected to ${member}">${cluster}</span>`}
         ${session.value?.read_only && html`<span class="chip">read-only</span>`}
       </div>
       <nav aria-label="Pages">${[...PAGES].map(link)}</nav>
       <${Find} />
-      <button class="quiet optional" aria-label="Keys" onClick=${() => (isHelpOpen.value = true)}>?</button>
+      <button class="quiet optional" aria-label="Keyboard shortcuts" onClick=${() => (isHelpOpen.value = true)}>?</button>
     </header>`;
 }
 
@@ -80,7 +80,7 @@ function Announcer() {
   return html`<p class="unseen" aria-live="polite">${text}</p>`;
 }
 
-/** In place of a page that needs a cluster, until one has answered. */
+/** The placeholder for pages that need a cluster, shown until a member has responded. */
 function Waiting() {
   const { state, message } = connection.value;
   return html`
@@ -88,14 +88,14 @@ function Waiting() {
     ${message && html`
       <div class="card">
         <${Empty} text=${message} words=${state === "no_cluster" && "spawn --count 3"} />
-        <p class="caption">The <a href=${href("simulator")}>simulator</a> needs no cluster.</p>
+        <p class="caption">The <a href=${href("simulator")}>simulator</a> works without a cluster.</p>
       </div>`}`;
 }
 
 function Main() {
   const { page } = address.value;
   const [main, lastPage] = [useRef(), useRef(page)];
-  // A new page begins at its heading, as after a real page load.
+  // Move the focus to the new page's heading, as if the browser had loaded a new document.
   useEffect(() => {
     if (lastPage.current !== page && !main.current.contains(document.activeElement)) {
       main.current.querySelector("h1")?.focus();
@@ -127,7 +127,7 @@ function Page() {
       <main class="login">
         <div class="card">
           <h1>${loginProblem.value}</h1>
-          <p>Press Enter in the terminal where <code>raptor ui</code> runs. It prints a new link.</p>
+          <p>Press Enter in the terminal where <code>raptor ui</code> is running to get a new link.</p>
         </div>
       </main>`;
   }

@@ -1,4 +1,4 @@
-// The map: the ring with its token, the hops from one member, and the same facts as a table.
+// The Map page. Its three views are the ring with its token, the hops from one member, and a table of routes.
 
 import { address, go, href } from "./address.js";
 import { DETAILS_MAX, Drawing, Legend, radiusFor } from "./drawing.js";
@@ -10,7 +10,7 @@ import { canAct, connection, graph, isLive, lap, membersByName, wantsLaps } from
 import { html, useEffect, useMemo, useRef } from "./vendor/preact.js";
 import { Card, Choices, Command, Failure, PageHead, State, Table, toneOf } from "./widgets.js";
 
-// A real lap takes milliseconds, so the drawing shows it slowed down to this.
+// A real lap takes milliseconds, so the animation slows it down to this duration.
 const LAP_SHOWN_MS = 4000;
 const HOPS_LISTED_MAX = 20;
 
@@ -27,7 +27,7 @@ function pairsOf(path) {
   return path.slice(1).map((name, index) => [path[index], name]);
 }
 
-/** The token. It takes as long for each hop as the latest lap did, in proportion. */
+/** The animated token. The duration of each hop is proportional to its measured time in the latest lap. */
 function Token({ points, radius }) {
   const [dot, animation] = [useRef(), useRef()];
   const hops = lap.value?.hops.filter((hop) => points.has(hop.member)) ?? [];
@@ -106,7 +106,7 @@ function LapTimes() {
   if (!lap.value || !isLive.value) return html`<p class="muted">Waiting for the first lap…</p>`;
   const { lap: number, time_ms, hops, passed_over } = lap.value;
   const slowest = Math.max(...hops.map((hop) => hop.time_ms));
-  // Of a large ring only the slowest hops are of interest.
+  // In a large ring, list only the slowest hops.
   const slowestFirst = hops.toSorted((one, other) => other.time_ms - one.time_ms);
   const shown = hops.length > HOPS_LISTED_MAX ? slowestFirst.slice(0, HOPS_LISTED_MAX) : hops;
   const row = (hop) => html`
@@ -126,18 +126,18 @@ function Explanation({ view, from, hasToken, onToken }) {
   if (view !== "ring") {
     return html`
       <${Card} title="Routes from ${from}">
-        <p>Packets take the fastest way, which need not be the shortest. Select a member to see its route,
-          and why it is what it is.</p>
+        <p>Packets take the fastest route, which may not have the fewest hops. Select a member to see its route
+          and why it was chosen.</p>
         <${Command} words="net links --node ${quote(from ?? "")}" />
       <//>`;
   }
   const toggle = canAct.value && html`
-    <label><input type="checkbox" checked=${hasToken} onChange=${onToken} /> Send it round</label>`;
+    <label><input type="checkbox" checked=${hasToken} onChange=${onToken} /> Send the token</label>`;
   return html`
     <${Card} title="Token" aside=${toggle}>
       ${hasToken
         ? html`<${LapTimes} />`
-        : html`<p>A signed token goes from member to member while somebody watches, and times each hop.</p>`}
+        : html`<p>While someone is watching, a signed token travels from member to member and times each hop.</p>`}
       <${Command} words="net ring" />
     <//>`;
 }

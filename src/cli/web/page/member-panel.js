@@ -1,4 +1,4 @@
-// All about one member, beside the table of members and beside the map.
+// The side panel with a member's details, on the Members and Map pages.
 
 import { ActionButton, evict, ping, trace } from "./actions.js";
 import { href } from "./address.js";
@@ -81,7 +81,7 @@ function Details({ member, routes, addressOf }) {
 /** `addressOf(name)` selects another member on this page, and `addressOf(null)` closes the panel. */
 export function MemberPanel({ name, routes, addressOf }) {
   const heading = useRef();
-  // The panel takes the focus, and gives it back to its member in the table or on the map.
+  // Focus the panel when it opens. When it closes, return the focus to the member in the table or on the map.
   useLayoutEffect(() => {
     heading.current.focus();
     return () => document.querySelector(`main [data-name="${CSS.escape(name)}"]`)?.focus();

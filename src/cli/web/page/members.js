@@ -10,7 +10,7 @@ import { html, useState } from "./vendor/preact.js";
 import { Age, Command, Empty, PageHead, State, Table } from "./widgets.js";
 
 const COLUMNS = [
-  "Name", "Status", "Reached", ["Round trip", "number optional"], ["Tasks", "number optional"],
+  "Name", "Status", "Connection", ["Round trip", "number optional"], ["Tasks", "number optional"],
   ["Type", "optional"], ["Compute", "optional"], ["Build", "optional"], ["Labels", "optional"],
 ];
 
@@ -25,11 +25,11 @@ function matches(member, filter) {
 }
 
 function reached(member) {
-  if (member.name === connection.value.member) return "answers this page";
+  if (member.name === connection.value.member) return "connected to this UI";
   if (member.last_seen_at) return html`last seen <${Age} time=${member.last_seen_at} /> ago`;
   if (member.status !== "alive" && member.status !== "suspect") return "–";
   if (member.via) return `through ${member.via}`;
-  return member.rtt_ms === null ? "–" : "directly";
+  return member.rtt_ms === null ? "–" : "direct";
 }
 
 function row(member, taskCount, isSelected) {
@@ -69,7 +69,7 @@ export function Members() {
         <div class="card flush">
           ${rows.length > 0
             ? html`<${Table} label="Members" columns=${COLUMNS}>${rows}<//>`
-            : html`<${Empty} text="No member matches." />`}
+            : html`<${Empty} text="No members match the filter." />`}
         </div>
         <${Command} words="members -o wide" />
         ${membersByName.value.has(selected) && html`

@@ -1,14 +1,14 @@
-// The routes of one member, which only that member knows.
+// Fetches a member's routes. Only that member knows them, so they are not part of the stream in store.js.
 
 import { call } from "./api.js";
 import { routeParents } from "./layout.js";
 import { graph, isLive, members } from "./store.js";
 import { useEffect, useMemo, useState } from "./vendor/preact.js";
 
-// Routes follow a change of the links a moment later, and change with round-trip times as well.
+// Polling is needed because routes lag behind changes to the links, and also depend on round-trip times.
 const POLL_MS = 2000;
 
-/** `{view, parents, error}` for the member `from`; empty until it has answered, and if `from` is null. */
+/** Returns `{view, parents, error}` for the member `from`. All are missing until it responds, or if `from` is null. */
 export function useRoutes(from) {
   const [answer, setAnswer] = useState({});
   const shape = `${graph.value.links.length} ${members.value.map((member) => member.status[0]).join("")}`;

@@ -1,4 +1,4 @@
-// Is all well, and if not, what helps and who is on it?
+// The Overview page: the cluster's health, its problems and their remedies, and recent activity.
 
 import { ActionButton, pause, recover, resume } from "./actions.js";
 import { eventRow } from "./activity.js";
@@ -11,7 +11,7 @@ import { Card, Command, prose, Shape } from "./widgets.js";
 
 const EVENTS_SHOWN = 6;
 
-// `share` is null if it is unknown. A missing part looks broken only while there is a problem, and not during a deploy.
+// `share` is null if it is unknown. A shortfall is normal in a deploy, so it is highlighted only during a problem.
 function shareTile(name, page, share) {
   const hasProblems = overview.value.problems.length > 0;
   const isShort = !share || share.ready < share.wanted;
@@ -75,7 +75,7 @@ function Modules({ modules }) {
 }
 
 function verdictOf(problems, warnings, summary) {
-  if (!isLive.value) return ["idle", "Unknown", "The cluster does not answer. This is its last known state."];
+  if (!isLive.value) return ["idle", "Unknown", "The cluster is unreachable. This is its last known state."];
   if (problems.length > 0) return ["bad", count(problems.length, "problem"), summary];
   if (warnings.length > 0) return ["warning", `No problems, ${count(warnings.length, "warning")}`, summary];
   return ["good", "No problems", summary];
@@ -93,13 +93,13 @@ export function Overview() {
     <${Tiles} />
     <div class="split wide">
       <div class="stack">
-        ${problems.length > 0 && html`<${Problems} title="What is wrong" tone="bad" problems=${problems} />`}
+        ${problems.length > 0 && html`<${Problems} title="Problems" tone="bad" problems=${problems} />`}
         ${warnings.length > 0 && html`<${Problems} title="Warnings" tone="warning" problems=${warnings} />`}
         ${modules.length > 0 && html`<${Modules} modules=${modules} />`}
         <${Healing} plan=${plan} paused=${paused} />
         <${Card} title="Latest activity" aside=${html`<a href=${href("activity")}>All activity</a>`}>
           <ul class="events">${latest.map(eventRow)}</ul>
-          ${latest.length === 0 && html`<p class="muted">Nothing was done yet.</p>`}
+          ${latest.length === 0 && html`<p class="muted">No activity yet.</p>`}
         <//>
       </div>
       <${Card} title="Ring" kind="small-map" aside=${html`<a href=${href("map")}>Open the map</a>`}>

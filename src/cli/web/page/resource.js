@@ -1,4 +1,4 @@
-// Data that a page requests by itself, because the stream of the cluster does not contain it.
+// Fetches data that is not part of the stream in store.js.
 
 import { call } from "./api.js";
 import { isLive } from "./store.js";

@@ -1,5 +1,5 @@
-// A network that exists only in numbers. `raptor ui` computes it with the code that links real machines.
-// Its whole state is in the address, so that it can be sent, and the browser's Back is Undo.
+// The Simulator page. `raptor ui` computes the simulated network with the same code that links real machines.
+// All state is in the URL, so that it can be shared and the browser's Back button works as undo.
 
 import { address, go, href } from "./address.js";
 import { call } from "./api.js";
@@ -31,7 +31,7 @@ const FIGURES = [
   ["Spectral gap", (it) => it.spectral_gap?.toPrecision(3) ?? "–"],
 ];
 
-/** The request for a rule. `k` and `p` mean something else to each rule, so only the chosen one gets them. */
+/** Builds the request for a rule. The meaning of `k` and `p` depends on the rule, so only the selected rule gets them. */
 function requestFor(options, rule) {
   const request = { rule, remove: options.remove ? options.remove.split(",") : [] };
   const names = ["hosts", "hubs", "seed", "kill", ...(rule === options.rule ? ["k", "p"] : [])];
@@ -45,7 +45,7 @@ function commandFor(options) {
   return `net simulate ${flags.map(([flag, value]) => `--${flag} ${quote(String(value))}`).join(" ")}`;
 }
 
-/** `{shown, results, error}`: the last network of a chosen rule, and the present ones of all rules. */
+/** Returns `{shown, results, error}`. `shown` is the network to draw, and `results` has the network of each rule. */
 function useSimulations(options) {
   const [state, setState] = useState({ results: {} });
   useEffect(() => {
@@ -80,7 +80,7 @@ function Network({ simulation: { hosts, links, last_removal }, removalOf }) {
   const draw = (some) => chords(some.map((link) => link.map((index) => hosts[index].name)), points, radius);
   const hasHubs = hosts.some((host) => host.is_hub);
   const isSmall = hosts.length <= DETAILS_MAX;
-  const legend = [["", "link"], ["made", "made after the last removal"], ["lost", "lost"]];
+  const legend = [["", "link"], ["made", "added after the last removal"], ["lost", "lost"]];
   return html`
     <${Drawing} label="Network of ${count(hosts.length, "node")}" members=${marks} points=${points}>
       <circle class="track" r=${radius} />
@@ -97,20 +97,20 @@ function Network({ simulation: { hosts, links, last_removal }, removalOf }) {
 
 function Comparison({ results, chosen }) {
   const kind = (rule) => (rule === chosen ? "number selected" : "number");
-  const columns = ["Figure", ...[...RULES].map(([rule, name]) => [name, kind(rule)])];
+  const columns = ["Statistic", ...[...RULES].map(([rule, name]) => [name, kind(rule)])];
   const cell = (rule, read) =>
     html`<td class=${kind(rule)}>${results[rule] ? read(results[rule].statistics) : "…"}</td>`;
   const row = ([name, read]) =>
     html`<tr><th scope="row" class="wrap">${name}</th>${[...RULES.keys()].map((it) => cell(it, read))}</tr>`;
   return html`
     <div class="card flush compact">
-      <${Table} label="Figures" columns=${columns}>${FIGURES.map(row)}<//>
+      <${Table} label="Statistics" columns=${columns}>${FIGURES.map(row)}<//>
     </div>`;
 }
 
 function Distribution({ distribution }) {
   const total = distribution.reduce((sum, { pairs }) => sum + pairs, 0);
-  // A plain ring has hundreds of lengths: they share twelve bars.
+  // A plain ring can have hundreds of different path lengths, so group them into at most twelve bars.
   const width = Math.ceil(distribution.length / 12);
   const groups = [...Map.groupBy(distribution, (_, index) => Math.floor(index / width)).values()];
   const bars = groups.map((group) => ({
@@ -151,7 +151,7 @@ function Controls({ options, shown, changed }) {
       <div class="filters">
         ${number("hosts", "Hosts", options.hosts)}
         ${number("k", options.rule === "raptor" ? "Rings (k)" : "Neighbours (k)", options.k ?? shown?.k)}
-        ${options.rule === "small-world" && number("p", "Chance (p)", options.p ?? shown?.p, 0.1)}
+        ${options.rule === "small-world" && number("p", "Probability (p)", options.p ?? shown?.p, 0.1)}
         ${number("seed", "Seed", options.seed)}
       </div>
     </div>`;
@@ -160,14 +160,14 @@ function Controls({ options, shown, changed }) {
 function caption({ hosts, statistics, last_removal: removal }) {
   const dead = hosts.filter((host) => host.is_dead).length;
   const pieces = count(statistics.pieces, "piece");
-  if (dead > 0) return `${dead} died at once. Before any repair, the rest is in ${pieces}.`;
+  if (dead > 0) return `${dead} failed at once. Before any repair, the remaining nodes form ${pieces}.`;
   if (!removal && hosts.some((host) => host.is_hub)) {
-    return "With hubs, all hosts are behind routers that let nothing in. raptor links them only to hubs.";
+    return "With hubs, all hosts are behind routers that block incoming connections. raptor links them only to hubs.";
   }
-  if (!removal) return "Click a node to remove it. Your browser's Back undoes that.";
+  if (!removal) return "Click a node to remove it. Use your browser's Back button to undo.";
   const { name, made, lost } = removal;
   const dropped = lost.filter((link) => !link.includes(name)).length;
-  return `${name} is gone. The others made ${count(made.length, "link")}, and dropped ${dropped} of theirs.`;
+  return `${name} is gone. The other nodes added ${count(made.length, "link")} and dropped ${dropped}.`;
 }
 
 export function Simulator() {

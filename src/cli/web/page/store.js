@@ -1,14 +1,14 @@
-// What the page knows about the cluster, and the one stream that keeps it current.
+// The web UI's copy of the cluster's state, and the stream that keeps it up to date.
 
 import { loginProblem, readLines } from "./api.js";
 import { batch, computed, effect, signal } from "./vendor/preact.js";
 
 const EVENTS_MAX = 2000;
 const RETRY_MS = 1000;
-// Three heartbeats of the server.
+// The stream counts as lost after the server has missed three heartbeats.
 const SILENCE_MAX_MS = 15000;
-// A browser opens six connections to one server, and a seventh tab would hang. So a hidden tab holds no
-// stream. It looks now and then, to keep the number of problems in its title true.
+// Browsers open at most six connections per server, so a seventh tab would hang. A hidden tab therefore
+// keeps no stream open. It polls instead, to keep the problem count in its title up to date.
 const HIDDEN_READ_MS = 500;
 const HIDDEN_POLL_MS = 20000;
 
@@ -23,10 +23,10 @@ export const presence = signal([]);
 export const events = signal([]);
 export const lap = signal(null);
 
-/** True while a map shows the token. It goes round only then. */
+/** True while the map shows the token. The web UI only sends the token round the ring during that time. */
 export const wantsLaps = signal(false);
 export const isVisible = signal(!document.hidden);
-/** Milliseconds since 1970, for ages that count by themselves. */
+/** The Unix time in milliseconds. It ticks every second, so that displayed ages stay current. */
 export const now = signal(Date.now());
 
 /** False while what the page shows may be out of date. */
@@ -81,7 +81,7 @@ function forgetCluster() {
 
 let lastHeardAt = Date.now();
 
-/** Reads the stream until it ends, falls silent or is aborted. */
+/** Reads the stream until it closes, times out or is aborted. */
 async function readStream(path, abort) {
   const silence = new AbortController();
   let timer = setTimeout(() => silence.abort(), SILENCE_MAX_MS);
@@ -90,7 +90,7 @@ async function readStream(path, abort) {
     if (type === "connection" && data.state === "no_cluster") forgetCluster();
     if (Object.hasOwn(TOPICS, type)) TOPICS[type].value = data;
     if (type !== "events") return;
-    // The events of an earlier stream may be those of another cluster.
+    // The events of an earlier stream may belong to another cluster.
     if (!hasHistory) events.value = [];
     hasHistory = true;
     addEvents(data);
@@ -109,9 +109,9 @@ async function follow(isHidden, withLaps, stop) {
   while (!stop.aborted) {
     const abort = isHidden ? AbortSignal.any([stop, AbortSignal.timeout(HIDDEN_READ_MS)]) : stop;
     await readStream(path, abort);
-    // A hidden tab ends its stream itself, before the silence of a server that hangs would.
+    // A hidden tab aborts its stream before it can time out, so it detects a hung server with `lastHeardAt`.
     if (!abort.aborted || (!stop.aborted && Date.now() - lastHeardAt > SILENCE_MAX_MS)) {
-      const message = "raptor ui does not answer. If it has ended, start it again and open its new link.";
+      const message = "raptor ui is not responding. If it has exited, start it again and open the new link.";
       connection.value = { ...connection.peek(), state: "reconnecting", message };
     }
     await new Promise((resolve) => setTimeout(resolve, isHidden ? HIDDEN_POLL_MS : RETRY_MS));

@@ -1,4 +1,4 @@
-// The copied volumes of an app, and their snapshots.
+// The replicated volumes of an app, and their snapshots.
 
 import { ActionButton, recover } from "./actions.js";
 import { bytes, clock, day, quote } from "./format.js";
@@ -9,7 +9,7 @@ import { Age, Card, Command, Empty, Failure, MemberLink, State, Table } from "./
 
 function copyState({ copied_at, protected_at, protected_by, is_late }) {
   if (is_late) return "late";
-  // Snapshots beside the data are lost with it.
+  // Snapshots on the same host as the data would be lost together with it.
   if (copied_at && protected_by.length === 0) return "local";
   return protected_at ? "copied" : "pending";
 }
@@ -36,7 +36,7 @@ function volumeRow(copy) {
         ${recoverableVolumes.value.has(volume) && html`<div><${ActionButton} action=${recover(volume)} /></div>`}
       </td>
       <td><${MemberLink} name=${owner} /></td>
-      <td>${links.length > 0 ? links : "no other computer"}</td>
+      <td>${links.length > 0 ? links : "no other host"}</td>
       <td class="number"><${Age} time=${protected_at} /></td>
       <td class="number">${copied_at ? `${pause_ms} ms` : "–"}</td>
       <td class="number">${bytes(sent_bytes_per_day)}</td>
@@ -76,7 +76,7 @@ function snapshotRow({ id, name, at, volumes, is_damaged, holder }) {
 }
 
 export function Snapshots({ app, volumes }) {
-  // The list is requested again when a volume has another snapshot.
+  // The list is requested again when a volume has a new snapshot.
   const version = JSON.stringify(volumes.map(({ copied_at, forks }) => [copied_at, forks]));
   const { value: list, error } = useResource(`/api/snapshots?${new URLSearchParams({ app })}`, version);
   const rows = (list?.stores ?? [])
@@ -84,13 +84,13 @@ export function Snapshots({ app, volumes }) {
     .sort((one, other) => Date.parse(other.at) - Date.parse(one.at));
   const columns = ["Snapshot", "Time", "Volumes", "Copy on", ["Size", "number"]];
   const aside = list?.silent.length > 0 &&
-    html`<span class="muted small">without those on ${list.silent.join(", ")}: no answer</span>`;
+    html`<span class="muted small">Snapshots on unreachable members are not shown: ${list.silent.join(", ")}</span>`;
   return html`
     <${Card} kind="flush" title="Snapshots" aside=${aside}>
       <${Failure} error=${error} />
       ${rows.length > 0
         ? html`<${Table} label="Snapshots" columns=${columns}>${rows.map(snapshotRow)}<//>`
-        : list && html`<${Empty} text="There is no snapshot yet." />`}
+        : list && html`<${Empty} text="There are no snapshots yet." />`}
     <//>
     <${Command} words="volume history ${quote(volumes[0].volume)}" />`;
 }

@@ -1,4 +1,4 @@
-// Parts that several pages use. Text from other machines only ever becomes a text node.
+// Components that several pages share. Text from other machines is always rendered as text, never as HTML.
 
 import { age } from "./format.js";
 import { href } from "./address.js";
@@ -17,12 +17,12 @@ const TONES = {
   ],
 };
 
-/** The colour and shape of a state of a member, an app, a task, a job or a copy. */
+/** Returns the tone (colour and shape) for the state of a member, app, task, job or volume copy. */
 export function toneOf(state) {
   return Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "idle";
 }
 
-/** Outlines around 0,0 with a radius of about 1. A state never shows by its colour alone. */
+/** SVG paths centred on 0,0 with a radius of about 1. Each tone has a shape, so colour is never the only cue. */
 export const SHAPES = {
   good: "M1 0A1 1 0 1 1-1 0A1 1 0 1 1 1 0",
   warning: "M0-1.15 1.2.95H-1.2Z",
@@ -70,7 +70,7 @@ export function Command({ words, needsCluster = true }) {
     </div>`;
 }
 
-/** A message that was written for a terminal, where commands stand between backticks. */
+/** Renders a message that was written for a terminal. Text in backticks becomes `<code>`. */
 export function prose(text) {
   return text?.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
 }
@@ -117,14 +117,14 @@ export function Facts({ rows }) {
   return html`<dl class="facts">${given.map(row)}</dl>`;
 }
 
-/** Links of which one is chosen. `choices` are `[text, address, isChosen]`. */
+/** A group of links, one of which is selected. `choices` are `[text, address, isChosen]`. */
 export function Choices({ label, choices }) {
   const choice = ([text, address, isChosen]) =>
     html`<a href=${address} aria-current=${isChosen ? "true" : null}>${text}</a>`;
   return html`<div class="choices" role="group" aria-label=${label}>${choices.map(choice)}</div>`;
 }
 
-/** A modal dialog that is open while it is rendered. The browser gives the focus back afterwards. */
+/** A modal dialog that is open while it is rendered. The browser restores the focus when it closes. */
 export function Dialog({ title, onClose, children }) {
   const dialog = useRef();
   useEffect(() => dialog.current.showModal(), []);

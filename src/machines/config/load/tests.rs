@@ -196,7 +196,8 @@ fn compute_type_examples_in_the_documentation_are_valid() {
         count += 1;
     }
     assert_eq!(count, 3);
-    let plugin = code_blocks(include_str!("../../../../docs/guides/drivers.md"), "json").next().unwrap();
+    let plugin =
+        code_blocks(include_str!("../../../../docs/guides/drivers.md"), "json").next().unwrap();
     assert_eq!(load_text(plugin).unwrap().config.compute_types["lab"].driver, "plugin");
 
     // Creates the plug-in exactly as the page describes it.

@@ -117,7 +117,7 @@ impl Tour<'_> {
         for (opener, sign, closer) in [
             ("Evict local-2", "Type local-2", "Cancel"),
             ("Trace the route to local-2", " ms", "Close"),
-            ("Keys", "Along the ring", "Close"),
+            ("Keyboard shortcuts", "Move along the ring", "Close"),
         ] {
             self.browser.set_screen(1280, "light");
             self.browser.click(opener);

@@ -34,7 +34,7 @@ fn app_is_watched_and_changed_from_the_page() {
     let _ui = Ui::open(&shop.sandbox, &browser, &[]);
     mark(&browser);
     browser.click("Apps");
-    browser.wait_for("main", "No app runs yet.");
+    browser.wait_for("main", "No apps are deployed yet.");
     shop.write("news", "old news\n");
     let first = deploy(&shop, "one");
     browser.click("shop");
@@ -91,14 +91,14 @@ fn log_is_live_and_plain_text(shop: &Shop, browser: &Browser) {
     browser.wait_for(".command code", "raptor logs -f shop/news");
     browser.click("Requests");
     browser.wait_for(".command code", "raptor logs -f --access shop/news");
-    browser.wait_for(".log", "No lines yet.");
+    browser.wait_for(".log", "No log lines yet.");
     browser.click("Requests");
     browser.click("All services");
 }
 
 fn new_snapshot_appears(shop: &Shop, browser: &Browser) {
     browser.wait_for("[aria-label=Volumes] .state", "local");
-    browser.wait_for("[aria-label=Volumes]", "no other computer");
+    browser.wait_for("[aria-label=Volumes]", "no other host");
     shop.sandbox.raptor(["volume", "snapshot", "shop_archive", "monday"]).success();
     browser.wait_for("[aria-label=Snapshots] th", "monday");
     browser.wait_for("[aria-label=Snapshots] a", "local-1");

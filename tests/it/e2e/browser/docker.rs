@@ -61,7 +61,7 @@ fn six_tabs_share_few_ssh_sessions_and_ctrl_c_leaves_nothing() {
         0 => Ok(()),
         count => Err(count),
     });
-    browser.wait_for("[role=alert]", "raptor ui does not answer");
+    browser.wait_for("[role=alert]", "raptor ui is not responding");
     // The page's commands reach the cluster from any computer that has the key.
     paste(&Sandbox::new(), &line, "").stdout_contains("far");
 }

@@ -89,8 +89,8 @@ fn open_as_stranger(browser: &Browser, link: &str) {
 // 2
 fn link_works_once_and_enter_prints_another(browser: &Browser, ui: &mut Ui) {
     open_as_stranger(browser, &ui.links[0]);
-    browser.wait_for("h1", "This link was used already");
-    browser.wait_for("main", "Press Enter in the terminal where raptor ui runs");
+    browser.wait_for("h1", "This link has already been used");
+    browser.wait_for("main", "Press Enter in the terminal where raptor ui is running");
     assert_eq!(browser.texts("nav"), [""; 0]);
     // The new link differs only behind `#`, so the browser does not load the page again.
     browser.open(&ui.new_link());

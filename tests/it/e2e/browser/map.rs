@@ -76,9 +76,9 @@ fn token_goes_round_until_it_is_switched_off(sandbox: &Sandbox, browser: &Browse
         "document.querySelector('.token')?.getAnimations().length > 0",
         &json!(true),
     );
-    browser.click("Send it round");
+    browser.click("Send the token");
     browser.wait_for_count(".token, .lap", 0);
-    browser.click("Send it round");
+    browser.click("Send the token");
     browser.wait_for_count(".token, .lap", 2);
 }
 

@@ -31,7 +31,7 @@ fn snapshot_commands_claim_no_volume_and_no_protection_that_is_not_there() {
         let status = sandbox.raptor(["status"]).run().stdout;
         if status.contains("no standby on another computer") { Ok(()) } else { Err(status) }
     });
-    sandbox.raptor(["volume", "ls"]).success().stdout_contains("same computer  all");
+    sandbox.raptor(["volume", "ls"]).success().stdout_contains("same host  all");
 
     let owner = sandbox.machine(shop.service("db")["nodes"][0].as_str().unwrap());
     fs::remove_dir_all(owner.join("volumes/shop_media")).unwrap();

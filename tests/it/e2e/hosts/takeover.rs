@@ -139,7 +139,10 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
     shop.deploy(&[]).run().status(1).stderr_contains("needs confirmation");
     assert_eq!(project.state(), "true always");
 
-    shop.deploy(&["--yes"]).run().status(1).stderr_contains("Compose's containers run again");
+    shop.deploy(&["--yes"])
+        .run()
+        .status(1)
+        .stderr_contains("Compose's containers are running again");
     assert_eq!(project.state(), "true always");
     let answer = wait_until(CONVERGENCE_LIMIT, "Compose's answer", || get(shop.port));
     assert!(answer.starts_with("compose "), "{answer}");
