@@ -41,7 +41,7 @@ use crate::cluster::backups::LastBackup;
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The document lists no recovery key to encrypt the archive for.
-    #[error("the cluster has no recovery key, so nobody could open a backup")]
+    #[error("the cluster has no recovery key, so a backup could not be decrypted")]
     NoKey,
     /// The recovery keys in the document cannot be read.
     #[error(transparent)]

@@ -367,7 +367,7 @@ pub fn release(home: &Home) {
         && let Err(error) = filter.remove()
         && filter.is_installed().unwrap_or(false)
     {
-        tracing::warn!(%error, "the banned addresses stay shut out until their bans expire");
+        tracing::warn!(%error, "the banned addresses stay blocked until their bans expire");
     }
 }
 

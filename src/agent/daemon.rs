@@ -123,7 +123,8 @@ pub enum AgentFailure {
     Lock(#[from] LockError),
     /// The machine has neither founded nor joined a cluster.
     #[error(
-        "this machine does not belong to a cluster yet; `raptor join` or `raptor spawn` changes that"
+        "this machine does not belong to a cluster yet; run `raptor join` to join a cluster, or `raptor \
+         spawn` to create one"
     )]
     NoCluster,
     /// The machine was evicted from the named cluster.
@@ -154,9 +155,7 @@ pub enum AgentFailure {
     #[error(transparent)]
     Random(#[from] RandomError),
     /// A system call failed, such as that for starting a thread or installing a signal handler.
-    #[error(
-        "the operating system refused a thread or a signal handler; `ulimit -u` shows the limit"
-    )]
+    #[error("cannot create a thread or a signal handler; `ulimit -u` shows the limit")]
     System(#[source] std::io::Error),
 }
 

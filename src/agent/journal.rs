@@ -245,8 +245,9 @@ impl JournalHandle {
 
         let mut problems = Vec::new();
         if let Some(error) = &state.disk_problem {
-            let message =
-                format!("{name} takes no events until its disk works or has room again: {error}");
+            let message = format!(
+                "{name} cannot record events until its disk works or has free space again: {error}"
+            );
             problems.push(Problem::new(
                 Reason::JournalIncomplete,
                 subjects(),
@@ -257,8 +258,8 @@ impl JournalHandle {
         if state.is_damaged {
             let message = "the journal's file was damaged";
             let remedy = format!(
-                "the lost events return from other members, if there are any; check {name}'s disk, and then \
-                 restart its agent"
+                "the lost events will be copied from other members, if there are any; check {name}'s \
+                 disk, and then restart its agent"
             );
             problems.push(Problem::new(Reason::JournalIncomplete, subjects(), message, remedy));
         }
@@ -275,7 +276,7 @@ impl JournalHandle {
         let gauge = |name, help, value: usize| {
             MetricFamily::new(name, MetricKind::Gauge, help).with(&[], count(value as u64))
         };
-        let help = "Events of clients and of other members that were refused.";
+        let help = "Events of clients and of other members that were rejected.";
         let mut refused =
             MetricFamily::new("raptor_events_refused_total", MetricKind::Counter, help);
         for (reason, events) in EventError::REASONS.into_iter().zip(&self.0.refused) {
@@ -335,12 +336,12 @@ impl JournalHandle {
         F: Future<Output = Result<(), AgentError>> + Send + 'static,
     {
         let Ok(permit) = Arc::clone(&self.0.backlog).try_acquire_owned() else {
-            return tracing::warn!("the journal is not written: the disk is too slow");
+            return tracing::warn!("cannot write the journal: the disk is too slow");
         };
         let work = work(self.clone());
         spawn(async move {
             if let Err(error) = work.await {
-                tracing::warn!(%error, "the journal is not written");
+                tracing::warn!(%error, "cannot write the journal");
             }
             drop(permit);
         });

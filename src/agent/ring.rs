@@ -92,7 +92,7 @@ impl RingState {
                 .with(&[], count(counts.ticks)),
             family("raptor_ring_dropped_ticks_total", "Ticks whose hook did not run.")
                 .with(&[], count(counts.ticks_dropped)),
-            family("raptor_ring_dropped_tokens_total", "Tokens that were refused.")
+            family("raptor_ring_dropped_tokens_total", "Tokens that were rejected.")
                 .with(&[("reason", "forged")], count(counts.forged))
                 .with(&[("reason", "replayed")], count(counts.replayed))
                 .with(&[("reason", "duplicate")], count(counts.duplicate)),
@@ -116,7 +116,7 @@ async fn call<R>(agent: &RingContext, node: NodeId, request: &R) -> Result<R::An
 where
     R: Request<Answer: DeserializeOwned>,
 {
-    let timed_out = |_| Err(AgentError::Unavailable("it did not answer in time".to_owned()));
+    let timed_out = |_| Err(AgentError::Unavailable("it did not respond in time".to_owned()));
     timeout(HOP_TIMEOUT, agent.api.call(node, request)).await.unwrap_or_else(timed_out)
 }
 
@@ -288,7 +288,7 @@ async fn forward_token(agent: RingContext, mut handover: Handover) {
         };
         match passing.await {
             Ok(()) | Err(AgentError::Conflict(_)) => return,
-            Err(error) => tracing::debug!(node = %node.short(), %error, "ring: passed over"),
+            Err(error) => tracing::debug!(node = %node.short(), %error, "ring: skipped a member"),
         }
     }
 }

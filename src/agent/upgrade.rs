@@ -57,18 +57,18 @@ enum SkipReason {
     Refused,
     #[error("it has raptor {build} already")]
     UpToDate { build: String },
-    #[error("there is no program for {architecture}")]
+    #[error("there is no binary for {architecture}")]
     NoBinary { architecture: String },
 }
 
 /// The reason why an upgrade has failed on this member. Failures of the trial itself are defined in [`launcher`].
 #[derive(Debug, thiserror::Error)]
 enum UpgradeError {
-    #[error("the new program cannot be installed")]
+    #[error("the new binary cannot be installed")]
     Install(#[source] FileJobError),
-    #[error("the new program cannot be installed")]
+    #[error("the new binary cannot be installed")]
     SaveState(#[source] FileError),
-    #[error("it runs its old program; its log says why")]
+    #[error("it is running its old binary; see its log for the reason")]
     OldBinary,
     #[error("the new gateway does not start: {0}")]
     GatewayNotStarted(io::Error),

@@ -538,7 +538,7 @@ impl RuntimeProblem {
                 (cause.as_str(), remedy.as_deref().unwrap_or("restart it"))
             }
         };
-        let message = format!("Docker does not answer on {member}: {cause}");
+        let message = format!("Docker is not responding on {member}: {cause}");
         Problem::new(Reason::EngineUnreachable, [Subject::member(member)], message, remedy)
     }
 }
@@ -820,9 +820,9 @@ impl CertificateStatus {
                 Some(format!("{host} has only a self-signed certificate: {error}"))
             }
             (Some(_), None) => None,
-            (Some(end), Some(error)) => {
-                Some(format!("the certificate of {host} ends at {end} and is not renewed: {error}"))
-            }
+            (Some(end), Some(error)) => Some(format!(
+                "the certificate of {host} expires at {end} and has not been renewed: {error}"
+            )),
         }
     }
 }

@@ -106,13 +106,13 @@ pub struct BanCheck {
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum BanFault {
     /// The member shares its host, and therefore does not change the host's firewall.
-    #[error("not enforced: a machine that shares its computer leaves the firewall alone")]
+    #[error("not enforced: a machine that shares its host does not change the firewall")]
     SharesComputer,
     /// The agent lacks the permission to change the firewall.
-    #[error("not enforced: the agent may not change the firewall")]
+    #[error("not enforced: the agent is not allowed to change the firewall")]
     Forbidden,
     /// nftables has rejected the rules that enforce the bans.
-    #[error("not enforced: nftables refuses the rules ({cause})")]
+    #[error("not enforced: nftables rejects the rules ({cause})")]
     RulesRefused {
         /// The error message of nftables.
         cause: String,
@@ -124,7 +124,7 @@ pub enum BanFault {
         cause: String,
     },
     /// Lifted bans could not be removed from nftables, so they stay in effect until they expire.
-    #[error("ended bans stay until they expire: nftables keeps the rules ({cause})")]
+    #[error("lifted bans stay in effect until they expire: nftables keeps the rules ({cause})")]
     NotLifted {
         /// The error message of nftables.
         cause: String,
@@ -142,13 +142,13 @@ pub enum BanFault {
         cause: String,
     },
     /// The ban list has reached its size limit, so the oldest bans are dropped early.
-    #[error("the list is full ({entries}), so the oldest end early")]
+    #[error("the list is full ({entries}), so the oldest bans expire early")]
     ListFull {
         /// The number of entries in the full list.
         entries: usize,
     },
     /// The member is still reading sshd's log, so it does not know all operators' addresses yet.
-    #[error("sshd's log is still being read, so an operator may be shut out for a while")]
+    #[error("sshd's log is still being read, so an operator may be locked out for a while")]
     LoginsUnread,
     /// A fault that only a newer version of raptor knows.
     #[error("a newer version of raptor reports a problem")]
@@ -176,7 +176,7 @@ impl BanFault {
     /// Returns advice on how to fix this fault, if there is any.
     pub fn remedy(&self) -> Option<&'static str> {
         match self {
-            Self::Forbidden => Some("run it as root, with NET_ADMIN"),
+            Self::Forbidden => Some("run the agent as root, with NET_ADMIN"),
             Self::RulesRefused { .. } => Some("`modprobe nf_tables` may help"),
             _ => None,
         }

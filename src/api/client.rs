@@ -177,11 +177,12 @@ impl ApiClient {
         let body = response.into_body().collect().await.ok();
         let error = body.and_then(|body| serde_json::from_slice(&body.to_bytes()).ok());
         Err(ClientError::Refused(error.unwrap_or_else(|| {
-            let message = format!("the agent answered {path} with status {status}");
+            let message = format!("the agent responded to {path} with status {status}");
             match status {
 // The agent's own errors have a JSON body, so this status means that it lacks the route.
                 StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => AgentError::NotFound(
-                    format!("{message}: its raptor may be older than this one; `raptor members` shows the versions"),
+                    format!("{message}: its raptor may be older than this one; run `raptor members` to see \
+                         the versions"),
                 ),
                 _ => AgentError::Bug(message),
             }
@@ -196,7 +197,7 @@ impl ApiClient {
     pub async fn read(&self, request: RawRequest) -> Result<Bytes, ClientError> {
         let path = request.path.clone();
         let what =
-            format!("the cluster to answer ({})", path.split('/').nth(2).unwrap_or_default());
+            format!("the cluster to respond ({})", path.split('/').nth(2).unwrap_or_default());
         match announced(&what, self.send(request)).await?.into_body().collect().await {
             Ok(body) => Ok(body.to_bytes()),
             Err(error) => Err(ClientError::broken_off(&path, &error)),

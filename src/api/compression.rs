@@ -47,7 +47,7 @@ async fn decompress(frame: Bytes) -> io::Result<Bytes> {
         let mut chunk = Vec::with_capacity(CHUNK_SIZE);
         DeflateDecoder::new(&frame[..]).take(CHUNK_SIZE as u64 + 1).read_to_end(&mut chunk)?;
         if chunk.len() > CHUNK_SIZE {
-            return Err(io::Error::other("a compressed piece is larger than it may be"));
+            return Err(io::Error::other("a compressed chunk exceeds the size limit"));
         }
         Ok(chunk.into())
     });
@@ -108,6 +108,6 @@ mod tests {
         let mut bomb = Vec::new();
         DeflateEncoder::new(zeros.as_slice(), Compression::best()).read_to_end(&mut bomb).unwrap();
         let error = decompress(bomb.into()).await.unwrap_err();
-        assert!(error.to_string().contains("larger than it may be"), "{error}");
+        assert!(error.to_string().contains("exceeds the size limit"), "{error}");
     }
 }

@@ -64,7 +64,9 @@ impl AgentError {
     pub fn hint(&self) -> Option<&'static str> {
         match self {
             Self::NotFound(_) => Some("`raptor members` lists all members"),
-            Self::Unavailable(_) | Self::Stopping => Some("`raptor status` shows the problems"),
+            Self::Unavailable(_) | Self::Stopping => {
+                Some("run `raptor status` to see the problems")
+            }
             Self::Bug(_) => Some("please report this with the agent's log"),
             Self::Conflict(_) | Self::Invalid(_) | Self::Refused(_) | Self::Forbidden(_) => None,
         }
@@ -116,7 +118,7 @@ impl From<ErrorBody> for AgentError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
     /// Nothing listens on the agent's socket, or the socket cannot be opened.
-    #[error("no agent answers at {}: {why}", socket.display())]
+    #[error("no agent is reachable at {}: {why}", socket.display())]
     Unreachable {
         /// The path of the agent's socket.
         socket: PathBuf,
@@ -124,7 +126,7 @@ pub enum ClientError {
         why: String,
     },
     /// The agent did not respond within the request's timeout.
-    #[error("the agent at {} did not answer {request} in time", socket.display())]
+    #[error("the agent at {} did not respond to {request} in time", socket.display())]
     TimedOut {
         /// The path of the agent's socket.
         socket: PathBuf,
@@ -132,7 +134,7 @@ pub enum ClientError {
         request: String,
     },
     /// The connection broke before the response was complete. The agent may have performed the request.
-    #[error("the agent closed the connection while answering {request}: {why}")]
+    #[error("the agent closed the connection while responding to {request}: {why}")]
     BrokenOff {
         /// The URL path of the request, or its last segment.
         request: String,
@@ -157,7 +159,7 @@ pub enum ClientError {
     #[error(transparent)]
     Refused(#[from] AgentError),
     /// The response is invalid, or comes from an incompatible version of raptor.
-    #[error("the agent's answer to {request} is not valid: {why}")]
+    #[error("the agent's response to {request} is not valid: {why}")]
     Malformed {
         /// The URL path of the request, or its last segment.
         request: String,
@@ -225,10 +227,10 @@ impl UnreachableCause {
                 )
             }
             Self::WrongKey => {
-                format!("the machine that answered for {subject} does not have its key")
+                format!("the machine that responded as {subject} does not have its key")
             }
             Self::Timeout { limit } => {
-                format!("{subject} did not answer within {} ms", limit.as_millis())
+                format!("{subject} did not respond within {} ms", limit.as_millis())
             }
             Self::ConnectionFailed { why } => format!("the connection to {subject} failed: {why}"),
         }

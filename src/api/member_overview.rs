@@ -194,7 +194,7 @@ pub fn member_problems(missing: &[MissingMember], now: Timestamp) -> Vec<Problem
                 subjects,
                 format!("{name} has joined but has not been seen yet"),
                 &format!("doctor {name}"),
-                "checks that its agent runs, and that UDP reaches it",
+                "checks that its agent is running and reachable over UDP",
             )),
             _ => unreachable.push(entry),
         }
@@ -274,7 +274,7 @@ fn removal_advice(members: &[&MissingMember]) -> String {
     let (subject, object) = if members.len() == 1 { ("it", "it") } else { ("they", "them") };
     if members.iter().any(|entry| entry.needs_force) {
         format!(
-            "if {subject} will not return, `{command}` shows the risk of removing {object}, and how to go on"
+            "if {subject} will not return, `{command}` shows the risk of removing {object}, and how to proceed"
         )
     } else {
         format!("if {subject} will not return, `{command}` removes {object}")
@@ -296,7 +296,7 @@ pub fn evicted_machines<'a>(
         let message =
             format!("{name} was evicted, but its machine still exists ({})", record.compute_type);
         let remedy = format!(
-            "`raptor destroy {name}` removes it, and needs `--force` if data is left there"
+            "run `raptor destroy {name}` to remove it, with `--force` if data is left there"
         );
         Problem::new(Reason::MachineEvicted, [Subject::member(name)], message, remedy).warning()
     })

@@ -234,7 +234,7 @@ fn reason(
 ) -> String {
     let Some(route) = route else {
         return match details.status {
-            Status::Alive | Status::Suspect => "no path: nobody has a link to it".to_owned(),
+            Status::Alive | Status::Suspect => "no path: no member has a link to it".to_owned(),
             Status::Failed => "no path: it failed".to_owned(),
             Status::Left => "no path: it left".to_owned(),
             Status::Booting => "no path: it has not been seen yet".to_owned(),

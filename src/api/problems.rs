@@ -18,12 +18,12 @@ use crate::{
 };
 
 /// The advice for a port that is closed because no user has agreed to open it on a public address.
-pub const CONSENT_REMEDY: &str =
-    "`raptor deploy` asks whether to open it; `x-scope: private` at the port keeps it closed";
+pub const CONSENT_REMEDY: &str = "run `raptor deploy`, which asks whether to open it; to keep it closed, \
+    set `x-scope: private` on the port";
 
 /// The advice for a rule that would be unable to replace a failed machine.
-pub const REPLACEMENT_REMEDY: &str = "add a spare host with `raptor pool add USER@HOST`, install Docker on two \
-    computers, or name a cloud with `raptor scale N --compute-type TYPE`";
+pub const REPLACEMENT_REMEDY: &str = "add a spare host with `raptor pool add USER@HOST`, install Docker \
+    on two hosts, or name a cloud with `raptor scale N --compute-type TYPE`";
 
 /// The arguments of the `raptor` command that resumes the fleet's self-healing.
 const RESUME_HEALING: &str = "config set fleet.paused false";
@@ -36,7 +36,7 @@ pub fn cluster_problems(
     fleet: Option<&FleetPlan>,
     apps: Option<&[AppStatus]>,
 ) -> Vec<Problem> {
-    let too_late = format!("{} did not tell in time", agent.name);
+    let too_late = format!("{} did not respond in time", agent.name);
     let mut problems = agent.details.clone();
     match fleet {
         Some(fleet) => problems.extend(fleet_problems(fleet)),
@@ -77,7 +77,7 @@ pub fn unreported_tasks(member: &Name) -> Problem {
 /// Returns a problem which says that the state of `what` is unknown, for the reason `why`.
 fn unknown(reason: Reason, subject: Option<Subject>, what: &str, why: &str) -> Problem {
     let message = format!("the state of {what} is unknown: {why}");
-    Problem::with_command(reason, subject, message, "members", "shows who answers")
+    Problem::with_command(reason, subject, message, "members", "shows which members are reachable")
 }
 
 /// Returns the problems and warnings about rules that are not met, overdue machines, and blocked fleet actions.
@@ -85,7 +85,7 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     let problem =
         |reason, subject: Option<Subject>, message: String, remedy: Option<(&str, &str)>| {
             let (command, effect) =
-                remedy.unwrap_or(("plan", "shows what the members do about it"));
+                remedy.unwrap_or(("plan", "shows what the cluster is doing about it"));
             Problem::with_command(reason, subject, message, command, effect)
         };
     let rule_subject = |rule: &String| Subject::new(SubjectKind::Rule, rule);
@@ -116,7 +116,7 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     }
 
     for name in &fleet.overdue {
-        let message = format!("{name} has expired, but is not destroyed");
+        let message = format!("{name} has expired, but has not been destroyed");
         let command = format!("destroy {name}");
         let remedy = Some((command.as_str(), "destroys it, or says why it cannot"));
         problems.push(problem(
@@ -149,9 +149,10 @@ fn fleet_remedy(wait: &BlockedAction) -> Option<(&'static str, &'static str)> {
         BlockReason::FleetMaximum | BlockReason::RateLimited => {
             ("rule ls", "shows the rule; lower it, or raise the limit")
         }
-        BlockReason::TooManyUnhealthy => {
-            ("members", "shows who has failed; start them, or remove them with `raptor prune`")
-        }
+        BlockReason::TooManyUnhealthy => (
+            "members",
+            "shows which members have failed; start them, or remove them with `raptor prune`",
+        ),
         BlockReason::HasData => (
             "volume ls",
             "shows the data; save it, then destroy the machine. `raptor volume rm PATH` forgets an absolute \
@@ -230,9 +231,10 @@ fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
         );
     }
     if service.is_uneven {
-        let message =
-            format!("{name}: one member or computer has several replicas that another could take");
-        let remedy = "they are spread again when the cluster is quiet";
+        let message = format!(
+            "{name}: several replicas run on the same member or host, although another is available"
+        );
+        let remedy = "raptor rebalances them when the cluster is stable";
         problems.push(Problem::new(Reason::ReplicasUneven, [subject], message, remedy).warning());
     }
     problems
@@ -249,7 +251,7 @@ fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
         ListenerError::Taken { port, .. } => problem(
             Reason::PortTaken,
             port,
-            "stop the program that has the port, or publish another port",
+            "stop the process that uses the port, or publish another port",
         ),
         ListenerError::Conflict { address, .. } => problem(
             Reason::PortConflict,
@@ -316,7 +318,7 @@ fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
     if task.state == ReportedState::Ended {
         let command = format!("service restart {service}");
         let text = format!(
-            "`raptor {command}` starts it again (`raptor logs {service}` shows why it exited)"
+            "run `raptor {command}` to start it again (`raptor logs {service}` shows why it exited)"
         );
         return Remedy { text, command };
     }
@@ -355,7 +357,7 @@ fn readiness_problem(
     let is_harmless = serving > 0 && (is_deploying || serving + starting >= replicas as usize);
 
     let name = &subject.name;
-    let why = if note.is_empty() { "its tasks are on their way" } else { note };
+    let why = if note.is_empty() { "its tasks are not ready yet" } else { note };
     let (reason, message) = if serving == 0 {
         (Reason::ServiceDown, format!("{name} is down: {why}"))
     } else {
@@ -367,7 +369,10 @@ fn readiness_problem(
         Some(task) if service.engine_problems.is_empty() => task_remedy(name, task),
         _ => {
             let command = format!("service inspect {name}");
-            Remedy { text: format!("`raptor {command}` shows what it waits for"), command }
+            Remedy {
+                text: format!("run `raptor {command}` to see what it is waiting for"),
+                command,
+            }
         }
     };
 

@@ -457,7 +457,7 @@ mod tests {
 
         let error = ClientError::Unreachable { socket: PathBuf::from("/x"), why: "gone".into() };
         let error = CommandError::from(error);
-        assert!(error.render(false).starts_with("error: no agent answers at /x: gone\n"));
+        assert!(error.render(false).starts_with("error: no agent is reachable at /x: gone\n"));
     }
 
     #[test]

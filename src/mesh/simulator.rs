@@ -101,7 +101,7 @@ pub enum ScenarioError {
     #[error("p must be between 0 and 1")]
     InvalidP,
     /// `p` is set, but the rule has no random links.
-    #[error("only the rule small-world has a p")]
+    #[error("p applies only to the rule small-world")]
     UnusedP,
     /// A name in [`Scenario::remove`] belongs to no host or hub.
     #[error("there is no {0:?} to remove; the names are h1, h2, ... and hub1, hub2, ...")]
@@ -110,7 +110,7 @@ pub enum ScenarioError {
     #[error("{0} is removed twice")]
     RemovedTwice(String),
     /// More nodes are to be killed than remain after the removals.
-    #[error("{kill} cannot be killed: there are only {left}")]
+    #[error("cannot kill {kill}: there are only {left}")]
     TooFewToKill {
         /// The number of nodes to kill.
         kill: usize,

@@ -173,7 +173,7 @@ pub enum TokenError {
     #[error("the token is too old, or was meant for another member")]
     Replayed,
     /// Another copy of the token is ahead, so the sender should drop its copy too.
-    #[error("this token or a later one has been here")]
+    #[error("this token or a later one was already received")]
     Duplicate,
 }
 

@@ -507,7 +507,7 @@ pub enum DocumentError {
         author: NodeId,
     },
     /// A batch was dropped, because too many batches are already waiting for their authors to be admitted.
-    #[error("too many updates of unknown authors wait; dropped one")]
+    #[error("too many updates from unknown authors are pending; dropped one")]
     StrangersFull,
     /// The write would exceed the document's size limit. The number is the current size in bytes. Writes that only
     /// delete values still succeed.

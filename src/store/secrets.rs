@@ -55,7 +55,7 @@ pub enum SealError {
     #[error("there is no recipient to encrypt it for")]
     NoRecipient,
     /// The data is not an age file.
-    #[error("this is no file that `age` has encrypted (version 1, binary)")]
+    #[error("this file was not encrypted with `age` (version 1, binary)")]
     NotSealed,
     /// The data was not encrypted for this key.
     #[error("this key does not decrypt it")]

@@ -157,8 +157,9 @@ impl Notifier {
     ) -> Result<WebhookRequest, DeliveryError> {
         let secret = &target.secret;
         let url = self.vault.open(secret);
-        let url =
-            url.map_err(|error| not_sent(&format!("the secret {secret} with its URL: {error}")))?;
+        let url = url.map_err(|error| {
+            not_sent(&format!("cannot read the target's URL from the secret {secret}: {error}"))
+        })?;
         let url = raptor_sys::http::parse_url(&url);
         let url =
             url.map_err(|error| not_sent(&format!("the secret {secret} is not a URL: {error}")))?;

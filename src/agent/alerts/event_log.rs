@@ -90,7 +90,7 @@ impl EventLog {
                     Ok(_) => {}
                     // An event that can never be written must not block the later events.
                     Err(AgentError::Invalid(cause)) => {
-                        tracing::warn!(cause, "an event is not recorded");
+                        tracing::warn!(cause, "cannot record an event");
                     }
                     Err(_) => return,
                 }

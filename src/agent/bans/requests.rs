@@ -27,9 +27,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(25);
 
 const UNREACHABLE_WARNING: &str =
-    "no answer, so its logins are unknown; it gets the list when it is back";
+    "unreachable, so its logins are unknown; it will receive the ban list when it is back";
 const BAN_MAY_REMAIN_WARNING: &str =
-    "no answer, so it may still have the ban; run this again when it is back";
+    "unreachable, so it may still have the ban; run this again when it is back";
 
 /// Returns the active bans, with warnings about members that cannot enforce them.
 pub(crate) async fn list(agent: BanContext, _: ListBans) -> Result<BanOverview, AgentError> {
@@ -64,10 +64,13 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
     let ttl = Duration::from_millis(ttl_ms);
 
     if ttl.is_zero() || ttl > TTL_MAX {
-        return Err(AgentError::Invalid("a ban lasts more than 0 and at most 30 days".to_owned()));
+        return Err(AgentError::Invalid(
+            "the duration of a ban must be more than 0 and at most 30 days".to_owned(),
+        ));
     }
     if [&reason, &operator].into_iter().chain(&source).any(|text| text.len() > TEXT_SIZE_MAX) {
-        let limit = format!("reason, source and operator have at most {TEXT_SIZE_MAX} bytes each");
+        let limit =
+            format!("the reason, source and operator are limited to {TEXT_SIZE_MAX} bytes each");
         return Err(AgentError::Invalid(limit));
     }
 
@@ -289,7 +292,7 @@ fn check_disk(bans: &Bans, view: &BanView) -> Result<(), AgentError> {
 async fn view_as_full_member(agent: &BanContext) -> Result<BanView, AgentError> {
     let view = view(agent).await?;
     if view.role != Role::Full {
-        let message = format!("{} is a worker; only full members change bans", view.own.name);
+        let message = format!("{} is a worker; only full members can change bans", view.own.name);
         return Err(AgentError::Forbidden(message));
     }
     Ok(view)

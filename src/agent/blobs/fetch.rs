@@ -54,13 +54,13 @@ pub(crate) enum DownloadError {
     Missing,
     #[error(transparent)]
     Request(AgentError),
-    #[error("no answer within {} s", EXCHANGE_TIMEOUT.as_secs())]
+    #[error("no response within {} s", EXCHANGE_TIMEOUT.as_secs())]
     Timeout,
     #[error("the download was interrupted: {}", innermost(.0))]
     Interrupted(io::Error),
     #[error("the download was interrupted after {received} of {expected} bytes")]
     TooShort { received: u64, expected: u64 },
-    #[error("it is longer than it should be")]
+    #[error("the download is larger than expected")]
     TooLong,
     /// The store cannot write the blob, or rejects its content.
     #[error(transparent)]
@@ -121,7 +121,7 @@ impl fmt::Display for SourceFailures {
             .map(|failure| format!("from {}: {}", failure.member, chain(&failure.cause)))
             .collect();
         if causes.is_empty() {
-            return formatter.write_str("no full member that answers has it");
+            return formatter.write_str("no reachable full member has it");
         }
 
         let (shown, hidden) = causes.split_at(causes.len().min(SHOWN_FAILURES_MAX));
@@ -320,12 +320,12 @@ mod tests {
             SourceFailures(failures.collect()).to_string()
         };
 
-        assert_eq!(message(vec![DownloadError::Missing]), "no full member that answers has it");
+        assert_eq!(message(vec![DownloadError::Missing]), "no reachable full member has it");
         assert_eq!(
             message(vec![DownloadError::Timeout, DownloadError::Missing, DownloadError::TooLong]),
-            "from m0: no answer within 10 s, from m2: it is longer than it should be"
+            "from m0: no response within 10 s, from m2: the download is larger than expected"
         );
         let many = message((0..5).map(|_| DownloadError::Timeout).collect());
-        assert!(many.ends_with("from m2: no answer within 10 s, and from 2 more"), "{many}");
+        assert!(many.ends_with("from m2: no response within 10 s, and from 2 more"), "{many}");
     }
 }

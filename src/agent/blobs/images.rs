@@ -156,23 +156,25 @@ fn describe_engine_problem(cause: &DockerError, compute_type: &str) -> (&'static
             // `raptor agent stop` does not stop local members, because each has its own home.
             let remedy = "add your user to the group docker (`sudo usermod -aG docker $USER`), reboot, \
                           and run `raptor agent start`";
-            return ("may not use Docker", remedy.to_owned());
+            return ("is not allowed to use Docker", remedy.to_owned());
         }
         (DockerError::EngineDenied { .. }, _) => {
-            let remedy = "add its user to the group docker (`sudo usermod -aG docker $USER`), log in \
-                          again, and restart its agent (`raptor agent stop`, `raptor start`)";
-            return ("may not use Docker", remedy.to_owned());
+            let remedy = "add its user to the group docker (`sudo usermod -aG docker $USER`), log in again, and \
+                 restart its agent (`raptor agent stop`, `raptor agent start`)";
+            return ("is not allowed to use Docker", remedy.to_owned());
         }
         (DockerError::EngineUnreachable { .. }, _) => {
-            return ("has a Docker engine that does not answer", "start it there".to_owned());
+            return ("has a Docker engine that is not responding", "start it there".to_owned());
         }
         (DockerError::Unsupported(reason), _) => {
             return ("has an engine that raptor cannot use", reason.remedy().to_owned());
         }
-        (_, LOCAL_DRIVER) => "install Docker on its computer".to_owned(),
-        (_, ADOPTED) => "`raptor slave USER@HOST --server-type docker` installs it".to_owned(),
+        (_, LOCAL_DRIVER) => "install Docker on its host".to_owned(),
+        (_, ADOPTED) => {
+            "run `raptor slave USER@HOST --server-type docker` to install it".to_owned()
+        }
         _ => format!(
-            "`raptor spawn --compute-type {compute_type} --server-type docker` adds a machine that has it"
+            "run `raptor spawn --compute-type {compute_type} --server-type docker` to add a machine with Docker"
         ),
     };
     ("has no Docker", remedy)
@@ -288,7 +290,7 @@ impl Images {
             && let Err(error) =
                 self.shared.store.prune(&kept.iter().copied().collect(), before(wall_clock(), age))
         {
-            tracing::warn!(%error, "copies of layers stay although the disk is short of room");
+            tracing::warn!(%error, "keeping copies of image layers although disk space is low");
         }
     }
 
@@ -886,7 +888,7 @@ impl Images {
             let mut others = self.reports(&names).await.into_iter();
             found = others.find_map(|(member, mut reports)| Some((member.id, reports.pop()?)));
         }
-        let lost = || AgentError::NotFound("no full member that answers has it".to_owned());
+        let lost = || AgentError::NotFound("no reachable full member has it".to_owned());
         let (node, ImageReport { mut layers, .. }) = found.ok_or_else(lost)?;
         layers.retain(|layer| !known.contains_key(layer));
 

@@ -160,7 +160,7 @@ impl BackupState {
             Some(at) => format!("the volumes in {name} are from {} UTC", at.date_and_time()),
             None => format!("{name} has no volumes yet"),
         };
-        let message = format!("{state}: their upload has not ended");
+        let message = format!("{state}: their upload has not finished");
         let remedy = "wait, or raise `volumes.max_rate`";
         let target = Subject::new(SubjectKind::BackupTarget, name);
         Some(

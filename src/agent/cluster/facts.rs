@@ -91,8 +91,8 @@ impl ModuleReport {
             Some(ModuleCause::Silent) => {
                 text = "its health is unknown, because it has stopped reporting";
                 remedy = format!(
-                    "`raptor slave` starts it again. If it was removed, delete `health/{module}` in \
-                     raptor's home there"
+                    "run `raptor slave` to start the module again. If it was removed, delete \
+                     `health/{module}` in raptor's home directory there"
                 );
                 Reason::ModuleSilent
             }

@@ -91,7 +91,7 @@ impl AppController {
 
         let previous_logs = PreviousLogs::new(home.services_folder().join("previous-logs"));
         if let Err(error) = previous_logs.clean(wall_clock()) {
-            tracing::warn!(%error, "old logs of removed tasks stay");
+            tracing::warn!(%error, "cannot delete the old logs of removed tasks");
         }
 
         let notes = home.services_folder();

@@ -152,8 +152,8 @@ impl StepRunner {
         }
         if found? {
             bail!(
-                "{name} may have data that the reachable members have not heard of, so it stays: bring it \
-                 back, or give up that data with `raptor destroy --force {name}`",
+                "{name} may have data that the reachable members do not know about, so it is not removed: \
+                 bring it back, or give up that data with `raptor destroy --force {name}`",
                 name = record.name
             );
         }
@@ -191,7 +191,8 @@ impl StepRunner {
             self.record_unused_volumes(member, &plan.losses).await?;
         }
         Err(ClientError::Refused(AgentError::Conflict(format!(
-            "{name} stays, because its removal would give up {}; `raptor destroy {name}` says how to save that",
+            "{name} is not removed, because that would lose {}; run `raptor destroy {name}` to see how to \
+             save the data",
             plan.remaining_data().join(", "),
             name = member.name
         ))))
@@ -305,7 +306,7 @@ impl StepRunner {
     async fn probe_machine(&self, request_id: RequestId, record: MachineRecord) -> Result<()> {
         let visited =
             tokio::time::timeout(PROBE_TIMEOUT, self.probe_agent(request_id, record)).await;
-        visited.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", PROBE_TIMEOUT.as_secs())))
+        visited.unwrap_or_else(|_| Err(anyhow!("no response within {} s", PROBE_TIMEOUT.as_secs())))
     }
 
     async fn probe_agent(&self, request_id: RequestId, record: MachineRecord) -> Result<()> {

@@ -215,7 +215,7 @@ fn own_certificate_status(vault: &Vault, host: String, own: &OwnCertificate) -> 
 
     let error = match opened {
         Err(error) => Some(error.to_string()),
-        Ok(_) if expires_soon => Some("it is your own; deploy a new one".into()),
+        Ok(_) if expires_soon => Some("you supplied this certificate; deploy a new one".into()),
         Ok(_) => None,
     };
     let issuer = CertificateStatus::OWN.to_owned();
@@ -260,7 +260,7 @@ pub(crate) fn statuses(document: &DocumentView, vault: &Vault) -> Vec<Certificat
 pub(crate) fn metrics(document: &DocumentView, vault: &Vault) -> Option<MetricFamily> {
     let name = "raptor_certificate_expiry_seconds";
     let mut family =
-        MetricFamily::new(name, MetricKind::Gauge, "When a certificate ends, since 1970.");
+        MetricFamily::new(name, MetricKind::Gauge, "When a certificate expires, as Unix time.");
     let mut is_empty = true;
     for status in statuses(document, vault) {
         let Some(end) = status.expires_at else { continue };
@@ -277,7 +277,7 @@ pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
     let problem = |certificate: CertificateStatus| {
         let effect = match certificate.issuer.as_str() {
             CertificateStatus::OWN => "shows more",
-            _ => "shows more; check that the name leads to a member, and port 80",
+            _ => "shows more; check that the name resolves to a member and that port 80 is open",
         };
         let text = certificate.problem()?;
         let subjects = [Subject::new(SubjectKind::Host, &certificate.host)];

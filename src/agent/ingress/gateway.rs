@@ -329,7 +329,7 @@ fn warn_of_missing_names(listeners: &[Listener], reports: &[ListenerReport]) {
     let mut names =
         listeners.iter().zip(reports).filter(|(listener, _)| listener.network.is_some());
     if let Some(error) = names.find_map(|(_, report)| report.error.as_ref()) {
-        tracing::warn!(%error, "the names of services do not lead to the gateway");
+        tracing::warn!(%error, "the names of services do not resolve to the gateway");
     }
 }
 

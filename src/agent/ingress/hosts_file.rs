@@ -39,7 +39,7 @@ pub(super) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Ho
         SetHosts { path, hosts }.run().await.map_err(|error| chain(&error))
     };
     if let Err(error) = updating.await {
-        tracing::warn!(%task, %error, "a container does not get the names of newer services");
+        tracing::warn!(%task, %error, "cannot add the names of newer services to a container");
     }
 }
 

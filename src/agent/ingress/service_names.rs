@@ -163,7 +163,7 @@ impl ServiceNames {
         let name = app.to_owned();
         let call = self.calls.spawn(async move {
             if let Err(error) = docker.remove_networks(cluster, &name).await {
-                tracing::warn!(error = %chain(&error), app = name, "the networks of an app stay");
+                tracing::warn!(error = %chain(&error), app = name, "cannot remove the networks of an app");
             }
             Vec::new()
         });

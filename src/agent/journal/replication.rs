@@ -176,7 +176,7 @@ impl JournalHandle {
             // Every rejection is counted, but only the first is logged.
             let errors: Vec<_> = rejections.into_iter().map(|error| this.refuse(error)).collect();
             if let Some(error) = errors.first() {
-                tracing::warn!(node = %source.short(), %error, "an event was refused");
+                tracing::warn!(node = %source.short(), %error, "an event was rejected");
             }
 
             if is_pushed && journal.lacks_earlier(&new) {

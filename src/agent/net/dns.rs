@@ -117,7 +117,7 @@ impl DnsService {
             recovered.err().map(|error| Fault::ResolvConfNotRestored { cause: error.to_string() });
 
         let disabled_reason = match settings.mode {
-            DnsMode::Off => Some("the setting dns.enabled says so"),
+            DnsMode::Off => Some("disabled by the setting dns.enabled"),
             DnsMode::Auto if is_local => {
                 Some("local members need no DNS names (setting dns.enabled)")
             }
@@ -336,13 +336,13 @@ async fn keep_redirect(address: Ipv4Addr, port: u16, handle: DnsHandle) {
 fn describe(resolver: &ResolverConfig) -> String {
     match resolver {
         ResolverConfig::Resolved { interface } => {
-            format!("programs here can use NODE.raptor, through systemd-resolved on {interface}")
+            format!("processes here can use NODE.raptor, through systemd-resolved on {interface}")
         }
         ResolverConfig::ResolvConf(_) => {
-            "programs here can use NODE.raptor, through resolv.conf".to_owned()
+            "processes here can use NODE.raptor, through resolv.conf".to_owned()
         }
         ResolverConfig::Unconfigured { why } => {
-            format!("programs here cannot use NODE.raptor: {why}")
+            format!("processes here cannot use NODE.raptor: {why}")
         }
     }
 }

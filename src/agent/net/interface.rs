@@ -52,11 +52,11 @@ pub struct InterfaceSettings {
 /// The reason why a member has no mesh interface.
 #[derive(Debug, thiserror::Error)]
 enum NoInterface {
-    #[error("the setting mesh.interface.enabled says so")]
+    #[error("disabled by the setting mesh.interface.enabled")]
     Disabled,
     #[error("the cluster uses an existing network (mesh.engine)")]
     ExternalNetwork,
-    #[error("members on one computer need none (setting mesh.interface.enabled)")]
+    #[error("members on the same host need no interface (setting mesh.interface.enabled)")]
     SharedHost,
     #[error(transparent)]
     Device(#[from] DeviceError),

@@ -42,7 +42,7 @@ impl LinkPolicy {
 
         let Some(parent) = self.parent_among(members) else {
             let remedy = format!(
-                "until there is one, {own_name} behaves as if mesh.link_mode were outbound"
+                "until that member exists, {own_name} behaves as if mesh.link_mode were outbound"
             );
             return problem(format!("there is no member {name} (mesh.parent)"), &remedy);
         };

@@ -187,7 +187,7 @@ pub enum MappingError {
     UpnpLost { router: Ipv4Addr, why: UpnpError },
     /// The router reports an external address that is not public.
     #[error(
-        "the router {router} is behind another one: its external address {endpoint} is not public"
+        "the router {router} is behind another router: its external address {endpoint} is not public"
     )]
     NotPublic { router: Ipv4Addr, endpoint: SocketAddr },
 }
@@ -197,7 +197,7 @@ pub enum UpnpError {
     #[error(transparent)]
     Search(#[from] SearchError),
     /// A device other than the router responded to the `UPnP` search, but the router did not.
-    #[error("it does not answer")]
+    #[error("no response")]
     RouterUnreachable,
     #[error(transparent)]
     AddPort(#[from] AddPortError),
@@ -208,7 +208,7 @@ pub enum UpnpError {
     #[error(transparent)]
     Thread(std::io::Error),
     /// The thread that made the request exited without a result.
-    #[error("its answer is not valid")]
+    #[error("invalid response")]
     InvalidResponse,
 }
 

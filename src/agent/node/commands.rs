@@ -250,11 +250,11 @@ impl Core {
         let place = place.map(|place| format!(", for example {place},")).unwrap_or_default();
         let name = self.own_name();
         let message = format!(
-            "none of the other members answers at its last address{place} or in {name}'s networks: they \
-             or the network are down, UDP is blocked, or they have evicted {name}"
+            "no other member is reachable at its last address{place} or in {name}'s networks: they or the \
+             network are down, UDP is blocked, or they have evicted {name}"
         );
-        let remedy = "if they are running, `raptor members` on a computer that reaches all members \
-                      reconnects them";
+        let remedy = "if their addresses have changed, run `raptor members` on a computer that can reach all of \
+             them: besides listing the members, it sends them each other's current addresses";
         Some(self.own_problem(Reason::MemberIsolated, message, remedy))
     }
 
@@ -371,11 +371,11 @@ impl Core {
 
     fn create_ticket(&mut self, request: &TicketRequest, reply: ReplySender<IssuedTicket>) {
         if !(1..=TICKET_TTL_MS_MAX).contains(&request.ttl_ms) {
-            let reason = "a ticket is valid for at most 7 days".to_owned();
+            let reason = "a ticket can be valid for at most 7 days".to_owned();
             return send_reply(reply, Err(AgentError::Invalid(reason)));
         }
         if !(1..=TICKET_USES_MAX).contains(&request.uses) {
-            let reason = format!("a ticket is valid for 1 to {TICKET_USES_MAX} machines");
+            let reason = format!("a ticket can be valid for 1 to {TICKET_USES_MAX} machines");
             return send_reply(reply, Err(AgentError::Invalid(reason)));
         }
 

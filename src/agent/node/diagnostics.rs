@@ -105,7 +105,7 @@ impl Core {
         let ttl = request.ttl.unwrap_or(ECHO_TTL_MAX).clamp(1, ECHO_TTL_MAX);
         self.pending_pings.retain(|_, waiting| !waiting.is_closed());
         if self.pending_pings.len() >= PENDING_PINGS_MAX {
-            let reason = "too many pings are waiting for an answer".to_owned();
+            let reason = "too many pings are waiting for a response".to_owned();
             return drop(reply.send(Err(AgentError::Unavailable(reason))));
         }
 

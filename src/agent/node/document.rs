@@ -155,7 +155,7 @@ impl Core {
         let now = self.document_clock();
         let received = self.parts.document.receive(batches, now);
         for error in received.refused {
-            tracing::warn!(node = %source.short(), %error, "an update was refused");
+            tracing::warn!(node = %source.short(), %error, "an update was rejected");
         }
         self.report_reverted(&received.reverted);
 
@@ -331,9 +331,9 @@ impl Core {
         let other = self.name_of(self.ahead_of?);
         let name = self.own_name();
         let message = format!(
-            "the latest changes are only on {name}: their time is over 10 minutes ahead of {other}'s clock"
+            "the latest changes are only on {name}: their timestamps are over 10 minutes ahead of {other}'s clock"
         );
-        let remedy = format!("the others take them when {name}'s clock is right");
+        let remedy = format!("the other members will accept them when {name}'s clock is correct");
         Some(self.own_problem(Reason::ChangesDatedAhead, message, &remedy))
     }
 
@@ -365,13 +365,13 @@ impl Core {
             let is_me = *node == self.me();
             let message = if is_me {
                 format!(
-                    "{name} was put back to an earlier state; it took the missing changes from the other \
-                     members and new session keys"
+                    "{name} was reverted to an earlier state; it fetched the missing changes from the \
+                     other members and created new session keys"
                 )
             } else {
                 format!(
-                    "{name} was put back to an earlier state, or two machines use its key; its document is \
-                     complete again"
+                    "{name} was reverted to an earlier state, or two machines use its key; its document \
+                     is complete again"
                 )
             };
             self.notice(Reason::MemberReverted, Subject::member(name), message);
@@ -423,7 +423,7 @@ impl Core {
         if self.notices.len() >= NOTICES_MAX {
             self.notices.pop_front();
         }
-        let remedy = "check that this is as you want it; the warning ends after a day";
+        let remedy = "check that this is what you intended; the warning expires after a day";
         let problem = Problem::new(reason, [subject], message, remedy).warning();
         self.notices.push_back((wall_clock(), problem));
     }

@@ -235,8 +235,8 @@ impl Core {
     ) {
         if bootstrap.genesis != self.parts.genesis {
             let reason = format!(
-                "this machine belongs to another cluster, {} ({}); `raptor clean` on it removes it \
-                 from there",
+                "this machine belongs to another cluster, {} ({}); run `raptor clean` on it to remove it \
+                 from that cluster",
                 self.parts.genesis.name,
                 self.parts.genesis.cluster_id()
             );

@@ -42,7 +42,7 @@ impl Core {
         let range = document.ipv4.range;
         let names = some_names(&names);
         let message = format!("the range {range} is used up, so {names} got no IPv4 address");
-        let remedy = format!("{CHANGE_RANGE}; in a wider one the members keep their addresses");
+        let remedy = format!("{CHANGE_RANGE}; in a wider range, the members keep their addresses");
         Some(Problem::new(Reason::Ipv4RangeExhausted, subjects, message, remedy).warning())
     }
 

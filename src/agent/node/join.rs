@@ -142,7 +142,7 @@ pub enum JoinError {
     #[error("the network failed")]
     System(#[source] std::io::Error),
     /// The member that issued the ticket rejected the request.
-    #[error("cluster {cluster} refused: {reason}")]
+    #[error("cluster {cluster} rejected the join request: {reason}")]
     Refused {
         /// The name of the ticket's cluster.
         cluster: Name,
@@ -150,7 +150,7 @@ pub enum JoinError {
         reason: String,
     },
     /// The member that issued the ticket did not respond in time.
-    #[error("no answer from {host} within {seconds} s at {endpoints}")]
+    #[error("no response from {host} within {seconds} s at {endpoints}")]
     NoAnswer {
         /// The short id of the member that issued the ticket.
         host: String,
@@ -177,7 +177,7 @@ pub async fn join_with_ticket(
     match send_to_issuer(&ticket, key, request.write()).await? {
         JoinResponse::Admitted(bootstrap) if bootstrap.genesis == ticket.genesis => Ok(bootstrap),
         JoinResponse::Admitted(_) | JoinResponse::Holds => {
-            Err(refused(&ticket, "it answered for another cluster".to_owned()))
+            Err(refused(&ticket, "it responded for another cluster".to_owned()))
         }
         JoinResponse::Refused(reason) => Err(refused(&ticket, reason.to_string())),
     }

@@ -429,8 +429,7 @@ impl Core {
         let known = members.get(&request.node).or_else(|| evicted.get(&request.node));
         if let Some(MemberRecord { name, stolen: true, .. }) = known {
             return Some(AgentError::Conflict(format!(
-                "this is the key of {name}, which was stolen: install the machine anew, or run `raptor clean` \
-                 on it"
+                "this is the key of {name}, which was stolen: reinstall the machine, or run `raptor clean` on it"
             )));
         }
 
@@ -785,7 +784,9 @@ impl Core {
             && self.instance.meet(&other)
         {
             if !self.instance.outranks(self.started_at, &other, facts.started_at) {
-                tracing::warn!("another machine uses the same key and keeps it; this one stops");
+                tracing::warn!(
+                    "another machine uses the same key and keeps it; this agent is stopping"
+                );
                 return self.stop(StopReason::Copied, false);
             }
             if !std::mem::replace(&mut self.is_copied, true) {

@@ -16,7 +16,7 @@ use crate::ingress::certificates;
 use crate::net::port_mapping::MappingError;
 use crate::node::Core;
 
-const WAIT_FOR_MEMBER: &str = "it ends when another member answers";
+const WAIT_FOR_MEMBER: &str = "this resolves itself when another member is reachable";
 
 impl Core {
     pub(crate) fn set_faults(
@@ -131,7 +131,7 @@ impl Core {
             [],
             message,
             "notify mute off",
-            "ends that",
+            "unmutes them",
         );
         Some(warning.warning())
     }

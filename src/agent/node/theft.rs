@@ -28,7 +28,8 @@ impl Core {
                 last.path.join(".")
             );
             let command = format!("evict --stolen {}", node.short());
-            let effect = "lists them; check them, and then repeat it with `--acknowledge`";
+            let effect =
+                "lists the changes; check them, and then run it again with `--acknowledge`";
             let subjects = [Subject::member(&member.name)];
             problems.push(Problem::with_command(
                 Reason::UnreviewedChanges,
@@ -47,8 +48,10 @@ impl Core {
             self.parts.document.authored(|author| is_hidden(author) && is_recorded(author)).first()
         {
             let node = change.author.short();
-            let message =
-                format!("the record of the member {node} is damaged, as a thief could do to hide");
+            let message = format!(
+                "the record of the member {node} is damaged, possibly by an attacker who wants to \
+                     hide that member"
+            );
             let command = format!("evict --stolen {node} --dry-run");
             problems.push(Problem::with_command(
                 Reason::HiddenMember,
@@ -73,9 +76,9 @@ impl Core {
         }
 
         let message = format!(
-            "the cluster has {count} recovery keys, and each opens all secrets and backups"
+            "the cluster has {count} recovery keys, and each can decrypt all secrets and backups"
         );
-        let effect = "names those that your computer lacks";
+        let effect = "lists the keys that your computer does not have";
         Some(
             Problem::with_command(
                 Reason::ExtraRecoveryKeys,

@@ -133,7 +133,7 @@ impl Core {
         for (node, member) in &self.document_members().members {
             if blocks_protocol(member.role, self.parts.gossip.facts(*node), newest.protocol) {
                 return Err(AgentError::Conflict(format!(
-                    "`{}` needs a newer raptor than {} is known to run; `raptor upgrade` upgrades all members",
+                    "`{}` needs a newer raptor than {} is known to run; run `raptor upgrade` to upgrade all members",
                     newest.word, member.name
                 )));
             }

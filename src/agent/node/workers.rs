@@ -101,7 +101,8 @@ impl Core {
             return None;
         }
 
-        let message = "no full member answers: tasks keep running, but none is moved or replaced";
+        let message =
+            "no full member is reachable: tasks keep running, but none is moved or replaced";
         let remedy =
             "start a full member; if all are lost, `raptor restore` needs the recovery key";
         Some(self.own_problem(Reason::NoFullMember, message.to_owned(), remedy))

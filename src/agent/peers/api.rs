@@ -59,7 +59,7 @@ impl MemberApi {
     {
         match timeout(limit, self.call(node, request)).await {
             Ok(response) => response,
-            Err(_) => Err(AgentError::Unavailable(format!("{} does not answer", node.short()))),
+            Err(_) => Err(AgentError::Unavailable(format!("{} is unreachable", node.short()))),
         }
     }
 
@@ -74,7 +74,7 @@ impl MemberApi {
     {
         let member = self.cluster.find_member(node.to_string()).await?;
         if !matches!(member.status, Status::Alive | Status::Suspect) {
-            return Err(AgentError::Unavailable(format!("{} does not answer", member.name)));
+            return Err(AgentError::Unavailable(format!("{} is unreachable", member.name)));
         }
         let response = self.client(node).call(request).await;
         response.map_err(|error| match unnamed_error(error) {

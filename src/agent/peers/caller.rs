@@ -3,10 +3,10 @@
 use raptor_model::NodeId;
 
 pub(crate) const REFUSES_COMMANDS: &str =
-    "that machine refuses commands: `accept.commands` is false in its own file";
+    "that machine refuses commands: `accept.commands` is false in its configuration file";
 
 pub(crate) const REFUSES_TASKS: &str =
-    "that machine refuses tasks: `accept.tasks` is false in its own file";
+    "that machine refuses tasks: `accept.tasks` is false in its configuration file";
 
 /// The sender of an API request, classified by its rights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

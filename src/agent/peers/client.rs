@@ -314,7 +314,7 @@ pub(crate) async fn within<T>(
 ) -> Result<T, AgentError> {
     timeout(limit, work).await.unwrap_or_else(|_| {
         let limit = humantime::format_duration(limit);
-        Err(AgentError::Unavailable(format!("no answer within {limit}")))
+        Err(AgentError::Unavailable(format!("no response within {limit}")))
     })
 }
 

@@ -100,7 +100,10 @@ impl fmt::Display for FileJobError {
             Self::Failed(failure) => return failure.fmt(formatter),
             Self::NotStarted(error) => error.to_string(),
             Self::TimedOut(limit) => {
-                format!("did not end within {} and was stopped", humantime::format_duration(*limit))
+                format!(
+                    "did not finish within {} and was stopped",
+                    humantime::format_duration(*limit)
+                )
             }
             Self::Crashed { status: Some(status), stderr } => format!("status {status}: {stderr}"),
             Self::Crashed { status: None, stderr } => format!("no response: {stderr}"),

@@ -101,7 +101,7 @@ async fn run_predicate_and_command(
     match run_shell(&hook.command, hook.timeout(), payload, home).await {
         Ok(ProgramOutput { status, text }) => {
             *output = text;
-            let why = format!("it ended with exit status {status}");
+            let why = format!("it exited with status {status}");
             if status == 0 { HookOutcome::Done } else { HookOutcome::Failed { why } }
         }
         Err(error) => HookOutcome::Failed { why: error.to_string() },
@@ -151,7 +151,7 @@ mod tests {
     async fn hook_runs_only_if_its_predicate_succeeds_and_failures_are_reported() {
         assert_eq!(outcome("false", "echo never", 60_000).await.outcome, HookOutcome::Skipped);
         let failed = outcome("", "echo said; exit 3", 60_000).await;
-        let why = "it ended with exit status 3".to_owned();
+        let why = "it exited with status 3".to_owned();
         assert_eq!(
             (failed.outcome, failed.output.as_str()),
             (HookOutcome::Failed { why }, "said\n")
@@ -159,7 +159,7 @@ mod tests {
         let HookOutcome::Failed { why } = outcome("", "sleep 600", 50).await.outcome else {
             panic!("it outlives its time");
         };
-        assert!(why.contains("did not end within 50ms"), "{why}");
+        assert!(why.contains("did not finish within 50ms"), "{why}");
         let HookOutcome::Failed { why } = outcome("sleep 600", "true", 50).await.outcome else {
             panic!("its predicate outlives its time");
         };

@@ -52,7 +52,7 @@ pub enum ProcessEvent {
 /// The reason why a command has no exit status.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProgramError {
-    #[error("no program was given")]
+    #[error("no command was given")]
     NoProgram,
     #[error("cannot write its standard input: {0}")]
     Input(std::io::Error),
@@ -62,7 +62,7 @@ pub(crate) enum ProgramError {
     Wait(std::io::Error),
     #[error("the caller is gone")]
     CallerGone,
-    #[error("did not end within {} and was stopped", humantime::format_duration(*.0))]
+    #[error("did not finish within {} and was stopped", humantime::format_duration(*.0))]
     TimedOut(Duration),
 }
 

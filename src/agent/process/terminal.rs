@@ -65,7 +65,7 @@ fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
 /// Tells the caller why its command cannot be started, and closes the session with exit status 127.
 pub async fn refuse<S: AsyncRead + AsyncWrite>(stream: S, reason: &str) {
     let (reader, mut writer) = split(stream);
-    let text = format!("raptor: cannot start the program: {reason}\r\n").into_bytes();
+    let text = format!("raptor: cannot start the command: {reason}\r\n").into_bytes();
     if send(&mut writer, &ServerFrame::Data(text)).await.is_some() {
         send_exit_status(reader, writer, CANNOT_START).await;
     }
@@ -294,7 +294,7 @@ mod tests {
     #[tokio::test]
     async fn terminal_session_reports_a_missing_program() {
         let (text, status) = session(24, &["/nonexistent"], &[]).await;
-        assert!(text.contains("cannot start the program"), "{text}");
+        assert!(text.contains("cannot start the command"), "{text}");
         assert_eq!(status, CANNOT_START);
     }
 

@@ -149,7 +149,7 @@ impl KnownApp {
 
             let service = Subject::service(app, task.report.id.service());
             let name = &service.name;
-            let message = format!("{name} has listened on a port before, and listens on none now");
+            let message = format!("{name} used to listen on a port, but no longer does");
             let problem = Problem::with_command(
                 Reason::StoppedListening,
                 [service.clone()],

@@ -578,7 +578,7 @@ async fn send_order(
     match timeout(RESPONSE_TIMEOUT, link.order(node, order)).await {
         Ok(Ok(report)) => Some(Box::new(report)),
         Ok(Err(error)) => {
-            tracing::warn!(%error, "a member does not take orders");
+            tracing::warn!(%error, "a member is not accepting orders");
             None
         }
         Err(_) => None,

@@ -23,7 +23,7 @@ use crate::tasks::known_app::KnownApp;
 
 /// The error message that users see while [`AppReports::is_outdated`] is true.
 pub(crate) const COORDINATOR_WAITS: &str =
-    "the coordinator is waiting for another member; `raptor doctor` checks the members";
+    "the coordinator is waiting for another member; run `raptor doctor` to check the members";
 
 /// Keeps a caller from acting on reports that no longer show the tasks.
 ///
@@ -136,7 +136,9 @@ impl SchedulerHandle {
             }
             let Some(view) = views.get(name).filter(|view| view.desired == record.intent.desired)
             else {
-                return Err(AgentError::Unavailable(format!("no member plans {name}")));
+                return Err(AgentError::Unavailable(format!(
+                    "no coordinator has scheduled {name} yet"
+                )));
             };
 
             // These fields come from the record, because the view predates what its own round has written.
@@ -206,11 +208,13 @@ impl SchedulerHandle {
             .get(app)
             .filter(|view| record.is_some_and(|record| record.intent.desired == view.desired));
         let (Some(view), Some(record)) = (view, record) else {
-            return Err(AgentError::Unavailable(format!("no member plans the app {app}")));
+            return Err(AgentError::Unavailable(format!(
+                "no coordinator has scheduled the app {app} yet"
+            )));
         };
         if record.is_takeover_failed() {
             return Err(refusal(
-                "Compose's containers have its data; `raptor deploy` takes it over",
+                "Compose's containers have its data; run `raptor deploy` to take it over",
             ));
         }
 

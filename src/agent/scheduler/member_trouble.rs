@@ -21,7 +21,7 @@ pub(super) fn with_member_name(report: &MemberReport, name: &Name) -> MemberRepo
     for MemberTask { report: task, .. } in &mut named.tasks {
         let is_waiting = task.is_container && task.state == ReportedState::Starting;
         if task.state == ReportedState::Unknown || (is_waiting && report.docker_problem.is_some()) {
-            task.problem = format!("Docker does not answer on {name}");
+            task.problem = format!("Docker is not responding on {name}");
         } else if mentions_full_disk(&task.problem) {
             task.problem = format!("the disk of {name} is full: {}", task.problem);
         }
@@ -63,8 +63,8 @@ pub(super) fn note_unreachable_members(
 pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
     let name = &member.name;
     let cause = member.report.gateway_problem.as_ref()?;
-    let remedy = "find its process there with `pgrep -af 'agent gateway'`, and end it with `kill -9`, so that \
-                  raptor starts a new gateway; if none is running, `raptor agent gateway` shows why";
+    let remedy = "find its process there with `pgrep -af 'agent gateway'`, and stop it with `kill -9`, so that \
+         raptor starts a new gateway; if none is running, `raptor agent gateway` shows why";
     Some(Problem::new(
         Reason::GatewayFailed,
         [Subject::member(name)],
@@ -89,7 +89,7 @@ pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option
         Reason::ProcessesUnreadable,
         [Subject::member(&member.name), Subject::app(app)],
         format!("{} cannot read the state of the processes of {app}: {cause}", member.name),
-        "check the disk that holds raptor's home there",
+        "check the disk that holds raptor's home directory there",
     ))
 }
 
@@ -156,15 +156,15 @@ pub(super) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
     if report.is_gateway_root {
         warnings.push(warning(
 Reason::GatewayIsRoot,
-format!("the gateway of {name} reads the internet as root: it cannot change its user"),
-"run raptor where the user id 65529 exists; `gateway/gateway.log` in its home has the cause",
+format!("the gateway of {name} handles internet traffic as root: it cannot change its user"),
+"run raptor where the user id 65529 exists; `gateway/gateway.log` in raptor's home directory shows the cause",
 ));
     }
     if let Some(cause) = &report.metadata_problem {
         warnings.push(warning(
             Reason::MetadataReachable,
-            format!("containers on {name} are not kept from a cloud's metadata service: {cause}"),
-            "use a kernel with nftables, or block 169.254.169.254 yourself; only clouds have it",
+            format!("containers on {name} are not blocked from reaching a cloud's metadata service: {cause}"),
+            "use a kernel with nftables, or block 169.254.169.254 yourself; only cloud machines have this service",
         ));
     }
     warnings
@@ -207,7 +207,10 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
             warn(Reason::ClientAddressHidden, &lack);
         }
         if is_container && app.services.len() > 1 {
-            warn(Reason::NamesOnlyLocal, "finds by name only the containers of its own machine");
+            warn(
+                Reason::NamesOnlyLocal,
+                "can only resolve the names of containers on its own machine",
+            );
         }
     }
     warnings
@@ -254,8 +257,8 @@ mod tests {
         assert_eq!(
             warnings(json!({"is_gateway_root": true, "metadata_problem": "not supported"})),
             [
-                "the gateway of vps reads the internet as root: it cannot change its user",
-                "containers on vps are not kept from a cloud's metadata service: not supported"
+                "the gateway of vps handles internet traffic as root: it cannot change its user",
+                "containers on vps are not blocked from reaching a cloud's metadata service: not supported"
             ]
         );
     }
@@ -284,7 +287,7 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         let hidden = "shop/db on pi sees every client at a private address, which its access rules may trust";
-        let alone = "shop/db on pi finds by name only the containers of its own machine";
+        let alone = "shop/db on pi can only resolve the names of containers on its own machine";
         assert_eq!(warnings(json!({"target": 5432}), true), [hidden, alone]);
         assert_eq!(warnings(json!({"target": 5432, "host_ip": "127.0.0.1"}), true), [alone]);
         assert!(warnings(json!({"target": 5432}), false).is_empty());

@@ -99,7 +99,7 @@ impl SpareImages {
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Problem> {
         self.lone.iter().filter_map(|LoneImage { subjects, start, failure }| {
             let message = format!("{start} {}", failure.borrow().as_deref()?);
-            let effect = "shows who has it; raptor tries again by itself";
+            let effect = "shows which members have the image; raptor retries automatically";
             let problem = Problem::with_command(
                 Reason::NoSpareImage,
                 subjects.clone(),

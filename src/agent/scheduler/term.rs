@@ -349,7 +349,7 @@ impl Term {
                 problems.push(unreported_tasks(name));
             } else if member.stamps.stays_ahead(now) {
                 let message = format!(
-                    "{name} takes no orders, because the coordinator cannot get its changes"
+                    "{name} ignores the coordinator's orders, because the coordinator cannot fetch its changes"
                 );
                 let effect = "checks the clocks, disks and links of the members";
                 problems.push(Problem::with_command(
@@ -773,7 +773,7 @@ async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, events: mpsc::Sen
                 }
             }
             Ok(Err(error)) => {
-                tracing::debug!(%error, "a member does not say what it runs");
+                tracing::debug!(%error, "a member does not report its tasks");
                 sleep(RETRY_INTERVAL).await;
             }
         }

@@ -253,7 +253,7 @@ async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
         let reports = member.scheduler().reports.borrow().clone().unwrap();
         reports.by_app[app].services[0].engine_problems.iter().map(ToString::to_string).collect()
     };
-    let hangs = ["Docker does not answer on m0: it hangs; restart it there"];
+    let hangs = ["Docker is not responding on m0: it hangs; restart it there"];
     member.docker.hang(&[Call::List]);
     member.docker.change_tasks(|_| {});
     pass(25).await;
@@ -443,7 +443,7 @@ async fn only_the_time_of_the_task_itself_counts_against_it() {
     pass(10).await;
     let reasons: Vec<String> =
         cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
-    assert_eq!(reasons, ["main: its health check or port 80 does not answer, after 90 s"]);
+    assert_eq!(reasons, ["main: its health check or port 80 is not responding, after 90 s"]);
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
 }
 

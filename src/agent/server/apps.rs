@@ -267,7 +267,7 @@ fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<AppReports, Ag
             })
         }
         None if has_no_apps && !agent.scheduler().has_had_apps() => Ok(AppReports::default()),
-        None => Err(AgentError::Unavailable("this member does not plan the apps".to_owned())),
+        None => Err(AgentError::Unavailable("this member is not the coordinator".to_owned())),
     }
 }
 
@@ -413,7 +413,7 @@ fn status(
     let (state, error) = match failure {
         _ if known.is_none() => {
             let error =
-                "the coordinator is slow or unreachable; `raptor doctor` checks the members"
+                "the coordinator is slow or unreachable; run `raptor doctor` to check the members"
                     .to_owned();
             (AppState::Unreachable, Some(error))
         }
@@ -475,7 +475,8 @@ fn unattended_deploy_problem(
         return None;
     }
 
-    let message = format!("nobody works on the deploy of {app}: the member that plans lacks it");
+    let message =
+        format!("the deploy of {app} has not started: the coordinator has not received it");
     let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
     Some(Problem::new(Reason::DeployUnattended, [Subject::app(app)], message, remedy))
 }
@@ -575,12 +576,14 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
 
     let reason = match tasks.first() {
         None => "has no task".to_owned(),
-        Some(task) if task.state == ReportedState::Ended => format!("has ended ({})", task.problem),
+        Some(task) if task.state == ReportedState::Ended => {
+            format!("has exited ({})", task.problem)
+        }
         Some(task) if task.restarts > 0 => format!("is restarting ({})", task.problem),
-        Some(_) => "does not run now".to_owned(),
+        Some(_) => "is not running".to_owned(),
     };
     let name = format!("{}/{}", request.app, request.target);
-    let remedy = format!("`raptor service run {name} CMD` runs a program in a new task");
+    let remedy = format!("use `raptor service run {name} CMD` to run a command in a new task");
     Err(AgentError::Conflict(format!("{name} {reason}; {remedy}")))
 }
 

@@ -60,7 +60,7 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
         let data = planned.remaining_data().join(", ");
         let data = if data.is_empty() { "an exclusive service" } else { data.as_str() };
         return Err(AgentError::Conflict(format!(
-            "{name} was not evicted, because that would give up {data}; `raptor evict {name}` makes a new plan"
+            "{name} was not evicted, because that would lose {data}; run `raptor evict {name}` to make a new plan"
         )));
     }
     agent.handle().ask(|reply| Command::Evict(id.to_string(), reply)).await

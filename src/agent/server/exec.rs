@@ -33,7 +33,7 @@ enum ExecError {
     Request(AgentError),
     #[error("the connection to it was lost")]
     ConnectionLost,
-    #[error("it did not answer in time")]
+    #[error("it did not respond in time")]
     Timeout,
     #[error("it has failed: no member can reach it")]
     MemberFailed,
@@ -82,7 +82,7 @@ impl AgentContext {
     /// Runs a command on the selected members. Dropping the receiver stops the command everywhere.
     async fn exec(&self, request: ExecRequest) -> Result<mpsc::Receiver<ExecEvent>, AgentError> {
         if request.argv.is_empty() {
-            return Err(AgentError::Invalid("no program was given".to_owned()));
+            return Err(AgentError::Invalid("no command was given".to_owned()));
         }
         decode_input(&request.input)?;
 

@@ -192,7 +192,9 @@ fn store_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
             let stores = &agent.copies.stores;
             let turn = stores.transfer_turn(&agent, &session).await?;
             if matches!(kind, FileKind::Config | FileKind::Key) {
-                return Err(AgentError::Forbidden("a store keeps its key".to_owned()));
+                return Err(AgentError::Forbidden(
+                    "the key of a repository cannot be replaced".to_owned(),
+                ));
             }
 
             let content = to_bytes(http.into_body(), StoreFolder::FILE_SIZE_MAX).await;

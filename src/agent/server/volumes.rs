@@ -64,7 +64,7 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
     let apps = agent.cluster.apps_with_removed();
     let unreachable_report = |node: NodeId, volume: VolumeReport| {
         let error =
-            if name(node).is_some() { "its member does not answer" } else { "its member is gone" };
+            if name(node).is_some() { "its member is unreachable" } else { "its member is gone" };
         VolumeReport { node: name(node), error: Some(error.to_owned()), ..volume }
     };
 

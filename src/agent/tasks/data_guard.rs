@@ -42,21 +42,22 @@ const PATH_MODE: u32 = 0o755;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DataError {
     #[error(
-        "a restore of the volume {volume} has not ended: run `raptor volume restore` again, or accept what is \
-         there with `raptor volume rm {}`",
+        "a restore of the volume {volume} has not finished: run `raptor volume restore` again, or accept \
+         the current data with `raptor volume rm {}`",
         restore_marker(volume)
     )]
     UnfinishedRestore { volume: String },
     #[error(
-        "the volume {volume} {}: `raptor volume recover {volume}` brings its copy back, and \
-         `raptor volume create {volume}` begins anew",
+        "the volume {volume} {}: run `raptor volume recover {volume}` to restore its copy, or `raptor \
+         volume create {volume}` to start again without it",
         if *is_replaced { "was replaced by another" } else { "is missing" }
     )]
     VolumeLost { volume: String, is_replaced: bool },
     #[error("{}", driver_change_error(volume, *wants_docker))]
     DriverChanged { volume: String, wants_docker: bool },
     #[error(
-        "{path} is missing on its member: bring it back, or begin empty with `mkdir -p {}` there",
+        "{path} is missing on its member: restore it, or start with an empty directory by running `mkdir \
+         -p {}` there",
         hint_argument(path)
     )]
     PathLost { path: String },
@@ -546,7 +547,7 @@ mod tests {
         fs::create_dir_all(guard.volumes.join(restore_marker("shop_db"))).unwrap();
         let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
         let error = start(&guard, &AppRecord::default(), &source, "").await.unwrap_err();
-        assert!(error.contains("has not ended"), "{error}");
+        assert!(error.contains("has not finished"), "{error}");
     }
 
     #[tokio::test]

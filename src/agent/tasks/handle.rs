@@ -233,7 +233,7 @@ impl TasksHandle {
         let mut restarts = MetricFamily::new(
             "raptor_task_restarts_total",
             MetricKind::Counter,
-            "How often a task's program was started again.",
+            "How often a task's process was restarted.",
         );
         for task in own.tasks.iter().map(|task| &task.report) {
             let id = task.id.to_string();
@@ -246,7 +246,8 @@ impl TasksHandle {
         let mut ages = MetricFamily::new(
             "raptor_volume_copy_age_seconds",
             MetricKind::Gauge,
-            "Age of the newest copy of an app's volumes on another computer; without one, the time waited for it.",
+            "Age of the newest copy of an app's volumes on another host; without a copy, the time spent \
+             waiting for it.",
         );
         let owned = self.copies.borrow().owned.clone();
         for (app, report) in &owned {
@@ -276,10 +277,10 @@ fn route_metrics(cluster: &str, status: &GatewayStatus) -> Vec<MetricFamily> {
     );
     let mut errors = family(
         "raptor_route_errors_total",
-        "Requests that the gateway could not pass on, and answers with status 500 to 599.",
+        "Requests that the gateway could not pass on, and responses with status 500 to 599.",
     );
     let mut seconds =
-        family("raptor_route_seconds_total", "Sum of the times until the answers began.");
+        family("raptor_route_seconds_total", "Sum of the times until the responses began.");
     for route in status.routes.iter().filter(|route| route.cluster == cluster) {
         let listener = route.listener.to_string();
         let labels = [

@@ -531,13 +531,13 @@ impl KnownTask {
         match test {
             // The image may define a health check.
             HealthTest::Default if !ports.is_empty() && self.runtime == RuntimeKind::Docker => {
-                format!("its health check or port {ports} does not answer")
+                format!("its health check or port {ports} is not responding")
             }
             HealthTest::Default | HealthTest::Disabled if !ports.is_empty() => {
                 format!("port {ports} does not accept connections")
             }
             _ if self.unready_for < FIRST_CHECK_TIME => "starts".to_owned(),
-            _ => "its health check does not answer".to_owned(),
+            _ => "its health check has not passed yet".to_owned(),
         }
     }
 }
@@ -789,7 +789,7 @@ pub(crate) mod tests {
         task.observe(Moment::START, unready.clone(), Duration::ZERO);
         assert_eq!(task.problem(), "starts");
         task.observe(Moment::at(FIRST_CHECK_TIME), unready, Duration::ZERO);
-        assert_eq!(task.problem(), "its health check does not answer");
+        assert_eq!(task.problem(), "its health check has not passed yet");
     }
 
     #[test]

@@ -405,7 +405,7 @@ impl TaskManager {
             Listing::Listed { tasks, .. } | Listing::Remembered(tasks) => tasks,
             Listing::Failed { reason, .. } => {
                 if !matches!(*before, Listing::Failed { .. }) && self.is_needed(kind) {
-                    tracing::warn!(error = %reason, "a runtime does not answer");
+                    tracing::warn!(error = %reason, "a runtime is not responding");
                 }
                 // Otherwise a rolling update would wait forever for a member whose Docker engine has died.
                 for task in self.tasks.values().filter(|task| task.known.borrow().runtime == kind) {

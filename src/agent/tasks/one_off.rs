@@ -61,7 +61,7 @@ impl TasksHandle {
         .await;
         let found = find_spec(&self.view.apps());
         let (Some(mut spec), Some(local)) = (found, self.local.get()) else {
-            let message = format!("{name} has not got the latest changes of {app}");
+            let message = format!("{name} has not received the latest changes of {app}");
             return Err(AgentError::Unavailable(message));
         };
 

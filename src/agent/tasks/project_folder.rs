@@ -54,14 +54,14 @@ const STATE_FILE: &str = "applied.json";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ArrivalError {
     #[error(
-        "its files do not arrive: this member's disk is full, or no member that answers has them; \
-         `raptor deploy` sends them again"
+        "its files have not arrived: this member's disk is full, or no reachable member has them; run \
+         `raptor deploy` to send them again"
     )]
     Stalled,
     /// The vault does not provide the key of the app's files.
     #[error(transparent)]
     Key(AppSecretError),
-    #[error("the list of its files is refused")]
+    #[error("the list of its files was rejected")]
     Manifest(#[source] Box<dyn Error + Send + Sync>),
 }
 
@@ -247,7 +247,7 @@ impl ProjectFolders {
         manifest: &Manifest,
     ) -> io::Result<PathBuf> {
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(io::Error::other(format!("{name:?} is no digest")));
+            return Err(io::Error::other(format!("{name:?} is not a digest")));
         }
 
         let directory = self.copies.join(app);
@@ -294,7 +294,7 @@ impl ProjectFolders {
         let root = self.volumes.join(project_volume(app));
         let top = location(mount.path);
         if !is_plain(&top) {
-            return Err(io::Error::other(format!("{} leads out of its folder", mount.path)));
+            return Err(io::Error::other(format!("{} points outside its directory", mount.path)));
         }
         let _lock = wait_for_folder(&root).map_err(io::Error::other)?;
         self.protect_root(&root)?;
@@ -307,8 +307,8 @@ impl ProjectFolders {
         let mounted = applied.digests.keys().filter(|place| is_within(&top, place));
         if let Some(lost) = mounted.map(|place| root.join(place)).find(is_lost) {
             return Err(io::Error::other(format!(
-                "{} is missing on its member: `raptor volume restore {} --at TIME` brings it back; to \
-                 begin empty, create it there with `mkdir -p` or `touch`",
+                "{} is missing on its member: run `raptor volume restore {} --at TIME` to restore it; to \
+                 start without its data, create it there with `mkdir -p` or `touch`",
                 lost.display(),
                 project_volume(app)
             )));
@@ -327,13 +327,16 @@ impl ProjectFolders {
             applied.write(&root)?;
             let kept = merge.run(&std::mem::take(&mut applied.pending), &mut applied.entries)?;
             notices.extend(kept.iter().take(NOTICES_MAX).map(|entry| {
-                format!("{} was changed on the member, too; that version stays", mount.show(entry))
+                format!(
+                    "{} was also changed on the member; that version is kept",
+                    mount.show(entry)
+                )
             }));
             if kept.len() > NOTICES_MAX {
                 let path = mount.path;
                 let more = kept.len() - NOTICES_MAX;
                 notices.push(format!(
-                    "{path} has {more} more files whose version on the member stays"
+                    "{path} has {more} more files whose version on the member is kept"
                 ));
             }
             is_changed = true;

@@ -126,7 +126,7 @@ impl TaskRunner {
     /// The runtime may have a task with the same volume that the coordinator does not know, so the placeholder never
     /// starts. It exits once the runtime has responded, and the coordinator then plans again.
     pub(crate) async fn run_premature(self) {
-        self.update(|task| "waits for its runtime to answer".clone_into(&mut task.stage));
+        self.update(|task| "waits for its runtime to respond".clone_into(&mut task.stage));
         if let Ok(Err(reason)) = self.unless_stopped(self.watch.check_available()).await {
             drop(self.report_failure(reason.to_string()).await);
         }

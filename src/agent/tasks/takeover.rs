@@ -73,7 +73,9 @@ pub(crate) struct StoppedContainer {
 pub(crate) enum TakeoverError {
     #[error("the takeover from Compose has ended")]
     Ended,
-    #[error("Compose's container {container} writes {data}; `docker stop {container}` ends it")]
+    #[error(
+        "Compose's container {container} writes {data}; run `docker stop {container}` to stop it"
+    )]
     StillWritten { container: String, data: String },
     #[error("cannot stop Compose's containers: {0}")]
     NotStopped(Box<Self>),

@@ -54,7 +54,7 @@ pub(crate) enum SecretsError {
     WriteVariables { path: PathBuf, source: io::Error },
     #[error("the login for {registry}")]
     WriteLogin { registry: String, source: io::Error },
-    #[error("cannot create a folder in memory for its secrets")]
+    #[error("cannot create an in-memory directory for its secrets")]
     CreateMemoryFolder(#[source] io::Error),
     #[error("{folder}")]
     ReplaceFolder { folder: PathBuf, source: io::Error },
@@ -119,7 +119,7 @@ impl TaskPreparer {
         if remains.exists()
             && let Err(error) = RemoveDirectory(remains).run().await
         {
-            tracing::warn!(task = %id, %error, "files of a removed task stay");
+            tracing::warn!(task = %id, %error, "cannot delete the files of a removed task");
         }
     }
 
@@ -372,7 +372,7 @@ fn ensure_plain(path: &Path) -> io::Result<()> {
     let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)))
         && !path.as_os_str().is_empty();
     if !is_plain {
-        return Err(io::Error::other(format!("{} leaves its folder", path.display())));
+        return Err(io::Error::other(format!("{} points outside its directory", path.display())));
     }
     Ok(())
 }

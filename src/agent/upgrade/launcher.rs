@@ -41,18 +41,18 @@ const OUTPUT_KEPT: usize = 4096;
 /// The reason why a new binary failed its trial. The message is appended to the explanation of the rollback.
 #[derive(Debug, thiserror::Error)]
 enum TrialError {
-    #[error("the machine or the agent went down during {STARTS_MAX} trials of the new one")]
+    #[error("the machine or the agent went down during {STARTS_MAX} trials of the new binary")]
     TooManyStarts,
-    #[error("the new one does not start: {0}")]
+    #[error("the new binary does not start: {0}")]
     NotStarted(io::Error),
     /// The new agent exited unexpectedly. `log` is the end of its standard error.
-    #[error("the new one ended ({status}){}", exit_explanation(log))]
+    #[error("the new binary exited ({status}){}", exit_explanation(log))]
     Exited { status: ExitStatus, log: Vec<u8> },
     /// The new agent did not become healthy within `limit`. `fault` is the last fault that it saved.
     #[error(
-        "the new one was not healthy within {} s: {}",
+        "the new binary was not healthy within {} s: {}",
         limit.as_secs(),
-        fault.as_deref().unwrap_or("it does not answer")
+        fault.as_deref().unwrap_or("it is not responding")
     )]
     Unhealthy { limit: Duration, fault: Option<String> },
     #[error(transparent)]
@@ -71,7 +71,7 @@ pub fn use_upgraded_program(home: &Home) {
         && !is_trial()
     {
         let error = execute(&binary);
-        tracing::warn!(%error, program = %binary.display(), "the upgraded program does not start");
+        tracing::warn!(%error, program = %binary.display(), "the upgraded binary does not start");
     }
 }
 
@@ -80,7 +80,7 @@ pub fn use_upgraded_program(home: &Home) {
 pub fn restart(home: &Home) -> io::Error {
     if let Some(binary) = Library::of(home).current() {
         let error = execute(&binary);
-        tracing::warn!(%error, program = %binary.display(), "the current program does not start");
+        tracing::warn!(%error, program = %binary.display(), "the current binary does not start");
     }
     execute(Path::new(OWN_PROGRAM))
 }
@@ -134,11 +134,11 @@ pub async fn try_new_program(home: &Home) -> Option<Ending> {
     let trial = trial.clone();
     // If the count cannot be saved, for example on a full disk, the trial could repeat for ever.
     if let Err(error) = state.save(home) {
-        tracing::warn!(error = chain(&error), "the new program is not tried");
+        tracing::warn!(error = chain(&error), "cannot try the new binary");
         return None;
     }
 
-    tracing::info!(release = trial.release, "trying the new program");
+    tracing::info!(release = trial.release, "trying the new binary");
     let failure = match run_trial(home, &binary, &trial).await {
         Ok(Ending::Stop) => return Some(Ending::Stop),
         Ok(Ending::Restart) => SelectRelease { library, release: trial.release }
@@ -149,8 +149,8 @@ pub async fn try_new_program(home: &Home) -> Option<Ending> {
         Err(failure) => Some(failure),
     };
     if let Some(failure) = failure {
-        tracing::warn!(%failure, "going back to the old program");
-        let failure = format!("it went back to its old program, because {failure}");
+        tracing::warn!(%failure, "rolling back to the old binary");
+        let failure = format!("it rolled back to its old binary, because {failure}");
         UpgradeState::ended(&state.progress.upgrade, Some(failure)).save(home).ok()?;
     }
     Some(Ending::Restart)

@@ -81,7 +81,7 @@ impl Library {
             if sha256_of_copy(File::open(file)?, |bytes| copy.write_all(bytes))? != sha256 {
                 // Deleting the damaged file makes the agent download it again.
                 fs::remove_file(file)?;
-                return Err(io::Error::other("the downloaded file has another SHA-256"));
+                return Err(io::Error::other("the downloaded file has the wrong SHA-256 checksum"));
             }
             copy.set_permissions(Permissions::from_mode(0o755))?;
             copy.sync_all()?;

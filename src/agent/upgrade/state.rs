@@ -80,7 +80,7 @@ impl UpgradeState {
     /// Returns the state of a finished upgrade to the binary that this member was already running.
     pub(crate) fn unchanged(upgrade: &str) -> Self {
         let mut state = Self::ended(upgrade, None);
-        "it had this program already".clone_into(&mut state.progress.reason);
+        "it already had this binary".clone_into(&mut state.progress.reason);
         state
     }
 }

@@ -106,7 +106,7 @@ fn snapshot_error(error: JobError<SnapshotError>) -> SnapshotError {
         JobError::Panicked(message) => return SnapshotError::Damaged(message),
         JobError::NotStarted(error) => format!("does not start: {error}"),
         JobError::TimedOut(limit) => format!("timed out after {} s", limit.as_secs()),
-        JobError::Crashed { stderr, .. } => format!("has ended early {stderr}"),
+        JobError::Crashed { stderr, .. } => format!("exited early {stderr}"),
     };
     SnapshotError::Unavailable(format!("the copying process {}", cause.trim()))
 }

@@ -103,7 +103,7 @@ pub(super) async fn check_unwritten(
     }
     if let Some(pid) = writers.process_groups.first() {
         return Err(AgentError::Conflict(format!(
-            "the process {pid} still writes to it; end it first"
+            "the process {pid} still writes to it; stop it first"
         )));
     }
     Ok(())
@@ -123,11 +123,11 @@ struct PauseRequest {
 enum PauseError {
     #[error("the container {container:.12} has no control group")]
     NoControlGroup { container: String },
-    #[error("they do not come to a halt in time; set a longer `pause` in the volume's `x-raptor`")]
+    #[error("they did not pause in time; set a longer `pause` in the volume's `x-raptor`")]
     TooSlow,
-    #[error("one was stopped meanwhile")]
+    #[error("a task was stopped in the meantime")]
     Interrupted,
-    #[error("its guard has ended")]
+    #[error("the guard process has exited")]
     GuardExited,
     /// The guard cannot be started, or cannot write to a freezer.
     #[error("{0}")]

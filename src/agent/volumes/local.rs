@@ -129,7 +129,7 @@ impl OwnVolumes {
                 (None, Vec::new(), None)
             }
             Ok(Err(error)) => (None, Vec::new(), Some(chain(&error))),
-            Err(_) => (None, Vec::new(), Some("its Docker engine does not answer".to_owned())),
+            Err(_) => (None, Vec::new(), Some("its Docker engine is not responding".to_owned())),
         };
         for EngineVolume { name, mountpoint, labels, .. } in volumes {
             let labels = labels.unwrap_or_default();
@@ -163,7 +163,8 @@ impl OwnVolumes {
                 let identity = Some(identities.get(&key).map_or("", String::as_str));
                 if self.guard.is_lost(&key, (&volume.app, &self.apps[&volume.app]), identity).await
                 {
-                    report.error = Some("it was replaced by another of the same name".to_owned());
+                    report.error =
+                        Some("it was replaced by another volume of the same name".to_owned());
                     report.is_missing = true;
                 }
                 report.apps.push(volume.app);
@@ -397,9 +398,9 @@ impl OwnVolumes {
     ) -> Result<PathBuf, AgentError> {
         match self.find(driver, name).await? {
             Some(Content::Folder(directory, _)) => Ok(directory),
-            _ => {
-                Err(AgentError::Conflict(format!("the volume {name} is no folder of this member")))
-            }
+            _ => Err(AgentError::Conflict(format!(
+                "the volume {name} is not a directory on this member"
+            ))),
         }
     }
 
@@ -534,8 +535,8 @@ pub(super) fn check_name(name: &str) -> Result<(), AgentError> {
     let is_valid = (1..=NAME_LENGTH_MAX).contains(&name.len())
         && name.as_bytes()[0].is_ascii_alphanumeric()
         && is_plain_name(name);
-    let reason =
-        "a volume's name has letters, digits, '_', '.' and '-', and begins with a letter or digit";
+    let reason = "a volume's name may contain only letters, digits, '_', '.' and '-', and must begin with \
+        a letter or digit";
     if is_valid { Ok(()) } else { Err(AgentError::Invalid(reason.to_owned())) }
 }
 

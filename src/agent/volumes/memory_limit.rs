@@ -32,8 +32,8 @@ pub(super) fn enforce() -> io::Result<()> {
         // The agent appends this text to "the copying process has ended early".
         let _ = writeln!(
             io::stderr(),
-            "because it needs more than {} MB, half of this host's memory: the store is forged, or needs a \
-             member with more memory",
+            "because it needs more than {} MB, half of this host's memory: the repository is forged, or \
+             needs a member with more memory",
             limit_bytes / 1_000_000
         );
         std::process::exit(1);

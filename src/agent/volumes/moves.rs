@@ -105,7 +105,7 @@ async fn run(
     };
     let last_round = tokio::select! {
         biased;
-        _ = hang_up => Err(AgentError::Conflict("its command has ended".to_owned())),
+        _ = hang_up => Err(AgentError::Conflict("the command that started the move has exited".to_owned())),
         sent = transfer.send_ahead() => sent,
     };
     let moved = async { transfer.hand_over(last_round?).await }.await;
@@ -200,10 +200,12 @@ impl Transfer<'_> {
                 LeftOut::NotCreated | LeftOut::TooLarge => continue,
                 LeftOut::Missing => {
                     format!(
-                        "the volume {name} is missing; `raptor volume recover {name}` brings it back"
+                        "the volume {name} is missing; run `raptor volume recover {name}` to restore it"
                     )
                 }
-                LeftOut::Unreadable => format!("only root reads {name}, and the agent is not root"),
+                LeftOut::Unreadable => {
+                    format!("only root can read {name}, and the agent is not root")
+                }
                 reason => format!("cannot move {name}: {reason}"),
             }));
         }
@@ -448,7 +450,7 @@ async fn close_gate(
     let locks = (agent.copies.lock_app(&plan.app).await, agent.tasks.gates.close(&plan.app).await);
     if let Some(task) = running_job() {
         return Err(AgentError::Conflict(format!(
-            "{task} works on the data; try again when it has ended"
+            "{task} is using the data; try again when it has finished"
         )));
     }
     Ok(locks)
@@ -461,7 +463,7 @@ async fn wait_for_target_failure(agent: &VolumeContext, plan: &DataMove) -> Agen
         sleep(MEMBER_POLL_INTERVAL).await;
         let members = agent.link.membership().await.unwrap_or_default().members;
         if !members.get(&plan.target).is_some_and(ClusterMember::is_reachable) {
-            return AgentError::Unavailable(format!("{} does not answer", plan.target_name));
+            return AgentError::Unavailable(format!("{} is unreachable", plan.target_name));
         }
     }
 }

@@ -102,7 +102,9 @@ async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumesBackedUp,
     let started = wall_clock();
     let state = Arc::clone(&agent.cluster.document().backups);
     if state.volume_targets().all(|name| name != target) {
-        return Err(AgentError::Invalid(format!("the backup target {target} takes no volumes")));
+        return Err(AgentError::Invalid(format!(
+            "the backup target {target} does not store volumes"
+        )));
     }
 
     let result = upload::all(agent, target).await;

@@ -388,7 +388,7 @@ pub(crate) async fn take_now(
         Some(found) if kind.is_of_live_data() => found,
         _ => {
             return Err(AgentError::Conflict(format!(
-                "this member has no volume of {app} that is copied"
+                "this member has no replicated volume of {app}"
             )));
         }
     };
@@ -434,7 +434,7 @@ pub(crate) async fn take_now(
         }
     }
     if receipt.holders.is_empty() {
-        let reason = format!("no volume of {app} can be copied; `raptor status` says why");
+        let reason = format!("no volume of {app} can be copied; run `raptor status` to see why");
         return Err(AgentError::Conflict(reason));
     }
     Ok(receipt)

@@ -143,7 +143,8 @@ pub(crate) async fn restore(
     let copies = &agent.copies;
     let app = &request.app;
     // The app's name becomes part of a path, so it must be valid.
-    TaskId::new(app, "a", 1, 1).map_err(|_| AgentError::Invalid(format!("{app:?} is no app")))?;
+    TaskId::new(app, "a", 1, 1)
+        .map_err(|_| AgentError::Invalid(format!("{app:?} is not an app")))?;
 
     let ends_move = request.mode == RestoreMode::TakeOver && lock(&copies.staged).contains_key(app);
     let limit = if ends_move { HANDOVER_LOCK_TIMEOUT } else { Duration::MAX };
@@ -677,12 +678,12 @@ async fn take_snapshot(
 
     let unsaved = |reason: &str| {
         AgentError::Unavailable(format!(
-            "nothing is replaced, because it cannot be saved: {reason}"
+            "nothing was replaced, because the current data cannot be saved: {reason}"
         ))
     };
     let (sources, left_out) = plan.sources(agent).await?;
     if left_out.values().any(|reason| *reason != LeftOut::NotCreated) {
-        return Err(unsaved("only root reads the volumes of Docker"));
+        return Err(unsaved("only root can read Docker's volumes"));
     }
 
     let mut saved = Saved::default();

@@ -84,7 +84,7 @@ async fn await_response<T>(
         Ok(Err(ClientError::Refused(error))) => {
             Err(AgentError::Unavailable(format!("{name}: {error}")))
         }
-        Ok(Err(_)) | Err(_) => Err(AgentError::Unavailable(format!("{name} does not answer"))),
+        Ok(Err(_)) | Err(_) => Err(AgentError::Unavailable(format!("{name} is unreachable"))),
     }
 }
 
@@ -100,7 +100,7 @@ impl<'a> Session<'a> {
         let member = seen.members.get(&holder);
         let holder_name = member.map_or_else(|| holder.short(), |member| member.name.to_string());
         if !member.is_some_and(|member| matches!(member.status, Status::Alive | Status::Suspect)) {
-            return Err(AgentError::Unavailable(format!("{holder_name} does not answer")));
+            return Err(AgentError::Unavailable(format!("{holder_name} is unreachable")));
         }
 
         let api = agent.api.client(holder);

@@ -188,7 +188,7 @@ impl Stores {
         let path = self.path(store, "catalog.json");
         let read = blocking(move || Ok(serde_json::from_slice(&fs::read(path)?)?)).await;
         read.map_err(|error| {
-            AgentError::Unavailable(format!("cannot read catalog.json of the store: {error}"))
+            AgentError::Unavailable(format!("cannot read catalog.json of the repository: {error}"))
         })
     }
 
@@ -308,7 +308,7 @@ impl Stores {
         };
 
         if !self.has_free_session(&store, agent.caller) {
-            return Err(AgentError::Unavailable("too many sessions use the store".to_owned()));
+            return Err(AgentError::Unavailable("too many sessions use the repository".to_owned()));
         }
         let id = random_text()?;
         let caller = agent.caller;
@@ -344,7 +344,7 @@ impl Stores {
 
             fs::rename(place, &aside)?;
             Ok(Some(format!(
-                "the earlier ones have lost their catalog or key; see {}",
+                "the earlier snapshots have lost their catalog or key; see {}",
                 aside.display()
             )))
         })
@@ -428,7 +428,9 @@ impl Stores {
     ) -> Result<StoreFolder, AgentError> {
         let open = self.renew(agent, session)?;
         if open.is_read_only {
-            return Err(AgentError::Forbidden("the store was opened only for reading".to_owned()));
+            return Err(AgentError::Forbidden(
+                "the repository was opened only for reading".to_owned(),
+            ));
         }
 
         self.count_received(session, bytes);
@@ -520,7 +522,7 @@ impl Stores {
             return Ok(());
         }
         Err(AgentError::Unavailable(format!(
-            "transfers have kept the store open for more than {} minutes, which delays its pruning, \
+            "transfers have kept the repository open for more than {} minutes, which delays its pruning, \
              checks and key changes",
             limit.as_secs() / 60
         )))
@@ -764,7 +766,7 @@ impl Catalog {
         self.snapshots.retain(|snapshot| snapshot.id != id);
         if self.snapshots.len() == count {
             return Err(AgentError::Conflict(format!(
-                "the store has no snapshot {id:.8}; `raptor volume history` lists its snapshots"
+                "the repository has no snapshot {id:.8}; run `raptor volume history` to list the snapshots"
             )));
         }
 
@@ -809,8 +811,8 @@ impl Catalog {
                     return Err(AgentError::Invalid("the snapshot is malformed".to_owned()));
                 }
                 if self.snapshots.len() >= SNAPSHOTS_MAX {
-                    let reason =
-                        "the store takes no more snapshots; `raptor volume forget` deletes one";
+                    let reason = "the repository has reached its limit of snapshots; run `raptor volume forget` to \
+                         delete one";
                     return Err(AgentError::Invalid(reason.to_owned()));
                 }
 
@@ -860,7 +862,7 @@ fn random_text() -> Result<String, AgentError> {
 async fn perform_upkeep_and_report(agent: VolumeContext, store: StoreId, failures: UpkeepFailures) {
     let stores = &agent.copies.stores;
     if let Err(error) = stores.perform_upkeep(&agent, &store).await {
-        tracing::warn!(%store, %error, "a store of snapshots cannot be kept up");
+        tracing::warn!(%store, %error, "cannot maintain a snapshot repository");
         lock(&failures).insert(store.clone(), error.to_string());
         let notice = Some(Notice::new(wall_clock(), error.to_string()));
         // If the catalog cannot be changed because it is unreadable, the report of the repositories says so.
@@ -928,7 +930,7 @@ impl Controller for StoreUpkeep {
         stores.publish(agent).await;
         holdings::record(agent).await;
 
-        let ids = ids.context("cannot list the stores")?;
+        let ids = ids.context("cannot list the snapshot repositories")?;
         lock(&self.failures).retain(|store, _| ids.contains(store));
         Ok(Requeue::After(UPKEEP_INTERVAL))
     }

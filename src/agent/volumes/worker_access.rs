@@ -68,7 +68,7 @@ fn check_worker(
     check: impl FnOnce(WorkerUpload<'_>) -> Result<(), UploadRefusal>,
 ) -> Result<(), AgentError> {
     let Caller::Worker(node) = agent.caller else { return Ok(()) };
-    let foreign = || AgentError::Forbidden("a worker uses only its own stores".to_owned());
+    let foreign = || AgentError::Forbidden("a worker may only use its own repositories".to_owned());
 
     if store.owner != node {
         return Err(foreign());

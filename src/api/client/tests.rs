@@ -91,7 +91,8 @@ async fn api_client_escapes_node_names_and_returns_the_server_error() {
     assert_eq!(error, AgentError::NotFound("no member ../../x y".to_owned()).into());
 
     let error = server.client.call(&ListTickets).await.unwrap_err();
-    let start = "the agent answered /v1/tickets with status 404 Not Found: its raptor may be older";
+    let start =
+        "the agent responded to /v1/tickets with status 404 Not Found: its raptor may be older";
     assert!(error.to_string().starts_with(start), "{error}");
 }
 

@@ -201,7 +201,7 @@ fn add_remedies(outage: &mut Problem, consequences: &[Problem]) {
     }
     steps.extend(recoveries.iter().take(REMEDIES_MAX).map(|problem| problem.remedy.clone()));
     if recoveries.len() > REMEDIES_MAX {
-        steps.push("`raptor status` then names the next volumes".to_owned());
+        steps.push("then run `raptor status` to see the remaining volumes".to_owned());
     }
     outage.remedy = steps.join("; ");
 

@@ -22,13 +22,13 @@ pub(super) fn job_problem(
 ) -> Option<Problem> {
     let name = &subject.name;
     let problem = |reason, what: &str, remedy: String| {
-        Problem::new(reason, [subject.clone()], format!("{name}: {what}"), remedy)
+        Problem::new(reason, [subject.clone()], format!("job {name}: {what}"), remedy)
     };
 
     if job.is_paused {
         let command = format!("service start {name}");
-        let remedy = format!("`raptor {command}` resumes it");
-        let paused = problem(Reason::JobPaused, "its schedule is paused", remedy);
+        let remedy = format!("run `raptor {command}` to resume the schedule");
+        let paused = problem(Reason::JobPaused, "the schedule is paused", remedy);
         return Some(paused.offering(&command).warning());
     }
 
@@ -38,18 +38,18 @@ pub(super) fn job_problem(
 
     // Check this before a failed run, whose remedy would run the job of a revision that is not ready yet.
     if job.is_missed && app.state == AppState::Deploying && job.state != Some(JobState::Running) {
-        let what = "a scheduled run was skipped, because a deploy of its app has not finished";
+        let what = "a scheduled run was skipped, because a deploy of the app has not finished";
         let command = format!("services {}", app.app);
         let remedy = format!(
-            "wait for the deploy, or end it with `raptor service rollback {}` (`raptor {command}` shows \
-             what it waits for)",
+            "wait for the deploy, or cancel it with `raptor service rollback {}` (`raptor {command}` \
+             shows what it waits for)",
             app.app
         );
         return Some(problem(Reason::JobMissed, what, remedy).offering(&command));
     }
 
     if job.state == Some(JobState::Failed) && !has_failed_the_deploy(app, service) {
-        let mut what = "its last run has failed".to_owned();
+        let mut what = "the last run failed".to_owned();
         if !service.note.is_empty() {
             what = format!("{what}: {}", service.note);
         }
@@ -67,7 +67,9 @@ pub(super) fn job_problem(
 
         let command = format!("logs {name} --previous");
         let what = "a run has failed, and another run is in progress";
-        let remedy = format!("`raptor {command}` shows why; the problem ends when a run succeeds");
+        let remedy = format!(
+            "run `raptor {command}` to see why; the problem is resolved when a run succeeds"
+        );
         return Some(problem(Reason::JobFailed, what, remedy).offering(&command));
     }
 
@@ -80,7 +82,7 @@ pub(super) fn job_problem(
         return Some(problem(Reason::JobSkipped, what, end_run_advice(name)).warning());
     }
 
-    let what = "it could not begin at its last scheduled time";
+    let what = "the last scheduled run could not start";
     Some(problem(Reason::JobMissed, what, retry_advice(name, job)))
 }
 
@@ -88,7 +90,7 @@ fn unknown_outcome(subject: &Subject, service: &ServiceReport, job: &JobReport) 
     let name = &subject.name;
     let members: Vec<&str> = service.unreachable_nodes.iter().map(Name::as_str).collect();
 
-    let mut message = format!("{name}: the outcome of its last run is unknown");
+    let mut message = format!("job {name}: the outcome of the last run is unknown");
     if !members.is_empty() {
         message = format!("{message}, and it may still be running on {}", members.join(", "));
     }
@@ -99,10 +101,10 @@ fn unknown_outcome(subject: &Subject, service: &ServiceReport, job: &JobReport) 
 }
 
 fn retry_advice(name: &str, job: &JobReport) -> String {
-    let stop_effect = if job.schedule.is_some() { "pauses its schedule" } else { "gives it up" };
+    let stop_effect = if job.schedule.is_some() { "pauses the schedule" } else { "abandons it" };
     format!(
-        "`raptor service restart {name}` runs it again, `raptor service stop {name}` {stop_effect}, and \
-         `raptor logs {name}` shows its output"
+        "`raptor service restart {name}` runs the job again, `raptor service stop {name}` {stop_effect}, \
+         and `raptor logs {name}` shows its output"
     )
 }
 
@@ -110,7 +112,7 @@ fn retry_advice(name: &str, job: &JobReport) -> String {
 /// schedule.
 fn end_run_advice(name: &str) -> String {
     format!(
-        "if the run hangs, end it with `raptor service stop {name}`, and then resume the schedule with \
+        "if the run hangs, stop it with `raptor service stop {name}`, and then resume the schedule with \
          `raptor service start {name}`"
     )
 }

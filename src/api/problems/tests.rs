@@ -101,7 +101,7 @@ fn remedy_of_a_service_fits_the_fault_of_its_task() {
     for (task, expected) in [
         (killed, "raise its `mem_limit`"),
         (killed_process, "free memory on its member"),
-        (task("ended"), "`raptor service restart shop/db` starts it again"),
+        (task("ended"), "run `raptor service restart shop/db` to start it again"),
         (task("unhealthy"), "correct the cause that `raptor logs shop/db` shows"),
     ] {
         let problems = of_apps(&[app("degraded", &json!({"ready": 0, "tasks": [task]}))]);
@@ -113,7 +113,7 @@ fn remedy_of_a_service_fits_the_fault_of_its_task() {
 fn message_of_a_failed_job_has_its_exit_code() {
     let failed = json!({"ready": 0, "tasks": [], "job": {"state": "failed"}, "note": "exited 3"});
     let problems = of_apps(&[app("degraded", &failed)]);
-    assert_eq!(problems[0].message, "shop/db: its last run has failed: exited 3");
+    assert_eq!(problems[0].message, "job shop/db: the last run failed: exited 3");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn job_that_has_failed_a_deploy_is_a_subject_of_the_rollback_warning() {
 fn failed_run_does_not_hide_that_a_deploy_blocks_the_schedule() {
     let job = json!({"ready": 0, "job": {"state": "failed", "is_missed": true}});
     let problems = of_apps(&[app("deploying", &job)]);
-    assert!(problems[0].message.ends_with("a deploy of its app has not finished"), "{problems:?}");
+    assert!(problems[0].message.ends_with("a deploy of the app has not finished"), "{problems:?}");
 }
 
 #[test]
@@ -161,16 +161,19 @@ fn job_on_an_unreachable_member_is_a_consequence_of_the_outage() {
 #[test]
 fn silent_engine_is_named_once_and_before_its_services() {
     let changes = json!({
-        "ready": 0, "note": "Docker does not answer on c", "tasks": [task("unknown")],
+        "ready": 0, "note": "Docker is not responding on c", "tasks": [task("unknown")],
         "engine_problems": [crate::RuntimeProblem::Hangs.of_engine(&"c".parse().unwrap())],
     });
     let shop = app("degraded", &changes);
     let problems = of_apps(&[AppStatus { app: "blog".to_owned(), ..shop.clone() }, shop]);
     assert_eq!(kinds(&problems), ["Problem Engine"]);
-    assert_eq!(problems[0].message, "blog/db is down: Docker does not answer on c: it hangs");
+    assert_eq!(problems[0].message, "blog/db is down: Docker is not responding on c: it hangs");
     assert_eq!(problems[0].remedy, "restart it there");
     assert_eq!(kinds(&problems[0].consequences), ["Problem Service"; 2]);
-    assert_eq!(problems[0].consequences[1].message, "shop/db is down: Docker does not answer on c");
+    assert_eq!(
+        problems[0].consequences[1].message,
+        "shop/db is down: Docker is not responding on c"
+    );
 }
 
 /// Returns the problems of a cluster whose members `b` and `c` are dead. The service `db` has lost its volume on

@@ -250,6 +250,6 @@ mod tests {
         let text = words(distribution(&all, HOP_ROWS_MAX));
         assert!(text.ends_with(&format!(" 12-15{}", " 105 (24.1 %)".repeat(3))), "{text}");
         let error = compared("--hosts 30 --rule ring --p 0.5").unwrap_err();
-        assert_eq!(error, CommandError::usage("only the rule small-world has a p"));
+        assert_eq!(error, CommandError::usage("p applies only to the rule small-world"));
     }
 }

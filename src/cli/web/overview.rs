@@ -105,7 +105,7 @@ mod tests {
             json!({"rules": [rule], "actions": [], "waits": [{"code": "paused", "message": ""}]});
         let fleet = serde_json::from_value(fleet).unwrap();
         let overview = Overview::new(&status(), &fleet, &[serde_json::from_value(app).unwrap()]);
-        assert_eq!(overview.summary, "shop/web is down: its tasks are on their way");
+        assert_eq!(overview.summary, "shop/web is down: its tasks are not ready yet");
         assert_eq!(overview.tasks, Some(Readiness { ready: 0, wanted: 2 }));
         assert_eq!(overview.problems[0].command.as_deref(), Some("service inspect shop/web"));
         assert_eq!(overview.warnings[0].command.as_deref(), Some("config set fleet.paused false"));

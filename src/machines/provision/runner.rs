@@ -626,7 +626,7 @@ mod tests {
             r#"{"interface": "off: no /dev/net/tun", "interface_error": "no /dev/net/tun"}"#;
         assert!(missing_interface_warning(failed).unwrap().ends_with("no /dev/net/tun"));
 
-        let disabled = r#"{"interface": "off: the setting mesh.interface.enabled says so"}"#;
+        let disabled = r#"{"interface": "off: disabled by the setting mesh.interface.enabled"}"#;
         assert_eq!(missing_interface_warning(disabled), None);
     }
 

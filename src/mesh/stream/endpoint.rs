@@ -718,7 +718,7 @@ pub enum StreamError {
     #[error("machine {0} is not a member")]
     Untrusted(NodeId),
     /// The handshake did not complete in time.
-    #[error("machine {node} did not answer within {} ms", limit.as_millis())]
+    #[error("machine {node} did not respond within {} ms", limit.as_millis())]
     Timeout {
         /// The machine that was dialled.
         node: NodeId,
@@ -729,7 +729,7 @@ pub enum StreamError {
     #[error("machine {0} refused the connection: it does not know this machine as a member")]
     Refused(NodeId),
     /// The peer presented a different key than expected.
-    #[error("the machine that answered for {0} does not have its key")]
+    #[error("the machine that responded as {0} does not have its key")]
     WrongKey(NodeId),
     /// QUIC could not start the connection attempt.
     #[error("cannot connect to machine {node}")]

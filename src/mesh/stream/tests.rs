@@ -192,7 +192,7 @@ async fn connecting_to_a_silent_machine_times_out_and_names_it() {
     assert_eq!(start.elapsed().as_secs(), 5, "all waited for one dial");
     for dial in dials {
         let text = dial.unwrap_err().to_string();
-        assert_eq!(text, format!("machine {node} did not answer within 5000 ms"));
+        assert_eq!(text, format!("machine {node} did not respond within 5000 ms"));
     }
     let error = client.streams.connect(client.node).await.unwrap_err();
     assert!(matches!(error, StreamError::Itself(_)), "{error}");

@@ -364,7 +364,10 @@ fn duration_is_an_upper_bound_if_another_problem_hid_the_end() {
     sender.observe(&[], 100);
 
     let texts = sender.problem_texts();
-    assert!(texts.contains(&"resolved: b: DiskFull (lasted up to 3m)"), "{texts:?}");
+    assert!(
+        texts.contains(&"resolved: the problem \"b: DiskFull\" is over (lasted up to 3m)"),
+        "{texts:?}"
+    );
     assert!(texts.contains(&"resolved: b was unreachable for 1m 30s"), "{texts:?}");
 }
 

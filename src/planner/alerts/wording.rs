@@ -66,7 +66,7 @@ pub(super) fn summary(episode: &Episode, end: &EpisodeEnd) -> String {
         Reason::ServiceDown => format!("{name} was down for {duration}"),
         Reason::TooFewReady => format!("{name} had too few tasks for {duration}"),
         reason if reason.is_outage() => format!("{name} was unreachable for {duration}"),
-        _ => format!("{} (lasted {duration})", episode.text),
+        _ => format!("the problem \"{}\" is over (lasted {duration})", episode.text),
     };
     match isolated_observer {
         Some(observer) => format!("{summary}, as seen from {observer}"),

@@ -109,7 +109,7 @@ impl HttpStore {
                 Some(chunk) => body.extend_from_slice(&chunk),
             }
             if u64::try_from(body.len()).unwrap_or(u64::MAX) > ARCHIVE_SIZE_MAX {
-                return Err(self.fail(step, "the answer is too large"));
+                return Err(self.fail(step, "the response is too large"));
             }
         }
     }
@@ -132,7 +132,7 @@ impl HttpStore {
         let message =
             printable_prefix(&String::from_utf8_lossy(&response.body), MESSAGE_LENGTH_MAX);
         let detail = if message.trim().is_empty() { String::new() } else { format!(": {message}") };
-        self.fail(step, format!("the server answered {}{detail}", response.status))
+        self.fail(step, format!("the server responded with {}{detail}", response.status))
     }
 }
 
@@ -260,7 +260,7 @@ impl CouchDb {
             status if status.is_success() => {
                 let document: Value = serde_json::from_slice(&response.body).unwrap_or_default();
                 let revision = document["_rev"].as_str().map(str::to_owned);
-                revision.map(Some).ok_or_else(|| self.0.fail(step, "the answer has no revision"))
+                revision.map(Some).ok_or_else(|| self.0.fail(step, "the response has no revision"))
             }
             _ => Err(self.0.status_error(step, &response)),
         }
@@ -395,13 +395,15 @@ impl S3 {
         let base = parse(&format!("{bucket_url}/{directory}"))?;
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
         if !base.path().bytes().all(is_plain) {
-            return Err(reject("bucket and folder may contain only letters, digits and - . _ ~"));
+            return Err(reject(
+                "bucket and directory may contain only letters, digits and - . _ ~",
+            ));
         }
 
         let mut words = credentials.map(Credentials::reveal).unwrap_or_default().split_whitespace();
         let (Some(id), Some(secret)) = (words.next(), words.next()) else {
             return Err(reject(
-                "it needs credentials: a key's id and its secret, separated by a blank",
+                "it needs credentials: a key's id and its secret, separated by a space",
             ));
         };
         let credentials = sigv4::Credentials {

@@ -42,14 +42,14 @@ impl Sftp {
                 && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte))
         };
         if host.is_empty() || !is_word(&host) || !is_word(url.username()) {
-            return Err(reject("expected sftp://USER@HOST:PORT/FOLDER"));
+            return Err(reject("expected sftp://USER@HOST:PORT/DIRECTORY"));
         }
 
         let path = url.path();
         let directory = path.strip_prefix("/~/").unwrap_or(path).trim_end_matches('/').to_owned();
         // The directory appears unquoted in sftp commands, so allow only characters that need no quotes.
         if !directory.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
-            return Err(reject("the folder may contain only letters, digits and / . _ -"));
+            return Err(reject("the directory may contain only letters, digits and / . _ -"));
         }
 
         let known_hosts = access.known_hosts.display();

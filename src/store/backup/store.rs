@@ -171,7 +171,7 @@ impl DirectoryStore {
                 && found.is_ok_and(|metadata| !metadata.is_dir() && !metadata.is_file())
             {
                 return Err(self.fail(format!("use {name}"))(format!(
-                    "{part} is no plain file or folder"
+                    "{part} is not a regular file or directory"
                 )));
             }
         }

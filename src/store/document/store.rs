@@ -65,7 +65,7 @@ pub enum DocumentStoreError {
     #[error(transparent)]
     File(#[from] FileError),
     /// An earlier write has failed, and [`DocumentStore::rewrite`] has not replaced the file yet.
-    #[error("{path} must be written anew after a failed write")]
+    #[error("{path} must be rewritten after a failed write")]
     Broken {
         /// The file that must be replaced.
         path: PathBuf,
@@ -361,11 +361,11 @@ impl RepairNote {
             }
             Self::Damaged { copy } => format!(
                 "the document was damaged on {machine}'s disk, and its latest changes may be missing \
-                 until another member answers; the damaged file is kept as {}",
+                 until another member is reachable; the damaged file is kept as {}",
                 copy.display()
             ),
             Self::Missing { path } => format!(
-                "{} is missing, and with it the latest changes until another member answers",
+                "{} is missing, and with it the latest changes until another member is reachable",
                 path.display()
             ),
         }

@@ -45,7 +45,7 @@ pub type AuthorKey = [u8; 32];
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EventError {
     /// The event exceeds the size limit.
-    #[error("the event is too large: its texts may have {EVENT_SIZE_MAX} bytes together")]
+    #[error("the event is too large: its texts are limited to {EVENT_SIZE_MAX} bytes in total")]
     Oversized,
     /// The event is malformed in the way that the text describes.
     #[error("the event is not valid: {0}")]

@@ -89,7 +89,7 @@ fn hook_command_runs_the_hooks_of_an_event() {
         (text(&runs[0]["hook"]), text(&runs[0]["outcome"])),
         ("bad".into(), "failed".into())
     );
-    assert_eq!(text(&runs[0]["why"]), "it ended with exit status 4");
+    assert_eq!(text(&runs[0]["why"]), "it exited with status 4");
     assert_eq!(
         (text(&runs[1]["hook"]), text(&runs[1]["outcome"])),
         ("never".into(), "skipped".into())

@@ -127,7 +127,7 @@ fn exec_output_has_the_format_of_consul_exec() {
     run.run()
         .status(3)
         .stdout_is("0 / 1 node(s) completed / acknowledged\n")
-        .stderr_contains("    local-1: error: did not end within 200ms and was stopped\n");
+        .stderr_contains("    local-1: error: did not finish within 200ms and was stopped\n");
     let left = sandbox.processes_with(&["sleep 60"]);
     assert!(left.is_empty(), "a stopped command runs on: {left:?}");
 
@@ -238,7 +238,6 @@ fn ctrl_c_keeps_the_first_machine_once_the_others_may_join_it() {
 fn interrupt_spawn(sandbox: &Sandbox, run: Running) -> BTreeSet<String> {
     run.signal(Signal::INT);
     let run = run.finish(Duration::from_secs(60)).status(130);
-    assert!(!run.stderr.contains("no agent answers"), "{run:?}");
     assert!(!run.stderr.contains("no agent is reachable"), "{run:?}");
     let members = sandbox.raptor(["members", "-o", "json"]).run();
     let members: Vec<Value> = serde_json::from_str(&members.stdout).unwrap_or_default();

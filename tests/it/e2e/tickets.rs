@@ -163,6 +163,6 @@ fn altered_incomplete_and_expired_tickets_are_refused() {
     join(&sandbox, &home, &whole)
         .run()
         .status(1)
-        .stderr_contains("error: no answer from ")
+        .stderr_contains("error: no response from ")
         .stderr_contains("hint: check that the member is running and that UDP reaches it, or get a ticket from another member\n");
 }

@@ -118,7 +118,7 @@ fn second_copy_is_listed_and_only_a_person_gives_up_the_first() {
     sandbox.raptor(create).run().status(1).stderr_contains("is in use");
     sandbox.kill_machine(old);
     sandbox.wait_for_status(new, old, "failed");
-    sandbox.raptor(["volume", "ls"]).success().stdout_contains("its member does not answer");
+    sandbox.raptor(["volume", "ls"]).success().stdout_contains("its member is unreachable");
     sandbox.raptor(create).run().status(1).stderr_contains("give up the volume shop_data");
     sandbox.raptor(create).args(["--yes"]).success();
     wait_until(LIMIT, "the service on the other member", || {

@@ -88,7 +88,7 @@ fn only_bans_that_nobody_expects_to_be_enforced_are_a_warning() {
 
     let refused = describe(&Fault::Bans(BanFault::Forbidden), Role::Full);
     assert!(!refused.is_warning());
-    assert_eq!(refused.remedy, "run it as root, with NET_ADMIN");
+    assert_eq!(refused.remedy, "run the agent as root, with NET_ADMIN");
 }
 
 #[test]

@@ -23,7 +23,7 @@ pub(crate) const ACCEPT_NOT_APPLIED: &str =
 
 const SET_CLOCK: &str = "run `timedatectl set-ntp true` on the member whose clock is wrong (`raptor doctor` compares the clocks)";
 
-const FREE_SPACE: &str = "free space there; `docker system df` shows Docker's share";
+const FREE_SPACE: &str = "free up disk space there; `docker system df` shows how much Docker uses";
 
 const REPORT_PANIC: &str =
     "this is a bug in raptor: please report it with the output of `raptor agent logs MEMBER`";
@@ -31,10 +31,11 @@ const REPORT_PANIC: &str =
 const CHECK_LOAD: &str =
     "check its CPU, memory and network; the warning expires after five stable minutes";
 
-const FREE_HTTP_PORTS: &str = "set certificates.http_port and certificates.https_port in its own file, or stop the other program";
+const FREE_HTTP_PORTS: &str = "set certificates.http_port and certificates.https_port in that member's \
+    configuration file, or stop the process that uses the port";
 
-const CHECK_TARGET: &str = "`raptor notify add NAME URL` replaces a wrong URL; this warning stays until a \
-    message or `raptor notify test` succeeds";
+const CHECK_TARGET: &str = "if the URL is wrong, replace it with `raptor notify add NAME URL`; this \
+    warning stays until a notification or `raptor notify test` succeeds";
 
 /// The message, remedy and severity with which one fault is shown to users.
 struct Wording {
@@ -115,7 +116,9 @@ impl Fault {
                 return Problem::with_command(reason, subjects, message, command, effect)
                     .warning_if(is_warning);
             }
-            Remedy::SeeLog => format!("`agent/agent.log` in raptor's home on {names} may say more"),
+            Remedy::SeeLog => {
+                format!("see `agent/agent.log` in raptor's home directory on {names}")
+            }
             Remedy::Quoting(remedy) if role.is_worker() => mark_worker_advice(&remedy),
             Remedy::Quoting(remedy) | Remedy::Fixed(remedy) => remedy,
         };
@@ -127,7 +130,7 @@ impl Fault {
         match self {
             Self::Bans(fault) => {
                 Wording::sentence(fault.reason(), format!("bans on {names}: {fault}"))
-                    .remedy(fault.remedy().unwrap_or("`raptor net ban ls` lists them"))
+                    .remedy(fault.remedy().unwrap_or("run `raptor net ban ls` to list the bans"))
                     .warning_if(*fault == BanFault::SharesComputer)
             }
             Self::JournalIncomplete => {
@@ -166,7 +169,7 @@ impl Fault {
                 format!("no network interface: {cause}"),
             ),
             Self::InterfaceNotConfigured { cause } => {
-                let text = format!("the network interface: {cause}");
+                let text = format!("cannot configure the network interface: {cause}");
                 Wording::on_members(Reason::InterfaceNotConfigured, text)
             }
             Self::PlaintextNotBlocked { cause } => {
@@ -176,8 +179,8 @@ impl Fault {
             }
             Self::MeshAddressExposed { address, cause } => {
                 let text = format!(
-                    "without a key others on {names}'s networks reach its mesh address {address}: the \
-                     kernel takes no rules of nftables ({cause})"
+                    "other hosts on {names}'s networks can reach its mesh address {address} without a \
+                     key: the kernel rejects nftables rules ({cause})"
                 );
                 Wording::on_members(Reason::MeshAddressExposed, text)
                     .remedy("`modprobe nf_tables` may help")
@@ -207,7 +210,7 @@ impl Fault {
             }
             Self::Ipv4RangeOverlaps { network, range } => {
                 let text = format!(
-                    "members are not reached over IPv4, because the network {network} overlaps their \
+                    "members cannot be reached over IPv4, because the network {network} overlaps their \
                      range {range}"
                 );
                 Wording::on_members(Reason::Ipv4RangeOverlaps, text)
@@ -216,13 +219,13 @@ impl Fault {
             }
 
             Self::DnsServerFailed { listen, cause } => {
-                let text = format!("cannot answer names at {listen}: {cause}");
+                let text = format!("cannot serve DNS at {listen}: {cause}");
                 Wording::on_members(Reason::DnsServerFailed, text)
             }
             Self::DnsRedirectFailed { cause } => {
                 let text = format!(
-                    "no name is resolved, because nftables refuses the rules that lead DNS queries to the \
-                     agent ({cause})"
+                    "names cannot be resolved, because nftables rejects the rules that redirect DNS \
+                     queries to the agent ({cause})"
                 );
                 Wording::on_members(Reason::DnsRedirectFailed, text).remedy("restart the agent")
             }
@@ -236,7 +239,7 @@ impl Fault {
             }
             Self::ResolvConfKeepsChanging { server } => {
                 let text = format!(
-                    "another program keeps replacing /etc/resolv.conf, so {names}'s programs cannot \
+                    "another program keeps replacing /etc/resolv.conf, so processes on {names} cannot \
                      resolve members' names"
                 );
                 Wording::on_members(Reason::ResolvConfReplaced, text).quoting_remedy(format!(
@@ -253,8 +256,9 @@ impl Fault {
                 Wording::on_members(Reason::HttpsNotServed, text).remedy(FREE_HTTP_PORTS)
             }
             Self::FleetStepFails { action, compute_type, cause } => {
-                let text =
-                    format!("every attempt to {action} a machine of {compute_type} fails: {cause}");
+                let text = format!(
+                    "every attempt to {action} a machine of compute type {compute_type} fails: {cause}"
+                );
                 Wording::on_members(Reason::FleetStepFails, text)
                     .about(SubjectKind::ComputeType, compute_type)
             }
@@ -268,14 +272,18 @@ impl Fault {
             }
             Self::ComposeNotRestored { app, cause } => {
                 let text = format!(
-                    "Compose's containers are not back after the takeover by {app} ({cause})"
+                    "Compose's containers were not restored after the takeover by {app} ({cause})"
                 );
                 Wording::on_members(Reason::ComposeNotRestored, text)
-                    .remedy("run `docker compose up -d --force-recreate` in their folder")
+                    .remedy(
+                        "run `docker compose up -d --force-recreate` in their project directory",
+                    )
                     .about(SubjectKind::App, app)
             }
             Self::ComposeStillRuns { app, containers } => {
-                let text = format!("Compose runs beside {app}, and both may write the same data");
+                let text = format!(
+                    "Compose's containers are running alongside {app}, and both may write the same data"
+                );
                 Wording::on_members(Reason::ComposeStillRuns, text)
                     .quoting_remedy(format!("run `docker stop {}` there", containers.join(" ")))
                     .about(SubjectKind::App, app)
@@ -354,7 +362,7 @@ impl Fault {
             Self::Unknown => {
                 let text = "there is a problem whose details are unknown here".to_owned();
                 Wording::on_members(Reason::Unknown, text)
-                    .remedy("`raptor status` there shows them")
+                    .remedy("run `raptor status` there to see the details")
             }
         }
     }

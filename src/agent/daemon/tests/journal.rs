@@ -103,7 +103,7 @@ async fn note_is_refused_while_the_disk_fails_and_the_status_says_so() {
     let directory = machine.home().journal_folder();
     let is_reported = async || {
         let status = machine.handle().ask(Command::Status).await.unwrap();
-        status.problems.iter().any(|problem| problem.contains("takes no events"))
+        status.problems.iter().any(|problem| problem.contains("cannot record events"))
     };
     std::fs::write(&directory, "").unwrap();
     let refused = machine.journal().append(note("a")).await;

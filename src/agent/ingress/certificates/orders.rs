@@ -298,7 +298,7 @@ impl Orders {
         };
         let failed = |error: OrderError| not_asked(error.to_string());
         let rejected = |error: AcmeError| {
-            let message = format!("{} gives no certificate: {error}", settings.directory);
+            let message = format!("{} did not issue a certificate: {error}", settings.directory);
             Box::new(CertificateRecord { error: Some(message), ..begun.clone() })
         };
 

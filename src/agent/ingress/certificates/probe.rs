@@ -32,7 +32,7 @@ const RESPONSE_BYTES_MAX: usize = 1024;
 pub(crate) enum LookupError {
     #[error("{host} cannot be looked up: {error}; does it have a DNS record?")]
     Failed { host: String, error: io::Error },
-    #[error("{host} cannot be looked up: the DNS server does not answer")]
+    #[error("{host} cannot be looked up: the DNS server is not responding")]
     TimedOut { host: String },
 }
 

@@ -87,10 +87,10 @@ pub(super) fn configure_resolver(
     }
 
     if !may_write {
-        return unconfigured("systemd-resolved does not run (dns.resolver)".to_owned());
+        return unconfigured("systemd-resolved is not running (dns.resolver)".to_owned());
     }
     if !is_only_used_in_this_namespace() {
-        return unconfigured(format!("{RESOLV_CONF} may be used by programs in another network"));
+        return unconfigured(format!("{RESOLV_CONF} may be used by processes in another network"));
     }
     if local.port() != DNS_PORT {
         return unconfigured(format!("{RESOLV_CONF} can only name servers at port {DNS_PORT}"));
@@ -320,7 +320,7 @@ impl ResolvConf {
             read => read?,
         };
         let Some(original) = original(&found, |backup| Path::new(backup).exists()) else {
-            return Err(io::Error::other("another agent on this computer uses it"));
+            return Err(io::Error::other("another agent on this host uses it"));
         };
 
         write_backup(&self.backup, original.as_bytes())?;

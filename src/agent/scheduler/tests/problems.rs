@@ -26,7 +26,7 @@ async fn idle_engine_that_hangs_is_noticed_soon_and_its_tasks_are_not_ready() {
     let service = &shop.services[0];
     assert_eq!(
         (service.counts.unwrap().ready, service.note.as_str()),
-        (0, "Docker does not answer on m0")
+        (0, "Docker is not responding on m0")
     );
     assert_eq!(member.states(), ["shop.main.1.1 unknown"]);
     assert!(!shop.is_complete && !member.apps().own.borrow().has_docker);
@@ -133,9 +133,8 @@ async fn server_without_ports_in_its_file_that_stops_listening_is_a_warning() {
         problems.retain(|problem| problem.kind == ProblemKind::Service);
         assert_eq!(problems.len(), expected, "{problems:?}");
         assert!(
-            problems
-                .iter()
-                .all(|problem| problem.is_warning() && problem.message.contains("listens on none"))
+            problems.iter().all(|problem| problem.is_warning()
+                && problem.message.contains("used to listen on a port"))
         );
     }
 }

@@ -83,7 +83,7 @@ async fn update_without_its_files_fails_and_leaves_the_old_task_running() {
 
     let reasons: Vec<String> =
         cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
-    assert!(reasons[0].contains("its files do not arrive"), "{reasons:?}");
+    assert!(reasons[0].contains("its files have not arrived"), "{reasons:?}");
     assert_eq!(cluster.members[0].states(), OLD_TASK);
 }
 

@@ -33,16 +33,17 @@ pub(crate) enum StartError {
     Job(#[from] FileJobError),
     #[error(transparent)]
     Interrupted(#[from] JoinError),
-    #[error("its data has gone to another member")]
+    #[error("its data has moved to another member")]
     DataMoved,
     #[error("{NO_LEASE}")]
     NoLease,
     #[error(
-        "its member cannot end `failover` until its standby or witness answers; bring one back, or evict them"
+        "its member cannot turn off `failover` until its standby or witness is reachable; bring one back, \
+         or evict them"
     )]
     LeaseNotReleased,
     /// The client of a one-off task has not attached to it.
-    #[error("nobody started it within a minute")]
+    #[error("no client attached to it within a minute")]
     NotAttached,
 }
 

@@ -130,7 +130,7 @@ impl GrantedLeases {
                 .is_some_and(|grant| grant.apps.contains(&id.app));
             if id.owner != node || !has_app {
                 return Err(AgentError::Forbidden(
-                    "a worker asks only for its own leases".to_owned(),
+                    "a worker may only request its own leases".to_owned(),
                 ));
             }
         }
@@ -201,14 +201,14 @@ impl GrantedLeases {
         let silent_since = wall_clock().before(silence).max(known.heard_at);
         if !is_fresh((record, &group), &stores, silent_since) {
             return reject(
-                "its standby had no recent copy of each volume when its owner fell silent",
+                "its standby had no recent copy of each volume when its owner became unreachable",
             );
         }
 
         if self.change(&id, |record, silence| record.revoked(lease, silence)).await? {
             return Ok(());
         }
-        reject("its standby has renewed the lease lately, or has another")
+        reject("its standby has renewed the lease recently, or has a different lease")
     }
 
     /// Releases the lease without a request from its owner, so that this member agrees to no failover.
@@ -432,7 +432,7 @@ async fn fail_over(agent: &VolumeContext, id: &StoreId, lease: Lease) -> Result<
     let standby = lease.terms.grantors.standby;
     timeout(RESPONSE_TIMEOUT, agent.api.call_member(standby, &request))
         .await
-        .map_err(|_| reject("its standby does not answer"))??;
+        .map_err(|_| reject("its standby is unreachable"))??;
     if !granted.change(id, |record, silence| record.revoked(lease, silence)).await? {
         return Err(reject("its owner has renewed the lease"));
     }
@@ -456,7 +456,7 @@ async fn fail_over(agent: &VolumeContext, id: &StoreId, lease: Lease) -> Result<
     if (app, *previous_owner, *owner, prepared.tenure)
         != (&id.app, id.owner, standby, lease.terms.tenure)
     {
-        return Err(reject("another member that is silent has a volume of the same name"));
+        return Err(reject("another unreachable member has a volume of the same name"));
     }
 
     // The failover is abandoned if the owner returns, because the owner's own data is better than any copy.

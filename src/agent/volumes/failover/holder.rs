@@ -517,7 +517,7 @@ fn fencing_obstacle(task: &KnownTask) -> Option<String> {
     }
 
     if !needs_lease(app, service) {
-        return Some(format!("{} has run since before `failover`", task.id));
+        return Some(format!("{} was started before `failover` was turned on", task.id));
     }
     if task.runtime == RuntimeKind::Docker && !geteuid().is_root() {
         return Some("its agent is not root, and cannot kill containers".to_owned());

@@ -107,7 +107,7 @@ impl CopierHandler for BackedUpStore {
                     ))),
                 }
             }
-            _ => Err(AgentError::Bug("a restore writes to no backup target".to_owned())),
+            _ => Err(AgentError::Bug("a restore cannot write to a backup target".to_owned())),
         }
     }
 }
@@ -133,7 +133,7 @@ pub(crate) async fn fetch_app_files(
             Ok::<_, AgentError>(())
         };
         if let Err(error) = project.await {
-            warnings.push(format!("a project folder is missing: {error}"));
+            warnings.push(format!("a project directory is missing: {error}"));
         }
     }
 

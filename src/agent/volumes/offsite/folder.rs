@@ -42,7 +42,7 @@ impl BackupFolder {
             agent.vault.open(PROOF_SECRET).ok().and_then(|secret| BackupMacKey::from_text(&secret));
         let key = key.ok_or_else(|| {
             AgentError::Unavailable(format!(
-                "this member lacks the secret {PROOF_SECRET}; `raptor secret recovery --new` creates it"
+                "this member lacks the secret {PROOF_SECRET}; run `raptor secret recovery --new` to create it"
             ))
         })?;
 
@@ -131,7 +131,7 @@ impl BackupFolder {
         match read {
             Err(AgentError::NotFound(_)) => Ok(None),
             Err(AgentError::Refused(reason)) => Err(AgentError::Refused(format!(
-                "{reason}; move the folder {} away, so that all is sent again",
+                "{reason}; move the directory {} away, so that everything is uploaded again",
                 self.path
             ))),
             read => serde_json::from_slice(&read?).map(Some).map_err(|error| unavailable(&error)),

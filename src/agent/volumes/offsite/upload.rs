@@ -100,7 +100,7 @@ pub(super) async fn all(
             }
         }
         if lacks_volume && standbys.iter().any(|node| !is_reachable(*node)) {
-            upload.result.errors.push(format!("{}: its standby does not answer", group.app));
+            upload.result.errors.push(format!("{}: its standby is unreachable", group.app));
         }
     }
 
@@ -113,7 +113,7 @@ pub(super) async fn all(
     upload.check_files().await?;
     for manifest in manifests(&apps) {
         let sent = upload.send_project(&manifest).await;
-        upload.record_error("a project folder", sent);
+        upload.record_error("a project directory", sent);
     }
     for image in local_images(&apps) {
         let sent = upload.send_image(&image).await;
@@ -253,7 +253,7 @@ impl<'a> Upload<'a> {
         snapshots.retain(|id, _| report.snapshots.iter().any(|snapshot| snapshot.id == *id));
         if report.snapshots.is_empty() {
             return Err(AgentError::Conflict(
-                "its standby has lost its snapshots; `raptor volume check` sends them again"
+                "its standby has lost its snapshots; run `raptor volume check` to send them again"
                     .to_owned(),
             ));
         }
@@ -269,7 +269,7 @@ impl<'a> Upload<'a> {
         }
         if self.catalog.stores[&directory].config != new.config {
             return Err(AgentError::Conflict(
-                "the config file of its standby's store has changed".to_owned(),
+                "the config file of its standby's repository has changed".to_owned(),
             ));
         }
 
@@ -336,7 +336,8 @@ impl<'a> Upload<'a> {
         let name = match file_name(directory, kind, id) {
             Some(name) if kind.is_whole(id, &content) => name,
             _ => {
-                let reason = "a file of its standby is damaged; `raptor volume check` removes it";
+                let reason =
+                    "a file of its standby is damaged; run `raptor volume check` to remove it";
                 return Err(AgentError::Conflict(reason.to_owned()));
             }
         };

@@ -94,7 +94,7 @@ async fn confine<T>(
         }
         Ok(result) => result,
         Err(_) => Err(SnapshotError::Unavailable(format!(
-            "reading the store timed out after {} minutes, so the disk is slow or its owner has forged it",
+            "reading the repository timed out after {} minutes, so the disk is slow or its owner has forged it",
             limit.as_secs() / 60
         ))),
     }

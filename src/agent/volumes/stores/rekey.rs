@@ -38,7 +38,7 @@ const REPLACED_PREFIX: &str = ".replaced-";
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
-const FAILURE_NOTICE: &str = "the store cannot get a new key, so it is left out of backups";
+const FAILURE_NOTICE: &str = "the repository cannot get a new key, so it is left out of backups";
 
 /// Returns the prefix of all repository passwords that are created under the recovery key from which `key` is derived.
 pub(crate) fn password_prefix(key: &BackupMacKey) -> String {
@@ -84,7 +84,8 @@ impl Controller for KeyRotation {
         self.failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
 
         // The repositories of workers go last, because a forged repository can use up its whole timeout.
-        let mut ids = Vec::from_iter(stores.ids().context("cannot list the stores")?);
+        let mut ids =
+            Vec::from_iter(stores.ids().context("cannot list the snapshot repositories")?);
         ids.sort_by_cached_key(|store| author_role(agent, store).is_worker());
         for store in ids {
             if self.failed_at.contains_key(&store) || !stores.has_outdated_key(agent, &store).await
@@ -188,7 +189,7 @@ impl Stores {
         let remove =
             move || leftovers.iter().filter(|path| path.exists()).try_for_each(fs::remove_dir_all);
         if let Err(error) = blocking(remove).await {
-            tracing::warn!(%error, "an unused copy of a store could not be deleted");
+            tracing::warn!(%error, "an unused copy of a repository could not be deleted");
         }
     }
 }
@@ -201,7 +202,7 @@ pub(super) fn undo_interrupted_swaps(stores: &Path) {
             && !stores.join(store).exists()
             && let Err(error) = fs::rename(entry.path(), stores.join(store))
         {
-            tracing::error!(store, %error, "a store of snapshots could not be put back");
+            tracing::error!(store, %error, "a snapshot repository could not be restored");
         }
     }
 }

@@ -100,7 +100,7 @@ impl Stores {
             return Ok(());
         }
         let reason =
-            "its disk has no room for snapshots of this app; free space there, or add a member";
+            "its disk has no space for snapshots of this app; free up space there, or add a member";
         Err(AgentError::Unavailable(reason.to_owned()))
     }
 

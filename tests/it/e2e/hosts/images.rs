@@ -410,7 +410,7 @@ fn check_dead_engine(site: &Site, one: &Container) {
             kill -9 $(cat /run/docker.pid)");
     wait_until(Duration::from_secs(30), "the dead engine in the status", || {
         let run = site.sandbox.raptor(["status"]).run();
-        let is_named = run.stdout.contains("problem: Docker does not answer on one: ");
+        let is_named = run.stdout.contains("problem: Docker is not responding on one: ");
         if is_named && run.code() == 1 { Ok(()) } else { Err(run.stdout) }
     });
 }

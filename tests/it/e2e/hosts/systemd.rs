@@ -227,7 +227,7 @@ fn exec_timeout_ends_the_program_and_ssh_opens_a_terminal() {
     site.slave(&[&site.destination(&host)]).success();
     site.sandbox.wait_for_alive(1);
     let slow = ["exec", "--timeout", "2s", "--", "sh", "-c", "sleep 4711 & sleep 4711"];
-    site.sandbox.raptor(slow).run().status(3).stderr_contains("did not end within 2s");
+    site.sandbox.raptor(slow).run().status(3).stderr_contains("did not finish within 2s");
     wait_until(Duration::from_secs(20), "the program ends", || {
         let left = host.sh("pgrep -f 'sleep 4711' || true");
         if left.is_empty() { Ok(()) } else { Err(left) }

@@ -169,7 +169,11 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
     ]);
     wait_until(CONVERGENCE_LIMIT, "the problem in status", || {
         let status = shop.sandbox.raptor(["status"]).run().stdout;
-        if status.contains("Compose runs beside") { Ok(()) } else { Err(status) }
+        if status.contains("Compose's containers are running alongside") {
+            Ok(())
+        } else {
+            Err(status)
+        }
     });
     docker(&["rm", "--force", &beside]);
 

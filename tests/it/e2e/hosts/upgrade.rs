@@ -62,7 +62,7 @@ fn installed_members_are_upgraded_without_losing_a_connection_between_them() {
 
     // systemd would not restart an agent after this status.
     let broken = NextProgram::broken(site.sandbox.path(), "return 78;");
-    upgrade(&broken).status(1).stderr_contains("has stopped at near: it went back");
+    upgrade(&broken).status(1).stderr_contains("has stopped at near: it rolled back");
     assert_eq!(programs(&near), old);
 
     wait_for_agreement(&[&near, &far], 2);

@@ -169,7 +169,7 @@ fn bans_outlive_reboots_and_end_without_the_agent() {
     wait_for_entry(&visitor, MEMBER, port, false);
 
     // The other one returns with a ban that was removed.
-    ban(&sandbox, b, &format!("rm {VISITOR}")).success().stderr_contains("bans on a: no answer");
+    ban(&sandbox, b, &format!("rm {VISITOR}")).success().stderr_contains("bans on a: unreachable");
     ban(&sandbox, b, &format!("rm {VISITOR}")).status(1);
     wait_for_entry(&visitor, MEMBER, port, true);
     a.run(&sandbox, false);

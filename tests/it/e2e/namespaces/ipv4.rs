@@ -238,7 +238,7 @@ fn ipv4_avoids_own_networks_follows_its_range_and_works_without_ipv6() {
     b.namespace.ip(&sandbox, "address add 198.19.255.1/16 dev lan");
     wait_for_status(
         a,
-        "on b: members are not reached over IPv4, because the network 198.19.0.0/16",
+        "on b: members cannot be reached over IPv4, because the network 198.19.0.0/16",
     );
     wait_for_records(b, "a.raptor.", &[a.address.into()]);
     wait_for_records(a, "b.raptor.", &[b.address.into()]);

@@ -122,7 +122,10 @@ fn stopped_schedule_is_a_warning_until_it_is_started() {
     wait_for_runs(&shop, "slow", 1, LIMIT);
 
     shop.sandbox.raptor(["service", "stop", "shop/slow"]).success();
-    shop.sandbox.raptor(["status"]).success().stdout_contains("shop/slow: its schedule is paused");
+    shop.sandbox
+        .raptor(["status"])
+        .success()
+        .stdout_contains("job shop/slow: the schedule is paused");
 
     shop.sandbox.raptor(["service", "start", "shop/slow"]).success();
     let status = shop.sandbox.raptor(["status"]).success().stdout;

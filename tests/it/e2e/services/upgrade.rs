@@ -44,14 +44,14 @@ fn member_goes_back_by_itself_from_a_program_that_crashes_ends_or_hangs() {
     let (task, second) = (shop.processes(1), sandbox.agent("local-2", "run").unwrap());
     for (statements, why) in [
         ("fputs(\"error: no such instruction\\n\", stderr); abort();", "no such instruction"),
-        ("return 0;", "the new one ended (exit status: 0)"),
-        ("pause();", "not healthy within 10 s: it does not answer"),
+        ("return 0;", "the new binary exited (exit status: 0)"),
+        ("pause();", "not healthy within 10 s: it is not responding"),
     ] {
         let broken = NextProgram::broken(sandbox.path(), statements);
         let unconfirmed = sandbox.raptor(["upgrade", "--to"]).arg(&broken.path).run();
         unconfirmed.status(1).stderr_contains(&broken.sha256).stderr_contains("add --yes");
         let run = upgrade(sandbox, &broken).args(["--timeout", "10s"]).run().status(1);
-        run.stderr_contains("has stopped at local-1: it went back").stderr_contains(why);
+        run.stderr_contains("has stopped at local-1: it rolled back").stderr_contains(why);
         sandbox.wait_for_alive(2);
         wait_until(LIMIT, "a ready service", || {
             let service = shop.service("web");

@@ -72,7 +72,11 @@ secrets: {cert: {file: cert.pem}, key: {file: key.pem}}
     expect(&shop, &["--connect-to", &way, "https://shop.test/"], "sealed-word");
     wait_until(LIMIT, "the problem", || {
         let run = sandbox.raptor_at("vps", ["status"]).run();
-        if run.stdout.contains("no full member answers") { Ok(()) } else { Err(format!("{run:?}")) }
+        if run.stdout.contains("no full member is reachable") {
+            Ok(())
+        } else {
+            Err(format!("{run:?}"))
+        }
     });
 }
 

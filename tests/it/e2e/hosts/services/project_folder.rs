@@ -79,7 +79,7 @@ fn project_folder_is_copied_shared_merged_and_cleaned_up() {
     app.shop
         .deploy(&["--yes"])
         .success()
-        .stderr_contains("./shared/both was changed on the member");
+        .stderr_contains("./shared/both was also changed on the member");
     assert_eq!(shell("reader", "cd /s; cat mine both new; ls gone 2>&- || true"), "2servicenew");
 
     sandbox.raptor(["service", "rm", &app.name, "--volumes", "--yes"]).success();
