@@ -20,6 +20,7 @@ pub use crate::cli::output::capture::Output;
 pub struct CommandHost {
     /// The transport that receives every request that would go to an agent's Unix socket.
     pub agent: Arc<dyn Transport>,
+    /// The drivers and hosts through which the command creates and reaches machines.
     pub infrastructure: Arc<dyn Infrastructure>,
     /// The text that the command reads whenever it prompts for a secret.
     pub input: String,

@@ -5,8 +5,11 @@ use std::cell::RefCell;
 /// The captured output and exit status of an embedded command.
 #[derive(Debug, Clone, Default)]
 pub struct Output {
+    /// Whether the command exited with status 0.
     pub is_success: bool,
+    /// The results that the command printed.
     pub stdout: String,
+    /// The progress, warnings and errors that the command printed.
     pub stderr: String,
 }
 
