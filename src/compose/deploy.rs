@@ -57,7 +57,7 @@ pub(super) fn read(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diag
             && spec.runtime != Runtime::Process
             && spec.restart.max_attempts.take().is_some()
         {
-            let reason = "`max_attempts` is ignored: the engine counts only failures";
+            let reason = "`max_attempts` is ignored: Docker limits only restarts after a failure";
             diagnostics.warn(node.location, reason, "Write `condition: on-failure`");
         }
     }

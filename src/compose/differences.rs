@@ -25,12 +25,12 @@ const SERVICE: &[Difference] = &[
     Difference {
         keys: &["pull_refresh_after"],
         supported_values: &[],
-        message: "is ignored: each deploy asks the registry",
+        message: "is ignored: each deploy checks the registry",
     },
     Difference {
         keys: &["post_start"],
         supported_values: &[],
-        message: "stops no deploy: if it fails or takes over 60 s, the agent only logs it",
+        message: "cannot fail a deploy: if it fails or takes longer than 60 s, the agent only logs it",
     },
     Difference {
         keys: &["deploy.mode"],
@@ -55,7 +55,7 @@ const SERVICE: &[Difference] = &[
     Difference {
         keys: &["deploy.update_config.max_failure_ratio"],
         supported_values: &["0"],
-        message: "is ignored: the first failure counts",
+        message: "is ignored: a single failure fails the update",
     },
     Difference {
         keys: &[
@@ -146,7 +146,7 @@ const FILES: &[Difference] = &[
     Difference {
         keys: &["configs.*.external"],
         supported_values: &["false"],
-        message: "is ignored: the cluster keeps no configs",
+        message: "is ignored: the cluster does not store configs",
     },
 ];
 

@@ -49,7 +49,7 @@ pub(super) fn parse(
 pub(super) fn describe_template_error(error: &TemplateError, text: &str) -> String {
     match error {
         TemplateError::Syntax => {
-            format!("{text:?} is not a valid template; a `$` that is just text is written `$$`")
+            format!("{text:?} is not a valid template; write `$$` for a literal `$`")
         }
         TemplateError::Required { variable, message } if message.is_empty() => {
             format!("the variable {variable} needs a value")
@@ -101,7 +101,7 @@ impl Lines<'_> {
             character.is_alphanumeric() || ['_', '.', '-', '[', ']'].contains(&character)
         };
         if key.is_empty() || !key.chars().all(is_name) {
-            return self.fail(format!("{key:?} is not the name of a variable"));
+            return self.fail(format!("{key:?} is not a valid variable name"));
         }
         let key = key.to_owned();
         let has_value = self.rest[end..].starts_with(['=', ':']);
@@ -145,7 +145,7 @@ impl Lines<'_> {
             escaped = false;
             value.push(character);
         }
-        self.fail("a quoted value does not end".to_owned())
+        self.fail("a quoted value has no closing quote".to_owned())
     }
 }
 

@@ -143,7 +143,7 @@ pub(super) fn inline_seccomp(reader: &mut Reader<'_>, service: &Map, flags: &mut
                     continue;
                 }
                 Ok(Some(_)) => format!("{path} is not a seccomp profile in JSON"),
-                Ok(None) => format!("the file {path} is not there"),
+                Ok(None) => format!("the file {path} does not exist"),
                 Err(reason) => format!("{path}: {reason}"),
             };
         reader.diagnostics.reject(item.location, reason, "");

@@ -228,7 +228,11 @@ impl Diagnostics {
                 let (words, ignored) = split_words(&text);
                 if !ignored.is_empty() {
                     let reason = format!("Compose ignores `{ignored}`, and so does raptor");
-                    self.warn(node.location, reason, "No shell runs this: write `sh -c \"...\"`");
+                    self.warn(
+                        node.location,
+                        reason,
+                        "The command is not run by a shell: use `sh -c \"...\"`",
+                    );
                 }
                 Some(words)
             }
@@ -423,7 +427,7 @@ impl Diagnostics {
             let advice = match similar(key, known) {
                 Some(known) => format!("Did you mean `{known}`?"),
                 None if COPY_POLICY.contains(&key.as_str()) => {
-                    "It belongs into `x-raptor` of a volume, or `x-raptor.volumes` at the top of the file".to_owned()
+                    "Move it to the `x-raptor` of a volume, or to `x-raptor.volumes` at the top of the file".to_owned()
                 }
                 None => String::new(),
             };

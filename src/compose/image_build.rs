@@ -120,10 +120,11 @@ fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
         if let Some(name) = variable.filter(|name| reader.request.variables.contains_key(*name)) {
             flags.push(format!("--secret=id={id},env={name}"));
         } else {
-            let advice = "Declare it with `file: PATH`, or with a variable of your shell";
+            let advice =
+                "Declare it with `file: PATH`, or with an environment variable of your shell";
             reader.diagnostics.reject(
                 item.location,
-                format!("the secret {key} has no value here"),
+                format!("the secret {key} has no value on this computer"),
                 advice,
             );
         }

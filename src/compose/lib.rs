@@ -80,8 +80,8 @@ pub enum ProjectFileError {
     },
     /// A symlink in the path points outside the project directory.
     #[error(
-        "a link leads out of the project folder, to {}; if you mean that, name it in the Compose file, or \
-         with -f or --env-file",
+        "a link points outside the project directory, to {}; if that is intended, name its target in the \
+         Compose file, or with -f or --env-file",
         target.display()
     )]
     LinkEscapes {

@@ -68,8 +68,8 @@ impl<'r> Loader<'r> {
         let first = request.files.first().unwrap_or(&usual);
         let location = loader.register_source(first, &request.folder, &Rc::default());
         if request.files.is_empty() {
-            let advice = "Change to the app's folder, or name the file: raptor deploy FILE";
-            loader.diagnostics.reject(location, "this folder has no such file", advice);
+            let advice = "Change to the app's directory, or name the file: raptor deploy FILE";
+            loader.diagnostics.reject(location, "there is no such file in this directory", advice);
         }
         loader
     }
@@ -209,7 +209,7 @@ impl<'r> Loader<'r> {
         documents.retain(|document| !document.is_null());
         for document in &mut documents {
             if document.map().is_none() {
-                let reason = "this is not a Compose file: it has no keys at the top";
+                let reason = "this is not a Compose file: it has no top-level keys";
                 self.diagnostics.reject(document.location, reason, "");
                 return None;
             }

@@ -18,8 +18,9 @@ const HOME: &str = "/var/lib/raptor";
 const DOCKER_DATA_DIRECTORY: &str = "/var/lib/docker";
 /// The advice for a service that mounts the Docker socket. raptor's containers lack Compose's labels, because
 /// `docker compose down` would otherwise remove them.
-const SOCKET_ADVICE: &str = "They lack their `container_name` and the labels `com.docker.compose.*`: find \
-                             them by `raptor.app` and `raptor.service`";
+const SOCKET_ADVICE: &str = "raptor's containers lack their `container_name` and the labels \
+                             `com.docker.compose.*`: find them by the labels `raptor.app` and \
+                             `raptor.service`";
 
 /// A parsed entry of `volumes`, in the short or long syntax, whose source has not been resolved yet.
 #[derive(Default)]
@@ -95,8 +96,8 @@ fn parse_short_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMoun
         _ => ("", "", ""),
     };
     if target.is_empty() || (parts.len() > 1 && source.is_empty()) {
-        let advice = "Write NAME:TARGET or ./FOLDER:TARGET, with `:ro` if it is only read";
-        reader.diagnostics.reject(node.location, format!("{text:?} is not a mount"), advice);
+        let advice = "Write NAME:TARGET or ./DIRECTORY:TARGET, with `:ro` if it is only read";
+        reader.diagnostics.reject(node.location, format!("{text:?} is not a valid mount"), advice);
         return None;
     }
     let is_path = source.starts_with(['.', '/', '~']);
@@ -256,7 +257,7 @@ fn resolve(reader: &mut Reader<'_>, written: ParsedMount, location: Location) ->
         if options.iter().any(|option| option == "Z") {
             reader.diagnostics.warn(
                 location,
-                "`Z` counts as `z`: a volume has SELinux' shared label",
+                "`Z` is treated as `z`: volumes always have the shared SELinux label",
                 "",
             );
         }
@@ -281,19 +282,15 @@ fn bind(reader: &mut Reader<'_>, written: &ParsedMount, location: Location) -> M
         reader.diagnostics.warn(location, reason, SOCKET_ADVICE);
     }
     if written.source.starts_with('~') {
-        let reason = format!("{} is {path} of the member that runs the service", written.source);
-        reader.diagnostics.warn(
-            location,
-            reason,
-            "Write a relative path for files of this computer",
-        );
+        let reason = format!("{} means {path} on the member that runs the service", written.source);
+        reader.diagnostics.warn(location, reason, "Use a relative path for files on this computer");
     }
     MountSource::HostPath { path }
 }
 
 /// The end of the warning about a setting that gives a service root access to its member. The cause precedes it.
 pub(super) const ROOT_ACCESS_WARNING: &str =
-    "lets the service become root on its member, and so command all members";
+    "lets the service become root on its member, and thereby control all members";
 
 /// Warns if mounting the host path `path` gives the service root access, or hides raptor's home directory.
 fn warn_of_root_access(
@@ -318,7 +315,7 @@ fn warn_of_root_access(
     } else if paths_overlap(path, &format!("{HOME}/agent")) && !is_home_hidden {
         "the agent's socket"
     } else if is_above(DOCKER_DATA_DIRECTORY) {
-        "Docker's own folder"
+        "Docker's data directory"
     } else {
         return;
     };
@@ -359,7 +356,7 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
             let is_valid_mode = ["", "ro", "rw"].contains(&mode);
             let source = if is_valid_mode { known.get(other) } else { None };
             let Some(source) = source else {
-                let reason = format!("`volumes_from: {text}` is no service of this app");
+                let reason = format!("`volumes_from: {text}` is not a service of this app");
                 reader.diagnostics.reject(
                     item.location,
                     reason,

@@ -107,7 +107,7 @@ pub(super) fn limits(map: &Map, diagnostics: &mut Diagnostics) -> PortLimits {
             "x-machines" => {
                 limits.members.extend(diagnostics.strings(node));
                 if limits.members.is_empty() {
-                    diagnostics.reject(node.location, "`x-machines` names no member", "");
+                    diagnostics.reject(node.location, "`x-machines` does not name any member", "");
                 }
             }
             // Other tools have their own `x-` keys, but ignoring a misspelt limit would leave the port open.
@@ -185,13 +185,13 @@ fn parse_address(text: &str) -> Result<Option<IpAddr>, &'static str> {
     if plain.is_empty() {
         return Ok(None);
     }
-    plain.parse().map(Some).map_err(|_| "the part before the ports is no address")
+    plain.parse().map(Some).map_err(|_| "the part before the ports is not an IP address")
 }
 
 fn parse_port(text: &str) -> Result<u16, &'static str> {
     match text.parse() {
         Ok(port) if port > 0 => Ok(port),
-        _ => Err("a port is a number from 1 to 65535"),
+        _ => Err("a port must be a number from 1 to 65535"),
     }
 }
 
@@ -234,7 +234,7 @@ fn parse_long_syntax(item: &Node, diagnostics: &mut Diagnostics) -> Option<Parse
     match parse() {
         Ok(ParsedPort { port, has_choice }) => {
             if port.limits.scope == Some(Scope::Private) && port.host_ip.is_some_and(is_public) {
-                let reason = "nobody reaches this port: `x-scope: private` closes public addresses";
+                let reason = "this port is unreachable: `x-scope: private` closes public addresses";
                 diagnostics.warn(
                     item.location,
                     reason,
@@ -358,7 +358,7 @@ fn warn_of_unrestricted_access(
     };
     if let Some(PublishedPort { target, .. }) = ports.iter().find(is_open) {
         let reason = format!("port {target} is also published without `allow` and `basic_auth`");
-        diagnostics.warn(location, reason, "Visitors can go round them there");
+        diagnostics.warn(location, reason, "Clients can use that port to bypass them");
     }
 }
 
@@ -396,7 +396,7 @@ fn with_options(
             }
         }
         if node.items().is_empty() {
-            return Err("`allow` names nobody");
+            return Err("`allow` is empty");
         }
     }
 
@@ -439,7 +439,7 @@ fn parse_route(text: &str) -> Result<PublishedPort, &'static str> {
         "" | "https" => Some(true),
         "http" => Some(false),
         "tcp" | "udp" => return Err("only http and https have host names"),
-        _ => return Err("the protocol is none of http, https, tcp and udp"),
+        _ => return Err("the protocol must be http, https, tcp or udp"),
     };
     let (host, path) = match host.find('/') {
         Some(slash) => host.split_at(slash),
@@ -447,15 +447,15 @@ fn parse_route(text: &str) -> Result<PublishedPort, &'static str> {
     };
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._*".contains(&byte);
     if !host.bytes().all(is_name) {
-        return Err("the part before the port is no host name");
+        return Err("the part before the port is not a valid host name");
     }
     if path.contains(['?', '#', ';', '\\'])
         || path.split('/').any(|segment| [".", ".."].contains(&segment))
     {
-        return Err("a path has no `?`, `#`, `;`, `\\`, `.` or `..`");
+        return Err("a path must not contain `?`, `#`, `;`, `\\`, `.` or `..`");
     }
     if https == Some(true) && (host.is_empty() || host.parse::<IpAddr>().is_ok()) {
-        return Err("https needs a host name, for which the certificate is");
+        return Err("https needs a host name for its certificate");
     }
     let http = https.map(|https| HttpRoute {
         // With a trailing dot, a private host name would not be recognised as private.

@@ -41,7 +41,7 @@ pub(super) fn source(reader: &Reader<'_>, path: &str, is_written: bool) -> Mount
 /// Records an error if nothing exists at `path`. Read errors are ignored, because `path` may be a directory.
 pub(super) fn require(reader: &mut Reader<'_>, path: &str, written: &str, location: Location) {
     if matches!(reader.files.read(path), Ok(None)) {
-        reader.diagnostics.reject(location, format!("the file {written} is not there"), "");
+        reader.diagnostics.reject(location, format!("the file {written} does not exist"), "");
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) fn share_written_paths(reader: &mut Reader<'_>, nodes: &Map) {
                 reader.diagnostics.warn(
                     location,
                     reason,
-                    "Move the Compose file to the folder that has both",
+                    "Move the Compose file to a directory that contains both",
                 );
             }
         }

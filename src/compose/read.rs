@@ -101,7 +101,7 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     reading.folder.clone_from(&request.folder);
     reading.files.clone_from(&request.files);
     if name.is_empty() {
-        let reason = "the app has no name, and the folder's has no letter that a name may have";
+        let reason = "the app has no name, and the directory's name has no characters that are valid in an app name";
         diagnostics.reject(
             Location::default(),
             reason,
@@ -300,7 +300,7 @@ fn check_name(diagnostics: &mut Diagnostics, name: &str, location: Location) {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let has_start = name.starts_with(|first: char| first.is_ascii_alphanumeric());
     if !has_start || name.len() > NAME_LENGTH_MAX || !name.bytes().all(is_allowed) {
-        let reason = format!("{name:?} is not a name for a service");
+        let reason = format!("{name:?} is not a valid service name");
         let advice = "Use letters, digits, `.`, `_` and `-`, and begin with a letter or digit";
         diagnostics.reject(location, reason, advice);
     }
@@ -349,16 +349,18 @@ pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
         };
         let Some(other) = names.iter().find(is_meant) else {
             let advice = "Without this line, the service has a network of its own";
-            let reason = format!("`network_mode: {mode}` is no service of this app");
+            let reason = format!("`network_mode: {mode}` is not a service of this app");
             reader.diagnostics.reject(location, reason, advice);
             continue;
         };
         if !service.ports.is_empty() {
-            let reason = format!("{name} has the network of {other}, and so its ports");
+            let reason =
+                format!("{name} uses the network of {other}, so it cannot publish its own ports");
             reader.diagnostics.reject(location, reason, &format!("Move `ports` to {other}"));
         }
         if service.cloud_metadata {
-            let reason = format!("{name} has the network of {other}, and reaches what that does");
+            let reason =
+                format!("{name} uses the network of {other}, so it has the same network access");
             reader.diagnostics.reject(
                 location,
                 reason,

@@ -66,7 +66,7 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
                     && policy != CopyPolicy::default()
                     && policy.copies != Some(0)
                 {
-                    let reason = "raptor copies no volume that is external or has a driver";
+                    let reason = "raptor does not copy a volume that is external or has a driver";
                     reader.diagnostics.reject(node.location, reason, "Remove its `x-raptor`");
                 }
             }
@@ -102,7 +102,11 @@ fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> CopyPoli
         && let Some(node) = map.get("failover")
         && node.text() != Some(MANUAL)
     {
-        diagnostics.reject(node.location, "`failover` is `manual`, or a time such as `2m`", "");
+        diagnostics.reject(
+            node.location,
+            "`failover` must be `manual` or a duration such as `2m`",
+            "",
+        );
     }
 
     let mut duration = |name: &str, allowed_ms: RangeInclusive<u64>, range: &str| {
@@ -183,8 +187,7 @@ pub(super) fn check_failover(reader: &mut Reader<'_>) {
     };
     let is_copied = |key: &str| policy(key).or(policy("")).copies != Some(0);
     let (reason, advice) = if settings.iter().any(|setting| setting.failover_ms != failover_ms) {
-        let reason =
-            "the volumes of an app fail over together, so `failover` must be the same at all";
+        let reason = "the volumes of an app fail over together, so `failover` must be the same for all of them";
         (reason.to_owned(), "Write it once, in `x-raptor.volumes` at the top of the file")
     } else if !is_copied(key)
         && (!key.is_empty() || !app.volumes.keys().any(|volume| is_copied(volume)))
@@ -197,8 +200,8 @@ pub(super) fn check_failover(reader: &mut Reader<'_>) {
     {
         ("`failover` has no effect: only global services have this data".to_owned(), "Remove it")
     } else if let Some((service, data)) = find_immovable_data(app) {
-        let reason = format!("`failover` cannot take {data} along, which {service} uses");
-        (reason, "Use a volume that raptor copies; a path of the machine may be mounted with `:ro`")
+        let reason = format!("`failover` cannot move {data}, which {service} uses");
+        (reason, "Use a volume that raptor copies; a host path may be mounted with `:ro`")
     } else {
         return;
     };
@@ -324,7 +327,7 @@ pub(super) fn read_configs(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
             inline_config(&grant, text)
         } else {
             if !grant.declared.contains_key("environment") {
-                let reason = format!("the config {} has no value here", grant.key);
+                let reason = format!("the config {} has no value on this computer", grant.key);
                 reader.diagnostics.reject(
                     grant.location,
                     reason,
@@ -351,7 +354,7 @@ fn config_file(reader: &mut Reader<'_>, grant: &Grant<'_>, node: &Node) -> Optio
     if project_paths::is_absolute(&written) {
         // The file is on the user's host but outside the project directory, so its contents are inlined.
         let text = reader.files.read(&path).unwrap_or_else(|reason| {
-            let advice = "Put it into the project folder, and write a relative path";
+            let advice = "Move it into the project directory, and use a relative path";
             reader.diagnostics.reject(node.location, format!("{written}: {reason}"), advice);
             None
         });
@@ -359,7 +362,7 @@ fn config_file(reader: &mut Reader<'_>, grant: &Grant<'_>, node: &Node) -> Optio
     }
     if grant.mode.or(grant.uid).or(grant.gid).is_some() {
         let reason = "`uid`, `gid` and `mode` are ignored for a config from a file, as in Compose";
-        reader.diagnostics.warn(grant.location, reason, "Give them to the file itself");
+        reader.diagnostics.warn(grant.location, reason, "Set them on the file itself");
     }
     Some(project_paths::source(reader, &path, false))
 }
@@ -425,7 +428,7 @@ fn secret_value(reader: &mut Reader<'_>, grant: &Grant<'_>) -> Option<SecretFile
     let Some(node) = grant.declared.get("file") else {
         let value = inline_value(reader, grant.declared);
         if value.is_none() && !grant.declared.contains_key("environment") {
-            let advice = "Add `file: PATH`, or `external: true` for one of `raptor secret`";
+            let advice = "Add `file: PATH`, or `external: true` for a secret stored with `raptor secret set`";
             let reason = format!("the secret {} has no value", grant.key);
             reader.diagnostics.reject(grant.location, reason, advice);
         }
@@ -435,7 +438,7 @@ fn secret_value(reader: &mut Reader<'_>, grant: &Grant<'_>) -> Option<SecretFile
     let path = join(reader.diagnostics.directory(node.location), &written);
     let reason = match reader.files.read_secret(&path) {
         Ok(Some(file)) => return Some(file),
-        Ok(None) => format!("the file {written} is not there"),
+        Ok(None) => format!("the file {written} does not exist"),
         Err(reason) => format!("{written}: {reason}"),
     };
     reader.diagnostics.reject(node.location, reason, "");

@@ -119,7 +119,7 @@ fn warn_of_privileges(service: &Node, spec: &ServiceSpec, diagnostics: &mut Diag
         commands.flat_map(|command| &command.engine_options).chain(&spec.engine_options);
     if flags.any(|flag| flag == "--privileged") {
         let location = service.get("privileged").unwrap_or(service).location;
-        let advice = "`cap_add` and `devices` give single rights";
+        let advice = "Use `cap_add` and `devices` to grant individual privileges";
         diagnostics.warn(location, format!("`privileged` {}", mounts::ROOT_ACCESS_WARNING), advice);
     }
 }
@@ -145,10 +145,10 @@ fn warn_of_default_user(spec: &ServiceSpec, location: Location, diagnostics: &mu
     let written = spec.mounts.iter().filter(is_path).find(|mount| mount.is_local_data());
     if let (Some(mount), None) = (written, spec.user()) {
         let reason = format!(
-            "where the agent is root, the process runs as nobody, who may be unable to write {}",
+            "if the agent runs as root, the process runs as the user nobody, who may be unable to write to {}",
             mount.target
         );
-        diagnostics.warn(location, reason, "Name its owner in `user`, or use a named volume");
+        diagnostics.warn(location, reason, "Set `user` to the path's owner, or use a named volume");
     }
 }
 
@@ -169,7 +169,7 @@ fn read_runtime(
     let built = map.get("build").and_then(|node| image_build::read(reader, node));
     if image.is_none() && built.is_none() {
         let reason = format!("the service {name} has no `image`");
-        reader.diagnostics.reject(node.location, reason, "Add `image: NAME` or `build: FOLDER`");
+        reader.diagnostics.reject(node.location, reason, "Add `image: NAME` or `build: DIRECTORY`");
     }
     let is_fallback =
         image.is_some() && map.get("pull_policy").and_then(Node::text) != Some("build");
@@ -287,7 +287,7 @@ fn read_environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, Stri
             reader.diagnostics.warn(
                 location,
                 reason,
-                "Use `secrets:` if the program can read files",
+                "Use `secrets:` if the service can read the value from a file",
             );
         }
         // A bare `KEY` takes the user's variable. If that is unset, it removes the value from `env_file`.
@@ -325,7 +325,7 @@ fn read_files(
                 let advice = "Create it, or write `{path: ..., required: false}`";
                 reader.diagnostics.reject(
                     item.location,
-                    format!("the file {path} is not there"),
+                    format!("the file {path} does not exist"),
                     advice,
                 );
                 continue;
@@ -392,7 +392,7 @@ fn close_internal_ports(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSp
     }
 
     let reason =
-        "`ports` opens nothing, as under Compose: the service has no network with a way out";
+        "`ports` has no effect, as in Compose: the service has no network with external access";
     reader.diagnostics.warn(node.location, reason, "Add a network that is not `internal`");
     let is_plain =
         |port: &mut PublishedPort| port.http.as_ref().is_none_or(|http| http.host.is_empty());
@@ -413,7 +413,7 @@ fn unpublish_host_bound_ports(
     if !spec.owns_host_port() {
         return;
     }
-    let advice = "Publish another port than the one on which the service listens";
+    let advice = "Publish a different port from the one that the service listens on";
     let is_own = |port: &mut PublishedPort| port.published == Some(port.target);
     for port in spec.ports.extract_if(.., is_own) {
         let number = format!("{}/{}", port.target, port.protocol);
@@ -422,10 +422,13 @@ fn unpublish_host_bound_ports(
             || !port.limits.members.is_empty()
             || port.limits.scope.is_some_and(|scope| scope != Scope::Public);
         if is_plain && !is_limited {
-            let reason = format!("the service opens {number} itself, and only where it runs");
+            let reason =
+                format!("the service opens {number} itself, and only on the members where it runs");
             diagnostics.warn(service.location, reason, advice);
         } else {
-            let reason = format!("the service opens {number} itself, so its settings cannot hold");
+            let reason = format!(
+                "the service opens {number} itself, so raptor cannot apply the port's settings"
+            );
             diagnostics.reject(service.location, reason, advice);
         }
         if port.protocol == PortProtocol::Tcp {
@@ -482,7 +485,7 @@ fn network_mode(node: &Node, diagnostics: &mut Diagnostics) -> NetworkMode {
         "host" => {
             diagnostics.warn(
                 node.location,
-                "`network_mode: host`: its ports are the machine's",
+                "`network_mode: host`: the service opens its ports directly on the host",
                 "",
             );
             NetworkMode::Host
@@ -530,7 +533,7 @@ fn read_expose(node: &Node, is_process: bool, diagnostics: &mut Diagnostics) -> 
                 }
                 ports.extend(first..=last);
             }
-            _ => diagnostics.reject(item.location, format!("{text:?} is not a port"), ""),
+            _ => diagnostics.reject(item.location, format!("{text:?} is not a valid port"), ""),
         }
     }
     ports
@@ -644,7 +647,7 @@ fn health_test(node: &Node, diagnostics: &mut Diagnostics) -> HealthTest {
         Some("CMD") => HealthTest::Command(words.collect()),
         Some("CMD-SHELL") => HealthTest::Shell(words.next().unwrap_or_default()),
         Some(_) => {
-            let advice = "Begin the list with CMD or CMD-SHELL, or write one text";
+            let advice = "Begin the list with CMD or CMD-SHELL, or use a single string";
             diagnostics.reject(node.location, "`test` begins with an unknown word", advice);
             HealthTest::Default
         }
@@ -729,7 +732,7 @@ fn read_hash_key(map: &Map, spec: &ServiceSpec, diagnostics: &mut Diagnostics) -
         diagnostics.reject(balance.location, format!("unknown `balance: {method}`"), advice);
     } else if spec.ports.iter().all(|port| port.http.is_none()) {
         let reason =
-            "`balance: hash` works only on the HTTP routes of `x-ports`, and there is none";
+            "`balance: hash` works only on the HTTP routes of `x-ports`, and the service has none";
         diagnostics.reject(
             balance.location,
             reason,
@@ -758,7 +761,7 @@ pub(super) fn warn_of_proxy_labels(
     }
     let host = host.unwrap_or("HOST");
     let port = port.unwrap_or("PORT");
-    let advice = format!("The same: x-ports: [\"{host}:{port}/https\"]");
+    let advice = format!("Use this instead: x-ports: [\"{host}:{port}/https\"]");
     reader.diagnostics.warn(location, format!("no proxy reads the labels `{proxy}` here"), &advice);
 }
 

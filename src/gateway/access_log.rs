@@ -164,7 +164,7 @@ impl AccessLog {
             let log = Arc::clone(&self);
             let _ = spawn_blocking(move || {
                 if let Err(error) = log.write(batch) {
-                    tracing::warn!(folder = %log.folder.display(), %error, "the access log loses lines");
+                    tracing::warn!(folder = %log.folder.display(), %error, "the access log is dropping lines");
                 }
             })
             .await;

@@ -32,7 +32,7 @@ const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(20);
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayClientError {
     /// No gateway is running, or its socket cannot be opened.
-    #[error("no gateway answers at {}", socket.display())]
+    #[error("cannot connect to the gateway at {}", socket.display())]
     Unreachable {
         /// The path of the control socket.
         socket: PathBuf,
@@ -41,10 +41,10 @@ pub enum GatewayClientError {
         source: io::Error,
     },
     /// The connection failed or timed out, or the response was invalid. The gateway may have applied the request.
-    #[error("the gateway did not answer")]
+    #[error("the gateway did not respond")]
     BrokenOff(#[source] io::Error),
     /// The gateway rejected the request for this reason, and changed nothing.
-    #[error("the gateway refused: {0}")]
+    #[error("the gateway rejected the request: {0}")]
     Refused(String),
 }
 
@@ -58,7 +58,10 @@ pub(crate) async fn read_message<T: DeserializeOwned>(
         return Ok(None);
     }
     if !line.ends_with(b"\n") {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the message has no end"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the message is truncated or too long",
+        ));
     }
     parse_message(&line).map(Some)
 }
@@ -72,7 +75,7 @@ pub(crate) fn parse_message<T: DeserializeOwned>(line: &[u8]) -> io::Result<T> {
     }
     let Version { version } = serde_json::from_slice(line)?;
     if version != GATEWAY_VERSION {
-        let why = format!("version {version} of the messages is unknown here");
+        let why = format!("unsupported message version {version}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
     let message: GatewayMessage<T> = serde_json::from_slice(line)?;
@@ -235,7 +238,7 @@ fn is_disconnect(error: &io::Error) -> bool {
 fn unexpected(response: &GatewayAnswer) -> GatewayClientError {
     let name = format!("{response:?}");
     let end = name.find([' ', '(']).unwrap_or(name.len());
-    let why = format!("the answer {} does not fit the request", &name[..end]);
+    let why = format!("the response {} does not match the request", &name[..end]);
     GatewayClientError::BrokenOff(io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
@@ -249,7 +252,7 @@ mod tests {
     fn message_of_another_version_is_named_before_its_content_is_read() {
         let line = br#"{"version": 9, "message": {"unheard": 1}}"#;
         let error = parse_message::<GatewayRequest>(line).unwrap_err();
-        assert_eq!(error.to_string(), "version 9 of the messages is unknown here");
+        assert_eq!(error.to_string(), "unsupported message version 9");
     }
 
     proptest! {

@@ -217,7 +217,7 @@ impl HostNetwork {
         if let Err(error) = &installed
             && self.has_rules != Some(false)
         {
-            tracing::warn!(%error, "containers see this machine's address in place of their clients'");
+            tracing::warn!(%error, "containers see this machine's address instead of the client's address");
         }
 
         self.has_rules = Some(installed.is_ok());
@@ -305,7 +305,8 @@ impl TaskSockets {
             source = host_network.unprivileged_source(task.ip());
         }
 
-        let trusted = || io::Error::other("the task would take a visitor for a local client");
+        let trusted =
+            || io::Error::other("the task would mistake a remote client for a local client");
         match source.ok_or_else(trusted)? {
             Source::Any => {}
             Source::Own(address) => socket.bind(&SocketAddr::new(address, 0).into())?,

@@ -161,7 +161,9 @@ impl Connections {
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
         let certificates = Arc::<CertificateStore>::default();
         let tls = tls::acceptor(Arc::clone(&certificates));
-        let tls = tls.inspect_err(|error| tracing::error!(%error, "there is no https"));
+        let tls = tls.inspect_err(
+            |error| tracing::error!(%error, "cannot set up TLS, so HTTPS is unavailable"),
+        );
         Arc::new(Self {
             open: AtomicUsize::new(0),
             clock: AtomicU64::new(0),

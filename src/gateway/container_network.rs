@@ -194,7 +194,7 @@ impl Shared {
 
         if let Err(error) = self.open_port(key).await {
             // The client will retransmit its SYN.
-            return tracing::debug!(%error, "a port of a service does not open");
+            return tracing::debug!(%error, "cannot open a port of a service");
         }
         self.send(&syn.restored(), *syn.destination.ip());
         if let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, accepted).await {
@@ -331,8 +331,7 @@ pub(crate) fn remove_blocking(network: &ContainerNetwork) {
 
 fn ip(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> io::Result<()> {
     let output = Command::new("ip").args(arguments).output().map_err(|error| {
-        let message =
-            format!("the program `ip` does not run: {error}; the package iproute2 has it");
+        let message = format!("cannot run `ip`: {error}; install the package iproute2");
         io::Error::new(error.kind(), message)
     })?;
     if output.status.success() {

@@ -114,7 +114,9 @@ async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayAnswer {
         GatewayRequest::Peer { .. }
         | GatewayRequest::TakeOver
         | GatewayRequest::Sockets
-        | GatewayRequest::Leave => GatewayAnswer::Refused { why: "nobody takes over".to_owned() },
+        | GatewayRequest::Leave => {
+            GatewayAnswer::Refused { why: "no handover is in progress".to_owned() }
+        }
     }
 }
 
@@ -155,7 +157,7 @@ pub enum HandoverError {
     #[error("the connection to it failed")]
     Io(#[from] io::Error),
     /// The running gateway sent this unexpected response.
-    #[error("it answered {0}")]
+    #[error("it sent the unexpected response {0}")]
     Unexpected(String),
 }
 

@@ -224,7 +224,7 @@ pub(crate) fn in_namespace<T: Send>(
 pub(crate) fn give_up_root(folder: &Path) -> io::Result<()> {
     // Credentials belong to each thread, and only threads that start later inherit those of this thread.
     if fs::read_dir("/proc/self/task")?.count() > 1 {
-        return Err(io::Error::other("it has other threads"));
+        return Err(io::Error::other("the process already has other threads"));
     }
 
     let (channel, other_end) = UnixStream::pair()?;
@@ -264,7 +264,7 @@ fn serve_step(mut stream: &UnixStream, folder: &Path) -> io::Result<()> {
     stream.take(2 * TABLE_SIZE_MAX).read_to_end(&mut request)?;
     let step: Step = serde_json::from_slice(&request)?;
 
-    let rejected = || Err(io::Error::other("the gateway's helper refuses this"));
+    let rejected = || Err(io::Error::other("the gateway's helper rejected the request"));
     let done = if step.is_allowed(folder) { step.perform() } else { rejected() };
     let outcome: Outcome = match &done {
         Ok(StepOutput { text, sockets }) => Ok((text.clone(), sockets.len())),

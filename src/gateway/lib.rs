@@ -90,7 +90,7 @@ pub enum GatewayError {
     #[error(transparent)]
     File(#[from] FileError),
     /// The gateway that is already running did not hand over its sockets.
-    #[error("the running gateway does not hand over")]
+    #[error("the running gateway did not hand over its sockets")]
     Handover(#[from] HandoverError),
 }
 
@@ -111,7 +111,7 @@ pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result
     let start_lock = FileLock::wait(&directory.join("start.lock")).await?;
     let socket = directory.join(SOCKET_NAME);
     let Some(inherited) = Inherited::take(&socket, replace).await? else {
-        tracing::info!("a gateway runs already");
+        tracing::info!("a gateway is already running");
         return Ok(());
     };
 
@@ -120,7 +120,7 @@ pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result
         if table.exists() { Some(files::read_bounded(&table, TABLE_SIZE_MAX)?) } else { None };
     let control = control::listen(&socket)?;
     if gives_up_root && let Err(error) = helper::give_up_root(directory) {
-        tracing::warn!(%error, "the gateway cannot give up root");
+        tracing::warn!(%error, "the gateway cannot drop root privileges");
     }
 
     let gateway = Gateway::load(directory, table, inherited.sockets, inherited.tls).await;

@@ -46,7 +46,8 @@ pub(crate) fn header(client: &Client) -> Vec<u8> {
 pub(crate) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<[SocketAddr; 2]>> {
-    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "no header of the PROXY protocol");
+    let invalid =
+        || io::Error::new(io::ErrorKind::InvalidData, "missing or invalid PROXY protocol header");
     let mut start = vec![0; SIGNATURE.len()];
     stream.read_exact(&mut start).await?;
     if start == SIGNATURE {

@@ -208,7 +208,7 @@ impl Gateway {
             Step::WriteTable(directory, serde_json::to_string(&saved)?).run_blocking()
         });
         if let Ok(Err(error)) = written.await {
-            tracing::error!(%error, "the gateway's table is not on disk");
+            tracing::error!(%error, "cannot save the gateway's table");
         }
     }
 

@@ -168,7 +168,7 @@ pub(crate) enum PartError {
 /// The reason why one listener of a part is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ListenerFault {
-    #[error("a tcp or udp listener has one route")]
+    #[error("a tcp or udp listener must have exactly one route")]
     NeedsOneRoute,
     #[error("its network is not valid")]
     InvalidNetwork,

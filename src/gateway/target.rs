@@ -230,7 +230,7 @@ impl Target {
         };
         match &connected {
             Err(error) if !PortClosed::is(error) => {
-                tracing::debug!(backend = %self.address, %error, "a backend does not accept");
+                tracing::debug!(backend = %self.address, %error, "cannot connect to a backend");
                 self.mark_failed();
             }
             _ => self.mark_healthy(),

@@ -248,7 +248,7 @@ impl ResolvesServerCert for CertificateStore {
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// The certificate chain or its private key cannot be loaded.
-    #[error("it is no certificate with its private key, as PEM ({0})")]
+    #[error("expected a certificate and its private key in PEM format ({0})")]
     Unreadable(KeyPairError),
     /// The hostname is not a valid DNS name.
     #[error(transparent)]
@@ -307,8 +307,8 @@ fn self_signed(host: &str) -> Option<Arc<CertifiedKey>> {
         let chain = vec![certificate.der().clone()];
         Ok(CertifiedKey::from_der(chain, key.into(), &ring::default_provider())?)
     };
-    let certified =
-        make().inspect_err(|error| tracing::warn!(%error, "no self-signed certificate"));
+    let certified = make()
+        .inspect_err(|error| tracing::warn!(%error, "cannot create a self-signed certificate"));
     certified.ok().map(Arc::new)
 }
 

@@ -407,7 +407,7 @@ impl DatagramLink {
         let target = Arc::clone(target);
         spawn(async move {
             if let Err(error) = run_link(&target, queued, &sources).await {
-                tracing::debug!(%error, "datagrams do not reach a member");
+                tracing::debug!(%error, "cannot forward datagrams to a member");
             }
             // Closing the channels finishes the flows, so the next datagram looks for another backend.
             lock(&sources).clear();
@@ -491,7 +491,7 @@ impl Origin for RemoteClients {
     fn reply(&self, (number, _): Self::Source, contents: &[u8]) {
         let message = [&number.to_be_bytes(), contents].concat();
         if let Err(TrySendError::Full(_)) = self.replies.try_send(message) {
-            tracing::trace!("an answer is lost, because its stream is slow");
+            tracing::trace!("dropped a response because its stream is slow");
         }
     }
 

@@ -113,8 +113,8 @@ pub fn unsupported_by_acme(host: &str) -> Option<String> {
         return None;
     }
 
-    let reason = "a wildcard needs a proof by DNS, which raptor does not do: publish each host, or set \
-                  certificates.issuer to internal";
+    let reason = "a wildcard certificate needs a DNS challenge, which raptor does not support: publish each host \
+         name separately, or set certificates.issuer to internal";
     Some(reason.to_owned())
 }
 
@@ -150,7 +150,7 @@ impl MemberAddresses {
             .map(|(address, name)| format!("{address} ({name})"))
             .collect();
         if public.is_empty() {
-            "the public address of a member, or of a router that forwards the ports 80 and 443 to one"
+            "the public address of a member, or of a router that forwards ports 80 and 443 to a member"
                 .to_owned()
         } else {
             public.join(" or ")
@@ -168,7 +168,7 @@ pub fn reachability_problem(
     if responses.is_empty() {
         let suggested_addresses = members.suggested_addresses();
         return Some(format!(
-            "{host} has no DNS record: add one that leads to {suggested_addresses}"
+            "{host} has no DNS record: add a record that points to {suggested_addresses}"
         ));
     }
 
@@ -178,15 +178,15 @@ pub fn reachability_problem(
             _ if members.own.contains(address) => return None,
             (HostAnswer::Nobody(reason), Some(member)) => {
                 return Some(format!(
-                    "{host} leads to {member} ({address}), whose port 80 does not answer ({reason}): open the \
+                    "{host} points to {member} ({address}), whose port 80 is unreachable ({reason}): open \
                      ports 80 and 443 in its firewall, or forward them in its router"
                 ));
             }
-            (HostAnswer::Nobody(reason), None) => format!("whose port 80 does not answer ({reason})"),
-            (HostAnswer::Other, _) => "where another program answers at port 80".to_owned(),
+            (HostAnswer::Nobody(reason), None) => format!("whose port 80 is unreachable ({reason})"),
+            (HostAnswer::Other, _) => "where another server responds on port 80".to_owned(),
         };
         let suggested_addresses = members.suggested_addresses();
-        Some(format!("{host} leads to {address}, {reason}: change its DNS record to {suggested_addresses}"))
+        Some(format!("{host} points to {address}, {reason}: change its DNS record to {suggested_addresses}"))
     })
 }
 
@@ -331,16 +331,16 @@ mod tests {
         for (responses, expected) in [
             (
                 &[][..],
-                "shop.org has no DNS record: add one that leads to 198.51.100.1 (a) or 203.0.113.9 (c)",
+                "shop.org has no DNS record: add a record that points to 198.51.100.1 (a) or 203.0.113.9 (c)",
             ),
             (
                 &[("192.0.2.1", HostAnswer::Other)],
-                "shop.org leads to 192.0.2.1, where another program answers at port 80: change its DNS \
+                "shop.org points to 192.0.2.1, where another server responds on port 80: change its DNS \
                  record to 198.51.100.1 (a) or 203.0.113.9 (c)",
             ),
             (
                 &[("198.51.100.1", nobody())],
-                "shop.org leads to a (198.51.100.1), whose port 80 does not answer (timed out): open the \
+                "shop.org points to a (198.51.100.1), whose port 80 is unreachable (timed out): open \
                  ports 80 and 443 in its firewall, or forward them in its router",
             ),
         ] {

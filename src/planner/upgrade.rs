@@ -20,7 +20,7 @@ const BATCH_SIZE_MAX: usize = 10;
 const NAMES_MAX: usize = 8;
 
 /// The reason that is shown for a member whose local configuration rejects upgrades.
-pub const REFUSED: &str = "`accept` in its own file refuses upgrades";
+pub const REFUSED: &str = "`accept` in its local configuration does not allow upgrades";
 
 /// An upgrade of the cluster, stored at `upgrades.<id>` in the document. The record stays after the upgrade has
 /// finished, so that members that were offline can catch up.
@@ -336,9 +336,11 @@ impl UpgradeView {
 
         for (build, members) in older {
             let newest = newest.map_or("", |newest| &newest.build);
-            let message =
-                format!("raptor {build} on {} is older than {newest} on others", names(&members));
-            let remedy = "`raptor upgrade` brings all members to one version";
+            let message = format!(
+                "raptor {build} on {} is older than {newest} on other members",
+                names(&members)
+            );
+            let remedy = "run `raptor upgrade` to bring all members to the same version";
             problems.push(warning(Reason::VersionOlder, &members, message, remedy));
         }
         problems
@@ -352,7 +354,7 @@ impl UpgradeView {
             } else {
                 format!(" (not upgraded: {})", names(lagging))
             };
-            let remedy = "run `raptor upgrade` again, or give it up with `raptor upgrade --cancel`";
+            let remedy = "run `raptor upgrade` again, or cancel it with `raptor upgrade --cancel`";
             let message = format!("{subject} has stopped at {failure}{behind}");
             return vec![warning(Reason::UpgradeStopped, lagging, message, remedy)];
         }
@@ -385,24 +387,25 @@ fn blocks_later_members(upgrade: &Upgrade, member: &UpgradeMember, is_proven: bo
 
 /// Returns why a member has not finished the upgrade, and what the operator can do about it.
 pub fn lag(upgrade: &Upgrade, member: &UpgradeMember) -> (String, &'static str) {
-    const BY_HAND: &str = "`raptor slave USER@HOST` upgrades a machine over SSH";
-    const GOES_ON: &str = "the members go on by themselves";
+    const BY_HAND: &str = "run `raptor slave USER@HOST` to upgrade the machine over SSH";
+    const GOES_ON: &str = "the upgrade continues automatically";
     let reason = member.reason();
     match (member.obstacle(), upgrade.phase_of(member)) {
         (Some(obstacle), _) => (obstacle.to_owned(), BY_HAND),
         (_, UpgradePhase::Skipped | UpgradePhase::Failed) => (reason.to_owned(), BY_HAND),
         _ if member.is_lost_in_switch() => (
-            "no answer since the agent restarted".to_owned(),
-            "the others wait; check the machine, or go on without it with `raptor upgrade`",
+            "unreachable since the agent restarted".to_owned(),
+            "the other members are waiting for it; check the machine, or run `raptor upgrade` to continue \
+             without it",
         ),
         _ if !member.answers() => (
-            "no answer".to_owned(),
-            "a member catches up when it is back; `raptor upgrade` goes on without it",
+            "unreachable".to_owned(),
+            "the member catches up when it is back; run `raptor upgrade` to continue without it",
         ),
         (_, UpgradePhase::Downloading) if !reason.is_empty() => {
-            (format!("the program cannot be downloaded: {reason}"), "the member keeps trying")
+            (format!("the binary cannot be downloaded: {reason}"), "the member keeps trying")
         }
-        _ => ("it is under way".to_owned(), GOES_ON),
+        _ => ("it is in progress".to_owned(), GOES_ON),
     }
 }
 

@@ -312,8 +312,9 @@ impl DockerRuntime {
         for (name, target) in arguments::external_volumes(spec) {
             let path = format!("/volumes/{}", encode(&name));
             if self.engine().await?.get::<serde::de::IgnoredAny>(&path).await?.is_none() {
-                let message =
-                    format!("the volume {name} does not exist; `raptor volume create` makes it");
+                let message = format!(
+                    "the volume {name} does not exist; create it with `raptor volume create`"
+                );
                 return Err(TaskCause::Settings { path: target, message });
             }
         }
@@ -397,7 +398,7 @@ impl TaskRuntime for DockerRuntime {
 
     async fn is_read_only_recursive(&self) -> Result<bool, TaskError> {
         let profile =
-            self.profile().await.map_err(TaskError::new(None, "ask for the engine's version"))?;
+            self.profile().await.map_err(TaskError::new(None, "get the engine's version"))?;
         Ok(profile.is_read_only_recursive)
     }
 

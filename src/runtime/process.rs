@@ -98,7 +98,7 @@ impl ProcessRuntime {
     /// bound.
     pub fn open(settings: &ProcessSettings) -> Result<Self, TaskError> {
         let failed = TaskError::new::<SystemError>;
-        let step = "open the tasks' folder";
+        let step = "open the tasks' directory";
         create_folder(&settings.tasks).map_err(TaskError::new(None, step))?;
         let io = |source| failed(None, step)(SystemError::io("use", &settings.tasks, source));
         let socket = listen_for_changes(&settings.tasks).map_err(io)?;
@@ -203,7 +203,7 @@ impl Shared {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let status = command.spawn()?.wait().await?;
         if !status.success() {
-            return Err(io::Error::other(format!("the supervisor ended with {status}")));
+            return Err(io::Error::other(format!("the supervisor exited with {status}")));
         }
         if *through_systemd {
             let has_started = || {
@@ -329,7 +329,7 @@ impl TaskRuntime for ProcessRuntime {
 
     async fn remove(&self, id: &TaskId) -> Result<(), TaskError> {
         self.stop_task(id, Duration::ZERO).await?;
-        self.directory(id).remove().map_err(TaskError::new(id.clone(), "remove its folder"))
+        self.directory(id).remove().map_err(TaskError::new(id.clone(), "remove its directory"))
     }
 
     async fn list(&self) -> Result<Vec<TaskStatus>, TaskError> {

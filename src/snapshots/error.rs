@@ -29,11 +29,11 @@ pub enum SnapshotError {
         cause: String,
     },
     /// The local disk that contains this path has too little free space.
-    #[error("the disk with {0} has too little room")]
+    #[error("the disk with {0} does not have enough free space")]
     NoRoom(String),
     /// The member that keeps the repository has too little free space for the upload.
     #[error(
-        "the upload needs about {}, and the receiving member has {} for snapshots",
+        "the upload needs about {}, and the receiving member has {} free for snapshots",
         decimal_size(*needed_bytes),
         decimal_size(*free_bytes)
     )]
@@ -45,11 +45,11 @@ pub enum SnapshotError {
     },
     /// The listing of this directory exceeds the size limit of a restic tree.
     #[error(
-        "the directory {0} holds too much for a snapshot; spread its files over subdirectories"
+        "the directory {0} has too many entries for a snapshot; spread its files over subdirectories"
     )]
     ExceedsFormat(String),
     /// The volume with this name was deleted or moved while the snapshot was taken.
-    #[error("{0} was deleted meanwhile")]
+    #[error("{0} was deleted in the meantime")]
     Deleted(String),
     /// The writers' pause expired before all changes had been captured.
     #[error("{}", LeftOut::PauseTooShort { needed_ms: *needed_ms }.with_remedy())]
@@ -58,13 +58,15 @@ pub enum SnapshotError {
         needed_ms: u64,
     },
     /// The file at this path changed although all of the volume's tasks were paused or stopped.
-    #[error("{0} changed although no task ran; a program outside the tasks may write it")]
+    #[error(
+        "{0} changed although no task was running; a process outside the tasks may be writing to it"
+    )]
     Unpaused(String),
     /// The repository is unreachable, or its files cannot be read or written.
     #[error("{0}")]
     Unavailable(String),
     /// The repository is reachable, but its data is missing or corrupt.
-    #[error("the store is damaged: {0}")]
+    #[error("the snapshot repository is damaged: {0}")]
     Damaged(String),
 }
 

@@ -46,7 +46,7 @@ impl FileKind {
     pub fn path(self, id: &str) -> io::Result<String> {
         match self {
             Self::Config => Ok("config".to_owned()),
-            _ if !is_id(id) => Err(io::Error::new(ErrorKind::InvalidInput, "no id of a file")),
+            _ if !is_id(id) => Err(io::Error::new(ErrorKind::InvalidInput, "invalid file id")),
             Self::Pack => Ok(format!("{}/{}/{id}", self.subdirectory(), &id[..2])),
             _ => Ok(format!("{}/{id}", self.subdirectory())),
         }
@@ -182,7 +182,10 @@ impl StoreFiles for StoreFolder {
         let is_invalid =
             if kind == FileKind::Config { path.exists() } else { id_of(&content) != id };
         if is_invalid {
-            return Err(io::Error::new(ErrorKind::InvalidInput, "the file does not fit its name"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidInput,
+                "the file's content does not match its name",
+            ));
         }
         let directory = path.parent().unwrap_or(&self.0);
         let write = || {

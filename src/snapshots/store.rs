@@ -224,7 +224,7 @@ impl ReadBackend for Backend {
         let start = offset as usize;
         let end = start.saturating_add(length as usize);
         if end > pack.len() {
-            Err(damaged("a pack is cut short"))
+            Err(damaged("a pack is truncated"))
         } else {
             Ok(pack.slice(start..end))
         }

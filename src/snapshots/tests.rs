@@ -398,7 +398,10 @@ fn volume_that_is_deleted_meanwhile_gets_no_empty_snapshot() {
     }
     let mut fixture = Fixture::new();
     let mut pruner = Pruner(fixture.volume.clone());
-    assert_eq!(fixture.take_busy(&mut pruner).unwrap_err().to_string(), "db was deleted meanwhile");
+    assert_eq!(
+        fixture.take_busy(&mut pruner).unwrap_err().to_string(),
+        "db was deleted in the meantime"
+    );
 }
 
 #[test]

@@ -177,7 +177,8 @@ fn visit_nodes(
     verify_tree(repository, root)?;
     let top = repository.node_from_path(root, Path::new(volume))?;
     let tree = if top.is_dir() { top.subtree } else { None };
-    let tree = tree.ok_or_else(|| SnapshotError::Damaged(format!("{volume} is no folder")))?;
+    let tree =
+        tree.ok_or_else(|| SnapshotError::Damaged(format!("{volume} is not a directory")))?;
     verify_tree(repository, tree)?;
     visit(directory.to_owned(), top)?;
 
@@ -245,7 +246,8 @@ fn write_chunk(
     let id = pieces[0].chunk.to_hex();
     let bytes = repository.cat_blob(BlobType::Data, &id).ok();
     let Some(bytes) = bytes.filter(|bytes| id_of(bytes) == *id) else {
-        let message = "some data cannot be read; `raptor volume check` finds what is left";
+        let message =
+            "some data cannot be read; run `raptor volume check` to find out what is still intact";
         return Err(SnapshotError::Damaged(message.to_owned()));
     };
 
@@ -278,7 +280,9 @@ impl Unpacking<'_> {
             new.iter().map(|(path, node)| (path, node)).collect();
         // With a duplicate name, a symlink that is kept could be mistaken for a directory of the same name.
         if wanted.len() < new.len() {
-            return Err(SnapshotError::Damaged("a folder has a name twice".to_owned()));
+            return Err(SnapshotError::Damaged(
+                "a directory contains the same name twice".to_owned(),
+            ));
         }
 
         let is_plain_file = |node: &Node| node.is_file() && link_identity(node).is_none();

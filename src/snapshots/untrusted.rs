@@ -96,7 +96,9 @@ impl StoreFiles for RewriteTarget {
     fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
         let bytes = content.len() as u64;
         if self.written_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > self.bytes_max {
-            return Err(io::Error::other("the store's index lists more data than the store has"));
+            return Err(io::Error::other(
+                "the repository's index lists more data than the repository contains",
+            ));
         }
         self.target.write(kind, id, content)
     }

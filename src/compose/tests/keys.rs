@@ -35,7 +35,7 @@ fn seccomp_profile_travels_and_a_missing_one_is_refused() {
         ["--security-opt=seccomp={\"a\": 1}", "--security-opt=seccomp=unconfined"]
     );
     let refusals = Project::new(&[("compose.yaml", text)]).read().refusals;
-    assert_eq!(refusals[0].reason, "the file ./p.json is not there");
+    assert_eq!(refusals[0].reason, "the file ./p.json does not exist");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn what_commands_all_members_gets_a_warning() {
         ),
     ] {
         let (_, warnings) = web(settings);
-        let found = warnings.iter().filter(|warning| warning.ends_with("command all members"));
+        let found = warnings.iter().filter(|warning| warning.ends_with("control all members"));
         assert_eq!(found.count(), expected, "{settings}: {warnings:?}");
     }
     let hidden = "/var/lib/raptor looks empty in a container's mount of /var";
@@ -139,5 +139,8 @@ fn process_keeps_its_user_and_hears_of_paths_that_nobody_may_not_write() {
     let (service, warnings) = web(&format!("{process}, user: 'ann:staff'"));
     assert_eq!((service.user(), warnings.len()), (Some("ann:staff"), 1), "{warnings:?}");
     let (service, warnings) = web(process);
-    assert!(service.drops_root && warnings.concat().contains("runs as nobody"), "{warnings:?}");
+    assert!(
+        service.drops_root && warnings.concat().contains("runs as the user nobody"),
+        "{warnings:?}"
+    );
 }

@@ -41,7 +41,7 @@ fn absolute_path_is_the_machine_s_also_within_the_project_folder() {
         reading.app.services["a"].mounts.iter().map(|mount| mount.source.clone()).collect();
     let host = |path: &str| MountSource::HostPath { path: path.to_owned() };
     assert_eq!(sources, [host("/project/data"), host("/home/ann/x")]);
-    assert!(warns(&reading, "/home/ann/x of the member"));
+    assert!(warns(&reading, "/home/ann/x on the member"));
 }
 
 #[test]

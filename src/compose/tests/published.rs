@@ -143,10 +143,13 @@ fn what_cannot_work_is_refused_with_advice() {
         ),
         ("{image: x, volumes: [{type: image, source: y, target: /y}]}", "type `image`"),
         ("{extends: {service: a, file: 'https://a.org/compose.yaml'}}", "not a local file"),
-        ("{build: {context: ., secrets: [token]}}", "the secret token has no value here"),
+        (
+            "{build: {context: ., secrets: [token]}}",
+            "the secret token has no value on this computer",
+        ),
         ("{image: x}, _b: {image: x}", "begin with a letter or digit"),
         ("{image: x}, b: {image: x, network_mode: 'service:a', ports: [80]}", "Move `ports` to a"),
-        ("{image: x, network_mode: 'container:other'}", "no service of this app"),
+        ("{image: x, network_mode: 'container:other'}", "not a service of this app"),
     ] {
         let found = texts(&read_text(&format!("services: {{a: {text}}}")).refusals);
         assert!(found.len() == 1 && found[0].contains(reason), "{text}: {found:?}");

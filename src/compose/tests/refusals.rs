@@ -17,12 +17,12 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
     };
     for (volume, expected) in [
         ("{x-raptor: {every: 9s}}", "between 10s and"),
-        ("{x-raptor: {failover: off}}", "is `manual`, or a time"),
-        ("{failover: 2m}", "belongs into `x-raptor` of a volume"),
+        ("{x-raptor: {failover: off}}", "must be `manual` or a duration"),
+        ("{failover: 2m}", "Move it to the `x-raptor` of a volume"),
         ("{x-raptor: {failover: 19s}}", "between 20s and"),
         ("{x-raptor: {failover: 2m, copies: 0}}", "needs a copy"),
-        ("{x-raptor: {failover: manual}}}\nx-raptor: {volumes: {failover: 2m}", "the same at all"),
-        ("{external: true}}\nx-raptor: {volumes: {failover: 2m}", "cannot take db along"),
+        ("{x-raptor: {failover: manual}}}\nx-raptor: {volumes: {failover: 2m}", "the same for all"),
+        ("{external: true}}\nx-raptor: {volumes: {failover: 2m}", "cannot move db,"),
         ("{name: 'a; reboot'}", "invalid name"),
         ("{x-raptor: {copys: 1}}", "Did you mean `copies`"),
         ("{external: true, x-raptor: {copies: 1}}", "external or has a driver"),
@@ -40,9 +40,7 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
     assert!(refusals(&global)[0].contains("only global services"));
     let with =
         |mount: &str| refusals(&fails_over.replace("'db:/db'", &format!("'db:/db', '{mount}'")));
-    assert!(
-        with("/srv:/srv")[0].contains("cannot take /srv along") && with("/srv:/srv:ro").is_empty()
-    );
+    assert!(with("/srv:/srv")[0].contains("cannot move /srv,") && with("/srv:/srv:ro").is_empty());
 }
 
 #[test]
@@ -79,13 +77,12 @@ services:
             "compose.yaml:3: unknown key `imagee`. Did you mean `image`?",
             "compose.yaml:4: the variable VERSION needs a value: which one. Set it in `.env`, or: \
              raptor deploy --set VERSION=...",
-            "compose.yaml:5: the file gone.env is not there. Create it, or write \
-             `{path: ..., required: false}`",
+            "compose.yaml:5: the file gone.env does not exist. Create it, or write `{path: ..., required: false}`",
             "compose.yaml:8: unknown `restart: sometimes`. Use `no`, `on-failure`, `always` or \
              `unless-stopped`",
             "compose.yaml:9: db needs cache, which does not exist",
             "compose.yaml:10: the volume data is not declared. Add it below `volumes:` at the top level",
-            "compose.yaml:11: `volumes_from: container:x` is no service of this app. Name the same \
+            "compose.yaml:11: `volumes_from: container:x` is not a service of this app. Name the same \
              volumes in both services",
         ]
     );
@@ -114,8 +111,8 @@ fn files_that_are_no_compose_files_are_refused() {
         assert!(found.iter().any(|found| found.contains(reason)), "{text:?}: {found:?}");
     }
     let missing = Project::new(&[]).read().refusals;
-    let expected = "compose.yaml: this folder has no such file. Change to the app's folder, or name the file: \
-                    raptor deploy FILE";
+    let expected = "compose.yaml: there is no such file in this directory. Change to the app's directory, or name \
+         the file: raptor deploy FILE";
     assert_eq!(missing[0].to_string(), expected);
 }
 
@@ -169,7 +166,7 @@ fn port_that_a_task_opens_itself_is_left_to_it_and_cannot_be_limited() {
         reading.warnings.iter().any(|warning| warning.to_string().contains("opens 80/tcp itself"))
     );
     for ports in ["['127.0.0.1:80:80']", "[{target: 80, published: 80, x-scope: mesh}]"] {
-        assert!(refusals(&file(ports))[0].contains("its settings cannot hold"), "{ports}");
+        assert!(refusals(&file(ports))[0].contains("cannot apply the port's settings"), "{ports}");
     }
 }
 
@@ -192,14 +189,14 @@ services:
         warnings,
         [
             "compose.yaml:3: the variable VERSION is not set, so it is empty. Set it in `.env`",
-            "compose.yaml:4: no proxy reads the labels `traefik.*` here. The same: x-ports: \
+            "compose.yaml:4: no proxy reads the labels `traefik.*` here. Use this instead: x-ports: \
              [\"a.org:PORT/https\"]",
-            "compose.yaml:6: `network_mode: host`: its ports are the machine's",
-            "compose.yaml:7: the Docker socket at /var/run/docker.sock lets the service become root on its \
-             member, and so command all members. `:ro` does not prevent that",
-            "compose.yaml:7: the Docker socket shows only the containers of its own machine. They lack \
-             their `container_name` and the labels `com.docker.compose.*`: find them by `raptor.app` and \
-             `raptor.service`",
+            "compose.yaml:6: `network_mode: host`: the service opens its ports directly on the host",
+            "compose.yaml:7: the Docker socket at /var/run/docker.sock lets the service become root on \
+             its member, and thereby control all members. `:ro` does not prevent that",
+            "compose.yaml:7: the Docker socket shows only the containers of its own machine. raptor's \
+             containers lack their `container_name` and the labels `com.docker.compose.*`: find them by \
+             the labels `raptor.app` and `raptor.service`",
         ]
     );
 }
@@ -226,7 +223,7 @@ fn option_of_a_route_that_would_have_no_effect_is_refused() {
     for (entry, reason) in [
         ("{allow: [10.0.0.1]}", "has no `route`"),
         ("{route: '53:53/tcp', allow: [10.0.0.1]}", "only http and https have options"),
-        ("{route: 'a.org:80', allow: []}", "names nobody"),
+        ("{route: 'a.org:80', allow: []}", "`allow` is empty"),
         ("{route: 'a.org:80', allow: [office]}", "is not an address"),
         ("{route: 'a.org:80', alow: [10.0.0.1]}", "Did you mean `allow`"),
         ("{route: 'a.org:80', basic_auth: users}", "is not declared"),
@@ -234,7 +231,7 @@ fn option_of_a_route_that_would_have_no_effect_is_refused() {
         ("{route: 'a.org:80', strip_prefix: true}", "needs a path"),
         ("{route: '80/http', redirect_www: true}", "needs a host name"),
         ("'a.org:80', {route: 'a.org:80', allow: [10.0.0.1]}", "the same host and path"),
-        ("'a.org/x/../y:80'", "a path has no"),
+        ("'a.org/x/../y:80'", "a path must not contain"),
     ] {
         let secrets = "secrets: {pem: {external: true}}";
         let found =

@@ -595,7 +595,7 @@ impl BackendBody {
         let Some(member_died) = &mut self.member_died else { return Poll::Pending };
         ready!(member_died.as_mut().poll(context));
         self.member_died = None;
-        Poll::Ready(Some(Err("the machine of the task does not answer any more".into())))
+        Poll::Ready(Some(Err("the task's machine has become unreachable".into())))
     }
 }
 

@@ -51,23 +51,23 @@ impl Rejection {
         match self {
             Self::InvalidHost => "the request has no valid Host header",
             Self::InvalidTarget => "the request has no valid target",
-            Self::AmbiguousPath => "servers read this path in different ways",
+            Self::AmbiguousPath => "the request path is ambiguous",
             Self::ForwardProxy => "this is not a forward proxy",
-            Self::UnknownRequestEncoding => "the only known transfer encoding is chunked",
-            Self::BodyBroken => "the body of the request is malformed or not complete",
-            Self::BodyStalled => "the body of the request came too slowly",
+            Self::UnknownRequestEncoding => "the only supported transfer encoding is chunked",
+            Self::BodyBroken => "the body of the request is malformed or incomplete",
+            Self::BodyStalled => "the body of the request arrived too slowly",
             Self::NotAllowed => "this address is not allowed",
-            Self::NoLogin => "this needs a user name and a password",
+            Self::NoLogin => "a user name and a password are required",
             Self::NoUsers => {
                 "this member cannot read the secret of basic_auth, or its lines are not USER:PASSWORD"
             }
-            Self::NoRoute => "no service answers for this address",
+            Self::NoRoute => "no service is published at this address",
             Self::NoneReady => "no task of this service is ready",
             Self::NotHere => "no task of this service is ready on this member",
-            Self::BrokenOff => "the task closed the connection without an answer",
-            Self::MemberDied => "the machine that had this request does not answer any more",
+            Self::BrokenOff => "the task closed the connection without a response",
+            Self::MemberDied => "the machine that was handling this request has become unreachable",
             Self::UnreadableResponse => {
-                "the answer of the task is not HTTP, or its header is too large"
+                "the task's response is not valid HTTP, or its header is too large"
             }
             Self::UnknownResponseEncoding => "the task used a transfer encoding other than chunked",
         }

@@ -184,7 +184,9 @@ impl PeerLink {
             let endpoint = Endpoint { address, own_token: token, peer_token: greeting.token };
             match self.ask_over_mesh(endpoint, PeerRequest::Ping).await {
                 Ok(_) => return Ok(Some(endpoint)),
-                Err(error) => tracing::debug!(%address, %error, "a member is reached by streams"),
+                Err(error) => {
+                    tracing::debug!(%address, %error, "cannot reach a member over the mesh; falling back to streams")
+                }
             }
         }
         Ok(None)
@@ -214,14 +216,14 @@ impl PeerLink {
         let limit = self.response_timeout() + HANDSHAKE_MARGIN;
         let stream = timeout(limit, TcpStream::connect(endpoint.address)).await??;
         if !lock(&self.own_addresses).contains(&stream.local_addr()?.ip()) {
-            return Err(io::Error::other("the route to it does not lead into the mesh"));
+            return Err(io::Error::other("the route to it does not go through the mesh"));
         }
         tcp::prepare(&stream);
 
         let hello = Hello { token: Some(endpoint.own_token), request };
         let (stream, greeting) = self.greet(Stream::Tcp(stream), &hello, started).await?;
         if greeting.token != endpoint.peer_token {
-            return Err(io::Error::other("another program has the port of its gateway"));
+            return Err(io::Error::other("another process is listening on its gateway's port"));
         }
         Ok((stream, greeting.answer))
     }

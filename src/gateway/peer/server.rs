@@ -95,7 +95,9 @@ impl PeerServer {
                         spawn(Arc::clone(&server).serve_mesh(stream, peer.ip()));
                     }));
                 }
-                Err(error) => tracing::warn!(%address, %error, "members must use streams"),
+                Err(error) => {
+                    tracing::warn!(%address, %error, "cannot listen on the mesh address; members must use streams")
+                }
             }
         }
     }

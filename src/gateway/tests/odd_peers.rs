@@ -255,7 +255,7 @@ async fn unusual_messages_pass_and_an_unreadable_answer_is_named() {
     let task = raw_task("SSH-2.0\r\n".to_owned()).await;
     gateway.publish(Protocol::Http, &[task.ready()]).await;
     let (status, text) = Browser::new(address).ask(&request).await.unwrap();
-    assert!(status == 502 && text.contains("not HTTP"), "{status} {text}");
+    assert!(status == 502 && text.contains("not valid HTTP"), "{status} {text}");
 }
 
 #[tokio::test]

@@ -170,10 +170,10 @@ async fn port_80_answers_challenges_and_redirects_to_https() {
     let challenge = "/.well-known/acme-challenge/token";
     for (host, path, expected) in [
         ("shop.org", challenge, "200 token.thumb"),
-        ("other.org", challenge, "404 no service answers for this address"),
+        ("other.org", challenge, "404 no service is published at this address"),
         ("Shop.org:80", "/a?b=c", "308 https://shop.org/a?b=c"),
         ("www.shop.org", "/", "308 https://www.shop.org:8443/"),
-        ("other.org", "/", "404 no service answers for this address"),
+        ("other.org", "/", "404 no service is published at this address"),
     ] {
         assert_eq!(ask_plainly(port, host, path).await, expected);
     }

@@ -102,7 +102,7 @@ pub(super) fn notification(
     let mut paragraphs = Vec::new();
     if problems.len() > 1 {
         paragraphs.push(format!(
-            "There are {} problems. `raptor status` lists them all.",
+            "There are {} problems. Run `raptor status` to list them all.",
             problems.len()
         ));
     }

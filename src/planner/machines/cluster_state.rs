@@ -202,7 +202,7 @@ impl ClusterState {
             if record.compute_type == ADOPTED {
                 plan.push(
                     PlanAction::Forget { request_id, name: name.clone(), uninstalls },
-                    format!("{reason}; the machine itself stays"),
+                    format!("{reason}; the machine itself is not destroyed"),
                 );
             } else {
                 let compute_type = record.compute_type.clone();

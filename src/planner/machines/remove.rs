@@ -20,8 +20,8 @@ const NAMES_MAX: usize = 8;
 /// The error for a plan that would remove the last full member while workers remain.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "that would leave only workers, which can change nothing; add a full member first, or end the \
-     cluster with `raptor destroy --all`"
+    "that would leave only workers, which cannot manage the cluster; add a full member first, or destroy \
+     the cluster with `raptor destroy --all`"
 )]
 pub struct OnlyWorkersLeft;
 
@@ -118,11 +118,12 @@ pub enum PruneError {
     #[error(transparent)]
     Resolve(#[from] ResolveError),
     /// The user named a member that is alive.
-    #[error("{0} is alive; `raptor destroy {0}` removes it")]
+    #[error("{0} is alive; run `raptor destroy {0}` to remove it")]
     Alive(Name),
     /// At least half of the members are unreachable from the executor, which may therefore be cut off itself.
     #[error(
-        "{executor} does not reach {} of the {members} members: it may be cut off, and they may be healthy",
+        "{executor} cannot reach {} of the {members} members: they may be healthy, and {executor} itself \
+         may be cut off",
         .missed.len()
     )]
     MayBeCutOff {
@@ -172,9 +173,9 @@ pub fn plan_prune(request: &PruneRequest, cluster: &ClusterState) -> Result<Prun
             && let Some(reason) = return_reason(request, member)
         {
             let name = &subject.name;
-            pruned
-                .kept
-                .push(format!("{name} stays: {reason}; `raptor prune {name}` removes it now"));
+            pruned.kept.push(format!(
+                "{name} is kept: {reason}; run `raptor prune {name}` to remove it now"
+            ));
             continue;
         }
         if let Some(reason) = prune_reason(request, cluster, &subject, is_named) {
@@ -201,7 +202,7 @@ fn check_not_cut_off(cluster: &ClusterState) -> Result<(), PruneError> {
     }
 
     let executor = cluster.executor.and_then(|node| cluster.members.get(&node));
-    let executor = executor.map_or("the member that was asked", |member| member.name.as_str());
+    let executor = executor.map_or("the connected member", |member| member.name.as_str());
     Err(PruneError::MayBeCutOff {
         executor: executor.to_owned(),
         missed,
@@ -215,7 +216,9 @@ fn return_reason(request: &PruneRequest, member: &KnownMember) -> Option<String>
         return None;
     }
     if member.checked == Checked::Answers {
-        return Some("its agent answers this computer, but not the other members".to_owned());
+        return Some(
+            "its agent is reachable from this computer, but not from the other members".to_owned(),
+        );
     }
     let since = member.restarting_for.filter(|since| *since < request.restart_timeout)?;
     Some(format!("it was shut down {} ago and may be restarting", format_seconds(since)))
@@ -256,7 +259,7 @@ fn machine_reason(request: &PruneRequest, record: &MachineRecord) -> Option<Stri
     }
     Some(match record.node {
         Some(_) => "its member was evicted".to_owned(),
-        None => format!("requested {} ago and never a member", format_seconds(age)),
+        None => format!("requested {} ago and never joined", format_seconds(age)),
     })
 }
 
@@ -317,8 +320,8 @@ pub fn replacements(plan: &Plan, cluster: &ClusterState, rules: &ScalingRules) -
         let rule_flag =
             if name == DEFAULT_RULE { String::new() } else { format!(" --rule {name}") };
         messages.push(format!(
-            "rule {name} wants {min} machines, so a new one takes the place of each; \
-             `raptor scale {left}{rule_flag}` first prevents that"
+            "rule {name} wants {min} machines, so each removed machine will be replaced; run `raptor \
+             scale {left}{rule_flag}` first to prevent that"
         ));
     }
     messages
@@ -341,8 +344,8 @@ pub fn leftovers(
     }
     let message = |(server_type, names)| {
         format!(
-            "what the server type {server_type} has installed stays on {}, with its data, and keeps \
-             running; stop or remove it there if you do not need it",
+            "the software that the server type {server_type} installed stays on {}, with its data, and \
+             keeps running; stop or remove it there if you do not need it",
             abridged_list(names, NAMES_MAX)
         )
     };
@@ -380,8 +383,8 @@ mod tests {
             replacements(&plan_destroy(&request, &cluster).unwrap(), &cluster, &rules)
         };
         let one = || DestroyRequest::Named(vec!["web-2".to_owned()]);
-        let expected = "rule default wants 3 machines, so a new one takes the place of each; \
-                        `raptor scale 2` first prevents that";
+        let expected = "rule default wants 3 machines, so each removed machine will be replaced; run `raptor scale \
+             2` first to prevent that";
         assert_eq!(warnings(3, one()), [expected]);
         assert!(warnings(2, one()).is_empty(), "enough are left");
         assert!(warnings(3, DestroyRequest::All).is_empty(), "nobody is left to replace them");

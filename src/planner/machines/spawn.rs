@@ -59,7 +59,7 @@ pub enum SpawnError {
         count_max: usize,
     },
     /// A machine or member already has the requested name.
-    #[error("the name {0} is taken; choose another, or leave it out")]
+    #[error("the name {0} is taken; choose another name, or omit it")]
     NameTaken(Name),
     /// The caller passed too few request ids. Contains the number of missing ids.
     #[error("{0} machine request ids are missing")]

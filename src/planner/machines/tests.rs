@@ -179,7 +179,7 @@ fn invalid_spawn_requests_are_rejected() {
     assert_eq!(error, "101 machines requested; the limit is 100 at once");
     let taken = SpawnRequest { count: 1, name: Some("web".parse().unwrap()), ..request.clone() };
     let error = spawned(&taken, &cluster.0).unwrap_err();
-    assert_eq!(error, "the name web is taken; choose another, or leave it out");
+    assert_eq!(error, "the name web is taken; choose another name, or omit it");
     let error = plan_spawn(&request, &cluster.0, &mut std::iter::empty()).unwrap_err();
     assert_eq!(error.to_string(), "2 machine request ids are missing");
 }
@@ -242,7 +242,7 @@ fn destroy_evicts_first_and_keeps_machines_raptor_did_not_create() {
         .machine(4, "half-made", "docker");
     let expected = [
         "evict desk (destroy requested)",
-        "uninstall raptor from desk (destroy requested; the machine itself stays)",
+        "uninstall raptor from desk (destroy requested; the machine itself is not destroyed)",
         "evict guest (destroy requested; raptor is uninstalled from it)",
         "destroy half-made on docker (destroy requested)",
         "evict web-1 (destroy requested)",
@@ -330,8 +330,8 @@ fn prune_removes_only_dead_members_and_abandoned_machines() {
             "evict dead (failed 1day ago)",
             "destroy dead on docker (failed 1day ago)",
             "evict gone (left 2days ago)",
-            "forget machine gone (left 2days ago; the machine itself stays)",
-            "destroy half-made on docker (requested 1day ago and never a member)",
+            "forget machine gone (left 2days ago; the machine itself is not destroyed)",
+            "destroy half-made on docker (requested 1day ago and never joined)",
             "evict never-came (joined 1day ago and never seen)",
             "destroy put-out on docker (its member was evicted)",
         ],
@@ -359,7 +359,7 @@ fn prune_refuses_the_view_of_a_member_that_may_be_cut_off() {
     cluster.0.executor = Some(node(1));
     for request in [prune(&[], false), prune(&[], true), prune(&["b"], false)] {
         let error = plan_prune(&request, &cluster.0).unwrap_err();
-        assert!(error.to_string().starts_with("a does not reach 2 of the 3 members"), "{error}");
+        assert!(error.to_string().starts_with("a cannot reach 2 of the 3 members"), "{error}");
     }
     let forced = plan_prune(&prune(&["b"], true), &cluster.0).unwrap();
     assert_plan(&forced.plan, &["evict b (failed 1day ago)"]);
@@ -386,16 +386,16 @@ fn prune_keeps_members_that_may_return_unless_they_are_named() {
     assert_eq!(
         pruned.kept,
         [
-            "b stays: it was shut down 5s ago and may be restarting; `raptor prune b` removes it now",
-            "c stays: its agent answers this computer, but not the other members; `raptor prune c` removes \
-             it now",
+            "b is kept: it was shut down 5s ago and may be restarting; run `raptor prune b` to remove it now",
+            "c is kept: its agent is reachable from this computer, but not from the other members; run \
+             `raptor prune c` to remove it now",
         ]
     );
     let named = plan_prune(&prune(&["b"], false), &cluster.0).unwrap();
     assert_plan(&named.plan, &["evict b (left 5s ago)"]);
     assert_eq!(plan_prune(&prune(&[], true), &cluster.0).unwrap().plan.steps.len(), 2);
     let error = plan_prune(&prune(&["d"], false), &cluster.0).unwrap_err().to_string();
-    assert_eq!(error, "d is alive; `raptor destroy d` removes it");
+    assert_eq!(error, "d is alive; run `raptor destroy d` to remove it");
 
     cluster.member_mut(2).restarting_for = Some(Duration::from_secs(601));
     let late = plan_prune(&prune(&[], false), &cluster.0).unwrap();
@@ -412,8 +412,8 @@ fn member_with_two_records_is_one_machine() {
     cluster.record(3).node = Some(node(1));
     let expected = [
         "evict a (destroy requested)",
-        "uninstall raptor from a (destroy requested; the machine itself stays)",
-        "uninstall raptor from a (destroy requested; the machine itself stays)",
+        "uninstall raptor from a (destroy requested; the machine itself is not destroyed)",
+        "uninstall raptor from a (destroy requested; the machine itself is not destroyed)",
     ];
     let request_id = RequestId::from_bytes([3; 10]).to_string();
     for text in ["a".to_owned(), node(1).to_string(), request_id] {

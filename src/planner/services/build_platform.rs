@@ -42,8 +42,8 @@ pub fn choose(
         let architecture = named.split('/').nth(1).unwrap_or(named);
         let warning = incompatible_members(&members_by_architecture, architecture).map(|members| {
             format!(
-                "`platform: {named}` needs an emulator on {members}; without `platform`, it \
-                 runs only where it fits"
+                "`platform: {named}` needs an emulator on {members}; without `platform`, the service runs \
+                 only on members with a matching architecture"
             )
         });
         return BuildPlatform { platform: Some(named.to_owned()), warning };
@@ -66,8 +66,8 @@ pub fn choose(
 
     let warning = incompatible_members(&members_by_architecture, best).map(|members| {
         format!(
-            "it is built for {best}, so it will not run on {members}; the placement constraint \
-             `node.platform.arch == NAME` chooses the processor"
+            "it is built for {best}, so it will not run on {members}; use the placement constraint \
+             `node.platform.arch == NAME` to choose the architecture"
         )
     });
     let platform = if best == builder { None } else { Some(format!("linux/{best}")) };

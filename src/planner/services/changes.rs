@@ -194,13 +194,13 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
 /// Explains to the user why the old and the new task of a service cannot run side by side.
 fn stop_first_reason(service: &ServiceSpec) -> &'static str {
     if service.update.order == Some(UpdateOrder::StopFirst) {
-        "`update_config` says so"
+        "`update_config` requires it"
     } else if service.exclusive {
         "it is exclusive"
     } else if service.has_local_data() || !service.may_open_host_ports() {
         "both would write its data"
     } else if service.runtime == Runtime::Process {
-        "both would need its port; with `$PORT` in its command, each gets its own"
+        "both would need its port; use `$PORT` in its command to give each task its own port"
     } else {
         "both would need its port"
     }

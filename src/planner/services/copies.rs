@@ -121,7 +121,7 @@ fn exclusion_reason(spec: &AppSpec, key: &str) -> Option<&'static str> {
     match spec.volumes.get(key) {
         Some(volume) if volume.external => Some("external"),
         Some(volume) if volume.driver.is_some() || !volume.driver_options.is_empty() => {
-            Some("it has a driver or its options")
+            Some("it has a driver or driver options")
         }
         _ if policy_in(spec, key).copies == Some(0) => Some(SWITCHED_OFF),
         _ => None,
@@ -152,7 +152,7 @@ pub fn copied_data(spec: &AppSpec) -> BTreeMap<String, Option<&'static str>> {
                     (volume_name(spec, key), exclusion_reason(spec, key))
                 }
                 _ if !mount.is_local_data() => continue,
-                MountSource::HostPath { path } => (path.clone(), Some("a folder of the machine")),
+                MountSource::HostPath { path } => (path.clone(), Some("a directory on the host")),
                 MountSource::Project { .. } => {
                     (project_volume(&spec.name), exclusion_reason(spec, ""))
                 }

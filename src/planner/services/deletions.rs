@@ -65,7 +65,7 @@ pub fn deletion_problems(
 pub fn deletion_remedy(app: &str) -> String {
     let app = hint_argument(app);
     format!(
-        "`raptor service rm {app} --volumes` deletes them, and `raptor service rm {app}` keeps them"
+        "run `raptor service rm {app} --volumes` to delete them, or `raptor service rm {app}` to keep them"
     )
 }
 

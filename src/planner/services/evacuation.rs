@@ -82,7 +82,7 @@ impl fmt::Display for Orphan {
         let Self { app, volume, .. } = self;
         write!(
             formatter,
-            "{app} waits for its data: `raptor volume recover {volume}` starts it from the latest copy"
+            "{app} is waiting for its data: run `raptor volume recover {volume}` to start it from the latest copy"
         )
     }
 }
@@ -362,7 +362,7 @@ impl<'a> LeavingMember<'a> {
             return LossReason::Unreachable;
         }
         if name.starts_with('/') {
-            return unmovable("it is a directory of the machine");
+            return unmovable("it is a directory on the host");
         }
         if record.unreadable.is_some() {
             return unmovable("this version of raptor cannot read its app");
@@ -385,7 +385,7 @@ impl<'a> LeavingMember<'a> {
             Some(Err(why)) => Some(why),
             None => None,
         };
-        unmovable(why.map_or("no service takes it to a member that stays", String::as_str))
+        unmovable(why.map_or("no service moves it to a remaining member", String::as_str))
     }
 
     /// Records a loss for the files that no app uses: those of removed apps, of a former owner, and of `restore --as`.

@@ -228,7 +228,8 @@ pub fn leftover_problems(
             let message = format!(
                 "{volume}: the old volume on {node} may have writes that the current data lacks"
             );
-            let delete = format!("`raptor volume rm {volume} --node {node}` gives them up");
+            let delete =
+                format!("run `raptor volume rm {volume} --node {node}` to discard those writes");
             let remedy = if leftover.copied_volume().is_some() {
                 format!("wait until {node} has compared them and saved them as a fork")
             } else {
@@ -245,7 +246,7 @@ pub fn leftover_problems(
                 _ => format!("{volume}: {node} may have writes that the current data lacks"),
             };
             let remedy = format!(
-                "bring {node} back to keep them; `raptor evict {node} --force` gives them up"
+                "bring {node} back to keep those writes; run `raptor evict {node} --force` to discard them"
             );
             Problem::new(Reason::OldVolumeHasWrites, subjects, message, remedy).warning()
         };
@@ -283,8 +284,8 @@ pub fn lost_fork_problems(
              volume on {node}"
         );
         let remedy = format!(
-            "copy what you need from the path that `raptor volume ls` shows; \
-             `raptor volume rm {volume} --node {node}` gives them up"
+            "copy what you need from the path that `raptor volume ls` shows; run `raptor volume rm \
+             {volume} --node {node}` to discard those writes"
         );
         let subjects = [Subject::volume(&name), Subject::member(&node)];
         problems.push(Problem::new(Reason::ForkLost, subjects, message, remedy).warning());
@@ -314,11 +315,11 @@ pub fn unpacking_remedy<'a>(
     let others: Vec<&str> =
         volumes.into_iter().map(String::as_str).filter(|other| *other != volume).collect();
     if others.is_empty() {
-        return format!("{unpack} unpacks them, and {forget} deletes them");
+        return format!("run {unpack} to unpack them, or {forget} to delete them");
     }
 
     format!(
-        "{unpack} unpacks only {volume}, so repeat it for {}. Then {forget} deletes the fork of all \
+        "{unpack} unpacks only {volume}, so repeat it for {}. Then run {forget} to delete the fork of all \
          these volumes",
         others.join(", ")
     )

@@ -48,10 +48,12 @@ pub use view::{
 };
 
 /// The reason for waiting of a service whose update has failed with `failure_action: pause`.
-const PAUSED: &str = "its failed update is paused, as the file says; deploy again to go on";
+const PAUSED: &str =
+    "its update failed and is paused (`failure_action: pause`); deploy again to continue";
 
 /// The reason for waiting of a service whose new task is late but must not be stopped. See [`failure::is_spared`].
-const SPARED: &str = "it runs and has data, so raptor waits for it; a `healthcheck` sets a limit";
+const SPARED: &str = "it is running and has data, so raptor keeps waiting for it; add a \
+                      `healthcheck` to set a time limit";
 
 /// One action of a [`ServicePlan`]. The coordinator performs all steps of a plan and then plans again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

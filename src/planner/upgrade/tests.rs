@@ -76,7 +76,7 @@ fn member_that_is_away_is_passed_over_unless_it_was_switching_or_nobody_has_trie
     assert!(
         messages(&view)
             .iter()
-            .any(|message| message.ends_with("m1: no answer since the agent restarted"))
+            .any(|message| message.ends_with("m1: unreachable since the agent restarted"))
     );
 }
 
@@ -143,10 +143,10 @@ fn members_that_lag_are_named_with_or_without_an_upgrade() {
     let start = "the upgrade to raptor 2.0.0 is not done on";
     assert_eq!(
         messages(&view),
-        [format!("{start} m1: {REFUSED}"), format!("{start} m2: no answer")]
+        [format!("{start} m1: {REFUSED}"), format!("{start} m2: unreachable")]
     );
     view.upgrade = None;
-    assert_eq!(messages(&view), ["raptor 1.0.0 on m1, m2 is older than 2.0.0 on others"]);
+    assert_eq!(messages(&view), ["raptor 1.0.0 on m1, m2 is older than 2.0.0 on other members"]);
     view.members[0].role = Role::Worker;
     assert_eq!(messages(&view), [""; 0]);
 }

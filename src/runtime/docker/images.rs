@@ -48,7 +48,7 @@ pub struct ImageRequest<'a> {
 enum PullError {
     #[error("it is not on this machine, and it is a local image or has `pull_policy: never`")]
     Forbidden,
-    #[error("its registry does not answer")]
+    #[error("its registry did not respond")]
     Timeout,
     /// The registry or engine rejected the pull. `message` is the output of `docker pull`.
     #[error("{message}")]
@@ -213,7 +213,7 @@ impl DockerImages {
             Err(error) => error,
         };
         if let Some(image) = present {
-            tracing::warn!(image = request.image, why = %pull_error, "no registry gives it: the old one is used");
+            tracing::warn!(image = request.image, why = %pull_error, "cannot pull the image; using the local copy");
             return Ok(image);
         }
 
@@ -221,7 +221,7 @@ impl DockerImages {
             |message| DockerError::ImageUnavailable { image: request.image.to_owned(), message };
         let Some(source) = source else { return Err(unavailable(pull_error.to_string())) };
         if members.is_empty() {
-            return Err(unavailable(format!("{pull_error}; no other member that answers has it")));
+            return Err(unavailable(format!("{pull_error}; no other reachable member has it")));
         }
         let copied = source.copy(&request, members, stage).await;
         copied.map_err(|error| match error {

@@ -259,7 +259,7 @@ impl Container {
     /// Marks an exit with status 0 as caused by a stop signal, so that it does not count as finished work.
     pub(super) fn mark_stopped_by_signal(&mut self) {
         if self.state.status == "exited" && self.state.exit_code == 0 {
-            "somebody has stopped it".clone_into(&mut self.state.error);
+            "it was stopped manually".clone_into(&mut self.state.error);
             self.is_stopped = !self.state.out_of_memory;
         }
     }
@@ -276,7 +276,7 @@ impl Container {
         }
         // A reboot removes the pinned mounts, and a pinned mount stops working once a task has deleted its file.
         if self.state.status == "exited" && error.contains(PINS_DIRECTORY) {
-            let reason = Some("it waits for the agent to mount its paths again".to_owned());
+            let reason = Some("it is waiting for the agent to mount its paths again".to_owned());
             return TaskExit { reason, at, ..TaskExit::default() };
         }
         if *out_of_memory {

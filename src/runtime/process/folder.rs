@@ -172,7 +172,7 @@ impl TaskFolder {
             if (name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVED_PREFIX))
                 && let Err(error) = remove_tree(&entry.path())
             {
-                tracing::warn!(%error, folder = %entry.path().display(), "files of a removed task stay");
+                tracing::warn!(%error, folder = %entry.path().display(), "cannot delete the files of a removed task");
             }
         }
         Ok(())
@@ -249,7 +249,7 @@ impl TaskFolder {
             {
                 let name = volume_name(spec, name);
                 return Err(io::Error::other(format!(
-                    "its volume is missing; `raptor volume recover {name}` brings its copy back"
+                    "its volume is missing; run `raptor volume recover {name}` to restore it from a copy"
                 )));
             }
         }

@@ -102,9 +102,9 @@ pub(super) fn command(
         argv = plugin::wrap(directory, spec, name, action, argv, &mut environment)?;
     }
 
-    let (program, arguments) = argv.split_first().ok_or_else(|| {
-        io::Error::new(io::ErrorKind::InvalidInput, "the service names no command")
-    })?;
+    let (program, arguments) = argv
+        .split_first()
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the service has no command"))?;
     let mut command = std::process::Command::new(program);
     let inherited = INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
     command.args(arguments).env_clear().envs(inherited);

@@ -218,7 +218,7 @@ impl Supervisor {
             let words = self.spec.service.entrypoint.iter().chain(&self.spec.service.command);
             let name = match &self.spec.service.plugin {
                 Some(plugin) => &format!("the runtime plug-in {plugin}"),
-                None => words.flatten().next().map_or("its program", String::as_str),
+                None => words.flatten().next().map_or("its command", String::as_str),
             };
             // Apply the restart policy rather than giving up, because the binary may be installed later.
             RunOutcome::Exited(exit(Some(format!("cannot start {name}: {error}"))))

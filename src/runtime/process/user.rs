@@ -49,7 +49,7 @@ impl User {
         }
         if !is_root {
             let message =
-                format!("only an agent that is root can run it as {written}; remove `user`");
+                format!("only an agent that runs as root can run it as {written}; remove `user`");
             return Err(io::Error::other(message));
         }
         user.map(Some)
@@ -61,7 +61,7 @@ impl User {
         let (user, group) = written.split_once(':').unwrap_or((written, ""));
         let unknown = |kind: &str, name: &str| {
             io::Error::other(format!(
-                "its member has no {kind} {name}; create it, or write a number"
+                "its member has no {kind} {name}; create it, or use a numeric id"
             ))
         };
         // Reject `u32::MAX`, which means "no change" to the kernel.
@@ -142,7 +142,10 @@ impl User {
         }
 
         if run_as(Some(self), || directory.work().metadata()).is_err() {
-            return Err(self.error(outermost, "a folder above it is closed; move the home, or"));
+            return Err(self.error(
+                outermost,
+                "a parent directory is not accessible; move raptor's home directory, or",
+            ));
         }
         for key in spec.service.mounts.iter().filter_map(Mount::volume) {
             self.check_volume(&volumes.join(volume_name(spec, key)))?;
@@ -164,7 +167,7 @@ impl User {
         let Self { name, uid, gid, .. } = self;
         let owner = volume.metadata()?.uid();
         Err(io::Error::other(format!(
-            "the user {name} cannot enter a volume of the user {owner}; write `user: \"{owner}\"`, or run \
+            "the user {name} cannot enter a volume of the user {owner}; set `user: \"{owner}\"`, or run \
              `chown -R {uid}:{gid} {}` on its member",
             hint_argument(volume.display())
         )))
@@ -206,7 +209,7 @@ impl User {
         let name = &self.name;
         let directory = directory.display();
         io::Error::other(format!(
-            "the user {name} cannot enter {directory}: {reason} write `user: root`"
+            "the user {name} cannot enter {directory}: {reason} set `user: root`"
         ))
     }
 
@@ -266,7 +269,7 @@ pub(super) fn run_as<T: Send>(
             |error| {
                 let name = &user.name;
                 io::Error::other(format!(
-                    "cannot become {name}: {error}; `user: root` needs no change"
+                    "cannot switch to the user {name}: {error}; set `user: root` to run without switching users"
                 ))
             },
         )?;

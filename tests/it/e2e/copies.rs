@@ -215,7 +215,7 @@ fn snapshots_of_a_busy_volume_are_of_one_moment_and_bring_it_back() {
 fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
     let app = Counter::deploy(2, "pause: 30s");
     let (sandbox, owner, standby) = (&app.shop.sandbox, &app.owner, &app.standby);
-    app.volume("recover", &[]).run().status(1).stderr_contains("which answers");
+    app.volume("recover", &[]).run().status(1).stderr_contains("which is reachable");
     let copied = app.rest(owner);
     app.volume("snapshot", &[]).success();
     fs::write(app.folder(owner).join("newer"), "write").unwrap();

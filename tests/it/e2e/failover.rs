@@ -117,7 +117,7 @@ volumes: {store: {}}
         .run()
         .status(1)
         .stdout_contains("problem: shop/store is down: ")
-        .stdout_contains(&format!("if {home} will not return, `raptor volume "));
+        .stdout_contains(&format!("if {home} will not return, run `raptor volume "));
     shop.sandbox.raptor(["services"]).success().stderr_contains("`raptor status` says how");
     stays(Duration::from_secs(2), "it starts nowhere else", || {
         let nodes = nodes(&shop, "store");

@@ -166,7 +166,7 @@ fn spawn_accepts_a_name_and_labels_and_can_skip_joining() {
         .raptor(["spawn", "--name", "web"])
         .run()
         .status(1)
-        .stderr_contains("error: the name web is taken; choose another, or leave it out\n");
+        .stderr_contains("error: the name web is taken; choose another name, or omit it\n");
 
     sandbox.raptor(["spawn", "--name", "loose", "--no-join"]).success();
     assert_eq!(names(&sandbox.members()), BTreeSet::from(["local-1".into(), "web".into()]));

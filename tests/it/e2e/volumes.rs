@@ -74,7 +74,7 @@ fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
         if status.contains("volume recover shop_data --from nas") { Ok(()) } else { Err(status) }
     });
     let recover = ["volume", "recover", "shop_data", "--yes"];
-    sandbox.raptor(recover).run().status(1).stderr_contains("no member that answers has a copy");
+    sandbox.raptor(recover).run().status(1).stderr_contains("no reachable member has a copy");
     sandbox.raptor(recover).args(["--from", "nas"]).success();
     let path = text(&volume(sandbox, new).unwrap()["path"]);
     assert_eq!(fs::read_to_string(format!("{path}/inner/word")).unwrap(), "first\n");

@@ -125,7 +125,7 @@ impl ChangeSet {
             }
             FleetAction::CancelRemoval { request_id, name } => {
                 let edit = DocumentEdit::machine(*request_id, &["removal"], None);
-                Self::single(format!("keep {name} after all"), edit)
+                Self::single(format!("cancel the removal of {name}"), edit)
             }
             FleetAction::Machine(PlanAction::Forget { request_id, .. }) => Self::write_tombstone(
                 *request_id,
@@ -150,7 +150,7 @@ impl ChangeSet {
     /// Returns the change which records that a machine responded to a direct probe.
     pub(super) fn probe_response(request_id: RequestId, name: &Name, now: Timestamp) -> Self {
         let edit = DocumentEdit::machine(request_id, &["answered_at"], Some(json!(now)));
-        Self::single(format!("{name} answers a direct check"), edit)
+        Self::single(format!("{name} responds to a direct check"), edit)
     }
 
     /// Returns the change that marks a machine for removal. `failed` says that its creation has failed.

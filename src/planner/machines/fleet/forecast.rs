@@ -199,7 +199,7 @@ pub fn machines_without(view: FleetView, dead: &BTreeSet<NodeId>) -> MachineFore
     }
 
     if view.rules.is_empty() {
-        forecast.blocked.push("there is no rule; `raptor scale N` adds one".to_owned());
+        forecast.blocked.push("there is no rule; run `raptor scale N` to add one".to_owned());
     }
     let is_short =
         |rule: &str| plan.rules.iter().any(|state| state.rule == rule && state.alive < state.min);

@@ -56,7 +56,7 @@ pub(super) fn check_health(builder: &mut PlanBuilder<'_>) {
                     stopped: false,
                 };
                 if let Some(by) = builder.chosen(&request_id.to_string(), None) {
-                    builder.push(by, action, None, "its member answers again");
+                    builder.push(by, action, None, "its member is reachable again");
                 }
             }
             MachinePhase::Creating

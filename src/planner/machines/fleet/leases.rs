@@ -64,8 +64,8 @@ fn plan_unclaimed(
     let name = machine.name.clone();
     let (Some(rule), Some(member)) = (record.lifecycle.rule.as_deref(), machine.member) else {
         let message = format!(
-            "{name} was requested with `raptor spawn` and has not joined yet; if that command has ended, \
-             `raptor destroy {name}` removes it"
+            "{name} was requested with `raptor spawn` and has not joined yet; if that command is no \
+             longer running, remove the machine with `raptor destroy {name}`"
         );
         return builder.wait(None, BlockReason::HeldByPerson, message);
     };
@@ -78,9 +78,9 @@ fn plan_unclaimed(
         && member.status_for >= claim_timeout
     {
         let action = FleetAction::AcquireLease { request_id, name, attempt: 1 };
-        builder.push(by, action, Some(rule), "it was created, but does not answer");
+        builder.push(by, action, Some(rule), "it was created, but is unreachable");
     } else {
-        let message = format!("{name} was created, and has not answered yet");
+        let message = format!("{name} was created, but is not reachable yet");
         builder.wait(Some(rule), BlockReason::AwaitingRecovery, message);
     }
 }
@@ -99,7 +99,12 @@ fn withdraw(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>, request_i
     let rule = machine.record.and_then(|record| record.lifecycle.rule.as_deref());
     let action =
         FleetAction::MarkForRemoval { request_id, name: machine.name.clone(), failed: false };
-    builder.push(builder.view.me, action, rule, "enough machines run or were requested before it");
+    builder.push(
+        builder.view.me,
+        action,
+        rule,
+        "enough machines are running or were requested earlier",
+    );
 }
 
 fn release_claim(
@@ -149,9 +154,10 @@ fn plan_claimed(
                 );
             }
         } else if known_for >= claim_timeout * ATTEMPTS_MAX {
-            give_up(builder, machine, request_id, rule, "its compute type does not answer");
+            give_up(builder, machine, request_id, rule, "its compute type is not responding");
         } else if may_be_surplus && !has_propagated(view, known_for) {
-            let message = format!("{name} is created once the other members know of it");
+            let message =
+                format!("{name} will be created once the other members have seen the request");
             builder.wait(rule, BlockReason::Stabilizing, message);
         } else {
             builder.push(
@@ -174,7 +180,7 @@ fn plan_claimed(
         }
         Some(Status::Suspect) => {
             let message =
-                format!("{name} is being created by {holder_name}, which does not respond");
+                format!("{name} is being created by {holder_name}, which is not responding");
             builder.wait(rule, BlockReason::Suspect, message);
             return;
         }

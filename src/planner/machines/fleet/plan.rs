@@ -164,7 +164,7 @@ impl fmt::Display for FleetAction {
                 write!(formatter, "create a {kind} on {compute_type} as {server_type}")
             }
             Self::CreateMachine { name, .. } => write!(formatter, "create {name}"),
-            Self::RenewLease { name, .. } => write!(formatter, "continue to create {name}"),
+            Self::RenewLease { name, .. } => write!(formatter, "continue creating {name}"),
             Self::AcquireLease { name, .. } => {
                 write!(formatter, "take over the creation of {name}")
             }
@@ -181,7 +181,7 @@ impl fmt::Display for FleetAction {
                 write!(formatter, "announce that {name} expires at {expires_at}")
             }
             Self::MarkForRemoval { name, .. } => write!(formatter, "remove {name}"),
-            Self::CancelRemoval { name, .. } => write!(formatter, "keep {name} after all"),
+            Self::CancelRemoval { name, .. } => write!(formatter, "cancel the removal of {name}"),
             Self::DestroySelf { name, .. } => write!(formatter, "destroy {name}, the last member"),
             Self::Adopt { name, compute_type, .. } => {
                 write!(formatter, "adopt {name} on {compute_type}")

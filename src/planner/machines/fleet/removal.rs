@@ -53,20 +53,29 @@ pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
                 let action = FleetAction::CancelRemoval { request_id, name: machine.name.clone() };
                 if let Some(by) = builder.chosen(&request_id.to_string(), None) {
                     builder.keep(index);
-                    builder.push(by, action, None, "without it, fewer than min members would run");
+                    builder.push(
+                        by,
+                        action,
+                        None,
+                        "without it, a rule would have fewer members than its minimum",
+                    );
                 }
             }
             (Some(request_id), _)
                 if is_cancellable(builder, &machine)
                     && !has_mark_propagated(builder, request_id) =>
             {
-                let message =
-                    format!("{} is to be removed, once the other members know of it", machine.name);
+                let message = format!(
+                    "{} will be removed once the other members have seen the request",
+                    machine.name
+                );
                 builder.wait(rule, BlockReason::Stabilizing, message);
             }
             (Some(request_id), _) if is_draining(builder, &machine, request_id) => {
-                let message =
-                    format!("{} is removed once its tasks have moved or finished", machine.name);
+                let message = format!(
+                    "{} will be removed once its tasks have moved or finished",
+                    machine.name
+                );
                 builder.wait(rule, BlockReason::Stabilizing, message);
             }
             (None, Some(node)) => {
@@ -164,28 +173,25 @@ fn destroy(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>) {
         let is_here = machine.node == Some(view.me);
         if view.actors(|node, _| Some(node) != machine.node).next().is_some() {
             if builder.has_driver(compute_type, scope) {
-                let message = format!("{name} removes the others first");
+                let message = format!("{name} must remove the other machines first");
                 builder.wait(rule, BlockReason::WaitsForOthers, message);
             } else {
                 let message = format!(
                     "{name} is to be destroyed, but no running member can use the compute type \
-                     {compute_type}; run `raptor destroy {name}` on a computer that can"
+                     {compute_type}; run `raptor destroy {name}` on a host that can use it"
                 );
                 builder.wait(rule, BlockReason::NoDriver, message);
             }
         } else if can_destroy_others(builder, request_id) {
-            let message = format!("{name} removes the others first");
+            let message = format!("{name} must remove the other machines first");
             builder.wait(rule, BlockReason::WaitsForOthers, message);
         } else if is_here && is_expired(view, machine) {
             let action = FleetAction::DestroySelf { request_id, name };
-            builder.push(
-                view.me,
-                action,
-                rule,
-                "its lifetime is over, and no other member is left",
-            );
+            builder.push(view.me, action, rule, "it has expired, and no other member is left");
         } else {
-            let message = format!("{name} is the last; `raptor destroy --all` ends the cluster");
+            let message = format!(
+                "{name} is the last member; run `raptor destroy --all` to destroy the cluster"
+            );
             builder.wait(rule, BlockReason::WaitsForOthers, message);
         }
         return;
@@ -230,15 +236,15 @@ pub(super) fn mark_dead(builder: &mut PlanBuilder<'_>) {
         if let (MachinePhase::Dead, Some(data)) = (machine.phase, data) {
             let name = machine.name;
             let message = format!(
-                "{name} is down and has data ({data}), so it stays: start it again, or \
-                 `raptor destroy --force {name}` deletes both"
+                "{name} is down and has data ({data}), so it is kept: start it again, or run `raptor \
+                 destroy --force {name}` to delete the machine and its data"
             );
             builder.wait(None, BlockReason::HasData, message);
             continue;
         }
 
         let (reason, failed) = match machine.phase {
-            MachinePhase::Unclaimed => ("nobody has created it since it was requested", true),
+            MachinePhase::Unclaimed => ("it was requested, but never created", true),
             MachinePhase::Dead if record.lifecycle.stopped_at.is_some() => {
                 // A suspected member may still respond.
                 let may_return = |member: &SeenMember| {
@@ -251,7 +257,7 @@ pub(super) fn mark_dead(builder: &mut PlanBuilder<'_>) {
             }
             MachinePhase::Dead => {
                 let message = format!(
-                    "{} is down, and its machine may still run; `raptor prune` removes it",
+                    "{} is down, but its machine may still be running; run `raptor prune` to remove it",
                     machine.name
                 );
                 builder.wait(None, BlockReason::AwaitingRecovery, message);
@@ -316,7 +322,7 @@ pub(super) fn plan_expiry(builder: &mut PlanBuilder<'_>) {
                 } else {
                     BlockReason::NotExpiring
                 };
-                let message = format!("{name} expires at {expires_at} and is destroyed then");
+                let message = format!("{name} expires at {expires_at} and will then be destroyed");
                 builder.wait(record.lifecycle.rule.as_deref(), why, message);
                 continue;
             }

@@ -96,16 +96,16 @@ fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
         MachinePhase::Unreachable { left, answers: true } => {
             let left = format_duration(left);
             let message = format!(
-                "{machine_name} answers a direct check, but not in the mesh; replacing it in {left} \
-                 unless it answers again"
+                "{machine_name} responds to a direct check, but is unreachable in the mesh; replacing it \
+                 in {left} unless it reconnects"
             );
             (BlockReason::AwaitingRecovery, message)
         }
         MachinePhase::Unreachable { left, .. } if builder.mass_failure => {
             let left = format_duration(left);
             let message = format!(
-                "{machine_name} is not responding, nor are half of the members: this machine may be the \
-                 one that is cut off; replacing it in {left}"
+                "{machine_name} is not responding, nor are half of the members, so this machine itself \
+                 may be cut off; replacing it in {left}"
             );
             (BlockReason::TooManyUnhealthy, message)
         }
@@ -247,19 +247,20 @@ fn explain_shortage(
         None => {
             let sources = rule.sources(&view.default_compute_type);
             let has_pool = sources.contains(&POOL) && !view.sources.spare_hosts.is_empty();
-            let hint = if has_pool { "; `raptor pool ls` shows the spare hosts" } else { "" };
+            let hint = if has_pool { "; run `raptor pool ls` to list the spare hosts" } else { "" };
             format!(
                 "{missing} more needed, and no running member can create {} machines{hint}",
                 sources.join(", ")
             )
         }
         Some(Obstacle::NoConsent) => format!(
-            "{missing} more needed, but they would be privileged containers, which are root on their host; \
-             `raptor config set rules.{name}.privileged true` allows that for full members"
+            "{missing} more needed, but they would be privileged containers, which have root access to \
+             their host; run `raptor config set rules.{name}.privileged true` to allow that for full \
+             members"
         ),
         Some(Obstacle::FailedMachines(names)) => format!(
-            "{missing} more needed, but {} failed to join and must be destroyed first; `raptor destroy` does \
-             that, or says why it cannot",
+            "{missing} more needed, but {} failed to join and must be destroyed first; run `raptor \
+             destroy` to do that, or to see why it fails",
             names.join(", ")
         ),
         Some(Obstacle::BackOff { compute_type, left }) => {
@@ -389,7 +390,7 @@ fn mark_surplus(
     let first = if alive.iter().all(|index| builder.inventory[*index].is_stand_in()) {
         "stand-ins"
     } else if is_mixed {
-        "those with a lifetime"
+        "machines with a limited lifetime"
     } else {
         "the newest"
     };
@@ -424,7 +425,7 @@ fn mark_surplus(
     let leaving = retired.iter().filter_map(|index| builder.inventory[*index].node).collect();
     if let Some(by) = builder.chosen_of_staying(&format!("rule {name}"), &leaving) {
         for action in actions {
-            let reason = format!("{surplus} too many, {first} go first");
+            let reason = format!("{surplus} too many, {first} are removed first");
             builder.push(by, action, Some(name), reason);
         }
     }
@@ -434,22 +435,22 @@ fn mark_surplus(
         _ if kept == 0 => {}
         (_, Some((machine, data))) => {
             let message = format!(
-                "{kept} too many, but {machine} has data ({data}): `raptor destroy {machine}` \
-                 moves the data first, or says how to save it"
+                "{kept} too many, but {machine} has data ({data}): run `raptor destroy {machine}`, which \
+                 moves the data first or explains how to save it"
             );
             builder.wait(Some(name), BlockReason::HasData, message);
         }
         (Some((other, min)), None) => {
             let message = format!(
                 "rules {name} and {other} contradict each other: {name} allows at most {remaining} \
-                 machines, {other} needs {min} of the same; `raptor scale {min} --rule {name}` \
-                 allows as many"
+                 machines, but {other} needs {min} of the same machines; run `raptor scale {min} --rule \
+                 {name}` to allow that many"
             );
             builder.wait(Some(name), BlockReason::NeededElsewhere, message);
         }
         (None, None) => {
             let message = format!(
-                "{kept} too many, added by hand: rules do not remove those, `raptor destroy` does"
+                "{kept} too many, but rules do not remove machines that were added by hand; use `raptor destroy`"
             );
             builder.wait(Some(name), BlockReason::Unmanaged, message);
         }

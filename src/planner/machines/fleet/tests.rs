@@ -246,7 +246,7 @@ fn lease_is_renewed_during_creation_and_released_at_the_end() {
     scenario.view.lease_known_for.insert(request_id(7), SECOND * 30);
     assert_eq!(
         scenario.lines(),
-        ["continue to create local-7 (rule default: it is still being created)"]
+        ["continue creating local-7 (rule default: it is still being created)"]
     );
     let mut scenario = FleetScenario::of(3).rule("default", 3, None).request(7, 1, SECOND);
     let lease = scenario.record(7).lifecycle.lease.take();
@@ -259,7 +259,7 @@ fn lease_is_renewed_during_creation_and_released_at_the_end() {
 fn surplus_machine_with_a_lifetime_goes_before_a_newer_one() {
     let mut scenario = FleetScenario::of(3).rule("default", 2, Some(2));
     scenario.record(1).lifecycle.expires_at = Some(NOW.after(SECOND * 86_400));
-    let reason = "(rule default: 1 too many, those with a lifetime go first)";
+    let reason = "(rule default: 1 too many, machines with a limited lifetime are removed first)";
     assert_eq!(scenario.lines()[0], format!("remove local-1 {reason}"));
 }
 
@@ -267,7 +267,7 @@ fn surplus_machine_with_a_lifetime_goes_before_a_newer_one() {
 fn newest_surplus_machines_are_removed_once_the_fleet_is_stable() {
     let make = || FleetScenario::of(6).rule("default", 4, Some(4));
     let lines = make().lines();
-    let reason = "(rule default: 2 too many, the newest go first)";
+    let reason = "(rule default: 2 too many, the newest are removed first)";
     assert_eq!(lines, [format!("remove local-6 {reason}"), format!("remove local-5 {reason}")]);
     assert!(all_agree(6, make));
     let mut scenario = make();
@@ -317,7 +317,7 @@ fn failed_machine_is_removed_only_when_it_is_stopped() {
     let dead =
         |seconds| FleetScenario::of(5).rule("default", 4, None).status(5, Status::Failed, seconds);
     let lines = lines_without_listings(&dead(9_999));
-    assert!(lines[0].contains("`raptor prune` removes it"), "{lines:?}");
+    assert!(lines[0].contains("run `raptor prune` to remove it"), "{lines:?}");
     let mut scenario = dead(30);
     scenario.record(5).lifecycle.stopped_at = Some(NOW);
     assert_eq!(scenario.lines(), none());
@@ -327,7 +327,7 @@ fn failed_machine_is_removed_only_when_it_is_stopped() {
     // A machine whose member is reachable again is not removed.
     let mut scenario = FleetScenario::of(5).rule("default", 5, None);
     scenario.record(5).lifecycle.stopped_at = Some(ago(30));
-    assert_eq!(scenario.lines(), ["note that local-5 is running (its member answers again)"]);
+    assert_eq!(scenario.lines(), ["note that local-5 is running (its member is reachable again)"]);
 }
 
 #[test]

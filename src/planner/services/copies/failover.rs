@@ -87,8 +87,8 @@ pub(crate) fn keep_tasks_until_release(
         false
     });
 
-    let reason = "`failover` cannot be switched off until the standby or the witness releases the lease; \
-                  bring one of them back, or evict both";
+    let reason = "`failover` cannot be turned off until the standby or the witness releases the lease; bring one \
+         of them back, or evict both";
     if let Some(service) = kept.first()
         && grantors.all().all(|node| lease.silent.contains(&node))
     {
@@ -112,7 +112,7 @@ pub fn shared_volume(apps: &AppRecords, app: &str, owner: NodeId) -> Option<Stri
         all.iter().any(|volume| volume.app == app && volume.name == name && !volume.is_external)
     };
     if let Some(shared) = all.iter().find(|other| other.app != app && is_used(&other.name)) {
-        return Some(format!("the app {} uses {}, too", shared.app, shared.name));
+        return Some(format!("the app {} also uses {}", shared.app, shared.name));
     }
 
     let standby = apps.get(app)?.ownership.grantors.get(&owner)?.standby;
@@ -156,8 +156,8 @@ pub struct SilentOwner {
 pub fn plan_failover(terms: LeaseTerms, owner: SilentOwner) -> Result<Option<Lease>, &'static str> {
     let lease = owner.lease.filter(|lease| lease.terms == terms);
     let lease =
-        lease.ok_or("its owner had no lease with the present grantors and `failover` yet")?;
-    let standby_answers_for = owner.standby_answers_for.ok_or("its standby does not answer")?;
+        lease.ok_or("its owner has not yet held a lease with the current standby, witness and `failover` setting")?;
+    let standby_answers_for = owner.standby_answers_for.ok_or("its standby is unreachable")?;
 
     // When a network partition heals, the owner needs some time to reconnect, too.
     if owner.silence < terms.failover() || standby_answers_for < terms.failover() / 4 {

@@ -70,8 +70,7 @@ pub fn assess_protection(
 
         if !uncopied.is_empty() && standbys.iter().any(|standby| report(standby).is_some()) {
             let volumes = abridged_list(&uncopied, NAMES_MAX);
-            let message =
-                format!("{volumes}: no other computer has the moved or recovered data yet");
+            let message = format!("{volumes}: no other host has the moved or recovered data yet");
             let remedy = "keep the new owner running until its first snapshot has arrived";
             let subjects = uncopied.into_iter().map(Subject::volume);
             warnings
@@ -102,20 +101,20 @@ pub fn assess_protection(
 fn witness_beside_owner(group: &VolumeGroup) -> Problem {
     let volumes = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
     let message = format!(
-        "{volumes} cannot fail over if the owner's computer dies, because the witness runs there too"
+        "{volumes} cannot fail over if the owner's host fails, because the witness runs there too"
     );
-    let remedy = "add a full member on a third computer";
+    let remedy = "add a full member on a third host";
     Problem::new(Reason::WitnessBesideOwner, subjects(group), message, remedy).warning()
 }
 
 fn too_few_standbys(group: &VolumeGroup, count: usize) -> Problem {
     let volumes = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
     let message = if count == 0 {
-        format!("{volumes}: there is no standby on another computer")
+        format!("{volumes}: there is no standby on another host")
     } else {
-        format!("{volumes}: only {count} of {} standbys are on other computers", group.copies())
+        format!("{volumes}: only {count} of {} standbys are on other hosts", group.copies())
     };
-    let remedy = "add a full member on another computer or bring one back, or lower `copies`";
+    let remedy = "add a full member on another host or bring one back, or lower `copies`";
     Problem::new(Reason::TooFewStandbys, subjects(group), message, remedy).warning()
 }
 

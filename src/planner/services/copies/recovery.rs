@@ -112,8 +112,8 @@ pub fn snapshot_origin(
 pub enum RecoveryError {
     /// No app has this volume on a single recorded owner.
     #[error(
-        "no app has a volume {volume} that could be recovered; if its app was removed, \
-         `raptor volume restore {volume} --at latest --node NAME` starts from its last snapshot"
+        "no app has a volume {volume} that could be recovered; if its app was removed, run `raptor volume \
+         restore {volume} --at latest --node NAME` to restore its last snapshot"
     )]
     UnknownVolume {
         /// The name that the user has given.
@@ -121,7 +121,8 @@ pub enum RecoveryError {
     },
     /// The volume needs no recovery, or was to be recovered away from a reachable owner.
     #[error(
-        "{volume} is on {owner}, which answers; `raptor volume restore {volume} --at TIME` goes back to a snapshot"
+        "{volume} is on {owner}, which is reachable, so there is nothing to recover; run `raptor volume \
+         restore {volume} --at TIME` to go back to a snapshot"
     )]
     OwnerIsReachable {
         /// The name of the volume.
@@ -131,8 +132,8 @@ pub enum RecoveryError {
     },
     /// No reachable member has a snapshot of the volume.
     #[error(
-        "no member that answers has a copy of {volume}; `raptor volume create {volume} --node NAME` \
-         begins with an empty volume, or with the old files if that member has any"
+        "no reachable member has a copy of {volume}; run `raptor volume create {volume} --node NAME` to \
+         start with an empty volume, or with the old files if that member has any"
     )]
     NoCopy {
         /// The name of the volume.
@@ -140,8 +141,8 @@ pub enum RecoveryError {
     },
     /// A reachable owner has lost its project directory, and no snapshot has one of the written paths.
     #[error(
-        "no reachable member has a copy of {path} in {volume}; `raptor volume restore {volume} --at latest` \
-         restores the other paths, and starts without that data"
+        "no reachable member has a copy of {path} in {volume}; run `raptor volume restore {volume} --at \
+         latest` to restore the other paths and start without that data"
     )]
     NoCopyOfPath {
         /// The name of the project directory's volume.
@@ -159,7 +160,7 @@ pub enum RecoveryError {
     },
     /// The requested member is unreachable, or is a worker that cannot read the copy.
     #[error(
-        "that member does not answer, or is a worker; recover on a full member, and then use `raptor service move`"
+        "that member is unreachable or is a worker; recover on a full member, and then use `raptor service move`"
     )]
     UnfitTarget,
     /// The recovery would overwrite another app's volume of the same name.

@@ -26,7 +26,7 @@ const NAMES_MAX: usize = 3;
 const REASON_LENGTH_MAX: usize = 400;
 
 const RETRY_REMEDY: &str =
-    "raptor tries again; `copies: 0` in a volume's `x-raptor` switches it off";
+    "raptor keeps retrying; to turn replication off, set `copies: 0` in the volume's `x-raptor`";
 
 /// A member with its latest report about snapshots, as an input to [`assess`].
 #[derive(Debug, Clone)]
@@ -172,7 +172,7 @@ impl<'a> Assessment<'a> {
                 }
                 None => String::new(),
             };
-            let copy = copy.unwrap_or_else(|| "No member that answers has a copy".to_owned());
+            let copy = copy.unwrap_or_else(|| "No reachable member has a copy".to_owned());
             let message = format!("{}: {state}. {copy}{failover}", names(volumes.iter().copied()));
             let subjects = self.subjects(volumes, group.owner);
             let mut problem = self.recovery_problem(first, group.owner, subjects, message);
@@ -215,15 +215,15 @@ impl<'a> Assessment<'a> {
             }
 
             let remedy = format!(
-                "{condition}`raptor volume create {name} --node NAME` begins with an empty volume, or with \
-                 the old files if that member has any"
+                "{condition}run `raptor volume create {name} --node NAME` to start with an empty volume, \
+                 or with the old files if that member has any"
             );
             return Problem::new(Reason::OwnerUnreachable, subjects, message, remedy);
         };
 
         let command = format!("volume recover {name}");
         let remedy = format!(
-            "{condition}`raptor {command}` continues from the copy of {}, without the later writes",
+            "{condition}run `raptor {command}` to continue from the copy of {}, without the later writes",
             snapshot.current_at.time_of_day(self.now)
         );
         Problem::new(Reason::OwnerUnreachable, subjects, message, remedy).offering(&command)
@@ -280,12 +280,12 @@ impl<'a> Assessment<'a> {
             if self.members.get(&standby).is_some_and(|member| member.silent_since.is_some()) {
                 let remedy =
                     "bring it back; after ten minutes another member takes its place, if one can";
-                Some(failure("it does not answer", remedy))
+                Some(failure("it is unreachable", remedy))
             } else if let Some(error) = owner_report.errors.get(&standby) {
                 // The owner may be a worker, so any advice in its error stays in the message.
                 Some(Failure { cause: printable_prefix(error, REASON_LENGTH_MAX), remedy: None })
             } else if volumes.iter().any(is_damaged) {
-                Some(failure("what it had is damaged", "the next snapshot sends all again"))
+                Some(failure("its copy is damaged", "the next snapshot sends all data again"))
             } else {
                 None
             };
@@ -343,14 +343,14 @@ impl<'a> Assessment<'a> {
             LeftOut::Missing => self.missing_problem(volume, owner, subjects),
             LeftOut::PathMissing => {
                 let remedy = format!(
-                    "`raptor volume restore {name} --at latest` brings it back; to begin empty, create the \
-                     path again on {owner}"
+                    "run `raptor volume restore {name} --at latest` to restore it; to start empty, create \
+                     the path again on {owner}"
                 );
                 not_copied(&reason.to_string(), &remedy)
             }
             LeftOut::TooLarge => not_copied(
-                "it has more than 10 GB",
-                "write `copies: 1` into its `x-raptor`, or `copies: 0` to do without",
+                "it is larger than 10 GB",
+                "set `copies: 1` in its `x-raptor` to copy it anyway, or `copies: 0` to turn replication off",
             ),
             LeftOut::Unreadable => {
                 let cause = format!("the agent of {owner} is not root");
@@ -363,12 +363,12 @@ impl<'a> Assessment<'a> {
                     .rfind(|node| owner_report.since.contains_key(node));
                 let standby = small.map_or("its last standby", |node| self.name(*node));
                 let cause = format!(
-                    "it needs about {}, and {standby} has {} for snapshots",
+                    "it needs about {}, and {standby} has {} free for snapshots",
                     decimal_size(*needed_bytes),
                     decimal_size(*free_bytes)
                 );
-                let remedy = "free space there (`raptor volume forget` deletes a snapshot), link \
-                              `snapshots` in its raptor home to a larger disk, or add a member";
+                let remedy = "free up space there (`raptor volume forget` deletes a snapshot), link `snapshots` in \
+                     its raptor home to a larger disk, or add a member";
                 not_copied(&cause, remedy)
             }
             LeftOut::PauseTooShort { .. } => not_copied(&reason.to_string(), LONGER_PAUSE_REMEDY),
@@ -393,7 +393,7 @@ impl<'a> Assessment<'a> {
             problem(
                 format!("{name} is missing on {owner}. {copy}"),
                 format!(
-                    "`raptor volume recover {name}` brings that copy back, without the later writes"
+                    "run `raptor volume recover {name}` to restore that copy, without the later writes"
                 ),
             )
             .offering(&format!("volume recover {name}"))
@@ -401,14 +401,14 @@ impl<'a> Assessment<'a> {
             problem(
                 format!("{name} is missing on {owner}, and no reachable member has a copy"),
                 format!(
-                    "bring back the unreachable members, which may have a copy; otherwise `raptor volume \
-                     create {name}` begins with an empty volume"
+                    "bring back the unreachable members, which may have a copy; otherwise run `raptor \
+                     volume create {name}` to start with an empty volume"
                 ),
             )
         } else {
             problem(
                 format!("{name} is missing on {owner}, and has no copy"),
-                format!("`raptor volume create {name}` begins with an empty one"),
+                format!("run `raptor volume create {name}` to start with an empty volume"),
             )
         }
     }
@@ -425,7 +425,8 @@ impl<'a> Assessment<'a> {
                 let notice = printable_prefix(notice, REASON_LENGTH_MAX);
                 let holder = self.name(store.holder);
                 let message = format!("the snapshots of {} on {holder}: {notice}", self.app);
-                let remedy = "check the disk there; `raptor volume check` reads them again";
+                let remedy =
+                    "check the disk there; run `raptor volume check` to verify the snapshots again";
                 let subjects =
                     self.member_subject(store.holder).into_iter().chain([Subject::app(self.app)]);
                 self.problems
@@ -450,7 +451,7 @@ impl<'a> Assessment<'a> {
         let volume = volumes().min_by_key(|volume| **volume == project_volume(self.app))?;
         let all = abridged_list(volumes(), NAMES_MAX);
         let name = &snapshot.name;
-        let forget = format!("`raptor volume forget {volume} {name}` deletes");
+        let forget = format!("run `raptor volume forget {volume} {name}` to delete");
         let problem = |reason, member: NodeId, message: String, remedy: String| {
             let subjects = volumes()
                 .map(Subject::volume)
@@ -462,7 +463,7 @@ impl<'a> Assessment<'a> {
         if snapshot.is_damaged && !name.is_empty() {
             let holder = self.name(store.holder);
             let message = format!("{all}: the snapshot {name} on {holder} is damaged");
-            let remedy = format!("a restore brings what is left; {forget} it");
+            let remedy = format!("a restore recovers the undamaged data; {forget} it");
             return Some(problem(Reason::SnapshotDamaged, store.holder, message, remedy));
         }
         if snapshot.kind != SnapshotKind::Fork {
@@ -477,7 +478,7 @@ impl<'a> Assessment<'a> {
         let owner = self.name(store.id.owner);
         let message = format!("{all}: {owner} had diverging writes. They are kept as {name}");
         let remedy = format!(
-            "{}. With `--all` instead of `--as NEW`, the fork replaces the app's present data",
+            "{}. With `--all` instead of `--as NEW`, the fork replaces the app's current data",
             unpacking_remedy(name, volume, volumes())
         );
         Some(problem(Reason::ForkKept, store.id.owner, message, remedy))

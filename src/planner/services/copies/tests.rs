@@ -114,7 +114,7 @@ fn only_own_volumes_are_copied_and_the_rest_is_named() {
     assert_eq!((names, group.copies(), group.interval()), (vec!["shop_db"], 1, 5 * MINUTE));
     let data = copied_data(record.current_specs().next().unwrap());
     let expected = json!({
-        "/srv": "a folder of the machine", "photos": "external", "shop_cache": "`copies: 0`", "shop_db": null,
+        "/srv": "a directory on the host", "photos": "external", "shop_cache": "`copies: 0`", "shop_db": null,
     });
     assert_eq!(json!(data), expected);
 }
@@ -222,10 +222,13 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
         plan(3, None, &[], false)
             .unwrap_err()
             .to_string()
-            .contains("no member that answers has a copy")
+            .contains("no reachable member has a copy")
     );
     assert!(
-        plan(4, None, &stores, false).unwrap_err().to_string().contains("on m1, which answers")
+        plan(4, None, &stores, false)
+            .unwrap_err()
+            .to_string()
+            .contains("on m1, which is reachable")
     );
     let in_place = plan(4, None, &stores, true).unwrap();
     assert_eq!((in_place.owner, in_place.volumes.len(), in_place.stranded.len()), (node(1), 1, 0));
@@ -255,7 +258,7 @@ fn unreachable_standby_is_suggested_before_an_empty_volume() {
     let members = [(node(1), dead(&names[0])), (node(2), dead(&names[1]))];
 
     let (_, problems) = assess(("shop", &shop()), &members.into(), at(8));
-    let expected = "bring back b, which should have a copy of shop_db; as a last resort, `raptor volume create";
+    let expected = "bring back b, which should have a copy of shop_db; as a last resort, run `raptor volume create";
     assert!(problems[0].remedy.contains(expected), "{problems:?}");
 }
 
@@ -279,13 +282,14 @@ fn status_says_how_old_the_copy_really_is() {
             vec![snapshot(4, 0)],
             8,
             "Problem: shop_db: a is unreachable. b has a copy from 14:04:00 UTC; if a will not return, \
-             `raptor volume recover shop_db` continues from the copy of 14:04:00 UTC, without the later writes",
+             run `raptor volume recover shop_db` to continue from the copy of 14:04:00 UTC, without the \
+             later writes",
         ),
         (
             None,
             Vec::new(),
             1500,
-            "No member that answers has a copy; if a will not return, `raptor volume create shop_db",
+            "No reachable member has a copy; if a will not return, run `raptor volume create shop_db",
         ),
         (
             Some(own.clone()),
@@ -297,7 +301,7 @@ fn status_says_how_old_the_copy_really_is() {
             Some(own.clone()),
             vec![Snapshot { is_damaged: true, ..snapshot(4, 0) }],
             5,
-            "Warning: shop_db: b has no copy yet: what it had is damaged",
+            "Warning: shop_db: b has no copy yet: its copy is damaged",
         ),
         (Some(own.clone()), Vec::new(), 11, "Problem: shop_db: b has no copy yet"),
         (
@@ -380,7 +384,7 @@ fn copy_on_the_computer_of_the_owner_is_no_protection() {
     };
     for record in [shop(), alone] {
         let warnings = assess_protection("shop", &record, &members, &computers, &mut statuses);
-        assert!(warnings[0].to_string().contains("no standby on another computer"));
+        assert!(warnings[0].to_string().contains("no standby on another host"));
         assert!(statuses[0].protected_at.is_none() && statuses[0].protected_by.is_empty());
     }
 }
@@ -662,7 +666,9 @@ fn failover_needs_silence_and_a_fresh_copy() {
     assert_eq!(shared_volume(&apps, "shop", node(1)), None);
     // The other app uses the same names for its volumes.
     apps.insert("other".to_owned(), shop().into());
-    assert!(shared_volume(&apps, "shop", node(1)).unwrap().contains("the app other uses shop_"));
+    assert!(
+        shared_volume(&apps, "shop", node(1)).unwrap().contains("the app other also uses shop_")
+    );
 }
 
 #[test]

@@ -26,10 +26,10 @@ const SET_ASIDE_MAX: usize = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UploadRefusal {
     /// The receiving member is neither a standby nor a volume owner of the app.
-    #[error("a worker sends snapshots only to the app's standbys and volume owners")]
+    #[error("a worker may send snapshots only to the app's standbys and volume owners")]
     WrongHolder,
     /// The worker has no right to send this kind of snapshot of the volume.
-    #[error("a worker sends snapshots only of its own volumes")]
+    #[error("a worker may send snapshots only of its own volumes")]
     NotOwner,
     /// The snapshot has a later epoch than the volume has in the document.
     #[error("the worker's snapshot claims a history of the volume that this member does not know")]
@@ -38,7 +38,9 @@ pub enum UploadRefusal {
     #[error("the worker's snapshot has an invalid id, name or content hash")]
     Malformed,
     /// The repository has reached its limit of forks, or of snapshots from before a restore.
-    #[error("the worker has too many snapshots of this kind; `raptor volume forget` deletes one")]
+    #[error(
+        "the worker has too many snapshots of this kind; delete one with `raptor volume forget`"
+    )]
     TooMany,
 }
 

@@ -99,11 +99,11 @@ impl fmt::Display for Loss {
             }
             LossReason::StaleDocument => write!(
                 formatter,
-                "{member} may have received data that the reachable members have not heard of; bring back \
+                "{member} may have received data that the reachable members do not know about; bring back \
                  the missing members first"
             ),
             LossReason::Unlisted => {
-                write!(formatter, "{member} cannot list its volumes; `raptor volume ls` shows why")
+                write!(formatter, "{member} cannot list its volumes; run `raptor volume ls` to see why")
             }
             LossReason::Unmovable { why } => write!(formatter, "it cannot move: {why}"),
             LossReason::Unused if data.starts_with('/') => write!(
@@ -118,8 +118,8 @@ impl fmt::Display for Loss {
             ),
             LossReason::FormerOwner => write!(
                 formatter,
-                "they may have writes that the recovered volume lacks; if you still trust {member} and can reach \
-                 it, save what no fork in `raptor volume history` has, then run \
+                "they may have writes that the recovered volume lacks; if you still trust {member} and \
+                 can reach it, save any data that is not in a fork (see `raptor volume history`), then run \
                  `raptor volume rm {volume} --node {member}`"
             ),
             LossReason::LastCopy => formatter.write_str(
@@ -127,9 +127,9 @@ impl fmt::Display for Loss {
             ),
             LossReason::LastCopyOfUnusedVolume => write!(
                 formatter,
-                "the volume is unavailable, and this may be its newest copy; first run \
-                 `raptor volume restore {volume} --at latest --node NAME` with a member that stays, or give the \
-                 volume up with `raptor volume rm {volume}`"
+                "the volume is unavailable, and this may be its newest copy; first run `raptor volume \
+                 restore {volume} --at latest --node NAME` with a remaining member, or discard the volume \
+                 with `raptor volume rm {volume}`"
             ),
             LossReason::LastFiles => write!(
                 formatter,
@@ -141,8 +141,9 @@ impl fmt::Display for Loss {
             }
             LossReason::OnlySnapshot { snapshot } => write!(
                 formatter,
-                "it is on no member that stays; save it with `raptor volume restore {volume} --at {name} \
-                 --as NEW --node OTHER`, then `raptor volume forget {volume} {name}` deletes it for all its volumes",
+                "no remaining member has it; save it with `raptor volume restore {volume} --at {name} \
+                 --as NEW --node OTHER`, then run `raptor volume forget {volume} {name}` to delete it for \
+                 all its volumes",
                 name = hint_argument(snapshot)
             ),
         }?;
@@ -150,8 +151,8 @@ impl fmt::Display for Loss {
         let is_copy = matches!(reason, LossReason::LastCopy | LossReason::LastCopyOfUnusedVolume);
         if is_copy && self.app.as_ref().is_some_and(|app| *data == project_volume(app)) {
             formatter.write_str(
-                ". If only one written path is missing, `raptor volume restore` brings it back, and `mkdir` on \
-                 the owner gives it up",
+                ". If only one written path is missing, restore it with `raptor volume restore`, or \
+                 discard its data by recreating it with `mkdir` on the owner",
             )?;
         }
         Ok(())

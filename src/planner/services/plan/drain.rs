@@ -93,7 +93,7 @@ fn immovable_reason(
         return "it shares its network with a service whose data stays here".to_owned();
     }
     if let Err(error) = Placer::new(view, others).best(service, target, &[]) {
-        return format!("apart from this one, {error}");
+        return format!("apart from this member, {error}");
     }
 
     match plan.waiting.iter().find(|waiting| waiting.service == service) {

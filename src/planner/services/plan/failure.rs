@@ -110,7 +110,7 @@ fn failure_reason(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Op
     let (lasted, has_failed) = match task.state {
         TaskState::Ended { exit_code: 0 } if target.has_ports => {
             return Some(
-                "its program has ended with status 0, so nothing listens on its port".to_owned(),
+                "its process exited with status 0, so nothing listens on its port".to_owned(),
             );
         }
         TaskState::Ended { exit_code } if exit_code != 0 => return Some(detail.to_owned()),
@@ -210,8 +210,8 @@ fn misplaced_data(
         let member = members.get(&node).filter(|member| !member.is_allowed(node, target))?;
         let data: Vec<String> = target.binds_of(slot).map(super::HostResource::key).collect();
         Some(format!(
-            "its data ({}) is on {}, where the file does not let it run; allow that member, too. \
-             Then `raptor service move` takes the data to another",
+            "its data ({}) is on {}, where the Compose file does not allow it to run; allow that member \
+             too, then move the data with `raptor service move`",
             data.join(", "),
             member.name
         ))

@@ -113,9 +113,9 @@ impl<'a> FetchGate<'a> {
                     reason
                 }
                 Some(FetchState::Running { stage }) if !stage.is_empty() => {
-                    format!("{member} prepares the new task of {service}: {stage}")
+                    format!("{member} is preparing the new task of {service}: {stage}")
                 }
-                _ => format!("{member} prepares the new task of {service}"),
+                _ => format!("{member} is preparing the new task of {service}"),
             };
             let waiting = Waiting { service: awaited.blocked.to_owned(), reason };
             if !plan.waiting.contains(&waiting) {

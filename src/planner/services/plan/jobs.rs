@@ -207,7 +207,7 @@ pub(super) fn blocker(tasks: &TaskIndex<'_>, name: &str, target: &ServiceTarget)
     let mut running = tasks.active_jobs.iter();
     let job =
         running.find(|job| job.service == name || (would_stop && needs_service(&job.service)))?;
-    Some(format!("waits until the job {} has ended", job.service))
+    Some(format!("waits until the job {} has finished", job.service))
 }
 
 /// Returns whether a service may stop waiting for the job that `need` names.
@@ -270,7 +270,7 @@ pub(super) fn plan<'a>(
             is_done = false;
             let is_clear = job.tasks.iter().all(|task| task.slot != place.slot);
             if earlier.is_some() {
-                let reason = "waits until its last run has ended".to_owned();
+                let reason = "waits until its last run has finished".to_owned();
                 plan.waiting.push(Waiting { service: name.to_owned(), reason });
             } else if job.can_start && !job.blocking_tasks.is_empty() {
                 for task in &job.blocking_tasks {
@@ -339,15 +339,15 @@ pub(super) fn failure<'a>(
         let is_lost = is_lost(view, members, run);
         let why = match run.state {
             JobState::Pending | JobState::Running if is_lost => format!(
-                "the outcome of its last run is unknown: its member does not answer, and may still run it; \
-                 `raptor service stop {}/{name}` gives that run up",
+                "the outcome of its last run is unknown: its member is unreachable and may still be \
+                 running it; use `raptor service stop {}/{name}` to abandon that run",
                 view.name
             ),
             _ if run.trigger != Some(trigger) => return None,
             JobState::Failed => task.map_or("it has failed", |task| &task.problem).to_owned(),
-            JobState::Stopped => "somebody has stopped it".to_owned(),
-            JobState::Unknown => "its outcome is unknown: it has begun, and nobody saw it end; check what \
-                                  it has done before you deploy again"
+            JobState::Stopped => "it was stopped manually".to_owned(),
+            JobState::Unknown => "its outcome is unknown: it started, but its exit was not recorded; check what it did \
+                 before you deploy again"
                 .to_owned(),
             JobState::Pending | JobState::Running | JobState::Succeeded => return None,
         };

@@ -62,23 +62,23 @@ pub struct MovePlan {
 /// The reason why data cannot move.
 #[derive(Debug, thiserror::Error)]
 enum MoveError {
-    #[error("{path} is a folder of the machine, which raptor does not copy")]
+    #[error("{path} is a directory on the host, which raptor does not copy")]
     HostPath { path: String },
     #[error("raptor does not copy {volume} ({reason})")]
     NotCopied { volume: String, reason: String },
-    #[error("the app {app} uses {volume}, too")]
+    #[error("the app {app} also uses {volume}")]
     SharedWithApp { volume: String, app: String },
-    #[error("a global service uses {key}, too")]
+    #[error("a global service also uses {key}")]
     SharedWithGlobalService { key: String },
     #[error("it uses the network of {leader}, which has no data to follow")]
     LeaderStays { leader: String },
     #[error(
-        "the member with its data does not answer; `raptor volume recover {volume}` starts from a copy"
+        "the member with its data is unreachable; run `raptor volume recover {volume}` to start from a copy"
     )]
     OwnerUnreachable { volume: String },
-    #[error("{0} is a worker, which cannot give data away")]
+    #[error("{0} is a worker, and data cannot be moved off a worker")]
     OwnerIsWorker(Name),
-    #[error("a deploy of its app is under way")]
+    #[error("a deploy of its app is in progress")]
     DeployInProgress,
     /// The member that the user has named cannot take the data.
     #[error("{member} {reason}")]
@@ -134,7 +134,7 @@ impl<'a> MovePlanner<'a> {
     /// Adds the moves that bring all data of `service` to `target`.
     pub fn move_service(&self, service: &str, target: NodeId, plan: &mut MovePlan) {
         if self.view.service(service).is_some_and(|service| service.is_global && service.has_data) {
-            let reason = "it is global, and has data of its own on each member";
+            let reason = "it is a global service, with separate data on each member";
             plan.staying.insert(format!("{}/{service}", self.view.name), reason.to_owned());
         }
 
@@ -485,9 +485,9 @@ mod tests {
             assert!(lines[0].starts_with("shop/db: ") && lines[0].contains(why), "{lines:?}");
         };
         let shop = |data| app("shop", &[("db", &["a"]), ("web", &["a", data])]);
-        stays(&[shop("/srv")], "/srv is a folder of the machine");
+        stays(&[shop("/srv")], "/srv is a directory on the host");
         stays(&[shop("photos")], "photos (external)");
-        stays(&[shop("b"), app("blog", &[("db", &["b"])])], "the app blog uses b");
+        stays(&[shop("b"), app("blog", &[("db", &["b"])])], "the app blog also uses b");
         stays(
             &[AppRecord {
                 observed: AppObservations { last_good: None, ..shop("b").observed },

@@ -11,10 +11,10 @@ use crate::services::plan::view::{AppView, HostResource};
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OneOffError {
     /// The app's target revision has no such service.
-    #[error("the revision that runs lacks it")]
+    #[error("the deployed revision has no such service")]
     UnknownService,
     /// The service is exclusive and already has a task.
-    #[error("it must not run twice; `raptor service stop {app}/{service}` first")]
+    #[error("it must not run twice; stop it first with `raptor service stop {app}/{service}`")]
     Exclusive {
         /// The name of the app.
         app: String,

@@ -204,7 +204,7 @@ fn program_that_ends_while_its_port_is_needed_fails_the_update() {
     let mut view = update(target(1, "1"), new.clone(), vec![ready(1, "1"), ended]);
     let Step::Fail { failure, .. } = &plan(&view).steps[0] else { panic!("no failure") };
     let reason = &failure.to_string();
-    assert!(reason.contains("ended with status 0"), "{reason}");
+    assert!(reason.contains("exited with status 0"), "{reason}");
     let job = ServiceTarget { has_ports: false, ..new };
     view.revisions.get_mut("b").unwrap().insert("web".to_owned(), job);
     assert_eq!(plan(&view).steps[0], drain("web.1.1"));

@@ -216,7 +216,7 @@ pub(super) fn check_port_bindings(
     {
         *question = format!("{question}; {changes}");
         plan.warnings.push(format!(
-            "the file publishes other ports than Compose's containers, so the takeover will {changes}"
+            "the file publishes different ports than Compose's containers do, so the takeover will {changes}"
         ));
     }
 }

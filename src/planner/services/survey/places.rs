@@ -194,11 +194,12 @@ impl<'a> DataLocator<'a> {
                 .is_some_and(|inventory| inventory.compose_volumes.contains(key));
         if is_left_by_compose {
             plan.findings.push(format!(
-                "uses {key} on {}, which Compose has made. Without Compose's containers, raptor does not \
-                 find their `./` folders and unnamed volumes",
+                "uses {key} on {}, which Compose created. Without Compose's containers, raptor cannot \
+                 find their `./` directories and unnamed volumes",
                 holder.name
             ));
-            plan.question.get_or_insert_with(|| "use the volumes that Compose has left".to_owned());
+            plan.question
+                .get_or_insert_with(|| "use the volumes that Compose left behind".to_owned());
         } else {
             plan.findings.push(format!("uses {key} on {}", holder.name));
         }
@@ -258,8 +259,8 @@ impl<'a> DataLocator<'a> {
         let name = data_name(&situation.spec.name, key);
         let choices = |node: &str| {
             format!(
-                "`raptor volume restore {name} --at latest --node {node}` starts from its last \
-                 snapshot, which lacks any later writes, and {} starts without its data",
+                "run `raptor volume restore {name} --at latest --node {node}` to start from its last \
+                 snapshot, which lacks any later writes, or {} to start without its data",
                 self.create_command(node)
             )
         };
@@ -273,13 +274,14 @@ impl<'a> DataLocator<'a> {
         let node = owner.name.as_str();
         if owner.is_silent(data_use.kind) {
             plan.refusals.push(format!(
-                "{name} is on {node}, which does not answer: bring it back. Otherwise {}",
+                "{name} is on {node}, which is unreachable: bring it back. Otherwise {}",
                 choices("NAME")
             ));
         } else if !data_use.pinned.iter().all(|service| owner.may_run(service)) {
             plan.refusals.push(format!(
                 "{name} is on {node}, where its services may not run: allow {node} in the file, deploy, \
-                 and use `raptor service move`. `raptor volume rm {name} --node {node}` deletes the data"
+                 and use `raptor service move`. To delete the data instead, run `raptor volume rm {name} \
+                 --node {node}`"
             ));
         } else if owner.has_replaced(key) {
             plan.refusals.push(format!(
@@ -288,12 +290,14 @@ impl<'a> DataLocator<'a> {
             ));
         } else if owner.found(key).is_some() {
             plan.refusals.push(format!(
-                "{name} is on {node}, and other data of its services is not: deploy without {name}, \
-                 run `raptor service move APP/SERVICE {node}`, and add it again"
+                "{name} is on {node}, but the other data of its services is elsewhere: deploy without \
+                 {name}, run `raptor service move APP/SERVICE {node}`, and add it again"
             ));
         } else if data_use.kind == DataKind::ProjectPath {
             // No command creates a single path, and the app itself may have deleted this one.
-            plan.warnings.push(format!("{key} is missing on {node}; `raptor volume restore {name} --at latest` brings it back"));
+            plan.warnings.push(format!(
+                "{key} is missing on {node}; run `raptor volume restore {name} --at latest` to restore it"
+            ));
             plan.question.get_or_insert_with(|| format!("start {key} without its data"));
         } else {
             plan.refusals.push(format!(
@@ -332,8 +336,8 @@ impl<'a> DataLocator<'a> {
         if let Some(last_owner) = last_owners.find(|owner| !is_chosen(*owner)) {
             let name = data_name(&situation.spec.name, key);
             plan.refusals.push(format!(
-                "{name} on {old} is outdated, because the data has since been on {new}: `raptor volume rm \
-                 {name} --node {old}` deletes the old volume, and {} accepts it",
+                "{name} on {old} is outdated, because the data has since been on {new}: run `raptor \
+                 volume rm {name} --node {old}` to delete the old volume, or {} to use it anyway",
                 self.create_command(chosen.name.as_str()),
                 old = chosen.name,
                 new = member(last_owner).map_or("a former member", |owner| owner.name.as_str()),
@@ -382,12 +386,15 @@ impl<'a> DataLocator<'a> {
             plan.volumes.insert(key.to_owned(), node);
         }
         if data_use.is_new && path.is_new {
-            plan.findings.push(format!("creates the empty folder {key}"));
+            plan.findings.push(format!("creates the empty directory {key}"));
             if !is_in_place
                 && let Some(inner) = key.strip_prefix(situation.folder)
                 && inner.starts_with('/')
             {
-                plan.warnings.push(format!("{key} starts empty: an absolute path is the member's; `.{inner}` sends your files"));
+                plan.warnings.push(format!(
+                    "{key} starts empty: an absolute path refers to the member's file system; use \
+                     `.{inner}` to upload your files"
+                ));
             }
         }
         plan.host_paths.insert(key.to_owned(), path);
@@ -429,8 +436,8 @@ impl<'a> DataLocator<'a> {
         let away = self.silent_holders();
         if !away.is_empty() && !data_use.pinned.is_empty() && self.fixed.is_none() {
             plan.refusals.push(format!(
-                "{} is on {away}, which does not answer: bring it back, choose others with `x-machines: \
-                 [NAME]`, or give its data up with `raptor destroy` or `raptor evict`",
+                "{} is on {away}, which is unreachable: bring it back, choose other members with \
+                 `x-machines: [NAME]`, or discard its data with `raptor destroy` or `raptor evict`",
                 data_name(&situation.spec.name, key)
             ));
         } else if is_first
@@ -439,17 +446,17 @@ impl<'a> DataLocator<'a> {
             && data_use.services.iter().copied().any(is_container)
         {
             plan.refusals.push(format!(
-                "{key} may be in use on {}, whose Docker engine does not answer: bring it back, or choose \
-                 others with `x-machines: [NAME]`",
+                "{key} may be in use on {}, whose Docker engine is unreachable: bring it back, or choose \
+                 other members with `x-machines: [NAME]`",
                 names(&hidden)
             ));
         } else if !silent.is_empty() && is_path && best < Some(enough) {
             plan.refusals.push(format!(
-                "{key} may be on {silent}, which does not answer: bring it back, or choose others with \
-                 `x-machines: [NAME]`"
+                "{key} may be on {silent}, which is unreachable: bring it back, or choose other members \
+                 with `x-machines: [NAME]`"
             ));
         } else if !silent.is_empty() && !data_use.pinned.is_empty() {
-            plan.warnings.push(format!("{key} may also be on {silent}, which does not answer"));
+            plan.warnings.push(format!("{key} may also be on {silent}, which is unreachable"));
         } else if is_path && data_use.must_exist && best.is_none() && !self.possible.is_empty() {
             let possible = names(&self.possible);
             plan.refusals.push(format!(
@@ -471,8 +478,8 @@ impl<'a> DataLocator<'a> {
         if self.bound.is_some() && best == Some(Found::Data) && has_twins {
             let bound = names(&self.possible);
             plan.warnings.push(format!(
-                "{key} is on several members ({holders}). Other data of its service is on {bound}; \
-                 `x-machines: [NAME]` chooses another"
+                "{key} is on several members ({holders}). Other data of its service is on {bound}; use \
+                 `x-machines: [NAME]` to choose another member"
             ));
             plan.question.get_or_insert_with(|| format!("use the {key} of {bound}"));
         }

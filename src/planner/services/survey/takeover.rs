@@ -23,8 +23,8 @@ const ANONYMOUS_DIGITS: usize = 64;
 pub enum TakeoverError {
     /// At least two different Compose projects match the app.
     #[error(
-        "two Compose projects may be this app: {}, and {}. Deploy in the folder of one, or choose its member \
-         with `x-machines: [NAME]`",
+        "two Compose projects may be this app: {}, and {}. Deploy from the directory of one of them, or \
+         choose its member with `x-machines: [NAME]`",
         .0[0], .0[1]
     )]
     Ambiguous(Box<[FoundProject; 2]>),
@@ -234,7 +234,7 @@ pub(super) fn plan<'a>(
     let Some(member) = member.filter(|member| member.engine() != EngineState::Unknown) else {
         let place = member.map_or("a member that has left", |member| member.name.as_str());
         plan.refusals.push(format!(
-            "the Compose project {name} is on {place}, whose Docker engine does not answer: bring it back"
+            "the Compose project {name} is on {place}, whose Docker engine is unreachable: bring it back"
         ));
         return None;
     };
@@ -268,8 +268,8 @@ pub(super) fn plan<'a>(
             && service.is_none_or(|service| service.replicas == Replicas::Count(0))
         {
             plan.refusals.push(format!(
-                "Compose runs {} on {place}, and this deploy does not start {}: `raptor deploy` the whole \
-                 app, with each `--profile`, or stop the container",
+                "Compose runs {} on {place}, and this deploy does not start {}: deploy the whole app, \
+                 with every `--profile` that it needs, or stop the container",
                 container.name, container.service
             ));
         }
@@ -314,11 +314,11 @@ fn keep_data(
                 .push(format!("uses the unnamed volume at {target} of {}", container.name));
         } else if service.is_some() && ours.as_ref() != Some(source) {
             plan.refusals.push(format!(
-                "{} on {} writes {source} at {target}, where {name} would get {}: mount the same in the \
-                 file, or remove that container if its data does not matter",
+                "{} on {} writes {source} at {target}, where {name} would get {}: use the same mount in \
+                 the Compose file, or remove that container if its data does not matter",
                 container.name,
                 member.name,
-                ours.as_deref().unwrap_or("nothing of it")
+                ours.as_deref().unwrap_or("no mount")
             ));
         }
     }
@@ -358,8 +358,9 @@ pub(super) fn check_namesakes(
             );
             match project.containers.iter().flat_map(|container| &container.mounts).find(collides) {
                 Some(mount) => plan.refusals.push(format!(
-                    "{other}: it has only the name in common with this app, and both would use the volume \
-                     {}. Choose another name with `--app NAME`, or deploy that project's own file",
+                    "{other}: it is a different project with the same name as this app, and both would \
+                     use the volume {}. Choose another name with `--app NAME`, or deploy that project's \
+                     own file",
                     mount.source
                 )),
                 None => plan.warnings.push(other),

@@ -235,7 +235,7 @@ fn path_is_created_only_if_all_possible_members_say_that_they_lack_it() {
     assert!(case.plan().host_paths["/opt/new"].is_new);
     case.members[2].inventory = None;
     case.members[2].is_alive = false;
-    case.assert_refused("/opt/new may be on m3, which does not answer");
+    case.assert_refused("/opt/new may be on m3, which is unreachable");
     assert_has(&case.deploy().1.warnings, "shop_db may also be on m3");
     case.db().placement.members = ["m1".to_owned()].into();
     assert!(case.plan().host_paths["/opt/new"].is_new);
@@ -246,11 +246,11 @@ fn silent_engine_is_not_one_without_volumes() {
     let mut case = Case::new(&["db:/db"]);
     case.on(2).engine = EngineState::Unknown;
     case.on(3).engine = EngineState::NotInstalled;
-    case.assert_refused("shop_db may be in use on m2, whose Docker engine does not answer");
+    case.assert_refused("shop_db may be in use on m2, whose Docker engine is unreachable");
     case.members[1].inventory = None;
     case.assert_refused("shop_db may be in use on m2,");
     case.members[1].is_alive = false;
-    assert_eq!(case.plan().warnings, ["shop_db may also be on m2, which does not answer"]);
+    assert_eq!(case.plan().warnings, ["shop_db may also be on m2, which is unreachable"]);
 }
 
 #[test]
@@ -288,7 +288,10 @@ fn sockets_devices_and_nocreate_paths_are_never_created() {
 
 #[test]
 fn absolute_path_in_the_project_folder_gets_a_warning() {
-    assert_has(&Case::new(&["/home/me/shop/data:/d"]).plan().warnings, "`./data` sends your files");
+    assert_has(
+        &Case::new(&["/home/me/shop/data:/d"]).plan().warnings,
+        "use `./data` to upload your files",
+    );
     assert!(Case::new(&["/home/me/shop2:/d"]).plan().warnings.is_empty());
 }
 
@@ -485,7 +488,7 @@ fn recorded_data_of_a_silent_member_is_not_replaced() {
         case.other_data.insert((node(2), name.to_owned()));
         case.members[1].inventory = None;
         case.members[1].is_alive = false;
-        case.assert_refused(&format!("{name} is on m2, which does not answer"));
+        case.assert_refused(&format!("{name} is on m2, which is unreachable"));
         case.db().placement.members = ["m1".to_owned()].into();
         case.plan();
     }
@@ -538,7 +541,7 @@ fn app_that_was_removed_continues_only_with_its_current_data() {
     case.db().placement.members = ["m1".to_owned()].into();
     case.assert_refused("shop_db is on m2, where its services may not run");
     case.members[1].inventory = None;
-    case.assert_refused("shop_db is on m2, which does not answer");
+    case.assert_refused("shop_db is on m2, which is unreachable");
     case.members.remove(1);
     case.assert_refused("shop_db is on a member that has left");
 }

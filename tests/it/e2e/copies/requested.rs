@@ -29,7 +29,7 @@ fn snapshot_commands_claim_no_volume_and_no_protection_that_is_not_there() {
     snapshot("shop_media", "whole").success().stderr_contains("no other host has the snapshot");
     wait_until(LIMIT, "the warning", || {
         let status = sandbox.raptor(["status"]).run().stdout;
-        if status.contains("no standby on another computer") { Ok(()) } else { Err(status) }
+        if status.contains("no standby on another host") { Ok(()) } else { Err(status) }
     });
     sandbox.raptor(["volume", "ls"]).success().stdout_contains("same computer  all");
 

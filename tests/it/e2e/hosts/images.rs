@@ -275,7 +275,7 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     check_duration("the failover", killed.elapsed(), FAILOVER_MAX);
     last.sh(&format!("raptor run --name again '{}' -- sleep 1000", newest.pinned));
     let nobody = prefetch(last, "no/such:image").unwrap_err();
-    assert!(nobody.contains("no other member that answers has it"), "{nobody}");
+    assert!(nobody.contains("no other reachable member has it"), "{nobody}");
 
     let compose = ORDERED.replace("IMAGE", &newest.pinned);
     last.input(&["raptor", "deploy", "--app", "ordered", "-"], compose.as_bytes());

@@ -246,7 +246,7 @@ fn swarm_forms_behind_closed_ports_replaces_a_manager_and_recovers_by_command() 
         }
     });
 
-    let leftover = "what the server type swarm has installed stays on worker";
+    let leftover = "the software that the server type swarm installed stays on worker";
     cluster.raptor(&["destroy", "worker", "--dry-run"]).run().stderr_contains(leftover);
     let bundle = cluster.site.sandbox.path().join("bundle.tar.gz");
     cluster.raptor(&["doctor", "a", &format!("--bundle={}", bundle.display())]).run();

@@ -104,11 +104,11 @@ fn commands_avoid_a_member_that_has_lost_the_others() {
         });
     }
     let run = site.sandbox.raptor(["--connect", &way, "prune", "--yes"]).success();
-    run.stderr_contains("two stays: its agent answers this computer");
+    run.stderr_contains("two is kept: its agent is reachable from this computer");
     let run = site.sandbox.raptor(["exec", "--on", "status=alive", "--", "hostname"]).success();
     assert!(run.stdout.contains("two") && run.stdout.contains("three"), "{run:?}");
     let run = site.sandbox.raptor(["prune", "--yes"]).success();
-    run.stderr_contains("one stays: its agent answers this computer");
+    run.stderr_contains("one is kept: its agent is reachable from this computer");
 
     hosts[0].nft("delete table inet office\n");
     wait_for_agreement(&hosts.iter().collect::<Vec<_>>(), 3);

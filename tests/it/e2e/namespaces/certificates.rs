@@ -385,7 +385,7 @@ fn missing_dns_record_is_reported_before_the_server_is_asked() {
     );
     // Something else than a gateway, at the address of the servers.
     internet.set_dns(HOST, Some(SERVERS));
-    note("port 80 does not answer");
+    note("port 80 is unreachable");
     assert_eq!(internet.orders(), 0);
 
     internet.set_dns(HOST, None);

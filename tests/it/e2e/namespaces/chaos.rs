@@ -179,7 +179,7 @@ fn isolated_member_does_not_replace_others_that_answer_a_probe() {
     let first = three.first().unwrap();
     wait_until(MENDED, &format!("{first} has found that the others answer"), || {
         let run = arena.raptor_at(first, &["plan"]).ok_or("gone")?.run();
-        let answers = run.stdout.matches("answers a direct check").count();
+        let answers = run.stdout.matches("responds to a direct check").count();
         if answers == 2 { Ok(()) } else { Err(format!("{run:?}")) }
     });
     stays(Duration::from_secs(15), "nobody is replaced", || {

@@ -166,7 +166,7 @@ fn requests_to_a_machine_that_dies_end_within_seconds() {
         assert_eq!((plain.0, plain.1.as_str()), (false, ""), "it must not look complete");
         assert_eq!(begun.1, "");
         assert!(post.1.starts_with("HTTP/1.1 502 "), "{post:?}");
-        assert!(post.1.contains("does not answer any more"), "{post:?}");
+        assert!(post.1.contains("has become unreachable"), "{post:?}");
         // It is 5 s on an idle computer. Without the gateway's help, streams end after 30 s.
         let longest = plain.2.max(begun.2).max(post.2);
         check_duration("closing the connections", longest, Duration::from_secs(12));

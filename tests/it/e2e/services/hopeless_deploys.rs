@@ -21,7 +21,7 @@ fn service_that_no_member_can_run_fails_its_deploy_until_one_can() {
     assert_eq!(failed["error"]["kind"], "no_nodes", "{failed}");
     place("x-machines: [local-2]");
     let failed = shop.deploy(&[]).run().status(1);
-    failed.stderr_contains("job: no member is one that its `placement` allows");
+    failed.stderr_contains("job: no member matches its `placement` rules");
     wait_until(LIMIT, "the other service", || get(shop.port).map(drop));
 
     shop.sandbox.raptor(["spawn", "--count", "1"]).success();
@@ -49,7 +49,10 @@ fn memory_that_one_app_reserves_is_not_there_for_another() {
     };
     write(1000);
     shop.deploy(&["--app", "first"]).success();
-    shop.deploy(&["--app", "second"]).run().status(1).stderr_contains("MB free that it reserves");
+    shop.deploy(&["--app", "second"])
+        .run()
+        .status(1)
+        .stderr_contains("MB of free memory that it reserves");
     // The successor of a task takes over its reservation.
     write(2000);
     shop.deploy(&["--app", "first"]).success();

@@ -73,7 +73,7 @@ fn job_runs_once_for_each_change_and_never_for_a_drain_or_a_rollback() {
     deploy(4).arg("--detach").success();
     wait_for_runs(&shop, "migrate", 4, LIMIT);
     let mut later = deploy(5).start();
-    later.wait_for_stderr("waits until its last run has ended");
+    later.wait_for_stderr("waits until its last run has finished");
     assert_eq!(runs(&shop, "migrate"), 4);
     fs::remove_file(flag("hold")).unwrap();
     later.finish(LIMIT).success();
@@ -81,7 +81,7 @@ fn job_runs_once_for_each_change_and_never_for_a_drain_or_a_rollback() {
     let hanging = deploy(6).start();
     wait_for_runs(&shop, "migrate", 6, LIMIT);
     sandbox.raptor(["service", "stop", "shop/migrate"]).success();
-    hanging.finish(LIMIT).status(1).stderr_contains("somebody has stopped it");
+    hanging.finish(LIMIT).status(1).stderr_contains("it was stopped manually");
 
     fs::remove_file(flag("hold")).unwrap();
     sandbox.raptor(["service", "restart", "shop/migrate"]).success();

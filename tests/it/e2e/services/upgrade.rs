@@ -122,10 +122,10 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     assert_eq!((shop.tasks("web"), shop.processes(3)), (tasks, processes));
     wait_for_warning(
         sandbox,
-        "not done on local-4: `accept` in its own file refuses upgrades",
+        "not done on local-4: `accept` in its local configuration does not allow upgrades",
         true,
     );
-    wait_for_warning(sandbox, "not done on local-3: no answer", true);
+    wait_for_warning(sandbox, "not done on local-3: unreachable", true);
 
     // Both are started with the old program.
     sandbox.kill_machine("local-2");

@@ -167,7 +167,8 @@ fn creation_of_an_admitted_machine_is_retried_for_a_limited_time() {
     harness.scenario.record(7).node = Some(node(7));
     assert_eq!(harness.failed(), "create");
     harness.scenario.view.lease_known_for.insert(request_id(7), Duration::from_secs(240));
-    let expected = "remove local-7 (rule default: its compute type does not answer, and no other member can create it)";
+    let expected = "remove local-7 (rule default: its compute type is not responding, and no other member can create \
+         it)";
     assert_eq!(harness.scenario.lines(), [expected]);
 }
 

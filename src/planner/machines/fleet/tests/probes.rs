@@ -48,8 +48,8 @@ fn machine_that_answers_a_probe_is_replaced_only_after_a_long_delay() {
         scenario
     };
     assert_eq!(requested(&answered(90, 3)), 0);
-    let expected = "waiting: local-5 answers a direct check, but not in the mesh; replacing it in \
-                    57 s unless it answers again (rule default)";
+    let expected = "waiting: local-5 responds to a direct check, but is unreachable in the mesh; replacing it in 57 \
+         s unless it reconnects (rule default)";
     assert!(answered(90, 3).lines().contains(&expected.to_owned()));
     // The machine is replaced if its response is too old, the recorded time is far in the future, it is stopped, or
     // it has been probed for long enough.
@@ -78,10 +78,10 @@ fn unheard_of(seconds: u64) -> FleetScenario {
 fn created_machine_that_never_answers_is_taken_over_by_one_member() {
     let scenario = unheard_of(20);
     assert_eq!(requested(&scenario), 0);
-    let waiting = "waiting: local-4 was created, and has not answered yet (rule default)";
+    let waiting = "waiting: local-4 was created, but is not reachable yet (rule default)";
     assert_eq!(scenario.lines(), [waiting]);
-    let expected = "take over the creation of local-4 (rule default: it was created, but does \
-                    not answer)";
+    let expected =
+        "take over the creation of local-4 (rule default: it was created, but is unreachable)";
     assert_eq!(unheard_of(61).lines()[0], expected);
     let makes = |by: u8| unheard_of(61).seen_by(by).own_lines().contains(&expected.to_owned());
     assert_eq!((1..=3).filter(|by| makes(*by)).count(), 1);

@@ -73,7 +73,10 @@ fn removal_is_cancelled_when_too_few_members_would_remain() {
         scenario
     };
     let lines = all_to_go().lines();
-    assert_eq!(lines[0], "keep local-1 after all (without it, fewer than min members would run)");
+    assert_eq!(
+        lines[0],
+        "cancel the removal of local-1 (without it, a rule would have fewer members than its minimum)"
+    );
     assert!(all_agree(3, all_to_go));
     // A member that is to be removed destroys no machine while another can.
     let mut scenario = all_to_go();
@@ -86,7 +89,7 @@ fn removal_is_cancelled_when_too_few_members_would_remain() {
         let tombstone = scenario.record(number).tombstone(NOW, "by ann", false);
         scenario.view.tombstones.insert(request_id(number), tombstone);
     }
-    assert!(scenario.lines().iter().all(|line| !line.starts_with("keep ")));
+    assert!(scenario.lines().iter().all(|line| !line.starts_with("cancel the removal of ")));
 }
 
 #[test]
@@ -133,8 +136,7 @@ fn last_expired_member_destroys_the_others_and_then_itself() {
     assert_eq!(lines.len(), 2, "{lines:?}");
     assert!(lines.iter().all(|line| line.starts_with("destroy local-")), "{lines:?}");
     assert!(all_agree(3, all_over(3)));
-    let end =
-        "destroy local-1, the last member (its lifetime is over, and no other member is left)";
+    let end = "destroy local-1, the last member (it has expired, and no other member is left)";
     assert_eq!(lines_of_all(1, all_over(1)), [end]);
     // An evicted member does not count; its machine still exists, and is destroyed first.
     let half_gone = || {
@@ -142,11 +144,11 @@ fn last_expired_member_destroys_the_others_and_then_itself() {
         scenario.view.members.remove(&node(2));
         scenario
     };
-    let not_yet = "waiting: local-1 removes the others first";
+    let not_yet = "waiting: local-1 must remove the other machines first";
     assert_eq!(half_gone().lines(), ["destroy local-2 on local (it expired)", not_yet]);
     // A rule does not keep an expired machine: a new one replaces it.
     let ruled = || all_over(3)().rule("default", 3, None);
-    assert!(ruled().lines().iter().all(|line| !line.starts_with("keep ")));
+    assert!(ruled().lines().iter().all(|line| !line.starts_with("cancel the removal of ")));
     assert_eq!(requested(&ruled()), 3);
     // The last surplus machine does not destroy itself.
     let mut scenario = all_over(1)();
@@ -200,8 +202,8 @@ fn stopped_machine_with_data_is_replaced_and_left_to_a_person() {
     let mut scenario = scenario.status(3, Status::Failed, 999);
     assert_eq!(requested(&scenario), 1);
     scenario.add(4);
-    let waiting = "waiting: local-3 is down and has data (shop_db of shop), so it stays: start it \
-                   again, or `raptor destroy --force local-3` deletes both";
+    let waiting = "waiting: local-3 is down and has data (shop_db of shop), so it is kept: start it again, or run \
+         `raptor destroy --force local-3` to delete the machine and its data";
     assert_eq!(lines_without_listings(&scenario), [waiting]);
     // The machine comes back, and is now the newest.
     scenario.record(3).lifecycle.stopped_at = None;
@@ -244,7 +246,7 @@ fn no_plan_removes_a_machine_with_data() {
 fn mark_is_cancelled_for_data_unless_the_lifetime_is_over() {
     let mut scenario = with_data(FleetScenario::of(3).rule("default", 2, None), 3);
     scenario.retire(3, "it expired", false);
-    assert_eq!(lines_without_listings(&scenario), ["keep local-3 after all (it has data)"]);
+    assert_eq!(lines_without_listings(&scenario), ["cancel the removal of local-3 (it has data)"]);
     scenario.record(3).lifecycle.expires_at = Some(ago(9));
     scenario.record(3).lifecycle.warned_at = Some(ago(99));
     assert_eq!(lines_without_listings(&scenario), ["destroy local-3 on local (it expired)"]);

@@ -17,7 +17,7 @@ fn surplus_simultaneous_machine_requests_are_removed() {
     // The oldest request is kept, and nothing is created before the others are known.
     assert_eq!(own(1), none());
     for (by, name) in [(2, "local-8"), (3, "local-9")] {
-        let reason = "(rule default: enough machines run or were requested before it)";
+        let reason = "(rule default: enough machines are running or were requested earlier)";
         assert_eq!(own(by), [format!("remove {name} {reason}")]);
     }
     let created = requested_by_all(1, SECOND).own_lines();
@@ -69,9 +69,8 @@ fn machines_whose_removal_is_cancelled_are_not_requested_again() {
 #[test]
 fn contradictory_rules_are_reported() {
     let scenario = FleetScenario::of(4).rule("few", 0, Some(2)).rule("many", 4, None);
-    let expected = "waiting: rules few and many contradict each other: few allows at most 2 \
-                    machines, many needs 4 of the same; `raptor scale 4 --rule few` allows as many \
-                    (rule few)";
+    let expected = "waiting: rules few and many contradict each other: few allows at most 2 machines, but many needs \
+         4 of the same machines; run `raptor scale 4 --rule few` to allow that many (rule few)";
     assert_eq!(scenario.lines(), [expected]);
 }
 

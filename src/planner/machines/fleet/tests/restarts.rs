@@ -43,6 +43,6 @@ fn surplus_removal_spares_machines_that_raptor_did_not_create() {
     let record = scenario.record(4);
     record.compute_type = "adopted".to_owned();
     record.created_at = NOW;
-    let reason = "(rule default: 1 too many, the newest go first)";
+    let reason = "(rule default: 1 too many, the newest are removed first)";
     assert_eq!(scenario.lines(), [format!("remove local-3 {reason}")]);
 }

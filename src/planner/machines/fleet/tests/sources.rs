@@ -180,7 +180,7 @@ fn stand_in_is_drained_and_removed_even_without_a_maximum() {
     fleet.add_stand_in(4);
     assert_eq!(
         lines_without_listings(&fleet),
-        ["remove local-4 (rule default: 1 too many, stand-ins go first)"]
+        ["remove local-4 (rule default: 1 too many, stand-ins are removed first)"]
     );
 
     fleet.retire(4, "surplus", false);
@@ -188,7 +188,7 @@ fn stand_in_is_drained_and_removed_even_without_a_maximum() {
     fleet.view.mark_known_for.insert(request_id(4), Duration::from_secs(60));
     assert_eq!(
         lines_without_listings(&fleet),
-        ["waiting: local-4 is removed once its tasks have moved or finished (rule default)"]
+        ["waiting: local-4 will be removed once its tasks have moved or finished (rule default)"]
     );
 
     fleet.view.serving.clear();

@@ -89,7 +89,7 @@ fn stopped_state_is_not_cleared_while_news_of_it_may_still_spread() {
         let mut scenario = FleetScenario::of(5).rule("default", 5, Some(5));
         scenario.view.members.get_mut(&node(5)).unwrap().status_for = alive_for;
         scenario.record(5).lifecycle.stopped_at = Some(ago(noted_ago));
-        scenario.lines() == ["note that local-5 is running (its member answers again)"]
+        scenario.lines() == ["note that local-5 is running (its member is reachable again)"]
     };
     assert!(!takes_back(LONG, 0) && !takes_back(LONG, 4), "the news may still be on the way");
     assert!(takes_back(LONG, 5), "it is not");

@@ -58,7 +58,7 @@ impl Assessment<'_> {
         };
 
         if let Some(grantor) = grantors.all().find(|node| self.is_unreachable(*node)) {
-            let cause = format!("{} does not answer", self.name(grantor));
+            let cause = format!("{} is unreachable", self.name(grantor));
             return Some(FailoverOutlook::Blocked { cause });
         }
         if let Some(cause) = self.grantor_error(group.owner, grantors) {
@@ -72,21 +72,22 @@ impl Assessment<'_> {
         let owner = self.name(group.owner);
         let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {
             let remedy =
-                "add or bring back a full member, check `x-machines`, or write `failover: manual`";
+                "add or bring back a full member, check `x-machines`, or set `failover: manual`";
             return Some(Obstacle { cause: NO_GRANTORS.to_owned(), remedy });
         };
         let report = self.members.get(&group.owner)?.report?;
 
         if let Some(cause) = &lease.obstacle {
             let cause = printable_prefix(cause, REASON_LENGTH_MAX);
-            return Some(Obstacle { cause, remedy: "end that, or write `failover: manual`" });
+            return Some(Obstacle { cause, remedy: "fix that, or set `failover: manual`" });
         }
 
         let silent =
             grantors.all().filter(|node| lease.silent.contains(node) || self.is_unreachable(*node));
         let silent = self.join_names(silent, " and ");
         if !silent.is_empty() {
-            let remedy = "`raptor members` shows who answers; an owner with a lease stops if nobody renews it";
+            let remedy = "run `raptor members` to see which members are reachable; the owner stops its tasks with \
+                 data if its lease is not renewed";
             return Some(Obstacle {
                 cause: format!("{owner} gets no lease from {silent}"),
                 remedy,
@@ -98,12 +99,12 @@ impl Assessment<'_> {
         if let Some(name) =
             left_out.find(|name| group.volumes.iter().any(|volume| volume.name == **name))
         {
-            let remedy = "`copies: 0` lets a failover go on without it";
+            let remedy = "set `copies: 0` on that volume to fail over without it";
             return Some(Obstacle { cause: format!("{name} is not copied"), remedy });
         }
 
         let cause = self.grantor_error(group.owner, grantors)?;
-        Some(Obstacle { cause, remedy: "look at the disks of standby and witness" })
+        Some(Obstacle { cause, remedy: "check the disks of the standby and the witness" })
     }
 
     /// Returns whether both `grantors` renew the owner's lease, and the standby has a recent copy of each volume.
@@ -130,8 +131,9 @@ impl Assessment<'_> {
 
         if let Some(error) = lease.and_then(|lease| lease.error.as_ref()) {
             let error = printable_prefix(error, REASON_LENGTH_MAX);
-            let message = format!("{volumes}: the lease of {owner} fails: {error}");
-            self.problems.push(problem(Reason::LeaseFails, message, "raptor tries again"));
+            let message =
+                format!("{volumes}: there is a problem with the lease of {owner}: {error}");
+            self.problems.push(problem(Reason::LeaseFails, message, "raptor keeps retrying"));
         }
         if let Some(lease) = lease
             && lease.is_expired
@@ -142,7 +144,7 @@ impl Assessment<'_> {
             );
             let command = format!("raptor volume recover {}", group.volumes.first()?.name);
             let remedy = format!(
-                "if the missing members will not return, `{command}` goes on with the data on {owner}"
+                "if the missing members will not return, run `{command}` to continue with the data on {owner}"
             );
             self.problems.push(problem(Reason::LeaseExpired, message, &remedy));
         }

@@ -51,7 +51,7 @@ fn status_warns_until_another_computer_has_the_moved_data() {
         assess_protection("shop", &moved(), &members, &Computers::default(), &mut statuses)
     };
 
-    assert!(warnings(Vec::new())[0].to_string().contains("no other computer has"));
+    assert!(warnings(Vec::new())[0].to_string().contains("no other host has"));
     assert_eq!(warnings(vec![snapshot(1, 0)]).len(), 1);
     assert!(warnings(vec![snapshot_of_the_move()]).is_empty());
 }

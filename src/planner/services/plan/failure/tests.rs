@@ -38,7 +38,7 @@ fn add_db(view: &mut AppView, state: TaskState) {
 fn task_with_data_may_take_for_ever_unless_its_file_has_a_check() {
     let view = update(with_data("1"), with_data("2"), vec![late()]);
     assert_eq!(plan(&view).steps, []);
-    assert!(plan(&view).waiting[0].reason.contains("`healthcheck` sets a limit"));
+    assert!(plan(&view).waiting[0].reason.contains("`healthcheck` to set a time limit"));
     let checked = ServiceTarget { has_healthcheck: true, ..with_data("2") };
     assert!(fails(&update(with_data("1"), checked, vec![late()])));
     assert!(fails(&update(target(1, "1"), target(1, "2"), vec![late()])));

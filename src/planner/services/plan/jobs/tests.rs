@@ -322,7 +322,7 @@ fn stopping_a_job_that_hangs_fails_its_deploy() {
     }
     world.settle();
     assert!(world.job().is_none());
-    assert_eq!(world.failures, ["job: somebody has stopped it"]);
+    assert_eq!(world.failures, ["job: it was stopped manually"]);
     assert_eq!(world.web(), ["r1"]);
 }
 

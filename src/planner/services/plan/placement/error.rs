@@ -10,14 +10,17 @@ use raptor_model::shell::hint_argument;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
     /// Every member is unreachable.
-    #[error("no member answers")]
+    #[error("no member is reachable")]
     NoReachableMember,
     /// Every reachable member has `accept.tasks` set to false.
-    #[error("every member refuses tasks: `accept.tasks` is false in its own file")]
+    #[error(
+        "no member accepts tasks: `accept.tasks` is false in each member's local configuration"
+    )]
     AllRefuseTasks,
     /// The service needs Docker, and no member that accepts tasks has a responding engine.
     #[error(
-        "{} Docker that answers; `raptor spawn` and `raptor slave` install it with `--server-type docker`",
+        "{} reachable Docker engine; to install Docker, pass `--server-type docker` to `raptor spawn` or \
+         `raptor slave`",
         who_lacks(only_member.as_ref())
     )]
     NoDocker {
@@ -26,7 +29,8 @@ pub enum PlacementError {
     },
     /// No member has a CPU that can run the image.
     #[error(
-        "its image is for {}, and no member has such a processor; use or build an image for theirs",
+        "its image is for {}, and no member has a matching architecture; use or build an image for the \
+         members' architecture",
         image_architectures.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
     )]
     WrongArchitecture {
@@ -34,15 +38,16 @@ pub enum PlacementError {
         image_architectures: BTreeSet<String>,
     },
     /// The placement rules of the service exclude all remaining members.
-    #[error("no member is one that its `placement` allows{0}")]
+    #[error("no member matches its `placement` rules{0}")]
     NotAllowed(ExcludedMembers),
     /// Some member has Docker, but none of those that the placement rules allow.
-    #[error("Docker is missing or does not answer on the members that may run it{0}")]
+    #[error("Docker is missing or unreachable on the members that may run it{0}")]
     NoDockerWhereAllowed(ExcludedMembers),
     /// No allowed member has the runtime plug-in that the service needs.
     #[error(
         "no member that may run it has the provider {plugin}; install an executable \
-         runtimes/raptor-runtime-{plugin} in a member's home, or write `type: process`{excluded}"
+         runtimes/raptor-runtime-{plugin} in raptor's home directory on a member, or use `type: \
+         process`{excluded}"
     )]
     NoPlugin {
         /// The name of the missing plug-in.
@@ -54,7 +59,7 @@ pub enum PlacementError {
     #[error("no member that could run it has all the paths that it mounts")]
     MissingPaths,
     /// The service reserves more memory than any allowed member has in total.
-    #[error("no member has the {megabytes} MB that it reserves")]
+    #[error("no member has the {megabytes} MB of memory that it reserves")]
     TooLarge {
         /// The memory that each task reserves.
         megabytes: u64,
@@ -63,10 +68,12 @@ pub enum PlacementError {
     #[error("it has data, and only stand-ins could run it; name one in `x-machines` to allow that")]
     OnlyStandIns,
     /// Every member that could run the service is drained.
-    #[error("every member that could run it is drained; `raptor drain NODE --undo` ends that")]
+    #[error(
+        "every member that could run it is drained; run `raptor drain NODE --undo` to use one again"
+    )]
     AllDrained,
     /// Other tasks have reserved too much memory on every suitable member.
-    #[error("no member has the {megabytes} MB free that it reserves")]
+    #[error("no member has the {megabytes} MB of free memory that it reserves")]
     NoFreeMemory {
         /// The memory that each task reserves.
         megabytes: u64,
@@ -75,7 +82,9 @@ pub enum PlacementError {
     #[error("its port is in use on every member that could run it")]
     PortInUse,
     /// Every suitable member already has as many tasks of the service as the Compose file allows.
-    #[error("every member that could run it has {max_per_member} of its tasks")]
+    #[error(
+        "every member that could run it already has {max_per_member} of its tasks, which is the limit"
+    )]
     ReplicaLimit {
         /// The most replicas that one member may run.
         max_per_member: u32,
@@ -119,7 +128,7 @@ pub enum PlacementError {
     },
 
     /// The service is exclusive, and may still be running on an unreachable member.
-    #[error("{owner} does not answer and may still run it; it must not run twice")]
+    #[error("{owner} is unreachable and may still be running it; it must not run twice")]
     MayStillRun {
         /// The unreachable member that has the right to run the service.
         owner: Name,
@@ -165,7 +174,10 @@ impl fmt::Display for ExcludedMembers {
             Self::Nobody => Ok(()),
             Self::Workers => formatter.write_str("; workers run only services that ask for them"),
             Self::RefusingMember(name) => {
-                write!(formatter, "; {name} refuses tasks: `accept.tasks` is false in its own file")
+                write!(
+                    formatter,
+                    "; {name} does not accept tasks: `accept.tasks` is false in its local configuration"
+                )
             }
         }
     }
@@ -197,7 +209,7 @@ impl fmt::Display for SuggestedMove {
         let service = hint_argument(&self.service);
         write!(
             formatter,
-            "`raptor service move {service} {}` brings them together",
+            "run `raptor service move {service} {}` to bring them together",
             self.destination
         )
     }

@@ -206,7 +206,10 @@ fn memory_of_running_tasks_is_not_given_twice() {
     let apps = BTreeMap::from([("blog".to_owned(), other), ("shop".to_owned(), shop)]);
     let plans = plan_all(&apps, &members(3));
     assert_eq!(BTreeSet::from_iter(starts(&plans["blog"])), [node(2), node(3)].into());
-    assert_eq!(plans["shop"].waiting[0].reason, "no member has the 5000 MB free that it reserves");
+    assert_eq!(
+        plans["shop"].waiting[0].reason,
+        "no member has the 5000 MB of free memory that it reserves"
+    );
 }
 
 #[test]
@@ -240,7 +243,7 @@ fn deploy_without_room_for_all_replicas_fails() {
         let mut view = view(&[("web", large(1))]);
         view.tasks = vec![task("web", 1, node(1))];
         deploy(&mut view, ServiceTarget { fingerprint: fingerprint.into(), ..large(3) });
-        let reason = "no member has the 5000 MB free that it reserves".to_owned();
+        let reason = "no member has the 5000 MB of free memory that it reserves".to_owned();
         let failure = raptor_model::AttemptFailure { service: "web".to_owned(), reason };
         let steps = dry_run(view, &members(2));
         assert!(
@@ -389,7 +392,7 @@ fn split_data_stops_only_the_task_on_the_outdated_volume_and_names_the_remedy() 
     assert!(split.volumes.is_empty());
     assert_eq!(
         split.waiting[0].reason,
-        "db is on m2, and logs is on m1; `raptor service move shop/db m2` brings them together"
+        "db is on m2, and logs is on m1; run `raptor service move shop/db m2` to bring them together"
     );
 }
 
