@@ -250,9 +250,10 @@ async fn explain_full_disk(
             let name = hint_argument(&volume.name);
             return AgentError::Conflict(format!(
                 "{error}. Nothing was changed. The disk is too full to unpack the snapshot beside {name}. \
-                 To free space, run `raptor service stop {app}`, save the present data with \
+                 To free space, stop the services that use it with `raptor service stop {app}/SERVICE`, \
+                 save the present data with \
                  `raptor volume snapshot {name}` if you need it, and delete files inside {}. \
-                 Then restore again, and run `raptor service start {app}`",
+                 Then restore again, and run `raptor service start {app}/SERVICE`",
                 directory.display()
             ));
         }

@@ -89,7 +89,8 @@ pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<()
                 "cannot remove {app}: raptor cannot reach {names}, so the app may have failed over"
             );
             let hint = format!(
-                "`raptor service stop {app}` stops it here; to remove it, bring back or evict {names}"
+                "to remove the app, bring back or evict {names}; \
+                 to stop one of its services here, run `raptor service stop {app}/SERVICE`"
             );
             return Err(CommandError::remote(message).with_hint(hint));
         }

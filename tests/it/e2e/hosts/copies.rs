@@ -110,14 +110,14 @@ volumes: {data: {x-raptor: {pause: 30s}}}
     owner.sh(&format!("echo new >{DATA}/table; yes >{DATA}/log 2>/dev/null || true"));
     let restore = "volume restore full_data --at good --yes";
     let failed = raptor(restore).run().status(1);
-    failed.stderr_contains("`raptor service stop full`").stderr_contains(DATA);
+    failed.stderr_contains("`raptor service stop full/SERVICE`").stderr_contains(DATA);
     assert_eq!(owner.sh(&format!("cat {DATA}/table")).trim(), "new");
 
-    raptor("service stop full --yes").success();
+    raptor("service stop full/db --yes").success();
     raptor("volume snapshot full_data kept").success();
     owner.sh(&format!("rm {DATA}/*"));
     raptor(restore).success();
-    raptor("service start full").success();
+    raptor("service start full/db").success();
     assert_eq!(owner.sh(&format!("cat {DATA}/table")).trim(), "old");
 
     raptor("volume restore full_data --at kept --as saved --node b").success();
