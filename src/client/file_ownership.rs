@@ -131,7 +131,7 @@ mod tests {
             chown(&file, Some(77), None).unwrap();
             chown(directory.path().join("state"), Some(77), None).unwrap();
             let hint = chown_hint(&file).unwrap();
-            assert!(hint.contains(&format!(" {}` gives", directory.path().display())), "{hint}");
+            assert!(hint.contains(&format!(" {}` to make", directory.path().display())), "{hint}");
             // The nearest directory that belongs to this user decides.
             chown(&inner, Some(77), None).unwrap();
             let hint = chown_hint(&inner.join("contexts.json")).unwrap();

@@ -45,7 +45,7 @@ pub enum SnapshotError {
     },
     /// The listing of this directory exceeds the size limit of a restic tree.
     #[error(
-        "the directory {0} has too many entries for a snapshot; spread its files over subdirectories"
+        "the directory {0} has too many or too large files for a snapshot; spread its files over subdirectories"
     )]
     ExceedsFormat(String),
     /// The volume with this name was deleted or moved while the snapshot was taken.

@@ -1104,7 +1104,7 @@ mod tests {
         let (problem, remedy) = describe_engine_problem(&missing, "vagrant");
         assert_eq!(problem, "has no Docker");
         assert!(remedy.contains("--compute-type vagrant --server-type docker"), "{remedy}");
-        assert!(describe_engine_problem(&missing, ADOPTED).1.starts_with("`raptor slave"));
+        assert!(describe_engine_problem(&missing, ADOPTED).1.starts_with("run `raptor slave"));
         let denied = DockerError::EngineDenied { message: String::new() };
         assert!(describe_engine_problem(&denied, LOCAL_DRIVER).1.contains("the group docker"));
     }

@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(texts, ["could not create web-0", "could not create web-15"]);
         assert_eq!(written[0].error.as_deref(), Some("no quota"));
         let at = |minute: u64| Moment::at(Duration::from_secs(minute * 60));
-        let failing = "every attempt to create a machine of hetzner fails: no quota";
+        let failing = "every attempt to create a machine of compute type hetzner fails: no quota";
         assert_eq!(events.failing(at(20)).unwrap().to_string(), failing);
         assert_eq!(events.failing(at(30)), None);
         let done = finish(&mut events, 20, &StepOutcome::Done);

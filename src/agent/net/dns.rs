@@ -333,6 +333,7 @@ async fn keep_redirect(address: Ipv4Addr, port: u16, handle: DnsHandle) {
     }
 }
 
+// `doctor/survey.sh` in the client looks for the words "processes here can use".
 fn describe(resolver: &ResolverConfig) -> String {
     match resolver {
         ResolverConfig::Resolved { interface } => {

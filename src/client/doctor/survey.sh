@@ -35,7 +35,7 @@ if ! grep -qs '"compute_type": "local"' "$home/agent/agent.json"; then
   section host_name; if grep -qsw -- "$(uname -n)" /etc/hosts; then echo yes; else resolves "$(uname -n)"; fi
   section mesh_name
   case $status in
-    *'programs here can use'*) resolves "$(echo "$status" | sed -n 's/^  "name": "\(.*\)",$/\1/p').raptor" ;;
+    *'processes here can use'*) resolves "$(echo "$status" | sed -n 's/^  "name": "\(.*\)",$/\1/p').raptor" ;;
   esac
   section ufw; ! has ufw || within 3 ufw status verbose
   section firewalld; ! has firewall-cmd || within 3 firewall-cmd --list-all 2>/dev/null

@@ -185,6 +185,9 @@ async fn access_log_has_each_request_once_and_no_control_character() {
     until(async || read().lines().count() == 2).await;
     let log = read();
     assert!(log.contains(r" out 192.0.2.1 GET a:81 /x?\xc2\x9b2J 200 "), "{log}");
-    assert!(log.contains(" GET a:81 /admin 401 ") && log.ends_with("a password\n"), "{log}");
+    assert!(
+        log.contains(" GET a:81 /admin 401 ") && log.ends_with("a password are required\n"),
+        "{log}"
+    );
     assert!(!directory("b").exists());
 }

@@ -125,7 +125,7 @@ fn deleted_file_is_data_removal_and_a_missing_path_is_no_change() {
     project.deploy(mounts);
     fs::remove_file(project.path("data/a")).unwrap();
     let lines = project.deploy(mounts).changes.lines();
-    assert_eq!(lines, ["1 file changes in paths that services write", "  - ./data/a"]);
+    assert_eq!(lines, ["1 file changes in paths that services write to", "  - ./data/a"]);
     let revision = project.spec().revision();
     fs::remove_dir_all(project.path("data")).unwrap();
     let files = project.deploy(mounts);

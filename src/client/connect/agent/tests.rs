@@ -50,7 +50,10 @@ fn unix(path: &Path) -> Endpoint {
 async fn error_without_a_cluster_suggests_spawn() {
     let home = tempfile::tempdir().unwrap();
     let error = open(&Session::new(home.path())).await.unwrap_err().render(false);
-    assert!(error.starts_with("error: there is no cluster yet\n  hint: `raptor spawn`"), "{error}");
+    assert!(
+        error.starts_with("error: there is no cluster yet\n  hint: run `raptor spawn`"),
+        "{error}"
+    );
     let error =
         open(&Session { cluster: Some("lab".parse().unwrap()), ..Session::new(home.path()) })
             .await

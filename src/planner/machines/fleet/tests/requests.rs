@@ -61,7 +61,14 @@ fn machines_whose_removal_is_cancelled_are_not_requested_again() {
         scenario.view.mark_known_for.insert(request_id(number), SECOND);
     }
     assert_eq!(requested(&scenario), 0, "{:?}", scenario.lines());
-    assert_eq!(scenario.lines().iter().filter(|line| line.starts_with("keep local-")).count(), 2);
+    assert_eq!(
+        scenario
+            .lines()
+            .iter()
+            .filter(|line| line.starts_with("cancel the removal of local-"))
+            .count(),
+        2
+    );
     scenario.view.rules.get_mut("default").unwrap().min = 5;
     assert_eq!(requested(&scenario), 1);
 }
