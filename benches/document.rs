@@ -19,8 +19,8 @@ const GROUP: u64 = 100;
 type Failure = Box<dyn std::error::Error>;
 
 fn main() -> Result<(), Failure> {
-    if let Some(folder) = std::env::var_os(OPEN) {
-        let opened = open(Path::new(&folder))?;
+    if let Some(directory) = std::env::var_os(OPEN) {
+        let opened = open(Path::new(&directory))?;
         println!("{}", resident()?);
         drop(opened);
         return Ok(());
@@ -48,8 +48,8 @@ fn genesis() -> Result<Genesis, Failure> {
     Ok(Genesis { founder: key().node_id(), nonce: 1, name: "bench".parse()? })
 }
 
-fn open(folder: &Path) -> Result<OpenedStore, Failure> {
-    Ok(DocumentStore::open(folder, &genesis()?, key().node_id())?)
+fn open(directory: &Path) -> Result<OpenedStore, Failure> {
+    Ok(DocumentStore::open(directory, &genesis()?, key().node_id())?)
 }
 
 fn now() -> Timestamp {
@@ -68,14 +68,14 @@ fn busy() -> Result<Duration, Failure> {
     Ok(Duration::from_nanos(nanos.split(' ').next().ok_or("no time")?.parse()?))
 }
 
-/// Memory of a new process that has opened `folder`.
-fn resident_after_open(folder: &Path) -> Result<u64, Failure> {
-    let output = Command::new(std::env::current_exe()?).env(OPEN, folder).output()?;
+/// Memory of a new process that has opened `directory`.
+fn resident_after_open(directory: &Path) -> Result<u64, Failure> {
+    let output = Command::new(std::env::current_exe()?).env(OPEN, directory).output()?;
     Ok(String::from_utf8(output.stdout)?.trim().parse()?)
 }
 
-fn disk(folder: &Path) -> Result<u64, Failure> {
-    std::fs::read_dir(folder)?.map(|file| Ok(file?.metadata()?.len())).sum()
+fn disk(directory: &Path) -> Result<u64, Failure> {
+    std::fs::read_dir(directory)?.map(|file| Ok(file?.metadata()?.len())).sum()
 }
 
 fn megabytes(bytes: u64) -> String {
@@ -99,8 +99,8 @@ fn keep(opened: &mut OpenedStore, group: &[Batch]) -> Result<(), Failure> {
 
 fn counters() -> Result<(), Failure> {
     let count: u64 = std::env::var("WRITES").map_or(Ok(1_000_000), |count| count.parse())?;
-    let (folder, key) = (tempfile::tempdir()?, key());
-    let mut opened = open(folder.path())?;
+    let (directory, key) = (tempfile::tempdir()?, key());
+    let mut opened = open(directory.path())?;
     let mut round = |range: std::ops::Range<u64>| -> Result<Duration, Failure> {
         let mut took = Duration::ZERO;
         for first in range.step_by(usize::try_from(GROUP)?) {
@@ -118,13 +118,13 @@ fn counters() -> Result<(), Failure> {
     };
     round(0..1_000)?;
     let early = round(1_000..11_000)?;
-    let (disk_before, memory_before) = (disk(folder.path())?, resident()?);
+    let (disk_before, memory_before) = (disk(directory.path())?, resident()?);
     round(11_000..count)?;
     let late = round(count..count + 10_000)?;
     let slower = late.as_secs_f64() / early.as_secs_f64();
     show(
         &format!("{count} writes to 100 keys: disk grew by"),
-        &megabytes(disk(folder.path())?.saturating_sub(disk_before)),
+        &megabytes(disk(directory.path())?.saturating_sub(disk_before)),
         "< 5 MB",
     );
     show("memory grew by", &megabytes(resident()?.saturating_sub(memory_before)), "< 3 MB");
@@ -154,7 +154,7 @@ fn exchange(
     let offer = client.offer(now());
     let summary = server.summarise(&offer, now(), 1)?;
     let request = client.request(&summary)?;
-    let answer = server.answer(&request.message)?;
+    let answer = server.respond_to_sync(&request.message)?;
     let mut incoming = BatchReceiver::default();
     for frame in frames(&answer.batches) {
         incoming.add(&frame)?;
@@ -166,8 +166,8 @@ fn exchange(
 
 fn newcomer() -> Result<(), Failure> {
     let (_, server) = entries(10_000)?;
-    let folder = tempfile::tempdir()?;
-    let OpenedStore { mut store, mut document, .. } = open(folder.path())?;
+    let directory = tempfile::tempdir()?;
+    let OpenedStore { mut store, mut document, .. } = open(directory.path())?;
     let start = Instant::now();
     exchange(&mut document, &server, |document, batches| {
         store.append(std::slice::from_ref(&batches))?;

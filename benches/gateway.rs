@@ -38,12 +38,12 @@ struct Proxy {
 }
 
 fn main() {
-    let folder = tempfile::Builder::new().prefix("rb").tempdir_in("/tmp").unwrap();
+    let directory = tempfile::Builder::new().prefix("rb").tempdir_in("/tmp").unwrap();
     let task = start_task();
     let mut proxies = vec![Proxy::new("baseline: no proxy", task, None)];
-    proxies.push(raptor(folder.path(), task));
-    proxies.extend(nginx(folder.path(), task));
-    proxies.extend(caddy(folder.path(), task));
+    proxies.push(raptor(directory.path(), task));
+    proxies.extend(nginx(directory.path(), task));
+    proxies.extend(caddy(directory.path(), task));
     thread::sleep(Duration::from_secs(2));
     for proxy in &mut proxies {
         proxy.idle = proxy.process.as_ref().map(|process| Memory::of(process.id()));
@@ -142,8 +142,8 @@ fn free_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
-fn raptor(folder: &Path, task: SocketAddr) -> Proxy {
-    let home = folder.join("r");
+fn raptor(directory: &Path, task: SocketAddr) -> Proxy {
+    let home = directory.join("r");
     let process = on_first_core(&RAPTOR)
         .env("RAPTOR_HOME", &home)
         .args(["agent", "gateway"])
@@ -160,16 +160,16 @@ fn raptor(folder: &Path, task: SocketAddr) -> Proxy {
     Proxy::new("raptor", reports[0].address.unwrap(), Some(process))
 }
 
-fn nginx(folder: &Path, task: SocketAddr) -> Option<Proxy> {
+fn nginx(directory: &Path, task: SocketAddr) -> Option<Proxy> {
     let program = find("nginx")?;
-    let (address, file) = (free_address(), folder.join("nginx.conf"));
-    let folder = folder.display();
+    let (address, file) = (free_address(), directory.join("nginx.conf"));
+    let directory = directory.display();
     let text = format!(
-        "daemon off; master_process off; pid {folder}/nginx.pid; error_log /dev/null;
+        "daemon off; master_process off; pid {directory}/nginx.pid; error_log /dev/null;
          events {{ worker_connections 1024; }}
          http {{
-             access_log off; client_body_temp_path {folder}; proxy_temp_path {folder};
-             fastcgi_temp_path {folder}; uwsgi_temp_path {folder}; scgi_temp_path {folder};
+             access_log off; client_body_temp_path {directory}; proxy_temp_path {directory};
+             fastcgi_temp_path {directory}; uwsgi_temp_path {directory}; scgi_temp_path {directory};
              keepalive_requests 100000000;
              upstream task {{ server {task}; keepalive 64; keepalive_requests 100000000; }}
              server {{ listen {address}; location / {{
@@ -183,9 +183,9 @@ fn nginx(folder: &Path, task: SocketAddr) -> Option<Proxy> {
     Some(Proxy::new("nginx", address, Some(process)))
 }
 
-fn caddy(folder: &Path, task: SocketAddr) -> Option<Proxy> {
+fn caddy(directory: &Path, task: SocketAddr) -> Option<Proxy> {
     let program = find("caddy")?;
-    let (address, file) = (free_address(), folder.join("Caddyfile"));
+    let (address, file) = (free_address(), directory.join("Caddyfile"));
     let text = format!(
         "{{\n admin off\n auto_https off\n}}\nhttp://:{} {{\n reverse_proxy {task}\n}}\n",
         address.port()
@@ -193,7 +193,7 @@ fn caddy(folder: &Path, task: SocketAddr) -> Option<Proxy> {
     fs::write(&file, text).unwrap();
     let process = on_first_core(&program)
         .env("GOMAXPROCS", "1")
-        .env("HOME", folder)
+        .env("HOME", directory)
         .args(["run", "--adapter", "caddyfile", "--config"])
         .arg(&file)
         .spawn()
@@ -203,8 +203,9 @@ fn caddy(folder: &Path, task: SocketAddr) -> Option<Proxy> {
 
 fn find(program: &str) -> Option<std::path::PathBuf> {
     let path = std::env::var_os("PATH")?;
-    let found =
-        std::env::split_paths(&path).map(|folder| folder.join(program)).find(|it| it.is_file());
+    let found = std::env::split_paths(&path)
+        .map(|directory| directory.join(program))
+        .find(|it| it.is_file());
     if found.is_none() {
         println!("{program} is not installed");
     }

@@ -172,16 +172,16 @@ fn slave(hosts: &Hosts, ports: &[u16]) {
 }
 
 fn play(hosts: &Hosts, ports: &[u16]) {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let lines = ports.iter().map(|port| {
         format!(
             "host-{port} ansible_host=127.0.0.1 ansible_port={port} ansible_user=root \
              ansible_python_interpreter=/usr/bin/python3\n"
         )
     });
-    let inventory = folder.path().join("inventory");
+    let inventory = directory.path().join("inventory");
     fs::write(&inventory, lines.collect::<String>()).unwrap();
-    let playbook = folder.path().join("playbook.yml");
+    let playbook = directory.path().join("playbook.yml");
     let text = format!(
         "- hosts: all\n  gather_facts: false\n  tasks:\n  - copy: {{src: {:?}, dest: /tmp/ansible, \
          mode: '0755'}}\n  - command: /bin/true\n  - command: /bin/true\n  - command: /bin/true\n",
@@ -189,14 +189,14 @@ fn play(hosts: &Hosts, ports: &[u16]) {
     );
     fs::write(&playbook, text).unwrap();
     let mut command = Command::new("ansible-playbook");
-    command.env("HOME", folder.path()).env("ANSIBLE_HOST_KEY_CHECKING", "False");
+    command.env("HOME", directory.path()).env("ANSIBLE_HOST_KEY_CHECKING", "False");
     command.env("ANSIBLE_PIPELINING", "True").env("LC_ALL", "C.UTF-8");
     command.args(["--forks", &ports.len().to_string(), "--private-key"]).arg(hosts.key());
     run(command.arg("-i").arg(&inventory).arg(&playbook));
 }
 
 fn deploy(hosts: &Hosts, ports: &[u16]) {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let key = hosts.key().display().to_string();
     let hosts = ports.iter().map(|port| {
         format!(
@@ -206,15 +206,15 @@ fn deploy(hosts: &Hosts, ports: &[u16]) {
         )
     });
     let inventory = format!("hosts = [\n{}]\n", hosts.collect::<String>());
-    fs::write(folder.path().join("inventory.py"), inventory).unwrap();
+    fs::write(directory.path().join("inventory.py"), inventory).unwrap();
     let operations = format!(
         "from pyinfra.operations import files, server\n\
          files.put(src={:?}, dest=\"/tmp/pyinfra\", mode=\"755\")\n\
          for number in range(3):\n    server.shell(name=str(number), commands=[\"/bin/true\"])\n",
         RAPTOR.display().to_string()
     );
-    fs::write(folder.path().join("deploy.py"), operations).unwrap();
+    fs::write(directory.path().join("deploy.py"), operations).unwrap();
     let mut command = Command::new("pyinfra");
-    command.env("HOME", folder.path()).env("LC_ALL", "C.UTF-8").current_dir(folder.path());
+    command.env("HOME", directory.path()).env("LC_ALL", "C.UTF-8").current_dir(directory.path());
     run(command.args(["-y", "inventory.py", "deploy.py"]));
 }

@@ -79,7 +79,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
             compute_type: record.compute_type.clone(),
             server_type: record.server_type.clone(),
             labels: record.labels.clone(),
-            drives: Some(BTreeMap::from([("cloud".to_owned(), "cloud".to_owned())])),
+            driver_scopes: Some(BTreeMap::from([("cloud".to_owned(), "cloud".to_owned())])),
             capacity: Capacity::default(),
             is_restarting: false,
         };
@@ -105,19 +105,19 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
         default_server_type: "headless".to_owned(),
         sources: SourceSettings::default(),
         computers: Computers::default(),
-        serving: BTreeSet::new(),
+        members_with_tasks: BTreeSet::new(),
         running_jobs: BTreeSet::new(),
         machines,
         tombstones: BTreeMap::new(),
         members,
-        lease_known_for: BTreeMap::new(),
+        claim_known_for: BTreeMap::new(),
         mark_known_for: BTreeMap::new(),
         time_left: BTreeMap::new(),
         listings: BTreeMap::new(),
         data: BTreeMap::new(),
         busy: BTreeSet::new(),
         settled_for: Duration::from_secs(9_999),
-        tended_for: Duration::from_secs(9_999),
+        managed_for: Duration::from_secs(9_999),
         not_synced: None,
     }
 }
@@ -126,7 +126,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
 fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
     let member = |(number, node): (usize, &NodeId)| {
         let member = MemberView {
-            refuses_tasks: false,
+            rejects_tasks: false,
             role: Role::Full,
             name: format!("m{number}").parse().unwrap(),
             labels: BTreeMap::new(),
@@ -136,12 +136,12 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
             is_drained: false,
             has_docker: true,
             plugins: [].into(),
-            is_full: false,
+            is_disk_full: false,
             architecture: "amd64".to_owned(),
             memory_bytes: 0,
             reserved_bytes: 0,
             tasks: 0,
-            computer: *node,
+            host: *node,
             is_stand_in: false,
         };
         (*node, member)

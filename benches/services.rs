@@ -156,8 +156,8 @@ fn failover() {
 
 /// Deploys this program as a service whose tasks answer `word`.
 fn deploy(user: &User, port: u16, replicas: usize, word: &str) {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("compose.yaml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("compose.yaml");
     let program = std::env::current_exe().unwrap();
     let text = format!(
         "name: bench

@@ -35,7 +35,7 @@ const DATABASES: &str = include_str!("../tests/support/databases.dockerfile");
 struct Bank {
     user: User,
     machines: Vec<LocalMachine>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     image: String,
     app: String,
     volume: String,
@@ -60,14 +60,15 @@ fn main() {
 }
 
 fn database() {
-    let (user, folder) = (User::new(), tempfile::tempdir().unwrap());
-    fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{DATABASES}", image())).unwrap();
-    fs::write(folder.path().join("databases.sh"), include_str!("../tests/support/databases.sh"))
+    let (user, directory) = (User::new(), tempfile::tempdir().unwrap());
+    fs::write(directory.path().join("Dockerfile"), format!("FROM {}\n{DATABASES}", image()))
         .unwrap();
-    let image = docker(&["build", "--quiet", folder.path().to_str().unwrap()]);
+    fs::write(directory.path().join("databases.sh"), include_str!("../tests/support/databases.sh"))
+        .unwrap();
+    let image = docker(&["build", "--quiet", directory.path().to_str().unwrap()]);
     let app = format!("bench{}", std::process::id());
     let (machines, volume) = (user.spawn_local(2), format!("{app}_db"));
-    let bank = Bank { user, machines, folder, image, app, volume };
+    let bank = Bank { user, machines, directory, image, app, volume };
     bank.busy();
     bank.quiet();
     bank.recover();
@@ -90,8 +91,8 @@ services:
 volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
 "
         );
-        fs::write(self.folder.path().join("compose.yaml"), text).unwrap();
-        run(self.user.raptor(&["deploy"]).current_dir(&self.folder));
+        fs::write(self.directory.path().join("compose.yaml"), text).unwrap();
+        run(self.user.raptor(&["deploy"]).current_dir(&self.directory));
     }
 
     fn container(&self) -> String {
@@ -133,7 +134,7 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
         self.deploy(0);
         let data = docker(&["volume", "inspect", "--format={{.Mountpoint}}/", &self.volume]);
         let (repository, mirror) =
-            (self.folder.path().join("restic"), self.folder.path().join("rsync"));
+            (self.directory.path().join("restic"), self.directory.path().join("rsync"));
         restic(&repository, &["init"]);
         let round = |name: &str| {
             self.as_postgres("pgbench -n -t 60 && psql -c checkpoint");
@@ -524,7 +525,7 @@ fn rsync(from: &str, to: &Path) -> f64 {
         .unwrap()
 }
 
-fn size(folder: &Path) -> f64 {
-    let output = run(Command::new("du").arg("-sb").arg(folder)).stdout;
+fn size(directory: &Path) -> f64 {
+    let output = run(Command::new("du").arg("-sb").arg(directory)).stdout;
     String::from_utf8_lossy(&output).split_whitespace().next().unwrap().parse().unwrap()
 }

@@ -11,11 +11,11 @@ use clap_complete::Shell;
 use raptor::cli::arguments::Arguments;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let folder = std::env::args_os().nth(1).map(PathBuf::from).ok_or("usage: manual FOLDER")?;
-    fs::create_dir_all(&folder)?;
-    clap_mangen::generate_to(Arguments::command(), &folder)?;
+    let directory = std::env::args_os().nth(1).map(PathBuf::from).ok_or("usage: manual FOLDER")?;
+    fs::create_dir_all(&directory)?;
+    clap_mangen::generate_to(Arguments::command(), &directory)?;
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-        clap_complete::generate_to(shell, &mut Arguments::command(), "raptor", &folder)?;
+        clap_complete::generate_to(shell, &mut Arguments::command(), "raptor", &directory)?;
     }
     Ok(())
 }

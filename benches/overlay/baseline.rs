@@ -77,7 +77,7 @@ pub fn run(arguments: &[String]) {
     let carrier = Straight { other, endpoint: endpoint.parse().unwrap() };
     let start = Instant::now();
     let clock = Arc::new(move || Moment::at(start.elapsed()));
-    let data = socket.leave_receiving().unwrap();
+    let data = socket.hand_over_receiving().unwrap();
     let pump = TunWorker::start(Arc::new(carrier), device.file(), data, own, clock).unwrap();
     println!("ready");
     let _closed = std::io::stdin().read(&mut [0]);

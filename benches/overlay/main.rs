@@ -39,21 +39,21 @@ fn main() {
     }
     let is = |word: &str| arguments.iter().any(|argument| argument == word);
     world::build();
-    let folder = tempfile::tempdir().unwrap();
-    let outcome = std::panic::catch_unwind(|| measure(folder.path(), is("quick"), is("pause")));
+    let directory = tempfile::tempdir().unwrap();
+    let outcome = std::panic::catch_unwind(|| measure(directory.path(), is("quick"), is("pause")));
     raptor::sweep(&["a", "b", "c"]);
     if outcome.is_err() {
         std::process::exit(1);
     }
 }
 
-fn measure(folder: &std::path::Path, is_quick: bool, pauses: bool) {
+fn measure(directory: &std::path::Path, is_quick: bool, pauses: bool) {
     let servers =
         ["b", "c"].map(|name| world::Running::start(world::inside(name, "iperf3").arg("-s")));
     let limits = limit_pair();
-    let aes = raptor::cluster(folder, &["a", "b", "c"], "aes0", false);
-    let chacha = raptor::cluster(folder, &["a", "b"], "cha0", true);
-    let peers = if is_quick { Vec::new() } else { peers::start_all(folder) };
+    let aes = raptor::cluster(directory, &["a", "b", "c"], "aes0", false);
+    let chacha = raptor::cluster(directory, &["a", "b"], "cha0", true);
+    let peers = if is_quick { Vec::new() } else { peers::start_all(directory) };
     let mut targets = vec![
         Target::new("the wire (veth, no program)", "10.81.0.2"),
         Target::new(LIMIT, "fc00::b"),

@@ -33,7 +33,7 @@ fn version(line: &str) -> String {
 
 /// Starts all installed programs and prints their versions, and the names of the missing ones. To measure
 /// another version, put it first in `PATH`.
-pub fn start_all(folder: &Path) -> Vec<Peer> {
+pub fn start_all(directory: &Path) -> Vec<Peer> {
     let all: [(&str, &str, &str, Start); 4] = [
         ("wireguard-go", "wireguard-go", "wireguard-go --version", wireguard),
         ("yggdrasil", "yggdrasil", "yggdrasil -version | grep -i version", yggdrasil),
@@ -50,9 +50,9 @@ pub fn start_all(folder: &Path) -> Vec<Peer> {
             .success();
         if is_there {
             println!("{name}: {}", version(asked));
-            let folder = folder.join(name);
-            fs::create_dir_all(&folder).unwrap();
-            peers.push(start(&folder));
+            let directory = directory.join(name);
+            fs::create_dir_all(&directory).unwrap();
+            peers.push(start(&directory));
         } else {
             println!("!!! MISSING: {name} is not installed (apt-get install {name}): not compared");
         }
@@ -70,11 +70,11 @@ fn device_exists(namespace: &str, device: &str) -> bool {
         .success()
 }
 
-fn wireguard(folder: &Path) -> Peer {
+fn wireguard(directory: &Path) -> Peer {
     let mut running = Vec::new();
     let keys: Vec<(PathBuf, String)> = ["a", "b"]
         .map(|name| {
-            let path = folder.join(name);
+            let path = directory.join(name);
             shell(&format!("umask 077; wg genkey > {}", path.display()));
             let public = shell(&format!("wg pubkey < {}", path.display()));
             (path, public.trim().to_owned())
@@ -113,7 +113,7 @@ fn wireguard(folder: &Path) -> Peer {
     Peer { name: "wireguard-go", one_hop: "fd81::2".into(), two_hops: None, _running: running }
 }
 
-fn yggdrasil(folder: &Path) -> Peer {
+fn yggdrasil(directory: &Path) -> Peer {
     let mut running = Vec::new();
     let mut addresses = Vec::new();
     for (name, listen, peer) in [
@@ -123,7 +123,7 @@ fn yggdrasil(folder: &Path) -> Peer {
         ("a", "", "tcp://10.81.0.2:7200"),
         ("c", "", "tcp://10.82.0.1:7200"),
     ] {
-        let path = folder.join(format!("{name}.conf"));
+        let path = directory.join(format!("{name}.conf"));
         let text = shell("yggdrasil -genconf -json");
         let mut config: serde_json::Value = serde_json::from_str(&text).unwrap();
         let list =
@@ -148,8 +148,8 @@ fn yggdrasil(folder: &Path) -> Peer {
     }
 }
 
-fn nebula(folder: &Path) -> Peer {
-    let at = folder.display();
+fn nebula(directory: &Path) -> Peer {
+    let at = directory.display();
     shell(&format!("cd {at} && nebula-cert ca -name bench"));
     let mut running = Vec::new();
     for (index, name) in ["a", "b"].into_iter().enumerate() {
@@ -165,7 +165,7 @@ fn nebula(folder: &Path) -> Peer {
              firewall:\n  outbound: [{{port: any, proto: any, host: any}}]\n  \
              inbound: [{{port: any, proto: any, host: any}}]\n"
         );
-        let path = folder.join(format!("{name}.yml"));
+        let path = directory.join(format!("{name}.yml"));
         fs::write(&path, config).unwrap();
         let mut command = inside(name, "nebula");
         running.push(Running::start(command.arg("-config").arg(&path)));
@@ -174,10 +174,10 @@ fn nebula(folder: &Path) -> Peer {
     Peer { name: "nebula", one_hop: "10.91.0.2".into(), two_hops: None, _running: running }
 }
 
-fn tinc(folder: &Path) -> Peer {
+fn tinc(directory: &Path) -> Peer {
     let mut running = Vec::new();
     for (index, name) in ["a", "b"].into_iter().enumerate() {
-        let home = folder.join(name);
+        let home = directory.join(name);
         fs::create_dir_all(home.join("hosts")).unwrap();
         let number = index + 1;
         let connect = if name == "a" { "ConnectTo = b\n" } else { "" };
@@ -200,10 +200,10 @@ fn tinc(folder: &Path) -> Peer {
             home.display()
         ));
     }
-    let at = folder.display();
+    let at = directory.display();
     shell(&format!("cp {at}/a/hosts/a {at}/b/hosts/; cp {at}/b/hosts/b {at}/a/hosts/"));
     for name in ["b", "a"] {
-        let home = folder.join(name);
+        let home = directory.join(name);
         let pid = home.join("pid");
         let mut command = inside(name, "tincd");
         command.arg("-c").arg(&home).arg("-D").arg(format!("--pidfile={}", pid.display()));

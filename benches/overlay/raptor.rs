@@ -50,14 +50,14 @@ fn raptor(namespace: &str, home: &Path) -> Command {
 /// Creates a cluster with an agent in each of `namespaces`. Each joins through the previous one. `interface`
 /// is the name of their network interfaces.
 pub fn cluster(
-    folder: &Path,
+    directory: &Path,
     namespaces: &[&'static str],
     interface: &str,
     is_portable: bool,
 ) -> Vec<Member> {
     let mut members: Vec<Member> = Vec::new();
     for namespace in namespaces {
-        let home = folder.join(format!("{interface}-{namespace}"));
+        let home = directory.join(format!("{interface}-{namespace}"));
         fs::create_dir_all(&home).unwrap();
         let config = serde_json::json!({
             "mesh": {"listen": "[::]:0", "interface": {"name": interface, "enabled": "on"}}

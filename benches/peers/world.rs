@@ -44,9 +44,10 @@ pub struct World {
 }
 
 pub fn build_image() -> String {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{DOCKERFILE}", image())).unwrap();
-    docker(&["build", "--quiet", folder.path().to_str().unwrap()])
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("Dockerfile"), format!("FROM {}\n{DOCKERFILE}", image()))
+        .unwrap();
+    docker(&["build", "--quiet", directory.path().to_str().unwrap()])
 }
 
 impl World {

@@ -32,7 +32,7 @@ pub fn engine_socket() -> String {
 /// The path of the Docker client, which needs only the C library.
 pub fn client() -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut found = std::env::split_paths(&path).map(|folder| folder.join("docker"));
+    let mut found = std::env::split_paths(&path).map(|directory| directory.join("docker"));
     let found = found.find(|file| file.is_file());
     fs::canonicalize(found.unwrap_or_else(|| panic!("docker is not installed")))
         .unwrap()
@@ -42,7 +42,7 @@ pub fn client() -> String {
 
 /// Containers with an sshd that accepts one key. Dropping this removes them by their ids.
 pub struct Hosts {
-    folder: TempDir,
+    directory: TempDir,
     /// Docker's ids.
     pub ids: Vec<String>,
     /// Their addresses.
@@ -59,10 +59,10 @@ ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
 impl Hosts {
     /// Creates a key but no host yet.
     pub fn prepare() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let key = folder.path().join("key");
+        let directory = tempfile::tempdir().unwrap();
+        let key = directory.path().join("key");
         run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key));
-        Self { folder, ids: Vec::new(), addresses: Vec::new() }
+        Self { directory, ids: Vec::new(), addresses: Vec::new() }
     }
 
     /// Starts `count` containers at once, and waits until `ssh` works on each.
@@ -99,7 +99,7 @@ impl Hosts {
 
     /// The key for all hosts.
     pub fn key(&self) -> PathBuf {
-        self.folder.path().join("key")
+        self.directory.path().join("key")
     }
 
     /// `ssh root@ADDRESS COMMAND` without prompts.

@@ -22,10 +22,10 @@ pub fn processes_with(words: &[&str]) -> Vec<u32> {
     found
 }
 
-/// The supervisor and the agent with the home `folder`. The supervisor comes first, so that it cannot restart
+/// The supervisor and the agent with the home `directory`. The supervisor comes first, so that it cannot restart
 /// the agent when both are killed in this order.
-pub fn processes_of(folder: &Path) -> Vec<u32> {
-    let home = format!("--home {} ", folder.display());
+pub fn processes_of(directory: &Path) -> Vec<u32> {
+    let home = format!("--home {} ", directory.display());
     let [supervisors, agents] =
         ["agent supervise", "agent run"].map(|command| processes_with(&["raptor", &home, command]));
     [supervisors, agents].concat()
@@ -73,10 +73,10 @@ pub struct Memory {
 impl Memory {
     /// The memory of `pid`.
     pub fn of(pid: u32) -> Self {
-        let folder = format!("/proc/{pid}");
+        let directory = format!("/proc/{pid}");
         let megabytes = |file: &str, name| {
             #[expect(clippy::cast_precision_loss, reason = "far below 2^52 kilobytes")]
-            let kilobytes = field(&Path::new(&folder).join(file), name) as f64;
+            let kilobytes = field(&Path::new(&directory).join(file), name) as f64;
             kilobytes * 1024.0 / 1e6
         };
         Self {

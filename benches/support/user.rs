@@ -18,16 +18,16 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Dropping this destroys all machines that were created from its home.
 pub struct User {
-    folder: TempDir,
+    directory: TempDir,
     destroys: bool,
 }
 
 impl User {
     /// A new home, with a path that is short enough for unix sockets in it.
     pub fn new() -> Self {
-        let folder = tempfile::Builder::new().prefix("rb").tempdir_in("/tmp").unwrap();
-        fs::create_dir_all(folder.path().join("r")).unwrap();
-        Self { folder, destroys: true }
+        let directory = tempfile::Builder::new().prefix("rb").tempdir_in("/tmp").unwrap();
+        fs::create_dir_all(directory.path().join("r")).unwrap();
+        Self { directory, destroys: true }
     }
 
     /// A new home with this `mutable_config.json`.
@@ -46,13 +46,13 @@ impl User {
 
     /// The value of `RAPTOR_HOME`.
     fn home(&self) -> PathBuf {
-        self.folder.path().join("r")
+        self.directory.path().join("r")
     }
 
     /// Runs `raptor` with this home.
     pub fn raptor(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&*RAPTOR);
-        command.env("HOME", self.folder.path()).env("RAPTOR_HOME", self.home());
+        command.env("HOME", self.directory.path()).env("RAPTOR_HOME", self.home());
         command.env("RAPTOR_YES", "1").args(arguments);
         command
     }
@@ -77,8 +77,9 @@ impl User {
 
     /// The local machines of the only cluster, by name.
     pub fn machines(&self) -> Vec<LocalMachine> {
-        let clusters = folders(&self.home().join("machines"));
-        let mut machines: Vec<_> = clusters.iter().flat_map(|cluster| folders(cluster)).collect();
+        let clusters = directories(&self.home().join("machines"));
+        let mut machines: Vec<_> =
+            clusters.iter().flat_map(|cluster| directories(cluster)).collect();
         machines.sort();
         machines.into_iter().map(|home| LocalMachine { home }).collect()
     }
@@ -96,9 +97,9 @@ impl Drop for User {
     }
 }
 
-/// The visible folders in `folder`, or nothing if it does not exist.
-fn folders(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+/// The visible folders in `directory`, or nothing if it does not exist.
+fn directories(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     entries.filter(|path| path.is_dir() && !path.to_string_lossy().contains("/.")).collect()
 }
 

@@ -30,7 +30,7 @@ use raptor_store::secrets::{
     AgeIdentity, AgeRecipient, BackupMacKey, Decryptor, SealError, seal_key,
 };
 use raptor_sys::clock::{self, RandomError, wall_clock};
-use raptor_sys::files::{FileError, create_folder, write_atomic};
+use raptor_sys::files::{FileError, create_directory, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
@@ -160,13 +160,13 @@ pub fn install_modules(
     let mut installed = Vec::new();
     for (name, content) in modules {
         let is_plain = |part: &str| !part.is_empty() && part != "." && part != "..";
-        let path = home.modules_folder().join(name);
+        let path = home.modules_directory().join(name);
         let Ok(bytes) = BASE64.decode(content.as_bytes()) else { continue };
         if Path::new(name).is_absolute() || !name.split('/').all(is_plain) || path.exists() {
             continue;
         }
 
-        create_folder(path.parent().unwrap_or(home.root()))?;
+        create_directory(path.parent().unwrap_or(home.root()))?;
         write_atomic(&path, &bytes)?;
         installed.push(name.clone());
     }
@@ -225,7 +225,7 @@ pub struct RestoreTarget {
 ///
 /// Fails if the random number generator fails. A secret that cannot be decrypted is not an error; it is listed in
 /// [`RestoreChanges::lost`].
-pub fn restored(
+pub fn restore_changes(
     document: &Value,
     key: &AgeIdentity,
     target: &RestoreTarget,
@@ -277,7 +277,7 @@ pub fn restored(
 }
 
 /// Returns the batches of changes that write the configuration `layer` into the document of a new cluster.
-pub fn first_configuration(layer: &Value) -> Vec<Vec<FieldChange>> {
+pub fn initial_configuration_changes(layer: &Value) -> Vec<Vec<FieldChange>> {
     split_into_batches(configuration_changes(Some(layer)))
 }
 
@@ -387,7 +387,7 @@ mod tests {
         });
         let key = AgeIdentity::from_seed(&[1; 32]);
         let restored =
-            restored(&document, &key, &new_cluster(1), Timestamp::from_millis(1)).unwrap();
+            restore_changes(&document, &key, &new_cluster(1), Timestamp::from_millis(1)).unwrap();
         let written: Vec<Vec<String>> =
             restored.batches.iter().map(|batch| batch.iter().map(path).collect()).collect();
         assert_eq!(written.len(), 3, "{written:?}");
@@ -413,7 +413,8 @@ mod tests {
         let running = RestoreTarget { ancestors: None, ..new_cluster(1) };
         let key = AgeIdentity::from_seed(&[1; 32]);
 
-        let restored = restored(&document, &key, &running, Timestamp::from_millis(1)).unwrap();
+        let restored =
+            restore_changes(&document, &key, &running, Timestamp::from_millis(1)).unwrap();
         let paths: Vec<String> = restored.batches.iter().flatten().map(path).collect();
         assert_eq!(paths, ["volumes.shop.histories.db.generations.first", "apps", "config"]);
     }
@@ -438,7 +439,7 @@ mod tests {
         let thief = json!({node(2).to_string(): {"name": "laptop", "stolen": true}});
         let document = json!({"secrets": secrets, "members": thief});
         let rotate = |target: &RestoreTarget| {
-            let restored = restored(&document, &key, target, now).unwrap();
+            let restored = restore_changes(&document, &key, target, now).unwrap();
             let written = restored.batches.concat();
             let FieldChange::Set { path, value } =
                 &written[usize::from(target.ancestors.is_some())]

@@ -36,7 +36,7 @@ use crate::cluster::controller_driver::{
     Backoff, Controller, ControllerDriver, ReconcileResult, Requeue,
 };
 use crate::cluster::facts::Fact;
-use crate::cluster::faults::{Fault, Subsystem, some_names};
+use crate::cluster::faults::{Fault, Subsystem, abridged_names};
 use crate::cluster::handle::Command;
 use crate::cluster::observations::BanView;
 use crate::cluster::view::ClusterView;
@@ -142,7 +142,7 @@ impl Bans {
     /// Removes the packet filter permanently, which unblocks all addresses on this machine.
     pub(crate) fn retire(&self) {
         lock(&self.filter).take();
-        release(&self.home);
+        remove_rules(&self.home);
     }
 
     /// Updates the packet filter and the file to match the ban list. Returns the faults that occurred.
@@ -314,7 +314,7 @@ fn update_filter(
     now: Timestamp,
 ) -> Option<BanFault> {
     let is_needed = !wanted.is_empty();
-    if view.shares_computer {
+    if view.shares_host {
         return is_needed.then_some(BanFault::SharesComputer);
     }
 
@@ -354,13 +354,15 @@ fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
         members.entry(problem).or_default().push(name);
     }
     let sentences = members.into_iter();
-    sentences.map(|(problem, names)| format!("bans on {}: {problem}", some_names(&names))).collect()
+    sentences
+        .map(|(problem, names)| format!("bans on {}: {problem}", abridged_names(&names)))
+        .collect()
 }
 
 /// Removes the nftables rules for the bans of the member in `home`, and logs a warning if that fails.
 ///
 /// The caller must ensure that the member's agent does not install the rules again.
-pub fn release(home: &Home) {
+pub fn remove_rules(home: &Home) {
     let Ok((key, file)) = initialise::load(home) else { return };
     let filter = BanFilter::new(key.node_id().address());
     if !file.description.is_local()
@@ -372,7 +374,7 @@ pub fn release(home: &Home) {
 }
 
 fn file_path(home: &Home) -> PathBuf {
-    home.agent_folder().join("bans.json")
+    home.agent_directory().join("bans.json")
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use crate::cluster::document::DocumentView;
 use crate::cluster::facts::Fact;
-use crate::cluster::handle::{AgentHandle, Command};
+use crate::cluster::handle::{Command, EventLoopHandle};
 use crate::cluster::observations::FleetObservation;
 use crate::cluster::view::ViewReader;
 
@@ -33,11 +33,11 @@ use crate::cluster::view::ViewReader;
 pub(crate) struct Cluster {
     genesis: Arc<Genesis>,
     view: ViewReader,
-    event_loop: AgentHandle,
+    event_loop: EventLoopHandle,
 }
 
 impl Cluster {
-    pub(crate) fn new(genesis: Genesis, view: ViewReader, event_loop: AgentHandle) -> Self {
+    pub(crate) fn new(genesis: Genesis, view: ViewReader, event_loop: EventLoopHandle) -> Self {
         Self { genesis: Arc::new(genesis), view, event_loop }
     }
 
@@ -58,7 +58,7 @@ impl Cluster {
     }
 
     /// Returns the handle of the event loop, for commands that only one feature sends.
-    pub(crate) fn event_loop(&self) -> &AgentHandle {
+    pub(crate) fn event_loop(&self) -> &EventLoopHandle {
         &self.event_loop
     }
 

@@ -36,7 +36,7 @@ use crate::blobs::artefact_fetcher::ArtefactFetcher;
 use crate::blobs::images::ImageCleaner;
 use crate::blobs::project_fetcher::ProjectFetcher;
 use crate::cluster::Cluster;
-use crate::cluster::handle::AgentHandle;
+use crate::cluster::handle::EventLoopHandle;
 use crate::cluster::view::ViewWriter;
 use crate::daemon::apps::AppController;
 use crate::fleet::{FleetContext, FleetController, FleetRequests};
@@ -83,7 +83,7 @@ pub struct AgentSettings {
     /// Whether and how to create the network interface that carries IP traffic between members.
     pub interface: InterfaceSettings,
     /// The settings of the DNS server that resolves the names of members and services.
-    pub names: DnsSettings,
+    pub dns: DnsSettings,
     /// The existing network that the cluster uses, as an interface name or an address range; `None` for any
     /// network.
     pub network: Option<String>,
@@ -92,7 +92,7 @@ pub struct AgentSettings {
     /// The kinds of work that this machine accepts from other members.
     pub accept: AcceptConfig,
     /// The policy that restricts which members this member links to. `mesh` contains a copy.
-    pub pin: LinkPolicy,
+    pub link_policy: LinkPolicy,
 }
 
 /// An agent that has loaded its state and opened its sockets, but does nothing until [`Self::run`] is called.
@@ -189,7 +189,7 @@ pub async fn start(
     let streams = network_thread
         .enter(|| StreamEndpoint::with_settings(&key, trust, channel, stream_settings))?;
 
-    let (handle, commands) = AgentHandle::new();
+    let (handle, commands) = EventLoopHandle::new();
     let (inbox, reports) = mpsc::channel(INBOX_CAPACITY);
     let PortMapper { moved, mapping, reports: mapped } = map_port(settings.maps_port, &*socket);
     let cluster_id = genesis.cluster_id();
@@ -200,7 +200,7 @@ pub async fn start(
     let interface = open_interface(&settings.interface, &file, &mesh, &mut *socket, clock);
     let is_external = settings.network.is_some();
     let (names, name_handle) =
-        start_dns(&settings.names, &genesis, &file, &interface, is_external, &home).await;
+        start_dns(&settings.dns, &genesis, &file, &interface, is_external, &home).await;
 
     let client = PeerClient::new(streams.clone(), handle.clone(), Arc::clone(&peer_table));
     let view = ViewWriter::new(key.node_id(), file.description.name.clone());
@@ -216,7 +216,7 @@ pub async fn start(
     );
     let peers = PeerServer::new(context.clone(), Arc::clone(&peer_table), &home);
 
-    file.description.ssh_port = machine_facts::answering_ssh_port(file.description.ssh_port).await;
+    file.description.ssh_port = machine_facts::listening_ssh_port(file.description.ssh_port).await;
     let remembered = remembered_endpoints(&home, &file);
     let parts = CoreParts {
         home: home.clone(),
@@ -235,7 +235,7 @@ pub async fn start(
         socket,
         interface,
         names: name_handle,
-        link_policy: settings.pin,
+        link_policy: settings.link_policy,
         is_external,
         moved,
         mesh,
@@ -305,7 +305,7 @@ async fn retire(
     delivery::retire(home, me).await;
     retire_tasks(host, home, cluster, me).await?;
     // This comes last, because a fence kills nothing once its lease file is gone.
-    raptor_sys::memory_folder::remove(&home.memory_link());
+    raptor_sys::memory_directory::remove(&home.memory_link());
     Ok(())
 }
 
@@ -343,7 +343,7 @@ fn spawn_controllers(agent: &AgentContext, hooks: HookQueue) -> JoinSet<()> {
         driver.run(TickWatcher::new(agent.ring())),
         driver.run(ImageCleaner::new(images.clone())),
         driver.run(DiskMonitor::new(cluster.clone(), images.clone(), home.root().to_owned())),
-        driver.run(ModuleMonitor::new(cluster.clone(), home.health_folder())),
+        driver.run(ModuleMonitor::new(cluster.clone(), home.health_directory())),
         driver.run(Orders::new(home, cluster.clone(), Arc::clone(agent.vault()))),
         driver.run(Delivery::new(home, cluster, Arc::clone(agent.vault()), https_problems)),
     ]);
@@ -404,7 +404,7 @@ async fn start_dns(
 ) -> (DnsService, DnsHandle) {
     let is_reachable = is_external || interface.name().is_some();
     let is_local = file.description.is_local();
-    let directory = home.agent_folder();
+    let directory = home.agent_directory();
     let cluster = genesis.name.clone();
     DnsService::start(settings, cluster, is_local, interface.name(), is_reachable, &directory).await
 }

@@ -176,7 +176,7 @@ impl FleetController {
         let failing = Vec::from_iter(self.step_events.failing(now));
         self.context.cluster.announce(Fact::Faults(Subsystem::Fleet, failing)).await;
 
-        if view.has_nothing_to_tend() {
+        if view.has_nothing_to_manage() {
             return if self.membership.has_pending_change() {
                 BUSY_INTERVAL
             } else {
@@ -205,7 +205,7 @@ impl FleetController {
             }
         }
 
-        let is_calm = plan.is_calm() && !self.membership.has_pending_change();
+        let is_calm = plan.is_idle() && !self.membership.has_pending_change();
         if is_calm && self.executor.busy().is_empty() { CALM_INTERVAL } else { BUSY_INTERVAL }
     }
 
@@ -261,7 +261,7 @@ impl FleetController {
         self.observer.set_defaults(&config, &modules);
 
         let settings = ExecutorSettings {
-            concurrent: usize::from(config.spawn.concurrent),
+            max_parallel: usize::from(config.spawn.concurrent),
             identity_file: None,
             sudo: SudoAuth::default(),
             force: false,
@@ -274,7 +274,7 @@ impl FleetController {
             cluster: self.context.cluster.genesis().name.clone(),
             config,
             modules,
-            secrets: self.context.vault.source(),
+            secrets: self.context.vault.secret_lookup(),
             settings,
             progress: Arc::new(NoProgress),
             interrupt: self.interrupt.subscribe(),

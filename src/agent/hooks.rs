@@ -60,7 +60,7 @@ impl HookRunner {
     /// Runs the hooks of the queued events, until all clones of their [`HookQueue`] are dropped.
     pub(crate) async fn serve(self, mut events: mpsc::Receiver<QueuedEvent>) {
         while let Some(QueuedEvent { event, mut details }) = events.recv().await {
-            if event.is_of_fleet() {
+            if event.is_fleet_event() {
                 // These are the members when the hook runs, not when its event was queued.
                 details["members"] = json!(self.cluster.members().await.ok());
             }
@@ -93,7 +93,7 @@ impl HookQueue {
     /// Queues an event. [`HookRunner::run`] describes `details`.
     pub(crate) fn notify(&self, event: HookEvent, details: Value) {
         // Hundreds of tasks may fail at once. They must leave space for fleet events.
-        let has_space = event.is_of_fleet() || self.0.capacity() > QUEUE_CAPACITY / 2;
+        let has_space = event.is_fleet_event() || self.0.capacity() > QUEUE_CAPACITY / 2;
 
         if !has_space || self.0.try_send(QueuedEvent { event, details }).is_err() {
             tracing::warn!(event = event.name(), "event dropped: earlier hooks take too long");

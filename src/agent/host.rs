@@ -202,5 +202,5 @@ pub trait Socket: Send + Sync {
     /// # Errors
     ///
     /// Fails if the socket for the data plane cannot be set up. This socket then keeps receiving.
-    fn leave_receiving(&mut self) -> io::Result<DataSocket>;
+    fn hand_over_receiving(&mut self) -> io::Result<DataSocket>;
 }

@@ -22,13 +22,13 @@ use raptor_model::{
     SecretKey, Subject, Timestamp,
 };
 use raptor_store::journal::{EventError, JournalStore, Selection, SeriesId, SignedEvent};
-use raptor_sys::clock::value_id;
+use raptor_sys::clock::random_id;
 use raptor_sys::files::FileError;
 use raptor_sys::task::{spawn, spawn_blocking};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
-use crate::cluster::handle::{AgentHandle, Command};
+use crate::cluster::handle::{Command, EventLoopHandle};
 use crate::cluster::observations::{JournalMember, JournalView};
 use crate::journal::replication::Outbox;
 use crate::peers::client::PeerClient;
@@ -63,7 +63,7 @@ struct SharedJournal {
     key: SecretKey,
     cluster: ClusterId,
     directory: PathBuf,
-    handle: AgentHandle,
+    handle: EventLoopHandle,
     client: PeerClient,
     /// The journal's file, which is opened on first use.
     store: Arc<tokio::sync::Mutex<Option<JournalStore>>>,
@@ -84,13 +84,13 @@ impl JournalHandle {
         home: &Home,
         key: &SecretKey,
         cluster: ClusterId,
-        handle: &AgentHandle,
+        handle: &EventLoopHandle,
         client: &PeerClient,
     ) -> Self {
         Self(Arc::new(SharedJournal {
             key: key.clone(),
             cluster,
-            directory: home.journal_folder(),
+            directory: home.journal_directory(),
             handle: handle.clone(),
             client: client.clone(),
             store: Arc::default(),
@@ -139,7 +139,7 @@ impl JournalHandle {
         if let Some(known) = store.read(known.as_slice())?.pop() {
             return Ok(view.event(known));
         }
-        if !store.journal().has_room(&event) {
+        if !store.journal().has_space_for(&event) {
             let reason = "this member has sent as many user events in the last day as the journal can \
                           keep for members that are away; send fewer or smaller ones";
             return Err(AgentError::Conflict(reason.to_owned()).into());
@@ -166,7 +166,7 @@ impl JournalHandle {
         }
 
         self.in_background(move |this| async move {
-            let id = value_id().map_err(|error| AgentError::Unavailable(error.to_string()))?;
+            let id = random_id().map_err(|error| AgentError::Unavailable(error.to_string()))?;
             this.append(NewEvent { id, ..event }).await.map(drop)
         });
     }

@@ -41,7 +41,7 @@ use raptor_mesh::{
     EchoToken, JoinRequestId, LocalEndpoints, Mesh, PacketChannelDriver, StreamEndpoint,
 };
 use raptor_model::{Genesis, Moment, Name, NodeId, Problem, SecretKey, Timestamp};
-use raptor_planner::machines::{Capacity, UnknownHolders};
+use raptor_planner::machines::{Capacity, UnknownRecipients};
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::store::RepairNote;
 use raptor_store::document::{Document, Records};
@@ -51,7 +51,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::cluster::document::DocumentView;
 use crate::cluster::facts::ModuleReport;
 use crate::cluster::faults::{Fault, Faults};
-use crate::cluster::handle::{AgentHandle, ReplySender};
+use crate::cluster::handle::{EventLoopHandle, ReplySender};
 use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ViewWriter;
 use crate::fleet::FleetHandle;
@@ -127,7 +127,7 @@ pub(crate) struct CoreParts {
     pub packet_channel: PacketChannelDriver,
     pub streams: StreamEndpoint,
     pub peer_table: Arc<PeerTable>,
-    pub handle: AgentHandle,
+    pub handle: EventLoopHandle,
     pub features: FeatureHandles,
     pub view: ViewWriter,
     pub clock: Clock,
@@ -186,7 +186,7 @@ pub(crate) struct Core {
     /// The evicted members that are still contacted, each with the end of its grace period.
     recently_evicted: BTreeMap<NodeId, Moment>,
     /// The recipients of secrets that have no member record in the document.
-    unknown_holders: UnknownHolders,
+    unknown_recipients: UnknownRecipients,
     /// The members that are trusted although the document does not list them yet, each with the time when that
     /// trust expires.
     introduced: BTreeMap<NodeId, Moment>,
@@ -297,7 +297,7 @@ impl Core {
             known_before: parts.remembered.keys().copied().collect(),
             contacts: Contacts::default(),
             recently_evicted: BTreeMap::new(),
-            unknown_holders: UnknownHolders::default(),
+            unknown_recipients: UnknownRecipients::default(),
             introduced: BTreeMap::new(),
             leaving: None,
             ahead_of: None,

@@ -11,7 +11,7 @@ use data_encoding::BASE64;
 use futures_util::{Stream, StreamExt as _, stream};
 use raptor_api::metrics::count;
 use raptor_api::ring::{
-    EVERY_MS_DEFAULT, EVERY_MS_RANGE, NextLap, NextLapAnswer, OfferToken, PassToken,
+    EVERY_MS_DEFAULT, EVERY_MS_RANGE, NextLap, NextLapResponse, OfferToken, PassToken,
 };
 use raptor_api::{AgentError, Lap, MetricFamily, MetricKind, Request, WatchRing};
 use raptor_machines::config::Home;
@@ -165,7 +165,7 @@ pub(crate) struct TickWatcher {
 struct LastLap {
     /// The member that reported the lap.
     monitor: NodeId,
-    /// The lap's number, from [`NextLapAnswer::seen`].
+    /// The lap's number, from [`NextLapResponse::seen`].
     number: u64,
 }
 
@@ -241,7 +241,7 @@ async fn request_next_lap(
 }
 
 /// Handles a watcher's request as the monitor: starts a lap if one is due, and waits up to [`HOLD_TIME`] for a lap.
-pub async fn next_lap(agent: RingContext, request: NextLap) -> Result<NextLapAnswer, AgentError> {
+pub async fn next_lap(agent: RingContext, request: NextLap) -> Result<NextLapResponse, AgentError> {
     let state = &agent.ring;
     let every = lap_interval(request.every_ms)?;
     let seen = request.seen.unwrap_or_else(|| lock(&state.station).latest_lap());
@@ -251,14 +251,16 @@ pub async fn next_lap(agent: RingContext, request: NextLap) -> Result<NextLapAns
     loop {
         let returned = state.returned.notified();
         let now = state.clock.now();
-        let step = lock(&state.station).watch((now, wall_clock()), &ring, seen, every);
+        let step = lock(&state.station).watch(now, wall_clock(), &ring, seen, every);
         match step {
-            MonitorStep::Answer(lap) => return Ok(NextLapAnswer { seen: lap.lap, lap: Some(lap) }),
+            MonitorStep::Respond(lap) => {
+                return Ok(NextLapResponse { seen: lap.lap, lap: Some(lap) });
+            }
             MonitorStep::Start(handover) => {
                 spawn(start_lap(agent.clone(), ring.clone(), handover));
             }
             MonitorStep::Wait(_) if now >= deadline => {
-                return Ok(NextLapAnswer { seen, lap: None });
+                return Ok(NextLapResponse { seen, lap: None });
             }
             MonitorStep::Wait(until) => {
                 let _ = timeout(until.min(deadline).since(now), returned).await;

@@ -16,13 +16,13 @@ use raptor_api::request::StoredSecrets;
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
-use raptor_model::secret::{SecretRefusal, refusal};
+use raptor_model::secret::{SecretAccessError, refusal};
 use raptor_model::{
     AppSpec, FieldChange, Name, NodeId, SecretExposure, SecretOwner, SecretRecord, SecretRecords,
     Selector, Timestamp,
 };
 use raptor_planner::machines::Rewrap;
-pub use raptor_store::secrets::VaultError;
+pub use raptor_store::secrets::SecretReadError;
 use raptor_store::secrets::{
     AgeRecipient, AppKey, Decryptor, PROOF_SECRET, SealError, seal, seal_key,
 };
@@ -47,9 +47,9 @@ pub struct Vault {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AppSecretError {
     #[error(transparent)]
-    Refused(SecretRefusal),
+    Refused(SecretAccessError),
     #[error("secret {name}: {error}")]
-    Unreadable { name: String, error: VaultError },
+    Unreadable { name: String, error: SecretReadError },
 }
 
 impl Vault {
@@ -77,7 +77,7 @@ impl Vault {
     /// # Errors
     ///
     /// Fails if the secret does not exist, if none of the vault's keys is a recipient, or if the value is damaged.
-    pub fn open(&self, name: &str) -> Result<Zeroizing<String>, VaultError> {
+    pub fn open(&self, name: &str) -> Result<Zeroizing<String>, SecretReadError> {
         self.open_in(&self.records(), name)
     }
 
@@ -96,15 +96,15 @@ impl Vault {
         &self,
         records: &SecretRecords,
         name: &str,
-    ) -> Result<Zeroizing<String>, VaultError> {
-        let record = records.get(name).ok_or(VaultError::Unknown)?;
-        let (_, value) = record.current().ok_or(VaultError::Unknown)?;
-        let mut last_error = VaultError::NotForUs;
+    ) -> Result<Zeroizing<String>, SecretReadError> {
+        let record = records.get(name).ok_or(SecretReadError::Unknown)?;
+        let (_, value) = record.current().ok_or(SecretReadError::Unknown)?;
+        let mut last_error = SecretReadError::NotForUs;
         for decryptor in &self.decryptors {
             match decryptor.open(value) {
                 Ok(text) => return Ok(text),
                 Err(SealError::WrongKey) => {}
-                Err(error) => last_error = VaultError::Broken(error),
+                Err(error) => last_error = SecretReadError::Broken(error),
             }
         }
         Err(last_error)
@@ -136,7 +136,7 @@ impl Vault {
         if let Some(secret) = secret
             && let Ok(text) = self.open_for(&app.name, secret)
         {
-            Arc::make_mut(&mut app).open(service, &text);
+            Arc::make_mut(&mut app).unseal(service, &text);
         }
         app
     }
@@ -149,7 +149,10 @@ impl Vault {
 
     /// Returns the key and the decrypted secrets of `app`, with which a deploy finds out which values have changed.
     /// The agent provides them, because many users who deploy have no key of their own.
-    pub(crate) async fn of_app(&self, app: &str) -> Result<StoredSecrets, clock::RandomError> {
+    pub(crate) async fn stored_secrets_of_app(
+        &self,
+        app: &str,
+    ) -> Result<StoredSecrets, clock::RandomError> {
         let names = || -> Vec<String> {
             let records = self.records.borrow();
             let own = records.iter().filter(|(_, record)| record.app() == Some(app));
@@ -182,7 +185,7 @@ impl Vault {
         let is_for_all = records.get(name).is_some_and(|record| record.select.is_empty());
         is_for_all
             && refusal(&records, name, app).is_none()
-            && self.open_in(&records, name) == Err(VaultError::NotForUs)
+            && self.open_in(&records, name) == Err(SecretReadError::NotForUs)
     }
 
     /// Returns the id of a secret's current value, or `None` if the secret does not exist.
@@ -192,7 +195,7 @@ impl Vault {
     }
 
     /// Returns a function with which compute drivers look up and decrypt secrets in this vault.
-    pub fn source(self: &Arc<Self>) -> SecretLookup {
+    pub fn secret_lookup(self: &Arc<Self>) -> SecretLookup {
         let vault = Arc::clone(self);
         Arc::new(move |name| Ok(vault.open(name)?))
     }
@@ -200,7 +203,7 @@ impl Vault {
 
 /// Returns the document changes that store `text` as the new value of `name`, a secret that the members manage.
 /// `public` is stored unencrypted beside the value.
-pub(crate) fn changes(
+pub(crate) fn store_managed_secret_changes(
     document: &Value,
     name: &str,
     note: &str,
@@ -213,7 +216,7 @@ pub(crate) fn changes(
     let mut value = seal(text, full_members(document), &recovery, now, &seed)?;
     value.public = Some(public);
 
-    let id = clock::value_id()?;
+    let id = clock::random_id()?;
     let secret = fields::secret(name);
     Ok(if secret.values().exists(document) {
         // The owner and the selector may be forged, or somebody may be removing the secret at the same time.
@@ -405,7 +408,7 @@ mod tests {
         };
         let name = |text: &str| text.parse().unwrap();
         let vault = Arc::new(Vault::new(vec![Decryptor::member(&key(1))]));
-        assert_eq!(vault.open("mine"), Err(VaultError::Unknown));
+        assert_eq!(vault.open("mine"), Err(SecretReadError::Unknown));
         let mut broken = record(1);
         let value = broken.values.get_mut("a").unwrap();
         value.sealed = value.sealed.replacen(|character| character != 'A', "A", 200);
@@ -413,10 +416,10 @@ mod tests {
             [(name("mine"), record(1)), (name("theirs"), record(2)), (name("broken"), broken)];
         vault.replace(Arc::new(records.map(|(name, record)| (name, Arc::new(record))).into()));
         assert_eq!(vault.open("mine").unwrap().as_str(), "new");
-        assert_eq!(vault.open("theirs"), Err(VaultError::NotForUs));
-        assert!(matches!(vault.open("broken"), Err(VaultError::Broken(_))));
+        assert_eq!(vault.open("theirs"), Err(SecretReadError::NotForUs));
+        assert!(matches!(vault.open("broken"), Err(SecretReadError::Broken(_))));
         assert_eq!(
-            (vault.source())("theirs").unwrap_err().to_string(),
+            (vault.secret_lookup())("theirs").unwrap_err().to_string(),
             "this machine has no key to decrypt it"
         );
     }
@@ -448,7 +451,15 @@ mod tests {
             worker.node_id().to_string(): {"role": "worker"},
         }});
         let now = Timestamp::from_millis(5);
-        let made = changes(&document, "tls-a", "note", "key", "chain".to_owned(), now).unwrap();
+        let made = store_managed_secret_changes(
+            &document,
+            "tls-a",
+            "note",
+            "key",
+            "chain".to_owned(),
+            now,
+        )
+        .unwrap();
         let [FieldChange::Set { path, value }] = made.as_slice() else { panic!("{made:?}") };
         assert_eq!(path.to_string(), "secrets.tls-a");
         let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
@@ -458,7 +469,9 @@ mod tests {
         assert_eq!(Decryptor::member(&full).open(current).unwrap().as_str(), "key");
         assert!(Decryptor::member(&worker).open(current).is_err());
         document["secrets"] = json!({ "tls-a": value });
-        let made = changes(&document, "tls-a", "note", "new", String::new(), now).unwrap();
+        let made =
+            store_managed_secret_changes(&document, "tls-a", "note", "new", String::new(), now)
+                .unwrap();
         let [owner, select, FieldChange::Set { path, .. }] = made.as_slice() else {
             panic!("{made:?}")
         };

@@ -19,7 +19,7 @@ pub(crate) mod logs;
 pub(crate) mod manager;
 pub(crate) mod nested_mounts;
 mod one_off;
-pub(crate) mod project_folder;
+pub(crate) mod project_directory;
 mod project_merge;
 mod restarts;
 pub(crate) mod retirement;
@@ -38,9 +38,9 @@ use crate::host::Host;
 /// Returns the settings with which the member `me` opens the Docker runtime.
 pub(crate) fn docker_settings(host: &dyn Host, home: &Home, me: NodeId) -> DockerRuntimeSettings {
     DockerRuntimeSettings {
-        program: host.docker_binary().to_owned(),
+        cli_binary: host.docker_binary().to_owned(),
         node: me,
         home: home.root().to_owned(),
-        network_lock: home.gateway_folder().join("docker-networks.lock"),
+        network_lock: home.gateway_directory().join("docker-networks.lock"),
     }
 }

@@ -17,13 +17,13 @@ use std::time::Duration;
 use raptor_api::error::chain;
 use raptor_api::{AgentError, ApiClient, WriteRequest, fields};
 use raptor_gateway::client::GatewayClient;
-use raptor_machines::config::{ArtefactStore, Home, load};
+use raptor_machines::config::{ArtefactDirectory, Home, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_machines::provision::install::release_name;
 use raptor_planner::upgrade::{
-    ProgramFile, REFUSED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress,
+    BinaryFile, REFUSED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress,
 };
-use raptor_sys::files::{FileError, OWN_PROGRAM, sha256};
+use raptor_sys::files::{FileError, OWN_BINARY, sha256};
 use raptor_sys::task::spawn_blocking;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
@@ -81,7 +81,7 @@ enum UpgradeError {
 pub(crate) struct UpgradeContext {
     pub(crate) cluster: Cluster,
     pub(crate) tasks: TasksHandle,
-    pub(crate) artefacts: ArtefactStore,
+    pub(crate) artefacts: ArtefactDirectory,
     pub(crate) download_errors: DownloadErrors,
 }
 
@@ -210,7 +210,7 @@ impl Upgrader {
         &self,
         upgrade: &'u Upgrade,
         me: &UpgradeMember,
-    ) -> Result<&'u ProgramFile, SkipReason> {
+    ) -> Result<&'u BinaryFile, SkipReason> {
         // Read the files again, because the machine's owner may have disallowed upgrades since the agent started.
         let accept = load::accept(&self.home).and(load::accept(&sibling_home(&self.home)));
         if !accept.and(self.agent.tasks.accept).takes_upgrades() {
@@ -224,7 +224,7 @@ impl Upgrader {
     }
 
     async fn own_sha256(&self) -> &str {
-        let hash = || File::open(OWN_PROGRAM).and_then(sha256).unwrap_or_default();
+        let hash = || File::open(OWN_BINARY).and_then(sha256).unwrap_or_default();
         self.own_sha256.get_or_init(async || spawn_blocking(hash).await.unwrap_or_default()).await
     }
 
@@ -232,13 +232,13 @@ impl Upgrader {
     async fn prepare_trial(
         &mut self,
         upgrade: &Upgrade,
-        binary: &ProgramFile,
+        binary: &BinaryFile,
         observation: &UpgradeObservation,
     ) -> Result<(), UpgradeError> {
         let library = Library::of(&self.home);
         let sha256 = binary.sha256.clone();
         let release = release_name(&upgrade.version, &sha256);
-        let file = self.agent.artefacts.folder().join(&sha256);
+        let file = self.agent.artefacts.directory().join(&sha256);
         AddRelease { library, release: release.clone(), file, sha256: sha256.clone() }
             .run()
             .await
@@ -289,7 +289,7 @@ impl Upgrader {
 
     /// Waits until the gateway runs the same binary as this agent, and starts a new gateway if that takes too long.
     async fn replace_gateway(&self, timeout_ms: u64) -> Result<(), UpgradeError> {
-        let gateway = GatewayClient::new(&self.home.gateway_folder());
+        let gateway = GatewayClient::new(&self.home.gateway_directory());
         let began = Instant::now();
         let mut is_retried = false;
 

@@ -1,7 +1,7 @@
 //! Snapshots, replication, restores and moves of volumes (`docs/guides/volumes.md`).
 //!
 //! As the `owner` of a volume, a member takes snapshots and sends them to its standbys. As a standby, it keeps those
-//! snapshots in restic repositories (`stores`). Work that reads a volume's files or needs `rustic_core` runs in a
+//! snapshots in restic repositories (`repositories`). Work that reads a volume's files or needs `rustic_core` runs in a
 //! separate process, the [`copier`].
 
 pub mod copier;
@@ -18,9 +18,9 @@ pub(crate) mod owner;
 pub(crate) mod project_restore;
 pub(crate) mod recovery;
 pub(crate) mod refusal;
+mod repositories;
 pub(crate) mod restore;
 mod session;
-mod stores;
 pub(crate) mod survey;
 mod worker_access;
 
@@ -30,9 +30,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_machines::config::{ArtefactStore, Home};
+use raptor_machines::config::{ArtefactDirectory, Home};
 use raptor_runtime::NamedLocks;
-use raptor_sys::files::{create_folder, write_atomic};
+use raptor_sys::files::{create_directory, write_atomic};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn_blocking;
 use serde::Serialize;
@@ -52,7 +52,7 @@ use crate::secrets::Vault;
 use crate::tasks::data_guard::DataGuard;
 use crate::tasks::handle::TasksHandle;
 use crate::volumes::failover::{grantor, holder};
-use crate::volumes::stores::Stores;
+use crate::volumes::repositories::Repositories;
 
 /// The most scheduled snapshots that a member takes at the same time. A copier usually needs under 100 MB of memory.
 /// With a lower limit, the first copies of two large apps would hold up all other apps.
@@ -61,7 +61,7 @@ const SCHEDULED_COPIERS_MAX: usize = 3;
 /// The parts of the agent that volumes use.
 #[derive(Clone)]
 pub(crate) struct VolumeContext {
-    pub(crate) copies: Arc<Copies>,
+    pub(crate) copies: Arc<VolumeState>,
     pub(crate) data_guard: DataGuard,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) home: Home,
@@ -74,15 +74,15 @@ pub(crate) struct VolumeContext {
     pub(crate) journal: JournalHandle,
     pub(crate) vault: Arc<Vault>,
     pub(crate) images: Images,
-    pub(crate) project_files: ArtefactStore,
+    pub(crate) project_files: ArtefactDirectory,
     /// The sender of the request that is being handled.
     pub(crate) caller: Caller,
 }
 
 /// The state that all snapshots, restores, moves and failovers on this member share.
-pub(crate) struct Copies {
+pub(crate) struct VolumeState {
     home: Home,
-    pub(crate) stores: Stores,
+    pub(crate) repositories: Repositories,
     pub(crate) granted: grantor::GrantedLeases,
     holders: holder::Holders,
     /// One lock per app name, which allows one snapshot or restore of the app at a time. Moves and backups also take
@@ -99,11 +99,11 @@ pub(crate) struct Copies {
     next_byte: Mutex<Instant>,
 }
 
-impl Copies {
+impl VolumeState {
     pub(crate) fn new(home: &Home) -> Self {
         Self {
             home: home.clone(),
-            stores: Stores::new(home.snapshots_folder()),
+            repositories: Repositories::new(home.snapshots_directory()),
             granted: grantor::GrantedLeases::new(home),
             holders: holder::Holders::default(),
             work: NamedLocks::default(),
@@ -132,7 +132,7 @@ impl Copies {
 
     /// Returns the directory for an app's working files, such as the shadow copy of its volumes and restic's cache.
     fn scratch(&self, app: &str) -> PathBuf {
-        self.home.services_folder().join("copies").join(app)
+        self.home.services_directory().join("copies").join(app)
     }
 }
 
@@ -140,8 +140,8 @@ impl Copies {
 pub(crate) async fn run(agent: &VolumeContext) {
     tokio::join!(
         owner::run(agent),
-        stores::rekey::run(agent),
-        agent.driver.run(stores::StoreUpkeep::new(agent)),
+        repositories::rekey::run(agent),
+        agent.driver.run(repositories::RepositoryUpkeep::new(agent)),
         failover::run(agent),
         agent.driver.run(offsite::VolumeBackups { agent: agent.clone() })
     );
@@ -160,7 +160,7 @@ async fn write_json(
     blocking(move || {
         let json = serde_json::to_vec(&value)?;
         if let Some(directory) = path.parent() {
-            create_folder(directory).map_err(std::io::Error::other)?;
+            create_directory(directory).map_err(std::io::Error::other)?;
         }
         write_atomic(&path, &json).map_err(std::io::Error::other)
     })

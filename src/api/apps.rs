@@ -776,7 +776,7 @@ pub enum VolumeDriver {
 impl VolumeDriver {
     /// Returns the driver that manages `volume`.
     pub fn of(volume: &AppVolume) -> Self {
-        if volume.is_container { Self::Docker } else { Self::Folder }
+        if volume.is_docker_volume { Self::Docker } else { Self::Folder }
     }
 }
 

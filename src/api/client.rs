@@ -54,7 +54,7 @@ impl ApiClient {
     /// Fails with [`ClientError::Unreachable`] if the socket's path is unusable, or if the HTTP client cannot be
     /// set up.
     pub fn new(socket: &Path) -> Result<Self, ClientError> {
-        Self::through(socket, (), Duration::ZERO)
+        Self::with_tunnel(socket, (), Duration::ZERO)
     }
 
     /// Creates a client for an agent whose Unix socket is forwarded to `socket` by `tunnel`.
@@ -65,16 +65,20 @@ impl ApiClient {
     /// # Errors
     ///
     /// Fails in the same cases as [`Self::new`].
-    pub fn through(
+    pub fn with_tunnel(
         socket: &Path,
         tunnel: impl Any + Send + Sync,
         tunnel_delay: Duration,
     ) -> Result<Self, ClientError> {
-        Ok(Self::over(Arc::new(SocketTransport::new(socket, Box::new(tunnel), tunnel_delay)?)))
+        Ok(Self::with_transport(Arc::new(SocketTransport::new(
+            socket,
+            Box::new(tunnel),
+            tunnel_delay,
+        )?)))
     }
 
     /// Creates a client that sends its requests over `transport`.
-    pub fn over(transport: Arc<dyn Transport>) -> Self {
+    pub fn with_transport(transport: Arc<dyn Transport>) -> Self {
         Self { transport }
     }
 
@@ -158,7 +162,7 @@ impl ApiClient {
     ///
     /// # Errors
     ///
-    /// Fails if the transport fails. An HTTP error status becomes [`ClientError::Refused`] with the agent's error.
+    /// Fails if the transport fails. An HTTP error status becomes [`ClientError::Rejected`] with the agent's error.
     pub async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
         let path = request.path.clone();
         let is_upgrade = request.upgrade.is_some();
@@ -176,7 +180,7 @@ impl ApiClient {
 
         let body = response.into_body().collect().await.ok();
         let error = body.and_then(|body| serde_json::from_slice(&body.to_bytes()).ok());
-        Err(ClientError::Refused(error.unwrap_or_else(|| {
+        Err(ClientError::Rejected(error.unwrap_or_else(|| {
             let message = format!("the agent responded to {path} with status {status}");
             match status {
 // The agent's own errors have a JSON body, so this status means that it lacks the route.
@@ -313,11 +317,12 @@ impl ApiClient {
         match self.read(RawRequest::new(&request)?).await {
             // An SSH connection may break under load. Repeating is safe: if the member is gone, the first
             // request evicted it.
-            Err(ClientError::BrokenOff { .. }) => match self.read(RawRequest::new(&request)?).await
-            {
-                Ok(_) | Err(ClientError::Refused(AgentError::NotFound(_))) => Ok(()),
-                Err(error) => Err(error),
-            },
+            Err(ClientError::Disconnected { .. }) => {
+                match self.read(RawRequest::new(&request)?).await {
+                    Ok(_) | Err(ClientError::Rejected(AgentError::NotFound(_))) => Ok(()),
+                    Err(error) => Err(error),
+                }
+            }
             response => response.map(drop),
         }
     }

@@ -99,7 +99,7 @@ pub fn compose_secret_name(
 ///
 /// `json` is the specification of the attempt's revision. It is written even if the document has it, because
 /// another member may have pruned it concurrently.
-pub fn desire(
+pub fn desired_attempt_changes(
     app: &str,
     record: Option<&AppRecord>,
     attempt: &Attempt,
@@ -151,7 +151,14 @@ pub fn deploy_changes(
     discarded_scale.retain(|service, _| resets_scale(spec, service));
     let deploy = Deploy { discarded_scale, ..deploy.clone() };
 
-    let mut changes = desire(app, record, &attempt, &spec.to_canonical_json(), &deploy, deploy.at);
+    let mut changes = desired_attempt_changes(
+        app,
+        record,
+        &attempt,
+        &spec.to_canonical_json(),
+        &deploy,
+        deploy.at,
+    );
     if record.is_none_or(|record| record.intent.node != Some(node)) {
         changes.push(IntentFields(app).node().set(&node));
     }
@@ -182,7 +189,7 @@ pub fn repeated_deploy_changes(
         return Vec::new();
     }
 
-    let mut changes = desire(
+    let mut changes = desired_attempt_changes(
         &spec.name,
         Some(record),
         &record.intent.desired,
@@ -465,7 +472,7 @@ impl DeployOutcome {
     /// Turns a successful outcome into a failure if a service's port is open on no member, or if another process
     /// has taken an unprivileged port. In the second case, any user of that member could respond to the app's
     /// visitors.
-    pub fn checking_ports(self) -> Self {
+    pub fn fail_if_port_taken(self) -> Self {
         if self.error.is_some() {
             return self;
         }
@@ -554,7 +561,7 @@ mod tests {
             });
             let status = serde_json::from_value(status).unwrap();
             let outcome = DeployOutcome::of(Some(&status), &"b".into());
-            let result = outcome.map(|outcome| outcome.checking_ports().result);
+            let result = outcome.map(|outcome| outcome.fail_if_port_taken().result);
             assert_eq!(result, expected, "{awaits} {desired}");
         }
     }
@@ -572,7 +579,7 @@ mod tests {
             });
             let status = serde_json::from_value(status).unwrap();
             let outcome = DeployOutcome::of(Some(&status), &"b".into()).unwrap();
-            assert_eq!(outcome.checking_ports().result, expected);
+            assert_eq!(outcome.fail_if_port_taken().result, expected);
         }
     }
 

@@ -135,7 +135,7 @@ pub enum ClientError {
     },
     /// The connection broke before the response was complete. The agent may have performed the request.
     #[error("the agent closed the connection while responding to {request}: {why}")]
-    BrokenOff {
+    Disconnected {
         /// The URL path of the request, or its last segment.
         request: String,
         /// The message of the innermost error.
@@ -157,7 +157,7 @@ pub enum ClientError {
     },
     /// The agent has responded with an error.
     #[error(transparent)]
-    Refused(#[from] AgentError),
+    Rejected(#[from] AgentError),
     /// The response is invalid, or comes from an incompatible version of raptor.
     #[error("the agent's response to {request} is not valid: {why}")]
     Malformed {
@@ -169,9 +169,9 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Creates a [`Self::BrokenOff`] for the URL path `request`, with the innermost cause of `error`.
+    /// Creates a [`Self::Disconnected`] for the URL path `request`, with the innermost cause of `error`.
     pub fn broken_off(request: &str, error: &dyn std::error::Error) -> Self {
-        Self::BrokenOff { request: request.to_owned(), why: innermost(error) }
+        Self::Disconnected { request: request.to_owned(), why: innermost(error) }
     }
 
     /// Returns whether the agent is unreachable or shutting down.
@@ -180,8 +180,8 @@ impl ClientError {
             self,
             Self::Unreachable { .. }
                 | Self::TimedOut { .. }
-                | Self::BrokenOff { .. }
-                | Self::Refused(AgentError::Stopping)
+                | Self::Disconnected { .. }
+                | Self::Rejected(AgentError::Stopping)
         )
     }
 
@@ -190,7 +190,7 @@ impl ClientError {
         self.is_agent_gone()
             || matches!(
                 self,
-                Self::Refused(AgentError::Unavailable(_)) | Self::MemberUnreachable { .. }
+                Self::Rejected(AgentError::Unavailable(_)) | Self::MemberUnreachable { .. }
             )
     }
 }
@@ -242,10 +242,10 @@ impl From<ClientError> for AgentError {
     fn from(error: ClientError) -> Self {
         match error {
             // The caller must not conclude that the agent which it asked is stopping.
-            ClientError::Refused(Self::Stopping) => {
+            ClientError::Rejected(Self::Stopping) => {
                 Self::Unavailable("the agent of another member is stopping".to_owned())
             }
-            ClientError::Refused(refusal) => refusal,
+            ClientError::Rejected(refusal) => refusal,
             ClientError::TooLarge { .. } => Self::Invalid(error.to_string()),
             _ => Self::Unavailable(error.to_string()),
         }

@@ -129,7 +129,7 @@ impl ImageContent {
 
 /// Makes the receiving member download the blobs of an image from another member, and load the image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BringImage {
+pub struct CopyImage {
     /// The image and the blobs of which it consists.
     pub content: ImageContent,
     /// The member that has the blobs.

@@ -55,7 +55,7 @@ pub use client::{ApiClient, UpgradedStream};
 pub use controllers::{ControllerRun, ControllerStatus};
 pub use error::{AgentError, ClientError};
 pub use images::{
-    AppImage, BringImage, ExportImage, FindImages, FindLayers, ImageContent, ImageLayer,
+    AppImage, CopyImage, ExportImage, FindImages, FindLayers, ImageContent, ImageLayer,
     ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, PrefetchImage,
 };
 pub use mesh_view::{LinkView, MemberDetails, MeshView, MeshViewInput, RouteView, ViewTime};
@@ -66,7 +66,7 @@ pub use terminal_frame::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame};
 pub use transport::{JsonLines, Transport};
 pub use types::{
     API_VERSION, AdmitRequest, AgentStatus, BODY_SIZE_MAX, BootstrapInfo, BootstrapPeer,
-    DocumentLogLine, EchoAnswer, EchoReport, EchoRequest, ExecEvent, ExecRequest, ExecStream,
+    DocumentLogLine, EchoReply, EchoReport, EchoRequest, ExecEvent, ExecRequest, ExecStream,
     IssuedTicket, LinkStatus, MemberCount, ModuleHealth, SshInfo, TICKET_USES_MAX, TerminalRequest,
     TicketRequest, TicketRow, WriteRequest,
 };

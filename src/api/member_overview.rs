@@ -288,7 +288,7 @@ pub fn evicted_machines<'a>(
     evicted: &'a BTreeMap<NodeId, MemberRecord>,
 ) -> impl Iterator<Item = Problem> + 'a {
     let is_evicted = |record: &&MachineRecord| {
-        record.lifecycle.ending().is_none()
+        record.lifecycle.pending_removal().is_none()
             && record.node.is_some_and(|node| evicted.contains_key(&node))
     };
     machines.values().filter(is_evicted).map(|record| {
@@ -364,7 +364,7 @@ pub fn free_name(wanted: &Name, taken: &dyn Fn(&Name) -> bool) -> Name {
 
 /// Returns a message which explains that a member is called `name` because `wanted` was taken. Returns `None` if
 /// the member was not renamed for that reason.
-pub fn why_renamed(wanted: &Name, name: &Name) -> Option<String> {
+pub fn rename_notice(wanted: &Name, name: &Name) -> Option<String> {
     if wanted == name || !is_name_of(name, wanted) {
         return None;
     }

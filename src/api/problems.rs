@@ -91,7 +91,7 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     let rule_subject = |rule: &String| Subject::new(SubjectKind::Rule, rule);
 
     let mut problems = Vec::new();
-    for rule in fleet.rules.iter().filter(|rule| !rule.holds()) {
+    for rule in fleet.rules.iter().filter(|rule| !rule.is_satisfied()) {
         let mut waits =
             fleet.waits.iter().filter(|wait| wait.rule.iter().all(|of| *of == rule.rule));
         let remedy = waits.find_map(fleet_remedy);
@@ -104,7 +104,7 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     // The problem of an unmet rule already covers what that rule waits for. Without rules, no user expects the
     // fleet to act.
     let should_report_waits = problems.is_empty() && !fleet.rules.is_empty();
-    for rule in fleet.rules.iter().filter(|rule| rule.holds()) {
+    for rule in fleet.rules.iter().filter(|rule| rule.is_satisfied()) {
         if let Some(warning) = rule.replacement_warning() {
             let message = format!("rule {}: {warning}", rule.rule);
             let subjects = [rule_subject(&rule.rule)];

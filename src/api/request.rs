@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use raptor_model::lease::LeaseState;
-use raptor_model::snapshot::StoreReport;
+use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{Event, EventKind, Member, Name, NewEvent, NodeId, Stamp, Timestamp};
 use raptor_planner::computers::Computers;
 use raptor_planner::machines::FleetPlan;
@@ -35,14 +35,16 @@ use crate::fleet::{
 };
 use crate::notify::{CallTarget, DeliveryResult, TestTarget};
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
-use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
+use crate::ring::{
+    Lap, NextLap, NextLapResponse, OfferToken, PassToken, TokenChallenge, WatchRing,
+};
 use crate::snapshots::{
-    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
-    GetComputers, GetDataRefusal, GetEngineId, GetStoreFile, ListBackedUpSnapshots,
-    ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, Moved, OpenStore, PlanEvacuation,
-    PlanMoves, PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots,
-    RestoreVolumes, Restored, RevokeLease, SnapshotList, SnapshotReceipt, StoreCheck, StoreSession,
-    SuspendFailover, TakeSnapshot, VolumesBackedUp,
+    BackUpVolumes, CheckRepository, CloseRepository, DrainMember, FetchAppFiles, ForgetSnapshot,
+    GetDataRefusal, GetEngineId, GetHosts, GetRepositoryFile, ListBackedUpSnapshots,
+    ListOwnSnapshots, ListRepositoryFiles, ListSnapshots, MoveData, Moved, OpenRepository,
+    PlanEvacuation, PlanMoves, PutRepositoryFile, RecoverVolume, Recovery, RefuseData,
+    RepositoryCheck, RepositorySession, RequestLease, RestoreSnapshots, RestoreVolumes, Restored,
+    RevokeLease, SnapshotList, SnapshotReceipt, SuspendFailover, TakeSnapshot, VolumesBackedUp,
 };
 use crate::usage::{
     ClusterUsage, GetOwnUsage, GetOwnUsageHistory, GetUsage, GetUsageHistory, OwnUsage,
@@ -50,7 +52,7 @@ use crate::usage::{
 };
 use crate::{
     AdmitRequest, AgentError, AgentStatus, AppImage, AppReports, AppStatus, BootstrapInfo,
-    BringImage, CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest,
+    CertificateStatus, CommandRequest, CopyImage, DocumentLogLine, EchoReport, EchoRequest,
     ExecEvent, ExecRequest, ExecStream, ExportImage, FindImages, FindLayers, ImageContent,
     ImageReport, IssuedTicket, JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest,
     MemberReport, MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage,
@@ -187,7 +189,7 @@ routes! {
     GET    "/v1/volumes/backup"               ListBackedUpSnapshots => SnapshotList, UNLIMITED;
     POST   "/v1/volumes/backup/fetch"         FetchAppFiles => Vec<String>, UNLIMITED;
     POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
-    GET    "/v1/computers"                    GetComputers => Computers, SLOW;
+    GET    "/v1/computers"                    GetHosts => Computers, SLOW;
     GET    "/v1/computers/engine"             GetEngineId => Option<String>, QUICK;
     POST   "/v1/evacuations/plan"             PlanEvacuation => EvacuationPlan, SLOW;
     POST   "/v1/evacuations/refuse-data"      RefuseData => (), SLOW;
@@ -200,7 +202,7 @@ routes! {
     GET    "/v1/snapshots"                    ListSnapshots => SnapshotList, SLOW;
     POST   "/v1/snapshots"                    TakeSnapshot => SnapshotReceipt, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;
-    POST   "/v1/snapshots/check"              CheckStore => StoreCheck, UNLIMITED;
+    POST   "/v1/snapshots/check"              CheckRepository => RepositoryCheck, UNLIMITED;
     POST   "/v1/volumes/restore"              RestoreVolumes => Restored, UNLIMITED;
     POST   "/v1/snapshots/restore"            RestoreSnapshots => Restored, UNLIMITED;
 
@@ -214,7 +216,7 @@ routes! {
     GET    "/v1/mesh/own"                     GetOwnMesh => MeshView, QUICK;
     GET    "/v1/usage/own"                    GetOwnUsage => OwnUsage, QUICK;
     GET    "/v1/usage/own/history"            GetOwnUsageHistory => UsageHistory, QUICK;
-    POST   "/v1/exec/own"                     RunProgram => JsonLines<ProgramEvent>, UNLIMITED;
+    POST   "/v1/exec/own"                     RunCommand => JsonLines<CommandEvent>, UNLIMITED;
     GET    "/v1/terminals/own"                OpenOwnTerminal => UpgradedStream, UNLIMITED, "raptor-terminal";
     GET    "/v1/ports/own/{port}"             OpenOwnPort => UpgradedStream, UNLIMITED;
     GET    "/v1/apps/reports"                 GetAppReports => Versioned<AppReports>, QUICK;
@@ -228,16 +230,16 @@ routes! {
     POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
     DELETE "/v1/volumes/own"                  RemoveOwnVolume => (), SLOW;
-    GET    "/v1/snapshots/own"                ListOwnSnapshots => Vec<StoreReport>, QUICK;
+    GET    "/v1/snapshots/own"                ListOwnSnapshots => Vec<RepositoryReport>, QUICK;
     POST   "/v1/leases"                       RequestLease => LeaseState, SLOW;
     DELETE "/v1/leases"                       RevokeLease => (), SLOW;
-    POST   "/v1/stores"                       OpenStore => StoreSession, UNLIMITED;
-    POST   "/v1/stores/{session}"             CloseStore => Option<u64>, SLOW;
-    GET    "/v1/stores/{session}/{kind}"      ListStoreFiles => Vec<(String, u32)>, SLOW;
-    GET    "/v1/stores/{session}/{kind}/{id}" GetStoreFile => Bytes, UNLIMITED;
-    PUT    "/v1/stores/{session}/{kind}/{id}" PutStoreFile => (), UNLIMITED;
+    POST   "/v1/stores"                       OpenRepository => RepositorySession, UNLIMITED;
+    POST   "/v1/stores/{session}"             CloseRepository => Option<u64>, SLOW;
+    GET    "/v1/stores/{session}/{kind}"      ListRepositoryFiles => Vec<(String, u32)>, SLOW;
+    GET    "/v1/stores/{session}/{kind}/{id}" GetRepositoryFile => Bytes, UNLIMITED;
+    PUT    "/v1/stores/{session}/{kind}/{id}" PutRepositoryFile => (), UNLIMITED;
     POST   "/v1/survey/own"                   SurveyMember => Inventory, SLOW;
-    POST   "/v1/ring/lap"                     NextLap => NextLapAnswer, QUICK;
+    POST   "/v1/ring/lap"                     NextLap => NextLapResponse, QUICK;
     GET    "/v1/ring/token"                   OfferToken => TokenChallenge, QUICK;
     POST   "/v1/ring/token"                   PassToken => (), QUICK;
     POST   "/v1/bans/check"                   CheckBans => BanCheck, SLOW;
@@ -245,7 +247,7 @@ routes! {
     POST   "/v1/bans/push"                    PushBans => (), QUICK;
     POST   "/v1/images/prefetch"              PrefetchImage => (), UNLIMITED;
     POST   "/v1/images/export"                ExportImage => ImageContent, UNLIMITED;
-    POST   "/v1/images/bring"                 BringImage => LoadReport, UNLIMITED;
+    POST   "/v1/images/bring"                 CopyImage => LoadReport, UNLIMITED;
 }
 
 /// Requests the status of the agent, including its current problems.
@@ -403,7 +405,7 @@ pub struct GetOwnMesh;
 
 /// Runs a command on the member that receives this request. The process is killed when the caller disconnects.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct RunProgram {
+pub struct RunCommand {
     /// The command and its arguments. No shell is involved.
     pub argv: Vec<String>,
     /// How long the command may run, in milliseconds.
@@ -413,10 +415,10 @@ pub struct RunProgram {
     pub input: String,
 }
 
-/// One line of the response to [`RunProgram`]. It names no member, so that no member can speak for another.
+/// One line of the response to [`RunCommand`]. It names no member, so that no member can speak for another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
-pub enum ProgramEvent {
+pub enum CommandEvent {
     /// The member has accepted the command.
     Started,
     /// The command has written some output.

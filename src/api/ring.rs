@@ -35,7 +35,7 @@ pub struct NextLap {
 
 /// The response to [`NextLap`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct NextLapAnswer {
+pub struct NextLapResponse {
     /// The number of the latest lap that the caller has seen, to be sent with the next request.
     pub seen: u64,
     /// The new lap, or `None` if no lap has finished in time.

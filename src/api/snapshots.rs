@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raptor_model::lease::{Lease, LeaseAction};
 use raptor_model::snapshot::{
-    DataName, LeftOut, Snapshot, SnapshotKind, StoreId, StoreReport, StoreSpace,
+    DataName, LeftOut, RepositoryId, RepositoryReport, RepositorySpace, Snapshot, SnapshotKind,
 };
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
@@ -25,7 +25,7 @@ pub struct ListSnapshots;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SnapshotList {
     /// The repositories that were found, with their snapshots.
-    pub stores: Vec<StoreReport>,
+    pub stores: Vec<RepositoryReport>,
     /// The unreachable members, which may have more repositories.
     pub silent: Vec<Name>,
 }
@@ -79,7 +79,7 @@ pub struct SnapshotReceipt {
 
 /// Asks which members share a host.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct GetComputers;
+pub struct GetHosts;
 
 /// Asks a member for the id of its Docker engine. The response is `None` if no engine responds.
 #[derive(Debug, Serialize, Deserialize)]
@@ -139,26 +139,26 @@ pub struct ForgetSnapshot {
     /// The member that has the repository.
     pub node: NodeId,
     /// The repository that contains the snapshot.
-    pub store: StoreId,
+    pub store: RepositoryId,
     /// The id of the snapshot to delete.
     pub id: String,
 }
 
 /// Verifies all data in a snapshot repository, and removes what is damaged.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct CheckStore {
+pub struct CheckRepository {
     /// The member that has the repository.
     pub node: NodeId,
     /// The repository to verify.
-    pub store: StoreId,
+    pub store: RepositoryId,
     /// Whether to only return the repository's location, without verifying it.
     #[serde(default)]
     pub only_locates: bool,
 }
 
-/// The response to [`CheckStore`].
+/// The response to [`CheckRepository`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct StoreCheck {
+pub struct RepositoryCheck {
     /// The repository's directory on its member, for use with restic.
     pub repository: String,
     /// The path of the file with the repository's password, on the same member.
@@ -218,7 +218,7 @@ pub struct VolumeRestore {
     /// True for a Docker volume, and false for a plain directory.
     pub is_container: bool,
     /// The repository that contains the snapshot.
-    pub store: StoreId,
+    pub store: RepositoryId,
     /// The member that has the repository.
     pub holder: NodeId,
     /// The id of the snapshot to restore.
@@ -283,7 +283,7 @@ pub struct Recovery {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RequestLease {
     /// Identifies the app and the owner to which the lease applies.
-    pub store: StoreId,
+    pub store: RepositoryId,
     /// The lease that the request is about.
     pub lease: Lease,
     /// What the grantor should do with the lease.
@@ -294,7 +294,7 @@ pub struct RequestLease {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SuspendFailover {
     /// Identifies the app and the owner to which the lease applies.
-    pub store: StoreId,
+    pub store: RepositoryId,
     /// The member that releases the lease. If it is the owner, it also requests no new lease for a minute.
     pub node: NodeId,
 }
@@ -304,7 +304,7 @@ pub struct SuspendFailover {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RevokeLease {
     /// Identifies the app and the owner to which the lease applies.
-    pub store: StoreId,
+    pub store: RepositoryId,
     /// The lease to revoke.
     pub lease: Lease,
     /// The time since the witness last granted the lease.
@@ -410,9 +410,9 @@ pub struct Moved {
 /// Opens a session on a snapshot repository of the receiving member. Nothing is deleted from the repository while a
 /// session is open.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct OpenStore {
+pub struct OpenRepository {
     /// The repository to open.
-    pub store: StoreId,
+    pub store: RepositoryId,
     /// Whether to create the repository if it does not exist.
     pub may_create: bool,
 }
@@ -420,16 +420,16 @@ pub struct OpenStore {
 /// An open session on a snapshot repository. It does not implement `Debug`, so that the password cannot end up in a
 /// log.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct StoreSession {
+pub struct RepositorySession {
     /// The session's random id. The session expires after two minutes without a request.
     pub id: String,
     /// The password that decrypts the repository.
     pub password: String,
     /// The latest undamaged snapshot in the repository.
     pub latest: Option<Snapshot>,
-    /// How many bytes an upload may add. `None` without [`OpenStore::may_create`], or if the disk does not report
+    /// How many bytes an upload may add. `None` without [`OpenRepository::may_create`], or if the disk does not report
     /// its size.
-    pub space: Option<StoreSpace>,
+    pub space: Option<RepositorySpace>,
     /// Maps the id that a snapshot had before the repository got a new key to the snapshot's current id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub new_ids: BTreeMap<String, String>,
@@ -438,8 +438,8 @@ pub struct StoreSession {
 /// Lists the files of one kind in a snapshot repository. The response has the id and the size in bytes of each
 /// file.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ListStoreFiles {
-    /// The id of an open [`StoreSession`].
+pub struct ListRepositoryFiles {
+    /// The id of an open [`RepositorySession`].
     pub session: String,
     /// The kind of the files: `config`, `key`, `index`, `snapshot` or `pack`.
     pub kind: String,
@@ -447,25 +447,25 @@ pub struct ListStoreFiles {
 
 /// Downloads one file from a snapshot repository.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct GetStoreFile {
-    /// The id of an open [`StoreSession`].
+pub struct GetRepositoryFile {
+    /// The id of an open [`RepositorySession`].
     pub session: String,
     /// The kind of the file: `config`, `key`, `index`, `snapshot` or `pack`.
     pub kind: String,
-    /// The file's id, as [`ListStoreFiles`] returns it.
+    /// The file's id, as [`ListRepositoryFiles`] returns it.
     pub id: String,
 }
 
 /// Uploads one file, which is the request's body, to a snapshot repository.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct PutStoreFile(pub GetStoreFile);
+pub struct PutRepositoryFile(pub GetRepositoryFile);
 
 /// Closes a session on a snapshot repository. The response is the amount of data that the repository has received
 /// in a day, if its snapshots show that.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct CloseStore {
-    /// The id of the [`StoreSession`] to close.
+pub struct CloseRepository {
+    /// The id of the [`RepositorySession`] to close.
     pub session: String,
     /// What the caller has done or found during the session.
     pub outcome: SessionOutcome,

@@ -367,7 +367,7 @@ impl<T: DeserializeOwned> JsonLines<T> {
                 None => self.body.frame().await,
                 Some(limit) => timeout(limit, self.body.frame()).await.map_err(|_| {
                     let why = format!("it has sent nothing for {} s", limit.as_secs());
-                    ClientError::BrokenOff { request: self.request.to_owned(), why }
+                    ClientError::Disconnected { request: self.request.to_owned(), why }
                 })?,
             };
             match frame {

@@ -361,14 +361,14 @@ pub struct EchoRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EchoReport {
     /// The reply to the ping, if one has arrived.
-    pub answer: Option<EchoAnswer>,
+    pub answer: Option<EchoReply>,
     /// Why the ping could not be sent.
     pub error: Option<String>,
 }
 
 /// The reply to a ping through the mesh.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct EchoAnswer {
+pub struct EchoReply {
     /// The name of the member that replied, if it is known.
     pub node: Option<Name>,
     /// The mesh address of the member that replied.

@@ -8,7 +8,7 @@ use clap::builder::FalseyValueParser;
 use clap::{ArgAction, Args};
 use raptor_client::connect::endpoint::Endpoint;
 use raptor_client::error::CommandError;
-use raptor_client::session::{Session, own_default_home};
+use raptor_client::session::{Session, default_home_of_current_user};
 use raptor_model::Name;
 
 use crate::cli::output::{OutputFormat, Style};
@@ -39,7 +39,7 @@ impl GlobalOptions {
         let home = match global.home {
             Some(home) => std::path::absolute(&home)
                 .map_err(|error| CommandError::file("find", &home, &error))?,
-            None => own_default_home().ok_or_else(|| {
+            None => default_home_of_current_user().ok_or_else(|| {
                 CommandError::user(
                     "cannot find a home directory: neither XDG_STATE_HOME nor HOME is set",
                 )

@@ -12,10 +12,10 @@ use futures_util::{Stream, stream};
 use raptor_api::request::OpenTerminal;
 use raptor_api::{ApiClient, TerminalRequest};
 use raptor_client::error::{CommandError, ExitStatus};
-use raptor_client::remote_program::{WindowSize, converse};
+use raptor_client::remote_program::{WindowSize, relay_session};
 use raptor_machines::ssh::SecretFile;
 use raptor_machines::ssh::shell::quote;
-use raptor_model::text_decoding::{decode, without_marks};
+use raptor_model::text_decoding::{decode, trim_invisible};
 use rustix::process::{Pid, Signal};
 use rustix::termios::{LocalModes, OptionalActions, Termios};
 use tokio::process::Command;
@@ -84,7 +84,7 @@ fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>
     let ended = text.strip_suffix('\n').unwrap_or(&text);
     let ended = ended.strip_suffix('\r').unwrap_or(ended);
     // Remove invisible characters that were copied together with a single line.
-    let meant = if ended.contains('\n') { ended } else { without_marks(ended) };
+    let meant = if ended.contains('\n') { ended } else { trim_invisible(ended) };
     require_non_empty(Zeroizing::new(meant.to_owned()))
 }
 
@@ -116,7 +116,7 @@ fn read_keys(input: &mut impl Read) -> Result<Zeroizing<String>, CommandError> {
 fn read(input: &mut impl BufRead) -> Result<Zeroizing<String>, CommandError> {
     let mut line = Zeroizing::new(String::new());
     input.read_line(&mut line)?;
-    require_non_empty(Zeroizing::new(without_marks(&line).to_owned()))
+    require_non_empty(Zeroizing::new(trim_invisible(&line).to_owned()))
 }
 
 fn require_non_empty(secret: Zeroizing<String>) -> Result<Zeroizing<String>, CommandError> {
@@ -181,7 +181,7 @@ pub async fn run(
 
     let raw = if interactive { Some(TerminalModeGuard::raw()?) } else { None };
     let result = tokio::select! {
-        result = converse(
+        result = relay_session(
             node,
             stream,
             tokio::io::stdin(),

@@ -10,7 +10,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_agent::net::tcp_forward::carry;
+use raptor_agent::net::tcp_forward::copy_bidirectional;
 use raptor_api::ClientError;
 use raptor_client::error::{CommandError, with_causes};
 use raptor_sys::task::spawn;
@@ -94,7 +94,7 @@ fn listen_error(wanted: SocketAddr, error: &io::Error) -> CommandError {
 /// Copies data in both directions until both sides have closed the connection.
 pub async fn copy_both_ways(local: TcpStream, remote: impl AsyncRead + AsyncWrite + Unpin) {
     // Either side may close the connection at any time, so errors are ignored.
-    let _ = carry(local, remote).await;
+    let _ = copy_bidirectional(local, remote).await;
 }
 
 /// Prints `error`, and makes the connection close with a TCP reset, so that the client sees a failure.

@@ -15,7 +15,7 @@ pub mod history;
 pub mod images;
 mod jobs;
 pub mod moves;
-mod project_folder;
+mod project_directory;
 mod project_scan;
 mod project_upload;
 pub(crate) mod readiness;
@@ -64,7 +64,7 @@ pub(crate) fn check_readable(
 pub async fn list_apps(connection: &Connection) -> Result<Vec<AppStatus>, CommandError> {
     let mut apps = connection.client.apps().await?;
     for app in &mut apps {
-        connection.name_places(app);
+        connection.fill_in_published_addresses(app);
     }
     Ok(apps)
 }

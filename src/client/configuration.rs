@@ -12,7 +12,7 @@ use raptor_machines::compute::pool::spare_hosts;
 use raptor_machines::compute::{Driver, SecretLookup};
 use raptor_machines::config::load::{self, merge};
 use raptor_machines::config::trust::without;
-use raptor_machines::config::usable::{added, of_document};
+use raptor_machines::config::usable::{new_problems, of_document};
 use raptor_machines::config::{
     Config, ConfigError, Home, LayerName, LoadedConfig, Problem, schema,
 };
@@ -40,14 +40,18 @@ const POOL_HOSTS: &str = "/compute_types/pool/hosts";
 /// # Errors
 ///
 /// Fails if a local configuration file is unreadable or invalid.
-pub fn loaded(session: &Session, document: Option<&Value>) -> Result<LoadedConfig, CommandError> {
-    let needs_trust = document.filter(|document| !trust::is_obeyed(session, document));
+pub fn load_trusted(
+    session: &Session,
+    document: Option<&Value>,
+) -> Result<LoadedConfig, CommandError> {
+    let needs_trust =
+        document.filter(|document| !trust::is_followed_by_local_agent(session, document));
     let Some(layer) = needs_trust.and_then(|document| document.get(DOCUMENT_KEY)) else {
-        return as_written(session, document);
+        return load_with_untrusted(session, document);
     };
 
     let layer = without(layer, &trust::untrusted(session, layer)?);
-    as_written(session, Some(&json!({ DOCUMENT_KEY: layer })))
+    load_with_untrusted(session, Some(&json!({ DOCUMENT_KEY: layer })))
 }
 
 /// Returns the configuration with all settings of `document`, including untrusted ones.
@@ -57,7 +61,7 @@ pub fn loaded(session: &Session, document: Option<&Value>) -> Result<LoadedConfi
 /// # Errors
 ///
 /// Fails if a local configuration file is unreadable or invalid.
-pub fn as_written(
+pub fn load_with_untrusted(
     session: &Session,
     document: Option<&Value>,
 ) -> Result<LoadedConfig, CommandError> {
@@ -81,7 +85,7 @@ pub fn as_written(
 ///
 /// Fails if a local configuration file is unreadable or invalid.
 pub fn load(session: &Session, document: Option<&Value>) -> Result<Value, CommandError> {
-    to_json(&as_written(session, document)?)
+    to_json(&load_with_untrusted(session, document)?)
 }
 
 /// Like [`load`], but ignores the user's configuration file on this host.
@@ -108,13 +112,13 @@ pub fn layer(
     name: LayerName,
     document: Option<&Value>,
 ) -> Result<Value, CommandError> {
-    let value = as_written(session, document)?.layers.value_raw(name);
+    let value = load_with_untrusted(session, document)?.layers.value_raw(name);
     Ok(if value.is_null() { Value::Object(Map::new()) } else { value })
 }
 
 /// Returns the text of the user's configuration file, or an empty string if there is no such file.
 pub(crate) fn file_text(session: &Session) -> Result<String, CommandError> {
-    let layers = loaded(session, None)?.layers.0;
+    let layers = load_trusted(session, None)?.layers.0;
     let file = layers.into_iter().find(|layer| layer.name == LayerName::File);
     Ok(file.and_then(|layer| layer.text).unwrap_or_default())
 }
@@ -150,9 +154,10 @@ pub(crate) fn check_document(
         }
     }
 
-    let loaded = as_written(session, Some(after))?;
+    let loaded = load_with_untrusted(session, Some(after))?;
     if new.pointer(POOL_HOSTS) != old.pointer(POOL_HOSTS)
-        && spare_hosts(&loaded.config) != spare_hosts(&as_written(session, Some(before))?.config)
+        && spare_hosts(&loaded.config)
+            != spare_hosts(&load_with_untrusted(session, Some(before))?.config)
     {
         let message =
             "this would change the list of spare hosts without changing the SSH keys on them";
@@ -161,7 +166,7 @@ pub(crate) fn check_document(
         );
     }
 
-    let new_problems = added((&old, known), (&new, loaded.warnings));
+    let new_problems = new_problems((&old, known), (&new, loaded.warnings));
     let Some(first) = new_problems.first() else { return Ok(()) };
 
     // An unknown top-level key that resembles no setting is probably the user's own value.
@@ -181,12 +186,12 @@ pub(crate) fn check_document(
 ///
 /// Fails if a local configuration file is unreadable or invalid.
 pub(crate) fn problems(session: &Session, document: &Value) -> Result<Vec<Problem>, CommandError> {
-    Ok(as_written(session, Some(document))?.warnings)
+    Ok(load_with_untrusted(session, Some(document))?.warnings)
 }
 
 /// Returns the configuration in `document` without its invalid values, so that any cluster accepts it,
 /// together with the problems that were found.
-pub(crate) fn sound_layer(
+pub(crate) fn layer_without_invalid_values(
     session: &Session,
     document: &Value,
 ) -> Result<(Value, Vec<Problem>), CommandError> {
@@ -234,7 +239,7 @@ pub(crate) fn open_driver(
     compute_type: &str,
     secrets: SecretLookup,
 ) -> anyhow::Result<Arc<dyn Driver>> {
-    let directory = Home::new(&session.home).new_machines_folder();
+    let directory = Home::new(&session.home).new_machines_directory();
     let settings = driver_settings(config, compute_type)?;
     Ok(session.infrastructure.open_driver(compute_type, &settings, &directory, secrets)?.into())
 }

@@ -31,7 +31,7 @@ pub async fn confirm(session: &Session, question: &str) -> Result<(), CommandErr
 /// # Errors
 ///
 /// Fails if the user presses Ctrl-C, or if there is no terminal to ask on.
-pub(crate) async fn agrees(session: &Session, question: &str) -> Result<bool, CommandError> {
+pub(crate) async fn ask_yes_no(session: &Session, question: &str) -> Result<bool, CommandError> {
     match confirm(session, question).await {
         Err(error)
             if error.kind() == ErrorKind::Stopped

@@ -11,7 +11,7 @@ use raptor_api::one_off::CommandOptions;
 use raptor_api::request::OpenTerminal;
 use raptor_api::{ApiClient, CommandRequest, ReportedState, TerminalRequest};
 use raptor_model::{EventKind, Progress};
-use raptor_sys::files::{OWN_HOME, OWN_PROGRAM};
+use raptor_sys::files::{OWN_BINARY, OWN_HOME};
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
@@ -202,7 +202,7 @@ impl Side {
             _ if path.starts_with('/') || path.starts_with("~/") => path.to_owned(),
             _ => format!("~/{path}"),
         };
-        let program = vec![OWN_PROGRAM.to_owned()];
+        let program = vec![OWN_BINARY.to_owned()];
         let node = Some(member.clone());
         let home = Some(OWN_HOME.to_owned());
         Ok(Self { place: member, path, node, program, container: None, home })
@@ -260,7 +260,7 @@ impl Side {
         let mut program = command.argv;
         // The request has no command, so the last argument of `docker exec` is the container.
         let container = if task.is_container { program.drain(..).next_back() } else { None };
-        program.push(OWN_PROGRAM.to_owned());
+        program.push(OWN_BINARY.to_owned());
         let path = if path.is_empty() { "./" } else { path }.to_owned();
         let node = Some(command.node.to_string());
         Ok(Self { place, path, node, program, container, home: None })
@@ -327,7 +327,8 @@ impl Side {
         let status = if let Some(node) = &self.node {
             let request = TerminalRequest { rows: 0, columns: 0, term: String::new(), argv };
             let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
-            remote_program::converse(node, stream, input, output, errors, stream::empty()).await?
+            remote_program::relay_session(node, stream, input, output, errors, stream::empty())
+                .await?
         } else {
             run_locally(&argv, input, output, errors).await?
         };

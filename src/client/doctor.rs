@@ -96,7 +96,7 @@ pub async fn examine(
 
     let all: Vec<&Target> = machines.iter().map(|machine| &machine.target).collect();
     let only = node.map(|name| choose(&all, name).map(|index| all[index].name.clone()));
-    let config = configuration::as_written(session, targets.document.as_ref());
+    let config = configuration::load_with_untrusted(session, targets.document.as_ref());
     let key_file =
         status.as_ref().map(|status| Home::new(&session.home).recovery_file(status.cluster_id));
     Ok(Cluster {
@@ -139,7 +139,7 @@ async fn examine_machine(
     let mut machine = Machine { target: target.clone(), ..Machine::default() };
     // Logins that are bound to fail would only fill the machine's log.
     let should_log_in = targets.has_logins || target.is_here() || !target.is_alive();
-    let direct = if should_log_in { target.direct(session).await } else { None };
+    let direct = if should_log_in { target.open_direct_shell(session).await } else { None };
     if !target.is_here() {
         machine.login = direct.as_ref().map(|opened| match opened {
             // The login itself works, and a command that needs the password asks for it.
@@ -151,7 +151,7 @@ async fn examine_machine(
 
     let shell = match direct {
         Some(Ok(shell)) => Ok(shell),
-        _ => target.through_agent(targets.client()).await,
+        _ => target.open_agent_shell(targets.client()).await,
     };
     match shell {
         Ok(shell) => {
@@ -166,10 +166,10 @@ async fn examine_machine(
                 }
             }
         }
-        Err(cause) => machine.failure = Some(format!("no SSH login works, and {}", cause.why)),
+        Err(cause) => machine.failure = Some(format!("no SSH login works, and {}", cause.message)),
     }
 
-    if machine.is_silent() {
+    if machine.is_unreachable() {
         machine.login_command = target.login_command(session);
     }
     if let Some(name) = machine.section("machine").and_then(name_in_machine_file)
@@ -194,7 +194,7 @@ pub async fn output(shell: &Shell, script: &str) -> (String, Option<String>) {
     let reading = async { reader.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await };
     let (result, _) = tokio::join!(timeout(SCRIPT_TIMEOUT, shell.run(script, writer)), reading);
     let failure = match result {
-        Ok(result) => result.err().map(|cause| cause.why),
+        Ok(result) => result.err().map(|cause| cause.message),
         Err(_) => Some(format!("no response within {} s", SCRIPT_TIMEOUT.as_secs())),
     };
     (String::from_utf8_lossy(&bytes).into_owned(), failure)

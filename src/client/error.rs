@@ -267,7 +267,7 @@ pub fn with_causes(error: &dyn Error) -> String {
 impl From<ClientError> for CommandError {
     fn from(error: ClientError) -> Self {
         match &error {
-            ClientError::Refused(agent_error) => {
+            ClientError::Rejected(agent_error) => {
                 let kind = match agent_error {
                     AgentError::NotFound(_)
                     | AgentError::Conflict(_)
@@ -289,7 +289,7 @@ impl From<ClientError> for CommandError {
             ClientError::Unreachable { .. } => Self::caused(ErrorKind::Remote, &error)
                 .with_local_hint("run `raptor agent start` to start any stopped agents"),
             ClientError::MemberUnreachable { .. } => Self::caused(ErrorKind::Remote, &error),
-            ClientError::TimedOut { .. } | ClientError::BrokenOff { .. } => Self::caused(
+            ClientError::TimedOut { .. } | ClientError::Disconnected { .. } => Self::caused(
                 ErrorKind::Remote,
                 &error,
             )
@@ -413,7 +413,7 @@ mod tests {
 
     fn refused(code: &str) -> CommandError {
         let body = serde_json::json!({"code": code, "message": "no member web-9"});
-        ClientError::Refused(serde_json::from_value(body).unwrap()).into()
+        ClientError::Rejected(serde_json::from_value(body).unwrap()).into()
     }
 
     #[test]

@@ -33,7 +33,7 @@ impl InputFile {
         }
 
         let parent = std::env::temp_dir();
-        let directory = private_folder(&parent)
+        let directory = private_directory(&parent)
             .map_err(|error| CommandError::file("create a directory in", &parent, &error))?;
         let path = directory.path().join("standard-input");
         // Copy one byte more than the limit, so that the reader notices input that is too long.
@@ -60,6 +60,6 @@ pub(crate) fn is_standard_input(path: &Path) -> bool {
 /// # Errors
 ///
 /// Fails if `parent` does not exist or is not writable.
-pub fn private_folder(parent: &Path) -> io::Result<TempDir> {
+pub fn private_directory(parent: &Path) -> io::Result<TempDir> {
     Builder::new().prefix("raptor-").permissions(Permissions::from_mode(0o700)).tempdir_in(parent)
 }

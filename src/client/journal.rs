@@ -70,7 +70,7 @@ pub fn new_event(kind: EventKind, subject: &str, text: &str) -> Result<NewEvent,
             CommandError::user(message).with_hint("use `raptor artefact add` to share files")
         );
     }
-    let id = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let id = clock::random_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let event = NewEvent::new(id, kind, subject.to_owned(), text.to_owned());
     Ok(NewEvent { operator: Some(operator()), ..event })
 }

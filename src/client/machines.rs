@@ -113,7 +113,7 @@ pub struct TextPlan {
 /// Returns the default executor settings, which a command may override with its options.
 pub fn settings(session: &Session, known: &ClusterSnapshot) -> ExecutorSettings {
     ExecutorSettings {
-        concurrent: usize::from(known.config.spawn.concurrent),
+        max_parallel: usize::from(known.config.spawn.concurrent),
         identity_file: None,
         sudo: session.sudo.clone(),
         force: false,

@@ -157,9 +157,15 @@ impl Targets {
 
         let note = format!("the URL of the notification target {name}");
         let record = SecretRecord { note, ..SecretRecord::default() };
-        let store_url =
-            secrets::sealed(session, &self.connection, &self.document, &secret, record, || Ok(url))
-                .await?;
+        let store_url = secrets::encrypted_change(
+            session,
+            &self.connection,
+            &self.document,
+            &secret,
+            record,
+            || Ok(url),
+        )
+        .await?;
 
         let target = NotifyTarget { format, secret: secret.to_string() };
         let set_target =

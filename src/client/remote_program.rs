@@ -37,7 +37,7 @@ pub async fn run_with(
 ) -> Result<i32, CommandError> {
     let request = TerminalRequest { rows: 0, columns: 0, term: String::new(), argv };
     let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
-    converse(node, stream, input, output, errors, stream::empty()).await
+    relay_session(node, stream, input, output, errors, stream::empty()).await
 }
 
 /// Relays input, output and window sizes over the `stream` of a terminal session on `node`, until the remote
@@ -46,7 +46,7 @@ pub async fn run_with(
 /// # Errors
 ///
 /// Fails if the stream closes early or has invalid data, or if the local output cannot be written.
-pub async fn converse(
+pub async fn relay_session(
     node: &str,
     stream: impl AsyncRead + AsyncWrite,
     input: impl AsyncRead + Unpin,
@@ -165,8 +165,14 @@ mod tests {
         });
         let mut output = Vec::new();
         let mut errors = Vec::new();
-        let session =
-            converse("a", near, b"hello".as_slice(), &mut output, &mut errors, stream::empty());
+        let session = relay_session(
+            "a",
+            near,
+            b"hello".as_slice(),
+            &mut output,
+            &mut errors,
+            stream::empty(),
+        );
         assert_eq!(session.await.unwrap(), 7);
         assert_eq!((output.as_slice(), errors.as_slice()), (&b"hello"[..], &b"wrong"[..]));
         drop(machine.await.unwrap());
@@ -177,7 +183,7 @@ mod tests {
         let (near, far) = tokio::io::duplex(64);
         drop(far);
         let error =
-            converse("a", near, tokio::io::empty(), Vec::new(), Vec::new(), stream::empty())
+            relay_session("a", near, tokio::io::empty(), Vec::new(), Vec::new(), stream::empty())
                 .await
                 .unwrap_err();
         assert!(error.render(false).contains("was interrupted"));

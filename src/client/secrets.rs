@@ -12,7 +12,7 @@ use raptor_api::fields::{self, RecoveryKeyRecord};
 use raptor_api::{AgentStatus, WriteRequest, deploy};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
-use raptor_machines::executor::proof_of;
+use raptor_machines::executor::backup_signing_key_change;
 use raptor_machines::recovery_key;
 use raptor_model::{
     AppRecord, ClusterId, EventKind, FieldChange, FieldPath, Member, Name, NodeId, Problem, Reason,
@@ -31,7 +31,7 @@ use crate::session::Session;
 
 /// Encrypts the value that `text` returns, and returns the change that stores it as the only value of the
 /// secret `name`.
-pub(crate) async fn sealed(
+pub(crate) async fn encrypted_change(
     session: &Session,
     connection: &Connection,
     document: &Value,
@@ -78,7 +78,7 @@ pub(crate) async fn with_value(
     let seed = zeroize::Zeroizing::new(clock::random::<32>().map_err(random_error)?);
     let value = seal(&text, recipient_members, &recovery, wall_clock(), &seed)
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let id = clock::value_id().map_err(random_error)?;
+    let id = clock::random_id().map_err(random_error)?;
     record.values = [(id, value)].into();
     Ok(record)
 }
@@ -92,7 +92,7 @@ fn member_recipients(members: &[Member], name: &Name, select: &Selector) -> Vec<
             granted: None,
             seen: Some(*member),
         };
-        candidate.may_hold(name, select) == Some(true)
+        candidate.may_read(name, select) == Some(true)
     };
     members.iter().filter(may_hold).map(|member| member.id).collect()
 }
@@ -237,12 +237,12 @@ pub(crate) fn open(
     let decryptors = member.into_iter().chain(recovery.map(Decryptor::Recovery));
     let vault = Arc::new(Vault::new(decryptors.collect()));
     vault.replace(Arc::new(records(document)));
-    Ok(vault.source())
+    Ok(vault.secret_lookup())
 }
 
 /// Returns whether a deploy has created the secret, to store the values of a service or the key of an app's
 /// files.
-pub(crate) fn is_of_revision(document: &Value, name: &Name) -> bool {
+pub(crate) fn belongs_to_revision(document: &Value, name: &Name) -> bool {
     deploy::records(document).values().flat_map(|app| app.all_specs()).any(|spec| {
         let sealed = spec.services.values().filter_map(|service| service.sealed.as_ref());
         sealed.chain(&spec.files_key).any(|known| known == name.as_str())
@@ -274,7 +274,7 @@ pub(crate) async fn replace_recovery_key(
     let mut changes = vec![fields::recovery_keys().set(&keys)];
     // The new recovery key needs a new key to prove backups.
     if let Some(key) = recovery_key::load(&path).map_err(failed)? {
-        changes.push(proof_of(&key, document)?);
+        changes.push(backup_signing_key_change(&key, document)?);
     }
     let rewrapped = for_recovery_key(&records(document), &decryptors, recipient);
     changes

@@ -85,7 +85,7 @@ impl Session {
     /// Returns `raptor` followed by the options that select this session's cluster, as the start of a suggested
     /// command.
     pub fn command(&self) -> String {
-        let usual_home = variable("RAPTOR_HOME").or_else(own_default_home);
+        let usual_home = variable("RAPTOR_HOME").or_else(default_home_of_current_user);
 
         let mut words = vec!["raptor".to_owned()];
         if usual_home.as_ref() != Some(&self.home) {
@@ -150,7 +150,7 @@ pub(crate) fn variable(key: &str) -> Option<PathBuf> {
 
 /// Returns raptor's default home directory for the current user, or `None` if the environment does not
 /// determine one.
-pub fn own_default_home() -> Option<PathBuf> {
+pub fn default_home_of_current_user() -> Option<PathBuf> {
     default_home(rustix::process::geteuid().is_root(), variable)
 }
 

@@ -51,7 +51,7 @@ pub fn plan_lines(fleet: &FleetPlan) -> Vec<String> {
     let mut lines: Vec<String> = fleet.to_string().lines().map(str::to_owned).collect();
     if fleet.actions.is_empty() && fleet.rules.is_empty() {
         lines.push("nothing to do: there are no rules (`raptor scale 3` creates one)".to_owned());
-    } else if fleet.is_calm() {
+    } else if fleet.is_idle() {
         lines.push("nothing to do".to_owned());
     }
     lines

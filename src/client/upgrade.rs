@@ -15,7 +15,7 @@ use raptor_machines::config::trust::Setting;
 use raptor_model::version::is_newer;
 use raptor_model::{EventKind, FieldChange, Name, Progress};
 use raptor_planner::upgrade::{
-    self, ProgramFile, Upgrade, UpgradeMember, UpgradePhase, UpgradeView,
+    self, BinaryFile, Upgrade, UpgradeMember, UpgradePhase, UpgradeView,
 };
 use raptor_store::document::{CONFIG, UPGRADES};
 use raptor_sys::clock::{self, wall_clock};
@@ -65,7 +65,7 @@ pub struct UpgradePlan {
     version: String,
     is_downgrade: bool,
     /// The binaries to install, by architecture.
-    programs: BTreeMap<String, ProgramFile>,
+    programs: BTreeMap<String, BinaryFile>,
     /// The groups of members that upgrade together, in order.
     batches: Vec<Vec<Name>>,
     /// The reason why a member is in no batch, by the member's name.
@@ -159,7 +159,7 @@ impl UpgradeResult {
                 UpgradePhase::Failed => ("failed", lag_reason()),
                 UpgradePhase::Skipped => ("skipped", lag_reason()),
                 _ if member.obstacle().is_some() => ("skipped", lag_reason()),
-                _ if member.answers() => ("pending", None),
+                _ if member.is_reachable() => ("pending", None),
                 _ => ("away", None),
             };
             MemberResult { name: member.name.clone(), build: member.build.clone(), result, reason }
@@ -190,7 +190,7 @@ pub async fn plan_upgrade(
     let mut changes = remove_earlier(&document);
     let source = BinarySource::of(&options.to, &view)?;
 
-    let config = configuration::loaded(session, Some(&document))?.config;
+    let config = configuration::load_trusted(session, Some(&document))?.config;
     let progress = session.ui.progress();
     let search = BinarySearch {
         session,
@@ -214,7 +214,7 @@ pub async fn plan_upgrade(
         progress.hide(false);
         if source != BinarySource::LastUpgrade {
             let programs: Vec<_> =
-                upgrade.programs.values().map(|file| Setting::program(&file.sha256)).collect();
+                upgrade.programs.values().map(|file| Setting::binary(&file.sha256)).collect();
             trust::remember(session, &programs);
         }
 
@@ -240,7 +240,7 @@ pub async fn plan_upgrade(
 /// Requests the current upgrade and each member's progress.
 async fn read_view(connection: &Connection) -> Result<UpgradeView, CommandError> {
     connection.client.call(&GetUpgrade).await.map_err(|error| match error {
-        ClientError::Refused(AgentError::NotFound(_)) => CommandError::user(format!(
+        ClientError::Rejected(AgentError::NotFound(_)) => CommandError::user(format!(
             "raptor on {} is too old to upgrade itself",
             connection.status.name
         ))
@@ -416,7 +416,7 @@ async fn follow(
 
         let is_downloading = pending.iter().any(|member| {
             upgrade.phase_of(member) == UpgradePhase::Downloading
-                && member.answers()
+                && member.is_reachable()
                 && member.reason().is_empty()
         });
         stall_timeout = if is_downloading { DOWNLOAD_STALL_TIMEOUT } else { STALL_TIMEOUT };

@@ -217,7 +217,7 @@ pub(crate) async fn remove_volume(
         let request = VolumeRequest { name: name.clone(), driver: *driver, node: node.clone() };
         match client.call(&RemoveVolume(request)).await {
             // The agent that deleted the volume may have crashed before it recorded that.
-            Err(ClientError::Refused(AgentError::NotFound(_))) => {}
+            Err(ClientError::Rejected(AgentError::NotFound(_))) => {}
             result => return Ok(result?),
         }
     }

@@ -31,7 +31,8 @@ struct Printer<'r> {
 /// Returns the merged configuration of the app that `reader` has read.
 pub(super) fn render(reader: &Reader<'_>) -> Json {
     let app = &reader.reading.app;
-    let printer = Printer { diagnostics: &reader.diagnostics, directory: &reader.request.folder };
+    let printer =
+        Printer { diagnostics: &reader.diagnostics, directory: &reader.request.directory };
 
     let keys = reader.root.iter().filter(|(key, _)| *key != "version");
     let mut root: Json =

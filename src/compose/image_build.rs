@@ -80,7 +80,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
 /// Records an error if a symlink leads `path` out of the project directory. Docker follows symlinks in the paths
 /// on its command line, though not those inside a build context.
 fn check_links(reader: &mut Reader<'_>, path: &str, location: Location) {
-    if let Err(reason) = reader.files.check_links(&reader.request.folder, path) {
+    if let Err(reason) = reader.files.check_links(&reader.request.directory, path) {
         reader.diagnostics.reject(location, format!("{path}: {reason}"), "");
     }
 }

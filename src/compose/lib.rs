@@ -44,7 +44,7 @@ use zeroize::Zeroizing;
 pub use config::to_yaml;
 pub use fields::{Finding, split_words};
 pub use image_build::Build;
-pub use read::{find_app, read};
+pub use read::{find_app_name, read};
 
 /// The Compose project to read, with the user's command-line options and environment.
 #[derive(Debug, Clone, Default)]
@@ -53,7 +53,7 @@ pub struct Request {
     /// searches the directory and its ancestors for `compose.yaml` and its override file.
     pub files: Vec<String>,
     /// The absolute path of the directory against which relative paths are resolved.
-    pub folder: String,
+    pub directory: String,
     /// The app's name. `None` means `COMPOSE_PROJECT_NAME`, else the files' `name:`, else the directory's name.
     pub app: Option<String>,
     /// The environment files to load. If empty, raptor uses `COMPOSE_ENV_FILES`, or else an optional `.env`.
@@ -128,7 +128,7 @@ pub struct Reading {
     /// The names of the app's services that are included only because one of their profiles is active.
     pub behind_profile: BTreeSet<String>,
     /// The absolute path of the project directory.
-    pub folder: String,
+    pub directory: String,
     /// The absolute paths of the project's Compose files, in the order in which they were merged.
     pub files: Vec<String>,
     /// The images to build before the deploy, keyed by service name.
@@ -138,7 +138,7 @@ pub struct Reading {
     /// Warnings about settings that raptor ignores or treats differently. They do not prevent the deploy.
     pub warnings: Vec<Finding>,
     /// All errors that prevent the deploy, sorted by file and line.
-    pub refusals: Vec<Finding>,
+    pub errors: Vec<Finding>,
     /// The merged configuration of all files, as `docker compose config` prints it.
     pub config: serde_json::Value,
 }

@@ -64,9 +64,9 @@ impl<'r> Loader<'r> {
         };
 
         // Findings about the whole app use `Place::default()`, so the first Compose file must be source 0.
-        let usual = join(&request.folder, FILE_NAMES[0]);
+        let usual = join(&request.directory, FILE_NAMES[0]);
         let first = request.files.first().unwrap_or(&usual);
-        let location = loader.register_source(first, &request.folder, &Rc::default());
+        let location = loader.register_source(first, &request.directory, &Rc::default());
         if request.files.is_empty() {
             let advice = "Change to the app's directory, or name the file: raptor deploy FILE";
             loader.diagnostics.reject(location, "there is no such file in this directory", advice);
@@ -77,7 +77,7 @@ impl<'r> Loader<'r> {
     /// Returns the user's environment variables, merged over those from the project's environment files.
     pub(super) fn variables(&mut self) -> Variables {
         let request = self.request;
-        self.read_variables(&env_files_of(request), &request.folder, &request.variables)
+        self.read_variables(&env_files_of(request), &request.directory, &request.variables)
     }
 
     /// Loads the given environment files and returns their variables, overridden by those in `outer`.
@@ -136,7 +136,7 @@ impl<'r> Loader<'r> {
     /// Loads all Compose files and merges them into one tree. Returns `None` if any file cannot be loaded.
     pub(super) fn load(&mut self, variables: &Rc<Variables>) -> Option<Node> {
         let files = &self.request.files;
-        let directory = &self.request.folder;
+        let directory = &self.request.directory;
         let variables = Rc::clone(variables);
         let project = Project { directory: directory.clone(), variables, including: Vec::new() };
         if files.is_empty() { None } else { self.load_files(files, &project) }
@@ -170,7 +170,7 @@ impl<'r> Loader<'r> {
         directory: &str,
         variables: &Rc<Variables>,
     ) -> Location {
-        let name = display_path(&self.request.folder, path);
+        let name = display_path(&self.request.directory, path);
         let variables = Rc::clone(variables);
         self.diagnostics.sources.push(Source { name, directory: directory.to_owned(), variables });
         Location { source: self.diagnostics.sources.len() - 1, line: 0 }
@@ -412,7 +412,7 @@ impl<'r> Loader<'r> {
         if siblings.services.contains_key(name) {
             return self.extend(name, siblings, chain);
         }
-        let file = display_path(&self.request.folder, siblings.path);
+        let file = display_path(&self.request.directory, siblings.path);
         self.diagnostics.reject(location, format!("there is no service {name} in {file}"), "");
         None
     }
@@ -592,7 +592,7 @@ const OVERRIDE_NAMES: [&str; 4] = [
 /// its directory and that directory's ancestors. The first file's directory then becomes the project directory.
 pub(super) fn locate(request: &Request, files: &dyn ProjectFiles) -> Request {
     let mut request = request.clone();
-    let start = request.folder.clone();
+    let start = request.directory.clone();
     let absolute = |names: &[String]| names.iter().map(|name| join(&start, name)).collect();
     if !request.files.is_empty() {
         request.files = absolute(&request.files);
@@ -621,7 +621,7 @@ pub(super) fn locate(request: &Request, files: &dyn ProjectFiles) -> Request {
     if directory != start {
         let project_directory = directory.to_owned();
         // The `.env` in the user's working directory takes precedence over the one in the project directory.
-        request.folder = project_directory;
+        request.directory = project_directory;
         request.variables = variables;
     }
     request
@@ -634,9 +634,12 @@ fn env_files_of(request: &Request) -> Vec<EnvFile> {
     let named: Vec<String> =
         if request.env_files.is_empty() { listed.collect() } else { request.env_files.clone() };
     if named.is_empty() {
-        return vec![EnvFile { path: join(&request.folder, ".env"), required: false }];
+        return vec![EnvFile { path: join(&request.directory, ".env"), required: false }];
     }
-    named.iter().map(|path| EnvFile { path: join(&request.folder, path), required: true }).collect()
+    named
+        .iter()
+        .map(|path| EnvFile { path: join(&request.directory, path), required: true })
+        .collect()
 }
 
 /// Searches `start` and its ancestors for a Compose file with a default name. Returns its path, followed by that

@@ -243,7 +243,7 @@ fn resolve(reader: &mut Reader<'_>, written: ParsedMount, location: Location) ->
                 reader.diagnostics.reject(location, reason, advice);
             }
             let volume = reader.reading.app.volumes.get(&written.source);
-            if let Some((path, _)) = volume.and_then(VolumeSpec::bound_folder)
+            if let Some((path, _)) = volume.and_then(VolumeSpec::bound_directory)
                 && path.starts_with('/')
             {
                 warn_of_root_access(&join("/", path), &written, location, &mut reader.diagnostics);

@@ -24,7 +24,7 @@ pub(super) fn absolute(reader: &Reader<'_>, written: &str, location: Location) -
 
 /// Returns the mount source for the absolute `path`, expressed relative to the project directory.
 pub(super) fn source(reader: &Reader<'_>, path: &str, is_written: bool) -> MountSource {
-    let directory = join("/", &reader.request.folder);
+    let directory = join("/", &reader.request.directory);
     let mut base = directory.as_str();
     let mut levels = Vec::new();
     while path != base && relative_to(base, path).is_none() && base != "/" {
@@ -49,7 +49,7 @@ pub(super) fn require(reader: &mut Reader<'_>, path: &str, written: &str, locati
 /// them see the same data. Also warns about mounts that will not behave as they do under Compose.
 pub(super) fn share_written_paths(reader: &mut Reader<'_>, nodes: &Map) {
     let written = writable_paths(&reader.reading.app);
-    let directory = &reader.request.folder;
+    let directory = &reader.request.directory;
     for (name, service) in &mut reader.reading.app.services {
         mark_written(service, &written);
         let node = nodes.get(name).map(|node| node.get("volumes").unwrap_or(node));

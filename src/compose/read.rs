@@ -67,16 +67,16 @@ impl ProjectFiles for ConfinedFiles<'_> {
 /// Locates the project's Compose files. Returns the completed request, and file access confined to the project.
 fn confine<'f>(request: &Request, files: &'f dyn ProjectFiles) -> (Request, ConfinedFiles<'f>) {
     let named = request.files.iter().chain(&request.env_files);
-    let named = named.map(|name| join(&request.folder, name)).collect();
-    let files = ConfinedFiles { files, directory: request.folder.clone(), named };
+    let named = named.map(|name| join(&request.directory, name)).collect();
+    let files = ConfinedFiles { files, directory: request.directory.clone(), named };
     let request = locate(request, &files);
-    let directory = request.folder.clone();
+    let directory = request.directory.clone();
     (request, ConfinedFiles { directory, ..files })
 }
 
 /// Reads a Compose project into an app.
 ///
-/// Invalid files do not stop the reading: all errors are collected in [`Reading::refusals`], which the caller must
+/// Invalid files do not stop the reading: all errors are collected in [`Reading::errors`], which the caller must
 /// check before it uses the app.
 pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     let (request, files) = &confine(request, files);
@@ -98,7 +98,7 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     let mut diagnostics = std::mem::take(&mut loader.diagnostics);
     let mut reading = Reading::default();
     reading.app.name.clone_from(&name);
-    reading.folder.clone_from(&request.folder);
+    reading.directory.clone_from(&request.directory);
     reading.files.clone_from(&request.files);
     if name.is_empty() {
         let reason = "the app has no name, and the directory's name has no characters that are valid in an app name";
@@ -123,13 +123,13 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     }
 
     reading.warnings = diagnostics.warnings.into_iter().collect();
-    reading.refusals = diagnostics.refusals.into_iter().collect();
+    reading.errors = diagnostics.refusals.into_iter().collect();
     reading
 }
 
 /// Returns the name that [`read()`] would give the app, even if its files are invalid. Returns `None` if there
 /// is no Compose file and the request does not name an app.
-pub fn find_app(request: &Request, files: &dyn ProjectFiles) -> Option<String> {
+pub fn find_app_name(request: &Request, files: &dyn ProjectFiles) -> Option<String> {
     let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
     let variables = loader.variables();
@@ -140,7 +140,7 @@ pub fn find_app(request: &Request, files: &dyn ProjectFiles) -> Option<String> {
 }
 
 fn find_name(request: &Request, loader: &mut Loader<'_>, variables: &Variables) -> String {
-    let directory = request.folder.rsplit('/').next().unwrap_or_default();
+    let directory = request.directory.rsplit('/').next().unwrap_or_default();
     let named = request.app.clone().or_else(|| variables.get("COMPOSE_PROJECT_NAME").cloned());
     let named = named.filter(|name| !name.is_empty()).or_else(|| loader.name(variables));
     app_name(named.as_deref().filter(|name| !name.is_empty()).unwrap_or(directory))

@@ -12,7 +12,7 @@ use std::{fs, io};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{create_folder, shorten_log};
+use raptor_sys::files::{copy_and_truncate_log, create_directory};
 use raptor_sys::log_files::{LogWriter, file_numbers, file_path};
 use raptor_sys::sync::lock;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -42,7 +42,7 @@ const CLIENT_LEFT: u16 = 499;
 
 /// Returns the directory with the access log of `service`, such as `shop/web`, for the member `owner`. `gateway` is
 /// the gateway's directory.
-pub fn folder(gateway: &Path, owner: &str, service: &str) -> PathBuf {
+pub fn directory(gateway: &Path, owner: &str, service: &str) -> PathBuf {
     gateway.join(DIRECTORY_NAME).join(format!("{owner}.{service}").replace('/', "."))
 }
 
@@ -50,23 +50,23 @@ pub fn folder(gateway: &Path, owner: &str, service: &str) -> PathBuf {
 pub(crate) fn append(gateway: &Path, name: &str, lines: &str) -> io::Result<()> {
     // The gateway exits when its directory is deleted, so it must not create that directory again.
     fs::metadata(gateway)?;
-    let folder = gateway.join(DIRECTORY_NAME).join(name);
-    create_folder(&folder.join("log")).map_err(|error| error.source)?;
-    LogWriter::open(&folder, FILE_SIZE_MAX)?.write(lines.as_bytes())
+    let directory = gateway.join(DIRECTORY_NAME).join(name);
+    create_directory(&directory.join("log")).map_err(|error| error.source)?;
+    LogWriter::open(&directory, FILE_SIZE_MAX)?.write(lines.as_bytes())
 }
 
 /// Truncates the gateway's own log, and deletes the access logs that have not grown for [`RETENTION`], such as those
 /// of removed services.
 pub(crate) fn limit_logs(gateway: &Path) {
     // There is nowhere to report this.
-    let _ = shorten_log(&gateway.join(LOG_NAME));
+    let _ = copy_and_truncate_log(&gateway.join(LOG_NAME));
     for entry in fs::read_dir(gateway.join(DIRECTORY_NAME)).into_iter().flatten().flatten() {
-        let folder = entry.path();
-        let last = file_numbers(&folder).pop().map(|number| file_path(&folder, number));
+        let directory = entry.path();
+        let last = file_numbers(&directory).pop().map(|number| file_path(&directory, number));
         let age = last.and_then(|last| fs::metadata(last).ok()?.modified().ok()?.elapsed().ok());
         if age.is_some_and(|age| age > RETENTION) {
             // The next round tries again.
-            let _ = fs::remove_dir_all(folder);
+            let _ = fs::remove_dir_all(directory);
         }
     }
 }
@@ -86,12 +86,13 @@ impl AccessLogs {
     }
 
     pub(crate) fn get(&mut self, owner: &str, service: &str) -> Arc<AccessLog> {
-        let log =
-            self.logs.entry(folder(&self.gateway, owner, service)).or_insert_with_key(|folder| {
-                let folder = folder.clone();
+        let log = self.logs.entry(directory(&self.gateway, owner, service)).or_insert_with_key(
+            |directory| {
+                let directory = directory.clone();
                 let service = service.to_owned();
-                Arc::new(AccessLog { folder, service, batch: Mutex::default() })
-            });
+                Arc::new(AccessLog { directory, service, batch: Mutex::default() })
+            },
+        );
         Arc::clone(log)
     }
 
@@ -102,7 +103,7 @@ impl AccessLogs {
 
 #[derive(Debug)]
 pub(crate) struct AccessLog {
-    folder: PathBuf,
+    directory: PathBuf,
     service: String,
     /// The lines that wait to be written. This is `Some` exactly while a background task is writing batches.
     batch: Mutex<Option<Batch>>,
@@ -164,7 +165,7 @@ impl AccessLog {
             let log = Arc::clone(&self);
             let _ = spawn_blocking(move || {
                 if let Err(error) = log.write(batch) {
-                    tracing::warn!(folder = %log.folder.display(), %error, "the access log is dropping lines");
+                    tracing::warn!(folder = %log.directory.display(), %error, "the access log is dropping lines");
                 }
             })
             .await;
@@ -181,9 +182,9 @@ impl AccessLog {
                 writeln!(lines, "{} err {dropped} lines came too fast to be kept", wall_clock());
         }
 
-        let folder = self.folder.ancestors().nth(2).unwrap_or(&self.folder).to_owned();
-        let name = self.folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Step::AppendAccessLog { folder, name, lines }.run_blocking().map(drop)
+        let directory = self.directory.ancestors().nth(2).unwrap_or(&self.directory).to_owned();
+        let name = self.directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        Step::AppendAccessLog { folder: directory, name, lines }.run_blocking().map(drop)
     }
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use raptor_model::NodeId;
 use raptor_model::gateway::{
-    GATEWAY_MESSAGE_MAX, GATEWAY_VERSION, GatewayAnswer, GatewayMessage, GatewayPart,
-    GatewayRequest, GatewayStatus, GatewayTls, ListenerReport,
+    GATEWAY_MESSAGE_MAX, GATEWAY_VERSION, GatewayMessage, GatewayPart, GatewayRequest,
+    GatewayResponse, GatewayStatus, GatewayTls, ListenerReport,
 };
 use raptor_sys::files::SocketPath;
 use serde::Serialize;
@@ -42,10 +42,10 @@ pub enum GatewayClientError {
     },
     /// The connection failed or timed out, or the response was invalid. The gateway may have applied the request.
     #[error("the gateway did not respond")]
-    BrokenOff(#[source] io::Error),
+    NoResponse(#[source] io::Error),
     /// The gateway rejected the request for this reason, and changed nothing.
     #[error("the gateway rejected the request: {0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 /// Reads one message. Returns `None` if the other side has closed the connection.
@@ -104,7 +104,7 @@ impl GatewayConnection {
     }
 
     /// Sends a request and waits up to [`RESPONSE_TIMEOUT`] for its response.
-    pub(crate) async fn ask(&mut self, request: &GatewayRequest) -> io::Result<GatewayAnswer> {
+    pub(crate) async fn ask(&mut self, request: &GatewayRequest) -> io::Result<GatewayResponse> {
         let response = async {
             write_message(&mut self.stream, request).await?;
             read_message(&mut self.stream).await?.ok_or(io::ErrorKind::UnexpectedEof.into())
@@ -143,7 +143,7 @@ impl GatewayClient {
     /// # Errors
     ///
     /// Fails if no gateway is running or if it rejects `part` as invalid, in which case nothing has changed. After
-    /// [`GatewayClientError::BrokenOff`], the whole change may have been applied.
+    /// [`GatewayClientError::NoResponse`], the whole change may have been applied.
     pub async fn put(
         &self,
         owner: &str,
@@ -151,7 +151,7 @@ impl GatewayClient {
     ) -> Result<Vec<ListenerReport>, GatewayClientError> {
         let request = GatewayRequest::Put { owner: owner.to_owned(), part: part.clone() };
         match self.ask(&request).await? {
-            GatewayAnswer::Held { listeners } => Ok(listeners),
+            GatewayResponse::Held { listeners } => Ok(listeners),
             other => Err(unexpected(&other)),
         }
     }
@@ -169,7 +169,7 @@ impl GatewayClient {
     ) -> Result<Vec<ListenerReport>, GatewayClientError> {
         let request = GatewayRequest::PutTls { owner: owner.to_owned(), tls: tls.clone() };
         match self.ask(&request).await? {
-            GatewayAnswer::Held { listeners } => Ok(listeners),
+            GatewayResponse::Held { listeners } => Ok(listeners),
             other => Err(unexpected(&other)),
         }
     }
@@ -181,7 +181,7 @@ impl GatewayClient {
     /// Fails if no gateway is running, or if it does not respond in time.
     pub async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
         match self.ask(&GatewayRequest::Status).await? {
-            GatewayAnswer::Status(status) => Ok(status),
+            GatewayResponse::Status(status) => Ok(status),
             other => Err(unexpected(&other)),
         }
     }
@@ -203,7 +203,7 @@ impl GatewayClient {
     }
 
     /// Waits until the running gateway exits. Returns at once if none is running.
-    pub async fn ended(&self) {
+    pub async fn wait_for_exit(&self) {
         if let Ok(mut connection) = GatewayConnection::open(&self.socket).await {
             // The gateway sends nothing without a request, so this read finishes only when the gateway exits.
             let _ = connection.stream.read_u8().await;
@@ -211,19 +211,21 @@ impl GatewayClient {
     }
 
     /// Sends a request on a new connection, and retries while the gateway is handing over.
-    async fn ask(&self, request: &GatewayRequest) -> Result<GatewayAnswer, GatewayClientError> {
+    async fn ask(&self, request: &GatewayRequest) -> Result<GatewayResponse, GatewayClientError> {
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
         loop {
             let mut connection = GatewayConnection::open(&self.socket).await.map_err(|source| {
                 GatewayClientError::Unreachable { socket: self.socket.clone(), source }
             })?;
             match connection.ask(request).await {
-                Ok(GatewayAnswer::Refused { why }) => return Err(GatewayClientError::Refused(why)),
-                Ok(GatewayAnswer::Moved) if Instant::now() < deadline => {}
+                Ok(GatewayResponse::Refused { why }) => {
+                    return Err(GatewayClientError::Rejected(why));
+                }
+                Ok(GatewayResponse::Moved) if Instant::now() < deadline => {}
                 // The gateway exited between `connect` and the response. Every request is idempotent, so retry.
                 Err(error) if is_disconnect(&error) && Instant::now() < deadline => {}
                 Ok(response) => return Ok(response),
-                Err(error) => return Err(GatewayClientError::BrokenOff(error)),
+                Err(error) => return Err(GatewayClientError::NoResponse(error)),
             }
             sleep(HANDOVER_RETRY_DELAY).await;
         }
@@ -235,11 +237,11 @@ fn is_disconnect(error: &io::Error) -> bool {
     [UnexpectedEof, ConnectionReset, BrokenPipe].contains(&error.kind())
 }
 
-fn unexpected(response: &GatewayAnswer) -> GatewayClientError {
+fn unexpected(response: &GatewayResponse) -> GatewayClientError {
     let name = format!("{response:?}");
     let end = name.find([' ', '(']).unwrap_or(name.len());
     let why = format!("the response {} does not match the request", &name[..end]);
-    GatewayClientError::BrokenOff(io::Error::new(io::ErrorKind::InvalidData, why))
+    GatewayClientError::NoResponse(io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
 #[cfg(test)]
@@ -259,7 +261,7 @@ mod tests {
         #[test]
         fn any_line_is_read_or_refused(line in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = parse_message::<GatewayRequest>(&line);
-            let _ = parse_message::<GatewayAnswer>(&line);
+            let _ = parse_message::<GatewayResponse>(&line);
         }
 
         #[test]

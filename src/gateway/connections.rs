@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::client_address::{TaskSockets, client_key};
-use crate::tls::{self, CertificateStore};
+use crate::tls::{self, CertificateTable};
 
 /// The bytes of the host's memory that are budgeted for each connection. An HTTP connection uses less than half of
 /// this.
@@ -137,7 +137,7 @@ pub(crate) struct Connections {
     /// The ports on which a PROXY protocol header is expected, each with an address range of the proxies that send
     /// it.
     pub(crate) proxy_senders: Mutex<Vec<(u16, AddressRange)>>,
-    pub(crate) certificates: Arc<CertificateStore>,
+    pub(crate) certificates: Arc<CertificateTable>,
     /// The TLS acceptor. `None` if TLS could not be initialised.
     pub(crate) tls: Option<TlsAcceptor>,
 }
@@ -159,7 +159,7 @@ pub(crate) fn capacity() -> usize {
 impl Connections {
     /// Creates tables for `capacity` TCP connections, and for a quarter as many UDP flows.
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
-        let certificates = Arc::<CertificateStore>::default();
+        let certificates = Arc::<CertificateTable>::default();
         let tls = tls::acceptor(Arc::clone(&certificates));
         let tls = tls.inspect_err(
             |error| tracing::error!(%error, "cannot set up TLS, so HTTPS is unavailable"),
@@ -237,7 +237,7 @@ impl ConnectionGuard {
     }
 
     /// Returns the certificates of the hostnames that are published with HTTPS.
-    pub(crate) fn certificates(&self) -> &CertificateStore {
+    pub(crate) fn certificates(&self) -> &CertificateTable {
         &self.0.connections.certificates
     }
 

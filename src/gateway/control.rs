@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_model::BUILD;
-use raptor_model::gateway::{GatewayAnswer, GatewayPart, GatewayRequest, GatewayStatus};
+use raptor_model::gateway::{GatewayPart, GatewayRequest, GatewayResponse, GatewayStatus};
 use raptor_model::version::is_newer;
 use raptor_sys::files::{FileError, SocketPath};
 use raptor_sys::os::{MSG_CMSG_CLOEXEC, MSG_NOSIGNAL};
@@ -78,13 +78,13 @@ async fn serve_connection(gateway: &Gateway, stream: UnixStream) -> io::Result<(
             Ok(None) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 let why = error.to_string();
-                return write_message(&mut stream, GatewayAnswer::Refused { why }).await;
+                return write_message(&mut stream, GatewayResponse::Refused { why }).await;
             }
             Err(error) => return Err(error),
         };
 
         if gateway.has_left() && !is_successor {
-            return write_message(&mut stream, GatewayAnswer::Moved).await;
+            return write_message(&mut stream, GatewayResponse::Moved).await;
         }
         if let GatewayRequest::Peer { owner, worker } = &request {
             let Some(server) = gateway.peer_server(owner) else { return Ok(()) };
@@ -100,22 +100,22 @@ async fn serve_connection(gateway: &Gateway, stream: UnixStream) -> io::Result<(
     }
 }
 
-async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayAnswer {
+async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayResponse {
     match request {
         GatewayRequest::Put { owner, part } => match gateway.put(owner, part).await {
-            Ok(listeners) => GatewayAnswer::Held { listeners },
-            Err(error) => GatewayAnswer::Refused { why: error.to_string() },
+            Ok(listeners) => GatewayResponse::Held { listeners },
+            Err(error) => GatewayResponse::Refused { why: error.to_string() },
         },
         GatewayRequest::PutTls { owner, tls } => match gateway.put_tls(owner, tls).await {
-            Ok(listeners) => GatewayAnswer::Held { listeners },
-            Err(error) => GatewayAnswer::Refused { why: error.to_string() },
+            Ok(listeners) => GatewayResponse::Held { listeners },
+            Err(error) => GatewayResponse::Refused { why: error.to_string() },
         },
-        GatewayRequest::Status => GatewayAnswer::Status(gateway.status().await),
+        GatewayRequest::Status => GatewayResponse::Status(gateway.status().await),
         GatewayRequest::Peer { .. }
         | GatewayRequest::TakeOver
         | GatewayRequest::Sockets
         | GatewayRequest::Leave => {
-            GatewayAnswer::Refused { why: "no handover is in progress".to_owned() }
+            GatewayResponse::Refused { why: "no handover is in progress".to_owned() }
         }
     }
 }
@@ -129,14 +129,14 @@ async fn hand_over(gateway: &Gateway, stream: &mut BufReader<UnixStream>) -> io:
     let sockets = state.sockets()?;
     let list = sockets.iter().map(|(handed, _)| handed.clone()).collect();
     let tls = state.tls.clone();
-    write_message(stream, GatewayAnswer::HandOver { sockets: list, tls }).await?;
+    write_message(stream, GatewayResponse::HandOver { sockets: list, tls }).await?;
 
     expect(stream, &GatewayRequest::Sockets).await?;
     send_sockets(stream.get_ref(), &sockets).await?;
     drop(sockets);
     expect(stream, &GatewayRequest::Leave).await?;
     gateway.leave(&mut state);
-    write_message(stream, GatewayAnswer::Held { listeners: Vec::new() }).await
+    write_message(stream, GatewayResponse::Held { listeners: Vec::new() }).await
 }
 
 /// Reads the successor's next request, and fails unless it is `wanted`.
@@ -179,15 +179,15 @@ impl Inherited {
         };
 
         match connection.ask(&GatewayRequest::Status).await? {
-            GatewayAnswer::Status(status) if !replace && !is_newer(BUILD, &status.build) => {
+            GatewayResponse::Status(status) if !replace && !is_newer(BUILD, &status.build) => {
                 return Ok(None);
             }
-            GatewayAnswer::Status(_) => {}
+            GatewayResponse::Status(_) => {}
             other => return Err(unexpected(&other)),
         }
 
         let (handed, tls) = match connection.ask(&GatewayRequest::TakeOver).await? {
-            GatewayAnswer::HandOver { sockets, tls } => (sockets, tls),
+            GatewayResponse::HandOver { sockets, tls } => (sockets, tls),
             other => return Err(unexpected(&other)),
         };
         let descriptors = connection.receive(handed.len()).await?;
@@ -196,7 +196,7 @@ impl Inherited {
     }
 }
 
-fn unexpected(response: &GatewayAnswer) -> HandoverError {
+fn unexpected(response: &GatewayResponse) -> HandoverError {
     HandoverError::Unexpected(format!("{response:?}"))
 }
 
@@ -221,7 +221,7 @@ impl Predecessor {
     /// Returns the predecessor's status, including its in-flight traffic, or `None` if it has exited.
     pub(crate) async fn status(&mut self) -> Option<GatewayStatus> {
         match self.connection.ask(&GatewayRequest::Status).await {
-            Ok(GatewayAnswer::Status(status)) => Some(status),
+            Ok(GatewayResponse::Status(status)) => Some(status),
             _ => None,
         }
     }

@@ -20,7 +20,7 @@ use std::thread;
 
 use raptor_model::NodeId;
 use raptor_model::gateway::ContainerNetwork;
-use raptor_sys::files::{OWN_PROGRAM, write_atomic};
+use raptor_sys::files::{OWN_BINARY, write_atomic};
 use raptor_sys::os::{enter_network_namespace, keep_only_network_capabilities};
 use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
@@ -134,18 +134,18 @@ impl Step {
         let is_named =
             |path: &Path, name: &str| path.file_name().is_some_and(|actual| actual == name);
         match self {
-            Self::FindFolder(folder)
-            | Self::WriteTable(folder, _)
-            | Self::RemoveSocket(folder)
-            | Self::LimitLogs(folder) => folder == own,
-            Self::AppendAccessLog { folder, name, .. } => {
-                folder == own && is_named(Path::new(name), name)
+            Self::FindFolder(directory)
+            | Self::WriteTable(directory, _)
+            | Self::RemoveSocket(directory)
+            | Self::LimitLogs(directory) => directory == own,
+            Self::AppendAccessLog { folder: directory, name, .. } => {
+                directory == own && is_named(Path::new(name), name)
             }
             Self::JoinNetwork(network)
             | Self::BindInNetwork { network, .. }
             | Self::LeaveNetwork(network) => network.is_valid(),
             Self::DivertQueries { namespace, .. } => {
-                namespace.parent().is_some_and(|folder| is_named(folder, "netns"))
+                namespace.parent().is_some_and(|directory| is_named(directory, "netns"))
             }
             Self::FindPortOwner(_) => true,
             Self::OpenStream { agent, .. } => {
@@ -164,18 +164,18 @@ impl Step {
             sockets: Vec::new(),
         };
         match self {
-            Self::FindFolder(folder) => {
-                let found = if folder.exists() { Some("found".to_owned()) } else { None };
+            Self::FindFolder(directory) => {
+                let found = if directory.exists() { Some("found".to_owned()) } else { None };
                 return Ok(text(found));
             }
-            Self::WriteTable(folder, table) => {
-                write_atomic(&folder.join(TABLE_NAME), table.as_bytes())
+            Self::WriteTable(directory, table) => {
+                write_atomic(&directory.join(TABLE_NAME), table.as_bytes())
                     .map_err(|error| error.source)?;
             }
-            Self::RemoveSocket(folder) => fs::remove_file(folder.join(SOCKET_NAME))?,
-            Self::LimitLogs(folder) => access_log::limit_logs(&folder),
-            Self::AppendAccessLog { folder, name, lines } => {
-                access_log::append(&folder, &name, &lines)?;
+            Self::RemoveSocket(directory) => fs::remove_file(directory.join(SOCKET_NAME))?,
+            Self::LimitLogs(directory) => access_log::limit_logs(&directory),
+            Self::AppendAccessLog { folder: directory, name, lines } => {
+                access_log::append(&directory, &name, &lines)?;
             }
             Self::JoinNetwork(network) => {
                 return container_network::join(&network).map(StepOutput::with_sockets);
@@ -221,15 +221,18 @@ pub(crate) fn in_namespace<T: Send>(
 
 /// Starts the helper and drops root. This process keeps only the capabilities to bind low ports and to use the
 /// addresses of clients.
-pub(crate) fn give_up_root(folder: &Path) -> io::Result<()> {
+pub(crate) fn give_up_root(directory: &Path) -> io::Result<()> {
     // Credentials belong to each thread, and only threads that start later inherit those of this thread.
     if fs::read_dir("/proc/self/task")?.count() > 1 {
         return Err(io::Error::other("the process already has other threads"));
     }
 
     let (channel, other_end) = UnixStream::pair()?;
-    let mut helper = Command::new(OWN_PROGRAM);
-    helper.arg0("raptor").args(["agent", "task", "gateway-helper"]).env(DIRECTORY_VARIABLE, folder);
+    let mut helper = Command::new(OWN_BINARY);
+    helper
+        .arg0("raptor")
+        .args(["agent", "task", "gateway-helper"])
+        .env(DIRECTORY_VARIABLE, directory);
     helper.stdin(OwnedFd::from(other_end)).stdout(Stdio::null()).spawn()?;
     // This function runs only once in a process, so the cell is still empty.
     let _ = HELPER.set(channel);
@@ -243,7 +246,7 @@ pub(crate) fn give_up_root(folder: &Path) -> io::Result<()> {
 /// Fails if `RAPTOR_GATEWAY_FOLDER` is not set, or if standard input is not a socket on which requests can be
 /// received.
 pub fn serve_helper() -> io::Result<()> {
-    let folder = std::env::var_os(DIRECTORY_VARIABLE).ok_or(io::ErrorKind::InvalidInput)?;
+    let directory = std::env::var_os(DIRECTORY_VARIABLE).ok_or(io::ErrorKind::InvalidInput)?;
     let channel = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     loop {
         let stream = match receive_one(&channel) {
@@ -251,21 +254,21 @@ pub fn serve_helper() -> io::Result<()> {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             stream => UnixStream::from(stream?),
         };
-        let folder = PathBuf::from(&folder);
+        let directory = PathBuf::from(&directory);
         // If the thread cannot start, the stream is closed and the gateway gets an error.
-        let _ = thread::Builder::new().spawn(move || serve_step(&stream, &folder));
+        let _ = thread::Builder::new().spawn(move || serve_step(&stream, &directory));
     }
 }
 
 /// Reads one step from `stream`, performs it if it is allowed, and sends the result.
-fn serve_step(mut stream: &UnixStream, folder: &Path) -> io::Result<()> {
+fn serve_step(mut stream: &UnixStream, directory: &Path) -> io::Result<()> {
     let mut request = Vec::new();
     // Escaping the table as a JSON string may double its length.
     stream.take(2 * TABLE_SIZE_MAX).read_to_end(&mut request)?;
     let step: Step = serde_json::from_slice(&request)?;
 
     let rejected = || Err(io::Error::other("the gateway's helper rejected the request"));
-    let done = if step.is_allowed(folder) { step.perform() } else { rejected() };
+    let done = if step.is_allowed(directory) { step.perform() } else { rejected() };
     let outcome: Outcome = match &done {
         Ok(StepOutput { text, sockets }) => Ok((text.clone(), sockets.len())),
         Err(error) => Err((error.raw_os_error(), error.to_string())),
@@ -287,9 +290,9 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let other = tempfile::tempdir().unwrap();
         let own = home.path().join("gateway");
-        let stream = |folder: &Path, name: &str| {
-            fs::write(folder.join(name), "").unwrap();
-            Step::OpenStream { agent: folder.join(name), node: key(1).node_id() }
+        let stream = |directory: &Path, name: &str| {
+            fs::write(directory.join(name), "").unwrap();
+            Step::OpenStream { agent: directory.join(name), node: key(1).node_id() }
         };
         let log = |name: &str| Step::AppendAccessLog {
             folder: own.clone(),

@@ -104,7 +104,7 @@ pub enum GatewayError {
 /// Fails if the directory, its lock file, the saved table or the control socket is unusable, or if the handover
 /// from the running gateway fails.
 pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result<(), GatewayError> {
-    files::create_folder(directory)?;
+    files::create_directory(directory)?;
     raise_descriptor_limit();
 
     // Two gateways may start at the same moment.

@@ -145,7 +145,7 @@ impl WebPorts {
 
 /// The current certificates of all published hostnames, which can be replaced atomically.
 #[derive(Debug, Default)]
-pub(crate) struct CertificateStore {
+pub(crate) struct CertificateTable {
     current: Mutex<Arc<Certificates>>,
 }
 
@@ -171,7 +171,7 @@ pub(crate) struct TlsHost {
     self_signed: SelfSigned,
 }
 
-impl CertificateStore {
+impl CertificateTable {
     pub(crate) fn replace(&self, parts: &TlsParts) {
         let provider = ring::default_provider();
         let mut hosts = BTreeMap::new();
@@ -238,7 +238,7 @@ impl Certificates {
     }
 }
 
-impl ResolvesServerCert for CertificateStore {
+impl ResolvesServerCert for CertificateTable {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.current().choose(hello.server_name())
     }
@@ -313,7 +313,7 @@ fn self_signed(host: &str) -> Option<Arc<CertifiedKey>> {
 }
 
 /// Creates an acceptor for TLS 1.2 and 1.3 that takes its certificates from `store`.
-pub(crate) fn acceptor(store: Arc<CertificateStore>) -> Result<TlsAcceptor, rustls::Error> {
+pub(crate) fn acceptor(store: Arc<CertificateTable>) -> Result<TlsAcceptor, rustls::Error> {
     let provider = Arc::new(ring::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -377,7 +377,7 @@ mod tests {
 
     #[test]
     fn self_signed_certificate_names_no_other_host() {
-        let store = CertificateStore::default();
+        let store = CertificateTable::default();
         let hosts = [("shop.org".to_owned(), 443), ("hidden.org".to_owned(), 443)].into();
         store.replace(&vec![("a".to_owned(), GatewayTls { hosts, ..GatewayTls::default() })]);
         for (name, expected) in

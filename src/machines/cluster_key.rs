@@ -42,7 +42,7 @@ pub enum ClusterKeyError {
 /// # Errors
 ///
 /// Fails if the system provides no random numbers, or if the encryption fails.
-pub fn draw(
+pub fn generate_encrypted(
     recipients: impl IntoIterator<Item = NodeId>,
     recovery: &[AgeRecipient],
     now: Timestamp,
@@ -51,11 +51,11 @@ pub fn draw(
     let seed = Zeroizing::new(clock::random()?);
     let mut value = seal(&key.secret_file, recipients, recovery, now, &seed)?;
     value.public = Some(format!("{} {CLUSTER_KEY}", key.public_line()));
-    Ok((clock::value_id()?, value))
+    Ok((clock::random_id()?, value))
 }
 
-/// Returns the secret's record for the document, with the value id and the value from [`draw`] as its only
-/// value.
+/// Returns the secret's record for the document, with the value id and the value from [`generate_encrypted`] as its
+/// only value.
 pub fn record((id, value): (String, EncryptedValue)) -> SecretRecord {
     let values = [(id, value)].into();
     SecretRecord {
@@ -78,7 +78,7 @@ pub(crate) fn is_due(record: Option<&SecretRecord>, now: Timestamp) -> bool {
 /// malformed.
 pub fn public(record: &SecretRecord) -> Option<&str> {
     let (_, value) = record.current()?;
-    value.public.as_deref().filter(|line| is_key(line))
+    value.public.as_deref().filter(|line| is_valid_public_key(line))
 }
 
 /// Returns the public half of the cluster's SSH key in `document`, or `None` if there is no valid one.
@@ -110,7 +110,7 @@ pub fn renewal(document: &Value, now: Timestamp) -> Result<Option<FieldChange>, 
 pub fn generate(document: &Value, now: Timestamp) -> Result<FieldChange, ClusterKeyError> {
     let secret = fields::secret(CLUSTER_KEY);
     let recovery = recovery_key::recipients(document).unwrap_or_default();
-    let (id, value) = draw(full_members(document), &recovery, now)?;
+    let (id, value) = generate_encrypted(full_members(document), &recovery, now)?;
     Ok(if secret.values().exists(document) {
         secret.values().entry(&id).set(&value)
     } else {
@@ -134,7 +134,7 @@ const KEY_LENGTH_MAX: usize = 512;
 
 /// Returns whether `line` is a public key as `ssh-keygen -t ed25519` writes it, without options. Nothing else
 /// may be written to `authorized_keys`.
-pub fn is_key(line: &str) -> bool {
+pub fn is_valid_public_key(line: &str) -> bool {
     let mut words = line.split(' ');
     let is_base64 = |word: &str| {
         word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
@@ -158,7 +158,7 @@ mod tests {
     fn member_decrypts_the_cluster_ssh_key_and_finds_its_public_key() {
         let member = key(1);
         let now = Timestamp::from_millis(1);
-        let created = record(draw([member.node_id()], &[], now).unwrap());
+        let created = record(generate_encrypted([member.node_id()], &[], now).unwrap());
         let (_, value) = created.current().unwrap();
         let secret = Decryptor::member(&member).open(value).unwrap();
         assert!(secret.starts_with("-----BEGIN OPENSSH PRIVATE KEY-----\n"));
@@ -209,7 +209,7 @@ mod tests {
     fn exposed_cluster_ssh_key_is_replaced_after_a_minimum_interval() {
         let now = Timestamp::from_millis(10_000_000);
         assert!(is_due(None, now));
-        let (id, value) = draw([key(1).node_id()], &[], now).unwrap();
+        let (id, value) = generate_encrypted([key(1).node_id()], &[], now).unwrap();
         let mut known = record((id.clone(), value));
         let later = now.after(REPLACE_AFTER);
         assert!(!is_due(Some(&known), later), "nobody knows it");

@@ -21,10 +21,10 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
-use raptor_model::data_note::DataNote;
+use raptor_model::data_note::DataMarker;
 use raptor_model::pool::POOL;
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, Platform, RequestId};
-use raptor_store::secrets::VaultError;
+use raptor_store::secrets::SecretReadError;
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
 use raptor_sys::files::FileError;
@@ -91,7 +91,10 @@ pub trait Driver: Send + Sync {
 
     /// Reads the data notes on the disk of a machine, even if the machine is stopped or unreachable. Returns `None`
     /// if this driver cannot read the disk.
-    async fn data_notes(&self, _machine: &Machine) -> Result<Option<Vec<DataNote>>, ComputeError> {
+    async fn data_notes(
+        &self,
+        _machine: &Machine,
+    ) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         Ok(None)
     }
 
@@ -201,7 +204,7 @@ pub enum SecretLookupError {
     },
     /// The secret does not exist, or cannot be decrypted here.
     #[error(transparent)]
-    Vault(#[from] VaultError),
+    Vault(#[from] SecretReadError),
 }
 
 /// Returns a secret lookup that always fails, for callers that have no cluster.
@@ -358,7 +361,7 @@ impl Catalog {
 }
 
 /// The name of the step that checks whether a machine already exists at a cloud provider, before creating it.
-pub(crate) const LOOK_FIRST: &str = "find it";
+pub(crate) const FIND_EXISTING_STEP: &str = "find it";
 
 /// A failed step inside a driver. The driver adds the names of the compute type and the machine to make a
 /// [`ComputeError`].
@@ -409,7 +412,7 @@ impl ComputeError {
     pub(crate) fn is_step_specific(&self) -> bool {
         !matches!(
             self.step,
-            "create it" | "request it" | "destroy it" | "find a machine" | LOOK_FIRST
+            "create it" | "request it" | "destroy it" | "find a machine" | FIND_EXISTING_STEP
         )
     }
 }

@@ -1,7 +1,7 @@
 //! The configuration: its layers and how they are merged, its schema and validation, the modules, and the
 //! paths in raptor's home directory.
 
-pub mod artefact_store;
+pub mod artefact_directory;
 pub mod durations;
 pub mod error;
 pub mod home;
@@ -16,7 +16,7 @@ pub mod trust;
 pub mod usable;
 mod validate;
 
-pub use artefact_store::{ArtefactError, ArtefactStore};
+pub use artefact_directory::{ArtefactDirectory, ArtefactError};
 pub use error::{ConfigError, Problem, Severity};
 pub use home::Home;
 pub use identity_file::IdentityFileError;

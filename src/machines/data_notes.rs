@@ -1,10 +1,12 @@
-//! Reads and writes the [`DataNote`]s in a member's home. All functions block.
+//! Reads and writes the [`DataMarker`]s in a member's home. All functions block.
 
 use std::collections::BTreeSet;
 use std::fs;
 
-use raptor_model::data_note::DataNote;
-use raptor_sys::files::{FileError, create_folder, list_directory, open_or_create, sync_folder};
+use raptor_model::data_note::DataMarker;
+use raptor_sys::files::{
+    FileError, create_directory, list_directory, open_or_create, sync_directory,
+};
 
 use crate::config::Home;
 
@@ -13,11 +15,11 @@ use crate::config::Home;
 /// # Errors
 ///
 /// Fails if their directory exists, but cannot be read.
-pub fn list(home: &Home) -> Result<BTreeSet<DataNote>, FileError> {
-    let directory = home.data_notes_folder();
+pub fn list(home: &Home) -> Result<BTreeSet<DataMarker>, FileError> {
+    let directory = home.data_notes_directory();
     let files = list_directory(&directory).map_err(FileError::new("read", &directory))?;
     let names = files.iter().filter_map(|file| file.file_name());
-    Ok(names.map(|name| DataNote::from_file_name(&name.to_string_lossy())).collect())
+    Ok(names.map(|name| DataMarker::from_file_name(&name.to_string_lossy())).collect())
 }
 
 /// Writes a note, so that it survives a power cut.
@@ -25,12 +27,12 @@ pub fn list(home: &Home) -> Result<BTreeSet<DataNote>, FileError> {
 /// # Errors
 ///
 /// Fails if the file cannot be created.
-pub fn add(home: &Home, note: &DataNote) -> Result<(), FileError> {
-    let directory = home.data_notes_folder();
+pub fn add(home: &Home, note: &DataMarker) -> Result<(), FileError> {
+    let directory = home.data_notes_directory();
     let file = directory.join(note.to_string());
-    create_folder(&directory)?;
+    create_directory(&directory)?;
     open_or_create(&file).map_err(FileError::new("create", &file))?;
-    sync_folder(&directory)
+    sync_directory(&directory)
 }
 
 /// Replaces the existing notes `old` with `new`. Notes are removed last, so that a crash can leave extra notes,
@@ -41,14 +43,14 @@ pub fn add(home: &Home, note: &DataNote) -> Result<(), FileError> {
 /// Fails at the first file that cannot be created or removed.
 pub fn replace(
     home: &Home,
-    old: &BTreeSet<DataNote>,
-    new: &BTreeSet<DataNote>,
+    old: &BTreeSet<DataMarker>,
+    new: &BTreeSet<DataMarker>,
 ) -> Result<(), FileError> {
     for note in new.difference(old) {
         add(home, note)?;
     }
     for note in old.difference(new) {
-        let file = home.data_notes_folder().join(note.to_string());
+        let file = home.data_notes_directory().join(note.to_string());
         fs::remove_file(&file).map_err(FileError::new("remove", &file))?;
     }
     Ok(())

@@ -73,7 +73,7 @@ pub use wait_until_alive::{AgentLocation, OpenAgentError, open_agent};
 #[derive(Clone)]
 pub struct ExecutorSettings {
     /// The maximum number of machines that are handled in parallel. Zero counts as one.
-    pub concurrent: usize,
+    pub max_parallel: usize,
     /// A private SSH key that takes precedence over the one in the configuration.
     pub identity_file: Option<PathBuf>,
     /// The source of sudo passwords for logins other than root.
@@ -189,7 +189,7 @@ impl MachineExecutor {
     /// # Errors
     ///
     /// Fails if the configuration has no such compute type, or if the driver rejects its settings.
-    pub fn compute(&self, name: &str) -> Result<Arc<dyn Driver>> {
+    pub fn driver(&self, name: &str) -> Result<Arc<dyn Driver>> {
         if let Some(driver) = lock(&self.inner.drivers).get(name) {
             return Ok(Arc::clone(driver));
         }
@@ -203,7 +203,7 @@ impl MachineExecutor {
         let opened = self.infrastructure().open_driver(
             name,
             &settings,
-            &self.home().new_machines_folder(),
+            &self.home().new_machines_directory(),
             secrets,
         );
         let driver: Arc<dyn Driver> = Arc::from(opened.context(OPEN_STEP)?);
@@ -222,7 +222,7 @@ impl MachineExecutor {
 
     /// Returns the UDP address on which machines of a compute type listen, or `None` if there is no valid
     /// setting for it.
-    pub fn listen(&self, compute_type: &str) -> Option<SocketAddr> {
+    pub fn listen_address(&self, compute_type: &str) -> Option<SocketAddr> {
         let config = self.config();
         let settings = config.compute_types.get(compute_type)?;
         if let Some(listen) = settings.parameters.get("listen") {
@@ -260,7 +260,7 @@ impl MachineExecutor {
     /// Returns the SSH target for a machine that a driver has created. `title` names the machine in messages.
     ///
     /// The host key is stored under the request id, because the address may have belonged to another machine.
-    pub fn spawned_login(
+    pub fn created_machine_target(
         &self,
         title: String,
         request_id: RequestId,
@@ -288,7 +288,7 @@ impl MachineExecutor {
 
     /// Returns the SSH target for an existing machine that a user adds. `title` names the machine in messages.
     /// Unless `host_keys` is empty, only those host keys are accepted.
-    pub fn adopted_login(
+    pub fn existing_machine_target(
         &self,
         title: String,
         request_id: RequestId,
@@ -387,7 +387,7 @@ const KEY_STEP: &str = "create raptor's SSH key";
 
 fn create_key_blocking(file: &Path) -> Result<()> {
     let directory = file.parent().unwrap_or(Path::new("/"));
-    raptor_sys::files::create_folder(directory).context(KEY_STEP)?;
+    raptor_sys::files::create_directory(directory).context(KEY_STEP)?;
     let lock = raptor_sys::file_lock::wait(&directory.join("lock"));
     let _lock = lock.context(KEY_STEP)?;
     if file.with_extension("pub").exists() {
@@ -465,7 +465,7 @@ impl MachineExecutor {
             return Ok(());
         }
 
-        let changes = vec![proof_of(&key, &document)?];
+        let changes = vec![backup_signing_key_change(&key, &document)?];
         let note = "backup signing key".to_owned();
         client.write(&WriteRequest { note, changes }).await.context(BACKUP_KEY_STEP)
     }
@@ -477,9 +477,9 @@ impl MachineExecutor {
 /// # Errors
 ///
 /// Fails if the system provides no random numbers, or if the encryption fails.
-pub fn proof_of(key: &AgeIdentity, document: &Value) -> Result<FieldChange> {
+pub fn backup_signing_key_change(key: &AgeIdentity, document: &Value) -> Result<FieldChange> {
     let seed = Zeroizing::new(clock::random().context(BACKUP_KEY_STEP)?);
-    let id = clock::value_id().context(BACKUP_KEY_STEP)?;
+    let id = clock::random_id().context(BACKUP_KEY_STEP)?;
     let text = BackupMacKey::of(key).to_text();
     let recovery = [key.recipient()];
     let value = seal(&text, full_members(document), &recovery, wall_clock(), &seed);
@@ -612,7 +612,7 @@ mod tests {
             error_text(&anyhow::Error::from(error).context("create the machine"))
         };
         let cause = "x is already in use by something else";
-        assert_eq!(text(compute::LOOK_FIRST), format!("create the machine: {cause}"));
+        assert_eq!(text(compute::FIND_EXISTING_STEP), format!("create the machine: {cause}"));
         assert_eq!(text("boot it"), format!("create the machine: could not boot it: {cause}"));
     }
 

@@ -18,7 +18,7 @@ use raptor_store::document::{
 };
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::file_lock::{FileLock, LockError};
-use raptor_sys::files::{FileError, create_folder, read_bounded, write_atomic};
+use raptor_sys::files::{FileError, create_directory, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -162,7 +162,7 @@ fn malformed(home: &Home, error: &serde_json::Error) -> HomeError {
 /// Fails if the machine belongs to another cluster than the one to bootstrap, if another process prevents the
 /// change by holding the lock, or if the files cannot be read or written.
 pub fn initialise(home: &Home, request: &InitRequest) -> Result<InitResponse, HomeError> {
-    create_folder(&home.agent_folder())?;
+    create_directory(&home.agent_directory())?;
     let _lock = match FileLock::acquire(&home.lock_file()) {
         Ok(lock) => lock,
         Err(held @ LockError::Held { .. }) => {
@@ -261,7 +261,7 @@ fn init_response(key: &SecretKey, file: &MachineFile) -> InitResponse {
 
 impl InitResponse {
     fn with_proof(self, key: &SecretKey, request: &InitRequest) -> Self {
-        Self { proof: request.challenge.as_ref().map(|challenge| challenge.answer(key)), ..self }
+        Self { proof: request.challenge.as_ref().map(|challenge| challenge.sign(key)), ..self }
     }
 }
 
@@ -334,11 +334,11 @@ pub fn open_document(
     genesis: &Genesis,
     key: &SecretKey,
 ) -> Result<OpenedStore, DocumentStoreError> {
-    DocumentStore::open(&home.document_folder(), genesis, key.node_id())
+    DocumentStore::open(&home.document_directory(), genesis, key.node_id())
 }
 
 fn remove_document(home: &Home) -> Result<(), HomeError> {
-    let directory = home.document_folder();
+    let directory = home.document_directory();
     ignore_not_found(std::fs::remove_dir_all(&directory), &directory)
 }
 
@@ -356,7 +356,7 @@ fn ignore_not_found(removed: std::io::Result<()>, path: &Path) -> Result<(), Hom
 /// old cluster may reach the next one.
 fn without_cluster(home: &Home, file: MachineFile) -> Result<MachineFile, HomeError> {
     remove_document(home)?;
-    let journal = home.journal_folder();
+    let journal = home.journal_directory();
     ignore_not_found(std::fs::remove_dir_all(&journal), &journal)?;
     for path in [home.export_file(), home.peers_file()] {
         ignore_not_found(std::fs::remove_file(&path), &path)?;

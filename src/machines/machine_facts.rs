@@ -48,7 +48,7 @@ async fn greets_as_ssh(port: u16) -> bool {
 ///
 /// `login_port` is the port of the first login. Port 22 is tried too, because another host may have forwarded
 /// the login port.
-pub async fn answering_ssh_port(login_port: Option<u16>) -> Option<u16> {
+pub async fn listening_ssh_port(login_port: Option<u16>) -> Option<u16> {
     const DEFAULT_PORT: u16 = 22;
     let login_port = login_port?;
     if greets_as_ssh(login_port).await {

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow};
 use raptor_model::shell::hint_argument;
 use raptor_model::{ClusterId, MachineRecord, Need, Needs, ScalingRule};
 use raptor_planner::machines::{GuestKind, SourceSettings, is_existing_host};
-use raptor_sys::files::{create_folder, open_or_create};
+use raptor_sys::files::{create_directory, open_or_create};
 
 use crate::compute::pool::spare_hosts;
 use crate::compute::{Driver, LOCAL_DRIVER};
@@ -191,7 +191,7 @@ impl MachineExecutor {
             return Ok(rights);
         }
         if self.settings().member.is_none() {
-            create_folder(&directory).context(STEP)?;
+            create_directory(&directory).context(STEP)?;
             open_or_create(&consent).context(STEP)?;
             return Ok(rights);
         }

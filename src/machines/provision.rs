@@ -69,7 +69,7 @@ impl ProvisionSpec {
     pub(crate) fn with_binary(mut self, program: RaptorBinary) -> Self {
         self.requirements.architecture = None;
         if let Some(join) = &mut self.join {
-            join.program = program;
+            join.binary = program;
         }
         self
     }
@@ -79,7 +79,7 @@ impl ProvisionSpec {
 #[derive(Debug, Clone)]
 pub struct AgentSpec {
     /// The raptor binary to upload.
-    pub program: RaptorBinary,
+    pub binary: RaptorBinary,
     /// The JSON input of `raptor agent init`. Without `name`, the machine is named after its hostname.
     /// Provisioning adds `found` for the machine that bootstraps the cluster.
     pub init: Map<String, Value>,

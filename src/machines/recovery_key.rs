@@ -11,7 +11,7 @@ use raptor_model::{ClusterId, Name};
 use raptor_store::document::RECOVERY;
 use raptor_store::secrets::{AgeIdentity, AgeRecipient, SealError};
 use raptor_sys::clock::{self, RandomError, wall_clock};
-use raptor_sys::files::{FileError, create_folder, write_atomic};
+use raptor_sys::files::{FileError, create_directory, write_atomic};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
@@ -137,7 +137,7 @@ fn write(
     identity: &AgeIdentity,
 ) -> Result<(), RecoveryKeyError> {
     let path = home.recovery_file(cluster);
-    create_folder(path.parent().unwrap_or(home.root()))?;
+    create_directory(path.parent().unwrap_or(home.root()))?;
     let recipient = identity.recipient();
     let now = wall_clock();
     if path.exists() {
@@ -173,7 +173,7 @@ pub struct StoredRecoveryKey {
 /// Returns all recovery keys in `home`, including replaced ones, which decrypt older backups. Invalid files are
 /// skipped.
 pub fn kept(home: &Home) -> Vec<StoredRecoveryKey> {
-    let entries = std::fs::read_dir(home.recovery_folder()).into_iter().flatten().flatten();
+    let entries = std::fs::read_dir(home.recovery_directory()).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     paths.sort();
     let keys = paths.into_iter().take(KEY_FILES_MAX);

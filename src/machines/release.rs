@@ -13,7 +13,7 @@ use reqwest::redirect::Policy;
 use tokio::process::Command;
 
 use crate::config::ARTEFACT_BYTES_MAX;
-use crate::config::artefact_store::digest_of;
+use crate::config::artefact_directory::digest_of;
 use crate::config::schema::ReleaseConfig;
 use crate::program::Program;
 

@@ -200,7 +200,7 @@ impl Mesh {
 
     /// Sends the response to a join request. Responses over 64 KiB are never accepted. If the joining machine's
     /// session has expired, the response is dropped, and that machine will repeat its request.
-    pub fn answer_join(&mut self, now: Moment, join_request: JoinRequestId, response: Vec<u8>) {
+    pub fn respond_to_join(&mut self, now: Moment, join_request: JoinRequestId, response: Vec<u8>) {
         let Some(pending) = self.join_server.pending.get_mut(&join_request.0) else { return };
         pending.join_session.outgoing = Some(OutgoingTransfer::new(response, now));
         self.continue_pending_joins(now);

@@ -275,7 +275,7 @@ impl Mesh {
     ///
     /// # Errors
     ///
-    /// Fails if `destination` is this machine, and in the same cases as [`Mesh::carry`].
+    /// Fails if `destination` is this machine, and in the same cases as [`Mesh::send_payload`].
     pub fn send(
         &mut self,
         now: Moment,
@@ -290,7 +290,7 @@ impl Mesh {
         if !self.links.contains_key(&address) {
             return Err(SendError::Unknown(destination));
         }
-        self.carry(now, destination, protocol.into(), payload)
+        self.send_payload(now, destination, protocol.into(), payload)
     }
 
     /// Sends a payload of any type to a member. If there is no session yet, the payload is queued briefly.
@@ -299,7 +299,7 @@ impl Mesh {
     ///
     /// Fails if the payload is longer than [`SEND_LENGTH_MAX`], if `destination` is not a member or is
     /// unreachable, or if the queue is full.
-    pub fn carry(
+    pub fn send_payload(
         &mut self,
         now: Moment,
         destination: NodeId,

@@ -149,7 +149,7 @@ impl DialState {
     /// Returns how long to wait for a response to the wave that was just sent.
     fn wave_timeout(&self, settings: &MeshSettings) -> Duration {
         let last = self.attempt.as_ref().is_none_or(|attempt| attempt.remaining.is_empty());
-        if last { settings.answer_timeout } else { settings.candidate_interval }
+        if last { settings.response_timeout } else { settings.candidate_interval }
     }
 }
 

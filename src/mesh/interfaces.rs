@@ -203,7 +203,7 @@ const ANNOUNCED_MAX: usize = 16;
 
 /// Returns the destinations of an announcement: the broadcast address of each IPv4 network, and all nodes
 /// (`ff02::1`) on each interface with IPv6.
-pub fn everybody(ports: &[u16]) -> Vec<SocketAddr> {
+pub fn broadcast_destinations(ports: &[u16]) -> Vec<SocketAddr> {
     const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let outer = interfaces.iter().filter(|interface| {

@@ -155,14 +155,14 @@ impl Mesh {
             self.links.for_each_active(|_, live| {
                 live.observed = live.observed.filter(|seen| !is_former(seen));
             });
-            self.greet(now);
+            self.ping_neighbours(now);
             self.restart_hole_punching(now);
             self.restart_discovery(now);
         }
     }
 
     /// Pings every neighbour at once. If this machine has moved, they see its new address.
-    pub fn greet(&mut self, now: Moment) {
+    pub fn ping_neighbours(&mut self, now: Moment) {
         for peer in self.links.live().clone() {
             self.ping(now, peer);
             // Send one ping from the address that the neighbour knows, and one from the system's choice.

@@ -58,8 +58,8 @@ impl NeighbourSelection {
     pub(super) fn set_members(&mut self, links: &Links) {
         let full = || links.iter().filter(|(_, link)| link.mode == LinkMode::Full);
         let living = full().filter(|(_, link)| link.alive).map(|(peer, _)| *peer);
-        self.rings_alive.hold(living.collect());
-        self.rings_all.hold(full().map(|(peer, _)| *peer).collect());
+        self.rings_alive.set_members(living.collect());
+        self.rings_all.set_members(full().map(|(peer, _)| *peer).collect());
     }
 
     pub(super) fn forget(&mut self, peer: Ipv6Addr) {

@@ -40,7 +40,7 @@ impl From<AgentProtocol> for PayloadType {
     }
 }
 
-/// Identifies an incoming join request until [`Mesh::answer_join`](crate::Mesh::answer_join) responds to it.
+/// Identifies an incoming join request until [`Mesh::respond_to_join`](crate::Mesh::respond_to_join) responds to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JoinRequestId(pub(super) u32);
 
@@ -76,7 +76,7 @@ pub enum MeshOutput {
         packet: Vec<u8>,
     },
     /// A machine with a ticket's key requests to join. Respond with
-    /// [`Mesh::answer_join`](crate::Mesh::answer_join).
+    /// [`Mesh::respond_to_join`](crate::Mesh::respond_to_join).
     JoinRequested {
         /// The ID to pass along with the response.
         join_request: JoinRequestId,

@@ -43,7 +43,7 @@ impl Mesh {
                 transmit(&mut self.outputs, destination, datagram.to_vec(), fragments);
             }
             // A reassembled datagram is never a fragment, so the recursion ends here.
-            PacketAction::Whole(mut datagram) => self.receive(now, source, &mut datagram),
+            PacketAction::Reassembled(mut datagram) => self.receive(now, source, &mut datagram),
             PacketAction::Drop => {}
         }
     }

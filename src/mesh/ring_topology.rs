@@ -27,12 +27,12 @@ impl RingTopology {
     pub fn new(count: u8, members: impl IntoIterator<Item = Ipv6Addr>) -> Self {
         let rings = (0..count).map(|_| Vec::new()).collect();
         let mut rings = Self { members: BTreeSet::new(), rings };
-        rings.hold(members.into_iter().collect());
+        rings.set_members(members.into_iter().collect());
         rings
     }
 
     /// Replaces the members on the rings. Members that remain keep their positions.
-    pub fn hold(&mut self, members: BTreeSet<Ipv6Addr>) {
+    pub fn set_members(&mut self, members: BTreeSet<Ipv6Addr>) {
         if members == self.members {
             return;
         }
@@ -177,7 +177,7 @@ mod tests {
         fn updated_rings_equal_newly_built_ones(before in members(40), after in members(40)) {
             let mut rings = RingTopology::new(3, before.iter().copied());
             let some = before.iter().take(9).chain(&after).copied();
-            rings.hold(some.clone().collect());
+            rings.set_members(some.clone().collect());
             prop_assert_eq!(rings.rings, RingTopology::new(3, some).rings);
         }
 

@@ -24,7 +24,7 @@ pub struct MeshSettings {
     /// How long to wait for a handshake response from one endpoint before the next endpoint is dialled too.
     pub candidate_interval: Duration,
     /// How long to wait for a handshake response after the last endpoint, before the dial attempt fails.
-    pub answer_timeout: Duration,
+    pub response_timeout: Duration,
     /// The delay after the first failed dial attempt. The delay doubles with each further failure.
     pub backoff_min: Duration,
     /// The longest delay between two dial attempts.
@@ -75,7 +75,7 @@ impl Default for MeshSettings {
             proof_interval: Duration::from_millis(500),
             link_timeout: Duration::from_secs(4),
             candidate_interval: Duration::from_millis(250),
-            answer_timeout: Duration::from_millis(500),
+            response_timeout: Duration::from_millis(500),
             backoff_min: Duration::from_millis(250),
             backoff_max: Duration::from_secs(30),
             flood_delay: Duration::from_millis(50),
@@ -108,7 +108,7 @@ impl MeshSettings {
             ping_retry: self.ping_retry * factor,
             proof_interval: self.proof_interval * factor,
             link_timeout: self.link_timeout * factor,
-            answer_timeout: self.answer_timeout * factor,
+            response_timeout: self.response_timeout * factor,
             flood_delay: self.flood_delay * factor,
             alarm_delay: self.alarm_delay * factor,
             detour_delay: self.detour_delay * factor,

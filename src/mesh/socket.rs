@@ -50,7 +50,7 @@ pub enum SocketError {
     },
     /// No interface of this machine has the IP address.
     #[error("this machine has no address {}", address.ip())]
-    NotOurs {
+    AddressNotAvailable {
         /// The address that was to be bound.
         address: SocketAddr,
     },
@@ -185,7 +185,7 @@ impl MeshSocket {
     /// # Errors
     ///
     /// Fails if the file descriptor cannot be duplicated or configured. `self` then still receives.
-    pub fn leave_receiving(&mut self) -> io::Result<DataSocket> {
+    pub fn hand_over_receiving(&mut self) -> io::Result<DataSocket> {
         let io = self.io.as_fd().try_clone_to_owned()?.into();
         let data = DataSocket::new(io, self.family, Arc::clone(&self.data_counters))?;
         let own = self.io.as_fd().try_clone_to_owned()?;
@@ -354,7 +354,7 @@ fn without_ipv6(address: SocketAddr, error: &io::Error) -> Option<SocketAddr> {
 fn bind_error(address: SocketAddr, source: io::Error) -> SocketError {
     match source.kind() {
         ErrorKind::AddrInUse => SocketError::AddressInUse { address },
-        ErrorKind::AddrNotAvailable => SocketError::NotOurs { address },
+        ErrorKind::AddrNotAvailable => SocketError::AddressNotAvailable { address },
         ErrorKind::PermissionDenied => SocketError::Forbidden { address },
         _ => SocketError::Other { address, source },
     }

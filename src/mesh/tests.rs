@@ -269,7 +269,7 @@ fn undeliverable_ip_packet_is_reported_as_unreachable() {
     let now = sim.now;
     sim.with(0, |mesh| mesh.handle_timeout(now));
     for protocol in [PayloadType::Gossip, PayloadType::Ip] {
-        assert_eq!(sim.with(0, |mesh| mesh.carry(now, id, protocol, b"packet")), Ok(()));
+        assert_eq!(sim.with(0, |mesh| mesh.send_payload(now, id, protocol, b"packet")), Ok(()));
     }
     sim.run(seconds(2));
     let returned = |output: &MeshOutput| matches!(output, MeshOutput::Unreachable { .. });

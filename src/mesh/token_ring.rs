@@ -215,7 +215,7 @@ pub struct Arrival {
 #[derive(Debug)]
 pub enum MonitorStep {
     /// Respond with this lap, which the watcher has not seen yet.
-    Answer(Lap),
+    Respond(Lap),
     /// Send the token out, unless an earlier member of the ring is reachable.
     Start(Handover),
     /// Call [`Station::watch`] again at this time, or as soon as a token has come back.
@@ -289,13 +289,14 @@ impl Station {
     /// intervals of `every`.
     pub fn watch(
         &mut self,
-        (now, wall): (Moment, Timestamp),
+        now: Moment,
+        wall: Timestamp,
         ring: &Ring,
         seen: u64,
         every: Duration,
     ) -> MonitorStep {
         match (&self.latest, &self.trip) {
-            (Some((lap, _)), _) if lap.lap != seen => return MonitorStep::Answer(lap.clone()),
+            (Some((lap, _)), _) if lap.lap != seen => return MonitorStep::Respond(lap.clone()),
             (_, Some(trip)) if now < trip.lost_at => return MonitorStep::Wait(trip.lost_at),
             (_, Some(_)) => self.losses = DOUBLINGS_MAX.min(self.losses + 1),
             (Some((_, began)), None) if now < *began + every => {

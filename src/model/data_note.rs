@@ -3,13 +3,13 @@
 use std::fmt;
 
 use crate::RequestId;
-use crate::snapshot::StoreId;
+use crate::snapshot::RepositoryId;
 
 /// A marker file that says what kind of data a member's disk holds. `Display` prints the file's name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DataNote {
+pub enum DataMarker {
     /// The member has scheduled snapshots in this repository. They may be the last copy if their owner is gone.
-    Copies(StoreId),
+    Copies(RepositoryId),
     /// The member has named snapshots or forks, or snapshots that it cannot list.
     KeptSnapshots,
     /// The machine with this id may be running inside the member's machine.
@@ -18,7 +18,7 @@ pub enum DataNote {
     AppData(String),
 }
 
-impl DataNote {
+impl DataMarker {
     /// Parses the name of a marker file. An unknown name becomes [`Self::AppData`].
     pub fn from_file_name(name: &str) -> Self {
         let known = match name.split_once('.') {
@@ -31,7 +31,7 @@ impl DataNote {
     }
 }
 
-impl fmt::Display for DataNote {
+impl fmt::Display for DataMarker {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Copies(store) => write!(formatter, "copies.{store}"),

@@ -51,7 +51,7 @@ pub struct GatewayPart {
     pub proxy_protocol_ports: Vec<u16>,
     /// The member's mesh addresses, and the gateway's permission to change the network.
     #[serde(default)]
-    pub machine: GatewayMachine,
+    pub machine: GatewayNetwork,
     /// The DNS names to serve to each running container of the member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<ContainerNames>,
@@ -101,7 +101,7 @@ pub struct ContainerNames {
 /// The network settings of a member that the gateway needs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct GatewayMachine {
+pub struct GatewayNetwork {
     /// The member's addresses on the mesh interface. If there are none, the gateway reaches other members through
     /// streams.
     pub mesh_addresses: Vec<IpAddr>,
@@ -296,7 +296,7 @@ pub enum BackendState {
 pub struct GatewayMessage<T> {
     /// The sender's [`GATEWAY_VERSION`].
     pub version: u32,
-    /// A [`GatewayRequest`] or [`GatewayAnswer`].
+    /// A [`GatewayRequest`] or [`GatewayResponse`].
     pub message: T,
 }
 
@@ -311,7 +311,7 @@ impl<T> GatewayMessage<T> {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GatewayRequest {
-    /// Replaces one member's part of the routing table. The gateway responds with [`GatewayAnswer::Held`] once the
+    /// Replaces one member's part of the routing table. The gateway responds with [`GatewayResponse::Held`] once the
     /// change is in effect. From then on, no draining backend gets a new request.
     Put {
         /// The id of the member that submits the part.
@@ -319,7 +319,7 @@ pub enum GatewayRequest {
         /// The member's new listeners and settings.
         part: GatewayPart,
     },
-    /// Replaces one member's TLS settings. The response [`GatewayAnswer::Held`] reports the state of ports 80 and
+    /// Replaces one member's TLS settings. The response [`GatewayResponse::Held`] reports the state of ports 80 and
     /// 443.
     PutTls {
         /// The id of the member that submits the settings.
@@ -350,7 +350,7 @@ pub enum GatewayRequest {
 /// The gateway's response to a [`GatewayRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum GatewayAnswer {
+pub enum GatewayResponse {
     /// The change is in effect, except for the listeners with an error. The gateway retries those every few
     /// seconds.
     Held {
@@ -449,7 +449,7 @@ pub struct GatewayStatus {
 
 impl GatewayStatus {
     /// Returns the number of open requests and connections to `task`. At 0, the task can be stopped safely.
-    pub fn open(&self, task: &str) -> u64 {
+    pub fn in_flight(&self, task: &str) -> u64 {
         let of_task = self.backends.iter().filter(|backend| backend.task == task);
         of_task.map(|backend| backend.requests + backend.connections).sum()
     }

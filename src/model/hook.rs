@@ -53,7 +53,7 @@ impl HookEvent {
     ];
 
     /// Returns whether the event concerns the machines of the cluster. Its hooks then get the list of members.
-    pub fn is_of_fleet(self) -> bool {
+    pub fn is_fleet_event(self) -> bool {
         match self {
             Self::AfterStartInstance
             | Self::AfterSlave

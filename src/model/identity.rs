@@ -319,12 +319,12 @@ impl Challenge {
     }
 
     /// Signs the challenge with `key`, and returns the proof as text.
-    pub fn answer(&self, key: &SecretKey) -> String {
+    pub fn sign(&self, key: &SecretKey) -> String {
         key.sign(SigningDomain::Possession, &self.message()).to_text()
     }
 
     /// Returns whether `proof` is the signature of `node` over this challenge.
-    pub fn is_met(&self, node: NodeId, proof: &str) -> bool {
+    pub fn verify(&self, node: NodeId, proof: &str) -> bool {
         Signature::from_text(proof)
             .is_some_and(|proof| node.verify(SigningDomain::Possession, &self.message(), &proof))
     }
@@ -416,19 +416,19 @@ mod tests {
         let challenge = Challenge::new(cluster(1), &[1; 32]);
         let holder = key(1);
         let other = key(2);
-        let proof = challenge.answer(&holder);
-        assert!(challenge.is_met(holder.node_id(), &proof));
-        assert!(!challenge.is_met(other.node_id(), &proof), "another key's proof");
+        let proof = challenge.sign(&holder);
+        assert!(challenge.verify(holder.node_id(), &proof));
+        assert!(!challenge.verify(other.node_id(), &proof), "another key's proof");
         for unrelated in
             [Challenge::new(cluster(2), &[1; 32]), Challenge::new(cluster(1), &[2; 32])]
         {
             assert!(
-                !unrelated.is_met(holder.node_id(), &proof),
+                !unrelated.verify(holder.node_id(), &proof),
                 "an old answer was accepted again"
             );
         }
         for nonsense in ["", "A", "====", &"A".repeat(103)] {
-            assert!(!challenge.is_met(holder.node_id(), nonsense));
+            assert!(!challenge.verify(holder.node_id(), nonsense));
         }
         let text = serde_json::to_string(&challenge).unwrap();
         assert_eq!(serde_json::from_str::<Challenge>(&text).unwrap(), challenge);

@@ -107,7 +107,7 @@ pub use job::{JobRun, JobState, JobTrigger, RecordedRun, RecordedRuns};
 pub use json::Json;
 pub use label::{Label, Labels, Selectable, Selector};
 pub use machine::{
-    CreationLease, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, MachineSpec,
+    CreationClaim, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, MachineSpec,
     Need, Needs, RemovalMark, RequestId, Tombstone, Tombstones,
 };
 pub use member::{Member, MemberAttributes, Role, Status, is_mass_failure};
@@ -117,7 +117,7 @@ pub use problem::{
     Failure, Problem, ProblemKey, ProblemKind, Reason, Severity, Subject, SubjectKind,
 };
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
-pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_WORDS};
+pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_KEYS};
 pub use schedule::Schedule;
 pub use secret::{EncryptedValue, SecretExposure, SecretOwner, SecretRecord, SecretRecords};
 pub use service::{AppSpec, ServiceSpec};

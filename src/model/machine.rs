@@ -261,7 +261,7 @@ pub struct Lifecycle {
         deserialize_with = "none_if_incomplete",
         skip_serializing_if = "Option::is_none"
     )]
-    pub lease: Option<CreationLease>,
+    pub lease: Option<CreationClaim>,
     /// The host or cloud account that owns the machine. Only members that use the same host or account can list it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver_scope: Option<String>,
@@ -323,14 +323,14 @@ where
 
 impl Lifecycle {
     /// Returns why the machine is to be removed, or `None` if no removal is pending.
-    pub fn ending(&self) -> Option<&RemovalMark> {
+    pub fn pending_removal(&self) -> Option<&RemovalMark> {
         self.removal.as_ref().or(self.evicted_for.as_ref())
     }
 }
 
 /// A member's claim: its time-limited, exclusive right to create a requested machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CreationLease {
+pub struct CreationClaim {
     /// The member that is creating the machine.
     pub holder: NodeId,
     /// When the claim began, by the clock of `holder`. This time distinguishes one claim from the next.

@@ -88,7 +88,7 @@ impl Entry {
     }
 
     /// Returns whether the entry is a directory.
-    pub fn is_folder(&self) -> bool {
+    pub fn is_directory(&self) -> bool {
         self.content == Content::Folder
     }
 
@@ -128,7 +128,7 @@ impl Manifest {
             for path in tree.keys() {
                 let mut ancestors =
                     path.match_indices('/').filter_map(|(end, _)| tree.get(&path[..end]));
-                if !is_plain(path) || !ancestors.all(Entry::is_folder) {
+                if !is_plain(path) || !ancestors.all(Entry::is_directory) {
                     return Err(ManifestError::PathEscapes { path: path.clone() });
                 }
             }

@@ -86,7 +86,7 @@ pub fn source_path<'a>(app: &'a AppSpec, mount: &'a Mount) -> Option<&'a str> {
             Some(path)
         }
         MountSource::Volume { name, .. } => {
-            let (directory, _) = app.volumes.get(name)?.bound_folder()?;
+            let (directory, _) = app.volumes.get(name)?.bound_directory()?;
             Some(directory.trim_end_matches('/')).filter(|directory| directory.starts_with('/'))
         }
         _ => None,

@@ -97,7 +97,7 @@ impl ScalingRule {
     }
 
     /// Returns when a machine that the rule creates at `now` expires, or `None` if it never does.
-    pub fn end_of_machine(&self, now: Timestamp) -> Option<Timestamp> {
+    pub fn machine_expiry(&self, now: Timestamp) -> Option<Timestamp> {
         let own = self.ttl_ms.map(|ttl| now.after(Duration::from_millis(ttl)));
         own.into_iter().chain(self.expires_at).min()
     }
@@ -122,7 +122,7 @@ impl ScalingRule {
     }
 
     /// Returns the compute types to try for new machines, best first, with `auto` expanded and without duplicates.
-    pub fn sources<'r>(&'r self, default_compute_type: &'r str) -> Vec<&'r str> {
+    pub fn candidate_compute_types<'r>(&'r self, default_compute_type: &'r str) -> Vec<&'r str> {
         let listed = match (self.compute_types.as_slice(), self.compute_type()) {
             ([], only) => vec![only.unwrap_or(AUTO)],
             (listed, _) => listed.iter().map(String::as_str).collect(),
@@ -154,7 +154,7 @@ impl ScalingRule {
 pub(crate) const SELECTABLE_WORDS: [&str; 2] = ["compute_type", "server_type"];
 
 /// The selector keys that a rule must not use, because they do not describe a machine that could be created.
-pub const UNSELECTABLE_WORDS: [&str; 3] = ["name", "id", "status"];
+pub const UNSELECTABLE_KEYS: [&str; 3] = ["name", "id", "status"];
 
 /// The scaling rules, by name.
 pub type ScalingRules = BTreeMap<String, ScalingRule>;
@@ -224,11 +224,11 @@ mod tests {
         let at = Timestamp::from_millis;
         let rule = ScalingRule { expires_at: Some(at(100)), ..ScalingRule::default() };
         assert!(!rule.has_ended(at(99)) && rule.has_ended(at(100)));
-        assert_eq!(rule.end_of_machine(at(10)), Some(at(100)));
+        assert_eq!(rule.machine_expiry(at(10)), Some(at(100)));
         let rule = ScalingRule { ttl_ms: Some(20), ..rule };
-        assert_eq!(rule.end_of_machine(at(10)), Some(at(30)));
-        assert_eq!(rule.end_of_machine(at(90)), Some(at(100)));
-        assert_eq!(ScalingRule::default().end_of_machine(at(10)), None);
+        assert_eq!(rule.machine_expiry(at(10)), Some(at(30)));
+        assert_eq!(rule.machine_expiry(at(90)), Some(at(100)));
+        assert_eq!(ScalingRule::default().machine_expiry(at(10)), None);
     }
 
     #[test]
@@ -239,12 +239,12 @@ mod tests {
         };
         assert_eq!(rule.labels(), [("zone".to_owned(), "home".to_owned())].into());
         assert_eq!(rule.server_type(), Some("web"));
-        assert_eq!(rule.sources("local"), ["local", "pool", "vagrant", "docker"]);
-        assert_eq!(rule.sources("docker"), ["docker", "pool", "vagrant"]);
+        assert_eq!(rule.candidate_compute_types("local"), ["local", "pool", "vagrant", "docker"]);
+        assert_eq!(rule.candidate_compute_types("docker"), ["docker", "pool", "vagrant"]);
         let rule = ScalingRule {
             select: "compute_type=docker".parse().unwrap(),
             ..ScalingRule::default()
         };
-        assert_eq!(rule.sources("local"), ["docker"]);
+        assert_eq!(rule.candidate_compute_types("local"), ["docker"]);
     }
 }

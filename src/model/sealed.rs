@@ -95,7 +95,7 @@ impl AppSpec {
     ///
     /// `secret` is the decrypted value of the secret that [`ServiceSpec::sealed`] names. If it is malformed or lacks
     /// a value, the service stays marked as sealed.
-    pub fn open(&mut self, service: &str, secret: &str) {
+    pub fn unseal(&mut self, service: &str, secret: &str) {
         let Ok(values) = serde_json::from_str::<SealedValues>(secret) else { return };
         let Some(service) = self.services.get_mut(service) else { return };
 
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(spec.secrets(), ["db", "token", "web"].into());
         assert!(!json!(values["web"]).to_string().contains("of db"));
         for (name, values) in &values {
-            spec.open(name, &json!(values).to_string());
+            spec.unseal(name, &json!(values).to_string());
         }
         assert_eq!(spec, app());
     }
@@ -262,7 +262,7 @@ mod tests {
     fn service_stays_sealed_if_a_value_is_missing() {
         let (mut spec, values) = sealed();
         for secret in ["nonsense".to_owned(), json!(values["db"]).to_string()] {
-            spec.open("web", &secret);
+            spec.unseal("web", &secret);
             assert!(spec.services["web"].sealed.is_some());
         }
     }

@@ -202,24 +202,24 @@ pub fn is_unmanaged_value(secrets: &SecretRecords, name: &str) -> bool {
 }
 
 /// Returns why `app` may not use the secret `name`, or `None` if it may.
-pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretRefusal> {
+pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretAccessError> {
     let record = secrets.get(name);
     if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed(name)) {
-        return Some(SecretRefusal::OwnKey { name: name.to_owned() });
+        return Some(SecretAccessError::OwnKey { name: name.to_owned() });
     }
 
     match &record?.owner {
         SecretOwner::App(owner) if owner != app => {
-            Some(SecretRefusal::OtherApp { name: name.to_owned(), owner: owner.clone() })
+            Some(SecretAccessError::OtherApp { name: name.to_owned(), owner: owner.clone() })
         }
-        SecretOwner::Unknown => Some(SecretRefusal::UnknownOwner { name: name.to_owned() }),
+        SecretOwner::Unknown => Some(SecretAccessError::UnknownOwner { name: name.to_owned() }),
         SecretOwner::App(_) | SecretOwner::User | SecretOwner::Members => None,
     }
 }
 
 /// Why an app may not use a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SecretRefusal {
+pub enum SecretAccessError {
     /// The secret is one of the keys that raptor uses itself.
     #[error("the secret {name} is one of raptor's own keys")]
     OwnKey {
@@ -316,7 +316,7 @@ mod tests {
             let record: SecretRecord = from_value(json).unwrap();
             refusal(&[("token".parse().unwrap(), Arc::new(record))].into(), "token", "blog")
         };
-        let unknown = Some(SecretRefusal::UnknownOwner { name: "token".to_owned() });
+        let unknown = Some(SecretAccessError::UnknownOwner { name: "token".to_owned() });
 
         let ownerless = json!({"note": "of the app shop"});
         assert_eq!(refusal_of(ownerless.clone()), unknown);

@@ -801,7 +801,7 @@ pub struct VolumeSpec {
 impl VolumeSpec {
     /// Returns the host directory that the driver options bind-mount, and whether the mount is recursive (`rbind`).
     /// Returns `None` if the volume is not a bind mount.
-    pub fn bound_folder(&self) -> Option<(&str, bool)> {
+    pub fn bound_directory(&self) -> Option<(&str, bool)> {
         let mut mount_options = self.driver_options.get("o")?.split(',');
         let kind = mount_options.find(|option| ["bind", "rbind"].contains(option))?;
         Some((self.driver_options.get("device")?, kind == "rbind"))

@@ -22,7 +22,7 @@ use crate::volume_history::ForkCheck;
 pub const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The size in bytes above which a volume gets snapshots only if the Compose file explicitly sets `copies`.
-pub const UNASKED_SIZE_MAX: u64 = 10_000_000_000;
+pub const AUTO_COPY_SIZE_MAX: u64 = 10_000_000_000;
 
 /// Returns whether `name` has only the characters that are allowed for volumes and snapshots: letters, digits, `_`,
 /// `.` and `-`.
@@ -118,20 +118,20 @@ impl CopyPolicy {
 /// of one app.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct StoreId {
+pub struct RepositoryId {
     /// The name of the app.
     pub app: String,
     /// The member that owns the volumes and takes the snapshots.
     pub owner: NodeId,
 }
 
-impl fmt::Display for StoreId {
+impl fmt::Display for RepositoryId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}.{}", self.app, self.owner)
     }
 }
 
-impl FromStr for StoreId {
+impl FromStr for RepositoryId {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -148,7 +148,7 @@ impl FromStr for StoreId {
     }
 }
 
-impl TryFrom<String> for StoreId {
+impl TryFrom<String> for RepositoryId {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -156,8 +156,8 @@ impl TryFrom<String> for StoreId {
     }
 }
 
-impl From<StoreId> for String {
-    fn from(id: StoreId) -> Self {
+impl From<RepositoryId> for String {
+    fn from(id: RepositoryId) -> Self {
         id.to_string()
     }
 }
@@ -279,9 +279,9 @@ pub struct SnapshotVolume {
 
 /// The contents of one snapshot repository, as reported by the member that keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreReport {
+pub struct RepositoryReport {
     /// The app and the owner whose snapshots the repository holds.
-    pub id: StoreId,
+    pub id: RepositoryId,
     /// The member that keeps the repository.
     pub holder: NodeId,
     /// The snapshots, in the order in which they arrived.
@@ -297,7 +297,7 @@ pub struct StoreReport {
 pub struct CopyReport {
     /// The repositories that the member keeps. Each lists only its forks, its damaged snapshots, the latest
     /// snapshot of each volume, and the latest snapshot that does not expire.
-    pub stores: Vec<StoreReport>,
+    pub stores: Vec<RepositoryReport>,
     /// Whether `stores` lists all repositories. It is false until the agent has listed them, and while the listing
     /// fails.
     pub is_complete: bool,
@@ -308,7 +308,7 @@ pub struct CopyReport {
     /// The state of the member's lease for each app with automatic failover, by app.
     pub leases: BTreeMap<String, LeaseReport>,
     /// Why a failover does not happen, by app and owner. Only a grantor of the lease reports this.
-    pub failover_errors: BTreeMap<StoreId, String>,
+    pub failover_errors: BTreeMap<RepositoryId, String>,
 }
 
 /// The replication state of one app's volumes, as their owner reports it.
@@ -348,7 +348,7 @@ pub enum LeftOut {
     /// A writable mount such as `./data` has vanished from the project directory. No snapshot is taken, so that
     /// the latest snapshot still contains that path.
     PathMissing,
-    /// The volume is larger than [`UNASKED_SIZE_MAX`], and the Compose file does not set `copies`.
+    /// The volume is larger than [`AUTO_COPY_SIZE_MAX`], and the Compose file does not set `copies`.
     TooLarge,
     /// The owner's agent is not root, and so cannot read Docker's volumes.
     Unreadable,
@@ -426,7 +426,7 @@ fn without_advice(text: &str, length_max: usize) -> String {
 
 /// The disk space that uploads may use in a snapshot repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreSpace {
+pub struct RepositorySpace {
     /// The free space of the disk, minus the reserve and the space that must be left for other repositories.
     pub free_bytes: u64,
     /// The part of `free_bytes` that only small uploads may use, so that one large volume cannot crowd out the
@@ -434,7 +434,7 @@ pub struct StoreSpace {
     pub headroom_bytes: u64,
 }
 
-impl StoreSpace {
+impl RepositorySpace {
     /// Returns the number of bytes that are available to an upload of `upload_bytes`.
     pub fn available_for(self, upload_bytes: u64) -> u64 {
         if upload_bytes <= self.headroom_bytes / 16 {

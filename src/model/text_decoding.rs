@@ -78,7 +78,7 @@ pub fn is_invisible(character: char) -> bool {
 
 /// Trims line endings and invisible characters from both ends of a secret. Spaces and tabs are kept, because a
 /// password may contain them.
-pub fn without_marks(text: &str) -> &str {
+pub fn trim_invisible(text: &str) -> &str {
     text.trim_matches(|character| is_invisible(character) && !matches!(character, ' ' | '\t'))
 }
 
@@ -222,7 +222,7 @@ mod tests {
         }
         assert_eq!(decode(b"").unwrap(), "");
         assert_eq!(decode(b"\xef\xbb\xbfa\r\n").unwrap(), "a\r\n");
-        assert_eq!(without_marks("\u{feff} pass word \u{200b}\r\n"), " pass word ");
+        assert_eq!(trim_invisible("\u{feff} pass word \u{200b}\r\n"), " pass word ");
     }
 
     #[test]

@@ -10,7 +10,7 @@ pub mod remove;
 pub mod spawn;
 
 pub use crate::secret_recipients::{
-    EVICTED, RecipientCandidate, Recipients, Rewrap, UnknownHolders,
+    EVICTED, RecipientCandidate, Recipients, Rewrap, UnknownRecipients,
 };
 pub use cluster_state::{
     ADOPTED, Checked, ClusterState, KnownMember, MachineRef, ResolveError, is_existing_host,

@@ -35,7 +35,7 @@ pub struct RecipientCandidate<'a> {
 impl RecipientCandidate<'_> {
     /// Returns whether the member may read the secret `name`, whose selector is `select`. Returns `None` if that
     /// depends on attributes that the member has not reported yet.
-    pub fn may_hold(&self, name: &Name, select: &Selector) -> Option<bool> {
+    pub fn may_read(&self, name: &Name, select: &Selector) -> Option<bool> {
         if self.role.is_worker()
             && !self.granted.is_some_and(|granted| granted.contains(name.as_str()))
         {
@@ -52,7 +52,7 @@ pub struct Recipients<'a> {
     pub members: BTreeMap<NodeId, RecipientCandidate<'a>>,
     /// The names of the evicted members.
     pub gone: BTreeMap<NodeId, &'a Name>,
-    /// The machines that can decrypt a secret, but whose member record is lost. See [`UnknownHolders`].
+    /// The machines that can decrypt a secret, but whose member record is lost. See [`UnknownRecipients`].
     pub lost: BTreeSet<NodeId>,
     /// The public recovery keys for which every secret is encrypted.
     pub recovery: BTreeSet<String>,
@@ -62,12 +62,12 @@ pub struct Recipients<'a> {
 ///
 /// Either the record is still on its way, or it was lost together with the only members that had it.
 #[derive(Debug, Clone, Default)]
-pub struct UnknownHolders {
+pub struct UnknownRecipients {
     /// When each unknown recipient was first noticed.
     since: BTreeMap<NodeId, Moment>,
 }
 
-impl UnknownHolders {
+impl UnknownRecipients {
     /// Updates the set of unknown recipients from `secrets`. Returns those that have had no record for so long that
     /// the record counts as lost.
     pub fn update(
@@ -113,7 +113,7 @@ pub struct Rewrap {
 
 impl Rewrap {
     /// Returns whether the change adds recipients, which only a member that can decrypt the value can do.
-    pub fn needs_opening(&self) -> bool {
+    pub fn needs_decryption(&self) -> bool {
         !self.add.is_empty() || !self.add_recovery.is_empty()
     }
 
@@ -123,7 +123,7 @@ impl Rewrap {
     }
 
     fn is_empty(&self) -> bool {
-        !self.needs_opening() && !self.has_removals()
+        !self.needs_decryption() && !self.has_removals()
     }
 }
 
@@ -135,7 +135,7 @@ pub fn due_rewraps(secrets: &SecretRecords, recipients: &Recipients<'_>) -> Vec<
 
 fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) -> Option<Rewrap> {
     let (current, value) = record.current()?;
-    let may_hold = |candidate: &RecipientCandidate<'_>| candidate.may_hold(name, &record.select);
+    let may_hold = |candidate: &RecipientCandidate<'_>| candidate.may_read(name, &record.select);
     let takes_new_readers = !record.is_orphaned(name.as_str());
     let missing = recipients.members.iter().filter(|(node, candidate)| {
         takes_new_readers && !value.keys.contains_key(node) && may_hold(candidate) == Some(true)
@@ -199,7 +199,7 @@ pub fn assigned_member(
     let mut full = living.iter().filter(is_full).copied();
     let decryptor = full.clone().find(|node| value.keys.contains_key(node));
     match decryptor {
-        Some(decryptor) if rewrap.needs_opening() => Some(decryptor),
+        Some(decryptor) if rewrap.needs_decryption() => Some(decryptor),
         None if !rewrap.has_removals() => None,
         _ => full.next(),
     }
@@ -378,7 +378,7 @@ mod tests {
         let secrets =
             [(name("only-there"), only_there.into()), (name("shared"), shared.into())].into();
 
-        let mut unknown = UnknownHolders::default();
+        let mut unknown = UnknownRecipients::default();
         let is_first = |node_id: &NodeId| *node_id == node(1);
         assert_eq!(unknown.update(at(100), &secrets, is_first), BTreeSet::new());
         assert_eq!(unknown.next_timeout(at(100)), Some(at(160)));

@@ -31,7 +31,7 @@ pub struct Upgrade {
     /// The version of raptor that all members must run.
     pub version: String,
     /// The binary to install, by CPU architecture.
-    pub programs: BTreeMap<String, ProgramFile>,
+    pub programs: BTreeMap<String, BinaryFile>,
     /// The groups of members that upgrade together, in order.
     pub batches: Vec<Vec<NodeId>>,
     /// The members that existed at the start but are in no batch. They follow the last batch, one at a time.
@@ -52,7 +52,7 @@ pub struct Upgrade {
 
 /// The identity of a raptor binary that members download.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProgramFile {
+pub struct BinaryFile {
     /// The SHA-256 digest of the binary.
     pub sha256: String,
     /// The size of the binary.
@@ -167,7 +167,7 @@ pub struct UpgradeMember {
 
 impl UpgradeMember {
     /// Returns whether the member is alive or only suspected of having failed.
-    pub fn answers(&self) -> bool {
+    pub fn is_reachable(&self) -> bool {
         matches!(self.status, Status::Alive | Status::Suspect)
     }
 
@@ -192,7 +192,7 @@ impl UpgradeMember {
     /// The other members wait, because the new binary may be the cause. It does not count as a failure, because the
     /// network may be the cause too.
     pub fn is_lost_in_switch(&self) -> bool {
-        !self.answers()
+        !self.is_reachable()
             && self.progress.as_ref().is_some_and(|progress| progress.phase.is_switching())
     }
 }
@@ -216,7 +216,7 @@ pub fn batches(
     size: Option<usize>,
 ) -> (Vec<Vec<NodeId>>, BTreeSet<NodeId>) {
     let (able, later): (Vec<_>, Vec<_>) =
-        members.iter().partition(|member| member.answers() && member.obstacle().is_none());
+        members.iter().partition(|member| member.is_reachable() && member.obstacle().is_none());
     let size = size.unwrap_or_else(|| (able.len() / 4).min(BATCH_SIZE_MAX)).max(1);
     let ids =
         |members: &[&UpgradeMember]| members.iter().map(|member| member.id).collect::<Vec<_>>();
@@ -277,7 +277,7 @@ impl UpgradeView {
             }
             // A member that cannot download the binary must not keep the others from catching up.
             let phase = upgrade.phase_of(member);
-            member.answers() && (phase == UpgradePhase::Waiting || phase.is_switching())
+            member.is_reachable() && (phase == UpgradePhase::Waiting || phase.is_switching())
         })
     }
 
@@ -380,7 +380,7 @@ fn blocks_later_members(upgrade: &Upgrade, member: &UpgradeMember, is_proven: bo
         UpgradePhase::Done | UpgradePhase::Skipped => false,
         UpgradePhase::Restarting | UpgradePhase::Checking | UpgradePhase::Failed => true,
         UpgradePhase::Idle | UpgradePhase::Downloading | UpgradePhase::Waiting => {
-            member.answers() || !is_proven
+            member.is_reachable() || !is_proven
         }
     }
 }
@@ -398,7 +398,7 @@ pub fn lag(upgrade: &Upgrade, member: &UpgradeMember) -> (String, &'static str) 
             "the other members are waiting for it; check the machine, or run `raptor upgrade` to continue \
              without it",
         ),
-        _ if !member.answers() => (
+        _ if !member.is_reachable() => (
             "unreachable".to_owned(),
             "the member catches up when it is back; run `raptor upgrade` to continue without it",
         ),

@@ -60,7 +60,7 @@ const START_STEP: &str = "start its container";
 #[derive(Debug, Clone)]
 pub struct DockerRuntimeSettings {
     /// The name or path of the Docker CLI binary.
-    pub program: String,
+    pub cli_binary: String,
     /// The ID of this member, with which its containers are labelled. Several members on a host may share an
     /// engine.
     pub node: NodeId,
@@ -111,7 +111,7 @@ struct Volume {
 impl DockerRuntime {
     /// Creates a runtime that gets missing images only from registries.
     pub fn new(settings: &DockerRuntimeSettings) -> Self {
-        Self::with_images(settings, DockerImages::new(&settings.program), None)
+        Self::with_images(settings, DockerImages::new(&settings.cli_binary), None)
     }
 
     /// Creates a runtime that manages images through `images`, which must use the same engine. If no registry
@@ -122,7 +122,7 @@ impl DockerRuntime {
         source: Option<Arc<dyn ImageSource>>,
     ) -> Self {
         let shared = Shared {
-            client: DockerClient::new(&settings.program),
+            client: DockerClient::new(&settings.cli_binary),
             images,
             source,
             node: settings.node,
@@ -160,7 +160,7 @@ impl DockerRuntime {
             let path = format!("/networks/{id}");
             let response = engine.call(Method::DELETE, &path, None).await?;
             if ![in_use, StatusCode::NOT_FOUND].contains(&response.status()) {
-                response.done("remove a network").await?;
+                response.into_body("remove a network").await?;
             }
         }
         Ok(())
@@ -274,7 +274,12 @@ impl DockerRuntime {
         }
         self.connect_networks(spec).await?;
         let path = format!("/containers/{name}/start");
-        engine.call(Method::POST, &path, None).await?.done("start the container").await.map(drop)
+        engine
+            .call(Method::POST, &path, None)
+            .await?
+            .into_body("start the container")
+            .await
+            .map(drop)
     }
 
     async fn connect_networks(&self, spec: &TaskSpec) -> Result<(), DockerError> {
@@ -287,7 +292,7 @@ impl DockerRuntime {
             let response = engine.call(Method::POST, &path, Some(&body)).await?;
             // The engine returns 403 if a previous agent already connected the container before it died.
             if response.status() != StatusCode::FORBIDDEN {
-                response.done(format!("connect to the network {}", network.name)).await?;
+                response.into_body(format!("connect to the network {}", network.name)).await?;
             }
         }
         Ok(())
@@ -297,7 +302,7 @@ impl DockerRuntime {
         let engine = self.engine().await?;
         for request in arguments::volume_requests(spec) {
             let response = engine.call(Method::POST, "/volumes/create", Some(&request)).await?;
-            response.done("create a volume").await?;
+            response.into_body("create a volume").await?;
         }
         Ok(())
     }
@@ -418,7 +423,7 @@ impl TaskRuntime for DockerRuntime {
         let path = format!("/containers/{}/start", self.container(id));
         let start = async {
             let response = self.engine().await?.call(Method::POST, &path, None).await?;
-            response.done("start the container").await.map(drop)
+            response.into_body("start the container").await.map(drop)
         };
         start.await.map_err(TaskError::new(id.clone(), START_STEP))
     }
@@ -438,7 +443,7 @@ impl TaskRuntime for DockerRuntime {
             if response.status() == StatusCode::NOT_FOUND {
                 return Ok(());
             }
-            response.done("stop the container").await.map(drop)
+            response.into_body("stop the container").await.map(drop)
         };
         stop.await.map_err(TaskError::new(id.clone(), "stop its container"))
     }
@@ -451,7 +456,7 @@ impl TaskRuntime for DockerRuntime {
             if [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&response.status()) {
                 return Ok(());
             }
-            response.done("remove the container").await.map(drop)
+            response.into_body("remove the container").await.map(drop)
         };
         remove.await.map_err(TaskError::new(id.clone(), "remove its container"))
     }

@@ -5,7 +5,7 @@
 //! running, and the agent starts a new supervisor.
 
 mod checks;
-mod folder;
+mod directory;
 mod logs;
 mod plugin;
 mod program;
@@ -24,8 +24,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use raptor_model::{LogLine, LogQuery, TaskId, TaskSpec, TaskStatus};
 use raptor_sys::error::SystemError;
-use raptor_sys::files::{create_folder, installed_program};
-use raptor_sys::process::{ProcessStat, families};
+use raptor_sys::files::{create_directory, installed_binary};
+use raptor_sys::process::{ProcessStat, groups_with_descendants};
 use raptor_sys::retry::retry_until;
 use raptor_sys::sync::lock;
 use raptor_sys::systemd::{SystemdRun, UnitRole};
@@ -35,7 +35,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::error::TaskError;
-use crate::process::folder::listen_for_changes;
+use crate::process::directory::listen_for_changes;
 use crate::process::logs::send_lines;
 use crate::process::plugin::PluginAction;
 use crate::process::user::{User, run_as};
@@ -44,8 +44,8 @@ use crate::{LOG_QUEUE, TaskCause, TaskRuntime};
 pub use logs::read_log;
 
 pub(crate) use checks::declared_ports;
-pub use folder::TaskFolder;
-pub(crate) use folder::missing_content;
+pub use directory::TaskDirectory;
+pub(crate) use directory::missing_content;
 pub use plugin::enabled_plugins;
 pub use supervisor::supervise;
 
@@ -69,7 +69,7 @@ pub struct ProcessSettings {
     /// The directory that contains one subdirectory for each named volume.
     pub volumes: PathBuf,
     /// The raptor binary that runs as supervisor. `/proc/self/exe` works even after the file has been replaced.
-    pub program: PathBuf,
+    pub binary: PathBuf,
     /// Whether each supervisor gets its own systemd unit. Otherwise systemd would kill it when the agent's unit
     /// stops.
     pub through_systemd: bool,
@@ -99,11 +99,11 @@ impl ProcessRuntime {
     pub fn open(settings: &ProcessSettings) -> Result<Self, TaskError> {
         let failed = TaskError::new::<SystemError>;
         let step = "open the tasks' directory";
-        create_folder(&settings.tasks).map_err(TaskError::new(None, step))?;
+        create_directory(&settings.tasks).map_err(TaskError::new(None, step))?;
         let io = |source| failed(None, step)(SystemError::io("use", &settings.tasks, source));
         let socket = listen_for_changes(&settings.tasks).map_err(io)?;
-        TaskFolder::clean(&settings.tasks).map_err(io)?;
-        let tasks = TaskFolder::all(&settings.tasks).map_err(io)?;
+        TaskDirectory::clean(&settings.tasks).map_err(io)?;
+        let tasks = TaskDirectory::all(&settings.tasks).map_err(io)?;
 
         let (changes, _) = watch::channel(());
         let shared = Shared { settings: settings.clone(), changes, watched: Mutex::default() };
@@ -123,13 +123,13 @@ impl ProcessRuntime {
         Ok(runtime)
     }
 
-    fn directory(&self, id: &TaskId) -> TaskFolder {
-        TaskFolder::of(&self.shared.settings.tasks, id)
+    fn directory(&self, id: &TaskId) -> TaskDirectory {
+        TaskDirectory::of(&self.shared.settings.tasks, id)
     }
 
     /// Spawns a background loop that keeps the task supervised until it has exited for good, unless one is
     /// running.
-    fn watch(&self, id: TaskId, directory: TaskFolder) {
+    fn watch(&self, id: TaskId, directory: TaskDirectory) {
         let mut watched = lock(&self.shared.watched);
         if watched.insert(id.clone()) {
             let shared = Arc::clone(&self.shared);
@@ -163,7 +163,7 @@ impl ProcessRuntime {
 }
 
 impl Shared {
-    async fn keep_supervised(&self, directory: &TaskFolder) {
+    async fn keep_supervised(&self, directory: &TaskDirectory) {
         let mut pause = PAUSE_MIN;
         while directory.exists() && !directory.state().is_final() {
             let started = Instant::now();
@@ -188,11 +188,11 @@ impl Shared {
     }
 
     /// Starts a supervisor. Without systemd, the supervisor is a child process, and this waits until it exits.
-    async fn start_supervisor(&self, directory: &TaskFolder) -> io::Result<()> {
-        let ProcessSettings { program, through_systemd, .. } = &self.settings;
+    async fn start_supervisor(&self, directory: &TaskDirectory) -> io::Result<()> {
+        let ProcessSettings { binary: program, through_systemd, .. } = &self.settings;
         let mut command = if *through_systemd {
             let mut command = unit(directory)?.command();
-            command.arg(installed_binary(program));
+            command.arg(resolve_binary(program));
             command
         } else {
             let mut command = Command::new(program);
@@ -227,7 +227,7 @@ pub fn running_tasks(tasks: &Path) -> io::Result<Vec<(TaskSpec, i32)>> {
     }
 
     let mut running = Vec::new();
-    for directory in TaskFolder::all(tasks)?.into_values() {
+    for directory in TaskDirectory::all(tasks)?.into_values() {
         if let Some(program) = directory.state().program
             && ProcessStat::read(program.pid)
                 .is_some_and(|stat| stat.start_ticks == program.start_ticks)
@@ -246,7 +246,7 @@ pub fn leased_processes(tasks: &Path, lease: &Path) -> BTreeSet<i32> {
     let is_leased = |spec: &TaskSpec| spec.lease.as_deref() == Some(lease);
 
     let mut supervisors = Vec::new();
-    for directory in TaskFolder::all(tasks).unwrap_or_default().into_values() {
+    for directory in TaskDirectory::all(tasks).unwrap_or_default().into_values() {
         if directory.spec().is_ok_and(|spec| is_leased(&spec))
             && let Some(pid) = directory.supervisor()
         {
@@ -262,15 +262,15 @@ pub fn leased_processes(tasks: &Path, lease: &Path) -> BTreeSet<i32> {
     }
     groups.extend(&supervisors);
 
-    families(&groups).into_iter().filter(|pid| !supervisors.contains(pid)).collect()
+    groups_with_descendants(&groups).into_iter().filter(|pid| !supervisors.contains(pid)).collect()
 }
 
 /// Resolves the raptor binary to its installed path, which systemd and other processes can execute.
-fn installed_binary(program: &Path) -> PathBuf {
-    installed_program(program).unwrap_or_else(|_| program.to_owned())
+fn resolve_binary(program: &Path) -> PathBuf {
+    installed_binary(program).unwrap_or_else(|_| program.to_owned())
 }
 
-fn unit(directory: &TaskFolder) -> io::Result<SystemdRun> {
+fn unit(directory: &TaskDirectory) -> io::Result<SystemdRun> {
     // Use a random name, because the unit of a killed supervisor still exists while its task runs.
     let number = getrandom::u32().map_err(io::Error::other)?;
     let name = directory.path().file_name().unwrap_or_default().to_string_lossy();
@@ -284,7 +284,7 @@ fn unit(directory: &TaskFolder) -> io::Result<SystemdRun> {
 /// Replaces this process by `argv`, running with the user, environment and working directory of the task in the
 /// given task directory. Returns only on failure.
 pub fn exec(directory: &Path, argv: &[String]) -> io::Error {
-    let directory = TaskFolder::new(directory);
+    let directory = TaskDirectory::new(directory);
     let run = || -> io::Result<Infallible> {
         let spec = directory.spec()?;
         let user = User::of(&spec.service)?;
@@ -316,7 +316,7 @@ impl TaskRuntime for ProcessRuntime {
         if !directory.exists() {
             let ProcessSettings { tasks, volumes, .. } = &self.shared.settings;
             directory =
-                TaskFolder::create(tasks, spec, |work| folder::prepare(work, volumes, spec))
+                TaskDirectory::create(tasks, spec, |work| directory::prepare(work, volumes, spec))
                     .map_err(TaskError::new::<TaskCause>(spec.id.clone(), "start its process"))?;
         }
         self.watch(spec.id.clone(), directory);
@@ -334,7 +334,7 @@ impl TaskRuntime for ProcessRuntime {
 
     async fn list(&self) -> Result<Vec<TaskStatus>, TaskError> {
         let tasks = &self.shared.settings.tasks;
-        let directories = TaskFolder::all(tasks).map_err(|source| {
+        let directories = TaskDirectory::all(tasks).map_err(|source| {
             TaskError::new(None, "list the tasks")(SystemError::io("read", tasks, source))
         })?;
         // Skip tasks that are being removed, whose `task.json` is already gone.
@@ -357,7 +357,7 @@ impl TaskRuntime for ProcessRuntime {
     }
 
     fn exec_command(&self, id: &TaskId, argv: &[String], _has_terminal: bool) -> Vec<String> {
-        let program = installed_binary(&self.shared.settings.program).display().to_string();
+        let program = resolve_binary(&self.shared.settings.binary).display().to_string();
         let directory = self.directory(id).path().display().to_string();
         let words = [program.as_str(), "agent", "task", "exec", &directory, "--"];
         words.into_iter().map(str::to_owned).chain(argv.iter().cloned()).collect()

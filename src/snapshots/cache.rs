@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use raptor_sys::files::{create_folder, sha256};
+use raptor_sys::files::{create_directory, sha256};
 use raptor_sys::sync::lock;
 use rustic_core::Id;
 
@@ -48,7 +48,7 @@ impl Cache {
     pub(crate) fn insert(&self, id: &Id, content: &[u8]) {
         let mut verified = lock(&self.verified);
         verified.remove(id);
-        if create_folder(&self.directory).is_ok()
+        if create_directory(&self.directory).is_ok()
             && SpaceGuard::on(&self.directory).take(content.len()).is_ok()
         {
             let _ = fs::write(self.directory.join(id.to_hex()), content);

@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt as _;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
-use crate::store::CHUNK_SIZE;
+use crate::repository::CHUNK_SIZE;
 
 const CHUNK_BYTES: u64 = CHUNK_SIZE as u64;
 

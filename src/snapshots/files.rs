@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use raptor_sys::files::{create_folder, read_bounded, sha256, sync_folder, write_atomic};
+use raptor_sys::files::{create_directory, read_bounded, sha256, sync_directory, write_atomic};
 use rustic_core::FileType;
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +54,7 @@ impl FileKind {
 
     /// Returns whether `content` matches the hash `id`. Always `true` for the configuration file, which has no
     /// hash.
-    pub fn is_whole(self, id: &str, content: &[u8]) -> bool {
+    pub fn matches_hash(self, id: &str, content: &[u8]) -> bool {
         self == Self::Config || id_of(content) == id
     }
 }
@@ -74,7 +74,7 @@ impl From<FileType> for FileKind {
 /// Access to the files of a local or remote restic repository.
 ///
 /// A file's ID is its SHA-256 as 64 hexadecimal digits. The ID of the configuration file is ignored.
-pub trait StoreFiles: Send + Sync + 'static {
+pub trait RepositoryFiles: Send + Sync + 'static {
     /// Returns the ID and the size in bytes of each file of the given kind.
     ///
     /// # Errors
@@ -119,9 +119,9 @@ fn is_id(text: &str) -> bool {
 
 /// A restic repository in a local directory.
 #[derive(Debug, Clone)]
-pub struct StoreFolder(pub PathBuf);
+pub struct LocalRepository(pub PathBuf);
 
-impl StoreFolder {
+impl LocalRepository {
     /// The maximum size of a repository file in bytes. Packs normally have 4 MiB, but the listing of a huge
     /// directory cannot be split over several packs.
     pub const FILE_SIZE_MAX: usize = 128 << 20;
@@ -156,7 +156,7 @@ impl StoreFolder {
     }
 }
 
-impl StoreFiles for StoreFolder {
+impl RepositoryFiles for LocalRepository {
     fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
         let mut found = Vec::new();
         for entry in self.entries(kind)? {
@@ -190,8 +190,8 @@ impl StoreFiles for StoreFolder {
         let directory = path.parent().unwrap_or(&self.0);
         let write = || {
             if !directory.exists() {
-                create_folder(directory)?;
-                directory.ancestors().skip(1).take(3).try_for_each(sync_folder)?;
+                create_directory(directory)?;
+                directory.ancestors().skip(1).take(3).try_for_each(sync_directory)?;
             }
             write_atomic(&path, &content)
         };

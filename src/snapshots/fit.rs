@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use raptor_model::snapshot::StoreSpace;
+use raptor_model::snapshot::RepositorySpace;
 use rustic_core::Id;
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +16,8 @@ use crate::archive::needs_new_tree;
 use crate::chunks::{Chunk, Chunks};
 use crate::error::{Failure, SnapshotError, display_path};
 use crate::packs::{Packs, hash_of, short_id};
+use crate::repository::CHUNK_SIZE;
 use crate::scan::{Directory, ScannedVolume, State};
-use crate::store::CHUNK_SIZE;
 use crate::tree_blob::TREE_SIZE_MAX;
 
 /// The typical compressed size of one node in a tree. `CHUNK_ID_BYTES` is added for each of the node's chunks.
@@ -46,7 +46,7 @@ struct Measurement {
 impl Measurement {
     /// Returns whether this measurement still shows that the volume does not fit. Returns `false` if it has
     /// expired, or if the volume has shrunk or the free space has grown enough to measure again.
-    fn still_rejects(&self, upper_bound: u64, space: StoreSpace) -> bool {
+    fn still_rejects(&self, upper_bound: u64, space: RepositorySpace) -> bool {
         let shrunk_by = self.upper_bound.saturating_sub(upper_bound);
         self.at.elapsed().is_ok_and(|age| age < self.valid_for)
             && !space.fits(self.counted.saturating_sub(shrunk_by))
@@ -95,7 +95,7 @@ impl UploadEstimate {
 /// Measurements are cached in files whose paths start with `cache_prefix`.
 pub(crate) fn check_fit(
     volumes: &[ScannedVolume],
-    space: StoreSpace,
+    space: RepositorySpace,
     packs: &mut Packs,
     cache_prefix: &Path,
 ) -> Result<(), Failure> {
@@ -140,7 +140,7 @@ fn read_measurement(path: &Path) -> Option<Measurement> {
 fn measure(
     volume: &ScannedVolume,
     estimate: &UploadEstimate,
-    space: StoreSpace,
+    space: RepositorySpace,
     packs: &mut Packs,
 ) -> Measurement {
     let started = Instant::now();

@@ -1,18 +1,19 @@
 //! Takes point-in-time snapshots of volumes, stores them in restic repositories, and unpacks them again.
 //!
-//! All functions block, and `rustic_core` may panic on damaged data, so the agent uses [`Store`] only in a child
-//! process. This crate knows nothing about members or containers.
+//! All functions block, and `rustic_core` may panic on damaged data, so the agent uses [`SnapshotRepository`] only in a
+//! child process. This crate knows nothing about members or containers.
 //!
 //! # Tour
 //!
-//! - [`Store`] is a repository. It reaches its files through [`StoreFiles`], which [`StoreFolder`] implements
-//!   for a local directory.
-//! - [`take`] (in `upload`) takes a snapshot. `scan` lists the files, `fit` checks that the changes fit, and
+//! - [`SnapshotRepository`] is a repository. It reaches its files through [`RepositoryFiles`], which
+//!   [`LocalRepository`] implements for a local directory.
+//! - [`take_snapshot`] (in `upload`) takes a snapshot. `scan` lists the files, `fit` checks that the changes fit, and
 //!   `capture` copies changing files to the `shadow`, pausing their [`Writers`] if necessary. `watch` keeps
 //!   that pause short. `archive` then writes the result, using `chunks`, `tree_blob` and `packs` for restic's
 //!   format.
-//! - [`Store::unpack`] restores a volume. `untrusted` defends it against forged snapshots.
-//! - [`StoreFolder::prune`], [`StoreFolder::check`] and [`StoreFolder::copy_with_new_key`] maintain a repository.
+//! - [`SnapshotRepository::unpack`] restores a volume. `untrusted` defends it against forged snapshots.
+//! - [`LocalRepository::prune`], [`LocalRepository::check`] and [`LocalRepository::copy_with_new_key`] maintain a
+//!   repository.
 //! - `room` keeps all of this from filling a disk.
 
 mod archive;
@@ -26,10 +27,10 @@ mod listing;
 mod maintenance;
 mod packs;
 mod rekey;
+mod repository;
 mod room;
 mod scan;
 mod shadow;
-mod store;
 #[cfg(test)]
 mod tests;
 mod tree_blob;
@@ -41,8 +42,8 @@ mod watch;
 
 pub use capture::{Pause, Writers};
 pub use error::SnapshotError;
-pub use files::{FileKind, StoreFiles, StoreFolder};
-pub use room::{data_bytes, is_exhausted, is_short_of_room, store_space};
-pub use store::Store;
+pub use files::{FileKind, LocalRepository, RepositoryFiles};
+pub use repository::SnapshotRepository;
+pub use room::{data_bytes, is_exhausted, is_low_on_space, repository_space};
 pub use untrusted::Privileges;
-pub use upload::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, take};
+pub use upload::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, take_snapshot};

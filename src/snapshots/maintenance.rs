@@ -9,15 +9,15 @@ use rustic_core::repofile::SnapshotFile;
 use rustic_core::{LimitOption, PruneOptions, RepairIndexOptions, RepairSnapshotsOptions};
 
 use crate::error::SnapshotError;
-use crate::files::{FileKind, StoreFiles, StoreFolder, id_of};
-use crate::store::Store;
+use crate::files::{FileKind, LocalRepository, RepositoryFiles, id_of};
+use crate::repository::SnapshotRepository;
 use crate::untrusted::RewriteTarget;
 use crate::verify::check_distinct_ids;
 
 /// The percentage of a repository that may be unused before a prune rewrites packs.
 const UNUSED_MAX: u64 = 15;
 
-impl StoreFolder {
+impl LocalRepository {
     /// Deletes all snapshots whose IDs are not in `kept`, including drafts, and all data that is then unused,
     /// including the remains of interrupted uploads. `has_free_space` allows repacking 50 % of the repository
     /// instead of 5 %.
@@ -40,10 +40,12 @@ impl StoreFolder {
         options.max_unused = LimitOption::Percentage(UNUSED_MAX);
         options.max_repack = LimitOption::Percentage(if has_free_space { 50 } else { 5 });
 
-        Store::new(RewriteTarget::new(self, self.clone())?, password, None).with(|repository| {
-            check_distinct_ids(&repository)?;
-            Ok(repository.prune(&options, repository.prune_plan(&options)?)?)
-        })
+        SnapshotRepository::new(RewriteTarget::new(self, self.clone())?, password, None).with(
+            |repository| {
+                check_distinct_ids(&repository)?;
+                Ok(repository.prune(&options, repository.prune_plan(&options)?)?)
+            },
+        )
     }
 
     fn keep_only(&self, kept: &BTreeSet<String>) -> io::Result<()> {
@@ -72,7 +74,7 @@ impl StoreFolder {
     ) -> Result<BTreeMap<String, Option<String>>, SnapshotError> {
         let cleaned = self.keep_only(kept).and_then(|()| self.remove_damaged_files());
         cleaned.map_err(SnapshotError::file("check", &self.0))?;
-        Store::new(self.clone(), password, None).with(|repository| {
+        SnapshotRepository::new(self.clone(), password, None).with(|repository| {
             repository.repair_index(&RepairIndexOptions::default(), false)?;
             let before = repository.get_all_snapshots()?;
             let repository = repository.to_indexed()?;

@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use zstd::bulk::Compressor;
 
 use crate::error::SnapshotError;
-use crate::store::{Backend, PACK_SIZE};
+use crate::repository::{Backend, PACK_SIZE};
 
 pub(crate) const COMPRESSION_LEVEL: i32 = 3;
 

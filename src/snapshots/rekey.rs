@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::{SnapshotError, display_path};
-use crate::files::{FileKind, StoreFiles as _, StoreFolder};
+use crate::files::{FileKind, LocalRepository, RepositoryFiles as _};
+use crate::repository::SnapshotRepository;
 use crate::room::fits_beside_reserve;
-use crate::store::Store;
 use crate::untrusted::RewriteTarget;
 use crate::verify::{check_distinct_ids, verify_snapshots};
 
-impl StoreFolder {
+impl LocalRepository {
     /// Creates the repository `target` with a new master key, and copies the snapshots in `kept` into it.
     /// Returns each snapshot's new ID, keyed by its old ID. This repository is only read, and both must be on
     /// the same disk.
@@ -31,10 +31,10 @@ impl StoreFolder {
             return Err(SnapshotError::NoRoom(display_path(&self.0)));
         }
 
-        let target = Store::new(RewriteTarget::new(self, target)?, new_password, None);
+        let target = SnapshotRepository::new(RewriteTarget::new(self, target)?, new_password, None);
         target.create()?;
         let new_ids: BTreeMap<String, String> =
-            Store::new(self.clone(), password, None).with(|source| {
+            SnapshotRepository::new(self.clone(), password, None).with(|source| {
                 check_distinct_ids(&source)?;
                 let mut snapshots = source.get_all_snapshots()?;
                 snapshots.retain(|snapshot| kept.contains(snapshot.id.to_hex().as_str()));

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use raptor_model::snapshot::StoreSpace;
+use raptor_model::snapshot::RepositorySpace;
 
 use crate::error::{SnapshotError, display_path};
 
@@ -48,19 +48,19 @@ pub fn is_exhausted(free_bytes: u64, disk_bytes: u64) -> bool {
 }
 
 /// Returns whether the disk that holds `path` has less free space than its reserve (a fifth, but at most 10 GiB).
-pub fn is_short_of_room(path: &Path) -> bool {
+pub fn is_low_on_space(path: &Path) -> bool {
     Disk::of(path).is_some_and(|disk| disk.free < disk.reserve)
 }
 
 /// Returns whether the reserve would still be free after writing `bytes` to the disk with `path`.
 pub(crate) fn fits_beside_reserve(path: &Path, bytes: u64) -> bool {
-    store_space(path).is_none_or(|space| space.free_bytes >= bytes)
+    repository_space(path).is_none_or(|space| space.free_bytes >= bytes)
 }
 
 /// Returns how much uploads may add to the repositories in `path`, or `None` if the disk reports no size.
-pub fn store_space(path: &Path) -> Option<StoreSpace> {
+pub fn repository_space(path: &Path) -> Option<RepositorySpace> {
     let disk = Disk::of(path)?;
-    Some(StoreSpace {
+    Some(RepositorySpace {
         free_bytes: disk.free.saturating_sub(disk.reserve),
         headroom_bytes: disk.reserve / 10,
     })

@@ -9,13 +9,13 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use raptor_sys::files::{create_folder, open_or_create};
+use raptor_sys::files::{create_directory, open_or_create};
 
 use crate::chunks::{chunk_length, next_extent};
 use crate::error::SnapshotError;
 use crate::files::id_of;
+use crate::repository::CHUNK_SIZE;
 use crate::room::{SpaceGuard, free_bytes};
-use crate::store::CHUNK_SIZE;
 
 pub(crate) struct Shadow {
     directory: PathBuf,
@@ -46,7 +46,7 @@ impl ShadowLocations {
     /// otherwise in the scratch directory.
     pub(crate) fn open(&self) -> Result<Shadow, SnapshotError> {
         let mut directory = &self.in_scratch;
-        create_folder(directory)
+        create_directory(directory)
             .map_err(|error| SnapshotError::file("create", directory)(error.source))?;
 
         let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
@@ -56,7 +56,7 @@ impl ShadowLocations {
             && let Some(disk) = beside.parent()
             && device(disk) != device(directory)
             && space(disk, beside) > space(directory, directory)
-            && create_folder(beside).is_ok()
+            && create_directory(beside).is_ok()
         {
             directory = beside;
         }

@@ -34,19 +34,19 @@ const PASSWORD: &str = "password";
 /// A simulated connection to a repository. It counts reads, and fails all writes once `writes_left` reaches zero.
 #[derive(Clone)]
 struct Link {
-    folder: StoreFolder,
+    directory: LocalRepository,
     reads: Arc<AtomicUsize>,
     writes_left: Arc<AtomicUsize>,
 }
 
-impl StoreFiles for Link {
+impl RepositoryFiles for Link {
     fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
-        self.folder.list(kind)
+        self.directory.list(kind)
     }
 
     fn read(&self, kind: FileKind, id: &str) -> io::Result<Bytes> {
         self.reads.fetch_add(1, Ordering::Relaxed);
-        self.folder.read(kind, id)
+        self.directory.read(kind, id)
     }
 
     fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
@@ -54,7 +54,7 @@ impl StoreFiles for Link {
             .writes_left
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         left.map_err(|_| io::Error::other("the link is down"))?;
-        self.folder.write(kind, id, content)
+        self.directory.write(kind, id, content)
     }
 }
 
@@ -94,11 +94,12 @@ impl Fixture {
     fn new() -> Self {
         let root =
             tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
-        let folder = StoreFolder(root.path().join("store"));
+        let directory = LocalRepository(root.path().join("store"));
         let volume = root.path().join("data");
         fs::create_dir(&volume).unwrap();
-        Store::new(folder.clone(), PASSWORD, None).create().unwrap();
-        let link = Link { folder, reads: Arc::default(), writes_left: Arc::new(usize::MAX.into()) };
+        SnapshotRepository::new(directory.clone(), PASSWORD, None).create().unwrap();
+        let link =
+            Link { directory, reads: Arc::default(), writes_left: Arc::new(usize::MAX.into()) };
         Self { root, link, volume, last: None }
     }
 
@@ -109,8 +110,12 @@ impl Fixture {
         path
     }
 
-    fn store(&self) -> Store {
-        Store::new(self.link.clone(), PASSWORD, Some(&self.root.path().join("scratch/cache")))
+    fn repository(&self) -> SnapshotRepository {
+        SnapshotRepository::new(
+            self.link.clone(),
+            PASSWORD,
+            Some(&self.root.path().join("scratch/cache")),
+        )
     }
 
     fn request(&self) -> SnapshotRequest {
@@ -133,7 +138,7 @@ impl Fixture {
     }
 
     fn take_with(&mut self, writers: &mut dyn Writers) -> Result<Option<Snapshot>, SnapshotError> {
-        let snapshot = take(&self.store(), &self.request(), writers)?.snapshot;
+        let snapshot = take_snapshot(&self.repository(), &self.request(), writers)?.snapshot;
         self.last = snapshot.clone().or(self.last.take());
         Ok(snapshot)
     }
@@ -143,9 +148,9 @@ impl Fixture {
     }
 
     fn try_unpack(&self, id: &str) -> Result<PathBuf, SnapshotError> {
-        let folder = tempfile::tempdir_in(self.root.path()).unwrap().keep();
-        assert_eq!(self.store().unpack(id, "db", &folder)?, Vec::<String>::new());
-        Ok(folder)
+        let directory = tempfile::tempdir_in(self.root.path()).unwrap().keep();
+        assert_eq!(self.repository().unpack(id, "db", &directory)?, Vec::<String>::new());
+        Ok(directory)
     }
 
     fn unpack(&self, snapshot: &Snapshot) -> PathBuf {
@@ -197,8 +202,8 @@ fn copy_with_a_new_key_keeps_the_history_and_does_not_open_with_the_old_key() {
         contents.insert(fixture.take().id, content);
     }
 
-    let old = &fixture.link.folder;
-    let new = StoreFolder(fixture.root.path().join("new"));
+    let old = &fixture.link.directory;
+    let new = LocalRepository(fixture.root.path().join("new"));
     let kept = contents.keys().cloned().collect();
     let new_ids = old.copy_with_new_key(PASSWORD, &kept, new.clone(), "new").unwrap();
     // The thief has the old key file as well as its password.
@@ -209,7 +214,11 @@ fn copy_with_a_new_key_keeps_the_history_and_does_not_open_with_the_old_key() {
     for (old_id, content) in contents {
         let target = tempfile::tempdir_in(fixture.root.path()).unwrap();
         let unpack = |password| {
-            Store::new(new.clone(), password, None).unpack(&new_ids[&old_id], "db", target.path())
+            SnapshotRepository::new(new.clone(), password, None).unpack(
+                &new_ids[&old_id],
+                "db",
+                target.path(),
+            )
         };
         assert!(unpack(PASSWORD).is_err());
         unpack("new").unwrap();
@@ -355,7 +364,7 @@ fn volume_above_its_limit_is_left_out() {
     fixture.write("table", "12345");
     let mut request = fixture.request();
     request.sources[0].size_max = Some(4);
-    let taken = take(&fixture.store(), &request, &mut fake_writers(|| {})).unwrap();
+    let taken = take_snapshot(&fixture.repository(), &request, &mut fake_writers(|| {})).unwrap();
     assert_eq!(
         (taken.snapshot, taken.left_out),
         (None, [("db".to_owned(), LeftOut::TooLarge)].into())
@@ -423,7 +432,7 @@ fn broken_upload_is_no_damage_and_a_prune_removes_what_it_left() {
     fixture.link.writes_left.store(1, Ordering::Relaxed);
     let failed = fixture.take_with(&mut fake_writers(|| {}));
     assert_eq!(failed, Err(SnapshotError::Unavailable("the link is down".to_owned())));
-    fixture.link.folder.prune(PASSWORD, &[first.id.clone()].into(), true).unwrap();
+    fixture.link.directory.prune(PASSWORD, &[first.id.clone()].into(), true).unwrap();
     let packs = fixture.link.list(FileKind::Pack).unwrap();
     assert!(packs.iter().map(|(_, size)| size).sum::<u32>() < 10_000, "{packs:?}");
     assert_eq!(fs::read_to_string(fixture.unpack(&first).join("table")).unwrap(), "rows");
@@ -436,15 +445,16 @@ fn damaged_pack_is_an_error_and_a_check_saves_the_rest() {
     let first = fixture.take();
     fixture.write("large", noise(1, 500_000));
     let second = fixture.take();
-    let folder = fixture.link.folder.clone();
+    let directory = fixture.link.directory.clone();
     let (pack, _) =
-        folder.list(FileKind::Pack).unwrap().into_iter().max_by_key(|(_, size)| *size).unwrap();
-    let pack = File::options().write(true).open(folder.0.join("data").join(&pack[..2]).join(pack));
+        directory.list(FileKind::Pack).unwrap().into_iter().max_by_key(|(_, size)| *size).unwrap();
+    let pack =
+        File::options().write(true).open(directory.0.join("data").join(&pack[..2]).join(pack));
     pack.unwrap().write_all_at(b"flip", 1000).unwrap();
     assert!(matches!(fixture.try_unpack(&second.id), Err(SnapshotError::Damaged(_))));
 
     let kept = BTreeSet::from([first.id.clone(), second.id.clone()]);
-    let mut damaged = folder.check(PASSWORD, &kept).unwrap();
+    let mut damaged = directory.check(PASSWORD, &kept).unwrap();
     let rest = fixture.try_unpack(&damaged.remove(&second.id).unwrap().unwrap()).unwrap();
     assert!(
         damaged.is_empty() && rest.join("small").exists() && rest.join("large.damaged").exists()
@@ -456,14 +466,14 @@ fn damaged_pack_is_an_error_and_a_check_saves_the_rest() {
 
 #[test]
 fn store_takes_no_file_under_a_wrong_name() {
-    let Fixture { link: Link { folder, .. }, root: _root, .. } = Fixture::new();
+    let Fixture { link: Link { directory, .. }, root: _root, .. } = Fixture::new();
     for (kind, id) in [
         (FileKind::Config, id_of(b"x")),
         (FileKind::Pack, id_of(b"y")),
         (FileKind::Index, "../x".into()),
     ] {
         assert_eq!(
-            folder.write(kind, &id, "x".into()).unwrap_err().kind(),
+            directory.write(kind, &id, "x".into()).unwrap_err().kind(),
             io::ErrorKind::InvalidInput
         );
     }
@@ -506,7 +516,7 @@ fn forged_snapshot_writes_nothing_outside_its_folder() {
             ("up/escaped", node("escaped", NodeType::File)),
         ],
     ] {
-        let forged = fixture.store().with(|repository| {
+        let forged = fixture.repository().with(|repository| {
             let options = BackupOptions::default();
             let repository = repository.to_indexed_ids()?;
             Ok(repository.archive(
@@ -579,11 +589,14 @@ fn unpacking_over_the_snapshot_before_gives_the_same_as_the_volume() {
         }
         let consistency = [Consistency::Draft, Consistency::Stopped][usize::from(round % 2)];
         let request = SnapshotRequest { consistency, unless_listing: None, ..fixture.request() };
-        let taken =
-            take(&fixture.store(), &request, &mut fake_writers(|| panic!("it needs no pause")));
+        let taken = take_snapshot(
+            &fixture.repository(),
+            &request,
+            &mut fake_writers(|| panic!("it needs no pause")),
+        );
         let snapshot = taken.unwrap().snapshot.unwrap();
         fixture
-            .store()
+            .repository()
             .unpack_over(base.as_deref(), &snapshot.id, "db", &copy, Privileges::Keep)
             .unwrap();
         assert_eq!(tree(&copy), tree(&fixture.volume), "round {round}");
@@ -603,10 +616,10 @@ fn unpacking_over_the_snapshot_before_reads_only_what_has_changed() {
     let second = fixture.take();
     let packs = fixture.link.list(FileKind::Pack).unwrap();
     for (pack, _) in packs.iter().filter(|(_, size)| *size > 1 << 20) {
-        fixture.link.folder.remove(FileKind::Pack, pack).unwrap();
+        fixture.link.directory.remove(FileKind::Pack, pack).unwrap();
     }
     fixture
-        .store()
+        .repository()
         .unpack_over(Some(&first.id), &second.id, "db", &copy, Privileges::Keep)
         .unwrap();
     assert_eq!(tree(&copy), tree(&fixture.volume));
@@ -616,7 +629,7 @@ fn unpacking_over_the_snapshot_before_reads_only_what_has_changed() {
 fn snapshot_of_stopped_tasks_fails_if_something_else_writes() {
     /// Changes the file while the snapshot is uploaded.
     struct Meddler(Link, PathBuf);
-    impl StoreFiles for Meddler {
+    impl RepositoryFiles for Meddler {
         fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
             self.0.list(kind)
         }
@@ -630,9 +643,12 @@ fn snapshot_of_stopped_tasks_fails_if_something_else_writes() {
         }
     }
     let fixture = Fixture::new();
-    let store =
-        Store::new(Meddler(fixture.link.clone(), fixture.write("table", "rows")), PASSWORD, None);
+    let repository = SnapshotRepository::new(
+        Meddler(fixture.link.clone(), fixture.write("table", "rows")),
+        PASSWORD,
+        None,
+    );
     let request = SnapshotRequest { consistency: Consistency::Stopped, ..fixture.request() };
-    let taken = take(&store, &request, &mut fake_writers(|| {}));
+    let taken = take_snapshot(&repository, &request, &mut fake_writers(|| {}));
     assert_eq!(taken.unwrap_err(), SnapshotError::Unpaused("db/table".to_owned()));
 }

@@ -11,9 +11,9 @@ use rustic_core::repofile::Node;
 use sha2::{Digest as _, Sha256};
 
 use crate::error::{SnapshotError, display_path};
-use crate::files::StoreFolder;
+use crate::files::LocalRepository;
 use crate::packs::{Blob, COMPRESSION_LEVEL, Packs};
-use crate::store::PACK_SIZE;
+use crate::repository::PACK_SIZE;
 
 /// The first bytes of every tree, including the trees that `rustic_core` writes.
 pub(crate) const TREE_PREFIX: &[u8] = b"{\"nodes\":";
@@ -22,7 +22,7 @@ const FIRST_LINE: &[u8] = b"{\"nodes\":[\n";
 const LAST_LINE: &[u8] = b"]}\n";
 
 /// The limit for a compressed tree, in bytes. A tree cannot be split, and may share its pack with others.
-pub(crate) const TREE_SIZE_MAX: usize = StoreFolder::FILE_SIZE_MAX - 2 * PACK_SIZE as usize;
+pub(crate) const TREE_SIZE_MAX: usize = LocalRepository::FILE_SIZE_MAX - 2 * PACK_SIZE as usize;
 
 /// The limit in bytes for a tree's uncompressed JSON, which a restore and a prune hold in memory.
 const JSON_SIZE_MAX: usize = 1 << 30;

@@ -25,8 +25,8 @@ use crate::chunks::{is_zero, next_extent};
 use crate::error::SnapshotError;
 use crate::files::id_of;
 use crate::listing::{FileStamp, read_tree, unix_mode};
+use crate::repository::SnapshotRepository;
 use crate::room::SpaceGuard;
-use crate::store::Store;
 use crate::untrusted::{Privileges, drop_privileges, verify_tree};
 
 const WARNINGS_MAX: usize = 5;
@@ -75,7 +75,7 @@ struct Unpacking<'a> {
     warnings: Vec<String>,
 }
 
-impl Store {
+impl SnapshotRepository {
     /// Restores `volume` from the snapshot with the ID `snapshot` into an empty directory, and syncs it to disk.
     ///
     /// Returns warnings about owners and attributes that this user or file system cannot set, and about

@@ -9,7 +9,7 @@ use rustic_core::{IndexedFullStatus, Repository, TreeId};
 use serde::{Deserialize, Serialize};
 
 use crate::error::SnapshotError;
-use crate::files::{FileKind, StoreFiles, StoreFolder, id_of};
+use crate::files::{FileKind, LocalRepository, RepositoryFiles, id_of};
 
 /// The bits `ModeSetuid` and `ModeSetgid` of Go's `io/fs`, the format in which restic stores file modes.
 const GO_SET_ID_BITS: u32 = (1 << 23) | (1 << 22);
@@ -65,13 +65,16 @@ pub(crate) fn verify_tree(
 ///
 /// A forged index can list the same bytes under any number of IDs. Writing each of them would fill the disk.
 pub(crate) struct RewriteTarget {
-    target: StoreFolder,
+    target: LocalRepository,
     bytes_max: u64,
     written_bytes: AtomicU64,
 }
 
 impl RewriteTarget {
-    pub(crate) fn new(source: &StoreFolder, target: StoreFolder) -> Result<Self, SnapshotError> {
+    pub(crate) fn new(
+        source: &LocalRepository,
+        target: LocalRepository,
+    ) -> Result<Self, SnapshotError> {
         let mut bytes = 0;
         for kind in [FileKind::Index, FileKind::Snapshot, FileKind::Pack] {
             let files = source.list(kind).map_err(SnapshotError::file("list", &source.0))?;
@@ -84,7 +87,7 @@ impl RewriteTarget {
     }
 }
 
-impl StoreFiles for RewriteTarget {
+impl RepositoryFiles for RewriteTarget {
     fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
         self.target.list(kind)
     }

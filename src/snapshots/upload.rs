@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::slice;
 use std::time::{Duration, Instant};
 
-use raptor_model::snapshot::{LeftOut, Snapshot, SnapshotVolume, StoreSpace};
+use raptor_model::snapshot::{LeftOut, RepositorySpace, Snapshot, SnapshotVolume};
 use raptor_model::time::millis;
-use raptor_sys::files::create_folder;
+use raptor_sys::files::create_directory;
 use rustic_core::repofile::SnapshotFile;
 use rustic_core::{Id, OpenStatus, Repository};
 use serde::{Deserialize, Serialize};
@@ -17,9 +17,9 @@ use crate::capture::{CapturePoint, Phase, SETTLING_TIME, Writers, capture};
 use crate::error::{Failure, SnapshotError, display_path};
 use crate::fit::check_fit;
 use crate::packs::Packs;
+use crate::repository::SnapshotRepository;
 use crate::scan::{ScannedVolume, listing_hash};
 use crate::shadow::{ShadowLocations, remove_older};
-use crate::store::Store;
 
 /// The amount of new data above which a draft is uploaded first, so that the shadow needs space only for busy
 /// files.
@@ -57,7 +57,7 @@ pub enum Consistency {
     Draft,
 }
 
-/// The volumes and options for one call of [`take`].
+/// The volumes and options for one call of [`take_snapshot`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SnapshotRequest {
     /// The volumes to capture, all at the same point in time.
@@ -73,7 +73,7 @@ pub struct SnapshotRequest {
     /// and the repository is not even opened.
     pub unless_listing: Option<String>,
     /// The free space of the repository, which the upload must not exceed. `None` if it is unknown.
-    pub space: Option<StoreSpace>,
+    pub space: Option<RepositorySpace>,
     /// Whether a volume that cannot be copied is left out. Otherwise it fails the whole snapshot.
     pub may_leave_out: bool,
     /// Whether the slowest volume may be left out if the pause is too short for all volumes. Requires `may_leave_out`.
@@ -84,7 +84,7 @@ pub struct SnapshotRequest {
     pub tag: String,
 }
 
-/// The result of [`take`]: the new snapshot, if one was needed, and the volumes that it lacks.
+/// The result of [`take_snapshot`]: the new snapshot, if one was needed, and the volumes that it lacks.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TakenSnapshot {
     /// The new snapshot, whose kind, name and times the caller must still fill in. `None` if nothing has
@@ -102,12 +102,12 @@ pub struct TakenSnapshot {
 ///
 /// Fails if the repository is unavailable or damaged, if the writers cannot be paused for long enough, or if a
 /// volume cannot be copied and [`SnapshotRequest::may_leave_out`] is false.
-pub fn take(
-    store: &Store,
+pub fn take_snapshot(
+    repository: &SnapshotRepository,
     request: &SnapshotRequest,
     writers: &mut dyn Writers,
 ) -> Result<TakenSnapshot, SnapshotError> {
-    let taken = take_what_can_be_copied(store, request, writers);
+    let taken = take_what_can_be_copied(repository, request, writers);
 
     for source in &request.sources {
         ShadowLocations::new(&request.scratch, &source.name, &source.folder)
@@ -119,7 +119,7 @@ pub fn take(
 
 /// Takes a snapshot, retrying without each volume that fails, so that the other volumes are still captured.
 fn take_what_can_be_copied(
-    store: &Store,
+    repository: &SnapshotRepository,
     request: &SnapshotRequest,
     writers: &mut dyn Writers,
 ) -> Result<TakenSnapshot, SnapshotError> {
@@ -129,7 +129,7 @@ fn take_what_can_be_copied(
 
     let mut left_out = BTreeMap::new();
     loop {
-        let Failure { volume, error } = match take_all(store, request, &sources, writers) {
+        let Failure { volume, error } = match take_all(repository, request, &sources, writers) {
             Ok(mut taken) => {
                 taken.left_out.append(&mut left_out);
                 return Ok(taken);
@@ -164,7 +164,7 @@ fn take_what_can_be_copied(
 }
 
 fn take_all(
-    store: &Store,
+    snapshot_repository: &SnapshotRepository,
     request: &SnapshotRequest,
     sources: &[&SourceVolume],
     writers: &mut dyn Writers,
@@ -186,7 +186,7 @@ fn take_all(
         request.unless_listing.is_some() && listing_hash(&volumes) == request.unless_listing;
     if !volumes.is_empty() && !is_unchanged {
         let mut upload = |repository| -> Result<Snapshot, Failure> {
-            let mut packs = Packs::open(&repository, store.backend())?;
+            let mut packs = Packs::open(&repository, snapshot_repository.backend())?;
             prepare(request, &repository, &mut volumes, &mut packs)?;
             if request.consistency == Consistency::Pause {
                 for volume in &mut volumes {
@@ -203,7 +203,7 @@ fn take_all(
                 ..summarise(&volumes)
             })
         };
-        taken.snapshot = Some(store.with(|repository| Ok(upload(repository)))??);
+        taken.snapshot = Some(snapshot_repository.with(|repository| Ok(upload(repository)))??);
     }
 
     for volume in volumes {
@@ -234,7 +234,7 @@ fn prepare(
     let Some(space) = request.space else { return Ok(()) };
     let cache = request.scratch.join("cache");
     // Ignore errors, because the cached measurements only save time.
-    let _ = create_folder(&cache);
+    let _ = create_directory(&cache);
     check_fit(volumes, space, packs, &cache.join(format!("fit-{}", repository.config().id)))
 }
 

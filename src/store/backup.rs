@@ -1,19 +1,19 @@
 //! Backups of a cluster's configuration, and the backup targets that store them.
 //!
-//! An [`Archive`] is the encrypted backup file. [`store::open`] turns an address into a backup target, and
+//! An [`Archive`] is the encrypted backup file. [`backend::open`] turns an address into a backup target, and
 //! [`catalog`] writes and finds archives there.
 
 mod archive;
+pub mod backend;
 pub mod catalog;
-mod http_store;
+mod http_backend;
 mod sftp;
-pub mod store;
 
 use crate::secrets::SealError;
 
 pub use archive::{AncestorClusters, Archive, ArchiveContent, ArchiveHeader};
+pub use backend::{BackupLocation, BackupTargetAccess, Credentials};
 pub use catalog::{BackupReceipt, FoundArchive};
-pub use store::{BackupLocation, Credentials, StoreAccess};
 
 /// Why a backup archive cannot be created or opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum ArchiveError {
 /// A failed operation on a backup target.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, thiserror::Error)]
 #[error("{place}: cannot {step}: {why}")]
-pub struct BackupStoreError {
+pub struct BackupTargetError {
     /// The address of the backup target, without credentials.
     pub place: String,
     /// The operation that failed, such as `read NAME` or `write NAME`.
@@ -52,7 +52,7 @@ pub struct BackupStoreError {
     pub why: String,
 }
 
-impl BackupStoreError {
+impl BackupTargetError {
     fn new(place: &str, step: impl Into<String>, why: impl Into<String>) -> Self {
         Self { place: place.to_owned(), step: step.into(), why: why.into() }
     }

@@ -49,7 +49,7 @@ pub use batch_sync::{
 };
 pub use changed_paths::ChangedPaths;
 pub(crate) use clock::LEAD_MAX;
-pub use clock::{Hlc, agreed};
+pub use clock::{Hlc, agreed_time};
 pub use history::{HistoryEntry, LostUpdate, RecordedChange, RecordedValue, RevertError};
 pub use ipv4_addresses::Ipv4Addresses;
 pub use records::{Malformed, Records};
@@ -327,7 +327,7 @@ impl Document {
         }
     }
 
-    /// Verifies and applies batches from other members. `now` must be the time that [`agreed`] returns.
+    /// Verifies and applies batches from other members. `now` must be the time that [`agreed_time`] returns.
     pub fn receive(&mut self, batches: Vec<Batch>, now: Timestamp) -> ReceiveResult {
         let mut received = ReceiveResult::default();
         let horizon = Hlc::horizon(now);

@@ -190,7 +190,7 @@ impl Journal {
 
     /// Returns whether `event` can be added without displacing a user event whose hooks a member may still have to
     /// run.
-    pub fn has_room(&self, event: &SignedEvent) -> bool {
+    pub fn has_space_for(&self, event: &SignedEvent) -> bool {
         let EventHeader { series, time, .. } = event.header;
         if event.content.kind != EventKind::User {
             return true;

@@ -30,7 +30,7 @@ pub use backup_mac::{BackupMacKey, PROOF_SECRET, PROOF_SIZE};
 
 /// Why a named secret of the cluster cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum VaultError {
+pub enum SecretReadError {
     /// The cluster has no secret with this name.
     #[error("there is no secret with this name")]
     Unknown,

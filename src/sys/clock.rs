@@ -129,7 +129,7 @@ pub fn random<const N: usize>() -> Result<[u8; N], RandomError> {
 /// # Errors
 ///
 /// Fails if the operating system provides no randomness.
-pub fn value_id() -> Result<String, RandomError> {
+pub fn random_id() -> Result<String, RandomError> {
     Ok(BASE32_NOPAD.encode(&random::<10>()?).to_ascii_lowercase())
 }
 

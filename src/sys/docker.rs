@@ -786,7 +786,7 @@ impl Answer {
     ///
     /// Fails with [`DockerError::Refused`] if the status is an error. Also fails if the body is incomplete, too
     /// large or too slow.
-    pub async fn done(self, what: impl fmt::Display) -> Result<Vec<u8>, DockerError> {
+    pub async fn into_body(self, what: impl fmt::Display) -> Result<Vec<u8>, DockerError> {
         let request = what.to_string();
         let status = self.status();
         let Ok(body) = timeout(RESPONSE_TIMEOUT, self.body()).await else {
@@ -808,10 +808,10 @@ impl Answer {
     ///
     /// # Errors
     ///
-    /// Fails if [`Self::done`] fails, or if the body is not the expected JSON.
+    /// Fails if [`Self::into_body`] fails, or if the body is not the expected JSON.
     pub async fn json<T: DeserializeOwned>(self, path: &str) -> Result<T, DockerError> {
         let request = path.split('?').next().unwrap_or_default().to_owned();
-        let body = self.done(&request).await?;
+        let body = self.into_body(&request).await?;
         parse_json(request, &body)
     }
 }

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::files::{FileError, create_folder, open_or_create};
+use crate::files::{FileError, create_directory, open_or_create};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -19,10 +19,10 @@ pub struct FileLock {
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// Another agent has the lock.
-    #[error("an agent (process {holder}) is already running in {}", folder.display())]
+    #[error("an agent (process {holder}) is already running in {}", directory.display())]
     Held {
         /// The directory that contains the lock file.
-        folder: PathBuf,
+        directory: PathBuf,
         /// The process id of the other agent, as read from the lock file.
         holder: String,
     },
@@ -52,8 +52,8 @@ impl FileLock {
             Err(TryLockError::WouldBlock) => {
                 let mut holder = String::new();
                 file.read_to_string(&mut holder).map_err(failed)?;
-                let folder = path.parent().unwrap_or(path).to_owned();
-                return Err(LockError::Held { folder, holder: holder.trim().to_owned() });
+                let directory = path.parent().unwrap_or(path).to_owned();
+                return Err(LockError::Held { directory, holder: holder.trim().to_owned() });
             }
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
@@ -78,8 +78,8 @@ impl FileLock {
     /// # Errors
     ///
     /// Fails if the directory cannot be created, opened or locked.
-    pub async fn wait_for_folder(path: &Path) -> Result<Self, FileError> {
-        create_folder(path)?;
+    pub async fn wait_for_directory(path: &Path) -> Result<Self, FileError> {
+        create_directory(path)?;
         let directory = File::open(path).map_err(FileError::new("open", path))?;
         Self::wait_for_open_file(directory, path).await
     }
@@ -123,9 +123,9 @@ pub fn wait(path: &Path) -> Result<FileLock, FileError> {
 /// # Errors
 ///
 /// Fails if the directory cannot be created, opened or locked.
-pub fn wait_for_folder(path: &Path) -> Result<FileLock, LockError> {
+pub fn wait_for_directory(path: &Path) -> Result<FileLock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
-    create_folder(path).map_err(|error| failed(std::io::Error::other(error)))?;
+    create_directory(path).map_err(|error| failed(std::io::Error::other(error)))?;
     let directory = File::open(path).map_err(failed)?;
     directory.lock().map_err(failed)?;
     Ok(FileLock { file: directory })
@@ -138,8 +138,8 @@ mod tests {
     #[tokio::test]
     async fn waiting_for_a_directory_lets_its_holder_run() {
         let directory = tempfile::tempdir().unwrap();
-        let first = wait_for_folder(directory.path()).unwrap();
-        let mut second = std::pin::pin!(FileLock::wait_for_folder(directory.path()));
+        let first = wait_for_directory(directory.path()).unwrap();
+        let mut second = std::pin::pin!(FileLock::wait_for_directory(directory.path()));
         assert!(tokio::time::timeout(POLL_INTERVAL, &mut second).await.is_err());
 
         drop(first);

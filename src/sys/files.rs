@@ -40,7 +40,7 @@ impl FileError {
 /// # Errors
 ///
 /// Fails if a directory cannot be created. An existing directory is not an error.
-pub fn create_folder(path: &Path) -> Result<(), FileError> {
+pub fn create_directory(path: &Path) -> Result<(), FileError> {
     let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.exists()).collect();
     DirBuilder::new()
         .recursive(true)
@@ -121,7 +121,7 @@ pub fn write_atomic(path: &Path, content: &[u8]) -> Result<(), FileError> {
     let written = created.and_then(|file| {
         keep_owner(&file, directory, before.as_ref());
         fs::rename(&temporary, path).map_err(FileError::new("replace", path))?;
-        sync_folder(directory)
+        sync_directory(directory)
     });
     if written.is_err() {
         // The temporary file is only a leftover, so the caller gets the original error.
@@ -175,7 +175,7 @@ fn keep_owner(file: &File, directory: &Path, before: Option<&Metadata>) {
 /// # Errors
 ///
 /// Fails if the directory cannot be opened or synced.
-pub fn sync_folder(directory: &Path) -> Result<(), FileError> {
+pub fn sync_directory(directory: &Path) -> Result<(), FileError> {
     let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
     File::open(directory)
         .and_then(|handle| flush(&handle, Flush::File))
@@ -274,7 +274,7 @@ fn rotation_target(path: &Path) -> Option<PathBuf> {
 /// # Errors
 ///
 /// Fails if the file cannot be copied or truncated.
-pub fn shorten_log(path: &Path) -> io::Result<()> {
+pub fn copy_and_truncate_log(path: &Path) -> io::Result<()> {
     let Some(target) = rotation_target(path) else { return Ok(()) };
     fs::copy(path, target)?;
     fs::OpenOptions::new().write(true).open(path)?.set_len(0)
@@ -282,9 +282,9 @@ pub fn shorten_log(path: &Path) -> io::Result<()> {
 
 /// The path with which this process can execute its own binary. It works even after the file was replaced or
 /// removed.
-pub const OWN_PROGRAM: &str = "/proc/self/exe";
+pub const OWN_BINARY: &str = "/proc/self/exe";
 
-/// A placeholder in the arguments of [`OWN_PROGRAM`] in a terminal request, which the agent replaces with its home
+/// A placeholder in the arguments of [`OWN_BINARY`] in a terminal request, which the agent replaces with its home
 /// directory.
 pub const OWN_HOME: &str = "{home}";
 
@@ -295,17 +295,17 @@ pub const OWN_HOME: &str = "{home}";
 pub fn build_id() -> &'static str {
     static ID: std::sync::OnceLock<String> = std::sync::OnceLock::new();
     ID.get_or_init(|| {
-        File::open(OWN_PROGRAM).and_then(|file| sha256(file.take(4096))).unwrap_or_default()
+        File::open(OWN_BINARY).and_then(|file| sha256(file.take(4096))).unwrap_or_default()
     })
 }
 
-/// Resolves a link such as [`OWN_PROGRAM`] to the path of the installed binary, for systemd, which cannot follow
+/// Resolves a link such as [`OWN_BINARY`] to the path of the installed binary, for systemd, which cannot follow
 /// that link. After an upgrade, the path leads to the new binary.
 ///
 /// # Errors
 ///
 /// Fails if `program` is not a readable symbolic link.
-pub fn installed_program(program: &Path) -> io::Result<PathBuf> {
+pub fn installed_binary(program: &Path) -> io::Result<PathBuf> {
     let path = std::fs::read_link(program)?;
     let text = path.to_string_lossy();
     Ok(text.strip_suffix(" (deleted)").map_or_else(|| path.clone(), PathBuf::from))
@@ -362,8 +362,8 @@ mod tests {
     fn created_files_and_folders_are_accessible_only_to_their_owner() {
         let directory = tempfile::tempdir().unwrap();
         let inner = directory.path().join("a/b");
-        create_folder(&inner).unwrap();
-        create_folder(&inner).unwrap();
+        create_directory(&inner).unwrap();
+        create_directory(&inner).unwrap();
         let file = inner.join("f");
         write_atomic(&file, b"one").unwrap();
         write_atomic(&file, b"two").unwrap();
@@ -398,7 +398,7 @@ mod tests {
         let users = if rustix::process::geteuid().is_root() { 1234 } else { own };
         std::os::unix::fs::chown(directory.path(), Some(users), None).unwrap();
         let inner = directory.path().join("a/b");
-        create_folder(&inner).unwrap();
+        create_directory(&inner).unwrap();
         write_atomic(&inner.join("new"), b"1").unwrap();
         open_or_create(&inner.join("lock")).unwrap();
         for path in ["a", "a/b", "a/b/new", "a/b/lock"] {
@@ -415,7 +415,7 @@ mod tests {
     fn failed_write_names_the_file_and_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("taken");
-        create_folder(&target.join("not empty")).unwrap();
+        create_directory(&target.join("not empty")).unwrap();
         let error = write_atomic(&target, b"x").unwrap_err();
         assert!(error.to_string().ends_with("taken"), "{error}");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
@@ -440,7 +440,7 @@ mod tests {
         assert!(path.exists());
         fs::write(&path, vec![b'x'; 4 * 1024 * 1024 + 1]).unwrap();
         let mut writer = fs::OpenOptions::new().append(true).open(&path).unwrap();
-        shorten_log(&path).unwrap();
+        copy_and_truncate_log(&path).unwrap();
         writer.write_all(b"on").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"on");
         fs::write(&path, vec![b'x'; 4 * 1024 * 1024 + 1]).unwrap();

@@ -16,7 +16,7 @@ pub mod freezer;
 pub mod http;
 pub mod lease_file;
 pub mod log_files;
-pub mod memory_folder;
+pub mod memory_directory;
 pub mod mount_table;
 pub mod os;
 pub mod pinned_mounts;

@@ -107,7 +107,7 @@ pub fn group_members(group: i32) -> Vec<ProcessStat> {
 
 /// Returns the ids of all processes in these process `groups` and of all their descendants, which may have started
 /// their own groups.
-pub fn families(groups: &[i32]) -> BTreeSet<i32> {
+pub fn groups_with_descendants(groups: &[i32]) -> BTreeSet<i32> {
     let all: Vec<Stat> = all().filter_map(|process| stat(process.pid)).collect();
     families_among(&all, groups)
 }
@@ -119,7 +119,7 @@ pub(crate) fn all_stats() -> Vec<Stat> {
     pids.filter_map(|pid| Stat::from_file(format!("/proc/{pid}/stat")).ok()).collect()
 }
 
-/// Returns the result of [`families`] for the processes in `all`, which were read before.
+/// Returns the result of [`groups_with_descendants`] for the processes in `all`, which were read before.
 pub(crate) fn families_among(all: &[Stat], groups: &[i32]) -> BTreeSet<i32> {
     let mut found = BTreeSet::new();
     loop {
@@ -193,7 +193,7 @@ fn lineage(process: Option<Stat>) -> impl Iterator<Item = Stat> {
 }
 
 /// The time that a process gets to exit between `SIGTERM` and `SIGKILL`.
-pub const GRACE: Duration = Duration::from_secs(5);
+pub const TERMINATION_GRACE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The time to wait for a process group to disappear after `SIGKILL`.
 pub const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -281,10 +281,10 @@ impl GroupLeader {
         Ok(status)
     }
 
-    /// Terminates the whole group with `SIGTERM`, followed by `SIGKILL` after [`GRACE`].
+    /// Terminates the whole group with `SIGTERM`, followed by `SIGKILL` after [`TERMINATION_GRACE`].
     pub async fn end(&mut self) {
         let Some(group) = self.group else { return };
-        group.end(&mut self.child, Signal::TERM, GRACE).await;
+        group.end(&mut self.child, Signal::TERM, TERMINATION_GRACE).await;
         self.group = None;
     }
 }
@@ -295,7 +295,7 @@ impl Drop for GroupLeader {
         group.signal(Signal::TERM);
         // `drop` must not block, so a thread waits for the grace period.
         let _ = thread::Builder::new().name("end of a group".to_owned()).spawn(move || {
-            let deadline = Instant::now() + GRACE;
+            let deadline = Instant::now() + TERMINATION_GRACE;
             while Instant::now() < deadline {
                 if test_kill_process_group(group.0).is_err() {
                     return;
@@ -317,7 +317,7 @@ const TAIL_LINES_MAX: usize = 12;
 /// Fails if reading fails.
 pub async fn last_bytes(source: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    keep_end(source, &mut bytes).await?;
+    read_tail(source, &mut bytes).await?;
     Ok(bytes)
 }
 
@@ -327,7 +327,7 @@ pub async fn last_bytes(source: Option<impl AsyncRead + Unpin>) -> io::Result<Ve
 /// # Errors
 ///
 /// Fails if reading fails.
-pub async fn keep_end(
+pub async fn read_tail(
     source: Option<impl AsyncRead + Unpin>,
     kept: &mut Vec<u8>,
 ) -> io::Result<()> {

@@ -31,22 +31,22 @@ pub struct Case {
     answers: BTreeMap<String, String>,
 }
 
-pub fn folder() -> PathBuf {
+pub fn directory() -> PathBuf {
     source::root().join("tests/compose")
 }
 
 pub fn differences() -> Vec<Difference> {
-    let text = fs::read_to_string(folder().join("differences.toml")).unwrap();
+    let text = fs::read_to_string(directory().join("differences.toml")).unwrap();
     let mut lists: BTreeMap<String, Vec<Difference>> = toml::from_str(&text).unwrap();
     lists.remove("difference").unwrap()
 }
 
 /// All cases, by name. One that was never recorded has no answers.
 pub fn cases() -> Vec<Case> {
-    let paths = fs::read_dir(folder()).unwrap().map(|entry| entry.unwrap().path());
-    let folders: BTreeSet<PathBuf> = paths.filter(|path| path.is_dir()).collect();
+    let paths = fs::read_dir(directory()).unwrap().map(|entry| entry.unwrap().path());
+    let directories: BTreeSet<PathBuf> = paths.filter(|path| path.is_dir()).collect();
     let mut cases = Vec::new();
-    for path in folders {
+    for path in directories {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         let text = fs::read_to_string(path.join("answers.txt")).unwrap_or_default();
         let answers = values(&text);
@@ -108,7 +108,7 @@ impl Difference {
 fn all_behaviours_have_one_recorded_answer() {
     let mut names = BTreeSet::new();
     for case in cases() {
-        let steps = fs::read_to_string(folder().join(&case.name).join("steps.sh")).unwrap();
+        let steps = fs::read_to_string(directory().join(&case.name).join("steps.sh")).unwrap();
         let written = steps.lines().filter_map(|line| line.trim().strip_prefix("see \""));
         // A name may end with a variable.
         for name in written.filter_map(|rest| rest.split(['"', '$']).next()) {

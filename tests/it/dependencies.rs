@@ -260,8 +260,11 @@ fn deny_toml_only_skips_duplicates_that_exist() {
 /// An unused dependency takes time to compile, and its faults affect raptor too.
 #[test]
 fn every_dependency_is_used() {
-    let read = |folder: &str| -> toml::Table {
-        fs::read_to_string(source::root().join(folder).join("Cargo.toml")).unwrap().parse().unwrap()
+    let read = |directory: &str| -> toml::Table {
+        fs::read_to_string(source::root().join(directory).join("Cargo.toml"))
+            .unwrap()
+            .parse()
+            .unwrap()
     };
     let root = read(".");
     let members = root["workspace"]["members"].as_array().unwrap();
@@ -269,14 +272,14 @@ fn every_dependency_is_used() {
     let mut packages: Vec<(&str, Vec<&str>)> = members
         .iter()
         .map(|member| member.as_str().unwrap())
-        .map(|folder| (folder, vec![folder, "tests/it/cloud"]))
+        .map(|directory| (directory, vec![directory, "tests/it/cloud"]))
         .collect();
     packages.push((".", vec!["src/lib.rs", "src/cli", "tests", "benches", "packaging"]));
 
     let mut used_anywhere = BTreeSet::new();
-    for (package, folders) in packages {
+    for (package, directories) in packages {
         let mut code = String::new();
-        for (_, text) in folders.into_iter().flat_map(source::rust_files) {
+        for (_, text) in directories.into_iter().flat_map(source::rust_files) {
             code += &source::Source::parse(&text).code;
         }
         let manifest = read(package);

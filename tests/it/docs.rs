@@ -124,7 +124,7 @@ impl ProjectFiles for ShownProject<'_> {
 fn shown_compose_files_are_accepted() {
     let request = raptor_compose::Request {
         files: vec!["compose.yaml".to_owned()],
-        folder: "/shop".to_owned(),
+        directory: "/shop".to_owned(),
         ..raptor_compose::Request::default()
     };
 
@@ -139,7 +139,7 @@ fn shown_compose_files_are_accepted() {
             count += 1;
             let reading =
                 raptor_compose::read(&request, &ShownProject { compose_file: &block.text });
-            for finding in reading.refusals {
+            for finding in reading.errors {
                 faults.push(format!("{}: {finding}\n{}", page.path.display(), block.text));
             }
         }

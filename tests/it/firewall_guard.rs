@@ -33,16 +33,17 @@ impl Host {
     }
 
     fn apply(&self, rules: &str) -> Guard {
-        let folder = self.0.path();
+        let directory = self.0.path();
         let script = source::root().join("provisioning/firewall/rules.apply.sh");
-        let mut run = self.0.program(folder.join("sh")).arg(script).env("RULES", rules);
+        let mut run = self.0.program(directory.join("sh")).arg(script).env("RULES", rules);
         for name in ["RAPTOR_ROOT", "RAPTOR_STATE", "RAPTOR_MODULE"] {
-            run = run.env(name, folder);
+            run = run.env(name, directory);
         }
-        let path = format!("{}:/usr/bin:/bin", folder.display());
+        let path = format!("{}:/usr/bin:/bin", directory.display());
         run.env("PATH", path).env("rollback_s", "60").success();
         wait_until(CONVERGENCE_LIMIT, "the guard", || {
-            let ids = fs::read_to_string(folder.join(format!("guard-{rules}"))).unwrap_or_default();
+            let ids =
+                fs::read_to_string(directory.join(format!("guard-{rules}"))).unwrap_or_default();
             let (shell, timer) = ids.trim().split_once(' ').ok_or("it does not wait yet")?;
             let find = |id: &str| Process::find(id.parse().unwrap()).ok_or("it is not there");
             Ok::<_, &str>(Guard { shell: find(shell)?, timer: find(timer)? })

@@ -34,12 +34,12 @@ fn every_test_file_is_compiled() {
     assert!(forgotten.is_empty(), "no `mod` line names:\n{}", forgotten.join("\n"));
 }
 
-/// The files below `folder` that `folder/root_file` does not include by `mod` lines.
-fn forgotten_files(folder: &Path, root_file: &str) -> Vec<String> {
-    let parent = fs::read_to_string(folder.join(root_file)).unwrap_or_default();
+/// The files below `directory` that `directory/root_file` does not include by `mod` lines.
+fn forgotten_files(directory: &Path, root_file: &str) -> Vec<String> {
+    let parent = fs::read_to_string(directory.join(root_file)).unwrap_or_default();
     let code = source::Source::parse(&parent).code;
     let mut forgotten = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let stem = path.file_stem().unwrap().to_string_lossy().into_owned();
         let is_rust = path.extension().is_some_and(|extension| extension == "rs");
@@ -59,14 +59,14 @@ fn forgotten_files(folder: &Path, root_file: &str) -> Vec<String> {
 
 #[test]
 fn test_file_without_a_mod_line_is_reported() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::create_dir(folder.path().join("inner")).unwrap();
-    fs::write(folder.path().join("main.rs"), "mod known;\nmod inner;\n// mod lost;\n").unwrap();
-    fs::write(folder.path().join("inner.rs"), "").unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir(directory.path().join("inner")).unwrap();
+    fs::write(directory.path().join("main.rs"), "mod known;\nmod inner;\n// mod lost;\n").unwrap();
+    fs::write(directory.path().join("inner.rs"), "").unwrap();
     for name in ["known.rs", "lost.rs", "inner/deep.rs"] {
-        fs::write(folder.path().join(name), "").unwrap();
+        fs::write(directory.path().join(name), "").unwrap();
     }
-    let mut found = forgotten_files(folder.path(), "main.rs");
+    let mut found = forgotten_files(directory.path(), "main.rs");
     found.sort();
     assert_eq!(found.len(), 2, "{found:?}");
     assert!(found[0].ends_with("inner/deep.rs") && found[1].ends_with("lost.rs"), "{found:?}");

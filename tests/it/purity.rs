@@ -103,12 +103,12 @@ fn declared_test_files(files: &[(PathBuf, String)]) -> BTreeSet<PathBuf> {
     let mut declared = BTreeSet::new();
     for (path, text) in files {
         let code = source::Source::parse(text).code;
-        let folder = match path.file_name().and_then(|name| name.to_str()) {
+        let directory = match path.file_name().and_then(|name| name.to_str()) {
             Some("lib.rs" | "main.rs") => path.parent().unwrap().to_owned(),
             _ => path.with_extension(""),
         };
         for name in source::test_modules(&code).1 {
-            declared.insert(folder.join(format!("{name}.rs")));
+            declared.insert(directory.join(format!("{name}.rs")));
         }
     }
     declared

@@ -41,11 +41,11 @@ pub fn project_files() -> Vec<PathBuf> {
     files
 }
 
-/// The project's Rust files below `folder`, with their text.
-pub fn rust_files(folder: &str) -> Vec<(PathBuf, String)> {
+/// The project's Rust files below `directory`, with their text.
+pub fn rust_files(directory: &str) -> Vec<(PathBuf, String)> {
     project_files()
         .into_iter()
-        .filter(|path| path.starts_with(folder))
+        .filter(|path| path.starts_with(directory))
         .filter(|path| path.extension().is_some_and(|extension| extension == "rs"))
         .map(|path| {
             let text = fs::read_to_string(root().join(&path)).unwrap();

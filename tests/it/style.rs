@@ -42,7 +42,7 @@ const TOP_LEVEL: [&str; 30] = [
 ];
 
 /// The folder `tests` is allowed too. It certainly exists, because this file is in it.
-const OWN_FOLDER: &str = "tests";
+const OWN_DIRECTORY: &str = "tests";
 
 /// The only file that may sleep. All others wait for a condition.
 const SLEEPER: &str = "tests/it/support/wait.rs";
@@ -75,7 +75,7 @@ fn repository_root_has_only_the_expected_files() {
         .collect();
     let stray: Vec<String> = top
         .iter()
-        .filter(|name| !TOP_LEVEL.contains(&name.as_str()) && *name != OWN_FOLDER)
+        .filter(|name| !TOP_LEVEL.contains(&name.as_str()) && *name != OWN_DIRECTORY)
         .map(|name| format!("{name}: not in TOP_LEVEL"))
         .collect();
     assert_none(&stray);

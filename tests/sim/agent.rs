@@ -95,7 +95,7 @@ async fn sample_document(
     agent: AgentContext,
     lagging_samples: Arc<AtomicU32>,
 ) {
-    let api = ApiClient::over(agent.transport());
+    let api = ApiClient::with_transport(agent.transport());
     let mut previous_apps = None;
     loop {
         sleep(SAMPLE_INTERVAL).await;
@@ -168,7 +168,7 @@ impl Transport for Machine {
         match timeout(limit, received).await {
             Ok(Ok(response)) => response,
             Ok(Err(_)) => {
-                Err(ClientError::BrokenOff { request: path, why: "connection reset".to_owned() })
+                Err(ClientError::Disconnected { request: path, why: "connection reset".to_owned() })
             }
             Err(_) => Err(ClientError::TimedOut { socket, request: path }),
         }

@@ -14,7 +14,7 @@ use raptor_machines::compute::{Availability, ComputeCause, ComputeError, Driver,
 use raptor_machines::config::Home;
 use raptor_machines::data_notes;
 use raptor_machines::infrastructure::Infrastructure;
-use raptor_model::data_note::DataNote;
+use raptor_model::data_note::DataMarker;
 use raptor_model::{ClusterId, Machine as Listing, MachineAccess, MachineSpec, RequestId};
 use raptor_sys::error::SystemError;
 use raptor_sys::sync::lock;
@@ -132,7 +132,7 @@ impl Infrastructure for Machine {
                 why: "no route to host".to_owned(),
             });
         }
-        Ok(ApiClient::over(machine))
+        Ok(ApiClient::with_transport(machine))
     }
 }
 
@@ -214,7 +214,7 @@ impl Driver for FakeDriver {
         .await
     }
 
-    async fn data_notes(&self, listing: &Listing) -> Result<Option<Vec<DataNote>>, ComputeError> {
+    async fn data_notes(&self, listing: &Listing) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         let Some(MachineAccess::Local { home }) = &listing.access else { return Ok(None) };
         let read = || data_notes::list(&Home::new(home)).unwrap().into_iter().collect();
         self.call(|cloud| cloud.reads_disks.load(Ordering::Relaxed).then(read)).await

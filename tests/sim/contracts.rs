@@ -28,8 +28,8 @@ use raptor_model::{Health, ServiceSpec, TaskId, TaskPhase, TaskSpec, TaskStatus}
 use raptor_planner::services::survey::Found;
 use raptor_runtime::{NO_LEASE, ProcessRuntime, ProcessSettings, TaskRuntime};
 use raptor_snapshots::{
-    Consistency, FileKind, Privileges, SnapshotError, SnapshotRequest, SourceVolume,
-    StoreFiles as _, StoreFolder, TakenSnapshot,
+    Consistency, FileKind, LocalRepository, Privileges, RepositoryFiles as _, SnapshotError,
+    SnapshotRequest, SourceVolume, TakenSnapshot,
 };
 use raptor_sys::lease_file::{self, uptime};
 use raptor_sys::retry::retry_until;
@@ -163,10 +163,10 @@ async fn check_paths(host: &dyn Host) {
 }
 
 /// Serves a copier from a store on this machine.
-struct LocalStore(StoreFolder);
+struct LocalCopierHandler(LocalRepository);
 
 #[async_trait]
-impl CopierHandler for LocalStore {
+impl CopierHandler for LocalCopierHandler {
     async fn answer(&mut self, request: CopierRequest, content: Bytes) -> Answer {
         let response = match request {
             CopierRequest::List(kind) => {
@@ -185,12 +185,13 @@ impl CopierHandler for LocalStore {
 }
 
 async fn check_copier(
-    run_copier: impl AsyncFn(CopierJob, &mut LocalStore) -> Result<Value, SnapshotError>,
+    run_copier: impl AsyncFn(CopierJob, &mut LocalCopierHandler) -> Result<Value, SnapshotError>,
 ) {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     let password = || "password".to_owned();
-    let run = async |job| run_copier(job, &mut LocalStore(StoreFolder(path("store")))).await;
+    let run =
+        async |job| run_copier(job, &mut LocalCopierHandler(LocalRepository(path("store")))).await;
     for name in ["volume", "restored", "scratch"] {
         fs::create_dir(path(name)).unwrap();
     }
@@ -247,7 +248,7 @@ async fn check_copier(
     }))
     .await
     .unwrap();
-    assert_eq!(StoreFolder(path("store")).list(FileKind::Snapshot).unwrap().len(), 1);
+    assert_eq!(LocalRepository(path("store")).list(FileKind::Snapshot).unwrap().len(), 1);
     unpack(&first.id).await.unwrap();
     assert_eq!(read_volume(&path("restored")), "1");
 
@@ -302,7 +303,7 @@ async fn real_gateway_keeps_the_contract() {
     let mut command = tokio::process::Command::new(BINARY);
     command.arg("--home").arg(home.path()).args(["agent", "gateway"]).stderr(Stdio::null());
     let _gateway = command.kill_on_drop(true).spawn().unwrap();
-    let client = GatewayClient::new(&Home::new(home.path()).gateway_folder());
+    let client = GatewayClient::new(&Home::new(home.path()).gateway_directory());
     retry_until(TIMEOUT, POLL_INTERVAL, || async { client.status().await.ok() }).await.unwrap();
 
     let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -332,7 +333,7 @@ fn fake_machine_keeps_the_contracts() {
             .await;
         check_socket(&*machine).await;
         check_paths(&*machine).await;
-        check_copier(async |job, store| machine.run_copier(job, store).await).await;
+        check_copier(async |job, repository| machine.run_copier(job, repository).await).await;
     });
 }
 
@@ -357,7 +358,7 @@ async fn real_machine_keeps_the_contracts() {
     let settings = ProcessSettings {
         tasks: directory.path().join("tasks"),
         volumes: directory.path().join("volumes"),
-        program: BINARY.into(),
+        binary: BINARY.into(),
         through_systemd: false,
     };
     let runtime = ProcessRuntime::open(&settings).unwrap();
@@ -370,5 +371,5 @@ async fn real_machine_keeps_the_contracts() {
     check_fence(&runtime, &lease, || running_fence = Some(fence.spawn().unwrap())).await;
     check_socket(&System).await;
     check_paths(&System).await;
-    check_copier(async |job, store| job.run_in_child(BINARY, store).await).await;
+    check_copier(async |job, repository| job.run_in_child(BINARY, repository).await).await;
 }

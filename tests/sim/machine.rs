@@ -40,7 +40,7 @@ use raptor_snapshots::SnapshotError;
 use raptor_sys::disk::DiskSpace;
 use raptor_sys::simulation::Kernel;
 use raptor_sys::sync::lock;
-use raptor_sys::{lease_file, memory_folder};
+use raptor_sys::{lease_file, memory_directory};
 use serde_json::Value;
 use socket::{Datagram, FakeSocket};
 use tokio::sync::{Notify, mpsc, watch};
@@ -215,7 +215,7 @@ impl Machine {
 
     pub fn power_off(&self) {
         self.engine().power_off();
-        memory_folder::remove(&self.home.memory_link());
+        memory_directory::remove(&self.home.memory_link());
 
         let mut state = self.state();
         state.fences.clear();
@@ -351,7 +351,7 @@ impl Host for Machine {
     }
 
     fn open_process_runtime(&self, home: &Home) -> Result<Arc<dyn TaskRuntime>, TaskError> {
-        fs::create_dir_all(home.services_folder()).unwrap();
+        fs::create_dir_all(home.services_directory()).unwrap();
         self.engine().resume_supervisors();
         Ok(self.shared())
     }

@@ -411,7 +411,7 @@ impl World {
         index: usize,
         request: impl AsyncFnOnce(ApiClient) -> T + 'static,
     ) -> Verdict<T> {
-        let api = ApiClient::over(self.machines[index].clone());
+        let api = ApiClient::with_transport(self.machines[index].clone());
         let mut process = Process::spawn(&self.machines[index], async move { request(api).await });
         loop {
             self.run_round()?;

@@ -15,7 +15,7 @@ NSENTER_TESTS="e2e::hosts::slave_failures::host_that_has_not
 declare -A NEEDED_BY=(
     [root]="tests::sizes::watched
         cli::file_ownership:: e2e::hosts::compose:: e2e::hosts::service_keys::
-        e2e::hosts::services::nested_mounts:: e2e::hosts::services::project_folder::
+        e2e::hosts::services::nested_mounts:: e2e::hosts::services::project_directory::
         e2e::hosts::services::volume_keeps e2e::namespaces:: $NSENTER_TESTS"
     [namespaces]="e2e::namespaces::"
     [ipv6]="socket::tests:: net::tcp_forward::tests::"

@@ -10,7 +10,7 @@ use raptor_machines::config::NotifyTarget;
 use raptor_model::notification::Notification;
 use raptor_model::{NodeId, Role, Status};
 use raptor_planner::alerts::{MessageSender, test_notification};
-use raptor_sys::clock::value_id;
+use raptor_sys::clock::random_id;
 use raptor_sys::sync::lock;
 
 use crate::alerts::formats;
@@ -217,7 +217,7 @@ pub(crate) async fn test_target(
         }
     }
 
-    let id = value_id().map_err(|error| AgentError::Unavailable(error.to_string()))?;
+    let id = random_id().map_err(|error| AgentError::Unavailable(error.to_string()))?;
     let notification = test_notification(id, &notifier.message_sender());
     Ok(notifier.deliver(&request.target, Some(notification), 0).await)
 }

@@ -12,8 +12,8 @@ use raptor_machines::config::{BackupTarget, Home};
 use raptor_machines::executor::create::sibling_home;
 use raptor_model::{NodeId, Role, Status, Timestamp};
 use raptor_store::backup::{
-    ArchiveHeader, BackupLocation, BackupReceipt, BackupStoreError, Credentials, StoreAccess,
-    catalog, store,
+    ArchiveHeader, BackupLocation, BackupReceipt, BackupTargetAccess, BackupTargetError,
+    Credentials, backend, catalog,
 };
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use raptor_sys::clock::wall_clock;
@@ -24,7 +24,7 @@ use crate::cluster::backups::BackupState;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::observations::FleetObservation;
 use crate::cluster::view::ClusterView;
-use crate::secrets::{Vault, VaultError};
+use crate::secrets::{SecretReadError, Vault};
 
 /// The interval between two checks while a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ const CONCURRENT_UPLOADS: usize = 4;
 /// Returns the member that writes backups. Returns `None` if no member qualifies, or if this member has not
 /// synchronised with the cluster yet.
 pub(crate) fn backup_member(fleet: &FleetObservation) -> Option<NodeId> {
-    if fleet.not_synced.is_some() {
+    if fleet.not_synced_reason.is_some() {
         return None;
     }
 
@@ -51,9 +51,9 @@ pub(crate) fn backup_member(fleet: &FleetObservation) -> Option<NodeId> {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TargetError {
     #[error("the secret {name:?}: {error}")]
-    Secret { name: String, error: VaultError },
+    Secret { name: String, error: SecretReadError },
     #[error(transparent)]
-    Store(#[from] BackupStoreError),
+    Target(#[from] BackupTargetError),
 }
 
 /// An error from creating the archive of a scheduled backup.
@@ -97,9 +97,12 @@ pub(crate) fn open_target(
         credentials = Some(Credentials::new(&secret));
     }
 
-    let access =
-        StoreAccess { credentials, known_hosts: home.known_hosts_file(), identity_file: None };
-    Ok(store::open(&target.url, access)?)
+    let access = BackupTargetAccess {
+        credentials,
+        known_hosts: home.known_hosts_file(),
+        identity_file: None,
+    };
+    Ok(backend::open(&target.url, access)?)
 }
 
 /// The controller that writes a backup to each target when it is due.

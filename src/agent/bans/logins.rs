@@ -15,7 +15,7 @@ use raptor_machines::config::Home;
 use raptor_model::Timestamp;
 use raptor_store::bans::{LOGIN_RENEWAL, LOGIN_TTL};
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{create_folder, write_atomic};
+use raptor_sys::files::{create_directory, write_atomic};
 use raptor_sys::process;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncSeekExt as _, BufReader};
 use tokio::time::{Instant, timeout};
@@ -60,7 +60,7 @@ pub fn is_ssh_client_hidden() -> bool {
 ///
 /// The check excludes daemons that were started over SSH long ago, which still have `SSH_CONNECTION` set.
 pub fn record_session(home: &Home) {
-    if home.agent_folder().is_dir() && process::descends_from("sshd") {
+    if home.agent_directory().is_dir() && process::descends_from("sshd") {
         record_client(home);
     }
 }
@@ -83,11 +83,11 @@ pub(super) fn record(home: &Home, address: IpAddr) {
     let now = wall_clock();
     let path = directory.join(address.to_string());
     let is_recent = |at: Timestamp| at <= now && now.since(at) < LOGIN_RENEWAL;
-    if modified(&path).is_some_and(is_recent) || !home.agent_folder().is_dir() {
+    if modified(&path).is_some_and(is_recent) || !home.agent_directory().is_dir() {
         return;
     }
 
-    let _ = create_folder(&directory).and_then(|()| write_atomic(&path, b""));
+    let _ = create_directory(&directory).and_then(|()| write_atomic(&path, b""));
     for (address, at) in recorded(home) {
         if now.since(at) > LOGIN_TTL {
             let _ = std::fs::remove_file(directory.join(address.to_string()));
@@ -96,7 +96,7 @@ pub(super) fn record(home: &Home, address: IpAddr) {
 }
 
 fn logins_directory(home: &Home) -> PathBuf {
-    home.agent_folder().join("logins")
+    home.agent_directory().join("logins")
 }
 
 fn modified(path: &Path) -> Option<Timestamp> {

@@ -168,7 +168,7 @@ pub(crate) async fn check(agent: BanContext, request: CheckBans) -> Result<BanCh
     let bans = &agent.bans;
     let login_fault = if request.addresses.is_empty() { None } else { logins::refresh(bans).await };
     let view = view(&agent).await?;
-    let enforcement_fault = if view.shares_computer {
+    let enforcement_fault = if view.shares_host {
         Some(BanFault::SharesComputer)
     } else {
         let filter = BanFilter::new(agent.cluster.me().address());
@@ -278,7 +278,7 @@ async fn enforce_change(
 
 /// Fails if this member cannot write to its disk, because the operator's own login may then not have been recorded.
 fn check_disk(bans: &Bans, view: &BanView) -> Result<(), AgentError> {
-    let probe = tempfile::tempfile_in(bans.home.agent_folder());
+    let probe = tempfile::tempfile_in(bans.home.agent_directory());
     probe.and_then(|mut file| file.write_all(b"\n")).map_err(|error| {
         AgentError::Unavailable(format!(
             "{} cannot write to its disk ({error}), so it may not know your own address; \

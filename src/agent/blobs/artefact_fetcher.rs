@@ -9,7 +9,7 @@ use raptor_api::blobs::BlobKind;
 use raptor_api::error::chain;
 use raptor_machines::config::{ARTEFACTS_MAX, Artefact};
 use raptor_machines::program;
-use raptor_planner::upgrade::ProgramFile;
+use raptor_planner::upgrade::BinaryFile;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
 
@@ -43,7 +43,7 @@ fn required_artefacts(view: &ClusterView) -> Option<BTreeMap<String, Artefact>> 
         if is_worker { BTreeMap::new() } else { document.artefacts.as_deref()?.clone() };
 
     let Some(upgrade) = &document.upgrade else { return Some(required) };
-    for (architecture, ProgramFile { sha256, bytes }) in &upgrade.programs {
+    for (architecture, BinaryFile { sha256, bytes }) in &upgrade.programs {
         if !is_worker || program::own_architecture().as_ref() == Some(architecture) {
             let artefact =
                 Artefact { sha256: sha256.clone(), bytes: *bytes, ..Artefact::default() };
@@ -67,13 +67,13 @@ impl Controller for ArtefactFetcher {
         let required =
             required.as_ref().context("this version cannot read the list of artefacts")?;
 
-        let store = self.blobs.store(BlobKind::Artefact);
+        let artefacts = self.blobs.artefacts(BlobKind::Artefact);
         let digests = required.values().map(|artefact| artefact.sha256.as_str()).collect();
-        let pruned = store.prune(&digests, wall_clock().before(UNUSED_RETENTION));
+        let pruned = artefacts.prune(&digests, wall_clock().before(UNUSED_RETENTION));
 
         let missing: Vec<(&String, &Artefact)> = required
             .iter()
-            .filter(|(_, artefact)| store.find(&artefact.sha256).is_none())
+            .filter(|(_, artefact)| artefacts.find(&artefact.sha256).is_none())
             .take(ARTEFACTS_MAX)
             .collect();
         self.fetch_all(&missing).await?;

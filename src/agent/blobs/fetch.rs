@@ -16,7 +16,7 @@ use raptor_api::compression::decompressed;
 use raptor_api::error::chain;
 use raptor_api::transport::RawRequest;
 use raptor_api::{AgentError, ApiClient, ClientError};
-use raptor_machines::config::{ArtefactError, ArtefactStore, Home};
+use raptor_machines::config::{ArtefactDirectory, ArtefactError, Home};
 use raptor_model::root_cause::innermost;
 use raptor_model::{Member, Name, NodeId, Status};
 use raptor_runtime::NamedLocks;
@@ -64,7 +64,7 @@ pub(crate) enum DownloadError {
     TooLong,
     /// The store cannot write the blob, or rejects its content.
     #[error(transparent)]
-    Store(#[from] ArtefactError),
+    Artefact(#[from] ArtefactError),
     #[error("cannot verify the download")]
     Verification(#[source] JoinError),
 }
@@ -96,7 +96,7 @@ pub(crate) enum FetchError {
     Members(AgentError),
     /// This member cannot write the blob, so no other source would help.
     #[error(transparent)]
-    Store(ArtefactError),
+    Artefact(ArtefactError),
     #[error("{0}")]
     Sources(SourceFailures),
 }
@@ -140,9 +140,9 @@ pub(crate) struct Blobs {
 }
 
 struct Shared {
-    artefacts: ArtefactStore,
-    project_files: ArtefactStore,
-    image_files: ArtefactStore,
+    artefacts: ArtefactDirectory,
+    project_files: ArtefactDirectory,
+    image_files: ArtefactDirectory,
     cluster: Cluster,
     peers: PeerClient,
     /// One lock for each digest, because concurrent downloads of a blob would write to the same partial file.
@@ -152,9 +152,9 @@ struct Shared {
 impl Blobs {
     pub(crate) fn new(home: &Home, cluster: Cluster, peers: PeerClient) -> Self {
         let shared = Shared {
-            artefacts: ArtefactStore::new(home),
-            project_files: ArtefactStore::of_projects(home),
-            image_files: ArtefactStore::of_images(home),
+            artefacts: ArtefactDirectory::new(home),
+            project_files: ArtefactDirectory::of_projects(home),
+            image_files: ArtefactDirectory::of_images(home),
             cluster,
             peers,
             downloads: NamedLocks::default(),
@@ -162,7 +162,7 @@ impl Blobs {
         Self { shared: Arc::new(shared) }
     }
 
-    pub(crate) fn store(&self, kind: BlobKind) -> &ArtefactStore {
+    pub(crate) fn artefacts(&self, kind: BlobKind) -> &ArtefactDirectory {
         match kind {
             BlobKind::Artefact => &self.shared.artefacts,
             BlobKind::ProjectFile => &self.shared.project_files,
@@ -176,7 +176,7 @@ impl Blobs {
     ///
     /// Fails if no source provides the blob, or if this member cannot write it.
     pub(crate) async fn ensure(&self, blob: &Blob<'_>) -> Result<PathBuf, FetchError> {
-        if let Some(path) = self.store(blob.kind).find(blob.digest) {
+        if let Some(path) = self.artefacts(blob.kind).find(blob.digest) {
             return Ok(path);
         }
 
@@ -184,8 +184,8 @@ impl Blobs {
         for member in self.sources().await.map_err(FetchError::Members)? {
             match self.ensure_from(member.id, blob).await {
                 Ok(path) => return Ok(path),
-                Err(DownloadError::Store(error @ ArtefactError::File(_))) => {
-                    return Err(FetchError::Store(error));
+                Err(DownloadError::Artefact(error @ ArtefactError::File(_))) => {
+                    return Err(FetchError::Artefact(error));
                 }
                 Err(cause) => failures.push(SourceFailure { member: member.name, cause }),
             }
@@ -204,11 +204,11 @@ impl Blobs {
         blob: &Blob<'_>,
     ) -> Result<PathBuf, DownloadError> {
         let _download = self.shared.downloads.lock(blob.digest).await;
-        let store = self.store(blob.kind);
-        if store.find(blob.digest).is_none() {
-            download(&self.shared.peers.api(source), store, blob).await?;
+        let artefacts = self.artefacts(blob.kind);
+        if artefacts.find(blob.digest).is_none() {
+            download(&self.shared.peers.api(source), artefacts, blob).await?;
         }
-        Ok(store.folder().join(blob.digest))
+        Ok(artefacts.directory().join(blob.digest))
     }
 
     /// Returns the other full members that are alive. The list starts after this member, which spreads the load.
@@ -230,10 +230,10 @@ impl Blobs {
 
 async fn download(
     source: &ApiClient,
-    store: &ArtefactStore,
+    artefacts: &ArtefactDirectory,
     blob: &Blob<'_>,
 ) -> Result<(), DownloadError> {
-    let mut incoming = store.resume(blob.digest)?;
+    let mut incoming = artefacts.resume(blob.digest)?;
     let request = RawRequest::new(&GetBlob {
         kind: blob.kind,
         digest: blob.digest.to_owned(),
@@ -270,7 +270,7 @@ mod tests {
     use raptor_api::Transport;
     use raptor_api::compression::compressed_body;
     use raptor_api::transport::RawResponse;
-    use raptor_machines::config::artefact_store::digest_of;
+    use raptor_machines::config::artefact_directory::digest_of;
 
     use super::*;
 
@@ -292,22 +292,27 @@ mod tests {
     #[tokio::test]
     async fn download_resumes_after_an_interruption_and_discards_wrong_content() {
         let directory = tempfile::tempdir().unwrap();
-        let store = ArtefactStore::new(&Home::new(directory.path()));
+        let artefacts = ArtefactDirectory::new(&Home::new(directory.path()));
         let digest = digest_of(b"one two");
         let blob = Blob::with_size(BlobKind::Artefact, &digest, 7);
         let attempt = async |offset: u64, content: &'static [u8]| {
-            download(&ApiClient::over(Arc::new(Source { offset, content })), &store, &blob).await
+            download(
+                &ApiClient::with_transport(Arc::new(Source { offset, content })),
+                &artefacts,
+                &blob,
+            )
+            .await
         };
 
         assert!(matches!(attempt(0, b"one ").await, Err(DownloadError::TooShort { .. })));
         assert!(matches!(attempt(4, b"three").await, Err(DownloadError::TooLong)));
         let forged = attempt(0, b"one six").await;
-        assert!(matches!(forged, Err(DownloadError::Store(ArtefactError::OtherBytes { .. }))));
-        assert_eq!(store.find(&digest), None);
+        assert!(matches!(forged, Err(DownloadError::Artefact(ArtefactError::OtherBytes { .. }))));
+        assert_eq!(artefacts.find(&digest), None);
 
         attempt(0, b"one ").await.unwrap_err();
         attempt(4, b"two").await.unwrap();
-        assert_eq!(std::fs::read(store.find(&digest).unwrap()).unwrap(), b"one two");
+        assert_eq!(std::fs::read(artefacts.find(&digest).unwrap()).unwrap(), b"one two");
     }
 
     #[test]

@@ -19,11 +19,11 @@ use futures_util::future::join_all;
 use raptor_api::blobs::BlobKind;
 use raptor_api::error::chain;
 use raptor_api::{
-    AgentError, AppImage, BringImage, ClientError, ExportImage, FindImages, FindLayers,
+    AgentError, AppImage, ClientError, CopyImage, ExportImage, FindImages, FindLayers,
     ImageContent, ImageLayer, ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, Request,
 };
 use raptor_machines::compute::LOCAL_DRIVER;
-use raptor_machines::config::ArtefactStore;
+use raptor_machines::config::ArtefactDirectory;
 use raptor_model::image::ImageBlob;
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::{
@@ -38,7 +38,7 @@ use raptor_runtime::{
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::{SystemError, mentions_full_disk};
-use raptor_sys::files::{create_folder, write_atomic};
+use raptor_sys::files::{create_directory, write_atomic};
 use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -58,7 +58,7 @@ use crate::secrets::Vault;
 const UNPACK_PREFIX: &str = ".save-";
 
 /// The most bytes of exported layers that are kept for other members to download.
-const STORE_BYTES_MAX: u64 = 4 << 30;
+const EXPORTED_BYTES_MAX: u64 = 4 << 30;
 
 /// How long a new layer or image is protected from removal, because a transfer or deploy may still be using it.
 const IN_USE_FOR: Duration = Duration::from_secs(60 * 60);
@@ -91,14 +91,14 @@ struct Shared {
     docker: DockerImages,
     docker_root: OnceLock<PathBuf>,
     /// The layers and image configurations that are being transferred to or from this member.
-    store: ArtefactStore,
+    artefacts: ArtefactDirectory,
     blobs: Blobs,
     fetched: FetchedImages,
     client: PeerClient,
     cluster: Cluster,
     vault: Arc<Vault>,
     locks: NamedLocks,
-    /// Each transfer holds a read lock, which keeps [`Images::free_layers`] from deleting the files in `store`.
+    /// Each transfer holds a read lock, which keeps [`Images::free_layers`] from deleting the files in `artefacts`.
     transfers: RwLock<()>,
     /// The files of the images that have been exported, keyed by image id.
     exports: Mutex<BTreeMap<String, Export>>,
@@ -214,14 +214,14 @@ impl Images {
         client: PeerClient,
         vault: Arc<Vault>,
     ) -> Self {
-        let store = blobs.store(BlobKind::ImageFile).clone();
-        remove_unpacked(store.folder());
+        let artefacts = blobs.artefacts(BlobKind::ImageFile).clone();
+        remove_unpacked(artefacts.directory());
         let shared = Shared {
             me: cluster.me(),
             docker: DockerImages::new(docker_binary),
             docker_root: OnceLock::new(),
-            fetched: FetchedImages::read(store.folder()),
-            store,
+            fetched: FetchedImages::read(artefacts.directory()),
+            artefacts,
             blobs,
             client,
             cluster,
@@ -234,8 +234,8 @@ impl Images {
     }
 
     /// Returns the storage for the image files that other members and users upload or download.
-    pub fn store(&self) -> &ArtefactStore {
-        &self.shared.store
+    pub fn artefacts(&self) -> &ArtefactDirectory {
+        &self.shared.artefacts
     }
 
     /// Returns a Docker runtime that can copy images from other members.
@@ -287,8 +287,10 @@ impl Images {
     /// Does nothing while a transfer is in progress.
     pub(crate) fn free_layers(&self, kept: &[&str], age: Duration) {
         if let Ok(_lock) = self.shared.transfers.try_write()
-            && let Err(error) =
-                self.shared.store.prune(&kept.iter().copied().collect(), before(wall_clock(), age))
+            && let Err(error) = self
+                .shared
+                .artefacts
+                .prune(&kept.iter().copied().collect(), before(wall_clock(), age))
         {
             tracing::warn!(%error, "keeping copies of image layers although disk space is low");
         }
@@ -296,14 +298,14 @@ impl Images {
 
     /// Frees disk space for the missing files of an image. Fails if they still do not fit.
     async fn ensure_space(&self, content: &ImageContent) -> Result<(), LoadError> {
-        let store = &self.shared.store;
+        let artefacts = &self.shared.artefacts;
         let mut needed = 0_u64;
-        for blob in content.blobs().filter(|blob| store.find(&blob.sha256).is_none()) {
+        for blob in content.blobs().filter(|blob| artefacts.find(&blob.sha256).is_none()) {
             needed = needed.saturating_add(blob.bytes);
         }
         self.free_images(needed).await;
 
-        let Some(home) = store.folder().parent() else { return Ok(()) };
+        let Some(home) = artefacts.directory().parent() else { return Ok(()) };
         // The space is needed twice: for the downloaded files, and for Docker's copy.
         if disk_space::space(home).await.is_none_or(|(free, _)| free / 2 >= needed) {
             return Ok(());
@@ -441,15 +443,16 @@ impl Images {
         let exports = lock(&self.shared.exports);
         let export = exports.get(&image.id)?.clone();
         drop(exports);
-        let is_stored = |blob: &ImageBlob| self.shared.store.find(&blob.sha256).is_some();
+        let is_stored = |blob: &ImageBlob| self.shared.artefacts.find(&blob.sha256).is_some();
         let has_all = layers.iter().all(|layer| export.layers.get(layer).is_some_and(is_stored));
         if has_all && is_stored(&export.config) { Some(export) } else { None }
     }
 
     async fn save(&self, image: &Image, layers: &[String]) -> Result<Export, AgentError> {
-        let store = &self.shared.store;
-        create_folder(store.folder()).map_err(|error| unavailable(&error))?;
-        let staging = tempfile::Builder::new().prefix(UNPACK_PREFIX).tempdir_in(store.folder());
+        let artefacts = &self.shared.artefacts;
+        create_directory(artefacts.directory()).map_err(|error| unavailable(&error))?;
+        let staging =
+            tempfile::Builder::new().prefix(UNPACK_PREFIX).tempdir_in(artefacts.directory());
         let staging = staging.map_err(|error| unavailable(&error))?;
         let wanted = layers.iter().cloned().collect();
         let saved = self
@@ -462,8 +465,8 @@ impl Images {
         let ImageFiles { config, layers } = &saved;
         for file in layers.values().chain([config]) {
             // Two layers may have the same file.
-            if store.find(&file.sha256).is_none() {
-                store.adopt(&file.path, &file.sha256).map_err(|error| unavailable(&error))?;
+            if artefacts.find(&file.sha256).is_none() {
+                artefacts.adopt(&file.path, &file.sha256).map_err(|error| unavailable(&error))?;
             }
         }
 
@@ -484,10 +487,10 @@ impl Images {
     }
 
     async fn load_files(&self, content: &ImageContent) -> Result<LoadReport, LoadError> {
-        let store = &self.shared.store;
-        let missing = content.blobs().filter(|blob| store.find(&blob.sha256).is_none());
+        let artefacts = &self.shared.artefacts;
+        let missing = content.blobs().filter(|blob| artefacts.find(&blob.sha256).is_none());
         let missing: Vec<String> = missing.map(|blob| blob.sha256.clone()).collect();
-        let config = if missing.is_empty() { store.find(&content.config.sha256) } else { None };
+        let config = if missing.is_empty() { artefacts.find(&content.config.sha256) } else { None };
         let Some(config) = config else {
             self.ensure_space(content).await?;
             return Ok(LoadReport { missing, accepts_compressed: true });
@@ -499,7 +502,7 @@ impl Images {
         }
 
         let file = |layer: &ImageLayer| {
-            let path = layer.blob.as_ref().and_then(|blob| store.find(&blob.sha256));
+            let path = layer.blob.as_ref().and_then(|blob| artefacts.find(&blob.sha256));
             (layer.diff_id.clone(), path)
         };
         let layers = content.layers.iter().map(file).collect();
@@ -558,10 +561,10 @@ impl Images {
     }
 
     async fn clean_once(&self, now: Timestamp) -> Result<(), AgentError> {
-        let Shared { store, fetched, docker, cluster, .. } = &*self.shared;
-        store
+        let Shared { artefacts, fetched, docker, cluster, .. } = &*self.shared;
+        artefacts
             .prune(&BTreeSet::new(), before(now, LAYER_RETENTION))
-            .and_then(|()| store.shrink(STORE_BYTES_MAX, before(now, IN_USE_FOR)))
+            .and_then(|()| artefacts.shrink(EXPORTED_BYTES_MAX, before(now, IN_USE_FOR)))
             .map_err(|error| unavailable(&error))?;
 
         if fetched.is_empty() {
@@ -875,8 +878,8 @@ impl Images {
         None
     }
 
-    /// Collects the files of an image in [`Self::store`], from this member or another. The layers in `known`, which is
-    /// keyed by diff id, are skipped.
+    /// Collects the files of an image in [`Self::artefacts`], from this member or another. The layers in `known`, which
+    /// is keyed by diff id, are skipped.
     pub(crate) async fn gather(
         &self,
         image: &str,
@@ -1047,12 +1050,12 @@ impl Images {
         content: &ImageContent,
         cause: DockerError,
     ) -> Result<LoadReport, AgentError> {
-        let request = BringImage { content: content.clone(), from: self.shared.me };
+        let request = CopyImage { content: content.clone(), from: self.shared.me };
         self.ask_others(&request, cause).await
     }
 
     /// Downloads the files of an image from the member `request.from`, and loads the image into Docker.
-    pub async fn bring(&self, request: &BringImage) -> Result<LoadReport, AgentError> {
+    pub async fn load_from_member(&self, request: &CopyImage) -> Result<LoadReport, AgentError> {
         // Do not forward the request again if this member has no engine either.
         if let Some(cause) = self.missing_engine().await {
             return Err(engine_error(cause));

@@ -7,7 +7,7 @@ use std::io::BufReader;
 use std::time::Duration;
 
 use raptor_api::blobs::BlobKind;
-use raptor_machines::config::ArtefactStore;
+use raptor_machines::config::ArtefactDirectory;
 use raptor_model::manifest::MANIFEST_BYTES_MAX;
 use raptor_model::{AppRecords, Timestamp};
 use raptor_sys::clock::wall_clock;
@@ -50,8 +50,8 @@ pub(crate) struct PackList {
 }
 
 impl PackList {
-    pub(crate) async fn read(store: &ArtefactStore, manifest: &str) -> Option<Self> {
-        let file = BufReader::new(File::open(store.find(manifest)?).ok()?);
+    pub(crate) async fn read(artefacts: &ArtefactDirectory, manifest: &str) -> Option<Self> {
+        let file = BufReader::new(File::open(artefacts.find(manifest)?).ok()?);
         spawn_blocking(move || serde_json::from_reader(file).ok()).await.ok()?
     }
 }
@@ -81,8 +81,8 @@ impl ProjectFetcher {
         Self { blobs, lists: BTreeMap::new(), referenced: BTreeSet::new() }
     }
 
-    fn store(&self) -> &ArtefactStore {
-        self.blobs.store(BlobKind::ProjectFile)
+    fn artefacts(&self) -> &ArtefactDirectory {
+        self.blobs.artefacts(BlobKind::ProjectFile)
     }
 
     /// Tries all downloads, and returns the last error.
@@ -116,7 +116,7 @@ impl ProjectFetcher {
         self.fetch(&manifest).await?;
 
         if !self.lists.contains_key(digest) {
-            let Some(list) = PackList::read(self.store(), digest).await else {
+            let Some(list) = PackList::read(self.artefacts(), digest).await else {
                 return Err(ProjectFileError::UnreadableManifest { digest: digest.to_owned() });
             };
             self.lists.insert(digest.to_owned(), list);
@@ -132,7 +132,7 @@ impl ProjectFetcher {
         if has_all_manifests {
             let referenced = std::mem::take(&mut self.referenced);
             let unused = referenced.iter().filter(|digest| !wanted.contains(digest.as_str()));
-            for path in unused.filter_map(|digest| self.store().find(digest)) {
+            for path in unused.filter_map(|digest| self.artefacts().find(digest)) {
                 // If this fails, the pruning below removes the file a day later.
                 let _ = fs::remove_file(path);
             }
@@ -141,7 +141,7 @@ impl ProjectFetcher {
         self.referenced.extend(wanted.iter().map(|digest| (*digest).to_owned()));
         let before =
             Timestamp::from_millis(wall_clock().as_millis().saturating_sub(UPLOAD_KEPT_MS));
-        if let Err(error) = self.store().prune(&wanted, before) {
+        if let Err(error) = self.artefacts().prune(&wanted, before) {
             tracing::warn!(%error, "unused files of apps could not be deleted");
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_api::fields;
 use raptor_machines::config::BackupConfig;
-use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::{FieldChange, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -35,7 +35,7 @@ pub struct LastBackup {
     /// The time of the last successful backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<Timestamp>,
-    /// The name of the last archive. In a [`volumes_record`], this is [`BackupState::volumes_place`].
+    /// The name of the last archive. In a [`volumes_record`], this is [`BackupState::volumes_location_digest`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The time of the last attempt, successful or not.
@@ -103,7 +103,7 @@ impl BackupState {
 
     /// Returns a digest of the target's URL and the recovery keys, which together determine the directory that
     /// volumes are uploaded to. Returns `None` if there is no such target.
-    pub(crate) fn volumes_place(&self, target: &str) -> Option<String> {
+    pub(crate) fn volumes_location_digest(&self, target: &str) -> Option<String> {
         Some(digest_of(
             json!([self.config.targets.get(target)?.url, self.keys]).to_string().as_bytes(),
         ))
@@ -113,7 +113,11 @@ impl BackupState {
     /// ignored.
     pub(crate) fn volumes(&self, target: &str) -> LastBackup {
         let record = self.record(&volumes_record(target));
-        if record.name == self.volumes_place(target) { record } else { LastBackup::default() }
+        if record.name == self.volumes_location_digest(target) {
+            record
+        } else {
+            LastBackup::default()
+        }
     }
 
     pub(crate) fn volume_targets(&self) -> impl Iterator<Item = &String> {
@@ -144,7 +148,10 @@ impl BackupState {
 
     /// Returns the time of the data of `volume` in each backup target that takes volumes, keyed by target name.
     /// See [`raptor_model::snapshot::CopyStatus::backups`].
-    pub(crate) fn of_volume(&self, volume: &str) -> BTreeMap<String, Option<Timestamp>> {
+    pub(crate) fn backup_times_of_volume(
+        &self,
+        volume: &str,
+    ) -> BTreeMap<String, Option<Timestamp>> {
         let at = |name: &str| self.volumes(name).volumes.get(volume).copied();
         self.volume_targets().map(|name| (name.clone(), at(name))).collect()
     }
@@ -279,7 +286,7 @@ mod tests {
                 records: [("a".to_owned(), archive)].into(),
                 keys: Vec::new(),
             };
-            let name = state.volumes_place("a");
+            let name = state.volumes_location_digest("a");
             let upload =
                 LastBackup { at: done, tried_at: tried, error, name, ..LastBackup::default() };
             state.records.insert(volumes_record("a"), upload);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raptor_api::member_overview;
-use raptor_machines::config::load::strip;
+use raptor_machines::config::load::without_comments_and_nulls;
 use raptor_machines::config::usable::of_document;
 use raptor_machines::config::{Artefact, GatewayConfig, NotifyConfig};
 use raptor_model::secret::mark_stolen;
@@ -165,7 +165,9 @@ impl DocumentView {
         let metrics = of_document(&config, &["metrics"]).metrics;
         self.metrics_port = if metrics.port == 0 { None } else { Some(metrics.port) };
         self.artefacts = match config.get("artefacts") {
-            Some(artefacts) => serde_json::from_value(strip(artefacts)).ok().map(Arc::new),
+            Some(artefacts) => {
+                serde_json::from_value(without_comments_and_nulls(artefacts)).ok().map(Arc::new)
+            }
             None => Some(Arc::default()),
         };
         self.config = Arc::new(config);

@@ -8,7 +8,7 @@ use raptor_planner::upgrade::UpgradeProgress;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::faults::{Fault, Subsystem, some_names};
+use crate::cluster::faults::{Fault, Subsystem, abridged_names};
 
 /// Something that a feature has found out about this machine, and that gossip carries to all members.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ impl ModuleReport {
             Some(ModuleCause::Unknown) | None => Reason::ModuleUnhealthy,
         };
 
-        let mut message = format!("{module} on {}: {text}", some_names(members));
+        let mut message = format!("{module} on {}: {text}", abridged_names(members));
         if role.is_worker() {
             message = mark_worker_text(&message);
         }

@@ -286,7 +286,7 @@ fn shorten_texts(value: &mut Value) {
 }
 
 /// Lists members for a message: `a, b, c, d, e and 3 more`.
-pub(crate) fn some_names(names: &[Name]) -> String {
+pub(crate) fn abridged_names(names: &[Name]) -> String {
     let mut names = names.to_vec();
     names.sort();
     abridged_list(names, NAMES_MAX)

@@ -139,11 +139,11 @@ pub enum Command {
 
 /// Sends commands to the event loop. Clones are cheap.
 #[derive(Debug, Clone)]
-pub struct AgentHandle {
+pub struct EventLoopHandle {
     commands: mpsc::Sender<Command>,
 }
 
-impl AgentHandle {
+impl EventLoopHandle {
     pub fn new() -> (Self, mpsc::Receiver<Command>) {
         let (commands, queue) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         (Self { commands }, queue)

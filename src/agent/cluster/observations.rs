@@ -28,14 +28,14 @@ pub struct FleetObservation {
     pub members: BTreeMap<NodeId, SeenMember>,
     pub config: Arc<Value>,
     /// The reason why this member's document may be too old to act on, or `None` once it is in sync.
-    pub not_synced: Option<String>,
+    pub not_synced_reason: Option<String>,
     /// Whether this member has run long enough to know which members are reachable.
     pub is_settled: bool,
     /// The time that a running member needs to refute the suspicion that it is dead, if no packets are lost.
     pub refutation_time: Duration,
     /// The members whose tasks must move to other members.
     pub drained: BTreeSet<NodeId>,
-    /// See [`FleetView::serving`].
+    /// See [`FleetView::members_with_tasks`].
     pub serving: BTreeSet<NodeId>,
     /// The members on which a job is running or about to start.
     pub running_jobs: BTreeSet<NodeId>,
@@ -44,7 +44,7 @@ pub struct FleetObservation {
     /// The members that may have run while all reachable members were down.
     pub unobserved: BTreeSet<NodeId>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
-    pub started_now: BTreeSet<NodeId>,
+    pub just_started: BTreeSet<NodeId>,
     /// The members that were repeatedly declared dead in the last minutes, although they were running.
     pub flapping: BTreeSet<NodeId>,
     /// The factor by which this member lengthens its timeouts because of overload, from 1 to 8.
@@ -56,7 +56,7 @@ pub struct FleetObservation {
     /// The set is empty if no other member could plan either.
     pub unable_to_plan: BTreeSet<NodeId>,
     /// The members with a full disk, even if only Docker's disk is full.
-    pub full: BTreeSet<NodeId>,
+    pub with_full_disk: BTreeSet<NodeId>,
     /// The current time on each neighbour's clock.
     pub clocks: Vec<Timestamp>,
     /// The `accept` settings of each member whose settings are known. They limit what the cluster may do there.
@@ -99,7 +99,7 @@ pub struct BanView {
     pub cluster: ClusterId,
     pub role: Role,
     /// Whether this member shares its host, and therefore the packet filter, with other members.
-    pub shares_computer: bool,
+    pub shares_host: bool,
     pub mesh_port: u16,
     pub own: ProtectedAddresses,
     /// All members, including this member.

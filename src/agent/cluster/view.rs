@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use raptor_model::exposure::MemberNetwork;
-use raptor_model::gateway::GatewayMachine;
+use raptor_model::gateway::GatewayNetwork;
 use raptor_model::{AppRecords, Name, NodeId, Stamp};
 use tokio::sync::watch;
 
@@ -30,7 +30,7 @@ pub(crate) struct ClusterView {
     pub(crate) dead_members: BTreeSet<NodeId>,
     /// This member's addresses, which decide who reaches a published port.
     pub(crate) network: MemberNetwork,
-    pub(crate) machine: GatewayMachine,
+    pub(crate) machine: GatewayNetwork,
 }
 
 /// The latest stamps of this member's document.
@@ -72,7 +72,7 @@ impl ViewWriter {
             membership_version: 0,
             dead_members: BTreeSet::new(),
             network: MemberNetwork::default(),
-            machine: GatewayMachine::default(),
+            machine: GatewayNetwork::default(),
         };
         Self { sender: watch::Sender::new(Arc::new(view)) }
     }

@@ -22,7 +22,7 @@ use crate::tasks::docker_settings;
 use crate::tasks::handle::{LocalTasks, TasksHandle};
 use crate::tasks::logs::{AccessLogs, PreviousLogs};
 use crate::tasks::manager::{ManagerParts, TaskManager};
-use crate::tasks::project_folder::{ProjectCleaner, ProjectFolders};
+use crate::tasks::project_directory::{ProjectCleaner, ProjectDirectories};
 use crate::tasks::takeover::{TakeoverController, Takeovers};
 use crate::tasks::task_spec::TaskPreparer;
 use crate::volumes;
@@ -58,7 +58,7 @@ impl AppController {
 
     pub async fn run(self) {
         // Most members never get an app. The directory exists if an earlier agent may have left tasks behind.
-        if !self.home.services_folder().exists() {
+        if !self.home.services_directory().exists() {
             self.apps.view.wait_for_apps(|apps| !apps.is_empty()).await;
         }
 
@@ -89,15 +89,15 @@ impl AppController {
         };
         let runtimes = retry_forever(Backoff::constant(RETRY_INTERVAL), open, log).await;
 
-        let previous_logs = PreviousLogs::new(home.services_folder().join("previous-logs"));
+        let previous_logs = PreviousLogs::new(home.services_directory().join("previous-logs"));
         if let Err(error) = previous_logs.clean(wall_clock()) {
             tracing::warn!(%error, "cannot delete the old logs of removed tasks");
         }
 
-        let notes = home.services_folder();
+        let notes = home.services_directory();
         let engine = DockerClient::new(self.context.host().docker_binary());
         let takeovers = Takeovers::new(*me, *cluster, notes, apps.clone(), engine);
-        let projects = ProjectFolders::new(home);
+        let projects = ProjectDirectories::new(home);
         let parts = ManagerParts {
             takeovers: Arc::clone(&takeovers),
             me: *me,
@@ -112,7 +112,7 @@ impl AppController {
             },
             guard: self.context.data_guard().clone(),
             names: ServiceNames::new(
-                &home.gateway_folder(),
+                &home.gateway_directory(),
                 Arc::clone(&runtimes.docker),
                 *cluster,
             ),
@@ -125,7 +125,7 @@ impl AppController {
             runtimes,
             gateway,
             previous_logs,
-            access_logs: AccessLogs { gateway: home.gateway_folder(), owner: me.to_string() },
+            access_logs: AccessLogs { gateway: home.gateway_directory(), owner: me.to_string() },
         });
 
         let driver = self.context.driver();

@@ -27,7 +27,10 @@ const INACTIVE_STATES: [&str; 3] = ["06", "07", "0A"];
 /// # Errors
 ///
 /// Fails if the machine's key and description cannot be loaded, or if the kernel rejects the protection.
-pub fn hold_firewall(home: &Home, settings: &InterfaceSettings) -> Result<usize, AgentFailure> {
+pub fn install_boot_firewall(
+    home: &Home,
+    settings: &InterfaceSettings,
+) -> Result<usize, AgentFailure> {
     let (key, file) = initialise::load(home)?;
     let own = key.node_id().address();
     let is_alone = file.description.listen.is_some_and(|listen| listen.ip().is_loopback());
@@ -45,11 +48,11 @@ pub fn hold_firewall(home: &Home, settings: &InterfaceSettings) -> Result<usize,
         AddressProtection::new(own, &settings.name).map_err(AgentFailure::System)?;
     let ProtectedIpv4 { range, own, .. } = storage::load_ipv4(home);
     let settings = ProtectionSettings { range, own, ..ProtectionSettings::default() };
-    protection.keep(members.iter().copied(), settings).map_err(AgentFailure::System)?;
+    protection.protect(members.iter().copied(), settings).map_err(AgentFailure::System)?;
     Ok(members.len())
 }
 
-/// Removes the protection that [`hold_firewall`] or an agent installed, and returns 0.
+/// Removes the protection that [`install_boot_firewall`] or an agent installed, and returns 0.
 ///
 /// If processes still have connections to members, those would continue unencrypted. In that case the protection
 /// stays until the next boot, and the function returns the number of connections.
@@ -59,8 +62,8 @@ pub fn hold_firewall(home: &Home, settings: &InterfaceSettings) -> Result<usize,
 /// Fails if the machine's key and description cannot be loaded, or if the protection cannot be listed or removed.
 pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     // A killed agent leaves the address translation behind. It may also be absent.
-    let _ = dns_redirect::release();
-    metadata_filter::release();
+    let _ = dns_redirect::remove();
+    metadata_filter::remove();
 
     let (key, file) = initialise::load(home)?;
     let own = key.node_id().address();

@@ -16,7 +16,7 @@ use crate::tasks::data_directories::{
 use crate::tasks::data_guard::{CreatePath, FindMissing};
 use crate::tasks::nested_mounts::request::ClaimRequest;
 use crate::tasks::nested_mounts::{PinMounts, UnpinMounts};
-use crate::tasks::project_folder::{ApplyProject, RemoveCopies};
+use crate::tasks::project_directory::{ApplyProject, RemoveCopies};
 use crate::tasks::task_spec::GiveSecrets;
 use crate::upgrade::library::{AddRelease, SelectRelease};
 use crate::volumes::local::{ExchangePaths, MeasureDirectories};

@@ -24,7 +24,7 @@ use raptor_runtime::process::running_tasks;
 use raptor_runtime::{ProcessRuntime, ProcessSettings, TaskError, TaskRuntime};
 use raptor_snapshots::SnapshotError;
 use raptor_sys::clock::ClockWatch;
-use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::files::OWN_BINARY;
 use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
@@ -77,8 +77,8 @@ impl Host for System {
     fn open_process_runtime(&self, home: &Home) -> Result<Arc<dyn TaskRuntime>, TaskError> {
         let settings = ProcessSettings {
             tasks: tasks_directory(home),
-            volumes: home.volumes_folder(),
-            program: OWN_PROGRAM.into(),
+            volumes: home.volumes_directory(),
+            binary: OWN_BINARY.into(),
             through_systemd: is_systemd_unit(),
         };
         Ok(Arc::new(ProcessRuntime::open(&settings)?))
@@ -120,7 +120,7 @@ impl Host for System {
         job: CopierJob,
         handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError> {
-        job.run_in_child(OWN_PROGRAM, handler).await
+        job.run_in_child(OWN_BINARY, handler).await
     }
 
     async fn send_webhook(&self, request: WebhookRequest) -> Result<(), DeliveryError> {
@@ -133,7 +133,7 @@ impl Host for System {
 }
 
 fn tasks_directory(home: &Home) -> PathBuf {
-    home.services_folder().join("tasks")
+    home.services_directory().join("tasks")
 }
 
 /// The sources of [`HostEvent`]s: signals, address changes and clock jumps.
@@ -186,7 +186,7 @@ impl Socket for MeshSocket {
         Self::counters(self)
     }
 
-    fn leave_receiving(&mut self) -> io::Result<DataSocket> {
-        Self::leave_receiving(self)
+    fn hand_over_receiving(&mut self) -> io::Result<DataSocket> {
+        Self::hand_over_receiving(self)
     }
 }

@@ -93,7 +93,7 @@ impl Machine {
         ApiClient::new(&self.home().socket_file()).unwrap()
     }
 
-    fn handle(&self) -> &AgentHandle {
+    fn handle(&self) -> &EventLoopHandle {
         self.context.as_ref().unwrap().handle()
     }
 

@@ -133,7 +133,7 @@ async fn check_drivers(
 /// Returns the scope of a driver's machines, or `None` if the driver does not work here.
 async fn check(cluster: &Cluster, runner: &StepRunner, name: &str) -> Option<String> {
     let executor = runner.executor();
-    let driver = executor.compute(name).ok()?;
+    let driver = executor.driver(name).ok()?;
     if let Err(error) = driver.check().await {
         tracing::debug!(%error, "a driver does not work here");
         return None;

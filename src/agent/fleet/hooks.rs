@@ -105,7 +105,7 @@ mod tests {
                 compute_type: String::new(),
                 server_type: String::new(),
                 labels: BTreeMap::new(),
-                drives: None,
+                driver_scopes: None,
                 is_restarting: false,
                 capacity: raptor_planner::machines::Capacity::default(),
             };

@@ -11,7 +11,7 @@ use raptor_machines::config::usable::of_document;
 use raptor_machines::config::{Config, Modules};
 use raptor_machines::needs::source_settings;
 use raptor_model::{
-    CreationLease, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, Moment, Name, NodeId,
+    CreationClaim, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, Moment, Name, NodeId,
     RemovalMark, RequestId, ScalingRules, Status, Timestamp,
 };
 use raptor_planner::machines::{
@@ -49,7 +49,7 @@ pub fn seen_member(
         compute_type: String::new(),
         server_type: String::new(),
         labels: Labels::new(),
-        drives: None,
+        driver_scopes: None,
         capacity: Capacity::default(),
         is_restarting: false,
     }
@@ -72,7 +72,7 @@ struct ListedInstance {
 /// Remembers how long claims, removal marks and machines have been seen, and builds the planner's [`FleetView`].
 /// The observer reads no clock; its caller passes in the time.
 pub struct FleetObserver {
-    leases: UnchangedSince<CreationLease>,
+    claims: UnchangedSince<CreationClaim>,
     marks: UnchangedSince<RemovalMark>,
     ttl: TtlTracker,
     /// The latest list of machines for each compute type.
@@ -99,7 +99,7 @@ impl FleetObserver {
     pub fn new() -> Self {
         let defaults = Config::default();
         Self {
-            leases: UnchangedSince::new(),
+            claims: UnchangedSince::new(),
             marks: UnchangedSince::new(),
             ttl: TtlTracker::default(),
             listings: BTreeMap::new(),
@@ -184,10 +184,10 @@ impl FleetObserver {
             default_server_type: self.default_server_type.clone(),
             sources: self.sources.clone(),
             computers: inputs.computers,
-            serving: inputs.serving,
+            members_with_tasks: inputs.serving,
             running_jobs: inputs.running_jobs,
-            lease_known_for: track_unchanged(
-                &mut self.leases,
+            claim_known_for: track_unchanged(
+                &mut self.claims,
                 now,
                 &inputs.machines,
                 |lifecycle| lifecycle.lease.as_ref(),
@@ -199,18 +199,18 @@ impl FleetObserver {
             machines: Arc::unwrap_or_clone(inputs.machines),
             tombstones: Arc::unwrap_or_clone(inputs.tombstones),
             settled_for: settled.unwrap_or_default(),
-            tended_for: Duration::ZERO,
+            managed_for: Duration::ZERO,
             members: inputs.members,
             listings: self.driver_listings(now),
             busy,
             data: inputs.data,
-            not_synced: inputs.not_synced,
+            not_synced: inputs.not_synced_reason,
         };
 
-        if view.has_nothing_to_tend() {
+        if view.has_nothing_to_manage() {
             self.managed_since = None;
         } else {
-            view.tended_for = now.since(*self.managed_since.get_or_insert(now));
+            view.managed_for = now.since(*self.managed_since.get_or_insert(now));
         }
         view
     }
@@ -289,7 +289,7 @@ impl TtlTracker {
 /// clocks of its `neighbours`.
 ///
 /// Of two clocks that disagree, the earlier one wins, because a machine that runs too long does less harm than one
-/// that is destroyed early. In contrast, [`raptor_store::document::agreed`] trusts the local clock in that case.
+/// that is destroyed early. In contrast, [`raptor_store::document::agreed_time`] trusts the local clock in that case.
 fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp {
     neighbours.push(own);
     neighbours.sort_unstable();
@@ -327,19 +327,19 @@ pub(crate) mod tests {
             running_jobs: BTreeSet::new(),
             data: BTreeMap::new(),
             unobserved: BTreeSet::new(),
-            started_now: BTreeSet::new(),
+            just_started: BTreeSet::new(),
             flapping: BTreeSet::new(),
             slowdown: 1,
             suspicion_slowdowns: BTreeMap::new(),
             pauses: PauseHistory::default(),
             unable_to_plan: BTreeSet::new(),
-            full: BTreeSet::new(),
+            with_full_disk: BTreeSet::new(),
             me: key(1).node_id(),
             machines: Arc::default(),
             tombstones: Arc::default(),
             members: BTreeMap::new(),
             config: Arc::new(config),
-            not_synced: None,
+            not_synced_reason: None,
             clocks: Vec::new(),
         };
         let view = observer.view(Moment::START, Timestamp::from_millis(0), inputs, BTreeSet::new());

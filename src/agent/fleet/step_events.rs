@@ -138,7 +138,7 @@ impl StepEvents {
             plan.rules.iter().any(|rule| rule.alive < rule.min || rule.stand_ins > 0);
         let must_go = |id: RequestId| {
             view.machines.get(&id).is_some_and(|machine| {
-                machine.lifecycle.ending().is_some() || view.tombstones.contains_key(&id)
+                machine.lifecycle.pending_removal().is_some() || view.tombstones.contains_key(&id)
             })
         };
 
@@ -174,7 +174,8 @@ fn summarise_record(
     let compute_type = record.compute_type.clone();
     let lifecycle = &record.lifecycle;
     let rule = lifecycle.rule.as_ref().map(|rule| format!(", rule {rule}")).unwrap_or_default();
-    let reason = lifecycle.ending().map(|mark| format!(": {}", mark.reason)).unwrap_or_default();
+    let reason =
+        lifecycle.pending_removal().map(|mark| format!(": {}", mark.reason)).unwrap_or_default();
     let details = format!(" ({compute_type}{rule}){reason}");
     StepSummary { machine: record.name.to_string(), compute_type, kind, details, removes }
 }
@@ -210,8 +211,8 @@ fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
                 let name = name.unwrap_or_else(|| request_id.to_string());
                 return Some(unrecorded(name, compute_type, StepKind::Destroy));
             };
-            let has_existed =
-                record.node.is_some() || record.lifecycle.ending().is_some_and(|mark| !mark.failed);
+            let has_existed = record.node.is_some()
+                || record.lifecycle.pending_removal().is_some_and(|mark| !mark.failed);
             let kind = if has_existed { StepKind::Destroy } else { StepKind::CleanUp };
             summarise_record(record, kind, Some(*request_id))
         }

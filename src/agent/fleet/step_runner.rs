@@ -96,7 +96,7 @@ impl StepRunner {
                 self.check_disk(request_id, &record, &check).await
             }
             FleetStep::Evict { node, check } => match self.evict(node, check).await {
-                Err(ClientError::Refused(AgentError::NotFound(_))) => {
+                Err(ClientError::Rejected(AgentError::NotFound(_))) => {
                     was_needless = true;
                     Ok(())
                 }
@@ -142,7 +142,7 @@ impl StepRunner {
         record: &MachineRecord,
         check: &DiskCheck,
     ) -> Result<()> {
-        let compute = self.executor.compute(&record.compute_type)?;
+        let compute = self.executor.driver(&record.compute_type)?;
         let found =
             may_have_data(compute.as_ref(), request_id, check, &self.client, &OnceCell::new())
                 .await;
@@ -190,7 +190,7 @@ impl StepRunner {
         if !member.role.is_worker() {
             self.record_unused_volumes(member, &plan.losses).await?;
         }
-        Err(ClientError::Refused(AgentError::Conflict(format!(
+        Err(ClientError::Rejected(AgentError::Conflict(format!(
             "{name} is not removed, because that would lose {}; run `raptor destroy {name}` to see how to \
              save the data",
             plan.remaining_data().join(", "),
@@ -235,7 +235,7 @@ impl StepRunner {
 
     async fn create(&self, request_id: RequestId, record: &MachineRecord) -> Result<()> {
         let compute_type = &record.compute_type;
-        let compute = self.executor.compute(compute_type)?;
+        let compute = self.executor.driver(compute_type)?;
         let keys = self.executor.authorized_keys(compute_type, Some(&self.client)).await;
         let needs = self.executor.grant_to(compute.as_ref(), record, self.genesis.cluster_id());
         let spec = MachineSpec {
@@ -257,7 +257,7 @@ impl StepRunner {
     /// Provisions a machine that has been created, and makes it join the cluster.
     async fn enter(&self, request_id: RequestId, mut record: MachineRecord) -> Result<()> {
         let jobs = vec![machine_to_add(request_id, record.clone())];
-        let built = self.executor.build(jobs, Some(self.client.clone()));
+        let built = self.executor.add_machines(jobs, Some(self.client.clone()));
         let built = built.await?;
         for outcome in built.outcomes {
             if let Some(failure) = outcome.failure {
@@ -272,7 +272,7 @@ impl StepRunner {
     }
 
     async fn destroy(&self, request_id: RequestId, compute_type: &str) -> Result<DestroyResult> {
-        let compute = self.executor.compute(compute_type)?;
+        let compute = self.executor.driver(compute_type)?;
         // Never destroy a machine of another cluster, even if it has the same request ID.
         let cluster = Some(self.genesis.cluster_id());
         match destroy_instance(compute.as_ref(), request_id, cluster).await {
@@ -297,7 +297,7 @@ impl StepRunner {
     }
 
     async fn list(&self, compute_type: &str) -> Result<Vec<Machine>> {
-        let compute = self.executor.compute(compute_type)?;
+        let compute = self.executor.driver(compute_type)?;
         Ok(compute.list(self.genesis.cluster_id()).await?)
     }
 
@@ -310,7 +310,7 @@ impl StepRunner {
     }
 
     async fn probe_agent(&self, request_id: RequestId, record: MachineRecord) -> Result<()> {
-        let compute = self.executor().compute(&record.compute_type)?;
+        let compute = self.executor().driver(&record.compute_type)?;
         let found = compute.find(request_id).await?;
         let found = found.filter(|machine| machine.cluster == self.genesis.cluster_id());
         let machine = found.context("its driver does not list it")?;
@@ -326,7 +326,7 @@ impl StepRunner {
                     Some(MachineAccess::Ssh { host_keys: own, .. }) if !own.is_empty() => own,
                     _ => host_keys,
                 };
-                let login = self.executor().spawned_login(
+                let login = self.executor().created_machine_target(
                     title,
                     request_id,
                     destination,

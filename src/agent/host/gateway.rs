@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use raptor_gateway::client::GatewayClientError;
 use raptor_machines::config::GatewayConfig;
 use raptor_model::gateway::{
-    ContainerNames, GatewayMachine, GatewayStatus, Listener, ListenerReport, WorkerAccess,
+    ContainerNames, GatewayNetwork, GatewayStatus, Listener, ListenerReport, WorkerAccess,
 };
 use raptor_model::{NodeId, TaskId};
 
@@ -20,7 +20,7 @@ pub struct GatewayTable {
     /// What each worker may reach through the gateway.
     pub workers: BTreeMap<NodeId, WorkerAccess>,
     /// The facts about this member's network that the gateway needs.
-    pub machine: GatewayMachine,
+    pub machine: GatewayNetwork,
     /// The cluster's gateway settings.
     pub config: GatewayConfig,
     /// The service names that each running container resolves to the gateway.

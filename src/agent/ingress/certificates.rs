@@ -34,7 +34,7 @@ use zeroize::Zeroizing;
 use crate::cluster::Cluster;
 use crate::cluster::document::DocumentView;
 use crate::cluster::view::ViewReader;
-use crate::secrets::{Vault, VaultError};
+use crate::secrets::{SecretReadError, Vault};
 
 pub use raptor_model::secret::ROOT_SECRET;
 
@@ -171,7 +171,7 @@ fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
 #[derive(Debug, thiserror::Error)]
 enum OwnCertificateError {
     #[error("the secret {name}: {error}")]
-    Secret { name: String, error: VaultError },
+    Secret { name: String, error: SecretReadError },
     /// The certificate fails the gateway's validation.
     #[error("{reason}")]
     Rejected { reason: raptor_gateway::CertificateError },

@@ -56,7 +56,7 @@ impl MetadataGuard {
 
     /// Updates the rules periodically, and notifies `wake` when [`Self::problem`] changes. Never returns.
     /// A machine without containers is skipped, because it may have no container engine.
-    pub(crate) async fn keep(self, has_containers: impl Fn() -> bool, wake: Arc<Notify>) {
+    pub(crate) async fn run(self, has_containers: impl Fn() -> bool, wake: Arc<Notify>) {
         loop {
             let before = self.problem();
             if has_containers() || !self.blocked_bridges.lock().await.is_empty() {

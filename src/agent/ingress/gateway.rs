@@ -21,7 +21,7 @@ use raptor_model::gateway::{GatewayPart, GatewayStatus, Listener, ListenerReport
 use raptor_model::version::is_newer;
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{OWN_PROGRAM, build_id, create_folder, installed_program, outermost_home};
+use raptor_sys::files::{OWN_BINARY, build_id, create_directory, installed_binary, outermost_home};
 use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::systemd::{SystemdRun, UnitRole};
 use tokio::process::Command;
@@ -105,7 +105,7 @@ impl OpenTraffic {
                 let backends = status.backends.iter().filter(|backend| backend.task == task);
                 backends.map(|backend| backend.requests).sum()
             }
-            Self::All => status.open(task),
+            Self::All => status.in_flight(task),
         }
     }
 }
@@ -264,7 +264,7 @@ pub(crate) struct LocalGateway {
 
 impl LocalGateway {
     pub(crate) fn new(home: &Home, cluster: ClusterId, me: NodeId) -> Self {
-        let client = GatewayClient::new(&home.gateway_folder());
+        let client = GatewayClient::new(&home.gateway_directory());
         Self { client, home: home.clone(), cluster, me, is_checked: AtomicBool::new(false) }
     }
 }
@@ -319,7 +319,7 @@ impl Gateway for LocalGateway {
     }
 
     async fn ended(&self) {
-        self.client.ended().await;
+        self.client.wait_for_exit().await;
     }
 }
 
@@ -349,10 +349,10 @@ pub(crate) fn start_gateway(home: &Home, replace: bool) -> io::Result<()> {
             LazyLock::new(|| format!("{UNIT}-{}", wall_clock().as_millis()));
         let unit = SystemdRun::new(&NAME, UnitRole::Gateway);
         let mut command = unit.property("User=root").property("LimitNOFILE=1048576").command();
-        command.arg(installed_program(Path::new(OWN_PROGRAM))?);
+        command.arg(installed_binary(Path::new(OWN_BINARY))?);
         command
     } else {
-        let mut command = Command::new(OWN_PROGRAM);
+        let mut command = Command::new(OWN_BINARY);
         // A signal to the agent's process group must not terminate the gateway.
         command.as_std_mut().arg0("raptor").process_group(0);
         command
@@ -363,8 +363,8 @@ pub(crate) fn start_gateway(home: &Home, replace: bool) -> io::Result<()> {
     }
 
     // The gateway must start even if the disk is full and it cannot have a log file.
-    let _ = create_folder(&home.gateway_folder());
-    let log = home.gateway_folder().join(raptor_gateway::LOG_NAME);
+    let _ = create_directory(&home.gateway_directory());
+    let log = home.gateway_directory().join(raptor_gateway::LOG_NAME);
     let log = std::fs::File::options().append(true).create(true).open(log);
     command.stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(log.map_or_else(|_| Stdio::null(), Stdio::from));

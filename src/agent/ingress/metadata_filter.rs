@@ -23,7 +23,7 @@ const DNS_PORT: u16 = 53;
 /// Blocks connections to the metadata service from exactly these bridges.
 pub(crate) fn block(bridges: &BTreeSet<String>) -> io::Result<()> {
     if bridges.is_empty() {
-        release();
+        remove();
         return Ok(());
     }
 
@@ -42,7 +42,7 @@ pub(crate) fn is_intact(bridges: &BTreeSet<String>) -> bool {
 }
 
 /// Removes the rules. A process that may not use nftables has not installed any, so errors are ignored.
-pub(crate) fn release() {
+pub(crate) fn remove() {
     if let Ok(mut nftables) = Nftables::open() {
         let _ = nftables.delete(&table_id());
     }

@@ -252,7 +252,7 @@ fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
 
 /// Adds the digests of the allowed logins to each route with `basic_auth`.
 /// If the secret cannot be read, the route has no digests and rejects every client.
-pub(crate) fn add_logins(listeners: &mut [Listener], vault: &Vault) {
+pub(crate) fn add_basic_auth_digests(listeners: &mut [Listener], vault: &Vault) {
     let routes = listeners.iter_mut().flat_map(|listener| &mut listener.routes);
     for auth in routes.filter_map(|route| route.options.basic_auth.as_mut()) {
         let Ok(text) = vault.open(&auth.secret) else { continue };
@@ -496,7 +496,7 @@ fn task_backend(task: &RoutedTask, port: u16, includes_running: bool) -> Option<
 
 /// Returns the URL or `HOST:PORT/PROTOCOL` at which a user reaches a port that `member` has opened at `address`.
 /// `has_failed` is `true` if another member could not open the port.
-pub(crate) fn place(
+pub(crate) fn public_url(
     port: &PublishedPort,
     address: SocketAddr,
     member: &MemberNetwork,
@@ -710,7 +710,7 @@ mod tests {
         ] {
             let port = PublishedPort { host_ip, target: 25, ..PublishedPort::default() };
             let address = (Ipv6Addr::UNSPECIFIED, 25).into();
-            assert_eq!(place(&port, address, &member, has_failed), expected);
+            assert_eq!(public_url(&port, address, &member, has_failed), expected);
         }
     }
 
@@ -718,7 +718,7 @@ mod tests {
     fn link_has_the_path_and_a_port_of_ports_is_any_free_one() {
         let link = |port: PublishedPort| {
             let wanted = listeners_of(port.clone())[0].port;
-            place(
+            public_url(
                 &port,
                 ([127, 0, 0, 1], wanted.unwrap_or(4711)).into(),
                 &MemberNetwork::default(),

@@ -338,7 +338,7 @@ impl ServiceNames {
 
     fn assign(&mut self, bridge: &str, service: &str) -> Result<u32, FileError> {
         if let Some(directory) = self.file.parent() {
-            files::create_folder(directory)?;
+            files::create_directory(directory)?;
         }
         let _lock = raptor_sys::file_lock::wait(&self.file.with_extension("lock"))?;
         if self.file.exists() {

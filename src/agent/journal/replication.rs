@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use crate::cluster::observations::JournalView;
 use crate::journal::JournalHandle;
 use crate::peers::PeerRequest;
-use crate::peers::client::{EXCHANGE_TIMEOUT, read, within, write};
+use crate::peers::client::{EXCHANGE_TIMEOUT, read, with_timeout, write};
 
 /// The maximum size of a message with events, in bytes.
 pub(crate) const MESSAGE_SIZE_MAX: usize = 512 * 1024;
@@ -107,7 +107,7 @@ impl JournalHandle {
 
     async fn push_all(self, node: NodeId) {
         while let Some(outbox) = self.take_outbox(node) {
-            let pushing = within(EXCHANGE_TIMEOUT, async {
+            let pushing = with_timeout(EXCHANGE_TIMEOUT, async {
                 let request = PeerRequest::PushEvents;
                 let (mut send, mut receive) = self.0.client.open(node, &request).await?;
                 write(&mut send, &outbox.message).await?;
@@ -171,7 +171,8 @@ impl JournalHandle {
         self.with_store(move |this, store| {
             let journal = store.journal();
             let (new, rejections) =
-                journal.screen(&message, this.0.cluster, view.cutoff, |key| view.writer(key));
+                journal
+                    .verify_events(&message, this.0.cluster, view.cutoff, |key| view.writer(key));
 
             // Every rejection is counted, but only the first is logged.
             let errors: Vec<_> = rejections.into_iter().map(|error| this.refuse(error)).collect();
@@ -208,7 +209,7 @@ impl JournalHandle {
         let mut next = Some(first);
         while let Some(node) = next {
             let mut new = 0;
-            if let Err(error) = within(PULL_TIMEOUT, self.pull(node, &mut new)).await {
+            if let Err(error) = with_timeout(PULL_TIMEOUT, self.pull(node, &mut new)).await {
                 tracing::debug!(node = %node.short(), %error, "events were not pulled");
             }
             // Most neighbours have these events already, unless a network partition has just healed.
@@ -232,8 +233,8 @@ impl JournalHandle {
         }
         let request = PeerRequest::PullEvents { digest: self.digest() };
         let (mut send, mut receive) =
-            within(EXCHANGE_TIMEOUT, self.0.client.open(node, &request)).await?;
-        let summary = within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+            with_timeout(EXCHANGE_TIMEOUT, self.0.client.open(node, &request)).await?;
+        let summary = with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
         if summary.is_empty() {
             self.update(|state| state.is_damaged = false);
             return Ok(());
@@ -243,7 +244,7 @@ impl JournalHandle {
         });
         write(&mut send, &request.await?.ok_or_else(malformed)?).await?;
         loop {
-            let message = within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+            let message = with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
             if message.is_empty() {
                 return Ok(());
             }
@@ -269,7 +270,8 @@ impl JournalHandle {
         write(send, &summary).await?;
 
         let request = read(receive).await?;
-        let keys = self.with_store(move |_, store| Ok(store.journal().lacking(&request))).await?;
+        let keys =
+            self.with_store(move |_, store| Ok(store.journal().missing_events(&request))).await?;
         for keys in keys.ok_or_else(malformed)?.chunks(EVENTS_PER_MESSAGE) {
             let keys = keys.to_vec();
             let message = self.with_store(move |_, store| Ok(pack(&store.read(&keys)?))).await?;

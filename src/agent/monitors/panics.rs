@@ -30,7 +30,7 @@ const REPEAT_WINDOW: Duration = Duration::from_secs(600);
 
 /// Installs a panic hook that records the panic's location in `home`, and then exits the process.
 pub fn exit_on_panic(home: &Home) {
-    let directory = home.agent_folder();
+    let directory = home.agent_directory();
     let print = std::panic::take_hook();
     let first_panic = Once::new();
 
@@ -59,7 +59,7 @@ pub(crate) struct LastPanic {
 
 impl LastPanic {
     pub(crate) fn read(home: &Home) -> Option<Self> {
-        let directory = home.agent_folder();
+        let directory = home.agent_directory();
         let time =
             |name| fs::metadata(directory.join(name)).ok()?.modified().ok().map(Timestamp::from);
         Some(Self {
@@ -113,7 +113,7 @@ pub(crate) mod tests {
 
         let root = tempfile::tempdir().unwrap();
         let home = Home::new(root.path());
-        fs::create_dir(home.agent_folder()).unwrap();
+        fs::create_dir(home.agent_directory()).unwrap();
         let problem_after = |time| {
             let fault = LastPanic::read(&home)?.fault(wall_clock().after(time))?;
             Some(fault.describe(&["a".parse().unwrap()], Role::Full))

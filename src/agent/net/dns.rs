@@ -192,7 +192,7 @@ impl DnsService {
         }
         drop(self.server);
         // Without address translation there is nothing to remove.
-        let _ = dns_redirect::release();
+        let _ = dns_redirect::remove();
     }
 }
 

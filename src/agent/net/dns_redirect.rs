@@ -32,7 +32,7 @@ pub(crate) fn current_port() -> Option<u16> {
 }
 
 /// Removes the redirection, if there is any.
-pub(crate) fn release() -> io::Result<()> {
+pub(crate) fn remove() -> io::Result<()> {
     Nftables::open()?.delete(&table_id())
 }
 

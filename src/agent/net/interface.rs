@@ -228,7 +228,7 @@ impl Interface {
     }
 
     /// Sends an ICMP "destination unreachable" error to the local process that sent `packet`.
-    pub fn refuse(&self, packet: &[u8]) {
+    pub fn send_unreachable(&self, packet: &[u8]) {
         if let Ok(running) = &self.running
             && let Some(error) = unreachable(packet)
         {
@@ -287,7 +287,7 @@ impl RunningDevice {
             self.device.set_ipv4(None)?;
         }
         protected.extend(self.members.keys());
-        self.protection.keep(protected.into_iter(), settings)?;
+        self.protection.protect(protected.into_iter(), settings)?;
         let mtu = self.members.values().copied().max().unwrap_or(SEND_LENGTH_MAX).max(MTU_MIN);
         self.device.resize(mtu, segments(mtu))?;
         let addressed = self.device.set_ipv4(own);
@@ -330,13 +330,15 @@ impl RunningDevice {
     /// Returns whether packets to `member` are routed into the interface, after trying to repair the routes if not.
     fn ensure_route_to(&mut self, member: IpAddr) -> bool {
         let index = self.device.index();
-        if self.protection.leads(member, index) {
+        if self.protection.is_routed_to(member, index) {
             return true;
         }
-        if self.device.renew_routes(&self.members).is_ok() && self.protection.leads(member, index) {
+        if self.device.renew_routes(&self.members).is_ok()
+            && self.protection.is_routed_to(member, index)
+        {
             return true;
         }
-        self.protection.lead(member, index).unwrap_or(false)
+        self.protection.prioritise_rule(member, index).unwrap_or(false)
     }
 }
 
@@ -358,7 +360,7 @@ fn create_device(
     let protection = AddressProtection::new(own, name).map_err(NoInterface::Protection)?;
     let inbound = settings.checks_firewall.then(<[FirewallCheck; 2]>::default);
 
-    let data = socket.leave_receiving().map_err(NoInterface::Threads)?;
+    let data = socket.hand_over_receiving().map_err(NoInterface::Threads)?;
     let clock = Arc::new(move || clock.now());
     let worker = TunWorker::start(Arc::clone(&plane), device.file(), data, own, clock)
         .map_err(NoInterface::Threads)?;

@@ -63,7 +63,7 @@ fn means_no_listener(error: &io::Error) -> bool {
 /// # Errors
 ///
 /// Fails as soon as reading from or writing to either side fails.
-pub async fn carry(
+pub async fn copy_bidirectional(
     mut left: impl AsyncRead + AsyncWrite + Unpin,
     mut right: impl AsyncRead + AsyncWrite + Unpin,
 ) -> io::Result<()> {
@@ -104,7 +104,7 @@ mod tests {
     async fn after_one_side_closes_the_other_side_can_still_send() {
         let (mut caller, near) = tokio::io::duplex(16);
         let (far, mut answerer) = tokio::io::duplex(16);
-        tokio::spawn(carry(near, far));
+        tokio::spawn(copy_bidirectional(near, far));
         caller.write_all(b"question").await.unwrap();
         caller.shutdown().await.unwrap();
         let mut question = Vec::new();

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 
-use crate::cluster::handle::{AgentHandle, Command};
+use crate::cluster::handle::{Command, EventLoopHandle};
 
 /// The maximum size of a UDP datagram, in bytes.
 const DATAGRAM_SIZE_MAX: usize = 65_535;
@@ -31,7 +31,7 @@ const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Opens a stream that carries datagrams between this agent and the member `remote`. Closing the stream ends the link.
 /// Fails if `remote` is this member.
-pub async fn open(handle: AgentHandle, remote: NodeId) -> Result<DuplexStream, AgentError> {
+pub async fn open(handle: EventLoopHandle, remote: NodeId) -> Result<DuplexStream, AgentError> {
     let status = handle.ask(Command::Status).await?;
     if remote == status.node {
         return Err(AgentError::Conflict(format!("{} needs no relay to itself", status.name)));
@@ -69,7 +69,7 @@ fn log_error(result: io::Result<()>) {
 }
 
 /// Periodically tells the agent the endpoint of the tunnel, until the agent stops.
-async fn introduce(handle: &AgentHandle, introduction: &BootstrapInfo) {
+async fn introduce(handle: &EventLoopHandle, introduction: &BootstrapInfo) {
     loop {
         tokio::time::sleep(INTRODUCTION_INTERVAL).await;
         let asked = handle.ask(|reply| Command::Introduce(introduction.clone(), reply));

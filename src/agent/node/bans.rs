@@ -39,7 +39,7 @@ impl Core {
         Ok(BanView {
             cluster: self.parts.genesis.cluster_id(),
             role: own.role,
-            shares_computer: self.parts.file.description.is_local()
+            shares_host: self.parts.file.description.is_local()
                 || bound.ip().to_canonical().is_loopback(),
             mesh_port: bound.port(),
             own: ProtectedAddresses {

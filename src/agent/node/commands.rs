@@ -170,7 +170,7 @@ impl Core {
                 send_reply(reply, document.request(&summary).map_err(invalid));
             }
             Command::Answer { request, reply } => {
-                send_reply(reply, document.answer(&request).map_err(invalid));
+                send_reply(reply, document.respond_to_sync(&request).map_err(invalid));
             }
             Command::Wanted { wanted, reply } => {
                 send_reply(reply, document.wanted(&wanted).map_err(invalid));
@@ -339,7 +339,7 @@ impl Core {
     /// Calls `read` with the history's directory on the blocking pool, once the history contains every acknowledged
     /// write. The event loop does not wait for that.
     fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
-        let directory = self.parts.home.document_folder();
+        let directory = self.parts.home.document_directory();
         let recorded = self.parts.storage.recorded();
         spawn(async move {
             // If the storage thread has crashed, the files will not get any more complete.
@@ -395,7 +395,7 @@ impl Core {
         let now = wall_clock();
         let ticket = Ticket {
             genesis: self.parts.genesis.clone(),
-            host: self.me(),
+            issuer: self.me(),
             endpoints: self.endpoints(),
             expires_at: now.after(Duration::from_millis(request.ttl_ms)),
             key,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_api::metrics::count;
 use raptor_api::{
-    AgentError, EchoAnswer, EchoReport, EchoRequest, GraphLink, MemberDetails, MeshGraph, MeshView,
+    AgentError, EchoReply, EchoReport, EchoRequest, GraphLink, MemberDetails, MeshGraph, MeshView,
     MeshViewInput, MetricFamily, MetricKind, ViewTime,
 };
 use raptor_machines::machine_facts;
@@ -143,9 +143,9 @@ impl Core {
         }
     }
 
-    fn echo_answer(&self, by: NodeId, is_end: bool, hops: u8, rtt: Duration) -> EchoAnswer {
+    fn echo_answer(&self, by: NodeId, is_end: bool, hops: u8, rtt: Duration) -> EchoReply {
         let admission = self.document_members().members.get(&by);
-        EchoAnswer {
+        EchoReply {
             node: admission.map(|admission| admission.name.clone()),
             address: by.address(),
             is_end,

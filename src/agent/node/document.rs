@@ -11,7 +11,7 @@ use raptor_api::error::chain;
 use raptor_model::{
     FieldChange, FieldPath, Json, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp,
 };
-use raptor_store::document::{Batch, CONFIG, LostUpdate, agreed};
+use raptor_store::document::{Batch, CONFIG, LostUpdate, agreed_time};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::task::spawn;
 use serde_json::json;
@@ -81,7 +81,7 @@ fn size(batches: &[Batch]) -> usize {
 impl Core {
     /// Returns the time with which changes are dated: this machine's time, unless most neighbours disagree with it.
     pub(crate) fn document_clock(&self) -> Timestamp {
-        agreed(wall_clock(), self.neighbours_clocks())
+        agreed_time(wall_clock(), self.neighbours_clocks())
     }
 
     /// Writes `changes` as one signed update. `done` runs when it is on disk.

@@ -139,7 +139,7 @@ impl Core {
         self.parts.interface.scan();
         self.refresh_interface();
         self.parts.moved.notify_one();
-        self.parts.mesh.greet(now);
+        self.parts.mesh.ping_neighbours(now);
     }
 
     pub fn port_mapped(&mut self, report: MappingReport) {

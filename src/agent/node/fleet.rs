@@ -94,7 +94,11 @@ impl Core {
                 compute_type: description.compute_type,
                 server_type: description.server_type,
                 labels: description.labels,
-                drives: if admission.role.is_worker() { None } else { facts.and_then(drives_of) },
+                driver_scopes: if admission.role.is_worker() {
+                    None
+                } else {
+                    facts.and_then(drives_of)
+                },
                 capacity: facts.and_then(capacity_of).unwrap_or_default(),
                 is_restarting: facts.is_some_and(is_restarting),
                 ..seen_member(me, *node, admission, &statuses, now)
@@ -129,7 +133,7 @@ impl Core {
         }
 
         for (_, seen) in members.iter_mut().filter(|(node, _)| unable_to_plan.contains(*node)) {
-            seen.drives = None;
+            seen.driver_scopes = None;
         }
         for (node, seen) in &mut members {
             if full.contains(node) || self.committed.drained.contains(node) {
@@ -171,7 +175,7 @@ impl Core {
             tombstones: Arc::clone(&records.tombstones),
             members,
             config: Arc::clone(&records.config),
-            not_synced,
+            not_synced_reason: not_synced,
             is_settled,
             refutation_time: self.parts.gossip.refutation_time(),
             drained: records.drained.clone(),
@@ -179,13 +183,13 @@ impl Core {
             running_jobs: records.apps.values().flat_map(|app| members_running_jobs(app)).collect(),
             data,
             unobserved,
-            started_now,
+            just_started: started_now,
             flapping: self.members_with(&[Subsystem::Flapping]),
             slowdown: self.parts.gossip.slowdown(),
             suspicion_slowdowns: self.parts.gossip.suspicion_slowdowns().clone(),
             pauses: self.suspension.pauses(self.read_clocks()),
             unable_to_plan,
-            full,
+            with_full_disk: full,
             clocks,
             accepts,
             computers,

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use raptor_model::{NodeId, Problem, Reason, Role, Subject};
 use serde_json::{Value, json};
 
-use crate::cluster::faults::{CHANGE_RANGE, some_names};
+use crate::cluster::faults::{CHANGE_RANGE, abridged_names};
 use crate::node::Core;
 
 /// The key in a member's facts that lists the address families that its interface cannot use.
@@ -40,7 +40,7 @@ impl Core {
 
         let subjects = names.iter().map(Subject::member);
         let range = document.ipv4.range;
-        let names = some_names(&names);
+        let names = abridged_names(&names);
         let message = format!("the range {range} is used up, so {names} got no IPv4 address");
         let remedy = format!("{CHANGE_RANGE}; in a wider range, the members keep their addresses");
         Some(Problem::new(Reason::Ipv4RangeExhausted, subjects, message, remedy).warning())

@@ -151,7 +151,7 @@ pub enum JoinError {
     },
     /// The member that issued the ticket did not respond in time.
     #[error("no response from {host} within {seconds} s at {endpoints}")]
-    NoAnswer {
+    NoResponse {
         /// The short id of the member that issued the ticket.
         host: String,
         /// The timeout that expired, in seconds.
@@ -227,12 +227,12 @@ async fn send_to_issuer(
         mesh.set_local_endpoints(clock.now(), own.all());
     }
 
-    let host = ticket.host;
+    let host = ticket.issuer;
     let endpoints = &ticket.endpoints;
     mesh.request_join(clock.now(), &ticket.key, host, endpoints.clone(), request);
     match timeout(JOIN_TIMEOUT, wait_for_response(&mut mesh, &mut socket, clock)).await {
         Ok(response) => response.map_err(JoinError::System),
-        Err(_) => Err(JoinError::NoAnswer {
+        Err(_) => Err(JoinError::NoResponse {
             host: host.short(),
             seconds: JOIN_TIMEOUT.as_secs(),
             endpoints: endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
@@ -294,7 +294,7 @@ pub struct Ticket {
     /// The founding record that identifies the cluster.
     pub genesis: Genesis,
     /// The member that issued the ticket. No other member accepts the join request.
-    pub host: NodeId,
+    pub issuer: NodeId,
     /// The UDP endpoints at which `host` is reachable.
     pub endpoints: Vec<SocketAddr>,
     /// The time after which the ticket is rejected.
@@ -341,7 +341,7 @@ impl Ticket {
     pub fn to_text(&self, issuer: &SecretKey) -> String {
         let body = TicketBody {
             genesis: self.genesis.clone(),
-            host: self.host,
+            host: self.issuer,
             endpoints: self.endpoints.iter().copied().take(ENDPOINTS_MAX).collect(),
             expires_at: self.expires_at,
             seed: *self.key.to_seed(),
@@ -405,7 +405,7 @@ impl FromStr for Ticket {
         let key = SecretKey::from_seed(&seed).map_err(|_| InvalidTicket::Malformed)?;
         Ok(Self {
             genesis: read.genesis,
-            host: read.host,
+            issuer: read.host,
             endpoints: read.endpoints,
             expires_at: read.expires_at,
             key,
@@ -468,7 +468,7 @@ mod tests {
             Genesis { founder: issuer.node_id(), nonce: 7, name: "default".parse().unwrap() };
         let ticket = Ticket {
             genesis,
-            host: issuer.node_id(),
+            issuer: issuer.node_id(),
             endpoints: vec!["192.0.2.1:4863".parse().unwrap()],
             expires_at: Timestamp::from_millis(1_000),
             key: key(2),

@@ -585,7 +585,7 @@ impl Core {
         response: &JoinResponse,
     ) {
         let now = self.now();
-        self.parts.mesh.answer_join(now, join_request, response.write());
+        self.parts.mesh.respond_to_join(now, join_request, response.write());
         self.flush_mesh();
     }
 }

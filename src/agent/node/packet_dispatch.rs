@@ -46,14 +46,14 @@ impl Core {
                 }
                 Some(ControlEvent::Unsent { destination, protocol, payload }) => {
                     let node = self.parts.peer_table.node_at(destination);
-                    let carried =
-                        node.map(|node| self.parts.mesh.carry(now, node, protocol, &payload));
+                    let carried = node
+                        .map(|node| self.parts.mesh.send_payload(now, node, protocol, &payload));
                     // If only the queue is full, the packet is lost like any other.
                     if matches!(
                         carried,
                         None | Some(Err(SendError::NoRoute(_) | SendError::Unknown(_)))
                     ) {
-                        self.parts.interface.refuse(&payload);
+                        self.parts.interface.send_unreachable(&payload);
                     }
                 }
                 None => {}
@@ -153,7 +153,9 @@ impl Core {
                 MeshOutput::JoinRequested { join_request, invitation, source: _, request } => {
                     self.handle_join_request(join_request, invitation, &request);
                 }
-                MeshOutput::Unreachable { packet } => self.parts.interface.refuse(&packet),
+                MeshOutput::Unreachable { packet } => {
+                    self.parts.interface.send_unreachable(&packet);
+                }
                 MeshOutput::Evicted { sender, notice } => {
                     self.receive_eviction_notice(Some(sender), &notice);
                 }
@@ -185,7 +187,7 @@ impl Core {
         if self.parts.is_external || self.parts.file.description.is_local() {
             return;
         }
-        for remote in interfaces::everybody(ports) {
+        for remote in interfaces::broadcast_destinations(ports) {
             // The address is not canonicalised, because an IPv6 address carries the id of its interface.
             let destination = Endpoint { remote, local: None, offload: false };
             self.parts.socket.send(destination, datagram);

@@ -63,7 +63,7 @@ impl Core {
     /// Schedules a refresh for when the next recipient will count as lost.
     fn lost_recipients(&mut self, secrets: &SecretRecords) -> BTreeSet<NodeId> {
         let now = self.now();
-        let mut unknown = std::mem::take(&mut self.unknown_holders);
+        let mut unknown = std::mem::take(&mut self.unknown_recipients);
         let document = self.document_members();
         let lost = unknown.update(now, secrets, |node| {
             document.members.contains_key(node) || document.evicted.contains_key(node)
@@ -71,7 +71,7 @@ impl Core {
         if let Some(due) = unknown.next_timeout(now) {
             self.refresh_by(due);
         }
-        self.unknown_holders = unknown;
+        self.unknown_recipients = unknown;
         lost
     }
 
@@ -134,7 +134,7 @@ impl Core {
         // If no living member can decrypt the secret, the changes that need no decryption are still written.
         let me = self.me();
         if let Some((_, value)) = value
-            && rewrap.needs_opening()
+            && rewrap.needs_decryption()
             && value.keys.contains_key(&me)
         {
             let key = Decryptor::member(&self.parts.key).value_key(value)?;
@@ -166,8 +166,11 @@ impl Core {
 
         let known = secrets.get(cluster_key::CLUSTER_KEY);
         let Some(line) = known.and_then(|record| cluster_key::public(record)) else { return };
-        let revoked =
-            self.staged.revoked_ssh_keys.values().filter(|line| cluster_key::is_key(line));
+        let revoked = self
+            .staged
+            .revoked_ssh_keys
+            .values()
+            .filter(|line| cluster_key::is_valid_public_key(line));
         let revoked: Vec<&str> = revoked.filter_map(|line| line.split(' ').nth(1)).collect();
         let line = line.to_owned();
         let revoked = revoked.join("\n");

@@ -240,7 +240,7 @@ impl StorageWorker {
         outcomes: mpsc::UnboundedSender<StorageResult>,
         waiting: Arc<QueuedJobs>,
     ) -> Self {
-        let history = HistoryWriter::new(&home.document_folder(), HistoryLimits::default());
+        let history = HistoryWriter::new(&home.document_directory(), HistoryLimits::default());
         Self { store, history, home, outcomes, waiting, refused: None }
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use raptor_model::Status;
 use raptor_model::exposure::MemberNetwork;
-use raptor_model::gateway::GatewayMachine;
+use raptor_model::gateway::GatewayNetwork;
 use raptor_sys::os::has_cap_net_admin;
 
 use crate::cluster::document::{DocumentMembers, DocumentView};
@@ -95,7 +95,7 @@ impl Core {
 
         let range = self.document_members().ipv4.range;
         let last = range.network | Ipv4Addr::from_bits(u32::MAX >> range.prefix);
-        let machine = GatewayMachine {
+        let machine = GatewayNetwork {
             mesh_addresses: self.parts.interface.addresses(),
             mesh_ranges: vec![range.network.into()..=last.into()],
             may_change_network: !shares_host

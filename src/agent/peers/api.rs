@@ -29,7 +29,7 @@ impl MemberApi {
     /// Returns a client for the agent of `node`. Requests to this member stay within the process.
     pub fn client(&self, node: NodeId) -> ApiClient {
         if node == self.cluster.me() {
-            ApiClient::over(Arc::clone(&self.local))
+            ApiClient::with_transport(Arc::clone(&self.local))
         } else {
             self.peers.api(node)
         }

@@ -12,8 +12,8 @@ use quinn::{Connection, RecvStream, SendStream};
 use raptor_api::blobs::GetBlob;
 use raptor_api::error::UnreachableCause;
 use raptor_api::one_off::StartRun;
-use raptor_api::request::{GetOwnLogs, RunProgram};
-use raptor_api::snapshots::{GetStoreFile, ListStoreFiles, RequestLease};
+use raptor_api::request::{GetOwnLogs, RunCommand};
+use raptor_api::snapshots::{GetRepositoryFile, ListRepositoryFiles, RequestLease};
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::{AgentError, ApiClient, ClientError, Duplex, Transport};
 use raptor_mesh::stream::endpoint::Lane;
@@ -22,13 +22,13 @@ use raptor_mesh::{KeepAlive, StreamEndpoint, StreamError};
 use raptor_model::root_cause::innermost;
 use raptor_model::{NodeId, Role};
 use raptor_planner::workers::mark_worker_text;
-use raptor_snapshots::StoreFolder;
+use raptor_snapshots::LocalRepository;
 use raptor_store::document::{Batch, BatchReceiver, frames};
 use raptor_sys::task::spawn;
 use tokio::io::{AsyncRead, join};
 use tokio::time::timeout;
 
-use crate::cluster::handle::{AgentHandle, Command};
+use crate::cluster::handle::{Command, EventLoopHandle};
 use crate::peers::guarded_stream::GuardedStream;
 use crate::peers::table::PeerTable;
 use crate::peers::worker_responses::ResponseFilter;
@@ -52,12 +52,12 @@ pub struct SyncResult {
 #[derive(Clone)]
 pub struct PeerClient {
     endpoint: StreamEndpoint,
-    handle: AgentHandle,
+    handle: EventLoopHandle,
     table: Arc<PeerTable>,
 }
 
 impl PeerClient {
-    pub fn new(endpoint: StreamEndpoint, handle: AgentHandle, table: Arc<PeerTable>) -> Self {
+    pub fn new(endpoint: StreamEndpoint, handle: EventLoopHandle, table: Arc<PeerTable>) -> Self {
         Self { endpoint, handle, table }
     }
 
@@ -127,7 +127,7 @@ impl PeerClient {
 
     /// Performs one gossip push-pull with `node`. `request` is the first message.
     pub async fn exchange(&self, node: NodeId, request: Vec<u8>) -> Result<(), AgentError> {
-        within(EXCHANGE_TIMEOUT, async {
+        with_timeout(EXCHANGE_TIMEOUT, async {
             let (mut send, mut receive) = self.open(node, &PeerRequest::Exchange).await?;
             let mut next = Some(request);
             while let Some(request) = next {
@@ -148,7 +148,7 @@ impl PeerClient {
     pub async fn sync(&self, node: NodeId, journal: u64) -> Result<SyncResult, AgentError> {
         let (result, mut receive) = self.exchange_batches(node, Some(journal)).await?;
         if !result.is_equal {
-            within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+            with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
         }
         Ok(SyncResult { journal: read_digest(&mut receive).await, ..result })
     }
@@ -168,16 +168,17 @@ impl PeerClient {
     ) -> Result<(SyncResult, RecvStream), AgentError> {
         let offer = self.handle.ask(Command::Offer).await?;
         let request = PeerRequest::Sync { journal };
-        let (mut send, mut receive) = within(EXCHANGE_TIMEOUT, self.open(node, &request)).await?;
+        let (mut send, mut receive) =
+            with_timeout(EXCHANGE_TIMEOUT, self.open(node, &request)).await?;
         write(&mut send, &offer).await?;
-        let summary = within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+        let summary = with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
         if summary.is_empty() {
             return Ok((SyncResult { is_equal: true, ahead: 0, journal: None }, receive));
         }
 
         let request = self.handle.ask(|reply| Command::Compare { summary, reply }).await?;
         write(&mut send, &request.message).await?;
-        let wanted = within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+        let wanted = with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
         let theirs = read_batches(&mut receive).await?;
 
         let ours = self.handle.ask(|reply| Command::Wanted { wanted, reply }).await?;
@@ -192,7 +193,7 @@ impl PeerClient {
     /// Sends new updates to `node` and waits until they are on its disk. Returns the number of batches whose
     /// timestamps are too far ahead of its clock.
     pub async fn push(&self, node: NodeId, batches: &[Batch]) -> Result<usize, AgentError> {
-        within(EXCHANGE_TIMEOUT, async {
+        with_timeout(EXCHANGE_TIMEOUT, async {
             let (mut send, mut receive) = self.open(node, &PeerRequest::Push).await?;
             send_batches(&mut send, batches).await?;
             let response = read(&mut receive).await?;
@@ -215,7 +216,7 @@ impl PeerClient {
     }
 
     pub fn api(&self, node: NodeId) -> ApiClient {
-        ApiClient::over(Arc::new(MeshTransport { client: self.clone(), node }))
+        ApiClient::with_transport(Arc::new(MeshTransport { client: self.clone(), node }))
     }
 }
 
@@ -265,7 +266,7 @@ impl Transport for MeshTransport {
 fn has_streamed_response(request: &RawRequest) -> bool {
     request.is::<GetOwnLogs>()
         || request.is::<StartRun>()
-        || request.is::<RunProgram>()
+        || request.is::<RunCommand>()
         || request.is::<GetBlob>()
 }
 
@@ -281,8 +282,8 @@ async fn send_over(
 
     let is_stream = has_streamed_response(&request);
     // Every file that a repository has accepted must be readable again.
-    let reads_repository = request.is::<GetStoreFile>() || request.is::<ListStoreFiles>();
-    let size_max = if reads_repository { StoreFolder::FILE_SIZE_MAX } else { BODY_SIZE_MAX };
+    let reads_repository = request.is::<GetRepositoryFile>() || request.is::<ListRepositoryFiles>();
+    let size_max = if reads_repository { LocalRepository::FILE_SIZE_MAX } else { BODY_SIZE_MAX };
     let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
 
     // A faulty member must not exhaust this member's memory. Only streamed responses are never buffered.
@@ -308,7 +309,7 @@ fn connection_failed(node: NodeId, error: &dyn std::error::Error) -> ClientError
 /// # Errors
 ///
 /// Fails with the error of `work`, or with [`AgentError::Unavailable`] after `limit`.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, AgentError>>,
 ) -> Result<T, AgentError> {
@@ -330,7 +331,7 @@ pub(crate) async fn read(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes
 }
 
 async fn read_digest(receive: &mut RecvStream) -> Option<u64> {
-    let frame = within(EXCHANGE_TIMEOUT, read(receive)).await.ok()?;
+    let frame = with_timeout(EXCHANGE_TIMEOUT, read(receive)).await.ok()?;
     frame.first_chunk().map(|digest| u64::from_le_bytes(*digest))
 }
 
@@ -344,7 +345,7 @@ pub(crate) async fn send_batches(
     batches: &[Batch],
 ) -> Result<(), AgentError> {
     for frame in frames(batches) {
-        within(EXCHANGE_TIMEOUT, write(send, &frame)).await?;
+        with_timeout(EXCHANGE_TIMEOUT, write(send, &frame)).await?;
     }
     Ok(())
 }
@@ -352,7 +353,7 @@ pub(crate) async fn send_batches(
 pub(crate) async fn read_batches(receive: &mut RecvStream) -> Result<Vec<Batch>, AgentError> {
     let mut incoming = BatchReceiver::default();
     loop {
-        let frame = within(EXCHANGE_TIMEOUT, read(receive)).await?;
+        let frame = with_timeout(EXCHANGE_TIMEOUT, read(receive)).await?;
         if !incoming.add(&frame).map_err(|error| unavailable(&error))? {
             return Ok(incoming.into_batches());
         }
@@ -388,7 +389,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_file_of_a_store_can_be_read_back() {
-        let file = GetStoreFile { session: "a".into(), kind: "pack".into(), id: "b".into() };
+        let file = GetRepositoryFile { session: "a".into(), kind: "pack".into(), id: "b".into() };
         assert!(is_read(&file, "200 OK", BODY_SIZE_MAX + 1).await);
     }
 

@@ -14,9 +14,9 @@ use raptor_api::bans::{CheckBans, CompareBans, PushBans};
 use raptor_api::metrics::MetricSample;
 use raptor_api::one_off::{RunProgress, StartRun};
 use raptor_api::request::{
-    CreateVolume, GetLastLines, GetMemberReport, GetMetrics, GetOwnCommand, GetOwnLogs, GetOwnMesh,
-    ListOwnVolumes, OpenOwnPort, OpenOwnTerminal, PerformActions, ProgramEvent, RemoveOwnVolume,
-    RunProgram, SurveyMember,
+    CommandEvent, CreateVolume, GetLastLines, GetMemberReport, GetMetrics, GetOwnCommand,
+    GetOwnLogs, GetOwnMesh, ListOwnVolumes, OpenOwnPort, OpenOwnTerminal, PerformActions,
+    RemoveOwnVolume, RunCommand, SurveyMember,
 };
 use raptor_api::snapshots::{
     GetEngineId, RefuseData, RestoreSnapshots, Restored, SuspendFailover, TakeSnapshot,
@@ -160,7 +160,7 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
     if request.is::<StartRun>() {
         return Some(Box::new(|_, line| check_run_progress(&line)));
     }
-    if request.is::<RunProgram>() {
+    if request.is::<RunCommand>() {
         return Some(Box::new(|_, line| check_program_event(&line)));
     }
     if let Some(GetOwnLogs(asked)) = request.parse() {
@@ -288,11 +288,11 @@ fn check_run_progress(line: &Value) -> serde_json::Result<Option<Value>> {
 }
 
 fn check_program_event(line: &Value) -> serde_json::Result<Option<Value>> {
-    let mut event: ProgramEvent = parse(line)?;
+    let mut event: CommandEvent = parse(line)?;
     match &mut event {
-        ProgramEvent::Started | ProgramEvent::Exited { .. } => {}
+        CommandEvent::Started | CommandEvent::Exited { .. } => {}
         // The caller merges this output with that of other members, so invalid data must not reach it.
-        ProgramEvent::Output { data, .. } => {
+        CommandEvent::Output { data, .. } => {
             let output = BASE64.decode(data.as_bytes()).map_err(serde_json::Error::custom)?;
             if output.len() > OUTPUT_SIZE_MAX {
                 return Err(serde_json::Error::custom("too much output in one event"));
@@ -300,8 +300,8 @@ fn check_program_event(line: &Value) -> serde_json::Result<Option<Value>> {
             // The decoder accepts padding in the middle, which other readers may reject.
             *data = BASE64.encode(&output);
         }
-        ProgramEvent::Failed { reason } => *reason = mark_worker_text(reason),
-        ProgramEvent::Unknown => return Ok(None),
+        CommandEvent::Failed { reason } => *reason = mark_worker_text(reason),
+        CommandEvent::Unknown => return Ok(None),
     }
     serde_json::to_value(event).map(Some)
 }

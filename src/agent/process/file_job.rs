@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use raptor_api::error::chain;
-use raptor_sys::files::{OWN_PROGRAM, installed_program};
+use raptor_sys::files::{OWN_BINARY, installed_binary};
 use raptor_sys::task::{spawn, spawn_blocking};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -128,7 +128,7 @@ async fn run_in_child(
 ) -> Result<Value, FileJobError> {
     // Serialise on a blocking thread, because a request with a manifest can be large.
     let prepared = spawn_blocking(move || -> io::Result<_> {
-        Ok((installed_program(Path::new(OWN_PROGRAM))?.display().to_string(), encode()?))
+        Ok((installed_binary(Path::new(OWN_BINARY))?.display().to_string(), encode()?))
     });
     let (binary, request) = prepared.await?.map_err(JobError::NotStarted)?;
 

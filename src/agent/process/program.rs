@@ -16,7 +16,7 @@ use raptor_api::ExecStream;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::InstallPaths;
 use raptor_sys::clock;
-use raptor_sys::files::{OWN_PROGRAM, installed_program};
+use raptor_sys::files::{OWN_BINARY, installed_binary};
 use raptor_sys::process::ProcessGroup;
 use raptor_sys::systemd::{SystemdRun, UnitRole};
 use rustix::process::Signal;
@@ -323,7 +323,7 @@ pub(super) fn member_variables(home: &Home) -> Variables {
 /// Returns `PATH` with the directory of this binary appended, which is needed after `cargo run`.
 /// Returns `None` if `PATH` has raptor already, or if everybody may write to that directory.
 pub(super) fn path_with_raptor() -> Option<OsString> {
-    let binary = installed_program(Path::new(OWN_PROGRAM)).ok()?;
+    let binary = installed_binary(Path::new(OWN_BINARY)).ok()?;
     let directory = binary.parent()?;
     if is_installed("raptor") || directory.metadata().ok()?.mode() & 0o002 != 0 {
         return None;
@@ -387,8 +387,8 @@ pub(super) fn outside_sandbox(
     let number = clock::random::<8>().map_err(std::io::Error::other)?;
     let unit = format!("raptor-run-{}.service", HEXLOWER.encode(&number));
     let mut argv = argv.to_vec();
-    if let Some(program) = argv.first_mut().filter(|program| **program == OWN_PROGRAM) {
-        *program = installed_program(Path::new(OWN_PROGRAM))?.display().to_string();
+    if let Some(program) = argv.first_mut().filter(|program| **program == OWN_BINARY) {
+        *program = installed_binary(Path::new(OWN_BINARY))?.display().to_string();
     }
     Ok(LaunchCommand { argv: systemd_run_argv(&argv, channel, &unit), unit: Some(unit) })
 }

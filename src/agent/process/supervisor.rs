@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use raptor_api::error::chain;
-use raptor_sys::files::{OWN_PROGRAM, shorten_log};
+use raptor_sys::files::{OWN_BINARY, copy_and_truncate_log};
 use raptor_sys::retry::{Backoff, retry_forever};
 use rustix::process::{Pid, Signal, getppid, kill_process};
 use tokio::process::{Child, Command};
@@ -43,7 +43,7 @@ pub fn detach() {
 async fn rotate_log(path: &Path) {
     loop {
         tokio::time::sleep(LOG_INTERVAL).await;
-        if let Err(error) = shorten_log(path) {
+        if let Err(error) = copy_and_truncate_log(path) {
             tracing::debug!(%error, "the log could not be rotated");
         }
     }
@@ -63,7 +63,7 @@ pub async fn supervise(arguments: &[String], log: &Path) -> io::Result<i32> {
 }
 
 /// Retries `work` with exponential backoff until it succeeds, and logs each error. A disk error may be temporary.
-pub async fn insist<T, E, F>(work: impl FnMut() -> F) -> T
+pub async fn retry_until_success<T, E, F>(work: impl FnMut() -> F) -> T
 where
     E: std::error::Error,
     F: Future<Output = Result<T, E>>,
@@ -84,7 +84,7 @@ async fn restart_after_crashes(arguments: &[String]) -> io::Result<i32> {
     let mut delay = RESTART_DELAY_MIN;
     loop {
         let started = Instant::now();
-        let mut command = Command::new(OWN_PROGRAM);
+        let mut command = Command::new(OWN_BINARY);
         command.env(SUPERVISOR, std::process::id().to_string());
         let why = match command.arg0("raptor").args(arguments).kill_on_drop(true).spawn() {
             Ok(mut child) => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
 use raptor_machines::config::Home;
-use raptor_sys::files::{OWN_HOME, OWN_PROGRAM};
+use raptor_sys::files::{OWN_BINARY, OWN_HOME};
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, join, split,
 };
@@ -38,7 +38,7 @@ const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalRequest, home: Home) {
     let request = with_home(request, home.root());
     let (mut reader, mut writer) = split(stream);
-    let needs_cleanup_time = request.argv.iter().any(|word| word == OWN_PROGRAM);
+    let needs_cleanup_time = request.argv.iter().any(|word| word == OWN_BINARY);
     match open(&request, &home) {
         Ok(session) => {
             if let Some(status) = relay(&mut reader, &mut writer, session, needs_cleanup_time).await
@@ -46,13 +46,13 @@ pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalReques
                 send_exit_status(reader, writer, status).await;
             }
         }
-        Err(error) => refuse(join(reader, writer), &error.to_string()).await,
+        Err(error) => reject(join(reader, writer), &error.to_string()).await,
     }
 }
 
 /// Replaces the placeholder [`OWN_HOME`] with `home` in the options of a request that runs raptor itself.
 fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
-    if request.argv.first().is_some_and(|program| program == OWN_PROGRAM) {
+    if request.argv.first().is_some_and(|program| program == OWN_BINARY) {
         for word in request.argv.iter_mut().take_while(|word| *word != "--") {
             if word == OWN_HOME {
                 *word = home.display().to_string();
@@ -63,7 +63,7 @@ fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
 }
 
 /// Tells the caller why its command cannot be started, and closes the session with exit status 127.
-pub async fn refuse<S: AsyncRead + AsyncWrite>(stream: S, reason: &str) {
+pub async fn reject<S: AsyncRead + AsyncWrite>(stream: S, reason: &str) {
     let (reader, mut writer) = split(stream);
     let text = format!("raptor: cannot start the command: {reason}\r\n").into_bytes();
     if send(&mut writer, &ServerFrame::Data(text)).await.is_some() {

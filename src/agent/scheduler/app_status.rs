@@ -19,7 +19,7 @@ use raptor_planner::services::plan::{FetchView, HostResource};
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView};
 use raptor_sys::clock::wall_clock;
 
-use crate::ingress::publish::{ListenerKey, place};
+use crate::ingress::publish::{ListenerKey, public_url};
 use crate::scheduler::jobs;
 use crate::tasks::known_app::KnownApp;
 
@@ -257,7 +257,7 @@ fn dependencies(app: &str, target: &ServiceTarget) -> BTreeSet<Subject> {
         target.needs.iter().map(|need| Subject::service(app, &need.service)).collect();
 
     // With `network_mode: service:NAME`, a task cannot start before the owner of its network.
-    if let Some(network_owner) = &target.beside {
+    if let Some(network_owner) = &target.network_of {
         subjects.insert(Subject::service(app, network_owner));
     }
 
@@ -475,7 +475,7 @@ fn port_status(
             }
             let Some(address) = report.address else { continue };
             open.push((site, port));
-            let place = place(port, address, network, has_failed);
+            let place = public_url(port, address, network, has_failed);
             if !places.contains(&place) {
                 places.push(place);
             }

@@ -56,9 +56,9 @@ pub(super) fn changed_standbys(
         }
     }
 
-    let mut changes = Vec::from_iter(changed_holders(app, record, seen, reports));
+    let mut changes = Vec::from_iter(snapshot_members_change(app, record, seen, reports));
     // Without a revision that this version can read, the groups are unknown.
-    if !view.revisions.contains_key(view.target()) {
+    if !view.revisions.contains_key(view.target_revision()) {
         return changes;
     }
 
@@ -144,7 +144,7 @@ fn grantors_of_lease(
 
 /// Returns the change that updates the list of members with snapshots of `app` that never expire, or `None` if the list
 /// is up to date. A member without a complete report keeps its recorded state.
-fn changed_holders(
+fn snapshot_members_change(
     app: &str,
     record: &AppRecord,
     seen: &Membership,
@@ -158,8 +158,11 @@ fn changed_holders(
         let Some(known) = reports.get(node).filter(|known| known.report.copies.is_complete) else {
             return was_holder(node);
         };
-        let stores = known.report.copies.stores.iter().filter(|store| store.id.app == app);
-        stores.flat_map(|store| &store.snapshots).any(|snapshot| !snapshot.kind.expires())
+        let repositories =
+            known.report.copies.stores.iter().filter(|repository| repository.id.app == app);
+        repositories
+            .flat_map(|repository| &repository.snapshots)
+            .any(|snapshot| !snapshot.kind.expires())
     };
     let mut holders: BTreeSet<NodeId> = seen.members.keys().copied().filter(is_holder).collect();
 
@@ -238,10 +241,13 @@ pub(super) fn assess_copies(
     for (node, member) in &seen.members {
         let report = reports.get(node).map(|known| &known.report.copies);
         let silent_since = silent_since.get(node).copied();
-        members.insert(*node, CopyMember { name: &member.name, report, silent_since });
+        members.insert(
+            *node,
+            CopyMember { name: &member.name, report, unreachable_since: silent_since },
+        );
     }
 
-    let (mut statuses, mut problems) = copies::assess((app, record), &members, now);
+    let (mut statuses, mut problems) = copies::assess_replication((app, record), &members, now);
     problems.extend(copies::assess_protection(
         app,
         record,
@@ -256,7 +262,7 @@ pub(super) fn assess_copies(
 mod tests {
     use raptor_api::MemberReport;
     use raptor_model::identity::testing::key;
-    use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
+    use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot, SnapshotKind};
     use raptor_model::{DataOwnership, Name, Role};
 
     use super::*;
@@ -285,8 +291,8 @@ mod tests {
         let mut report = MemberReport::default();
         report.copies.is_complete = kind.is_some();
         if let Some(kind) = kind {
-            report.copies.stores.push(StoreReport {
-                id: StoreId { app: "shop".to_owned(), owner: node },
+            report.copies.stores.push(RepositoryReport {
+                id: RepositoryId { app: "shop".to_owned(), owner: node },
                 holder: node,
                 snapshots: vec![Snapshot { kind, ..Snapshot::default() }],
                 notice: None,
@@ -301,7 +307,7 @@ mod tests {
         let seen = Membership { members: [(node, member)].into(), ..Membership::default() };
         let reports =
             [(node, KnownReport { may_be_ahead: false, name, report, age: Duration::ZERO })].into();
-        changed_holders("shop", &record, &seen, &reports).is_some() != was_holder
+        snapshot_members_change("shop", &record, &seen, &reports).is_some() != was_holder
     }
 
     #[test]

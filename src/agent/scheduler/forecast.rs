@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use raptor_api::AgentError;
 use raptor_api::fleet::{Forecast, PlanWithout};
 use raptor_model::NodeId;
-use raptor_model::snapshot::StoreReport;
+use raptor_model::snapshot::RepositoryReport;
 use raptor_planner::machines::FleetView;
 use raptor_planner::machines::fleet::forecast::machines_without;
 use raptor_planner::services::plan::MemberViews;
@@ -73,7 +73,7 @@ async fn apps_without(
     } else {
         members
     };
-    let stores = surviving_stores(agent, members, dead).await?;
+    let repositories = surviving_repositories(agent, members, dead).await?;
 
     let reports = agent.scheduler.reports.borrow().clone().unwrap_or_default();
     let copies = reports
@@ -81,15 +81,16 @@ async fn apps_without(
         .iter()
         .map(|(app, report)| (app.as_str(), report.volumes.as_slice()))
         .collect();
-    Ok(Outage { dead, members, views, records: &records, copies, stores: &stores }.forecast())
+    Ok(Outage { dead, members, views, records: &records, copies, repositories: &repositories }
+        .forecast())
 }
 
 /// Asks each reachable full member that is not among `dead` for its snapshot repositories.
-async fn surviving_stores(
+async fn surviving_repositories(
     agent: &ForecastContext,
     members: &MemberViews,
     dead: &BTreeSet<NodeId>,
-) -> Result<Vec<StoreReport>, AgentError> {
+) -> Result<Vec<RepositoryReport>, AgentError> {
     let mut requests = Vec::new();
     for (node, member) in members {
         if member.is_alive && !member.role.is_worker() && !dead.contains(node) {

@@ -223,7 +223,7 @@ impl SchedulerHandle {
         let (node, volumes) =
             place_one_off(&view, members, service).map_err(|error| refusal(&error.to_string()))?;
         let name = members.get(&node).ok_or_else(|| refusal("its member has left"))?.name.clone();
-        let revision = view.target().clone();
+        let revision = view.target_revision().clone();
         let volumes = volumes.into_keys().collect();
         Ok(RunPlace { node, name, revision, volumes })
     }

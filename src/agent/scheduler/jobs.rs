@@ -72,7 +72,8 @@ fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<Fie
         }
 
         // A stopped job has no replicas either.
-        let target = view.revisions.get(view.target()).and_then(|targets| targets.get(service));
+        let target =
+            view.revisions.get(view.target_revision()).and_then(|targets| targets.get(service));
         if target.is_none_or(|target| target.replicas == 0) {
             continue;
         }

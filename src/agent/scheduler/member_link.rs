@@ -97,7 +97,7 @@ impl MemberLink for AgentLink {
 
     async fn order(&self, node: NodeId, order: PerformActions) -> Result<MemberReport, AgentError> {
         if node == self.cluster.me() {
-            return self.tasks.obey(order).await;
+            return self.tasks.perform_coordinator_orders(order).await;
         }
         self.api.call(node, &order).await
     }

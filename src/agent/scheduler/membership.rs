@@ -35,7 +35,8 @@ pub(crate) fn elect_coordinator(seen: &FleetObservation) -> Option<NodeId> {
         }
     }
 
-    let drawbacks = |node: &NodeId| (seen.started_now.contains(node), seen.flapping.contains(node));
+    let drawbacks =
+        |node: &NodeId| (seen.just_started.contains(node), seen.flapping.contains(node));
     let least = candidates.iter().map(drawbacks).min()?;
     choose(SUBJECT, candidates.into_iter().filter(|node| drawbacks(node) == least))
 }
@@ -60,7 +61,7 @@ pub(crate) struct ClusterMember {
     pub(crate) name: Name,
     pub(crate) labels: Labels,
     pub(crate) role: Role,
-    /// The member that represents this member's host. See [`MemberView::computer`].
+    /// The member that represents this member's host. See [`MemberView::host`].
     pub(crate) computer: NodeId,
     pub(crate) is_stand_in: bool,
     pub(crate) refuses_tasks: bool,
@@ -90,16 +91,16 @@ impl ClusterMember {
             name: self.name.clone(),
             labels: self.labels.clone(),
             role: self.role,
-            computer: self.computer,
+            host: self.computer,
             is_stand_in: self.is_stand_in,
-            refuses_tasks: self.refuses_tasks,
+            rejects_tasks: self.refuses_tasks,
             is_alive: self.is_reachable() && report.is_some(),
             is_suspect: self.is_suspect,
             is_flapping: self.is_flapping,
             is_drained: self.is_drained,
             has_docker: report.is_some_and(|report| report.has_docker),
             plugins: report.map(|report| report.plugins.clone()).unwrap_or_default(),
-            is_full: self.is_full,
+            is_disk_full: self.is_full,
             architecture: report.map(|report| report.architecture.clone()).unwrap_or_default(),
             memory_bytes: report.map_or(0, |report| report.memory_bytes),
             reserved_bytes: 0,
@@ -128,7 +129,7 @@ impl Membership {
                     && member.status_for >= seen.refutation_time_of(*node),
                 is_flapping: seen.flapping.contains(node),
                 is_drained: seen.drained.contains(node),
-                is_full: seen.full.contains(node),
+                is_full: seen.with_full_disk.contains(node),
             };
             members.insert(*node, member);
         }

@@ -64,7 +64,7 @@ impl SpareImages {
                 let first = members.iter().filter(|(node, _)| standbys.contains(node));
                 let mut others = first.chain(members).filter(|(node, _)| **node != holder);
                 let other = others.find(|(_, member)| {
-                    let is_open = member.is_alive && !member.is_drained && !member.is_full;
+                    let is_open = member.is_alive && !member.is_drained && !member.is_disk_full;
                     is_open && member.has_docker && member.architecture == own.architecture
                 });
                 other.map(|(node, _)| *node)

@@ -13,7 +13,7 @@ use raptor_model::{
     Subject, Timestamp,
 };
 use raptor_planner::services::plan::round::{
-    AppConditions, BrakeInput, Order, ServiceSlot, TaskStart,
+    AppConditions, Order, RescheduleLimitInput, ServiceSlot, TaskStart,
 };
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step};
@@ -578,10 +578,10 @@ impl Term {
 
     /// Returns the ages of recent member losses and of pending starts, from which the planner limits the rate of
     /// starts.
-    pub(crate) fn brake_input(&self, now: Moment, seen: &Membership) -> BrakeInput {
+    pub(crate) fn brake_input(&self, now: Moment, seen: &Membership) -> RescheduleLimitInput {
         let order_ages =
             self.ordered_starts.iter().map(|(start, at)| (start.clone(), now.since(*at)));
-        BrakeInput { loss_ages: seen.loss_ages(), order_ages: order_ages.collect() }
+        RescheduleLimitInput { loss_ages: seen.loss_ages(), order_ages: order_ages.collect() }
     }
 
     /// Returns the starts that workers have been sent, but have not confirmed yet.
@@ -723,10 +723,10 @@ impl Term {
     ) {
         let view = &views[app];
         let open = members.iter().filter(|(_, member)| {
-            member.is_alive && !member.is_drained && member.has_docker && !member.is_full
+            member.is_alive && !member.is_drained && member.has_docker && !member.is_disk_full
         });
         let open: BTreeSet<NodeId> = open.map(|(node, _)| *node).collect();
-        let revision = view.target().clone();
+        let revision = view.target_revision().clone();
         let nodes = serving_nodes(view);
         let standbys: BTreeSet<NodeId> = self.known[app]
             .record

@@ -46,7 +46,7 @@ use crate::tasks::data_guard::DataGuard;
 use crate::tasks::handle::{LocalTasks, TasksHandle};
 use crate::tasks::logs::PreviousLogs;
 use crate::tasks::manager::{ManagerParts, TaskManager};
-use crate::tasks::project_folder::ProjectFolders;
+use crate::tasks::project_directory::ProjectDirectories;
 use crate::tasks::takeover::Takeovers;
 use crate::tasks::task_spec::TaskPreparer;
 
@@ -364,7 +364,7 @@ impl Gateway for FakeGateway {
 
     async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
         if self.is_silent.load(Ordering::Relaxed) {
-            return Err(GatewayClientError::BrokenOff(std::io::ErrorKind::TimedOut.into()));
+            return Err(GatewayClientError::NoResponse(std::io::ErrorKind::TimedOut.into()));
         }
 
         let mut status = GatewayStatus::default();
@@ -491,7 +491,7 @@ impl Cluster {
         let directory = member.directory.path();
         let vault = Arc::new(Vault::new(Vec::new()));
         // In a real agent, opening the runtimes creates this directory.
-        std::fs::create_dir_all(member.home().services_folder()).unwrap();
+        std::fs::create_dir_all(member.home().services_directory()).unwrap();
         let (hooks, _) = HookQueue::new();
         let runtimes = Runtimes {
             process: Arc::new(member.process.clone()),
@@ -513,7 +513,7 @@ impl Cluster {
             preparer: TaskPreparer {
                 cluster: cluster(),
                 home: Home::new(directory),
-                projects: ProjectFolders::new(&Home::new(directory)),
+                projects: ProjectDirectories::new(&Home::new(directory)),
                 vault: Arc::clone(&vault),
             },
             guard: DataGuard::new(&Home::new(directory)),
@@ -732,7 +732,7 @@ impl MemberLink for Cluster {
         if member.ignores_orders.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
-        member.link()?.obey(order).await
+        member.link()?.perform_coordinator_orders(order).await
     }
 
     async fn last_lines(&self, node: NodeId, task: &str) -> Result<Vec<String>, AgentError> {

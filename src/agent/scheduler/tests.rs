@@ -208,7 +208,7 @@ async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
 
     // A repeated order starts only one task.
     for _ in 0..2 {
-        assert_eq!(apps.act(actions.clone()).await.unwrap().tasks.len(), 1);
+        assert_eq!(apps.perform_own_actions(actions.clone()).await.unwrap().tasks.len(), 1);
     }
 }
 

@@ -18,13 +18,14 @@ use raptor_api::request::{
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
-    CheckStore, CloseStore, ForgetSnapshot, GetDataRefusal, GetEngineId, GetStoreFile,
-    ListOwnSnapshots, ListStoreFiles, MoveData, OpenStore, PlanMoves, PutStoreFile, RefuseData,
-    RequestLease, RestoreSnapshots, RevokeLease, SuspendFailover, TakeSnapshot,
+    CheckRepository, CloseRepository, ForgetSnapshot, GetDataRefusal, GetEngineId,
+    GetRepositoryFile, ListOwnSnapshots, ListRepositoryFiles, MoveData, OpenRepository, PlanMoves,
+    PutRepositoryFile, RefuseData, RequestLease, RestoreSnapshots, RevokeLease, SuspendFailover,
+    TakeSnapshot,
 };
 use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
 use raptor_api::{
-    AgentError, BringImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
+    AgentError, CopyImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
     PrefetchImage, Request,
 };
 use raptor_machines::config::AcceptConfig;
@@ -48,11 +49,11 @@ static WORKER_ROUTES: RouteList = routes_of![
     GetBlob,
     FindImages,
     ExportImage,
-    OpenStore,
-    ListStoreFiles,
-    GetStoreFile,
-    PutStoreFile,
-    CloseStore,
+    OpenRepository,
+    ListRepositoryFiles,
+    GetRepositoryFile,
+    PutRepositoryFile,
+    CloseRepository,
     RequestLease,
 ];
 
@@ -102,16 +103,16 @@ static TASK_ROUTES: RouteList = routes_of![
     RestoreSnapshots,
     MoveData,
     ForgetSnapshot,
-    CheckStore,
-    OpenStore,
-    ListStoreFiles,
-    GetStoreFile,
-    PutStoreFile,
-    CloseStore,
+    CheckRepository,
+    OpenRepository,
+    ListRepositoryFiles,
+    GetRepositoryFile,
+    PutRepositoryFile,
+    CloseRepository,
     FindImages,
     FindLayers,
     ExportImage,
-    BringImage,
+    CopyImage,
     PrefetchImage,
 ];
 

@@ -77,7 +77,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, GetAppSecrets { app }| async move {
             agent
                 .vault()
-                .of_app(&app)
+                .stored_secrets_of_app(&app)
                 .await
                 .map_err(|error| AgentError::Unavailable(error.to_string()))
         })
@@ -90,7 +90,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, GetMemberReport { after }| async move {
             Ok(agent.tasks().own_report(after).await)
         })
-        .json(|agent, order: PerformActions| async move { agent.tasks().obey(order).await })
+        .json(|agent, order: PerformActions| async move {
+            agent.tasks().perform_coordinator_orders(order).await
+        })
         .json(
             |agent, GetLastLines { task }| async move { Ok(agent.tasks().last_lines(&task).await) },
         )
@@ -364,7 +366,7 @@ fn statuses(
     let backups = &agent.cluster().document().backups;
     for app in &mut apps {
         for status in &mut app.volumes {
-            status.backups = backups.of_volume(&status.volume);
+            status.backups = backups.backup_times_of_volume(&status.volume);
             app.problems.extend(newer_backup_problem(status));
         }
     }
@@ -547,7 +549,7 @@ async fn own_command(
 ) -> Result<Vec<String>, AgentError> {
     // If the pause lasts longer, the command is tried anyway, and Docker explains why it fails.
     let _ = timeout(PAUSE_TIMEOUT, agent.tasks().gates.pass(&request.app)).await;
-    agent.tasks().command(&request.app, request)
+    agent.tasks().exec_command(&request.app, request)
 }
 
 /// Returns the command line that runs `request` in a task, and the task's member. Local tasks are preferred.
@@ -628,7 +630,7 @@ mod tests {
     use crate::cluster::Cluster;
     use crate::cluster::view::ViewWriter;
 
-    use crate::cluster::handle::AgentHandle;
+    use crate::cluster::handle::EventLoopHandle;
     use crate::server::routes::error_response;
 
     use crate::peers::client::PeerClient;
@@ -646,7 +648,7 @@ mod tests {
     }
 
     async fn ask(refusal: AgentError) -> (AgentError, Duration) {
-        let client = ApiClient::over(Arc::new(Refusing(refusal)));
+        let client = ApiClient::with_transport(Arc::new(Refusing(refusal)));
         let began = Instant::now();
         let ask = || async { Ok(client.call(&ListApps).await?) };
         (retry_while_unavailable(ask).await.unwrap_err(), began.elapsed())
@@ -692,7 +694,7 @@ mod tests {
         let (channel, _driver) = packet_channel(me, 8);
         let streams =
             StreamEndpoint::new(&key(1), Arc::new(PeerTable::default()), channel).unwrap();
-        let (handle, commands) = AgentHandle::new();
+        let (handle, commands) = EventLoopHandle::new();
         let client = PeerClient::new(streams, handle.clone(), Arc::default());
         let genesis = Genesis { founder: me, nonce: 1, name: "test".parse().unwrap() };
         let view = ViewWriter::new(me, "web".parse().unwrap());

@@ -11,7 +11,7 @@ use raptor_api::{
     AgentError, CertificateStatus, ClientError, Duplex, EchoReport, EchoRequest, MetricFamily,
     PlanRequest,
 };
-use raptor_machines::config::{AcceptConfig, ArtefactStore, Home};
+use raptor_machines::config::{AcceptConfig, ArtefactDirectory, Home};
 use raptor_model::{AppRecord, NodeId, SecretKey};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::machines::fleet::forecast::plan_with_replacements;
@@ -26,7 +26,7 @@ use crate::blobs::fetch::Blobs;
 use crate::blobs::images::Images;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::ControllerDriver;
-use crate::cluster::handle::{AgentHandle, Command};
+use crate::cluster::handle::{Command, EventLoopHandle};
 use crate::cluster::observations::FleetObservation;
 use crate::fleet::{FleetHandle, FleetRequests, FleetSnapshot};
 use crate::host::Host;
@@ -48,7 +48,7 @@ use crate::tasks::data_guard::DataGuard;
 use crate::tasks::handle::TasksHandle;
 use crate::upgrade::UpgradeContext;
 use crate::usage::UsageMeter;
-use crate::volumes::{Copies, VolumeContext};
+use crate::volumes::{VolumeContext, VolumeState};
 
 /// The maximum number of connections that one member may have to ports of this machine. These connections are
 /// long-lived, and must leave capacity for that member's other requests.
@@ -69,7 +69,7 @@ pub struct AgentContext {
 struct AgentParts {
     host: Arc<dyn Host>,
     me: NodeId,
-    handle: AgentHandle,
+    handle: EventLoopHandle,
     cluster: Cluster,
     driver: ControllerDriver,
     client: PeerClient,
@@ -79,7 +79,7 @@ struct AgentParts {
     images: Images,
     home: Home,
     data_guard: DataGuard,
-    copies: Arc<Copies>,
+    copies: Arc<VolumeState>,
     ring: Arc<RingState>,
     presence: Mutex<PresenceTable>,
     api: MemberApi,
@@ -95,7 +95,7 @@ impl AgentContext {
     pub(crate) fn new(
         host: Arc<dyn Host>,
         key: &SecretKey,
-        handle: AgentHandle,
+        handle: EventLoopHandle,
         cluster: Cluster,
         client: PeerClient,
         accept: AcceptConfig,
@@ -140,7 +140,7 @@ impl AgentContext {
             images,
             home: home.clone(),
             data_guard: DataGuard::new(home),
-            copies: Arc::new(Copies::new(home)),
+            copies: Arc::new(VolumeState::new(home)),
             ring: Arc::new(RingState::new(key, home)),
             presence: Mutex::default(),
             scheduler: SchedulerHandle::default(),
@@ -286,12 +286,12 @@ impl AgentContext {
         &self.parts.blobs
     }
 
-    pub(crate) fn artefacts(&self) -> &ArtefactStore {
-        self.blobs().store(BlobKind::Artefact)
+    pub(crate) fn artefacts(&self) -> &ArtefactDirectory {
+        self.blobs().artefacts(BlobKind::Artefact)
     }
 
-    pub(crate) fn project_files(&self) -> &ArtefactStore {
-        self.blobs().store(BlobKind::ProjectFile)
+    pub(crate) fn project_files(&self) -> &ArtefactDirectory {
+        self.blobs().artefacts(BlobKind::ProjectFile)
     }
 
     pub(crate) fn images(&self) -> &Images {
@@ -380,7 +380,7 @@ impl AgentContext {
         self.parts.features.fleet.snapshot().await.ok_or_else(AgentError::stopping)
     }
 
-    pub(crate) fn handle(&self) -> &AgentHandle {
+    pub(crate) fn handle(&self) -> &EventLoopHandle {
         &self.parts.handle
     }
 

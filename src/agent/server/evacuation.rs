@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::request::{Evict, EvictSelf, ListOwnVolumes};
 use raptor_api::snapshots::{
-    GetComputers, GetDataRefusal, GetEngineId, PlanEvacuation, PlanMoves, RefuseData,
+    GetDataRefusal, GetEngineId, GetHosts, PlanEvacuation, PlanMoves, RefuseData,
 };
 use raptor_api::{AgentError, VolumeReport};
 use raptor_model::{Member, Name, NodeId, Status};
@@ -31,13 +31,14 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .json(plan)
-        .json(evict).json(evict_self)
+        .json(evict)
+        .json(evict_self)
         .json(|agent, GetEngineId| async move { Ok(engine_id(agent.host()).await) })
         .json(|agent, RefuseData { node }| async move { refuse_data(&agent.volumes(), node).await })
-        .json(|agent, GetDataRefusal| async move { Ok(agent.tasks().gates.end_of_refusal().is_some()) })
-        .json(|agent, GetComputers| async move {
-            Ok(agent.cluster().observe().await?.computers)
+        .json(|agent, GetDataRefusal| async move {
+            Ok(agent.tasks().gates.rejects_data_until().is_some())
         })
+        .json(|agent, GetHosts| async move { Ok(agent.cluster().observe().await?.computers) })
 }
 
 async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError> {
@@ -133,9 +134,9 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
             targets.insert(*node);
         }
     }
-    departure.stores = snapshots.stores;
-    departure.stores.retain(|store| {
-        departure.leaving.contains_key(&store.holder) || targets.contains(&store.holder)
+    departure.repositories = snapshots.stores;
+    departure.repositories.retain(|repository| {
+        departure.leaving.contains_key(&repository.holder) || targets.contains(&repository.holder)
     });
 
     if request.is_final {
@@ -219,7 +220,8 @@ async fn confirm_refusals(
     departure: &mut Departure,
     sources: &BTreeSet<NodeId>,
 ) -> Result<(), AgentError> {
-    let holders: BTreeSet<NodeId> = departure.stores.iter().map(|store| store.holder).collect();
+    let holders: BTreeSet<NodeId> =
+        departure.repositories.iter().map(|repository| repository.holder).collect();
     let requests = (&holders | sources).into_iter().map(|node| async move {
         let response = timeout(LIST_TIMEOUT, agent.api().call(node, &GetDataRefusal)).await;
         (node, response.ok().and_then(Result::ok))
@@ -233,7 +235,7 @@ async fn confirm_refusals(
                 )));
             }
             None if is_refusing != Some(false) => {
-                departure.stores.retain(|store| store.holder != node);
+                departure.repositories.retain(|repository| repository.holder != node);
             }
             _ => {}
         }

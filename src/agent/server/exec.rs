@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use data_encoding::BASE64;
 use futures_util::{Stream, StreamExt as _};
-use raptor_api::request::{ProgramEvent, RunProgram};
+use raptor_api::request::{CommandEvent, RunCommand};
 use raptor_api::{AgentError, ApiClient, ClientError, ExecEvent, ExecRequest, member_overview};
 use raptor_model::{Member, Name, NodeId, Status};
 use raptor_sys::task::spawn;
@@ -42,7 +42,7 @@ enum ExecError {
 impl From<ClientError> for ExecError {
     fn from(error: ClientError) -> Self {
         match error {
-            ClientError::BrokenOff { .. } => Self::ConnectionLost,
+            ClientError::Disconnected { .. } => Self::ConnectionLost,
             other => Self::Request(unnamed_error(other)),
         }
     }
@@ -51,8 +51,8 @@ impl From<ClientError> for ExecError {
 /// Runs a command on this member. Dropping the stream kills the process.
 fn run_program(
     agent: AgentContext,
-    request: RunProgram,
-) -> Result<impl Stream<Item = ProgramEvent>, AgentError> {
+    request: RunCommand,
+) -> Result<impl Stream<Item = CommandEvent>, AgentError> {
     let input = decode_input(&request.input)?;
     let limit = Duration::from_millis(request.timeout_ms);
     let (sender, events) = mpsc::channel(program::EVENT_QUEUE);
@@ -63,12 +63,12 @@ fn run_program(
     });
 
     Ok(stream_of(events).map(|event| match event {
-        ProcessEvent::Started => ProgramEvent::Started,
+        ProcessEvent::Started => CommandEvent::Started,
         ProcessEvent::Output(stream, bytes) => {
-            ProgramEvent::Output { stream, data: BASE64.encode(&bytes) }
+            CommandEvent::Output { stream, data: BASE64.encode(&bytes) }
         }
-        ProcessEvent::Exited(status) => ProgramEvent::Exited { status },
-        ProcessEvent::Failed(reason) => ProgramEvent::Failed { reason },
+        ProcessEvent::Exited(status) => CommandEvent::Exited { status },
+        ProcessEvent::Failed(reason) => CommandEvent::Failed { reason },
     }))
 }
 
@@ -101,7 +101,7 @@ impl AgentContext {
         }
 
         let ExecRequest { argv, timeout_ms, input, .. } = request;
-        let program = Arc::new(RunProgram { argv, timeout_ms, input });
+        let program = Arc::new(RunCommand { argv, timeout_ms, input });
         let (sender, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
         let agent = self.clone();
         spawn(async move { agent.fan_out(members, program, sender).await });
@@ -111,7 +111,7 @@ impl AgentContext {
     async fn fan_out(
         &self,
         members: Vec<Member>,
-        program: Arc<RunProgram>,
+        program: Arc<RunCommand>,
         events: mpsc::Sender<ExecEvent>,
     ) {
         let nodes = members.iter().map(|member| member.name.clone()).collect();
@@ -139,7 +139,7 @@ impl AgentContext {
     async fn exec_on(
         &self,
         member: &Member,
-        program: &RunProgram,
+        program: &RunCommand,
         events: &mpsc::Sender<ExecEvent>,
         mut failed_members: watch::Receiver<BTreeSet<NodeId>>,
     ) {
@@ -181,7 +181,7 @@ impl AgentContext {
 /// Starts the command on the member `name`, and forwards its output to `events`. Returns the final event.
 async fn relay_events(
     client: &ApiClient,
-    program: &RunProgram,
+    program: &RunCommand,
     name: &Name,
     events: &mpsc::Sender<ExecEvent>,
     is_started: &AtomicBool,
@@ -192,15 +192,15 @@ async fn relay_events(
 
         let node = name.clone();
         let event = match event {
-            ProgramEvent::Started => ExecEvent::Acknowledged { node },
-            ProgramEvent::Output { stream, data } => ExecEvent::Output { node, stream, data },
-            ProgramEvent::Exited { status } => {
+            CommandEvent::Started => ExecEvent::Acknowledged { node },
+            CommandEvent::Output { stream, data } => ExecEvent::Output { node, stream, data },
+            CommandEvent::Exited { status } => {
                 return Ok(ExecEvent::Finished { node, exit_status: Some(status), error: None });
             }
-            ProgramEvent::Failed { reason } => {
+            CommandEvent::Failed { reason } => {
                 return Ok(ExecEvent::Finished { node, exit_status: None, error: Some(reason) });
             }
-            ProgramEvent::Unknown => continue,
+            CommandEvent::Unknown => continue,
         };
         if events.send(event).await.is_err() {
             break;

@@ -50,7 +50,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             })
         })
         .json(|agent, content| detached(async move { agent.images().load(&content).await }))
-        .json(|agent, bring| detached(async move { agent.images().bring(&bring).await }))
+        .json(|agent, bring| detached(async move { agent.images().load_from_member(&bring).await }))
 }
 
 /// Runs `work` in its own tokio task, so that it finishes even if the caller disconnects.
@@ -68,7 +68,7 @@ async fn send_blob(agent: AgentContext, request: GetBlob) -> Result<Response, Ag
     };
 
     // The access check may read manifests or call Docker, so a missing blob is rejected first.
-    let path = agent.blobs().store(kind).find(&digest).ok_or_else(missing)?;
+    let path = agent.blobs().artefacts(kind).find(&digest).ok_or_else(missing)?;
     if !may_download(&agent, kind, &digest).await {
         // A worker must not learn which other blobs exist.
         return Err(missing());
@@ -96,7 +96,7 @@ async fn receive_blob(
         other => AgentError::Invalid(other.to_string()),
     };
     let mut incoming =
-        agent.blobs().store(request.kind).begin(&request.digest).map_err(to_agent_error)?;
+        agent.blobs().artefacts(request.kind).begin(&request.digest).map_err(to_agent_error)?;
     let mut chunks = body.into_data_stream();
     while let Some(chunk) = chunks.next().await {
         match chunk {

@@ -172,7 +172,7 @@ async fn destroy(agent: AgentContext, request: DestroyMachine) -> Result<(), Age
     };
 
     let destroy_here = || async {
-        let driver = executor(&fleet)?.compute(&record.compute_type);
+        let driver = executor(&fleet)?.driver(&record.compute_type);
         let driver = driver.map_err(|error| AgentError::Invalid(error_text(&error)))?;
         let destroyed = destroy_instance(driver.as_ref(), request_id, Some(fleet.cluster)).await;
         destroyed.map(drop).map_err(|error| AgentError::Conflict(chain(&error)))

@@ -19,12 +19,12 @@ use tokio::io::join;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::cluster::handle::{AgentHandle, Command};
+use crate::cluster::handle::{Command, EventLoopHandle};
 use crate::journal::JournalHandle;
 use crate::journal::replication::{MESSAGE_SIZE_MAX, PULL_TIMEOUT};
-use crate::net::tcp_forward::carry;
+use crate::net::tcp_forward::copy_bidirectional;
 use crate::peers::caller::Caller;
-use crate::peers::client::{read_batches, send_batches, unavailable, within, write};
+use crate::peers::client::{read_batches, send_batches, unavailable, with_timeout, write};
 use crate::peers::guarded_stream::GuardedStream;
 use crate::peers::table::PeerTable;
 use crate::peers::{BODY_SIZE_MAX, HEADER_SIZE_MAX, PeerRequest};
@@ -57,7 +57,7 @@ const PULL_TURN_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub(crate) struct PeerServer {
     me: NodeId,
-    handle: AgentHandle,
+    handle: EventLoopHandle,
     peer_table: Arc<PeerTable>,
     agent: AgentContext,
     requests: Arc<Semaphore>,
@@ -86,7 +86,7 @@ impl PeerServer {
             peer_table,
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             requests_by_peer: PeerLimit::new(REQUESTS_PER_PEER_MAX),
-            gateway: GatewayClient::new(&home.gateway_folder()),
+            gateway: GatewayClient::new(&home.gateway_directory()),
             pulls_by_peer: PeerLimit::new(PULLS_PER_PEER_MAX),
             pull_turn: Arc::default(),
         }
@@ -127,7 +127,7 @@ impl PeerServer {
         mut receive: RecvStream,
         permits: RequestPermits,
     ) -> Result<(), AgentError> {
-        let header = within(HEADER_TIMEOUT, read(&mut receive, HEADER_SIZE_MAX)).await?;
+        let header = with_timeout(HEADER_TIMEOUT, read(&mut receive, HEADER_SIZE_MAX)).await?;
         let request: PeerRequest = serde_json::from_slice(&header)
             .map_err(|error| AgentError::Invalid(format!("an unknown request: {error}")))?;
         self.wait_for_role(node, &request).await;
@@ -143,7 +143,7 @@ impl PeerServer {
 
         match request {
             PeerRequest::Exchange => {
-                within(BODY_TIMEOUT, self.exchange(node, &mut send, &mut receive)).await
+                with_timeout(BODY_TIMEOUT, self.exchange(node, &mut send, &mut receive)).await
             }
             PeerRequest::Sync { journal } => self.sync(node, journal, send, receive).await,
             PeerRequest::PushEvents => self.push_events(node, send, receive).await,
@@ -151,7 +151,7 @@ impl PeerServer {
                 self.pull_events(node, digest, send, receive).await
             }
             PeerRequest::Push => {
-                within(BODY_TIMEOUT, self.push(node, &mut send, &mut receive)).await
+                with_timeout(BODY_TIMEOUT, self.push(node, &mut send, &mut receive)).await
             }
             PeerRequest::Notify => {
                 self.pull_document(node, caller).await?;
@@ -200,7 +200,7 @@ impl PeerServer {
         let gateway = self.gateway.connect_peer(self.me.to_string(), worker).await;
         let gateway = gateway.map_err(|error| unavailable(&error))?;
         // Either end may close at any time.
-        spawn(async move { carry(join(receive, send), gateway).await.ok() });
+        spawn(async move { copy_bidirectional(join(receive, send), gateway).await.ok() });
         Ok(())
     }
 
@@ -224,7 +224,7 @@ impl PeerServer {
         mut send: SendStream,
         mut receive: RecvStream,
     ) -> Result<(), AgentError> {
-        let events = within(BODY_TIMEOUT, read(&mut receive, MESSAGE_SIZE_MAX)).await?;
+        let events = with_timeout(BODY_TIMEOUT, read(&mut receive, MESSAGE_SIZE_MAX)).await?;
         write(&mut send, self.journal.pushed(node, events).await?).await
     }
 
@@ -237,7 +237,7 @@ impl PeerServer {
     ) -> Result<(), AgentError> {
         let permit = self.pulls_by_peer.try_acquire(node);
         let _permit = permit.ok_or_else(|| unavailable(&"it pulls too often"))?;
-        within(PULL_TIMEOUT, self.journal.serve_pull(digest, &mut send, &mut receive)).await
+        with_timeout(PULL_TIMEOUT, self.journal.serve_pull(digest, &mut send, &mut receive)).await
     }
 
     /// Syncs the document and then compares the journals. The document comes first, because it lists the authors.
@@ -261,13 +261,13 @@ impl PeerServer {
         send: &mut SendStream,
         receive: &mut RecvStream,
     ) -> Result<(), AgentError> {
-        let offer = within(HEADER_TIMEOUT, read(receive, HEADER_SIZE_MAX)).await?;
+        let offer = with_timeout(HEADER_TIMEOUT, read(receive, HEADER_SIZE_MAX)).await?;
         let summary = self.handle.ask(|reply| Command::Summarise { offer, reply }).await?;
         write(send, &summary).await?;
         if summary.is_empty() {
             return Ok(());
         }
-        let request = within(BODY_TIMEOUT, read(receive, BODY_SIZE_MAX)).await?;
+        let request = with_timeout(BODY_TIMEOUT, read(receive, BODY_SIZE_MAX)).await?;
         let response = self.handle.ask(|reply| Command::Answer { request, reply }).await?;
         write(send, &response.wanted).await?;
         send_batches(send, &response.batches).await?;

@@ -46,11 +46,11 @@ impl PresenceTable {
     /// Renews the entry that `request` names, or removes it if the request has no presence. Returns all operators
     /// who are present afterwards.
     pub fn renew(&mut self, request: RenewPresence, now: Instant) -> Vec<Presence> {
-        let RenewPresence { lease, presence } = request;
-        self.0.retain(|id, entry| *id != lease && entry.expires_at > now);
+        let RenewPresence { lease: entry_id, presence } = request;
+        self.0.retain(|id, entry| *id != entry_id && entry.expires_at > now);
 
         if let Some(mut presence) = presence
-            && lease.len() <= TEXT_SIZE_MAX
+            && entry_id.len() <= TEXT_SIZE_MAX
         {
             for text in [&mut presence.operator, &mut presence.activity] {
                 *text = text[..text.floor_char_boundary(TEXT_SIZE_MAX)].to_owned();
@@ -58,7 +58,8 @@ impl PresenceTable {
             let of_member =
                 self.0.values().filter(|entry| entry.presence.member == presence.member);
             if self.0.len() < ENTRIES_MAX && of_member.count() < ENTRIES_PER_MEMBER_MAX {
-                self.0.insert(lease, PresenceEntry { presence, expires_at: now + ENTRY_LIFETIME });
+                self.0
+                    .insert(entry_id, PresenceEntry { presence, expires_at: now + ENTRY_LIFETIME });
             }
         }
 
@@ -81,10 +82,10 @@ pub(super) fn follow(
     me: Option<LocalOperator>,
 ) -> BoxStream<'static, Vec<Presence>> {
     // Without a random id, the worst outcome is that two operators replace each other in the list.
-    let lease = clock::value_id().unwrap_or_default();
+    let entry_id = clock::random_id().unwrap_or_default();
     let follower = Follower {
         agent: agent.clone(),
-        lease,
+        entry_id,
         me,
         keeper: None,
         complete_at: Instant::now(),
@@ -96,7 +97,7 @@ pub(super) fn follow(
 
 struct Follower {
     agent: AgentContext,
-    lease: String,
+    entry_id: String,
     me: Option<LocalOperator>,
     /// The member that was last asked for the list.
     keeper: Option<NodeId>,
@@ -139,7 +140,7 @@ impl Follower {
             }
             _ => None,
         };
-        let request = RenewPresence { lease: self.lease.clone(), presence };
+        let request = RenewPresence { lease: self.entry_id.clone(), presence };
         let response = timeout(RENEW_TIMEOUT, self.agent.api().call(keeper, &request)).await;
         let Ok(Ok(mut people)) = response else {
             // A keeper that restarts has forgotten its list.
@@ -162,7 +163,7 @@ impl Drop for Follower {
     fn drop(&mut self) {
         if let (Some(keeper), Some(_), Ok(runtime)) = (self.keeper, &self.me, Handle::try_current())
         {
-            let request = RenewPresence { lease: self.lease.clone(), presence: None };
+            let request = RenewPresence { lease: self.entry_id.clone(), presence: None };
             let agent = self.agent.clone();
             runtime.spawn(async move {
                 timeout(RENEW_TIMEOUT, agent.api().call(keeper, &request)).await
@@ -175,11 +176,11 @@ impl Drop for Follower {
 mod tests {
     use super::*;
 
-    fn request(lease: &str, operator: &str, member: &str) -> RenewPresence {
+    fn request(entry_id: &str, operator: &str, member: &str) -> RenewPresence {
         let operator = operator.to_owned();
         let member = member.parse().unwrap();
         let presence = Some(Presence { operator, activity: "chat".to_owned(), member });
-        RenewPresence { lease: lease.to_owned(), presence }
+        RenewPresence { lease: entry_id.to_owned(), presence }
     }
 
     fn operators(people: &[Presence]) -> Vec<&str> {

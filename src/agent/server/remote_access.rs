@@ -69,9 +69,9 @@ async fn open_terminal(
     match agent.api().client(member.id).upgrade(&OpenOwnTerminal::new(terminal)).await {
         Ok(stream) => Ok(stream),
         // The user sees the rejection like a command that cannot start: as a message and an exit status.
-        Err(ClientError::Refused(AgentError::Forbidden(reason))) => {
+        Err(ClientError::Rejected(AgentError::Forbidden(reason))) => {
             let (near, far) = duplex(PIPE_SIZE);
-            spawn(async move { timeout(REFUSAL_TIMEOUT, terminal::refuse(far, &reason)).await });
+            spawn(async move { timeout(REFUSAL_TIMEOUT, terminal::reject(far, &reason)).await });
             Ok(Box::new(near))
         }
         Err(error) => Err(not_reached(&member, error)),
@@ -90,7 +90,7 @@ async fn open_port(agent: AgentContext, request: OpenPort) -> Result<UpgradedStr
     let member = agent.cluster().find_member(node).await?;
 
     let opened = if member.id == agent.me() {
-        open_own_port(&agent, port).await.map_err(ClientError::Refused)
+        open_own_port(&agent, port).await.map_err(ClientError::Rejected)
     } else {
         let client = agent.api().client(member.id);
         let opened = timeout(EXCHANGE_TIMEOUT, client.upgrade(&OpenOwnPort { port })).await;
@@ -99,10 +99,10 @@ async fn open_port(agent: AgentContext, request: OpenPort) -> Result<UpgradedStr
 
     let name = &member.name;
     opened.map_err(|error| match error {
-        ClientError::Refused(AgentError::Refused(_)) => {
+        ClientError::Rejected(AgentError::Refused(_)) => {
             AgentError::Refused(format!("nothing listens on port {port} of {name}"))
         }
-        ClientError::Refused(reason) => {
+        ClientError::Rejected(reason) => {
             AgentError::Unavailable(format!("port {port} of {name}: {reason}"))
         }
         other => not_reached(&member, other),

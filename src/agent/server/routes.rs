@@ -45,10 +45,10 @@ use tokio::time::Instant;
 
 use crate::alerts::delivery::{self, Notifier};
 use crate::cluster::handle::{Command, ReplySender};
-use crate::net::tcp_forward::carry;
+use crate::net::tcp_forward::copy_bidirectional;
 use crate::net::udp_over_stream;
 use crate::peers::caller::Caller;
-use crate::peers::client::within;
+use crate::peers::client::with_timeout;
 use crate::ring::{self, RingContext};
 use crate::server::context::AgentContext;
 use crate::server::{
@@ -98,7 +98,7 @@ pub fn listen(home: &Home) -> std::io::Result<UnixListener> {
     }
 
     // The directory has mode 0700, so nobody can connect before the socket has mode 0600.
-    std::fs::set_permissions(home.agent_folder(), Permissions::from_mode(0o700))?;
+    std::fs::set_permissions(home.agent_directory(), Permissions::from_mode(0o700))?;
     let short = SocketPath::new(&path)?;
     let listener = UnixListener::bind(short.as_path())?;
     std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
@@ -313,7 +313,7 @@ fn upgrade(
     spawn(async move {
         if let Ok(upgraded) = upgrade.await {
             // Either end may close at any time, so an error has no meaning.
-            let _ = carry(TokioIo::new(upgraded), stream).await;
+            let _ = copy_bidirectional(TokioIo::new(upgraded), stream).await;
         }
     });
     let headers = [(CONNECTION, "Upgrade"), (UPGRADE, protocol)];
@@ -445,7 +445,7 @@ impl<C: Send + 'static> Routes<C> {
                 let fields = if uses_query {
                     fields_as_query(&in_path, &http).into_bytes()
                 } else if matches!(agent.caller(), Caller::Worker(_)) {
-                    within(WORKER_BODY_TIMEOUT, fields_as_json(&in_path, &mut http)).await?
+                    with_timeout(WORKER_BODY_TIMEOUT, fields_as_json(&in_path, &mut http)).await?
                 } else {
                     fields_as_json(&in_path, &mut http).await?
                 };

@@ -7,14 +7,14 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use raptor_api::snapshots::{
-    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
-    GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
-    Moved, PutStoreFile, RecoverVolume, RestoreSnapshots, RestoreVolumes, Restored,
+    BackUpVolumes, CheckRepository, CloseRepository, DrainMember, FetchAppFiles, ForgetSnapshot,
+    GetRepositoryFile, ListBackedUpSnapshots, ListOwnSnapshots, ListRepositoryFiles, ListSnapshots,
+    MoveData, Moved, PutRepositoryFile, RecoverVolume, RestoreSnapshots, RestoreVolumes, Restored,
     SuspendFailover, TakeSnapshot,
 };
 use raptor_api::volume_history::restore_changes;
 use raptor_api::{AgentError, WriteRequest};
-use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
+use raptor_snapshots::{FileKind, LocalRepository, RepositoryFiles as _};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::server::files::detached;
@@ -33,10 +33,10 @@ const PIECE_SIZE: usize = 64 * 1024;
 /// Adds the routes for snapshots. Requests that change data finish even if the caller disconnects, so that no
 /// restore is left half done.
 pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
-    lease_routes(backup_routes(store_routes(routes)))
+    lease_routes(backup_routes(repository_routes(routes)))
         .json(|agent, ListSnapshots| async move { list_all(&agent).await })
         .json(|agent, ListOwnSnapshots| async move {
-            agent.copies.stores.list(agent.cluster.me()).await
+            agent.copies.repositories.list(agent.cluster.me()).await
         })
         .json(|agent, request: RecoverVolume| {
             detached(async move { recover(&agent, &request).await })
@@ -65,16 +65,16 @@ pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
-            agent.copies.stores.forget(&agent, &request.store, &request.id).await
+            agent.copies.repositories.forget(&agent, &request.store, &request.id).await
         })
-        .json(|agent, request: CheckStore| async move {
+        .json(|agent, request: CheckRepository| async move {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
-            let CheckStore { store, only_locates, .. } = request;
-            detached(
-                async move { agent.copies.stores.check_now(&agent, &store, only_locates).await },
-            )
+            let CheckRepository { store: repository, only_locates, .. } = request;
+            detached(async move {
+                agent.copies.repositories.check_now(&agent, &repository, only_locates).await
+            })
             .await
         })
 }
@@ -130,7 +130,7 @@ async fn restore_and_record(
 fn lease_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
         .json(|agent, request| {
-            detached(async move { agent.copies.granted.answer(&agent, request).await })
+            detached(async move { agent.copies.granted.handle_request(&agent, request).await })
         })
         .json(|agent, request| {
             detached(async move { agent.copies.granted.revoke(&agent, request).await })
@@ -160,17 +160,19 @@ fn backup_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
         })
 }
 
-fn store_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
+fn repository_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
-        .json(|agent, request| async move { agent.copies.stores.open(&agent, request).await })
-        .json(|agent, CloseStore { session, outcome }| {
-            detached(async move { agent.copies.stores.close(&agent, &session, outcome).await })
+        .json(|agent, request| async move { agent.copies.repositories.open(&agent, request).await })
+        .json(|agent, CloseRepository { session, outcome }| {
+            detached(
+                async move { agent.copies.repositories.close(&agent, &session, outcome).await },
+            )
         })
-        .raw(|agent, ListStoreFiles { session, kind }, _| async move {
+        .raw(|agent, ListRepositoryFiles { session, kind }, _| async move {
             let kind = parse(kind)?;
-            let stores = &agent.copies.stores;
-            let turn = stores.transfer_turn(&agent, &session).await?;
-            let files = stores.files(&agent, &session)?;
+            let repositories = &agent.copies.repositories;
+            let turn = repositories.transfer_turn(&agent, &session).await?;
+            let files = repositories.repository_of_session(&agent, &session)?;
 
             let list = move || -> std::io::Result<Body> {
                 let json = serde_json::to_vec(&files.list(kind)?)?;
@@ -178,28 +180,28 @@ fn store_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
             };
             Ok(([(CONTENT_TYPE, "application/json")], blocking(list).await?).into_response())
         })
-        .raw(|agent, GetStoreFile { session, kind, id }, _| async move {
+        .raw(|agent, GetRepositoryFile { session, kind, id }, _| async move {
             let kind = parse(kind)?;
-            let stores = &agent.copies.stores;
-            let turn = stores.transfer_turn(&agent, &session).await?;
-            let files = stores.files(&agent, &session)?;
+            let repositories = &agent.copies.repositories;
+            let turn = repositories.transfer_turn(&agent, &session).await?;
+            let files = repositories.repository_of_session(&agent, &session)?;
 
             let read = move || files.read(kind, &id).map(|content| file_body(content, turn));
             Ok(blocking(read).await?.into_response())
         })
-        .raw(|agent, PutStoreFile(GetStoreFile { session, kind, id }), http| async move {
+        .raw(|agent, PutRepositoryFile(GetRepositoryFile { session, kind, id }), http| async move {
             let kind = parse(kind)?;
-            let stores = &agent.copies.stores;
-            let turn = stores.transfer_turn(&agent, &session).await?;
+            let repositories = &agent.copies.repositories;
+            let turn = repositories.transfer_turn(&agent, &session).await?;
             if matches!(kind, FileKind::Config | FileKind::Key) {
                 return Err(AgentError::Forbidden(
                     "the key of a repository cannot be replaced".to_owned(),
                 ));
             }
 
-            let content = to_bytes(http.into_body(), StoreFolder::FILE_SIZE_MAX).await;
+            let content = to_bytes(http.into_body(), LocalRepository::FILE_SIZE_MAX).await;
             let content = content.map_err(|error| AgentError::Unavailable(error.to_string()))?;
-            let files = stores.admit_file(&agent, &session, content.len() as u64).await?;
+            let files = repositories.admit_file(&agent, &session, content.len() as u64).await?;
 
             // The blocking thread continues even if the caller disconnects, so it must hold the turn itself.
             let write = move || {

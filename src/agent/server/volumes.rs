@@ -26,8 +26,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
-        .json(survey::ask_all)
-        .json(survey::answer)
+        .json(survey::survey_all_members)
+        .json(survey::take_inventory)
         .json(list_own)
         .json(list)
         .json(create)
@@ -75,7 +75,7 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
     for volume in app_volumes(&apps) {
         let Some(node) = volume.node.filter(|node| !found.contains_key(node)) else { continue };
         // The volume of a global service is omitted once its member is gone, because nothing waits for it.
-        if name(node).is_some() || !volume.placed_by.is_empty() {
+        if name(node).is_some() || !volume.ownership_keys.is_empty() {
             let named = VolumeReport::named(&volume.name, VolumeDriver::of(&volume));
             all.push(unreachable_report(node, VolumeReport { apps: vec![volume.app], ..named }));
         }
@@ -164,7 +164,7 @@ async fn check_unused_on_engine(
         let shares_engine = fleet.computers.is_shared(owner, node)
             && !has_own_engine(owner)
             && !has_own_engine(node);
-        if volume.name == name && volume.is_container && shares_engine {
+        if volume.name == name && volume.is_docker_volume && shares_engine {
             let member = member_name(&fleet, owner);
             return Err(AgentError::Conflict(format!(
                 "the volume {name} is used by {app} on {member}, which runs on the same Docker engine; remove \

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use raptor_model::TaskSpec;
 use raptor_model::service::{RestartCondition, Runtime};
 use raptor_runtime::{BOOT_MARKER, BOOT_MARKER_PREFIX};
-use raptor_sys::memory_folder::is_tmpfs;
+use raptor_sys::memory_directory::is_tmpfs;
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raptor_sys::disk::{Flush, flush};
-use raptor_sys::files::{FileError, sync_folder};
+use raptor_sys::files::{FileError, sync_directory};
 use raptor_sys::mount_table::MountTable;
 use raptor_sys::untrusted_files::remove_tree;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -30,7 +30,7 @@ fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     let Ok(directory) = File::open(new) else { return Ok(false) };
     flush(&directory, Flush::FileSystem).map_err(FileError::new("write", new))?;
     match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
-        Ok(()) => sync_folder(old.parent().unwrap_or(old)).map(|()| true),
+        Ok(()) => sync_directory(old.parent().unwrap_or(old)).map(|()| true),
         Err(Errno::ACCESS | Errno::PERM | Errno::XDEV | Errno::INVAL | Errno::BUSY) => Ok(false),
         Err(errno) => Err(FileError::new("replace", old)(errno.into())),
     }
@@ -78,7 +78,7 @@ pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
     if old_exists {
         rename(&aside, new)?;
     }
-    sync_folder(old.parent().unwrap_or(old))
+    sync_directory(old.parent().unwrap_or(old))
 }
 
 /// Removes a directory. Returns whether it existed.

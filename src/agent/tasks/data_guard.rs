@@ -14,7 +14,7 @@ use std::time::UNIX_EPOCH;
 
 use raptor_api::VolumeDriver;
 use raptor_machines::config::Home;
-use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
 use raptor_model::shell::hint_argument;
 use raptor_model::{AppRecord, Labels, TaskSpec, Timestamp};
@@ -23,7 +23,7 @@ use raptor_planner::services::volumes::{
 };
 use raptor_runtime::{TaskError, TaskRuntime};
 use raptor_sys::async_fs;
-use raptor_sys::files::{FileError, create_folder, sync_folder, write_atomic};
+use raptor_sys::files::{FileError, create_directory, sync_directory, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
@@ -87,8 +87,8 @@ impl DataGuard {
     pub(crate) fn new(home: &Home) -> Self {
         Self {
             home: home.root().to_owned(),
-            volumes: home.volumes_folder(),
-            notes: home.data_notes_folder(),
+            volumes: home.volumes_directory(),
+            notes: home.data_notes_directory(),
         }
     }
 
@@ -128,7 +128,7 @@ impl DataGuard {
             let found = self.identity(runtime, driver, &name).await?;
             let key = self.key(driver, &name);
             if (is_recorded && found.is_none())
-                || self.is_lost(&key, (spec.id.app(), record), found.as_deref()).await
+                || self.is_lost(&key, spec.id.app(), record, found.as_deref()).await
             {
                 return Err(DataError::VolumeLost { volume: name, is_replaced: found.is_some() });
             }
@@ -182,7 +182,7 @@ impl DataGuard {
             return Err(DataError::PathNotCreated { path: path.to_owned() });
         }
         CreatePath { home: self.home.clone(), path: path.into() }.run().await?;
-        self.note(path, (spec.id.app(), record), String::new()).await
+        self.note(path, spec.id.app(), record, String::new()).await
     }
 
     /// Records the volumes and host paths of a task that has been created, but has not started yet.
@@ -195,17 +195,17 @@ impl DataGuard {
         for (driver, _, name) in volumes(spec) {
             if driver == VolumeDriver::Folder {
                 // The process runtime would create the directory only when it starts the process.
-                create_folder(&self.volumes.join(&name))?;
+                create_directory(&self.volumes.join(&name))?;
             }
             if let Some(identity) = self.identity(runtime, driver, &name).await? {
-                self.note(&self.key(driver, &name), (spec.id.app(), record), identity).await?;
+                self.note(&self.key(driver, &name), spec.id.app(), record, identity).await?;
             }
         }
         for mount in &spec.service.mounts {
             if let MountSource::HostPath { path } = &mount.source
                 && mount.is_local_data()
             {
-                self.note(path, (spec.id.app(), record), String::new()).await?;
+                self.note(path, spec.id.app(), record, String::new()).await?;
             }
         }
         Ok(())
@@ -224,7 +224,8 @@ impl DataGuard {
     pub(crate) async fn note(
         &self,
         key: &str,
-        (app, record): (&str, &AppRecord),
+        app: &str,
+        record: &AppRecord,
         identity: String,
     ) -> Result<(), DataError> {
         let directory = self.notes.clone();
@@ -233,7 +234,7 @@ impl DataGuard {
             if fs::read_to_string(&note).is_ok_and(|noted| noted == identity) {
                 return Ok(());
             }
-            create_folder(&directory)?;
+            create_directory(&directory)?;
             write_atomic(&note, identity.as_bytes())
         })
         .await
@@ -244,7 +245,8 @@ impl DataGuard {
     pub(crate) async fn is_lost(
         &self,
         key: &str,
-        (app, record): (&str, &AppRecord),
+        app: &str,
+        record: &AppRecord,
         found: Option<&str>,
     ) -> bool {
         match async_fs::read_to_string(self.note_path(key, app, record)).await {
@@ -294,7 +296,7 @@ impl DataGuard {
 
         let directory = self.notes.clone();
         blocking(move || {
-            create_folder(&directory)?;
+            create_directory(&directory)?;
             write_atomic(&directory.with_file_name(ENGINE_MARKER), b"")
         })
         .await
@@ -325,7 +327,7 @@ impl DataGuard {
             return Ok(Some(directory_identity(&directory)));
         }
         let labels = runtime.volume_labels(name).await.map_err(DataError::Runtime)?;
-        Ok(labels.as_ref().map(identity_of))
+        Ok(labels.as_ref().map(docker_volume_identity))
     }
 }
 
@@ -352,7 +354,7 @@ pub(crate) fn directory_identity(directory: &Path) -> String {
 }
 
 /// Returns the identity of a Docker volume, which is a hash of its labels.
-pub(crate) fn identity_of(labels: &Labels) -> String {
+pub(crate) fn docker_volume_identity(labels: &Labels) -> String {
     digest_of(&serde_json::to_vec(labels).unwrap_or_default())
 }
 
@@ -406,7 +408,7 @@ fn create_as_docker(directory: &Path) -> Result<(), FileError> {
         let changed = fs::set_permissions(path, Permissions::from_mode(PATH_MODE));
         changed.map_err(FileError::new("create", path))?;
         // After a power failure, a note without its directory would make the path look lost.
-        sync_folder(path.parent().unwrap_or(path))?;
+        sync_directory(path.parent().unwrap_or(path))?;
     }
     Ok(())
 }
@@ -532,7 +534,7 @@ mod tests {
         let guard = DataGuard::new(&Home::new(home.path()));
         let record = AppRecord::default();
         let key = guard.key(VolumeDriver::Docker, "shop_db");
-        guard.note(&key, ("shop", &record), String::new()).await.unwrap();
+        guard.note(&key, "shop", &record, String::new()).await.unwrap();
 
         let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
         let error = start(&guard, &record, &source, "").await.unwrap_err();

@@ -18,7 +18,7 @@ pub(crate) struct ForeignContainer {
     /// The name of the container's Compose project, or an empty string if it has no project.
     pub(crate) project: String,
     /// The Compose project directory, or an empty string if the container has no project.
-    pub(crate) folder: String,
+    pub(crate) directory: String,
     /// The project's first Compose file.
     pub(crate) file: String,
     /// Whether the container runs a service of its Compose project. This is `false` for `docker compose run`.
@@ -104,16 +104,17 @@ impl ForeignContainer {
         };
 
         let project = label("project");
-        let folder = label("project.working_dir");
+        let directory = label("project.working_dir");
         let files = label("project.config_files");
-        let file = Path::new(&folder).join(files.split(',').next().unwrap_or_default());
-        let is_service = folder.starts_with('/') && !label("oneoff").eq_ignore_ascii_case("true");
-        Some(Self { container, project, folder, file: file.display().to_string(), is_service })
+        let file = Path::new(&directory).join(files.split(',').next().unwrap_or_default());
+        let is_service =
+            directory.starts_with('/') && !label("oneoff").eq_ignore_ascii_case("true");
+        Some(Self { container, project, directory, file: file.display().to_string(), is_service })
     }
 
     /// Returns whether this container runs a service of the Compose project that `takeover` replaces.
     pub(crate) fn is_of(&self, takeover: &Takeover) -> bool {
-        self.is_service && self.project == takeover.project && self.folder == takeover.folder
+        self.is_service && self.project == takeover.project && self.directory == takeover.folder
     }
 }
 

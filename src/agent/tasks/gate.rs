@@ -40,18 +40,18 @@ impl Gates {
     }
 
     /// Makes this member accept no new data for `duration`.
-    pub(crate) fn refuse_data_for(&self, duration: Duration) {
+    pub(crate) fn reject_data_for(&self, duration: Duration) {
         *lock(&self.refuses_data_until) = Some(Instant::now() + duration);
     }
 
     /// Returns when this member will accept new data again, or `None` if it accepts data now.
-    pub(crate) fn end_of_refusal(&self) -> Option<Instant> {
+    pub(crate) fn rejects_data_until(&self) -> Option<Instant> {
         lock(&self.refuses_data_until).filter(|end| *end > Instant::now())
     }
 
     /// Waits until this member accepts data.
     pub(crate) async fn wait_until_data_is_accepted(&self) {
-        while let Some(end) = self.end_of_refusal() {
+        while let Some(end) = self.rejects_data_until() {
             sleep_until(end).await;
         }
     }
@@ -78,11 +78,11 @@ mod tests {
     async fn refusal_of_data_expires_after_its_last_renewal() {
         let gates = Gates::default();
         let started = Instant::now();
-        gates.refuse_data_for(Duration::from_secs(60));
+        gates.reject_data_for(Duration::from_secs(60));
 
         let renewal = async {
             sleep(Duration::from_secs(30)).await;
-            gates.refuse_data_for(Duration::from_secs(60));
+            gates.reject_data_for(Duration::from_secs(60));
         };
         tokio::join!(gates.wait_until_data_is_accepted(), renewal);
 

@@ -131,7 +131,10 @@ impl TasksHandle {
     /// # Errors
     ///
     /// Fails if the task manager has not started yet, or if the agent is stopping.
-    pub async fn obey(&self, order: PerformActions) -> Result<MemberReport, AgentError> {
+    pub async fn perform_coordinator_orders(
+        &self,
+        order: PerformActions,
+    ) -> Result<MemberReport, AgentError> {
         self.perform(order.actions, Some(order.stamps)).await
     }
 
@@ -140,7 +143,10 @@ impl TasksHandle {
     /// # Errors
     ///
     /// Fails if the task manager has not started yet, or if the agent is stopping.
-    pub async fn act(&self, actions: Vec<TaskAction>) -> Result<MemberReport, AgentError> {
+    pub async fn perform_own_actions(
+        &self,
+        actions: Vec<TaskAction>,
+    ) -> Result<MemberReport, AgentError> {
         self.perform(actions, None).await
     }
 
@@ -188,7 +194,11 @@ impl TasksHandle {
     /// # Errors
     ///
     /// Fails if no matching task is running, or if the request has container options and the task is a process.
-    pub fn command(&self, app: &str, request: &CommandRequest) -> Result<Vec<String>, AgentError> {
+    pub fn exec_command(
+        &self,
+        app: &str,
+        request: &CommandRequest,
+    ) -> Result<Vec<String>, AgentError> {
         let own = self.own.borrow();
         let now = self.clock.now();
         let task = own

@@ -17,7 +17,7 @@ pub(super) fn hide_with_repositories(own_home: &Path, app: &AppSpec, service: &m
     hide(outermost, app, service);
 
     for home in [outermost, own_home] {
-        if let Ok(repositories) = Home::new(home).snapshots_folder().canonicalize()
+        if let Ok(repositories) = Home::new(home).snapshots_directory().canonicalize()
             && !repositories.starts_with(resolve(outermost))
         {
             hide(&repositories, app, service);
@@ -81,7 +81,7 @@ fn bind_source(app: &AppSpec, mount: &Mount) -> Option<BindSource> {
             Some(BindSource { directory: path.into(), is_recursive })
         }
         MountSource::Volume { name, subpath } => {
-            let (device, is_recursive) = app.volumes.get(name)?.bound_folder()?;
+            let (device, is_recursive) = app.volumes.get(name)?.bound_directory()?;
             let directory = Path::new(device).join(subpath.as_deref().unwrap_or_default());
             Some(BindSource { directory, is_recursive })
         }

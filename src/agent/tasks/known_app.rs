@@ -86,8 +86,9 @@ impl KnownApp {
         self.targets.get_or_init(|| {
             let mut targets = Targets::new();
             for (revision, spec) in &self.specs {
-                let services =
-                    desired::targets(&self.record, spec, &|secret| self.secret_version(secret));
+                let services = desired::service_targets(&self.record, spec, &|secret| {
+                    self.secret_version(secret)
+                });
                 targets.insert(revision.clone(), services);
             }
             targets

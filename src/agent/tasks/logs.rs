@@ -15,7 +15,7 @@ use raptor_model::{LogLine, LogQuery, TaskId, Timestamp};
 use raptor_runtime::TaskRuntime;
 use raptor_runtime::process::read_log;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{create_folder, write_atomic};
+use raptor_sys::files::{create_directory, write_atomic};
 use raptor_sys::task::{spawn, spawn_blocking};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -248,7 +248,7 @@ fn read(source: LogSource<'_>, id: &TaskId, query: LogQuery) -> BoxStream<'stati
         LogSource::Task(runtime) => runtime.logs(id, query),
         LogSource::Gateway(AccessLogs { gateway, owner }) => {
             let service = format!("{}/{}", id.app(), id.service());
-            read_log(access_log::folder(gateway, owner, &service), query)
+            read_log(access_log::directory(gateway, owner, &service), query)
         }
     };
     let task = id.clone();
@@ -345,7 +345,7 @@ impl PreviousLogs {
     }
 
     fn write(&self, id: &TaskId, text: &[u8], now: Timestamp) -> io::Result<()> {
-        create_folder(&self.directory).map_err(|error| error.source)?;
+        create_directory(&self.directory).map_err(|error| error.source)?;
         let start = text.len().saturating_sub(SIZE_MAX);
         // This may cut the first line, which the reader then skips.
         let path = self.directory.join(format!("{}-{id}", now.as_millis()));

@@ -14,7 +14,7 @@ use futures_util::FutureExt as _;
 use raptor_api::{FetchOrder, TaskAction};
 use raptor_machines::config::GatewayConfig;
 use raptor_model::exposure::MemberNetwork;
-use raptor_model::gateway::{ContainerNames, GatewayMachine};
+use raptor_model::gateway::{ContainerNames, GatewayNetwork};
 use raptor_model::service::Mount;
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{
@@ -40,7 +40,7 @@ use crate::ingress::firewall::Firewall;
 use crate::ingress::gateway::GatewayLink;
 use crate::ingress::hosts_file::Hosts;
 use crate::ingress::publish::{
-    Publisher, RoutedTask, add_logins, listeners, merge_listeners, release_task_ports,
+    Publisher, RoutedTask, add_basic_auth_digests, listeners, merge_listeners, release_task_ports,
 };
 use crate::ingress::published_ports::PublishedPorts;
 use crate::ingress::service_names::ServiceNames;
@@ -93,7 +93,7 @@ pub(crate) struct ManagerInput {
     gateway: GatewayConfig,
     dead_members: BTreeSet<NodeId>,
     network: MemberNetwork,
-    machine: GatewayMachine,
+    machine: GatewayNetwork,
 }
 
 /// The controller that runs this member's tasks. Dropping it leaves the tasks running for the next agent.
@@ -284,7 +284,7 @@ impl TaskManager {
         let RunnerContext { preparer, gateway, metadata, wake, .. } = &*self.context;
         let mut watchers = JoinSet::new();
         for (kind, runtime) in &self.runtimes {
-            let file = listing_file(&preparer.home.services_folder(), *kind);
+            let file = listing_file(&preparer.home.services_directory(), *kind);
             watchers.spawn(runtime.watch.clone().run(file, Arc::clone(wake)).boxed());
             watchers.spawn(runtime.watch.clone().ping(Arc::clone(wake)).boxed());
             if *kind == RuntimeKind::Docker {
@@ -293,7 +293,7 @@ impl TaskManager {
                     Listing::Listed { tasks, .. } => !tasks.is_empty(),
                     _ => false,
                 };
-                watchers.spawn(metadata.clone().keep(has_containers, Arc::clone(wake)).boxed());
+                watchers.spawn(metadata.clone().run(has_containers, Arc::clone(wake)).boxed());
             }
         }
         watchers.spawn(gateway.clone().run(Arc::clone(wake)).boxed());
@@ -745,7 +745,7 @@ impl TaskManager {
             });
             table.extend(merge_listeners(old.unwrap_or_default(), new));
         }
-        add_logins(&mut table, &self.context.preparer.vault);
+        add_basic_auth_digests(&mut table, &self.context.preparer.vault);
 
         let owns_ports = |task: &ManagedTask| {
             task.known.borrow().service().is_some_and(ServiceSpec::may_open_host_ports)

@@ -11,7 +11,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use raptor_machines::config::ArtefactStore;
+use raptor_machines::config::ArtefactDirectory;
 use raptor_model::manifest::{Content, Entry, Manifest, Tree, is_plain, subtree};
 use raptor_store::secrets::AppKey;
 use raptor_sys::files::{FileError, sha256, sha256_of_copy};
@@ -44,7 +44,7 @@ pub(super) fn changes(applied: &Tree, new: &Tree, top: &str) -> Changes {
 pub(crate) struct Merge<'m> {
     root: &'m Path,
     manifest: &'m Manifest,
-    store: &'m ArtefactStore,
+    artefacts: &'m ArtefactDirectory,
 }
 
 /// The action that a merge takes for one path.
@@ -59,8 +59,12 @@ pub(crate) enum Step {
 
 impl<'m> Merge<'m> {
     /// Creates a merge into `root`. Containers may write below `root`, but must not have access to `root` itself.
-    pub(crate) fn new(root: &'m Path, manifest: &'m Manifest, store: &'m ArtefactStore) -> Self {
-        Self { root, manifest, store }
+    pub(crate) fn new(
+        root: &'m Path,
+        manifest: &'m Manifest,
+        artefacts: &'m ArtefactDirectory,
+    ) -> Self {
+        Self { root, manifest, artefacts }
     }
 
     /// Records in `applied` which of the `pending` changes an interrupted merge had completed.
@@ -140,7 +144,7 @@ impl<'m> Merge<'m> {
                 // The change stays unapplied, so every start reports it until the two versions agree.
                 Step::Conflict => kept.push(path.clone()),
                 step => {
-                    if step == Step::Replace && entry.is_folder() {
+                    if step == Step::Replace && entry.is_directory() {
                         new_directories.push((path, entry));
                     }
                     applied.insert(path.clone(), entry.clone());
@@ -176,7 +180,7 @@ impl<'m> Merge<'m> {
             Content::File { sha256, size } => {
                 let missing = || io::Error::other("its content is not on this member");
                 let piece = self.manifest.pieces.get(sha256).ok_or_else(missing)?;
-                let mut pack = File::open(self.store.find(&piece.pack).ok_or_else(missing)?)?;
+                let mut pack = File::open(self.artefacts.find(&piece.pack).ok_or_else(missing)?)?;
                 pack.seek(SeekFrom::Start(piece.offset))?;
                 let mut file = File::create_new(staged)?;
                 let write = |bytes: &[u8]| file.write_all(bytes);
@@ -250,7 +254,7 @@ impl<'m> Merge<'m> {
         }
 
         // A directory and a file cannot replace each other with a single rename.
-        if let Some(found) = found.filter(|found| found.metadata.is_dir() || new.is_folder())
+        if let Some(found) = found.filter(|found| found.metadata.is_dir() || new.is_directory())
             && !directory.remove(name, &found)?
         {
             return Ok(Step::Conflict);
@@ -330,7 +334,7 @@ fn decide(old: Option<&Entry>, new: &Entry, found: Option<&EntryHandle>) -> io::
         // A directory that no deploy has created was created for a mount. It is replaced only if it is empty.
         Some(found) => found.has_content(old.map_or(&Content::Folder, |old| &old.content))?,
         // A crash may have happened between the two steps in which a directory and a file replace each other.
-        None => old.is_none_or(|old| old.is_folder() != new.is_folder()),
+        None => old.is_none_or(|old| old.is_directory() != new.is_directory()),
     };
     Ok(if is_as_applied { Step::Replace } else { Step::Conflict })
 }

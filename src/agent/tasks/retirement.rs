@@ -44,7 +44,7 @@ pub(crate) async fn retire_tasks(
     cluster: ClusterId,
     me: NodeId,
 ) -> Result<(), RetirementError> {
-    let services = home.services_folder();
+    let services = home.services_directory();
     if !services.exists() {
         return Ok(());
     }

@@ -39,7 +39,7 @@ use crate::tasks::data_guard::{DataGuard, volumes};
 use crate::tasks::gate::{Gates, lease_path};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::logs::PreviousLogs;
-use crate::tasks::project_folder::TaskFiles;
+use crate::tasks::project_directory::TaskFiles;
 use crate::tasks::runner::error::{StartError, StepAbort};
 use crate::tasks::runtime_watch::{RuntimeWatch, explain};
 use crate::tasks::takeover::Takeovers;
@@ -273,7 +273,7 @@ impl TaskRunner {
     /// Waits until this member holds the lease on the app's volumes, and returns the path of the lease file.
     async fn await_lease(&self) -> Result<PathBuf, StartError> {
         let path = lease_path(
-            &self.context.preparer.home.services_folder(),
+            &self.context.preparer.home.services_directory(),
             self.context.me,
             self.id.app(),
         );

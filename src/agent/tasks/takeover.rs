@@ -20,7 +20,7 @@ use raptor_planner::services::survey::written_data;
 use raptor_runtime::STOP_GRACE;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
-use raptor_sys::files::{FileError, create_folder, read_bounded, write_atomic};
+use raptor_sys::files::{FileError, create_directory, read_bounded, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -295,11 +295,11 @@ impl Takeovers {
             if response.status() == StatusCode::NOT_FOUND {
                 return Ok(());
             }
-            response.done("update").await?;
+            response.into_body("update").await?;
             if let Some(action) = action {
                 let path = format!("/containers/{id}/{action}");
                 let grace = Duration::from_secs(*grace_seconds);
-                engine.call_within(grace, Method::POST, &path).await?.done(action).await?;
+                engine.call_within(grace, Method::POST, &path).await?.into_body(action).await?;
             }
             Ok::<(), DockerError>(())
         };
@@ -320,7 +320,7 @@ impl Takeovers {
         notes.insert(app.to_owned(), note.clone());
         let text = serde_json::to_vec(&notes).map_err(TakeoverError::EncodeNotes)?;
         let write = move || {
-            create_folder(&directory)
+            create_directory(&directory)
                 .and_then(|()| write_atomic(&directory.join(NOTES_FILE), &text))
         };
         let written = spawn_blocking(write).await.map_err(TakeoverError::Interrupted)?;
@@ -476,7 +476,7 @@ mod tests {
         let found = [ForeignContainer {
             container: Container { is_running: true, mounts, ..Container::default() },
             project: "shop".to_owned(),
-            folder: String::new(),
+            directory: String::new(),
             file: String::new(),
             is_service: true,
         }];

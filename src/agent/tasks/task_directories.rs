@@ -107,7 +107,7 @@ pub(super) fn is_made_for_tasks(directory: &Path) -> bool {
     let names: Vec<&str> = directory.iter().map(|name| name.to_str().unwrap_or("?")).collect();
     let is_in_home = |levels: usize| {
         let home = directory.ancestors().nth(levels);
-        home.is_some_and(|home| Home::new(home).agent_folder().exists())
+        home.is_some_and(|home| Home::new(home).agent_directory().exists())
     };
 
     match names.as_slice() {
@@ -123,7 +123,7 @@ pub(super) fn is_made_for_tasks(directory: &Path) -> bool {
 /// Returns the file that lists the writable directories. All `local` members share it, because a link outlives its
 /// member too.
 fn list_file(home: &Path) -> PathBuf {
-    Home::new(outermost_home(home)).services_folder().join("written-paths.json")
+    Home::new(outermost_home(home)).services_directory().join("written-paths.json")
 }
 
 /// Reads what all past and present tasks on the host of the member in `home` could write.

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex};
 use raptor_machines::config::Home;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
-use raptor_runtime::process::TaskFolder;
-use raptor_sys::files::{FileError, create_folder, write_atomic};
-use raptor_sys::memory_folder;
+use raptor_runtime::process::TaskDirectory;
+use raptor_sys::files::{FileError, create_directory, write_atomic};
+use raptor_sys::memory_directory;
 use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use crate::process::file_job::{FileJob, FileJobError};
 use crate::secrets::{AppSecretError, Vault};
 use crate::tasks::data_directories::RemoveDirectory;
 use crate::tasks::known_task::KnownTask;
-use crate::tasks::project_folder::ProjectFolders;
+use crate::tasks::project_directory::ProjectDirectories;
 use crate::tasks::{hidden_home, nested_mounts};
 
 /// Guards the in-memory directory. The last task removes that directory, and must not do so while another task is
@@ -29,13 +29,13 @@ use crate::tasks::{hidden_home, nested_mounts};
 static MEMORY_DIRECTORY_LOCK: Mutex<()> = Mutex::new(());
 
 /// Creates the in-memory directory `services/memory`, and calls `write` while that directory cannot be removed.
-pub(crate) fn in_memory_folder(
+pub(crate) fn in_memory_directory(
     services: &Path,
     write: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
     let _lock = lock(&MEMORY_DIRECTORY_LOCK);
-    create_folder(services).map_err(io::Error::other)?;
-    memory_folder::create(&services.join("memory")).and_then(|()| write())
+    create_directory(services).map_err(io::Error::other)?;
+    memory_directory::create(&services.join("memory")).and_then(|()| write())
 }
 
 /// A failure to provide a task with its secrets.
@@ -55,9 +55,9 @@ pub(crate) enum SecretsError {
     #[error("the login for {registry}")]
     WriteLogin { registry: String, source: io::Error },
     #[error("cannot create an in-memory directory for its secrets")]
-    CreateMemoryFolder(#[source] io::Error),
-    #[error("{folder}")]
-    ReplaceFolder { folder: PathBuf, source: io::Error },
+    CreateMemoryDirectory(#[source] io::Error),
+    #[error("{directory}")]
+    ReplaceDirectory { directory: PathBuf, source: io::Error },
     #[error(transparent)]
     File(#[from] FileError),
     #[error(transparent)]
@@ -69,7 +69,7 @@ pub(crate) enum SecretsError {
 pub(crate) struct TaskPreparer {
     pub(crate) cluster: ClusterId,
     pub(crate) home: Home,
-    pub(crate) projects: ProjectFolders,
+    pub(crate) projects: ProjectDirectories,
     pub(crate) vault: Arc<Vault>,
 }
 
@@ -115,7 +115,8 @@ impl TaskPreparer {
         nested_mounts::release(&self.home, id).await;
         self.remove_secrets(id);
         self.note_stopping(id, false);
-        let remains = TaskFolder::of(&self.home.services_folder().join("tasks"), id).remains();
+        let remains =
+            TaskDirectory::of(&self.home.services_directory().join("tasks"), id).removal_path();
         if remains.exists()
             && let Err(error) = RemoveDirectory(remains).run().await
         {
@@ -124,7 +125,7 @@ impl TaskPreparer {
     }
 
     fn stop_marker(&self, id: &TaskId) -> PathBuf {
-        self.home.services_folder().join("stopping").join(id.to_string())
+        self.home.services_directory().join("stopping").join(id.to_string())
     }
 
     /// Records on disk whether a task is being stopped, so that the next agent can finish the stop. Otherwise a server
@@ -149,7 +150,7 @@ impl TaskPreparer {
         id: &TaskId,
         service: &ServiceSpec,
     ) -> Result<(), SecretsError> {
-        if memory_folder::find(&self.memory_directory()).is_none()
+        if memory_directory::find(&self.memory_directory()).is_none()
             || !self.variables_file(id).exists()
         {
             self.write_secret_variables(id, service)?;
@@ -157,7 +158,8 @@ impl TaskPreparer {
 
         let directory = self.secrets_directory(id);
         let exists = |name| {
-            memory_folder::find(&self.memory_directory()).is_some() && directory.join(name).exists()
+            memory_directory::find(&self.memory_directory()).is_some()
+                && directory.join(name).exists()
         };
         if service.secret_files().all(|(name, _)| exists(name)) {
             return Ok(());
@@ -169,28 +171,29 @@ impl TaskPreparer {
         protect_directory(new.clone(), service).await?;
         let _ = fs::remove_dir_all(&directory);
         fs::rename(new, &directory)
-            .map_err(|source| SecretsError::ReplaceFolder { folder: directory, source })
+            .map_err(|source| SecretsError::ReplaceDirectory { directory, source })
     }
 
     fn remove_secrets(&self, id: &TaskId) {
         let _lock = lock(&MEMORY_DIRECTORY_LOCK);
         // Errors are ignored, because most tasks have no secrets. Earlier versions kept secrets on disk.
         for kind in ["secrets", "logins", "new"] {
-            let _ = fs::remove_dir_all(self.home.services_folder().join(kind).join(id.to_string()));
-            if memory_folder::find(&self.memory_directory()).is_some() {
+            let _ =
+                fs::remove_dir_all(self.home.services_directory().join(kind).join(id.to_string()));
+            if memory_directory::find(&self.memory_directory()).is_some() {
                 let _ = fs::remove_dir_all(self.memory_path(kind, id));
             }
         }
-        if memory_folder::find(&self.memory_directory()).is_some() {
+        if memory_directory::find(&self.memory_directory()).is_some() {
             let _ = fs::remove_file(self.variables_file(id));
         }
         if fs::read_dir(self.memory_directory()).is_ok_and(|mut entries| entries.next().is_none()) {
-            memory_folder::remove(&self.memory_directory());
+            memory_directory::remove(&self.memory_directory());
         }
     }
 
     fn memory_directory(&self) -> PathBuf {
-        self.home.services_folder().join("memory")
+        self.home.services_directory().join("memory")
     }
 
     fn memory_path(&self, kind: &str, id: &TaskId) -> PathBuf {
@@ -257,7 +260,7 @@ impl TaskPreparer {
         }
 
         let path = self.variables_file(id);
-        let written = in_memory_folder(&self.home.services_folder(), || {
+        let written = in_memory_directory(&self.home.services_directory(), || {
             write_atomic(&path, &serde_json::to_vec(&variables)?).map_err(|error| error.source)
         });
         written.map_err(|source| SecretsError::WriteVariables { path: path.clone(), source })?;
@@ -314,11 +317,11 @@ impl TaskPreparer {
     /// Creates an empty directory in memory that only the agent's user can open.
     fn create_private_directory(&self, directory: &Path) -> Result<(), SecretsError> {
         let _lock = lock(&MEMORY_DIRECTORY_LOCK);
-        create_folder(&self.home.services_folder())?;
-        memory_folder::create(&self.memory_directory())
-            .map_err(SecretsError::CreateMemoryFolder)?;
+        create_directory(&self.home.services_directory())?;
+        memory_directory::create(&self.memory_directory())
+            .map_err(SecretsError::CreateMemoryDirectory)?;
         let _ = fs::remove_dir_all(directory);
-        Ok(create_folder(directory)?)
+        Ok(create_directory(directory)?)
     }
 }
 
@@ -328,14 +331,14 @@ pub(super) async fn protect_secrets(spec: &TaskSpec) -> Result<(), SecretsError>
     protect_directory(directory, &spec.service).await
 }
 
-async fn protect_directory(folder: PathBuf, service: &ServiceSpec) -> Result<(), SecretsError> {
+async fn protect_directory(directory: PathBuf, service: &ServiceSpec) -> Result<(), SecretsError> {
     let (user, group) = user_of(service);
     let needs_rights = service.secrets.iter().any(|mount| {
         let owners = [mount.uid.or(user), mount.gid.or(group)];
         mount.mode > 0o777 || owners.into_iter().flatten().any(|id| id != 0)
     });
     let service = Box::new(service.clone());
-    Ok(GiveSecrets { folder, service }.run_with_rights(needs_rights).await?)
+    Ok(GiveSecrets { folder: directory, service }.run_with_rights(needs_rights).await?)
 }
 
 fn set_secret_permissions(directory: &Path, service: &ServiceSpec) -> Result<(), FileError> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raptor_api::error::chain;
 use raptor_machines::config::Home;
-use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::files::OWN_BINARY;
 use raptor_sys::task::spawn;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{ChildStderr, Command};
@@ -63,7 +63,7 @@ enum TrialError {
 ///
 /// Returns if that binary is already running or cannot be executed, during a trial, and for a system-wide
 /// installation, where the init system already starts the current binary.
-pub fn use_upgraded_program(home: &Home) {
+pub fn exec_upgraded_binary(home: &Home) {
     let library = Library::of(home);
     let current = library.current().filter(|current| *current != own_binary());
     if let Some(binary) = current
@@ -82,7 +82,7 @@ pub fn restart(home: &Home) -> io::Error {
         let error = execute(&binary);
         tracing::warn!(%error, program = %binary.display(), "the current binary does not start");
     }
-    execute(Path::new(OWN_PROGRAM))
+    execute(Path::new(OWN_BINARY))
 }
 
 /// Returns a command that runs `binary` with the arguments of this process.
@@ -115,7 +115,7 @@ pub fn end(home: &Home, ending: Ending) -> io::Result<i32> {
 /// Runs the pending trial of a new binary, and selects that binary if it passes.
 ///
 /// Returns whether this process must then stop or restart. Returns `None` if this process should run the agent itself.
-pub async fn try_new_program(home: &Home) -> Option<Ending> {
+pub async fn run_pending_trial(home: &Home) -> Option<Ending> {
     if is_trial() {
         // Exit together with the parent, because only the parent restarts this agent after its trial.
         let _ = raptor_sys::os::end_with_parent();

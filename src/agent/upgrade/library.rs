@@ -9,7 +9,7 @@ use std::time::Duration;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::InstallPaths;
 use raptor_sys::files::{
-    FileError, OWN_PROGRAM, give_to_owner, installed_program, sha256_of_copy, sync_folder,
+    FileError, OWN_BINARY, give_to_owner, installed_binary, sha256_of_copy, sync_directory,
 };
 use serde::{Deserialize, Serialize};
 
@@ -35,10 +35,10 @@ impl Library {
         let root = path.strip_suffix(&InstallPaths::default().home());
         let installed = root.map(|root| PathBuf::from(InstallPaths::below(root).library()));
         match installed
-            .filter(|folder| fs::canonicalize(folder).is_ok_and(|real| own.starts_with(real)))
+            .filter(|directory| fs::canonicalize(directory).is_ok_and(|real| own.starts_with(real)))
         {
-            Some(folder) => Self { folder, is_installed: true },
-            None => Self { folder: home.agent_folder().join("program"), is_installed: false },
+            Some(directory) => Self { folder: directory, is_installed: true },
+            None => Self { folder: home.agent_directory().join("program"), is_installed: false },
         }
     }
 
@@ -91,7 +91,7 @@ impl Library {
             let _ = fs::remove_file(&staging);
             return Err(FileError::new("write", &binary)(error));
         }
-        sync_folder(&directory).and_then(|()| sync_folder(&releases))
+        sync_directory(&directory).and_then(|()| sync_directory(&releases))
     }
 
     /// Atomically points the symlink `current` to `release`.
@@ -103,13 +103,13 @@ impl Library {
             .and_then(|_| symlink(Path::new("releases").join(release), &staging))
             .and_then(|()| fs::rename(&staging, &link));
         replaced.map_err(FileError::new("replace", &link))?;
-        sync_folder(&self.folder)
+        sync_directory(&self.folder)
     }
 }
 
 /// Returns the real path of the running binary, or an empty path if it is unknown.
 pub(super) fn own_binary() -> PathBuf {
-    installed_program(Path::new(OWN_PROGRAM)).unwrap_or_default()
+    installed_binary(Path::new(OWN_BINARY)).unwrap_or_default()
 }
 
 /// A file job that copies a binary into the library.
@@ -149,7 +149,7 @@ impl FileJob for SelectRelease {
 
 #[cfg(test)]
 mod tests {
-    use raptor_machines::config::artefact_store::digest_of;
+    use raptor_machines::config::artefact_directory::digest_of;
 
     use super::*;
 

@@ -86,5 +86,5 @@ impl UpgradeState {
 }
 
 fn file_path(home: &Home) -> PathBuf {
-    home.agent_folder().join("upgrade.json")
+    home.agent_directory().join("upgrade.json")
 }

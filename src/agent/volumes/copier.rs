@@ -15,10 +15,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_snapshots::{
-    FileKind, Pause, Privileges, SnapshotError, Store, StoreFiles, StoreFolder, TakenSnapshot,
-    Writers, take,
+    FileKind, LocalRepository, Pause, Privileges, RepositoryFiles, SnapshotError,
+    SnapshotRepository, TakenSnapshot, Writers, take_snapshot,
 };
-use raptor_sys::file_lock::wait_for_folder;
+use raptor_sys::file_lock::wait_for_directory;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -67,7 +67,7 @@ pub(crate) trait CopyJob: Sized + Send {
 
 impl JobRequest for CopierJob {
     const MODE: &'static str = "copy";
-    const CONTENT_BYTES_MAX: usize = StoreFolder::FILE_SIZE_MAX;
+    const CONTENT_BYTES_MAX: usize = LocalRepository::FILE_SIZE_MAX;
     type Call = CopierRequest;
     type Error = SnapshotError;
 }
@@ -127,7 +127,7 @@ impl Agent {
     }
 }
 
-impl StoreFiles for Agent {
+impl RepositoryFiles for Agent {
     fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
         Ok(Self::call(&CopierRequest::List(kind), &[])?.0)
     }
@@ -182,11 +182,12 @@ impl CopyJob for TakeJob {
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
         let scratch = self.request.scratch.as_path();
-        let _lock = wait_for_folder(scratch).map_err(|error| snapshot_unavailable(&error))?;
+        let _lock = wait_for_directory(scratch).map_err(|error| snapshot_unavailable(&error))?;
 
-        let store = Store::new(Agent, &self.password, Some(&scratch.join("cache")));
+        let repository =
+            SnapshotRepository::new(Agent, &self.password, Some(&scratch.join("cache")));
         let mut writers = GuardedWriters { limit: self.pause_max, scratch, guard: None };
-        take(&store, &self.request, &mut writers)
+        take_snapshot(&repository, &self.request, &mut writers)
     }
 }
 
@@ -199,11 +200,13 @@ impl CopyJob for UnpackJob {
         if self.privileges == Privileges::Drop {
             memory_limit::enforce().map_err(|error| snapshot_unavailable(&error))?;
         }
-        let _lock = wait_for_folder(&self.scratch).map_err(|error| snapshot_unavailable(&error))?;
+        let _lock =
+            wait_for_directory(&self.scratch).map_err(|error| snapshot_unavailable(&error))?;
 
-        let store = Store::new(Agent, &self.password, Some(&self.scratch.join("cache")));
+        let repository =
+            SnapshotRepository::new(Agent, &self.password, Some(&self.scratch.join("cache")));
         let base = self.base.as_deref();
-        store.unpack_over(base, &self.snapshot, &self.volume, &self.folder, self.privileges)
+        repository.unpack_over(base, &self.snapshot, &self.volume, &self.folder, self.privileges)
     }
 }
 
@@ -212,7 +215,8 @@ impl CopyJob for ResumeJob {
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Resume;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        let _lock = wait_for_folder(&self.scratch).map_err(|error| snapshot_unavailable(&error))?;
+        let _lock =
+            wait_for_directory(&self.scratch).map_err(|error| snapshot_unavailable(&error))?;
         PauseGuard::pause(WriterList::default(), Duration::ZERO, &self.scratch)?.resume()
     }
 }
@@ -222,7 +226,7 @@ impl CopyJob for CreateJob {
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Create;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        Store::new(StoreFolder(self.folder), &self.password, None).create()
+        SnapshotRepository::new(LocalRepository(self.folder), &self.password, None).create()
     }
 }
 
@@ -232,9 +236,10 @@ impl CopyJob for RekeyJob {
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Rekey;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        let _lock = wait_for_folder(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
-        let source = StoreFolder(self.folder);
-        let target = StoreFolder(self.new_folder);
+        let _lock =
+            wait_for_directory(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
+        let source = LocalRepository(self.folder);
+        let target = LocalRepository(self.new_folder);
         source.copy_with_new_key(&self.password, &self.kept, target, &self.new_password)
     }
 }
@@ -244,19 +249,21 @@ impl CopyJob for PruneJob {
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Prune;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        let _lock = wait_for_folder(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
-        StoreFolder(self.folder).prune(&self.password, &self.kept, self.has_room)
+        let _lock =
+            wait_for_directory(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
+        LocalRepository(self.folder).prune(&self.password, &self.kept, self.has_room)
     }
 }
 
 impl CopyJob for CheckJob {
-    /// The damaged snapshots, as [`StoreFolder::check`] returns them.
+    /// The damaged snapshots, as [`LocalRepository::check`] returns them.
     type Output = BTreeMap<String, Option<String>>;
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Check;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        let _lock = wait_for_folder(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
-        StoreFolder(self.folder).check(&self.password, &self.kept)
+        let _lock =
+            wait_for_directory(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
+        LocalRepository(self.folder).check(&self.password, &self.kept)
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_model::snapshot::{LeftOut, SnapshotKind, StoreReport};
+use raptor_model::snapshot::{LeftOut, RepositoryReport, SnapshotKind};
 use raptor_model::volume_history::ForkCheck;
 use raptor_model::{AppRecord, AppRecords, EventKind, Name, NodeId};
 use raptor_planner::services::forks::{Leftover, leftovers_on};
@@ -189,10 +189,14 @@ pub(super) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(),
     }
 }
 
-/// Returns a fault for the first fork in `stores` whose app is not among `deployed`.
-pub(super) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords) -> Option<Fault> {
-    let stores = stores.iter().filter(|store| !deployed.contains_key(&store.id.app));
-    let mut snapshots = stores.flat_map(|store| &store.snapshots);
+/// Returns a fault for the first fork in `repositories` whose app is not among `deployed`.
+pub(super) fn fork_of_removed_app(
+    repositories: &[RepositoryReport],
+    deployed: &AppRecords,
+) -> Option<Fault> {
+    let repositories =
+        repositories.iter().filter(|repository| !deployed.contains_key(&repository.id.app));
+    let mut snapshots = repositories.flat_map(|repository| &repository.snapshots);
     let fork = snapshots.find(|snapshot| snapshot.kind == SnapshotKind::Fork)?;
     if fork.volumes.is_empty() {
         return None;

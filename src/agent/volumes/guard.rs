@@ -14,9 +14,9 @@ use raptor_api::AgentError;
 use raptor_snapshots::{Pause, SnapshotError, SourceVolume};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
-use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::files::OWN_BINARY;
 use raptor_sys::freezer::Freezer;
-use raptor_sys::process::{families, is_stopped};
+use raptor_sys::process::{groups_with_descendants, is_stopped};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
@@ -162,7 +162,7 @@ impl PauseGuard {
     ) -> Result<Self, SnapshotError> {
         let request = PauseRequest { writers, limit, note: pause_note_path(scratch) };
         let start = || {
-            let mut command = Command::new(OWN_PROGRAM);
+            let mut command = Command::new(OWN_BINARY);
             command.args(["agent", "task", "pause"]).stderr(Stdio::null());
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
             let pipes = child.stdin.as_mut().zip(child.stdout.take());
@@ -330,7 +330,7 @@ impl KernelWriters {
         if self.process_groups.is_empty() {
             BTreeSet::new()
         } else {
-            families(&self.process_groups)
+            groups_with_descendants(&self.process_groups)
         }
     }
 }

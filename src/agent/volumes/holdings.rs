@@ -7,8 +7,8 @@ use std::io;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, WriteRequest, fields};
 use raptor_machines::data_notes;
-use raptor_model::data_note::DataNote;
-use raptor_model::snapshot::{StoreId, StoreReport};
+use raptor_model::data_note::DataMarker;
+use raptor_model::snapshot::{RepositoryId, RepositoryReport};
 use raptor_model::volume_history::KeptSnapshots;
 use raptor_model::{AppRecords, FieldChange, NodeId};
 
@@ -26,13 +26,13 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
     let me = agent.cluster.me();
     // A machine is in the document before its note is written, so the notes must be read first.
     let mut noted = read_notes(agent).await?;
-    noted.retain(|note| matches!(note, DataNote::Guest(_)));
+    noted.retain(|note| matches!(note, DataMarker::Guest(_)));
     let fleet = agent.cluster.observe().await?;
 
     let nested = fleet.computers.nested_in(me);
     let mut guests = BTreeSet::new();
     for (request_id, machine) in fleet.machines.iter() {
-        let note = DataNote::Guest(*request_id);
+        let note = DataMarker::Guest(*request_id);
         if noted.contains(&note) || machine.node.is_some_and(|node| nested.contains(&node)) {
             guests.insert(note);
         }
@@ -56,59 +56,63 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
     agent.cluster.write(WriteRequest { note, changes }).await
 }
 
-/// Updates the data notes on disk so that they match this member's repositories, `stores`.
+/// Updates the data notes on disk so that they match this member's `repositories`.
 pub(super) async fn note_snapshots(
     agent: &VolumeContext,
-    stores: &[StoreReport],
+    repositories: &[RepositoryReport],
 ) -> Result<(), AgentError> {
     let apps = agent.cluster.apps();
     let dead = agent.cluster.view().current().dead_members.clone();
 
     let mut wanted = BTreeSet::new();
-    for StoreReport { id, snapshots, notice, .. } in stores {
+    for RepositoryReport { id, snapshots, notice, .. } in repositories {
         // A repository whose catalog cannot be read looks empty.
         let is_unreadable = snapshots.is_empty() && notice.is_some();
         if is_unreadable || snapshots.iter().any(|snapshot| !snapshot.kind.expires()) {
-            wanted.insert(DataNote::KeptSnapshots);
+            wanted.insert(DataMarker::KeptSnapshots);
         }
         if !snapshots.is_empty() && (dead.contains(&id.owner) || !is_of_former_owner(id, &apps)) {
-            wanted.insert(DataNote::Copies(id.clone()));
+            wanted.insert(DataMarker::Copies(id.clone()));
         }
     }
 
     let mut noted = read_notes(agent).await?;
-    noted.retain(|note| matches!(note, DataNote::Copies(_) | DataNote::KeptSnapshots));
+    noted.retain(|note| matches!(note, DataMarker::Copies(_) | DataMarker::KeptSnapshots));
     replace_notes(agent, noted, wanted).await
 }
 
 /// Returns whether all of the app's data that the repository's owner once had has gone to other members.
-fn is_of_former_owner(store: &StoreId, apps: &AppRecords) -> bool {
-    let Some(record) = apps.get(&store.app) else { return false };
+fn is_of_former_owner(repository: &RepositoryId, apps: &AppRecords) -> bool {
+    let Some(record) = apps.get(&repository.app) else { return false };
     let histories = || record.ownership.data.histories.values();
-    histories().any(|history| history.has_been_on(store.owner))
-        && histories().all(|history| history.owner() != Some(store.owner))
+    histories().any(|history| history.has_been_on(repository.owner))
+        && histories().all(|history| history.owner() != Some(repository.owner))
 }
 
-async fn read_notes(agent: &VolumeContext) -> Result<BTreeSet<DataNote>, AgentError> {
+async fn read_notes(agent: &VolumeContext) -> Result<BTreeSet<DataMarker>, AgentError> {
     let home = agent.home.clone();
     blocking(move || data_notes::list(&home).map_err(io::Error::other)).await
 }
 
 async fn replace_notes(
     agent: &VolumeContext,
-    old: BTreeSet<DataNote>,
-    new: BTreeSet<DataNote>,
+    old: BTreeSet<DataMarker>,
+    new: BTreeSet<DataMarker>,
 ) -> Result<(), AgentError> {
     let home = agent.home.clone();
     blocking(move || data_notes::replace(&home, &old, &new).map_err(io::Error::other)).await
 }
 
-fn changed_snapshots(me: NodeId, apps: &AppRecords, stores: &[StoreReport]) -> Vec<FieldChange> {
+fn changed_snapshots(
+    me: NodeId,
+    apps: &AppRecords,
+    repositories: &[RepositoryReport],
+) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for (app, record) in apps {
         let recorded = record.ownership.data.kept_snapshots.get(&me);
         if (record.is_removed() || recorded.is_some())
-            && let Some(kept) = kept_snapshots(app, stores)
+            && let Some(kept) = kept_snapshots(app, repositories)
             && kept != recorded.cloned().unwrap_or_default()
         {
             changes.push(HistoryWriter { app, record }.set_kept_snapshots(me, &kept));
@@ -117,17 +121,17 @@ fn changed_snapshots(me: NodeId, apps: &AppRecords, stores: &[StoreReport]) -> V
     changes
 }
 
-/// Summarises the snapshots of `app` in `stores`. Returns `None` if a repository may only look empty, because its
+/// Summarises the snapshots of `app` in `repositories`. Returns `None` if a repository may only look empty, because its
 /// catalog cannot be read.
-fn kept_snapshots(app: &str, stores: &[StoreReport]) -> Option<KeptSnapshots> {
+fn kept_snapshots(app: &str, repositories: &[RepositoryReport]) -> Option<KeptSnapshots> {
     let mut kept = KeptSnapshots::default();
-    for store in stores.iter().filter(|store| store.id.app == app) {
-        if store.snapshots.is_empty() && store.notice.is_some() {
+    for repository in repositories.iter().filter(|repository| repository.id.app == app) {
+        if repository.snapshots.is_empty() && repository.notice.is_some() {
             return None;
         }
-        for snapshot in &store.snapshots {
+        for snapshot in &repository.snapshots {
             kept.has_named |= !snapshot.kind.expires();
-            kept.owners.insert(store.id.owner);
+            kept.owners.insert(repository.id.owner);
         }
     }
     Some(kept)

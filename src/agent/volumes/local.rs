@@ -19,7 +19,7 @@ use raptor_planner::services::volumes::{
 use raptor_snapshots::data_bytes;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
-use raptor_sys::files::create_folder;
+use raptor_sys::files::create_directory;
 use raptor_sys::process::boot_id;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -30,9 +30,9 @@ use crate::secrets::Vault;
 use crate::tasks::data_directories::{
     ExchangeDirectories, FindObstructingMount, RemoveDirectory, ReplaceDirectory,
 };
-use crate::tasks::data_guard::{DataGuard, directory_identity, identity_of};
-use crate::tasks::project_folder::has_lost_path;
-use crate::tasks::project_folder::parts::PathSelection;
+use crate::tasks::data_guard::{DataGuard, directory_identity, docker_volume_identity};
+use crate::tasks::project_directory::has_lost_path;
+use crate::tasks::project_directory::parts::PathSelection;
 use crate::volumes;
 use crate::volumes::VolumeContext;
 
@@ -53,7 +53,7 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(7);
 pub(crate) struct OwnVolumes {
     docker_binary: &'static str,
     /// The directory that contains the volumes of process tasks.
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) guard: DataGuard,
     pub(crate) me: NodeId,
     pub(crate) apps: Arc<AppRecords>,
@@ -80,7 +80,7 @@ impl OwnVolumes {
     pub(crate) fn of(agent: &VolumeContext) -> Self {
         Self {
             docker_binary: agent.host.docker_binary(),
-            folder: agent.home.volumes_folder(),
+            directory: agent.home.volumes_directory(),
             guard: agent.data_guard.clone(),
             me: agent.cluster.me(),
             apps: agent.cluster.apps(),
@@ -95,12 +95,12 @@ impl OwnVolumes {
         let mut reports = Vec::new();
         let deadline = Instant::now() + MEASURE_TIMEOUT;
 
-        let entries = fs::read_dir(&self.folder);
+        let entries = fs::read_dir(&self.directory);
         if let Err(error) = &entries
             && error.kind() != ErrorKind::NotFound
         {
             reports.push(VolumeReport {
-                error: Some(format!("cannot read {}: {error}", self.folder.display())),
+                error: Some(format!("cannot read {}: {error}", self.directory.display())),
                 ..VolumeReport::named("", VolumeDriver::Folder)
             });
         }
@@ -133,7 +133,7 @@ impl OwnVolumes {
         };
         for EngineVolume { name, mountpoint, labels, .. } in volumes {
             let labels = labels.unwrap_or_default();
-            identities.insert(name.clone(), identity_of(&labels));
+            identities.insert(name.clone(), docker_volume_identity(&labels));
             // A volume from `raptor volume create` has no cluster label.
             let is_ours = labels.contains_key("raptor.volume")
                 && labels.get("raptor.cluster").is_none_or(|owner| *owner == cluster.to_string());
@@ -161,8 +161,7 @@ impl OwnVolumes {
             if let Some(report) = found {
                 let key = self.guard.key(driver, &volume.name);
                 let identity = Some(identities.get(&key).map_or("", String::as_str));
-                if self.guard.is_lost(&key, (&volume.app, &self.apps[&volume.app]), identity).await
-                {
+                if self.guard.is_lost(&key, &volume.app, &self.apps[&volume.app], identity).await {
                     report.error =
                         Some("it was replaced by another volume of the same name".to_owned());
                     report.is_missing = true;
@@ -170,7 +169,7 @@ impl OwnVolumes {
                 report.apps.push(volume.app);
                 continue;
             }
-            let unknown = if volume.is_container { problem.clone() } else { None };
+            let unknown = if volume.is_docker_volume { problem.clone() } else { None };
             reports.push(VolumeReport {
                 apps: vec![volume.app],
                 is_missing: unknown.is_none(),
@@ -194,7 +193,7 @@ impl OwnVolumes {
         check_name(name)?;
         let uses = self.uses(driver, name);
         if driver == VolumeDriver::Folder {
-            create_folder(&self.folder.join(name))
+            create_directory(&self.directory.join(name))
                 .map_err(|error| AgentError::Unavailable(chain(&error)))?;
         } else if self.find(driver, name).await?.is_none() {
             let declared = uses.iter().find_map(|volume| {
@@ -242,18 +241,18 @@ impl OwnVolumes {
         }
 
         let identity = match self.find(driver, name).await? {
-            Some(Content::Folder(_, identity)) => identity,
+            Some(Content::Directory(_, identity)) => identity,
             Some(Content::Elsewhere) | None => String::new(),
         };
         if uses.is_empty() {
             // The note keeps the machine from being destroyed while it is unreachable.
-            let noted = self.guard.note(&key, ("", &AppRecord::default()), identity).await;
+            let noted = self.guard.note(&key, "", &AppRecord::default(), identity).await;
             return noted.map_err(|error| volumes::unavailable(&error));
         }
 
         for volume in uses {
             let Some(record) = self.apps.get(&volume.app) else { continue };
-            let noted = self.guard.note(&key, (&volume.app, record), identity.clone()).await;
+            let noted = self.guard.note(&key, &volume.app, record, identity.clone()).await;
             noted.map_err(|error| volumes::unavailable(&error))?;
         }
         Ok(())
@@ -270,7 +269,7 @@ impl OwnVolumes {
         }
 
         match driver {
-            VolumeDriver::Folder => match RemoveDirectory(self.folder.join(name)).run().await {
+            VolumeDriver::Folder => match RemoveDirectory(self.directory.join(name)).run().await {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(AgentError::NotFound(format!("there is no volume {name}"))),
                 Err(error) => Err(volumes::unavailable(&error)),
@@ -294,7 +293,7 @@ impl OwnVolumes {
     /// Removes a volume whose files have been saved in a snapshot. Returns `false` if the volume stays. It stays, for
     /// example, if a file system is mounted inside it, because others may use that file system.
     pub(crate) async fn remove_saved(&self, driver: VolumeDriver, name: &str) -> bool {
-        let Ok(old) = self.folder_of(driver, name).await else { return false };
+        let Ok(old) = self.directory_of(driver, name).await else { return false };
         let levels_up = if driver == VolumeDriver::Docker { 2 } else { 1 };
         let new = old.ancestors().nth(levels_up).unwrap_or(&old).to_owned();
         let mount = FindObstructingMount { old, new }.run().await;
@@ -327,7 +326,7 @@ impl OwnVolumes {
         let old = self.find(driver, name).await?;
         let new = self.find(driver, with).await?;
         let is_swapped = match (old, new) {
-            (Some(Content::Folder(old, _)), Some(Content::Folder(new, _))) => {
+            (Some(Content::Directory(old, _)), Some(Content::Directory(new, _))) => {
                 ExchangeDirectories { old, new }
                     .run()
                     .await
@@ -349,7 +348,7 @@ impl OwnVolumes {
     /// Removes an empty Docker volume that was created by hand in the place of a lost one. It has no labels, so
     /// if it received the data, raptor could not tell it from the next replacement.
     async fn remove_empty_replacement(&self, name: &str) -> Result<(), AgentError> {
-        if let Some(Content::Folder(directory, identity)) =
+        if let Some(Content::Directory(directory, identity)) =
             self.find(VolumeDriver::Docker, name).await?
             && self.guard.is_replaced(VolumeDriver::Docker, name, &identity)
             && fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
@@ -374,8 +373,8 @@ impl OwnVolumes {
             return Ok(());
         }
 
-        let old = self.folder_of(driver, name).await?;
-        let new = self.folder_of(driver, with).await?;
+        let old = self.directory_of(driver, name).await?;
+        let new = self.directory_of(driver, with).await?;
         let Some(selection) = selection else {
             ReplaceDirectory { old, new }
                 .run()
@@ -391,13 +390,13 @@ impl OwnVolumes {
     }
 
     /// Returns the directory with a volume's files. Fails if the volume is missing or only Docker can reach its files.
-    pub(crate) async fn folder_of(
+    pub(crate) async fn directory_of(
         &self,
         driver: VolumeDriver,
         name: &str,
     ) -> Result<PathBuf, AgentError> {
         match self.find(driver, name).await? {
-            Some(Content::Folder(directory, _)) => Ok(directory),
+            Some(Content::Directory(directory, _)) => Ok(directory),
             _ => Err(AgentError::Conflict(format!(
                 "the volume {name} is not a directory on this member"
             ))),
@@ -411,9 +410,9 @@ impl OwnVolumes {
         name: &str,
     ) -> Result<Option<Content>, AgentError> {
         if driver == VolumeDriver::Folder {
-            let directory = self.folder.join(name);
+            let directory = self.directory.join(name);
             let identity = directory_identity(&directory);
-            return Ok(directory.exists().then_some(Content::Folder(directory, identity)));
+            return Ok(directory.exists().then_some(Content::Directory(directory, identity)));
         }
 
         let (_, volumes) =
@@ -421,9 +420,9 @@ impl OwnVolumes {
         Ok(volumes.into_iter().find(|volume| volume.name == name).map(|volume| {
             let is_plain =
                 volume.driver == "local" && volume.options.unwrap_or_default().is_empty();
-            let identity = identity_of(&volume.labels.unwrap_or_default());
+            let identity = docker_volume_identity(&volume.labels.unwrap_or_default());
             if is_plain {
-                Content::Folder(volume.mountpoint.into(), identity)
+                Content::Directory(volume.mountpoint.into(), identity)
             } else {
                 Content::Elsewhere
             }
@@ -434,7 +433,7 @@ impl OwnVolumes {
     /// mounted in the task.
     pub(crate) fn are_open_to_tasks(&self, driver: VolumeDriver) -> bool {
         // The mask of an ACL appears as the group's permissions.
-        let is_closed = fs::metadata(&self.folder).is_ok_and(|found| found.mode() & 0o011 == 0);
+        let is_closed = fs::metadata(&self.directory).is_ok_and(|found| found.mode() & 0o011 == 0);
         driver == VolumeDriver::Folder && !is_closed
     }
 
@@ -456,7 +455,7 @@ impl OwnVolumes {
 /// The location of a volume's files.
 pub(crate) enum Content {
     /// The files are in a directory on this host. The string is the identity by which the [`DataGuard`] knows it.
-    Folder(PathBuf, String),
+    Directory(PathBuf, String),
     /// Only the Docker engine can reach the files, because the volume has another driver or driver options.
     Elsewhere,
 }
@@ -590,11 +589,11 @@ mod tests {
     async fn swap_exchanges_the_content_and_creates_a_missing_volume() {
         let home = tempfile::tempdir().unwrap();
         let home = raptor_machines::config::Home::new(home.path());
-        let folder = home.volumes_folder();
+        let directory = home.volumes_directory();
         let me = raptor_model::identity::testing::key(1).node_id();
         let own = OwnVolumes {
             docker_binary: "docker",
-            folder: folder.clone(),
+            directory: directory.clone(),
             guard: DataGuard::new(&home),
             me,
             apps: Arc::default(),
@@ -602,12 +601,12 @@ mod tests {
         };
         for word in ["old", "new"] {
             own.create(VolumeDriver::Folder, "next").await.unwrap();
-            fs::write(folder.join("next/word"), word).unwrap();
+            fs::write(directory.join("next/word"), word).unwrap();
             assert!(own.swap(VolumeDriver::Folder, "db", "next").await.unwrap());
-            assert_eq!(fs::read_to_string(folder.join("db/word")).unwrap(), word);
+            assert_eq!(fs::read_to_string(directory.join("db/word")).unwrap(), word);
         }
-        assert_eq!(fs::read_to_string(folder.join("next/word")).unwrap(), "old");
-        assert!(!folder.join(restore_marker("db")).exists());
+        assert_eq!(fs::read_to_string(directory.join("next/word")).unwrap(), "old");
+        assert!(!directory.join(restore_marker("db")).exists());
         assert!(own.swap(VolumeDriver::Folder, "db", "none").await.is_err());
     }
 
@@ -625,22 +624,22 @@ mod tests {
 
     #[test]
     fn size_counts_the_bytes_of_all_files() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("a")).unwrap();
-        fs::write(folder.path().join("a/b"), "four").unwrap();
-        fs::write(folder.path().join("c"), "five!").unwrap();
-        fs::hard_link(folder.path().join("c"), folder.path().join("link")).unwrap();
-        File::create(folder.path().join("hole")).unwrap().set_len(1 << 30).unwrap();
-        assert_eq!(size(folder.path()), Some(9));
-        assert_eq!(size(&folder.path().join("none")), None);
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("a")).unwrap();
+        fs::write(directory.path().join("a/b"), "four").unwrap();
+        fs::write(directory.path().join("c"), "five!").unwrap();
+        fs::hard_link(directory.path().join("c"), directory.path().join("link")).unwrap();
+        File::create(directory.path().join("hole")).unwrap().set_len(1 << 30).unwrap();
+        assert_eq!(size(directory.path()), Some(9));
+        assert_eq!(size(&directory.path().join("none")), None);
     }
 
     #[test]
     fn volume_with_a_file_of_no_size_is_not_empty() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(measure(folder.path()).is_empty);
+        let directory = tempfile::tempdir().unwrap();
+        assert!(measure(directory.path()).is_empty);
 
-        fs::write(folder.path().join("flag"), "").unwrap();
-        assert!(!measure(folder.path()).is_empty);
+        fs::write(directory.path().join("flag"), "").unwrap();
+        assert!(!measure(directory.path()).is_empty);
     }
 }

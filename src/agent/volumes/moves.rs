@@ -13,7 +13,7 @@ use raptor_api::snapshots::{Moved, RestoreMode, RestoreSnapshots, VolumeRestore}
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
 use raptor_model::manifest::{is_within, location};
-use raptor_model::snapshot::{LeftOut, Snapshot, StoreId};
+use raptor_model::snapshot::{LeftOut, RepositoryId, Snapshot};
 use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, EventKind, TaskPhase};
@@ -31,7 +31,7 @@ use crate::scheduler::member_link::fetch_on;
 use crate::scheduler::membership::ClusterMember;
 use crate::tasks::known_app::KnownApp;
 use crate::tasks::known_task::{KnownTask, OwnTasks};
-use crate::tasks::project_folder::written_paths;
+use crate::tasks::project_directory::written_paths;
 use crate::tasks::runner::STOP_FIRST_REQUEST_TIMEOUT;
 use crate::volumes::VolumeContext;
 use crate::volumes::failover::holder::suspend;
@@ -87,9 +87,9 @@ async fn run(
     let is_to_worker = agent.peers.table().worker(plan.target).is_some();
     let holder = if is_to_worker { agent.cluster.me() } else { plan.target };
     let owner = if is_to_worker { plan.target } else { agent.cluster.me() };
-    let store = StoreId { app: plan.app.clone(), owner };
+    let repository = RepositoryId { app: plan.app.clone(), owner };
     // No prune removes the drafts as long as the session is open.
-    let session = Session::open(agent, holder, &store, true).await?;
+    let session = Session::open(agent, holder, &repository, true).await?;
 
     // The volumes are deleted here afterwards, so the first round reads every file. An earlier snapshot can lack
     // a write whose timestamps a power cut has lost.
@@ -98,7 +98,7 @@ async fn run(
         plan,
         record,
         volumes,
-        store,
+        repository,
         session,
         parent: None,
         moved: Moved::default(),
@@ -144,7 +144,7 @@ struct Transfer<'a> {
     /// The app's record from before the move.
     record: Arc<AppRecord>,
     volumes: Vec<AppVolume>,
-    store: StoreId,
+    repository: RepositoryId,
     session: Session<'a>,
     /// The last snapshot that was sent for the target. The snapshots of a move are in no catalog.
     parent: Option<Snapshot>,
@@ -225,13 +225,13 @@ impl Transfer<'_> {
             scratch: self.agent.copies.scratch(&self.plan.app),
             parent: self.parent.take().map(|snapshot| snapshot.id),
             unless_listing: None,
-            space: self.session.store.space,
+            space: self.session.repository.space,
             may_leave_out: false,
             may_leave_out_slowest: false,
             host: self.plan.source_name.to_string(),
             tag: "move".to_owned(),
         };
-        let password = self.session.store.password.clone();
+        let password = self.session.repository.password.clone();
         let job = TakeJob { password, request, pause_max: Duration::ZERO };
         let taken = self.session.run(job).await?;
         if let Some((name, reason)) = taken.left_out.first_key_value() {
@@ -247,12 +247,12 @@ impl Transfer<'_> {
         let keys_of = |volume: &AppVolume| -> BTreeSet<String> {
             let moving =
                 self.plan.keys.iter().filter(|key| data_name(&volume.app, key) == volume.name);
-            moving.chain(&volume.placed_by).cloned().collect()
+            moving.chain(&volume.ownership_keys).cloned().collect()
         };
         let restore = |volume: &AppVolume| VolumeRestore {
             name: volume.name.clone(),
-            is_container: volume.is_container,
-            store: self.store.clone(),
+            is_container: volume.is_docker_volume,
+            store: self.repository.clone(),
             holder: self.session.holder,
             snapshot: snapshot.id.clone(),
             source: volume.name.clone(),
@@ -374,7 +374,7 @@ impl Transfer<'_> {
         if name != project_volume(&self.plan.app) {
             return false;
         }
-        let Ok(written) = written_paths(own.folder.join(name)).await else { return true };
+        let Ok(written) = written_paths(own.directory.join(name)).await else { return true };
 
         let is_recorded = |path: &String| {
             let mut recorded =
@@ -482,7 +482,10 @@ pub(super) async fn drain_and_stop(
 
     let ready = agent.tasks.task_readiness().unwrap_or_default();
     tasks.retain(|id| ready.get(&id.to_string()) == Some(&true));
-    agent.tasks.act(tasks.iter().cloned().map(|task| TaskAction::Drain { task }).collect()).await?;
+    agent
+        .tasks
+        .perform_own_actions(tasks.iter().cloned().map(|task| TaskAction::Drain { task }).collect())
+        .await?;
     let are_drained = |own: &OwnTasks| {
         tasks.iter().all(|id| own.tasks.get(id).is_none_or(|task| task.traffic == Traffic::Drained))
     };

@@ -5,8 +5,8 @@
 //! [`download`]s only the files that it needs.
 
 mod catalog;
+mod directory;
 pub(crate) mod download;
-mod folder;
 mod upload;
 
 use std::sync::Arc;
@@ -117,7 +117,7 @@ async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumesBackedUp,
     let mut record = LastBackup {
         tried_at,
         by: Some(agent.cluster.me()),
-        name: state.volumes_place(target),
+        name: state.volumes_location_digest(target),
         ..before.clone()
     };
     match &result {

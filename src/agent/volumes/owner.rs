@@ -11,16 +11,16 @@ use futures_util::future::join_all;
 use raptor_api::snapshots::{SessionOutcome, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{AgentError, VolumeDriver};
 use raptor_model::snapshot::{
-    DataName, LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreId, UNASKED_SIZE_MAX,
+    AUTO_COPY_SIZE_MAX, DataName, LeftOut, OwnerReport, RepositoryId, Snapshot, SnapshotKind,
 };
 use raptor_model::time::backoff;
 use raptor_model::{AppRecord, AppRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::{
-    VolumeGroup, epoch, holders_for_workers, policy, volume_group,
+    VolumeGroup, copy_policy, current_epoch, destinations_for_workers, volume_group,
 };
 use raptor_planner::services::volumes::{AppVolume, restore_marker};
 use raptor_snapshots::{
-    Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, is_short_of_room,
+    Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, is_low_on_space,
 };
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::file_id;
@@ -30,7 +30,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
 use crate::host::copier::TakeJob;
-use crate::tasks::project_folder::has_lost_path;
+use crate::tasks::project_directory::has_lost_path;
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::local::{Content, OwnVolumes};
 use crate::volumes::omissions::Omissions;
@@ -111,8 +111,8 @@ impl<'a> SnapshotPlan<'a> {
     fn size_max(&self, volume: &AppVolume) -> Option<u64> {
         let is_asked = !self.kind.is_of_live_data()
             || self.required == Some(volume.name.as_str())
-            || policy(self.record, volume).copies.is_some();
-        if is_asked { None } else { Some(UNASKED_SIZE_MAX) }
+            || copy_policy(self.record, volume).copies.is_some();
+        if is_asked { None } else { Some(AUTO_COPY_SIZE_MAX) }
     }
 
     /// Returns the volumes that can be copied, and the reason why each other volume cannot, keyed by its name.
@@ -126,28 +126,30 @@ impl<'a> SnapshotPlan<'a> {
         for volume in self.volumes {
             let driver = VolumeDriver::of(volume);
             let name = &volume.name;
-            let (folder, identity) = match own.find(driver, name).await? {
-                Some(Content::Folder(folder, identity)) => (Some(folder), Some(identity)),
+            let (directory, identity) = match own.find(driver, name).await? {
+                Some(Content::Directory(directory, identity)) => (Some(directory), Some(identity)),
                 _ => (None, None),
             };
             let key = own.guard.key(driver, name);
             let is_live = self.kind.is_of_live_data();
             let is_lost = is_live
-                && (own.guard.is_lost(&key, (self.app, self.record), identity.as_deref()).await
+                && (own.guard.is_lost(&key, self.app, self.record, identity.as_deref()).await
                     || own.find(driver, &restore_marker(name)).await?.is_some());
 
-            let reason = match folder {
+            let reason = match directory {
                 _ if is_lost => LeftOut::Missing,
                 None => LeftOut::NotCreated,
-                Some(folder) if is_live && has_lost_path(folder.clone(), Some(volume)).await => {
+                Some(directory)
+                    if is_live && has_lost_path(directory.clone(), Some(volume)).await =>
+                {
                     LeftOut::PathMissing
                 }
-                Some(folder) if is_unreadable(&folder) && volume.is_container => {
+                Some(directory) if is_unreadable(&directory) && volume.is_docker_volume => {
                     LeftOut::Unreadable
                 }
-                Some(folder) => {
+                Some(directory) => {
                     let size_max = self.size_max(volume);
-                    sources.push(SourceVolume { name: name.clone(), folder, size_max });
+                    sources.push(SourceVolume { name: name.clone(), folder: directory, size_max });
                     continue;
                 }
             };
@@ -180,9 +182,9 @@ impl<'a> SnapshotPlan<'a> {
 
     /// Fails if a written path has vanished since [`Self::sources`], because the new snapshot may lack it.
     async fn check_paths_remain(&self, sources: &[SourceVolume]) -> Result<(), AgentError> {
-        for SourceVolume { name, folder, .. } in sources {
+        for SourceVolume { name, folder: directory, .. } in sources {
             let volume = self.volumes.iter().find(|volume| volume.name == *name);
-            if self.kind.is_of_live_data() && has_lost_path(folder.clone(), volume).await {
+            if self.kind.is_of_live_data() && has_lost_path(directory.clone(), volume).await {
                 let reason = LeftOut::PathMissing;
                 return Err(AgentError::Conflict(format!(
                     "cannot take a snapshot of {name}: {reason}"
@@ -203,7 +205,7 @@ impl<'a> SnapshotPlan<'a> {
 
         // A task that starts meanwhile fails such a snapshot, so a pause is better while there is space.
         if self.required.is_some()
-            && is_short_of_room(&agent.copies.scratch(self.app))
+            && is_low_on_space(&agent.copies.scratch(self.app))
             && check_unwritten(agent, sources).await.is_ok()
         {
             return Consistency::Stopped;
@@ -225,10 +227,10 @@ impl<'a> SnapshotPlan<'a> {
             check_unwritten(agent, &sources).await?;
         }
 
-        let store = StoreId { app: self.app.to_owned(), owner: agent.cluster.me() };
-        let mut session = Session::open(agent, holder, &store, true).await?;
+        let repository = RepositoryId { app: self.app.to_owned(), owner: agent.cluster.me() };
+        let mut session = Session::open(agent, holder, &repository, true).await?;
         let consistency = self.consistency(agent, &sources).await;
-        let latest = session.store.latest.clone();
+        let latest = session.repository.latest.clone();
         let is_same = |snapshot: &&Snapshot| {
             self.kind == SnapshotKind::Scheduled
                 && self.describe(agent, (*snapshot).clone()) == **snapshot
@@ -252,14 +254,14 @@ impl<'a> SnapshotPlan<'a> {
                 .as_ref()
                 .filter(is_same)
                 .and_then(|snapshot| snapshot.listing.clone()),
-            space: session.store.space,
+            space: session.repository.space,
             may_leave_out: self.kind.is_of_live_data() && self.stopped_at.is_none(),
             may_leave_out_slowest,
             host: agent.cluster.own_name().to_string(),
             tag: if self.name.is_empty() { "scheduled" } else { self.name }.to_owned(),
         };
 
-        let password = session.store.password.clone();
+        let password = session.repository.password.clone();
         let count = sources.len();
         session.sources = sources;
         session.closes_gate = self.kind != SnapshotKind::BeforeRestore;
@@ -321,8 +323,8 @@ impl<'a> SnapshotPlan<'a> {
         }
         for volume in self.volumes {
             if let Some(taken) = snapshot.volumes.get_mut(&volume.name) {
-                taken.epoch = epoch(self.record, volume);
-                taken.is_container = volume.is_container;
+                taken.epoch = current_epoch(self.record, volume);
+                taken.is_container = volume.is_docker_volume;
             }
         }
         snapshot
@@ -339,7 +341,7 @@ impl<'a> SnapshotPlan<'a> {
         let mut holders: Vec<NodeId> = holders.into_iter().filter(is_full).collect();
         let mut fallback = agent.cluster.me();
         if !is_full(&fallback) {
-            holders.extend(holders_for_workers(self.record).into_iter().filter(is_full));
+            holders.extend(destinations_for_workers(self.record).into_iter().filter(is_full));
             fallback = holders.pop().unwrap_or(fallback);
         }
 
@@ -394,7 +396,7 @@ pub(crate) async fn take_now(
     };
 
     let kind = *kind;
-    let pause_max = group.pause_max();
+    let pause_max = group.max_pause();
     let plan = SnapshotPlan {
         kind,
         name,
@@ -629,7 +631,7 @@ impl Schedule {
             epochs: group
                 .volumes
                 .iter()
-                .map(|volume| (volume.name.clone(), epoch(record, volume)))
+                .map(|volume| (volume.name.clone(), current_epoch(record, volume)))
                 .collect(),
             interval: group.interval(),
             has_been_ready: record.observed.last_good.is_some(),
@@ -659,7 +661,7 @@ impl Schedule {
         let copies = &self.agent.copies;
         let _turn = (copies.copiers.acquire().await, copies.work.lock(&self.app).await);
         let plan = SnapshotPlan {
-            pause_max: group.pause_max(),
+            pause_max: group.max_pause(),
             ..SnapshotPlan::new(&self.app, record, &group.volumes)
         };
 
@@ -754,17 +756,17 @@ mod tests {
             services: Vec::new(),
             key: String::new(),
             name: name.to_owned(),
-            is_container: false,
+            is_docker_volume: false,
             is_external: false,
             node: None,
-            placed_by: BTreeSet::new(),
+            ownership_keys: BTreeSet::new(),
         };
         let record = AppRecord::default();
         let plan =
             SnapshotPlan { required: Some("media"), ..SnapshotPlan::new("shop", &record, &[]) };
 
         assert_eq!(plan.size_max(&volume("media")), None);
-        assert_eq!(plan.size_max(&volume("other")), Some(UNASKED_SIZE_MAX));
+        assert_eq!(plan.size_max(&volume("other")), Some(AUTO_COPY_SIZE_MAX));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use raptor_planner::services::volumes::restore_marker;
 use serde::{Deserialize, Serialize};
 
 use crate::process::file_job::{FileJob, LONG_TIMEOUT};
-use crate::tasks::project_folder::parts::{PathSelection, Pruned};
+use crate::tasks::project_directory::parts::{PathSelection, Pruned};
 use crate::volumes::local::OwnVolumes;
 use crate::volumes::restore::staged;
 use crate::volumes::unavailable;
@@ -76,7 +76,7 @@ async fn prune(
     name: &str,
     selection: PathSelection,
 ) -> Result<Pruned, AgentError> {
-    let root = own.folder_of(VolumeDriver::Folder, name).await?;
+    let root = own.directory_of(VolumeDriver::Folder, name).await?;
     PruneProject { root, selection }.run().await.map_err(|error| unavailable(&error))
 }
 
@@ -149,7 +149,7 @@ fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<String>
     let uses = own.uses(VolumeDriver::Folder, name);
 
     let mut paths = paths_on(record, own.me);
-    paths.retain(|path| uses.iter().all(|used| !used.placed_by.contains(path)));
+    paths.retain(|path| uses.iter().all(|used| !used.ownership_keys.contains(path)));
     paths
 }
 
@@ -169,7 +169,7 @@ fn requested_paths(
         let uses = own.uses(VolumeDriver::Folder, &volume.name);
         for path in paths_on(record, volume.store.owner) {
             let is_used = record.ownership.global_volumes.contains_key(&path)
-                || uses.iter().any(|used| used.placed_by.contains(&path));
+                || uses.iter().any(|used| used.ownership_keys.contains(&path));
             if request.mode == RestoreMode::TakeOver && !is_used && !kept.contains(&path) {
                 taken.insert(path);
             }

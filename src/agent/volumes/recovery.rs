@@ -16,7 +16,7 @@ use raptor_api::snapshots::{
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, VolumeDriver, VolumeRequest, WriteRequest};
 use raptor_model::lease::Tenure;
-use raptor_model::snapshot::{Snapshot, StoreReport};
+use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{
     AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, NewEvent, Status,
@@ -47,7 +47,7 @@ pub(crate) async fn list_all(agent: &VolumeContext) -> Result<SnapshotList, Agen
     let mut list = SnapshotList::default();
     for (member, response) in members.iter().zip(responses) {
         match response {
-            Some(stores) => list.stores.extend(stores),
+            Some(repositories) => list.stores.extend(repositories),
             None => list.silent.push(member.name.clone()),
         }
     }
@@ -151,7 +151,7 @@ async fn choose_plan(
     RecoverVolume { volume: name, target, from, .. }: &RecoverVolume,
     apps: &AppRecords,
     members: &[MemberAttributes],
-    stores: &[StoreReport],
+    repositories: &[RepositoryReport],
 ) -> Result<RecoveryPlan, AgentError> {
     let mut is_missing_by_app = BTreeMap::<String, bool>::new();
     let mut resumption = None;
@@ -190,7 +190,8 @@ async fn choose_plan(
         return Ok(resumption);
     }
 
-    let plan_for = |target| plan_recovery((&affected, name), (members, target), stores, is_missing);
+    let plan_for =
+        |target| plan_recovery((&affected, name), (members, target), repositories, is_missing);
     let preferred = plan_for(*target).map_err(|error| AgentError::Conflict(error.to_string()))?;
     if preferred.owner == preferred.previous_owner {
         return Ok(preferred);
@@ -251,7 +252,7 @@ pub(super) async fn unpack(
     for volume in plan.volumes.iter().filter(|volume| volume.in_use.is_none()) {
         let name = volume.name.clone();
         let is_container = volume.is_container;
-        let Some((store, holder, snapshot)) = volume.copy.clone() else {
+        let Some((repository, holder, snapshot)) = volume.copy.clone() else {
             let driver = if is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
             agent
                 .api
@@ -266,7 +267,7 @@ pub(super) async fn unpack(
         volumes.push(VolumeRestore {
             name,
             is_container,
-            store,
+            store: repository,
             holder,
             snapshot,
             source,

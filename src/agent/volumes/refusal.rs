@@ -28,7 +28,7 @@ pub(crate) async fn refuse_data(agent: &VolumeContext, node: NodeId) -> Result<(
     check_has_no_data(agent, node).await?;
 
     if node == agent.cluster.me() {
-        agent.tasks.gates.refuse_data_for(REFUSAL_TIME);
+        agent.tasks.gates.reject_data_for(REFUSAL_TIME);
     } else {
         let request = RefuseData { node };
         let response = timeout(RESPONSE_TIMEOUT, agent.api.call_member(node, &request)).await;
@@ -63,7 +63,7 @@ async fn check_is_unreachable(
 
 /// Fails while this member rejects new data because it is being removed.
 pub(super) fn check_accepts_data(agent: &VolumeContext) -> Result<(), AgentError> {
-    if agent.tasks.gates.end_of_refusal().is_some() {
+    if agent.tasks.gates.rejects_data_until().is_some() {
         let reason =
             "the target is being removed from the cluster; if it stays, try again in a minute";
         return Err(AgentError::Conflict(reason.to_owned()));

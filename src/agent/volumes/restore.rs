@@ -39,7 +39,7 @@ use crate::volumes::forks::{check_complete, fork_name};
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::local::{Content, OwnVolumes, check_name};
 use crate::volumes::moves::drain_and_stop;
-use crate::volumes::offsite::download::BackedUpStore;
+use crate::volumes::offsite::download::BackedUpRepository;
 use crate::volumes::owner::{SnapshotPlan, computer, standbys};
 use crate::volumes::project_restore::{join_parts, select_paths, with_distinct_names};
 use crate::volumes::refusal::check_accepts_data;
@@ -241,7 +241,7 @@ async fn explain_full_disk(
     }
 
     for volume in &request.volumes {
-        let Ok(directory) = own.folder_of(driver(volume), &volume.name).await else { continue };
+        let Ok(directory) = own.directory_of(driver(volume), &volume.name).await else { continue };
         let space = MeasureSpace(directory.clone()).run().await;
         if let Ok(Some((free_bytes, disk_bytes))) = space
             && is_exhausted(free_bytes, disk_bytes)
@@ -296,7 +296,7 @@ async fn remove_unused(
         let driver = driver(volume);
         let name = &volume.name;
         if !is_needed_here(own, app, driver, name)
-            && matches!(own.find(driver, name).await?, Some(Content::Folder(..)))
+            && matches!(own.find(driver, name).await?, Some(Content::Directory(..)))
         {
             unused.push(volume.clone());
         }
@@ -366,10 +366,11 @@ async fn shared_volumes(
         let name = volume.name.clone();
         if matches!(request.mode, RestoreMode::TakeOver | RestoreMode::Stage)
             && volume.computer == computer()
-            && let Some(Content::Folder(folder, _)) = own.find(VolumeDriver::Docker, &name).await?
+            && let Some(Content::Directory(directory, _)) =
+                own.find(VolumeDriver::Docker, &name).await?
         {
             if request.mode == RestoreMode::TakeOver {
-                let source = SourceVolume { name: name.clone(), folder, size_max: None };
+                let source = SourceVolume { name: name.clone(), folder: directory, size_max: None };
                 check_unwritten(agent, &[source]).await?;
                 own.create(VolumeDriver::Docker, &name).await?;
             }
@@ -401,8 +402,8 @@ async fn unpack(
         }
         own.create(driver, &staged).await?;
     }
-    let folder = own.folder_of(driver, &staged).await?;
-    check_replaceable(own, volume, &folder).await?;
+    let directory = own.directory_of(driver, &staged).await?;
+    check_replaceable(own, volume, &directory).await?;
 
     let author = volume.store.owner;
     let is_trusted = author == agent.cluster.me() || agent.peers.table().is_trusted_author(author);
@@ -412,18 +413,19 @@ async fn unpack(
         base: base.map(|id| new_ids.get(&id).cloned().unwrap_or(id)),
         snapshot: new_ids.get(&volume.snapshot).unwrap_or(&volume.snapshot).clone(),
         volume: volume.source.clone(),
-        folder,
+        folder: directory,
         privileges: if is_trusted { Privileges::Keep } else { Privileges::Drop },
     };
 
     if let Some(target) = &request.from {
-        let mut store = BackedUpStore::open(agent, target, volume).await?;
-        let job = job(store.password(), &BTreeMap::new());
-        return job.run(&*agent.host, &mut store).await.map_err(|error| unavailable(&error));
+        let mut repository = BackedUpRepository::open(agent, target, volume).await?;
+        let job = job(repository.password(), &BTreeMap::new());
+        return job.run(&*agent.host, &mut repository).await.map_err(|error| unavailable(&error));
     }
 
     let mut session = Session::open(agent, volume.holder, &volume.store, false).await?;
-    let warnings = session.run(job(&session.store.password, &session.store.new_ids)).await?;
+    let warnings =
+        session.run(job(&session.repository.password, &session.repository.new_ids)).await?;
     // If this fails, the session expires by itself.
     let _ = session.close(SessionOutcome::Nothing).await;
     Ok(warnings)
@@ -442,7 +444,7 @@ async fn check_replaceable(
         return Ok(());
     }
 
-    let work = FindObstructingMount { old: own.folder_of(driver, name).await?, new: new.into() };
+    let work = FindObstructingMount { old: own.directory_of(driver, name).await?, new: new.into() };
     let found: Option<PathBuf> = work.run().await.map_err(|error| unavailable(&error))?;
     found.map_or(Ok(()), |point| {
         Err(AgentError::Conflict(format!(
@@ -560,7 +562,9 @@ pub(super) async fn stop_tasks(
     let stop = async {
         agent
             .tasks
-            .act(tasks.iter().cloned().map(|task| TaskAction::Stop { task }).collect())
+            .perform_own_actions(
+                tasks.iter().cloned().map(|task| TaskAction::Stop { task }).collect(),
+            )
             .await?;
         let are_gone = |own: &OwnTasks| tasks.iter().all(|id| !own.tasks.contains_key(id));
         own.wait_for(are_gone).await.map(drop).map_err(|_| AgentError::stopping())
@@ -663,10 +667,10 @@ async fn take_snapshot(
         services: Vec::new(),
         key: String::new(),
         name: volume.name.clone(),
-        is_container: volume.is_container,
+        is_docker_volume: volume.is_container,
         is_external: false,
         node: Some(own.me),
-        placed_by: BTreeSet::new(),
+        ownership_keys: BTreeSet::new(),
     };
     let record = own.apps.get(app).cloned().unwrap_or_default();
     let volumes: Vec<_> = volumes.iter().map(volume).collect();

@@ -7,12 +7,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use raptor_api::snapshots::{
-    CloseStore, GetStoreFile, ListStoreFiles, OpenStore, PutStoreFile, SessionOutcome, StoreSession,
+    CloseRepository, GetRepositoryFile, ListRepositoryFiles, OpenRepository, PutRepositoryFile,
+    RepositorySession, SessionOutcome,
 };
 use raptor_api::transport::Body;
 use raptor_api::{AgentError, ClientError};
 use raptor_machines::config::usable::of_document;
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::{NodeId, Status};
 use raptor_snapshots::{FileKind, SnapshotError, SourceVolume};
 use serde_json::{Value, json};
@@ -42,9 +43,9 @@ pub(crate) struct Session<'a> {
     agent: &'a VolumeContext,
     /// The member that keeps the repository.
     pub(crate) holder: NodeId,
-    holder_name: String,
+    member_name: String,
     app: String,
-    pub(crate) store: StoreSession,
+    pub(crate) repository: RepositorySession,
     /// The upload limit in bytes per second, or 0 for no limit.
     max_rate: u64,
     /// The volumes whose writers are paused for a snapshot.
@@ -59,11 +60,11 @@ pub(crate) struct Session<'a> {
 impl Drop for Session<'_> {
     fn drop(&mut self) {
         let api = self.agent.api.client(self.holder);
-        let session = self.store.id.clone();
+        let session = self.repository.id.clone();
         if !self.is_closed
             && let Ok(runtime) = Handle::try_current()
         {
-            let request = CloseStore { session, outcome: SessionOutcome::Nothing };
+            let request = CloseRepository { session, outcome: SessionOutcome::Nothing };
             runtime.spawn(async move { drop(timeout(RESPONSE_TIMEOUT, api.call(&request)).await) });
         }
     }
@@ -78,10 +79,10 @@ async fn await_response<T>(
 ) -> Result<T, AgentError> {
     match timeout(limit, call).await {
         Ok(Ok(response)) => Ok(response),
-        Ok(Err(ClientError::Refused(AgentError::NotFound(what)))) => {
+        Ok(Err(ClientError::Rejected(AgentError::NotFound(what)))) => {
             Err(AgentError::NotFound(what))
         }
-        Ok(Err(ClientError::Refused(error))) => {
+        Ok(Err(ClientError::Rejected(error))) => {
             Err(AgentError::Unavailable(format!("{name}: {error}")))
         }
         Ok(Err(_)) | Err(_) => Err(AgentError::Unavailable(format!("{name} is unreachable"))),
@@ -89,29 +90,29 @@ async fn await_response<T>(
 }
 
 impl<'a> Session<'a> {
-    /// Opens the repository `store` on the member `holder`. With `may_create`, a missing repository is created.
+    /// Opens `repository` on the member `holder`. With `may_create`, a missing repository is created.
     pub(crate) async fn open(
         agent: &'a VolumeContext,
         holder: NodeId,
-        store: &StoreId,
+        repository: &RepositoryId,
         may_create: bool,
     ) -> Result<Self, AgentError> {
         let seen = agent.cluster.observe().await?;
         let member = seen.members.get(&holder);
-        let holder_name = member.map_or_else(|| holder.short(), |member| member.name.to_string());
+        let member_name = member.map_or_else(|| holder.short(), |member| member.name.to_string());
         if !member.is_some_and(|member| matches!(member.status, Status::Alive | Status::Suspect)) {
-            return Err(AgentError::Unavailable(format!("{holder_name} is unreachable")));
+            return Err(AgentError::Unavailable(format!("{member_name} is unreachable")));
         }
 
         let api = agent.api.client(holder);
-        let request = OpenStore { store: store.clone(), may_create };
+        let request = OpenRepository { store: repository.clone(), may_create };
         let max_rate = of_document(&seen.config, &["volumes"]).volumes.max_rate;
         Ok(Self {
-            store: await_response(&holder_name, WORK_TIMEOUT, api.call(&request)).await?,
+            repository: await_response(&member_name, WORK_TIMEOUT, api.call(&request)).await?,
             agent,
             holder,
-            holder_name,
-            app: store.app.clone(),
+            member_name,
+            app: repository.app.clone(),
             max_rate: if holder == agent.cluster.me() { 0 } else { max_rate },
             sources: Vec::new(),
             closes_gate: true,
@@ -140,9 +141,11 @@ impl<'a> Session<'a> {
     /// Returns a future that keeps renewing the session, and completes with the error when a renewal fails.
     fn keep_open(&self) -> impl Future<Output = AgentError> + use<> {
         let api = self.agent.api.client(self.holder);
-        let name = self.holder_name.clone();
-        let request =
-            ListStoreFiles { session: self.store.id.clone(), kind: kind_name(FileKind::Key) };
+        let name = self.member_name.clone();
+        let request = ListRepositoryFiles {
+            session: self.repository.id.clone(),
+            kind: kind_name(FileKind::Key),
+        };
         async move {
             loop {
                 sleep(RENEWAL_INTERVAL).await;
@@ -186,15 +189,16 @@ impl<'a> Session<'a> {
     ) -> Result<Option<u64>, AgentError> {
         self.is_closed = true;
         let api = self.agent.api.client(self.holder);
-        let request = CloseStore { session: self.store.id.clone(), outcome };
-        await_response(&self.holder_name, RESPONSE_TIMEOUT, api.call(&request)).await
+        let request = CloseRepository { session: self.repository.id.clone(), outcome };
+        await_response(&self.member_name, RESPONSE_TIMEOUT, api.call(&request)).await
     }
 
     /// Returns the id and the size in bytes of each file of `kind` in the repository.
     pub(crate) async fn list(&self, kind: FileKind) -> Result<Vec<(String, u32)>, AgentError> {
-        let request = ListStoreFiles { session: self.store.id.clone(), kind: kind_name(kind) };
+        let request =
+            ListRepositoryFiles { session: self.repository.id.clone(), kind: kind_name(kind) };
         await_response(
-            &self.holder_name,
+            &self.member_name,
             WORK_TIMEOUT,
             self.agent.api.client(self.holder).call(&request),
         )
@@ -204,11 +208,11 @@ impl<'a> Session<'a> {
     pub(crate) async fn read(&self, kind: FileKind, id: String) -> Result<Vec<u8>, AgentError> {
         let api = self.agent.api.client(self.holder);
         let request = self.file(kind, id);
-        await_response(&self.holder_name, WORK_TIMEOUT, api.download(&request)).await
+        await_response(&self.member_name, WORK_TIMEOUT, api.download(&request)).await
     }
 
-    fn file(&self, kind: FileKind, id: String) -> GetStoreFile {
-        GetStoreFile { session: self.store.id.clone(), kind: kind_name(kind), id }
+    fn file(&self, kind: FileKind, id: String) -> GetRepositoryFile {
+        GetRepositoryFile { session: self.repository.id.clone(), kind: kind_name(kind), id }
     }
 
     /// Returns a request body that sends `content` within the rate limit, which all uploads of this member share.
@@ -247,9 +251,9 @@ impl CopierHandler for Session<'_> {
                 return Ok((Value::Null, self.read(kind, id).await?.into()));
             }
             CopierRequest::Write(kind, id) => {
-                let request = PutStoreFile(self.file(kind, id));
+                let request = PutRepositoryFile(self.file(kind, id));
                 let upload = api.upload(&request, self.rate_limited_body(content));
-                json!(await_response(&self.holder_name, WORK_TIMEOUT, upload).await?)
+                json!(await_response(&self.member_name, WORK_TIMEOUT, upload).await?)
             }
             CopierRequest::FindWriters => {
                 // The first call shows that the engine responds, so that a slow engine keeps the gate closed only

@@ -24,10 +24,10 @@ use tokio::time::timeout;
 
 use crate::host::Host;
 use crate::process::program::{self, ProgramOutput};
-use crate::tasks::data_guard::{DataGuard, directory_identity, identity_of};
+use crate::tasks::data_guard::{DataGuard, directory_identity, docker_volume_identity};
 use crate::tasks::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
 use crate::tasks::known_task::architecture;
-use crate::tasks::project_folder::written_paths;
+use crate::tasks::project_directory::written_paths;
 use crate::tasks::takeover::read_notes;
 use crate::volumes::VolumeContext;
 
@@ -67,7 +67,7 @@ const FIREWALL_TIMEOUT: Duration = Duration::from_secs(4);
 const FIREWALL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Sends `survey` to all members, and returns an entry for each, including those that did not respond.
-pub(crate) async fn ask_all(
+pub(crate) async fn survey_all_members(
     agent: VolumeContext,
     survey: Survey,
 ) -> Result<Vec<MemberInventory>, AgentError> {
@@ -104,17 +104,17 @@ async fn survey_member(
 }
 
 /// Responds to a survey with the app's data on this member, and the containers and Compose projects that use it.
-pub(crate) async fn answer(
+pub(crate) async fn take_inventory(
     agent: VolumeContext,
     SurveyMember(survey): SurveyMember,
 ) -> Result<Inventory, AgentError> {
-    let note = read_notes(&agent.home.services_folder())
+    let note = read_notes(&agent.home.services_directory())
         .map_err(|error| AgentError::Unavailable(error.to_string()))?
         .remove(&survey.app);
     let mut inventory = Inventory {
         computer: file_id(Path::new("/")).unwrap_or_else(|| agent.cluster.me().to_string()),
         is_taking_over: note.as_ref().is_some_and(|note| !note.stopped.is_empty()),
-        found: find_paths(&*agent.host, &agent.home.volumes_folder(), &survey).await?,
+        found: find_paths(&*agent.host, &agent.home.volumes_directory(), &survey).await?,
         docker_architecture: program::is_installed(agent.host.docker_binary())
             .then(|| architecture().to_owned()),
         ..Inventory::default()
@@ -123,7 +123,7 @@ pub(crate) async fn answer(
     let guard = &agent.data_guard;
     for (name, kind) in &survey.data {
         if *kind == DataKind::FolderVolume && inventory.found.contains_key(name) {
-            let identity = directory_identity(&agent.home.volumes_folder().join(name));
+            let identity = directory_identity(&agent.home.volumes_directory().join(name));
             if guard.is_replaced(VolumeDriver::Folder, name, &identity) {
                 inventory.replaced_volumes.insert(name.clone());
             }
@@ -270,7 +270,7 @@ async fn survey_engine(
                 inventory.compose_volumes.insert(name.clone());
             }
             let labels = serde_json::from_value(volume["Labels"].clone()).unwrap_or_default();
-            if guard.is_replaced(VolumeDriver::Docker, name, &identity_of(&labels)) {
+            if guard.is_replaced(VolumeDriver::Docker, name, &docker_volume_identity(&labels)) {
                 inventory.replaced_volumes.insert(name.clone());
             }
         }
@@ -297,26 +297,26 @@ async fn find_projects(
     foreign.retain(|container| container.is_service);
     foreign.sort_by(|left, right| left.container.name.cmp(&right.container.name));
     let mut directories: BTreeSet<String> =
-        foreign.iter().map(|container| container.folder.clone()).collect();
+        foreign.iter().map(|container| container.directory.clone()).collect();
     if let Some(takeover) = earlier {
         directories.insert(takeover.folder.clone());
     }
     let ids = run_for_each_path(ID_SCRIPT, directories).await?;
     let boot = boot_id();
 
-    let project = |name: &str, folder: &str| {
-        let id = ids.get(folder).filter(|id| !id.is_empty());
-        let is_earlier =
-            earlier.is_some_and(|takeover| takeover.project == name && takeover.folder == folder);
+    let project = |name: &str, directory: &str| {
+        let id = ids.get(directory).filter(|id| !id.is_empty());
+        let is_earlier = earlier
+            .is_some_and(|takeover| takeover.project == name && takeover.folder == directory);
         let project = ComposeProject {
             name: name.to_owned(),
-            folder: folder.to_owned(),
+            folder: directory.to_owned(),
             is_same_folder: id.is_some_and(|id| survey.folder_id == Some(format!("{boot}:{id}"))),
             // A user who has deleted the project directory starts afresh.
             was_taken_over: is_earlier && id.is_some(),
             ..ComposeProject::default()
         };
-        ((name.to_owned(), folder.to_owned()), project)
+        ((name.to_owned(), directory.to_owned()), project)
     };
 
     let mut projects = BTreeMap::new();
@@ -328,17 +328,17 @@ async fn find_projects(
     }
 
     foreign.retain(|container| {
-        let (_, candidate) = project(&container.project, &container.folder);
+        let (_, candidate) = project(&container.project, &container.directory);
         candidate.name == survey.app || candidate.is_same_folder || candidate.was_taken_over
     });
     let files: BTreeSet<String> = foreign.iter().map(|container| container.file.clone()).collect();
     let digests = run_for_each_path(DIGEST_SCRIPT, files).await?;
-    for ForeignContainer { mut container, project: name, folder, file, .. } in foreign {
+    for ForeignContainer { mut container, project: name, directory, file, .. } in foreign {
         // The container is inspected, because the list shows only the image's id once the image's tag has moved.
         let details = foreign_containers::inspect(engine, &container.id).await?;
         details["Config"]["Image"].as_str().unwrap_or_default().clone_into(&mut container.image);
 
-        let (key, new) = project(&name, &folder);
+        let (key, new) = project(&name, &directory);
         let known: &mut ComposeProject = projects.entry(key).or_insert(new);
         let digest = digests.get(&file).and_then(|line| line.split_whitespace().next());
         known.has_same_file |= digest.is_some() && digest == survey.file_digest.as_deref();
@@ -359,8 +359,8 @@ mod tests {
 
     #[tokio::test]
     async fn paths_are_missing_empty_or_have_data() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name).display().to_string();
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name).display().to_string();
         for name in
             ["empty", "with a\nbreak/.hidden", "shop.project/files/a/b", "shop.project/parent1/up"]
         {
@@ -383,7 +383,7 @@ mod tests {
         let data = expected.iter().map(|(key, kind, _)| (key.clone(), *kind)).collect();
         let survey = Survey { app: "shop".to_owned(), data, ..Survey::default() };
         let found =
-            find_paths(&crate::daemon::system::System, folder.path(), &survey).await.unwrap();
+            find_paths(&crate::daemon::system::System, directory.path(), &survey).await.unwrap();
         for (key, _, state) in expected {
             assert_eq!(found.get(&key).copied(), state, "{key}");
         }
@@ -392,7 +392,7 @@ mod tests {
         fs::write(path("shop.project/applied.json"), applied).unwrap();
         let survey = Survey { app: "shop".to_owned(), is_needed: true, ..Survey::default() };
         let unasked =
-            find_paths(&crate::daemon::system::System, folder.path(), &survey).await.unwrap();
+            find_paths(&crate::daemon::system::System, directory.path(), &survey).await.unwrap();
         assert_eq!(unasked, BTreeMap::from([("./a".to_owned(), Found::Data)]));
     }
 

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::snapshots::SessionOutcome;
-use raptor_model::snapshot::{Snapshot, StoreId};
-use raptor_planner::services::copies::{UploadRefusal, WorkerUpload};
+use raptor_model::snapshot::{RepositoryId, Snapshot};
+use raptor_planner::services::copies::{UploadError, WorkerUpload};
 
 use crate::peers::caller::Caller;
 use crate::volumes::VolumeContext;
 
-/// Checks that the caller may open `store`. Every session begins here, including this member's own sessions.
+/// Checks that the caller may open `repository`. Every session begins here, including this member's own sessions.
 pub(super) fn check_open(
     agent: &VolumeContext,
-    store: &StoreId,
+    repository: &RepositoryId,
     writes: bool,
 ) -> Result<(), AgentError> {
     if agent.peers.table().worker(agent.cluster.me()).is_some() {
@@ -22,18 +22,18 @@ pub(super) fn check_open(
         return Err(AgentError::Forbidden(reason.to_owned()));
     }
 
-    check_worker(agent, store, |upload| if writes { upload.check_access() } else { Ok(()) })
+    check_worker(agent, repository, |upload| if writes { upload.check_access() } else { Ok(()) })
 }
 
 /// Checks and corrects what a worker reports at the end of a session. `known` are the snapshots in the catalog.
 pub(super) fn check_outcome(
     agent: &VolumeContext,
-    store: &StoreId,
+    repository: &RepositoryId,
     known: &[Snapshot],
     session_age: Duration,
     outcome: &mut SessionOutcome,
 ) -> Result<(), AgentError> {
-    check_worker(agent, store, |upload| {
+    check_worker(agent, repository, |upload| {
         limit_claims(outcome, session_age, upload.worker.is_local);
         match outcome {
             SessionOutcome::Nothing | SessionOutcome::FoundDamage => Ok(()),
@@ -61,24 +61,24 @@ fn limit_claims(outcome: &mut SessionOutcome, session_age: Duration, is_local: b
     }
 }
 
-/// If the caller is a worker, requires that `store` is its own and that `check` passes.
+/// If the caller is a worker, requires that `repository` is its own and that `check` passes.
 fn check_worker(
     agent: &VolumeContext,
-    store: &StoreId,
-    check: impl FnOnce(WorkerUpload<'_>) -> Result<(), UploadRefusal>,
+    repository: &RepositoryId,
+    check: impl FnOnce(WorkerUpload<'_>) -> Result<(), UploadError>,
 ) -> Result<(), AgentError> {
     let Caller::Worker(node) = agent.caller else { return Ok(()) };
     let foreign = || AgentError::Forbidden("a worker may only use its own repositories".to_owned());
 
-    if store.owner != node {
+    if repository.owner != node {
         return Err(foreign());
     }
     let worker = agent.peers.table().worker(node).ok_or_else(foreign)?;
     let apps = agent.cluster.apps();
-    let record = apps.get(&store.app).ok_or_else(foreign)?;
+    let record = apps.get(&repository.app).ok_or_else(foreign)?;
 
     let upload =
-        WorkerUpload { worker: &worker, holder: agent.cluster.me(), app: &store.app, record };
+        WorkerUpload { worker: &worker, holder: agent.cluster.me(), app: &repository.app, record };
     check(upload).map_err(|refusal| AgentError::Forbidden(refusal.to_string()))
 }
 

@@ -233,7 +233,7 @@ async fn watch(
     answers: Vec<Result<&'static str, AgentError>>,
 ) -> (Result<(), ClientError>, Vec<String>) {
     let agent = Arc::new(ScriptedWatch { answers, queries: Mutex::default() });
-    let client = ApiClient::over(agent.clone());
+    let client = ApiClient::with_transport(agent.clone());
     let mut count = 0;
     let check = |_| {
         count += 1;

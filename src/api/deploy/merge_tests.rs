@@ -90,7 +90,7 @@ fn writes(
             let (oldest, _) = kept.min_by_key(|(_, deploy)| deploy.at).unwrap();
             let attempt = attempt_name(Some(record), oldest.revision());
             let json = &record.intent.revisions[oldest.revision()];
-            desire(APP, Some(record), &attempt, json, &deploy, deploy.at)
+            desired_attempt_changes(APP, Some(record), &attempt, json, &deploy, deploy.at)
         }
         Stop => vec![IntentFields(APP).stopped().entry("db").set(&true)],
         Start => vec![IntentFields(APP).stopped().entry("db").unset()],

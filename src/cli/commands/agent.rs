@@ -18,7 +18,9 @@ use raptor_client::connect::agent;
 use raptor_client::display::{format_duration, printable};
 use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use raptor_client::machines::expiry;
-use raptor_client::machines::stop::{STOP_INTERVAL, STOP_TIMEOUT, release, stop_named, stop_own};
+use raptor_client::machines::stop::{
+    STOP_INTERVAL, STOP_TIMEOUT, release_firewall, stop_named, stop_own,
+};
 use raptor_machines::compute::local;
 use raptor_machines::config::{Home, LayerName};
 use raptor_machines::initialise::{self, HomeError};
@@ -249,7 +251,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
                 .is_some()
             {
                 request.description.listen =
-                    Some(configuration::loaded(globals, None)?.config.mesh.listen);
+                    Some(configuration::load_trusted(globals, None)?.config.mesh.listen);
             }
             let reply = initialise::initialise(&home, &request);
             // Operators run `init` and `connect` over SSH. Record the client's address, so that it is never banned.
@@ -284,7 +286,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         }
         AgentCommand::Protect(AgentProtectArguments { end }) => {
             if end {
-                release(globals)?;
+                release_firewall(globals)?;
             } else {
                 agent_process::protect(globals)?;
             }
@@ -299,7 +301,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             Ok(Outcome::ENDED)
         }
         AgentCommand::Gateway(GatewayArguments { replace }) => {
-            let directory = home.gateway_folder();
+            let directory = home.gateway_directory();
             let is_root = rustix::process::geteuid().is_root();
             let result = Box::pin(raptor_gateway::run(&directory, replace, is_root)).await;
             result.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
@@ -486,14 +488,14 @@ pub struct ExecArguments {
 /// Runs a helper process. Helpers need neither a home directory nor the configuration.
 pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CommandError> {
     match command {
-        TaskCommand::Supervise(SuperviseArguments { folder }) => {
+        TaskCommand::Supervise(SuperviseArguments { folder: directory }) => {
             clone3_fallback::enable()
-                .and_then(|()| process::supervise(folder))
-                .map_err(|error| CommandError::file("supervise the task in", folder, &error))?;
+                .and_then(|()| process::supervise(directory))
+                .map_err(|error| CommandError::file("supervise the task in", directory, &error))?;
             Ok(ExitStatus::DONE)
         }
-        TaskCommand::Exec(ExecArguments { folder, argv }) => {
-            let error = process::exec(folder, argv);
+        TaskCommand::Exec(ExecArguments { folder: directory, argv }) => {
+            let error = process::exec(directory, argv);
             Err(CommandError::user(format!("cannot start {}: {error}", argv[0]))
                 .with_exit_status(ExitStatus::of_program(CANNOT_START)))
         }
@@ -541,7 +543,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let home = Home::new(directory.path());
         assert!(unreachable_hint(&home).contains("`raptor status`"));
-        std::fs::create_dir(home.agent_folder()).unwrap();
+        std::fs::create_dir(home.agent_directory()).unwrap();
         std::fs::write(home.identity_file(), "").unwrap();
         assert_eq!(unreachable_hint(&home), "run `raptor agent start` to start the agent");
     }

@@ -130,9 +130,9 @@ async fn open_shell(
     let mut causes = Vec::new();
     for is_through_agent in [is_agent_first, !is_agent_first] {
         let opened = if is_through_agent {
-            Some(target.through_agent(client.as_ref()).await)
+            Some(target.open_agent_shell(client.as_ref()).await)
         } else {
-            target.direct(globals).await
+            target.open_direct_shell(globals).await
         };
         match opened {
             Some(Ok(shell)) => {
@@ -156,7 +156,7 @@ async fn find_target(
     // If no agent is reachable, each machine must be asked for its name.
     let naming = targets.all.iter().cloned().map(|mut target| async {
         if target.member.is_none()
-            && let Some(Ok(shell)) = target.direct(globals).await
+            && let Some(Ok(shell)) = target.open_direct_shell(globals).await
         {
             target.name = stored_name(&shell).await.unwrap_or(target.name);
         }

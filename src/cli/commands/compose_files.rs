@@ -132,11 +132,11 @@ impl ComposeArguments {
         let directory = std::fs::canonicalize(directory)
             .map_err(|error| CommandError::file("find", directory, &error))?;
 
-        let mut variables = current::variables();
+        let mut variables = current::environment_variables();
         variables.extend(self.variables.iter().cloned());
         let request = Request {
             files: inputs.iter().map(|file| absolute(file.path())).collect::<Result<_, _>>()?,
-            folder: directory.to_string_lossy().into_owned(),
+            directory: directory.to_string_lossy().into_owned(),
             app: self.app.clone(),
             env_files: self
                 .env_files
@@ -181,7 +181,7 @@ pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> Comma
     let (request, _files) = arguments.compose.open(globals, &[])?;
     let reading = read(&request, &Project);
     globals.warn_all(&reading.warnings);
-    Ok(if !reading.refusals.is_empty() {
+    Ok(if !reading.errors.is_empty() {
         Refusal::of(&reading).into()
     } else if arguments.services {
         Config::Services(reading.app.services.into_keys().collect()).into()
@@ -209,10 +209,10 @@ struct FormatError {
 impl Refusal {
     pub(super) fn of(reading: &Reading) -> Self {
         let app = reading.app.name.clone();
-        let count = reading.refusals.len();
+        let count = reading.errors.len();
         let reasons = if count == 1 { "reason" } else { "reasons" };
         let error = FormatError {
-            details: reading.refusals.iter().map(ToString::to_string).collect(),
+            details: reading.errors.iter().map(ToString::to_string).collect(),
             kind: "format_error",
             message: format!("the app {app} cannot be deployed: {count} {reasons}"),
         };

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::deploy::DeployResult;
-use raptor_client::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind, Project};
+use raptor_client::apps::deploy::{DeployPlan, Deployed, FailureKind, PreparedDeploy, Project};
 use raptor_client::apps::rollout::{self, Rollout};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
@@ -72,12 +72,12 @@ pub(super) async fn run_reading<'a>(
     interrupt: Interrupt,
 ) -> CommandResult<'a> {
     globals.warn_all(&reading.warnings);
-    if !reading.refusals.is_empty() {
+    if !reading.errors.is_empty() {
         return Ok(Refusal::of(&reading).into());
     }
     let deployment = match rollout::prepare(globals, reading, only).await? {
         Rollout::Unchanged(deployed) => return Ok(Outcome::from(*deployed)),
-        Rollout::Needed(deployment) => Rc::<Deployment>::from(deployment),
+        Rollout::Needed(deployment) => Rc::<PreparedDeploy>::from(deployment),
     };
     let planned = Rc::clone(&deployment);
     Ok(Outcome::change_with(async move { Ok(planned.plan().await?.into()) }, async move {
@@ -322,8 +322,7 @@ pub async fn run_image(
 
     let files =
         ProjectWithGeneratedFile { path: path.clone(), text: compose_file(&arguments).to_string() };
-    let reading =
-        read(&Request { files: vec![path], folder: directory, ..Request::default() }, &files);
+    let reading = read(&Request { files: vec![path], directory, ..Request::default() }, &files);
     run_reading(globals, reading, &[], arguments.detach, interrupt).await
 }
 
@@ -395,9 +394,10 @@ mod tests {
             path: path.clone(),
             text: compose_file(&arguments).to_string(),
         };
-        let request = Request { files: vec![path], folder: "/p".to_owned(), ..Request::default() };
+        let request =
+            Request { files: vec![path], directory: "/p".to_owned(), ..Request::default() };
         let reading = read(&request, &files);
-        assert_eq!((&reading.refusals[..], reading.app.name.as_str()), (&[][..], "web"));
+        assert_eq!((&reading.errors[..], reading.app.name.as_str()), (&[][..], "web"));
         let service = &reading.app.services["web"];
         assert!(
             matches!(&service.runtime, Runtime::Docker { image, .. } if image == "ghcr.io/a/Web:1.2")

@@ -128,7 +128,7 @@ pub async fn run(globals: &GlobalOptions, arguments: DoctorArguments) -> Command
     let plan = DoctorReport { diagnosis: diagnosis.clone(), bundle: None };
     let Some(path) = path else { return Ok(plan.into()) };
     Ok(Outcome::change(plan, async move {
-        let unread = bundle::write(globals, &path, (&targets, &cluster), &diagnosis).await?;
+        let unread = bundle::write(globals, &path, &targets, &cluster, &diagnosis).await?;
         globals.note(
             "the bundle contains names, addresses and agent logs: read it before you share it",
         );
@@ -162,7 +162,8 @@ async fn fetch_and_record_host_keys<'a>(
         _ => return Err(failed("the cluster does not store host keys for this member")),
     };
 
-    let shell = target.through_agent(Some(&client)).await.map_err(|cause| failed(&cause.why))?;
+    let shell =
+        target.open_agent_shell(Some(&client)).await.map_err(|cause| failed(&cause.message))?;
     let (text, failure) = output(&shell, "cut -d ' ' -f 1,2 /etc/ssh/ssh_host_*_key.pub").await;
     let is_plain = |part: &str| {
         part.chars()

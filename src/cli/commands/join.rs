@@ -43,7 +43,7 @@ pub async fn run(
     let plan = join::plan(globals, &request).await;
     Ok(machines::change(globals, plan, async move |_| {
         // Start from an empty snapshot, because the cluster to join is not the one that this home directory knows.
-        let known = ClusterSnapshot::nothing(globals)?;
+        let known = ClusterSnapshot::unfounded(globals)?;
         let settings = machines::settings(globals, &known);
         let executor = machines::executor(globals, &known, settings, interrupt)?;
         let report = RunReport::from(join::join(globals, &request, &executor).await?);

@@ -25,12 +25,12 @@ use crate::cli::output::{Report, Table, Text};
   raptor module hook cluster_change      Run the hooks of an event now")]
 pub enum ModuleCommand {
     #[command(flatten)]
-    Store(StoreCommand),
+    Store(ManageCommand),
     Hook(HookArguments),
 }
 
 #[derive(Debug, Subcommand)]
-pub enum StoreCommand {
+pub enum ManageCommand {
     /// Install a module in the cluster
     ///
     /// Modules are part of the cluster's configuration, so every member gets them, including members that join later.
@@ -69,7 +69,7 @@ pub struct InstallShortArguments {
     remove: bool,
 }
 
-impl From<InstallShortArguments> for StoreCommand {
+impl From<InstallShortArguments> for ManageCommand {
     fn from(InstallShortArguments { module, remove }: InstallShortArguments) -> Self {
         match module {
             Some(module) if remove => Self::Rm { module },
@@ -79,11 +79,11 @@ impl From<InstallShortArguments> for StoreCommand {
     }
 }
 
-pub async fn run(globals: &GlobalOptions, command: StoreCommand) -> CommandResult<'_> {
+pub async fn run(globals: &GlobalOptions, command: ManageCommand) -> CommandResult<'_> {
     match command {
-        StoreCommand::Install { module } => Ok(modules::install(globals, &module).await?.into()),
-        StoreCommand::Ls => Ok(modules::list(globals).await?.into()),
-        StoreCommand::Rm { module } => Ok(modules::remove(globals, &module).await?.into()),
+        ManageCommand::Install { module } => Ok(modules::install(globals, &module).await?.into()),
+        ManageCommand::Ls => Ok(modules::list(globals).await?.into()),
+        ManageCommand::Rm { module } => Ok(modules::remove(globals, &module).await?.into()),
     }
 }
 

@@ -264,7 +264,7 @@ async fn forward_connection(
         ModuleServer::Port(port) => {
             let remote = api.upgrade(&OpenPort { node: node.to_owned(), port: *port }).await?;
             // Either side may close the connection at any time, so errors are ignored.
-            let _ = tcp_forward::carry(tokio::io::join(input, output), remote).await;
+            let _ = tcp_forward::copy_bidirectional(tokio::io::join(input, output), remote).await;
         }
         ModuleServer::Command(argv) => {
             let mut errors = Vec::new();

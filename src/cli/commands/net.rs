@@ -342,7 +342,7 @@ pub fn relay(globals: &GlobalOptions, arguments: RelayArguments) -> CommandResul
 
 #[cfg(test)]
 mod tests {
-    use raptor_client::network::probe::silent_hop;
+    use raptor_client::network::probe::unresponsive_hop;
 
     use super::*;
 
@@ -365,9 +365,9 @@ mod tests {
             node: Some("web-1".to_owned()),
             address: Some("fc00::1".parse().unwrap()),
             rtts_ms: vec![Some(0.5), None],
-            ..silent_hop(1)
+            ..unresponsive_hop(1)
         };
-        let silent = TraceHop { rtts_ms: vec![None, None], ..silent_hop(2) };
+        let silent = TraceHop { rtts_ms: vec![None, None], ..unresponsive_hop(2) };
         assert_eq!(
             hop_table(&[answered, silent]),
             "Hop  Node   Address  RTT\n1    web-1  fc00::1  0.50 ms  *\n2    *      -        *  *\n"

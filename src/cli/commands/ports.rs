@@ -246,7 +246,7 @@ impl Proxy {
         {
             match self.client.connect(&printable_host(&host), port).await {
                 Ok(remote) => return accept_and_forward(socket, remote).await,
-                Err(ClientError::Refused(AgentError::NotFound(_))) => {}
+                Err(ClientError::Rejected(AgentError::NotFound(_))) => {}
                 Err(error) => {
                     print_message(&error.to_string());
                     return drop(tunnel::socks_reply(&mut socket, socks_reply_for(&error)).await);
@@ -348,7 +348,7 @@ async fn connect_directly(host: &SocksHost, port: u16) -> Result<TcpStream, Sock
 }
 
 fn socks_reply_for(error: &ClientError) -> SocksReply {
-    let ClientError::Refused(error) = error else { return SocksReply::Failed };
+    let ClientError::Rejected(error) = error else { return SocksReply::Failed };
     match error {
         AgentError::Refused(_) => SocksReply::Refused,
         AgentError::NotFound(_) | AgentError::Unavailable(_) | AgentError::Stopping => {

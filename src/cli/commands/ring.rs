@@ -117,7 +117,7 @@ async fn watch(globals: &GlobalOptions, mut request: WatchRing) -> CommandResult
     loop {
         tokio::select! {
             printed = print_laps(globals, &connection.client, &mut request) => printed?,
-            _ = connection.gone() => {}
+            _ = connection.wait_until_gone() => {}
         }
         if request.laps == Some(0) {
             return Ok(Outcome::ENDED);

@@ -453,7 +453,7 @@ fn table(volumes: &[VolumeRow]) -> String {
 #[cfg(test)]
 mod tests {
     use raptor_api::VolumeReport;
-    use raptor_client::volumes::lifecycle::staying;
+    use raptor_client::volumes::lifecycle::members_keeping_their_data;
 
     use super::*;
 
@@ -466,7 +466,10 @@ mod tests {
             ..VolumeReport::named("shop.project", VolumeDriver::Folder)
         };
         let copies = [copy("m1", Some("it is missing")), copy("m2", None)];
-        assert_eq!(staying(&copies, "shop.project"), ["m2".parse::<Name>().unwrap()]);
-        assert!(staying(&copies[1..], "shop.project").is_empty());
+        assert_eq!(
+            members_keeping_their_data(&copies, "shop.project"),
+            ["m2".parse::<Name>().unwrap()]
+        );
+        assert!(members_keeping_their_data(&copies[1..], "shop.project").is_empty());
     }
 }

@@ -72,8 +72,8 @@ async fn stop_when_home_is_deleted(home: Home) {
 pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
     let home = Home::new(&globals.home);
     panics::exit_on_panic(&home);
-    launcher::use_upgraded_program(&home);
-    if let Some(ending) = launcher::try_new_program(&home).await {
+    launcher::exec_upgraded_binary(&home);
+    if let Some(ending) = launcher::run_pending_trial(&home).await {
         return end(&home, ending);
     }
 
@@ -136,7 +136,7 @@ fn restart_error(error: &std::io::Error) -> CommandError {
 pub fn protect(globals: &GlobalOptions) -> Result<(), CommandError> {
     let home = Home::new(&globals.home);
     let (config, pin) = configuration(globals, &home)?;
-    let held = boot_firewall::hold_firewall(&home, &settings(&config, pin).interface);
+    let held = boot_firewall::install_boot_firewall(&home, &settings(&config, pin).interface);
     held.map(drop).map_err(|error| CommandError::caused(ErrorKind::User, &error))
 }
 
@@ -149,7 +149,7 @@ fn configuration(
 ) -> Result<(Config, LinkPolicy), CommandError> {
     let export = std::fs::read(home.export_file()).ok();
     let document = export.and_then(|text| serde_json::from_slice(&text).ok());
-    let loaded = configuration::as_written(globals, document.as_ref())?;
+    let loaded = configuration::load_with_untrusted(globals, document.as_ref())?;
     let pin = link_policy(&loaded.layers.value(LayerName::File));
     let accept = loaded.config.accept.and(load::accept(&sibling_home(home)));
     Ok((Config { accept, ..loaded.config }, pin))
@@ -185,22 +185,22 @@ fn failure_to_error(failure: &AgentFailure) -> Result<ExitStatus, CommandError> 
 /// Runs the agent as a child process, and restarts it whenever it exits.
 pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
     let home = Home::new(&globals.home);
-    if !home.agent_folder().exists() {
+    if !home.agent_directory().exists() {
         let error = format!("{} is not the home directory of an agent", home.root().display());
         return Err(CommandError::user(error)
             .with_local_hint("run `raptor agent start` to start this machine's members")
             .with_exit_status(ExitStatus::NO_RESTART));
     }
 
-    launcher::use_upgraded_program(&home);
+    launcher::exec_upgraded_binary(&home);
     supervisor::detach();
-    let lock_path = home.agent_folder().join("supervisor.lock");
+    let lock_path = home.agent_directory().join("supervisor.lock");
     // The lock keeps a second supervisor from overwriting the record with its own process.
     let take = async || FileLock::acquire(&lock_path);
-    let locked = supervisor::insist(|| async {
+    let locked = supervisor::retry_until_success(|| async {
         match retry_while_locked(&home, take, lock_owner).await {
             // Retry I/O errors, unless the directory is gone, which means that the machine was destroyed.
-            Err(error @ LockError::Io { .. }) if home.agent_folder().is_dir() => Err(error),
+            Err(error @ LockError::Io { .. }) if home.agent_directory().is_dir() => Err(error),
             done => Ok(done),
         }
     });
@@ -212,10 +212,10 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
         CommandError::user("the system does not report the start times of processes (/proc)")
     })?;
     spawn(stop_when_home_is_deleted(home.clone()));
-    let directory = home.agent_folder();
+    let directory = home.agent_directory();
     let write =
         || async { record.write(home.root()).map_err(FileError::new("write into", &directory)) };
-    supervisor::insist(write).await;
+    supervisor::retry_until_success(write).await;
 
     let arguments = ["--home".to_owned(), home.root().display().to_string()];
     let arguments = [&arguments[..], &["agent".to_owned(), "run".to_owned()]].concat();
@@ -312,13 +312,13 @@ fn settings(config: &Config, pin: LinkPolicy) -> AgentSettings {
             },
             checks_firewall: config.mesh.interface.check_firewall,
         },
-        names: DnsSettings {
+        dns: DnsSettings {
             mode: config.dns.enabled,
             listen: config.dns.listen,
             resolver: config.dns.resolver,
         },
         maps_port: config.mesh.port_mapping && config.mesh.engine == MeshEngine::Raptor,
         network: (config.mesh.engine == MeshEngine::External).then(|| config.mesh.network.clone()),
-        pin,
+        link_policy: pin,
     }
 }

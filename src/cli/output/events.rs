@@ -1,7 +1,7 @@
 //! Renders the journal's events and notes, one per line.
 
 use raptor_client::display::printable;
-use raptor_client::journal::notes::seconds;
+use raptor_client::journal::notes::format_time;
 use raptor_model::{Event, EventKind, NewEvent};
 
 use crate::cli::output::{Report, Text};
@@ -22,7 +22,7 @@ fn event_line(event: &Event, is_wide: bool) -> String {
     let proof = if is_wide { format!("{id}  {member}  ") } else { String::new() };
     let kind = serde_json::json!(kind);
     let kind = kind.as_str().unwrap_or_default();
-    printable(&format!("{}  {proof}{kind:8}  {what}{error}", seconds(*time)))
+    printable(&format!("{}  {proof}{kind:8}  {what}{error}", format_time(*time)))
 }
 
 impl Report for Event {

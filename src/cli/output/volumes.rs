@@ -1,13 +1,13 @@
 //! Prints the results of operations on snapshots and backups of volumes.
 
-use raptor_api::snapshots::StoreCheck;
+use raptor_api::snapshots::RepositoryCheck;
 use raptor_client::display::{bytes, printable};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::volumes::history::HistoryRow;
 use raptor_client::volumes::offsite::{Recoveries, VolumeBackup};
 use raptor_client::volumes::recovery::{RecoveryReport, describe};
 use raptor_client::volumes::restore::SnapshotRestored;
-use raptor_client::volumes::snapshots::{Checked, CheckedStore, Forgotten, SnapshotTaken};
+use raptor_client::volumes::snapshots::{Checked, CheckedRepository, Forgotten, SnapshotTaken};
 use raptor_model::Name;
 use raptor_model::shell::hint_argument;
 use raptor_sys::clock::wall_clock;
@@ -68,15 +68,15 @@ impl Report for Forgotten {
 
 impl Report for Checked {
     fn text(&self, text: &mut Text) {
-        for CheckedStore { holder, owner, check } in &self.stores {
-            let StoreCheck { repository, password_file, damaged } = check;
+        for CheckedRepository { holder, owner, check } in &self.stores {
+            let RepositoryCheck { repository, password_file, damaged } = check;
             text.line(if self.is_for_restic {
-                let store = format!(
+                let options = format!(
                     "-r {} --password-file {}",
                     hint_argument(repository),
                     hint_argument(password_file)
                 );
-                format!("on {holder}, from {owner}: restic --no-lock {store} snapshots")
+                format!("on {holder}, from {owner}: restic --no-lock {options} snapshots")
             } else if damaged.is_empty() {
                 format!("{holder}: all snapshots of {} from {owner} are intact", self.volume)
             } else {
@@ -91,7 +91,7 @@ impl Report for Checked {
     }
 
     fn exit_status(&self) -> ExitStatus {
-        let is_whole = self.stores.iter().all(|store| store.check.damaged.is_empty());
+        let is_whole = self.stores.iter().all(|repository| repository.check.damaged.is_empty());
         if is_whole || self.is_for_restic { ExitStatus::DONE } else { ExitStatus::FAILED }
     }
 }

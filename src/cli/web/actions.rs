@@ -145,8 +145,12 @@ pub async fn perform(
     // Fetch a fresh status, because the connection's status dates from when it was opened.
     let client = connection.client.clone();
     let status = client.status().await?;
-    let connection =
-        Connection { status, client, endpoint: connection.endpoint.clone(), parted: Vec::new() };
+    let connection = Connection {
+        status,
+        client,
+        endpoint: connection.endpoint.clone(),
+        other_members: Vec::new(),
+    };
 
     let ActionRequest { action, dry_run, plan } = request;
     let ui = DialogUi::new(plan);

@@ -212,7 +212,7 @@ impl Relay {
             }
             Update::Apps(mut apps) => {
                 for app in &mut apps {
-                    connection.name_places(app);
+                    connection.fill_in_published_addresses(app);
                 }
                 self.set(Topic::Apps, &apps);
                 received.apps = Some(apps);
@@ -292,7 +292,7 @@ async fn wait_until_destroyed(globals: &GlobalOptions, status: &AgentStatus) {
         let Ok(contexts) = read_contexts(globals) else { continue };
         let is_known = match contexts.contexts.get(&status.cluster) {
             Some(context) => context.genesis.as_ref().is_none_or(|known| *known == status.genesis),
-            None => matches!(agent::none(globals), ConnectError::AgentNotRunning(_)),
+            None => matches!(agent::no_endpoint_error(globals), ConnectError::AgentNotRunning(_)),
         };
         if !is_known && globals.connect.is_none() {
             return;

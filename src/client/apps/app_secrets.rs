@@ -253,7 +253,8 @@ impl AppSecrets {
                 };
                 let value = || Ok(text.clone());
                 changes.push(
-                    secrets::sealed(session, connection, document, name, record, value).await?,
+                    secrets::encrypted_change(session, connection, document, name, record, value)
+                        .await?,
                 );
             }
         }
@@ -340,7 +341,7 @@ mod tests {
         let names: Vec<String> =
             spec.services.values().filter_map(|service| service.sealed.clone()).collect();
         secrets.kept.insert(0, spec.clone());
-        spec.open("s299", &secrets.stored[&names[299]]);
+        spec.unseal("s299", &secrets.stored[&names[299]]);
         assert_eq!(spec.services["s299"].environment["WORD"], "299");
         names
     }

@@ -282,7 +282,8 @@ pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
         return Ok(run_again(target));
     }
 
-    let nonce = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let nonce =
+        clock::random_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
     let wording = Wording { verb: "restart", past_tense: "restarted", suffix: "" };
     let change = IntentFields(&app.app).restarts().entry(&service.service).set(&nonce);
@@ -439,7 +440,8 @@ impl Rollback {
                 .with_hint(format!("run `raptor service history {app}` to list its revisions")));
         };
 
-        let mut changes = deploy::desire(&app, Some(record), &attempt, json, &by, by.at);
+        let mut changes =
+            deploy::desired_attempt_changes(&app, Some(record), &attempt, json, &by, by.at);
         changes.extend(cancel_triggers(&app, record));
         let current = record.intent.desired.revision();
         let note = format!("roll {app} back from {current} to {revision}");
@@ -498,7 +500,7 @@ impl Rollback {
         let event = self.event("rolled");
         let Self { app, revision, attempt, .. } = self;
         let (outcome, _) = follow(client, &app, &attempt, true, progress, interrupt).await?;
-        let outcome = outcome.checking_ports();
+        let outcome = outcome.fail_if_port_taken();
         if !outcome.result.is_given_up() {
             journal::record(session, client, vec![event.with_error(outcome.error.as_deref())])
                 .await;

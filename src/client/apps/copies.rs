@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use raptor_api::deploy::{records, running_spec};
-use raptor_api::snapshots::{GetComputers, SnapshotReceipt, TakeSnapshot};
+use raptor_api::snapshots::{GetHosts, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec};
 use raptor_planner::services::copies::{
-    VolumeGroup, asked_failover, copied_data, failover, protecting_standbys, volume_groups,
+    VolumeGroup, configured_failover_ms, copied_data, effective_failover_ms, protecting_standbys,
+    volume_groups,
 };
 use raptor_sys::wait::announced;
 use serde::Serialize;
@@ -50,8 +51,8 @@ pub fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
         });
     }
 
-    let was_automatic = running.and_then(asked_failover).is_some();
-    let failover = match (running, asked_failover(spec).is_some()) {
+    let was_automatic = running.and_then(configured_failover_ms).is_some();
+    let failover = match (running, configured_failover_ms(spec).is_some()) {
         (Some(_), true) if !was_automatic => {
             Some("automatic failover is turned on, which restarts the services")
         }
@@ -147,7 +148,7 @@ pub async fn describe_new_replication(
             continue;
         }
 
-        let hosts = client.call(&GetComputers).await?;
+        let hosts = client.call(&GetHosts).await?;
         let standbys = protecting_standbys(&record, group.owner, &hosts);
         let standbys = standbys.iter().filter_map(name).collect::<Vec<_>>().join(", ");
         let owner = name(&group.owner).unwrap_or_default();
@@ -172,10 +173,11 @@ pub async fn describe_new_replication(
 
     let is_new = |time: &u64| {
         before.is_none_or(|old| {
-            failover(old) != Some(*time) || old.ownership.grantors != record.ownership.grantors
+            effective_failover_ms(old) != Some(*time)
+                || old.ownership.grantors != record.ownership.grantors
         })
     };
-    let Some(after_ms) = failover(&record).filter(is_new) else {
+    let Some(after_ms) = effective_failover_ms(&record).filter(is_new) else {
         return Ok(lines);
     };
     let after = format_duration(Duration::from_millis(after_ms));
@@ -213,7 +215,7 @@ pub enum SnapshotError {
     #[error("timed out after a minute")]
     TimedOut,
     #[error("no remaining member can store a copy")]
-    NoHolder,
+    NoDestination,
 }
 
 /// Takes a snapshot as one step of a larger command.

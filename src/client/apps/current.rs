@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use raptor_api::deploy::running_spec;
-use raptor_compose::{Request, find_app};
+use raptor_compose::{Request, find_app_name};
 use raptor_model::service::Replicas;
 use raptor_model::{AppRecord, AppSpec};
 
 use crate::apps::deploy::Project;
 
 /// Returns the environment variables of this process, skipping those that are not valid UTF-8.
-pub fn variables() -> BTreeMap<String, String> {
+pub fn environment_variables() -> BTreeMap<String, String> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
@@ -18,8 +18,11 @@ pub fn variables() -> BTreeMap<String, String> {
 
 /// Returns the name of the app that `raptor deploy` would deploy from the current directory, if there is one.
 pub(crate) fn current_app() -> Option<String> {
-    let folder = std::fs::canonicalize(".").ok()?.to_string_lossy().into_owned();
-    find_app(&Request { folder, variables: variables(), ..Request::default() }, &Project)
+    let directory = std::fs::canonicalize(".").ok()?.to_string_lossy().into_owned();
+    find_app_name(
+        &Request { directory, variables: environment_variables(), ..Request::default() },
+        &Project,
+    )
 }
 
 /// Returns whether `service` is part of the app's running revision. A service that was deployed with zero replicas

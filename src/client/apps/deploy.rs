@@ -35,7 +35,7 @@ use crate::apps::exposure::{self, Networks};
 use crate::apps::failover::require_witness;
 use crate::apps::images::{LocalImage, pin_images, push_image};
 use crate::apps::jobs::{RequestedJobs, unknown_outcomes, wait_for_jobs};
-use crate::apps::project_folder::{FileChanges, MountedFiles};
+use crate::apps::project_directory::{FileChanges, MountedFiles};
 use crate::apps::survey::{find_data, wait_for_compose};
 use crate::apps::unreachable::Unconfirmed;
 use crate::apps::waiting::{Waited, wait_for_app};
@@ -48,7 +48,7 @@ use crate::network::port_check::{self, PortCheck};
 use crate::session::Session;
 
 /// A revision of an app that is prepared for deployment. Nothing has been written to the cluster yet.
-pub struct Deployment {
+pub struct PreparedDeploy {
     connection: Connection,
     started: Instant,
     /// The app's record before this deploy. `None` if the app is new or was removed.
@@ -110,7 +110,7 @@ pub struct DeployPlan {
     /// Descriptions of the tasks, traffic and secrets that each worker will receive, keyed by the worker's name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub workers: BTreeMap<Name, Vec<String>>,
-    /// The scheduler's steps, in order. Empty in the result of [`Deployment::summary`].
+    /// The scheduler's steps, in order. Empty in the result of [`PreparedDeploy::summary`].
     pub steps: Vec<Step>,
 }
 
@@ -176,7 +176,7 @@ pub enum FailureKind {
     NotReady,
 }
 
-impl Deployment {
+impl PreparedDeploy {
     /// Builds a revision from `reading`: locates the app's data, reads the mounted files, pins the images and
     /// encrypts the secrets. If `only` is not empty, the services that it does not name stay as they are.
     ///
@@ -226,7 +226,7 @@ impl Deployment {
 
         let files = MountedFiles::prepare(
             client,
-            &reading.folder,
+            &reading.directory,
             &surveyed,
             &mut spec,
             only,
@@ -539,12 +539,12 @@ impl Deployment {
     /// Builds the result of the deploy from `outcome`. `has_no_member` says that no member could run one of the
     /// tasks.
     fn result(&self, outcome: DeployOutcome, has_no_member: bool) -> Deployed {
-        let DeployOutcome { result, status, error } = outcome.checking_ports();
+        let DeployOutcome { result, status, error } = outcome.fail_if_port_taken();
         let mut services = Vec::new();
         let mut log = Vec::new();
         let mut running = Revision::default();
         if let Some(mut status) = status {
-            self.connection.name_places(&mut status);
+            self.connection.fill_in_published_addresses(&mut status);
             services = status.services;
             log = status.log;
             running = status.revision;
@@ -628,7 +628,7 @@ async fn confirm_taken_ports(
 ) -> Result<DeployOutcome, CommandError> {
     const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
     let is_taken = |outcome: &DeployOutcome| {
-        outcome.clone().checking_ports().result == DeployResult::PortTaken
+        outcome.clone().fail_if_port_taken().result == DeployResult::PortTaken
     };
     let Some(status) = &outcome.status else { return Ok(outcome) };
     if !is_taken(&outcome) {
@@ -683,8 +683,8 @@ const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;
 pub struct Project;
 
 impl ProjectFiles for Project {
-    fn check_links(&self, folder: &str, path: &str) -> Result<(), ProjectFileError> {
-        crate::apps::project_scan::check_links(folder.as_ref(), path.as_ref())
+    fn check_links(&self, directory: &str, path: &str) -> Result<(), ProjectFileError> {
+        crate::apps::project_scan::check_links(directory.as_ref(), path.as_ref())
     }
 
     fn read_secret(

@@ -6,7 +6,7 @@ use raptor_api::deploy::running_spec;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 use raptor_planner::services::Step;
-use raptor_planner::services::exposure::{ExposurePlan, plan_exposure, taken_port};
+use raptor_planner::services::exposure::{ExposurePlan, find_port_conflict, plan_exposure};
 use raptor_planner::services::survey::DataPlan;
 
 use crate::error::CommandError;
@@ -58,7 +58,9 @@ pub(crate) fn reject_taken_port(
     spec: &AppSpec,
 ) -> Result<(), CommandError> {
     let running: Vec<&AppSpec> = apps.values().filter_map(|app| running_spec(app)).collect();
-    let Some((service, port, other)) = taken_port(old, spec, &running) else { return Ok(()) };
+    let Some((service, port, other)) = find_port_conflict(old, spec, &running) else {
+        return Ok(());
+    };
     let hint = "publish another port, or remove this port from the other app first";
     Err(CommandError::user(format!("{service}: port {port} is already used by {other}"))
         .with_hint(hint))

@@ -1,7 +1,7 @@
 //! Rejects `failover` in a cluster that has no witness for it.
 
 use raptor_model::AppSpec;
-use raptor_planner::services::copies::asked_failover;
+use raptor_planner::services::copies::configured_failover_ms;
 use raptor_planner::workers::Grant;
 
 use crate::apps::exposure::Networks;
@@ -11,7 +11,7 @@ use crate::error::CommandError;
 ///
 /// Unreachable members count, because the app runs without a lease until they are back.
 pub(crate) fn require_witness(spec: &AppSpec, members: &Networks) -> Result<(), CommandError> {
-    if asked_failover(spec).is_none() {
+    if configured_failover_ms(spec).is_none() {
         return Ok(());
     }
 

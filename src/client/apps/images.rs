@@ -20,7 +20,7 @@ use raptor_planner::services::build_platform;
 use raptor_planner::services::survey::Survey;
 use raptor_runtime::{DockerImages, Image, ImageFiles};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
-use raptor_sys::files::create_folder;
+use raptor_sys::files::create_directory;
 use tempfile::TempDir;
 use tokio_util::io::InspectReader;
 
@@ -209,7 +209,7 @@ async fn pin(
     let request = PinImage { image: image.to_owned(), last, local, is_forwarded: false };
     let pinned = match client.call(&request).await {
         Ok(pinned) => pinned,
-        Err(ClientError::Refused(AgentError::NotFound(message))) => {
+        Err(ClientError::Rejected(AgentError::NotFound(message))) => {
             return Err(CommandError::user(message).with_hint(format!(
                 "check the name and the connection to {}; if the image is private, store a login \
                  (USER:TOKEN) with `raptor secret set {}`",
@@ -268,7 +268,7 @@ pub async fn push_image(
     let files = save(session, local, &layers[present..]).await?;
     let mut sent = files.send(connection, local, progress, &name).await;
     // podman and containerd's store need the files of all layers.
-    if matches!(sent, Err(ClientError::Refused(AgentError::Refused(_)))) && present > 0 {
+    if matches!(sent, Err(ClientError::Rejected(AgentError::Refused(_)))) && present > 0 {
         let files = save(session, local, &layers).await?;
         sent = files.send(connection, local, progress, &name).await;
     }
@@ -297,9 +297,9 @@ async fn save(
     layers: &[String],
 ) -> Result<SavedImage, CommandError> {
     // The system's temporary directory may be in memory, which is too small for an image.
-    let parent = Home::new(&session.home).images_folder();
+    let parent = Home::new(&session.home).images_directory();
     let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
-    create_folder(&parent).map_err(|error| failed(&error))?;
+    create_directory(&parent).map_err(|error| failed(&error))?;
     let directory = tempfile::Builder::new().prefix(".push-").tempdir_in(&parent)?;
     let wanted = layers.iter().cloned().collect();
     let saved =

@@ -27,7 +27,7 @@ pub struct LocalFile {
 /// The files found so far in the mounted paths of a project directory.
 #[derive(Debug, Default)]
 pub struct Scan {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The scanned entries, keyed by their location in the manifest.
     pub tree: Tree,
     /// One file for each distinct content, keyed by its SHA-256 hash.
@@ -36,14 +36,15 @@ pub struct Scan {
 }
 
 impl Scan {
-    pub fn new(folder: &Path) -> Result<Self, CommandError> {
-        let folder = fs::canonicalize(folder).map_err(|error| unreadable(folder, &error))?;
-        Ok(Self { folder, ..Self::default() })
+    pub fn new(directory: &Path) -> Result<Self, CommandError> {
+        let directory =
+            fs::canonicalize(directory).map_err(|error| unreadable(directory, &error))?;
+        Ok(Self { directory, ..Self::default() })
     }
 
     /// Converts a project-relative `path` to an absolute path, without following symbolic links.
     fn local(&self, path: &str) -> PathBuf {
-        let mut local = self.folder.clone();
+        let mut local = self.directory.clone();
         for name in path.split('/').filter(|name| *name != ".") {
             if name == ".." {
                 local.pop();
@@ -65,7 +66,7 @@ impl Scan {
             return Ok(path.to_owned());
         }
         let real = real.join(local.strip_prefix(existing).unwrap_or(Path::new("")));
-        let Ok(inside) = real.strip_prefix(&self.folder) else {
+        let Ok(inside) = real.strip_prefix(&self.directory) else {
             let reason =
                 format!("{path} points outside the project directory, to {}", real.display());
             return Err(CommandError::usage(reason)

@@ -1,10 +1,10 @@
-//! The steps of a deploy around [`Deployment`]: builds, the user's consent, and the check of the published ports.
+//! The steps of a deploy around [`PreparedDeploy`]: builds, the user's consent, and the check of the published ports.
 
 use raptor_api::deploy::records;
 use raptor_compose::Reading;
 
 use crate::apps::current::with_dependencies;
-use crate::apps::deploy::{Deployed, Deployment};
+use crate::apps::deploy::{Deployed, PreparedDeploy};
 use crate::apps::images::{build_images, drop_needless_builds};
 use crate::confirm::{confirm, confirm_unless_no};
 use crate::connect::agent;
@@ -18,7 +18,7 @@ pub enum Rollout {
     /// The revision already runs and is ready, so there is nothing to deploy.
     Unchanged(Box<Deployed>),
     /// The app has changed or is not ready. Pass the deployment to [`perform`].
-    Needed(Box<Deployment>),
+    Needed(Box<PreparedDeploy>),
 }
 
 /// Builds the images of `reading`, and compares the app with the cluster. If `only` names services, the others stay
@@ -46,7 +46,7 @@ pub async fn prepare(
         build_images(session, &connection.client, &mut reading.app, &reading.builds).await?;
     }
 
-    let mut deployment = Deployment::prepare(session, connection, reading, &only).await?;
+    let mut deployment = PreparedDeploy::prepare(session, connection, reading, &only).await?;
     deployment.plan_ports(session).await;
     session.warn_all(&deployment.warnings);
     let Some(deployed) = deployment.already_deployed().await? else {
@@ -67,7 +67,7 @@ pub async fn prepare(
 /// Fails if the user declines or interrupts, or if the cluster does not respond. A failed deploy is a [`Deployed`].
 pub async fn perform(
     session: &Session,
-    deployment: &Deployment,
+    deployment: &PreparedDeploy,
     detach: bool,
     interrupt: &Interrupt,
 ) -> Result<Deployed, CommandError> {

@@ -10,7 +10,7 @@ use raptor_api::ApiClient;
 use raptor_compose::Reading;
 use raptor_model::{AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, Takeover};
 use raptor_planner::services::survey::{
-    DataPlan, MemberInventory, Situation, Survey, find_takeover, plan_data, use_in_place,
+    DataPlan, DataPlanInput, MemberInventory, Survey, find_takeover, plan_data, use_in_place,
 };
 use raptor_planner::services::volumes::other_data;
 use raptor_sys::files::{file_id, sha256};
@@ -35,7 +35,7 @@ pub(crate) async fn find_data(
     spec: &mut AppSpec,
 ) -> Result<DataPlan, CommandError> {
     let record = apps.get(&spec.name).cloned().unwrap_or_default();
-    let directory = Path::new(&reading.folder);
+    let directory = Path::new(&reading.directory);
     if let Some(error) = &record.unreadable {
         return Err(rejection(
             spec,
@@ -62,7 +62,7 @@ pub(crate) async fn find_data(
         members = survey_members(connection, reading, spec, &record).await?;
     }
 
-    let mut plan = plan_data(&Situation {
+    let mut plan = plan_data(&DataPlanInput {
         spec,
         record: &record,
         apps,
@@ -70,7 +70,7 @@ pub(crate) async fn find_data(
         members: &members,
         takeover: takeover.as_ref(),
         in_place: &in_place,
-        folder: &reading.folder,
+        directory: &reading.directory,
     });
     if !plan.refusals.is_empty() {
         return Err(rejection(spec, &plan.refusals));
@@ -94,7 +94,7 @@ async fn survey_members(
 ) -> Result<Vec<MemberInventory>, CommandError> {
     let file = reading.files.first().and_then(|path| File::open(path).ok());
     let survey = Survey {
-        folder_id: file_id(Path::new(&reading.folder)),
+        folder_id: file_id(Path::new(&reading.directory)),
         file_digest: file.and_then(|file| sha256(file).ok()),
         ..Survey::new(spec, record)
     };
@@ -102,7 +102,7 @@ async fn survey_members(
         return Ok(Vec::new());
     }
     let mut members = connection.client.call(&survey).await?;
-    members.retain(|member| member.has_say(spec));
+    members.retain(|member| member.is_trusted_for(spec));
     let home = record.intent.node.unwrap_or(connection.status.node);
     members.sort_by_key(|member| member.node != home);
     Ok(members)

@@ -10,7 +10,7 @@ use raptor_api::deploy::records;
 use raptor_api::request::{PollTasks, PolledMember};
 use raptor_api::snapshots::SuspendFailover;
 use raptor_api::{ApiClient, ReportedState, ServiceReport, TaskReport};
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::{Member, Name, NodeId, Status};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -97,7 +97,7 @@ pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<()
 
         let mut nodes = vec![owner, grantors.witness, grantors.standby];
         nodes.retain(responds);
-        release_lease(client, StoreId { app: app.to_owned(), owner }, nodes).await?;
+        release_lease(client, RepositoryId { app: app.to_owned(), owner }, nodes).await?;
     }
     Ok(())
 }
@@ -106,12 +106,12 @@ pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<()
 /// does.
 async fn release_lease(
     client: &ApiClient,
-    store: StoreId,
+    repository: RepositoryId,
     nodes: Vec<NodeId>,
 ) -> Result<(), CommandError> {
     let mut result = Ok(());
     for node in nodes {
-        result = client.call(&SuspendFailover { store: store.clone(), node }).await;
+        result = client.call(&SuspendFailover { store: repository.clone(), node }).await;
         if result.is_ok() {
             break;
         }
@@ -120,7 +120,7 @@ async fn release_lease(
     result.map_err(|error| {
         CommandError::remote(format!(
             "cannot remove {}, because its lease was not released: {error}",
-            store.app
+            repository.app
         ))
         .with_hint(
             "try again in a minute; if the app stays down, `raptor status` prints the command that recovers it",

@@ -5,7 +5,7 @@ use raptor_api::ApiClient;
 use raptor_machines::config::Home;
 use raptor_machines::config::pending::leaves;
 use raptor_model::ClusterId;
-use raptor_sys::files::{create_folder, write_atomic};
+use raptor_sys::files::{create_directory, write_atomic};
 use serde_json::Value;
 
 use crate::error::with_causes;
@@ -27,7 +27,7 @@ pub(crate) fn write_baseline(session: &Session, cluster: ClusterId, baseline: &V
     }
 
     let path = Home::new(&session.home).config_baseline_file(cluster);
-    let written = create_folder(path.parent().unwrap_or(&session.home))
+    let written = create_directory(path.parent().unwrap_or(&session.home))
         .and_then(|()| write_atomic(&path, baseline.to_string().as_bytes()));
     if let Err(error) = written {
         session.detail(&with_causes(&error));

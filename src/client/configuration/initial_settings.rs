@@ -1,11 +1,11 @@
 //! Copies the settings in this host's `mutable_config.json` into a new cluster, except for the settings that
 //! only apply to this host.
 
-use raptor_agent::backups::first_configuration;
+use raptor_agent::backups::initial_configuration_changes;
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::LayerName;
-use raptor_machines::config::load::strip;
+use raptor_machines::config::load::without_comments_and_nulls;
 use raptor_machines::config::trust::settings;
 use raptor_model::{Plan, PlanAction};
 use serde_json::{Map, Value, json};
@@ -79,7 +79,7 @@ pub(crate) async fn write(session: &Session, client: Option<&ApiClient>) {
     };
 
     trust::remember(session, &settings(&layer));
-    for changes in first_configuration(&layer) {
+    for changes in initial_configuration_changes(&layer) {
         let note = "copy the settings of the first user".to_owned();
         if let Err(error) = client.write(&WriteRequest { note, changes }).await {
             session.note(&format!(
@@ -99,7 +99,7 @@ pub(crate) fn shared_settings(session: &Session) -> Result<Value, CommandError> 
 
 /// Reads the user's configuration file, and separates the settings that members can use from the rest.
 fn read(session: &Session) -> Result<InitialSettings, CommandError> {
-    let file = strip(&configuration::layer(session, LayerName::File, None)?);
+    let file = without_comments_and_nulls(&configuration::layer(session, LayerName::File, None)?);
     let InitialSettings { mut layer, mut own } = split_settings(file);
 
     // Members cannot use settings that name a module which only exists in this home directory.
@@ -114,7 +114,8 @@ fn read(session: &Session) -> Result<InitialSettings, CommandError> {
         }
     }
 
-    let (layer, problems) = configuration::sound_layer(&member, &json!({ DOCUMENT_KEY: layer }))?;
+    let (layer, problems) =
+        configuration::layer_without_invalid_values(&member, &json!({ DOCUMENT_KEY: layer }))?;
     own.extend(problems.iter().map(|problem| problem.path.to_string()));
     Ok(InitialSettings { layer: without_empty_sections(layer), own })
 }

@@ -1,7 +1,7 @@
 //! Finds the edits in this host's `mutable_config.json` that have not been applied to a cluster yet.
 
 use raptor_machines::config::Home;
-use raptor_machines::config::load::strip;
+use raptor_machines::config::load::without_comments_and_nulls;
 use raptor_machines::config::pending::{PendingEdit, leaves, pending_edits};
 use raptor_machines::initialise;
 use raptor_model::{ClusterId, FieldChange};
@@ -67,7 +67,8 @@ pub(crate) fn find(
 
     let before = read_baseline(session, cluster);
     let mut baseline = before.clone();
-    let edits = pending_edits(&mut baseline, &shared, &strip(&document[DOCUMENT_KEY]));
+    let edits =
+        pending_edits(&mut baseline, &shared, &without_comments_and_nulls(&document[DOCUMENT_KEY]));
     if baseline != before {
         write_baseline(session, cluster, &baseline);
     }

@@ -1,11 +1,11 @@
 //! Asks the user to trust settings that others have written into the document, before a command acts on them.
 //!
-//! [`configuration::loaded`] leaves out untrusted settings, so a command that forgets to ask is still safe.
+//! [`configuration::load_trusted`] leaves out untrusted settings, so a command that forgets to ask is still safe.
 
 use std::path::{Path, PathBuf};
 
 use raptor_api::fields;
-use raptor_machines::config::load::{accept, merge, strip};
+use raptor_machines::config::load::{accept, merge, without_comments_and_nulls};
 use raptor_machines::config::trust::{self, Setting};
 use raptor_machines::config::{AcceptConfig, Home, LoadedConfig};
 use raptor_machines::executor::create::sibling_home;
@@ -44,7 +44,7 @@ pub(crate) fn untrusted(session: &Session, layer: &Value) -> Result<Vec<Setting>
             let before = path.find(&own).unwrap_or(&Value::Null);
             let mut after = before.clone();
             merge(&mut after, value);
-            strip(&after) != strip(before)
+            without_comments_and_nulls(&after) != without_comments_and_nulls(before)
         });
     }
     Ok(settings)
@@ -61,7 +61,7 @@ fn without_trusted(session: &Session, mut settings: Vec<Setting>) -> Vec<Setting
 /// trust would protect nothing.
 ///
 /// A document can claim any cluster id, so the command must also be unable to reach another cluster.
-pub(crate) fn is_obeyed(session: &Session, document: &Value) -> bool {
+pub(crate) fn is_followed_by_local_agent(session: &Session, document: &Value) -> bool {
     let home = Home::new(&session.home);
     let own = initialise::load(&home).ok().filter(|(_, machine)| !machine.evicted);
     let Some(genesis) = own.and_then(|(_, machine)| machine.genesis) else { return false };
@@ -84,7 +84,9 @@ pub async fn confirmed(
     document: Option<&Value>,
     is_used: impl Fn(&Setting) -> bool,
 ) -> Result<LoadedConfig, CommandError> {
-    if let Some(document) = document.filter(|document| !is_obeyed(session, document)) {
+    if let Some(document) =
+        document.filter(|document| !is_followed_by_local_agent(session, document))
+    {
         let mut settings = untrusted(session, &document[DOCUMENT_KEY])?;
         settings.retain(is_used);
         if !settings.is_empty() {
@@ -97,7 +99,7 @@ pub async fn confirmed(
         }
         ask(session, settings).await?;
     }
-    configuration::loaded(session, document)
+    configuration::load_trusted(session, document)
 }
 
 /// Asks the user to trust those `settings` that are not trusted yet, and stores the decision.
@@ -291,9 +293,12 @@ mod tests {
             "spawn": {"concurrent": 3},
         }});
         assert_eq!(configuration::problems(&session, &document).unwrap(), []);
-        let mut expected = configuration::loaded(&session, None).unwrap().config;
+        let mut expected = configuration::load_trusted(&session, None).unwrap().config;
         expected.spawn.concurrent = 3;
-        assert_eq!(configuration::loaded(&session, Some(&document)).unwrap().config, expected);
+        assert_eq!(
+            configuration::load_trusted(&session, Some(&document)).unwrap().config,
+            expected
+        );
     }
 
     #[test]

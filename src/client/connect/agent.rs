@@ -63,13 +63,13 @@ pub struct Connection {
     pub endpoint: Endpoint,
     /// Connections to the other members that this host reached while checking for a network partition. Empty
     /// unless the first member seemed to be cut off.
-    pub parted: Vec<Self>,
+    pub other_members: Vec<Self>,
 }
 
 impl Connection {
     /// Replaces [`ANY_ADDRESS`] in the published addresses of `app` with the address of the connected machine, so
     /// that the user can open them.
-    pub fn name_places(&self, app: &mut AppStatus) {
+    pub fn fill_in_published_addresses(&self, app: &mut AppStatus) {
         let host = match &self.endpoint {
             Endpoint::Unix(_) => "127.0.0.1",
             Endpoint::Ssh(ssh) => &ssh.destination.host,
@@ -104,7 +104,7 @@ impl Connection {
     }
 
     /// Waits until the agent exits or hangs. Race this against a request that has no timeout of its own.
-    pub async fn gone(&self) -> ClientError {
+    pub async fn wait_until_gone(&self) -> ClientError {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(error) = self.client.status().await
@@ -125,12 +125,12 @@ impl Connection {
 ///
 /// Fails if no cluster is known, or if none of its members is reachable.
 pub async fn open(session: &Session) -> Result<Connection, CommandError> {
-    open_if_any(session).await?.ok_or_else(|| none(session).into())
+    open_if_any(session).await?.ok_or_else(|| no_endpoint_error(session).into())
 }
 
 /// Returns the error that explains why there is no endpoint to try. For example, no cluster is known, or this
 /// machine is a member whose agent is not running.
-pub fn none(session: &Session) -> ConnectError {
+pub fn no_endpoint_error(session: &Session) -> ConnectError {
     let own = initialise::load(&Home::new(&session.home)).ok();
     if let Some((_, machine)) = own.as_ref().filter(|(_, machine)| machine.copied) {
         return ConnectError::Copied(machine.description.name.clone());
@@ -165,8 +165,8 @@ pub(crate) async fn open_if_any(session: &Session) -> Result<Option<Connection>,
     let candidates = candidates(session, context.as_ref());
     if candidates.is_empty() {
         return match &session.cluster {
-            Some(name) if !ci_job::is_only_meaning(name, contexts.contexts.keys()) => {
-                Err(none(session).into())
+            Some(name) if !ci_job::is_only_possible_cluster(name, contexts.contexts.keys()) => {
+                Err(no_endpoint_error(session).into())
             }
             _ => Ok(None),
         };
@@ -379,7 +379,7 @@ pub(crate) async fn open_if_known(session: &Session) -> Result<Option<Connection
     }
 
     let opened = open_if_any(session).await?;
-    match none(session) {
+    match no_endpoint_error(session) {
         stopped @ ConnectError::AgentNotRunning(_) if opened.is_none() => Err(stopped.into()),
         _ => Ok(opened),
     }
@@ -451,7 +451,7 @@ fn local_machine_sockets(session: &Session, context: Option<&Context>) -> Vec<En
     let Some(genesis) = context.and_then(|context| context.genesis.as_ref()) else {
         return Vec::new();
     };
-    let machines = Home::new(&session.home).machines_folder();
+    let machines = Home::new(&session.home).machines_directory();
     let directory = machines.join(genesis.cluster_id().to_string());
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let sockets = entries.map(|entry| Home::new(entry.path()).socket_file());
@@ -528,7 +528,7 @@ async fn dial(
 ) -> Result<Connection, FailureCause> {
     let (client, tunnel) = match endpoint {
         Endpoint::Unix(path) => match &session.local_transport {
-            Some(transport) => (Ok(ApiClient::over(Arc::clone(transport))), None),
+            Some(transport) => (Ok(ApiClient::with_transport(Arc::clone(transport))), None),
             None => (ApiClient::new(path), None),
         },
         Endpoint::Ssh(ssh) => {
@@ -545,7 +545,7 @@ async fn dial(
 
     match client.status().await {
         Ok(status) => {
-            Ok(Connection { client, status, endpoint: endpoint.clone(), parted: Vec::new() })
+            Ok(Connection { client, status, endpoint: endpoint.clone(), other_members: Vec::new() })
         }
         // Use only the reason, because the caller already names the endpoint.
         Err(ClientError::Unreachable { why, .. }) if tunnel.is_none() => Err(why.into()),
@@ -656,7 +656,7 @@ pub(crate) fn means_listed_cluster(session: &Session) -> bool {
 /// Returns whether this home directory belongs to a member, which finds its own agent without
 /// `contexts.json`.
 fn is_member_home(session: &Session) -> bool {
-    !matches!(none(session), ConnectError::NoCluster(_))
+    !matches!(no_endpoint_error(session), ConnectError::NoCluster(_))
 }
 
 /// The reason why a command has no agent to talk to.
@@ -687,7 +687,7 @@ pub struct FailedAttempt {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailureCause {
     /// The error message for the user, which does not name the endpoint.
-    pub why: String,
+    pub message: String,
     /// Advice on how to fix the failure, if there is any.
     pub hint: Option<String>,
     /// Whether the SSH login worked, but `sudo` needs a password.
@@ -707,13 +707,13 @@ pub enum SshdFault {
 
 impl fmt::Display for FailureCause {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.why)
+        formatter.write_str(&self.message)
     }
 }
 
 impl From<String> for FailureCause {
     fn from(why: String) -> Self {
-        Self { why, hint: None, needs_sudo_password: false, sshd_fault: None }
+        Self { message: why, hint: None, needs_sudo_password: false, sshd_fault: None }
     }
 }
 
@@ -721,7 +721,7 @@ impl From<HostError> for FailureCause {
     fn from(error: HostError) -> Self {
         let hint = Some(error.hint()).filter(|hint| !hint.is_empty());
         Self {
-            why: chain(&error.cause),
+            message: chain(&error.cause),
             hint,
             needs_sudo_password: error.cause.needs_sudo_password(),
             sshd_fault: match error.cause {
@@ -745,8 +745,8 @@ impl FailureCause {
     /// Returns the error message, followed by the hint if there is one.
     pub fn on_one_line(&self) -> String {
         match &self.hint {
-            Some(hint) => format!("{}; {hint}", self.why),
-            None => self.why.clone(),
+            Some(hint) => format!("{}; {hint}", self.message),
+            None => self.message.clone(),
         }
     }
 
@@ -813,8 +813,9 @@ fn all_unreachable(attempts: &[FailedAttempt]) -> CommandError {
         "no agent is reachable"
     };
     let error = CommandError::remote(text);
-    if let [FailedAttempt { endpoint, cause: FailureCause { why, hint: Some(hint), .. } }] =
-        attempts
+    if let [
+        FailedAttempt { endpoint, cause: FailureCause { message: why, hint: Some(hint), .. } },
+    ] = attempts
     {
         return error.with_detail(format!("{endpoint}: {why}")).with_hint(hint);
     }

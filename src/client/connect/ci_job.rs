@@ -27,7 +27,10 @@ pub fn cluster(variable: impl Fn(&str) -> Option<String>) -> Option<Name> {
 ///
 /// The user then cannot have meant another cluster, so `config` and `compute` work before the first `spawn`,
 /// as they do outside CI.
-pub(crate) fn is_only_meaning<'a>(name: &Name, mut known: impl Iterator<Item = &'a Name>) -> bool {
+pub(crate) fn is_only_possible_cluster<'a>(
+    name: &Name,
+    mut known: impl Iterator<Item = &'a Name>,
+) -> bool {
     cluster(|name| std::env::var(name).ok()).as_ref() == Some(name)
         && known.all(|other| other.as_str().starts_with("ci-"))
 }

@@ -155,15 +155,15 @@ impl Watcher {
 fn watch_error(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError) -> CommandError {
     let lost = |why: &str| CommandError::remote(format!("lost the connection to {name}: {why}"));
     match error {
-        ClientError::Refused(AgentError::NotFound(_)) => CommandError::user(format!(
+        ClientError::Rejected(AgentError::NotFound(_)) => CommandError::user(format!(
             "{name} runs raptor {}, whose agent is too old to be watched (it has no /v1/watch)",
             printable(build)
         ))
         .with_hint(format!(
             "run `raptor slave USER@HOST` to install this version, {BUILD}, on a member"
         )),
-        ClientError::Refused(AgentError::Stopping) => lost("its agent has stopped"),
-        ClientError::BrokenOff { .. } => lost("the connection was interrupted"),
+        ClientError::Rejected(AgentError::Stopping) => lost("its agent has stopped"),
+        ClientError::Disconnected { .. } => lost("the connection was interrupted"),
         ClientError::Unreachable { why, .. } => lost(&why),
         other => other.into(),
     }

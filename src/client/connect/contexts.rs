@@ -291,7 +291,7 @@ pub(crate) fn find_local_clusters(home: &Path) -> Contexts {
     }
 
     let mut members = Vec::new();
-    for cluster in subdirectories(&home.machines_folder()) {
+    for cluster in subdirectories(&home.machines_directory()) {
         for machine in subdirectories(&cluster).into_iter().map(Home::new) {
             let genesis = read_genesis(&machine).filter(|genesis| {
                 cluster.ends_with(genesis.cluster_id().to_string())
@@ -318,7 +318,7 @@ pub(crate) fn find_local_clusters(home: &Path) -> Contexts {
 
 /// Counts the `local` machines in `home` that are members of `cluster`.
 pub(crate) fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
-    let directory = Home::new(home).new_machines_folder().join(cluster.cluster_id().to_string());
+    let directory = Home::new(home).new_machines_directory().join(cluster.cluster_id().to_string());
     let is_member = |machine: &PathBuf| read_genesis(&Home::new(machine)).as_ref() == Some(cluster);
     subdirectories(&directory).into_iter().filter(is_member).count()
 }

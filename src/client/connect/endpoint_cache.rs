@@ -95,7 +95,7 @@ pub(crate) fn member_keys(session: &Session, context: &Context) -> Option<Member
 
 /// Stores the SSH host keys of `members` under the cluster's id. The keys that were stored before are kept if
 /// `append` is true, and are replaced otherwise.
-pub(crate) fn keep_keys<'a>(
+pub(crate) fn store_member_keys<'a>(
     session: &Session,
     cluster: ClusterId,
     members: impl IntoIterator<Item = &'a MachineAccess>,
@@ -152,7 +152,7 @@ pub(crate) async fn remember_endpoints(
         }
     }
 
-    keep_keys(session, connection.status.cluster_id, accesses, false);
+    store_member_keys(session, connection.status.cluster_id, accesses, false);
     context.endpoints = endpoints.into_iter().take(MAX_ENDPOINTS).collect();
     let sections = [&document[MEMBERS], &document[CONFIG]["rules"]].map(Value::as_object);
     context.has_workers =
@@ -185,7 +185,7 @@ pub(crate) async fn endpoints_from_drivers(
     tried: &[Endpoint],
 ) -> Vec<Endpoint> {
     let genesis = context.and_then(|context| context.genesis.as_ref());
-    let loaded = configuration::loaded(session, None);
+    let loaded = configuration::load_trusted(session, None);
     let (Some(genesis), Ok(loaded)) = (genesis, loaded) else { return Vec::new() };
 
     let mut found = Vec::new();
@@ -255,11 +255,11 @@ mod tests {
             host_keys: vec![key.to_owned()],
         };
         let cluster = genesis.cluster_id();
-        keep_keys(&session, cluster, [&access("ssh-ed25519 BBBB")], true);
+        store_member_keys(&session, cluster, [&access("ssh-ed25519 BBBB")], true);
         // The key of a host that is not a member, such as a jump host, is not included.
         let keys = member_keys(&session, &context).unwrap().keys;
         assert_eq!(keys, ["ssh-ed25519 BBBB", "ssh-ed25519 AAAA"]);
-        keep_keys(&session, cluster, [&access("ssh-ed25519 CCCC")], false);
+        store_member_keys(&session, cluster, [&access("ssh-ed25519 CCCC")], false);
         let keys = member_keys(&session, &context).unwrap().keys;
         assert_eq!(
             keys,

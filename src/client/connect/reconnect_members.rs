@@ -66,7 +66,7 @@ pub(crate) async fn best_connected(
         (!status.role.is_worker(), status.members.alive)
     });
     let mut best = all.remove(best.unwrap_or_default());
-    best.parted = all;
+    best.other_members = all;
     if is_evicted {
         session.note(&format!("{first_name} was evicted; using {} instead", best.status.name));
     }
@@ -158,7 +158,7 @@ pub async fn introduce(
         let seen = members.iter().find(|member| member.id == other.status.node);
         seen.is_some_and(|member| member.status != Status::Alive)
     };
-    let parted: Vec<&Connection> = connection.parted.iter().filter(is_lost).collect();
+    let parted: Vec<&Connection> = connection.other_members.iter().filter(is_lost).collect();
     let are_missing = members.len() > 1 && count_alive(&members) <= 1;
     if parted.is_empty() && (!are_missing || !connection.status.links.is_empty()) {
         return members;

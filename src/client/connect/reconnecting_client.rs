@@ -85,7 +85,7 @@ async fn open_stream(
     let request = OpenPort { node: node.to_owned(), port };
     tokio::select! {
         opened = through.client.upgrade(&request) => opened,
-        error = through.gone() => Err(error),
+        error = through.wait_until_gone() => Err(error),
     }
 }
 

@@ -33,7 +33,7 @@ fn ssh_target(session: &Session, ssh: &SshEndpoint) -> SshTarget {
 
 /// Applies the user's `ssh` settings and the session's sudo prompt to `target`.
 fn with_settings(session: &Session, target: SshTarget) -> Result<SshTarget, CommandError> {
-    let loaded = configuration::loaded(session, None)?;
+    let loaded = configuration::load_trusted(session, None)?;
     Ok(SshTarget { sudo: session.sudo.clone(), ..loaded.config.ssh.apply_to(target) })
 }
 

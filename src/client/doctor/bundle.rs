@@ -68,7 +68,8 @@ const SECRET_PREFIXES: [&str; 3] = ["raptor1-", "AGE-SECRET-KEY-", "SWMTKN-"];
 pub async fn write(
     session: &Session,
     path: &Path,
-    (targets, cluster): (&Targets, &Cluster),
+    targets: &Targets,
+    cluster: &Cluster,
     diagnosis: &Diagnosis,
 ) -> Result<Option<usize>, CommandError> {
     let mut redactor = Redactor::default();

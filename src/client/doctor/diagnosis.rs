@@ -229,7 +229,7 @@ impl Machine {
     }
 
     /// Returns whether the machine's agent is unreachable, so that `raptor exec` cannot be used on it.
-    pub(crate) fn is_silent(&self) -> bool {
+    pub(crate) fn is_unreachable(&self) -> bool {
         self.agent.is_none() || !self.target.is_alive()
     }
 
@@ -418,7 +418,7 @@ impl<'a> Checker<'a> {
 
     /// Returns the command with which the user can run `script` on the machine, as the agent's user.
     fn remote_command(&self, machine: &Machine, script: &str) -> String {
-        let is_silent = machine.is_silent();
+        let is_silent = machine.is_unreachable();
         let raptor = &self.cluster.raptor;
         let name = machine.name();
         let destination = match &machine.target.endpoint {
@@ -455,7 +455,7 @@ impl<'a> Checker<'a> {
         );
         let record = format!("{} doctor {name} --record-host-keys", self.cluster.raptor);
         let result = if is_alive { Verdict::Warning } else { Verdict::Problem };
-        let message = format!("this computer cannot log in to {name}: {}", cause.why);
+        let message = format!("this computer cannot log in to {name}: {}", cause.message);
         let finding = self.add(result, Check::Ssh, Some(machine), message);
         if is_alive && cause.sshd_fault == Some(SshdFault::NotListening) {
             finding.command(start, "starts its sshd");

@@ -13,7 +13,7 @@ use std::time::Duration;
 use raptor_api::request::ListEvents;
 use raptor_api::transport::escape;
 use raptor_model::{Event, EventKind, Timestamp};
-use raptor_sys::files::{create_folder, give_to_owner, write_atomic};
+use raptor_sys::files::{create_directory, give_to_owner, write_atomic};
 use tokio::time::timeout;
 
 use crate::connect::agent::Connection;
@@ -102,7 +102,7 @@ impl ShownNotes {
         }
 
         let Some(directory) = self.0.parent() else { return Ok(()) };
-        create_folder(directory)?;
+        create_directory(directory)?;
         text.push_str(&new);
         let lines: Vec<&str> = text.split_inclusive('\n').collect();
         if lines.len() > 2 * REMEMBERED_IDS {
@@ -119,7 +119,7 @@ impl ShownNotes {
 }
 
 /// Formats `time` as RFC 3339, without fractions of a second.
-pub fn seconds(time: Timestamp) -> String {
+pub fn format_time(time: Timestamp) -> String {
     let text = time.to_string();
     format!("{}Z", text.split('.').next().unwrap_or_default())
 }
@@ -127,7 +127,7 @@ pub fn seconds(time: Timestamp) -> String {
 /// Formats a note as `TIME AUTHOR: TEXT`, on one line that is safe to print.
 pub fn note_line(note: &Event) -> String {
     let writer = note.content.operator.as_deref().unwrap_or(note.member.as_str());
-    printable(&format!("{} {writer}: {}", seconds(note.time), note.content.text))
+    printable(&format!("{} {writer}: {}", format_time(note.time), note.content.text))
 }
 
 #[cfg(test)]

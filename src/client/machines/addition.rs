@@ -27,7 +27,7 @@ use raptor_model::{
     NodeId, Plan, Platform, RequestId, Role, SshDestination, Status,
 };
 use raptor_planner::machines::spawn::{
-    self, SlaveRequest, SlaveTarget, SpawnRequest, taken_over_at,
+    self, SlaveRequest, SlaveTarget, SpawnRequest, machine_at_address,
 };
 use raptor_planner::machines::{ClusterState, is_existing_host};
 use raptor_sys::clock::{self, wall_clock};
@@ -56,7 +56,7 @@ const SPAWN_COUNT_MAX: usize = 1000;
 
 /// The state of a command that adds machines. The cluster is read once, and used for both planning and performing.
 pub struct Addition {
-    pub known: ClusterSnapshot,
+    pub snapshot: ClusterSnapshot,
     pub settings: ExecutorSettings,
     /// The first write to a new cluster's document. `None` writes this host's settings instead.
     pub first_write: Option<WriteRequest>,
@@ -72,7 +72,7 @@ impl Addition {
         // An expired cluster of this name must not be continued.
         let name = match session.cluster.clone().or(read_contexts(session)?.current) {
             Some(name) => name,
-            None => ClusterSnapshot::nothing(session)?.cluster,
+            None => ClusterSnapshot::unfounded(session)?.cluster,
         };
         if let Err(error) = expiry::destroy_expired(session, &name, wall_clock()).await {
             session.note(&format!("expired machines are left: {}", error.on_one_line()));
@@ -83,12 +83,12 @@ impl Addition {
             Self::read(session, agent::open_if_known(session).await?, founding).await?;
 
         // An edit that the operator has not applied must not rent a machine.
-        if let Some(document) = &addition.known.document
-            && addition.known.connection.is_some()
+        if let Some(document) = &addition.snapshot.document
+            && addition.snapshot.connection.is_some()
             && document[DOCUMENT_KEY].get("default_compute_type").is_none()
             && let Some(name) = in_force(session, document)?["default_compute_type"].as_str()
         {
-            name.clone_into(&mut addition.known.config.default_compute_type);
+            name.clone_into(&mut addition.snapshot.config.default_compute_type);
         }
         Ok(addition)
     }
@@ -128,11 +128,11 @@ impl Addition {
                 })
                 .await?
             }
-            None => ClusterSnapshot::nothing(session)?,
+            None => ClusterSnapshot::unfounded(session)?,
         };
         Ok(Self {
             settings: machines::settings(session, &known),
-            known,
+            snapshot: known,
             first_write: None,
             founding,
         })
@@ -144,7 +144,7 @@ impl Addition {
         compute_type: Option<String>,
         server_type: Option<String>,
     ) -> SpawnRequest {
-        let config = &self.known.config;
+        let config = &self.snapshot.config;
         SpawnRequest {
             compute_type: compute_type.unwrap_or_else(|| config.default_compute_type.clone()),
             server_type: server_type.unwrap_or_else(|| config.default_server_type.clone()),
@@ -156,7 +156,7 @@ impl Addition {
             ttl_ms: None,
             provision: true,
             join: true,
-            cluster: self.known.cluster.clone(),
+            cluster: self.snapshot.cluster.clone(),
         }
     }
 
@@ -165,7 +165,7 @@ impl Addition {
         session: &Session,
         request: &SpawnRequest,
     ) -> Result<Plan, CommandError> {
-        let known = &self.known;
+        let known = &self.snapshot;
         let unfulfilled = self.unfulfilled_requests(&session.home, &request.compute_type)?;
         check_known("compute type", &request.compute_type, known.config.compute_types.keys())?;
         check_known("server type", &request.server_type, known.config.server_types.keys())?;
@@ -174,7 +174,7 @@ impl Addition {
                 .map_err(|error| user(&error).with_hint(error.hint()))?;
         }
         let mut request_ids = unfulfilled.into_iter().chain(new_request_ids());
-        let plan = spawn::plan_spawn(request, &known.world, &mut request_ids)
+        let plan = spawn::plan_spawn(request, &known.state, &mut request_ids)
             .map_err(|error| user(&error))?;
         initial_settings::announce(session, &plan)?;
         Ok(plan)
@@ -187,7 +187,7 @@ impl Addition {
             return;
         }
 
-        let mut records = self.known.world.machines.values();
+        let mut records = self.snapshot.state.machines.values();
         if let Some(record) = records.find(|record| record.name.as_str() == target.destination.host)
             && is_existing_host(&record.compute_type)
             && let Some(MachineAccess::Ssh { destination, via, .. }) = &record.access
@@ -195,7 +195,7 @@ impl Addition {
         {
             // An untrusted machine may have named itself after another host, to get that host's sudo password.
             let is_member =
-                record.node.is_some_and(|node| self.known.world.members.contains_key(&node));
+                record.node.is_some_and(|node| self.snapshot.state.members.contains_key(&node));
             if record.role.is_worker() || !is_member {
                 session.remark(&format!(
                     "{} is not a full member, so this is treated as a host name; for that machine, run \
@@ -216,12 +216,12 @@ impl Addition {
         session: &Session,
         request: &SlaveRequest,
     ) -> Result<Plan, CommandError> {
-        reject_as_workers(session, &self.known.config, &request.targets).await?;
+        reject_as_workers(session, &self.snapshot.config, &request.targets).await?;
         let identity_file = self.settings.identity_file.as_deref();
         let world =
-            with_current_addresses(session, &self.known, &request.targets, identity_file).await;
+            with_current_addresses(session, &self.snapshot, &request.targets, identity_file).await;
         for name in request.targets.iter().filter_map(|target| target.server_type.as_ref()) {
-            check_known("server type", name, self.known.config.server_types.keys())?;
+            check_known("server type", name, self.snapshot.config.server_types.keys())?;
         }
         let plan = spawn::plan_slave(request, &world, &mut new_request_ids())
             .map_err(|error| user(&error))?;
@@ -236,10 +236,10 @@ impl Addition {
         home: &Path,
         compute_type: &str,
     ) -> Result<Vec<RequestId>, CommandError> {
-        if self.known.connection.is_some() {
+        if self.snapshot.connection.is_some() {
             return Ok(Vec::new());
         }
-        let earlier = PendingCluster::load(&Home::new(home), &self.known.cluster)?;
+        let earlier = PendingCluster::load(&Home::new(home), &self.snapshot.cluster)?;
         let mut requests: Vec<_> =
             earlier.into_iter().flat_map(|earlier| earlier.machines).collect();
         requests.retain(|(_, record)| record.compute_type == compute_type);
@@ -258,9 +258,9 @@ impl Addition {
         if !session.dry_run {
             return Ok(());
         }
-        let Self { known, settings, .. } = self;
+        let Self { snapshot: known, settings, .. } = self;
         let executor = machines::executor(session, known, settings.clone(), interrupt.clone())?;
-        let jobs = machine_jobs(plan, &known.world.machines, wall_clock());
+        let jobs = machine_jobs(plan, &known.state.machines, wall_clock());
         if let Err(error) = check_drivers(&executor, &jobs).await {
             session.note(&format!("warning: {}", error.message()));
         }
@@ -276,10 +276,10 @@ impl Addition {
         shows_members: bool,
         interrupt: Interrupt,
     ) -> Result<RunReport, CommandError> {
-        let Self { known, settings, first_write, founding } = self;
+        let Self { snapshot: known, settings, first_write, founding } = self;
         trust::remember(session, settings.identity_file.as_deref().map(trust::ssh_key).as_slice());
         let executor = machines::executor(session, &known, settings, interrupt)?;
-        let mut jobs = machine_jobs(plan, &known.world.machines, wall_clock());
+        let mut jobs = machine_jobs(plan, &known.state.machines, wall_clock());
         check_drivers(&executor, &jobs).await?;
 
         // All machines that one plan creates have the same types.
@@ -289,7 +289,7 @@ impl Addition {
                 &executor,
                 &record.compute_type,
                 &record.server_type,
-                &known.world,
+                &known.state,
             )
             .await?;
         }
@@ -309,7 +309,7 @@ impl Addition {
         }
 
         machines::record_start(session, client.as_ref(), "add", plan).await;
-        let built = executor.build(jobs, client).await?;
+        let built = executor.add_machines(jobs, client).await?;
         if let Some(expiry) = &expiry {
             expiry.update_after_creation(session, &built.outcomes);
         }
@@ -352,7 +352,7 @@ impl Addition {
 
         // The progress display must be gone before the prompt.
         drop(executor);
-        warn_of_shared_host_keys(session, &known.world.machines, &built.outcomes);
+        warn_of_shared_host_keys(session, &known.state.machines, &built.outcomes);
         sudo::offer_agent_access(session, &built.outcomes).await?;
 
         let outcomes: Vec<MachineResult> = built.outcomes.into_iter().map(Into::into).collect();
@@ -436,13 +436,13 @@ async fn founding_lock(session: &Session) -> Result<Option<FileLock>, CommandErr
     {
         return Ok(None);
     }
-    lock_folder(session.home.clone()).await.map(Some)
+    lock_directory(session.home.clone()).await.map(Some)
 }
 
 /// Creates and locks a directory. Waits while another command holds the lock.
-pub(crate) async fn lock_folder(directory: PathBuf) -> Result<FileLock, CommandError> {
+pub(crate) async fn lock_directory(directory: PathBuf) -> Result<FileLock, CommandError> {
     let what = format!("another raptor command that uses {}", directory.display());
-    announced(&what, FileLock::wait_for_folder(&directory)).await.map_err(|error| user(&error))
+    announced(&what, FileLock::wait_for_directory(&directory)).await.map_err(|error| user(&error))
 }
 
 /// Returns the cluster state of `known`, corrected for any address in `targets` that now belongs to a different
@@ -453,15 +453,15 @@ async fn with_current_addresses(
     targets: &[SlaveTarget],
     identity_file: Option<&Path>,
 ) -> ClusterState {
-    let mut world = known.world.clone();
+    let mut world = known.state.clone();
     let Some(connection) = &known.connection else { return world };
     let Ok(members) = connection.client.members().await else { return world };
 
     for target in targets {
         let place = &target.destination;
-        let taken_over = taken_over_at(&world, place, target.via.as_ref());
-        let before = taken_over.and_then(|(_, record)| record.node);
-        let is_unsure = match (taken_over, place.host.parse()) {
+        let previous_machine = machine_at_address(&world, place, target.via.as_ref());
+        let before = previous_machine.and_then(|(_, record)| record.node);
+        let is_unsure = match (previous_machine, place.host.parse()) {
             (None, _) => is_member_address(&members, &addresses(place).await),
             (_, Ok(address)) => {
                 before.is_some_and(|before| may_have_moved(&members, before, address))
@@ -469,7 +469,7 @@ async fn with_current_addresses(
             _ => false,
         };
         // A worker could say that it is another member, and be repaired as that.
-        if !is_unsure || taken_over.is_some_and(|(_, record)| record.role.is_worker()) {
+        if !is_unsure || previous_machine.is_some_and(|(_, record)| record.role.is_worker()) {
             continue;
         }
         let endpoint = Endpoint::Ssh(SshEndpoint {
@@ -482,7 +482,7 @@ async fn with_current_addresses(
             Ok(there) if Some(there.status.node) != before => there.status,
             _ => continue,
         };
-        if let Some((request_id, record)) = taken_over {
+        if let Some((request_id, record)) = previous_machine {
             let now = &there.name;
             let before = &record.name;
             session.note(&format!("{place} now belongs to {now}, not to {before}"));
@@ -542,7 +542,7 @@ fn save_endpoints(session: &Session, built: &BatchReport, connected: Option<&Con
     let accesses =
         built.outcomes.iter().filter(|outcome| outcome.node.is_some() && !outcome.role.is_worker());
     let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
-    endpoint_cache::keep_keys(session, genesis.cluster_id(), accesses, true);
+    endpoint_cache::store_member_keys(session, genesis.cluster_id(), accesses, true);
     let kept = read_contexts(session).and_then(|mut contexts| {
         remember_endpoints(&mut contexts, genesis, &built.outcomes, connected);
         contexts.forget_gone();

@@ -14,7 +14,7 @@ use raptor_machines::ssh::{InstallPaths, openssh};
 use raptor_model::Name;
 use raptor_model::shell::hint_argument;
 use raptor_sys::files::subdirectories;
-use raptor_sys::memory_folder;
+use raptor_sys::memory_directory;
 use serde::Serialize;
 
 use crate::change::{PlannedChange, Prepared};
@@ -22,7 +22,7 @@ use crate::confirm::confirm;
 use crate::connect::contexts::Contexts;
 use crate::connect::endpoint::Endpoint;
 use crate::error::{CommandError, ErrorKind};
-use crate::machines::stop::{release, stop};
+use crate::machines::stop::{release_firewall, stop};
 use crate::session::Session;
 use crate::ui::MessageKind;
 use crate::volumes::with_lost_data;
@@ -110,7 +110,7 @@ pub fn plan(
 
     let mut work =
         find_work(home, &layout).map_err(|error| CommandError::file("read", home, &error))?;
-    let keys = Home::new(home).recovery_folder();
+    let keys = Home::new(home).recovery_directory();
     match keys.read_dir().map(Iterator::count) {
         Ok(count) if count > 0 && !delete_recovery_keys => session.note(&format!(
             "{} is kept, because the clusters' backups cannot be restored without these keys; add \
@@ -181,7 +181,7 @@ async fn perform(
     let home = &session.home;
     stop_agents(&work.stop).await?;
     remove_containers(home).await?;
-    release(session)?;
+    release_firewall(session)?;
     let mut report =
         if work.installed.is_empty() { clean_user_home(home)? } else { uninstall(layout).await? };
     if !report.left.is_empty() {
@@ -193,11 +193,11 @@ async fn perform(
     }
     // All home directories share the SSH directory, so only the default home cleans it.
     if home == Path::new(&InstallPaths::default().home()) {
-        openssh::remove_unused();
+        openssh::remove_unused_control_directory();
     }
     // A directory that still has files stays: `raptor prune` needs the records of temporary machines, and other
     // files are not raptor's.
-    let _ = fs::remove_dir(Home::new(home).temporary_machines_folder());
+    let _ = fs::remove_dir(Home::new(home).temporary_machines_directory());
     let _ = fs::remove_dir(home);
 
     report
@@ -212,12 +212,12 @@ async fn perform(
 /// Deletes the secrets of the tasks in a home without an installation, and reports the data that stays.
 fn clean_user_home(root: &Path) -> io::Result<UninstallReport> {
     for home in homes(root)? {
-        memory_folder::remove(&Home::new(home).memory_link());
+        memory_directory::remove(&Home::new(home).memory_link());
     }
 
     let home = Home::new(root);
-    let mut data = subdirectories(&home.volumes_folder())?;
-    data.extend(subdirectories(&home.snapshots_folder())?);
+    let mut data = subdirectories(&home.volumes_directory())?;
+    data.extend(subdirectories(&home.snapshots_directory())?);
     let kept = data.iter().map(|path| path.display().to_string()).collect();
     Ok(UninstallReport { left: Vec::new(), kept })
 }
@@ -264,7 +264,7 @@ fn find_work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
 
     let mut installed = Vec::new();
     if home == Path::new(&layout.home()) {
-        installed.extend(install::traces(layout).into_iter().map(PathBuf::from));
+        installed.extend(install::installed_paths(layout).into_iter().map(PathBuf::from));
         let command = PathBuf::from(layout.command());
         let is_ours = |target: PathBuf| target.starts_with(layout.library());
         if fs::read_link(&command).is_ok_and(is_ours) {
@@ -294,7 +294,7 @@ async fn uninstall(layout: &InstallPaths) -> Result<UninstallReport, CommandErro
 fn local_volumes(home: &Path) -> Vec<String> {
     let machines = homes(home).unwrap_or_default().into_iter().skip(1);
     let volumes =
-        machines.filter_map(|home| subdirectories(&Home::new(home).volumes_folder()).ok());
+        machines.filter_map(|home| subdirectories(&Home::new(home).volumes_directory()).ok());
     volumes.flatten().map(|path| path.display().to_string()).collect()
 }
 
@@ -350,7 +350,7 @@ mod tests {
             fs::write(path, "").unwrap();
         }
         fs::create_dir_all(root.path().join("usr/local/bin")).unwrap();
-        std::os::unix::fs::symlink(layout.program(), layout.command()).unwrap();
+        std::os::unix::fs::symlink(layout.binary(), layout.command()).unwrap();
 
         let other = tempfile::tempdir().unwrap();
         clean(other.path(), false, &layout).await;

@@ -45,7 +45,7 @@ pub struct ClusterSnapshot {
     /// The provisioning modules that server types can use.
     pub modules: Modules,
     /// The machines, members and data, as the planner takes them.
-    pub world: ClusterState,
+    pub state: ClusterState,
     /// The cluster's document, if one was read from a member or assumed for a restore.
     pub document: Option<Value>,
 }
@@ -69,7 +69,7 @@ impl ClusterSnapshot {
             cluster_id: Some(connection.status.cluster_id),
             config,
             modules,
-            world: ClusterState {
+            state: ClusterState {
                 is_founded: true,
                 machines: trust::machine_records(session, &document),
                 members: members.iter().map(|member| known_member(member, now)).collect(),
@@ -97,23 +97,31 @@ impl ClusterSnapshot {
     /// # Errors
     ///
     /// Fails if the configuration cannot be loaded.
-    pub fn nothing(session: &Session) -> Result<Self, CommandError> {
+    pub fn unfounded(session: &Session) -> Result<Self, CommandError> {
         let document = session.assumed_document.as_deref();
-        let LoadedConfig { config, modules, .. } = configuration::loaded(session, document)?;
+        let LoadedConfig { config, modules, .. } = configuration::load_trusted(session, document)?;
         // The current cluster may have expired, while another has the default name.
         let cluster =
             session.cluster.clone().or_else(|| Contexts::load(&session.home).ok()?.current);
         let cluster = cluster.unwrap_or_else(|| config.cluster.name.clone());
         let world = ClusterState::default();
         let document = document.cloned();
-        Ok(Self { connection: None, cluster, cluster_id: None, config, modules, world, document })
+        Ok(Self {
+            connection: None,
+            cluster,
+            cluster_id: None,
+            config,
+            modules,
+            state: world,
+            document,
+        })
     }
 
     /// Builds a snapshot from the machines that the drivers list, for use when no agent is running. Returns `None`
     /// if the cluster is unknown or has no machines.
     pub(crate) async fn from_drivers(session: &Session) -> Result<Option<Self>, CommandError> {
         let contexts = read_contexts(session)?;
-        let LoadedConfig { config, modules, .. } = configuration::loaded(session, None)?;
+        let LoadedConfig { config, modules, .. } = configuration::load_trusted(session, None)?;
         let name = session.cluster.clone().or_else(|| contexts.current.clone());
         let name = name.unwrap_or_else(|| config.cluster.name.clone());
         let genesis = contexts.contexts.get(&name).and_then(|context| context.genesis.clone());
@@ -153,7 +161,7 @@ impl ClusterSnapshot {
             cluster_id: Some(cluster_id),
             config,
             modules,
-            world: ClusterState { is_founded: true, machines, ..ClusterState::default() },
+            state: ClusterState { is_founded: true, machines, ..ClusterState::default() },
             document: None,
         }))
     }
@@ -175,11 +183,11 @@ impl ClusterSnapshot {
         let Some(connection) = &self.connection else { return Ok(false) };
         let document = connection.client.document().await?;
         let members = connection.client.members().await?;
-        let rules = configuration::loaded(session, Some(&document))?.config.rules;
+        let rules = configuration::load_trusted(session, Some(&document))?.config.rules;
         Ok(machines(&document)
             .keys()
-            .any(|request_id| !self.world.machines.contains_key(request_id))
-            || members.iter().any(|member| !self.world.members.contains_key(&member.id))
+            .any(|request_id| !self.state.machines.contains_key(request_id))
+            || members.iter().any(|member| !self.state.members.contains_key(&member.id))
             || rules.keys().any(|name| !self.config.rules.contains_key(name)))
     }
 
@@ -188,7 +196,7 @@ impl ClusterSnapshot {
     pub(crate) fn is_throwaway(&self) -> bool {
         self.document
             .as_ref()
-            .is_some_and(|document| throwaway::is_throwaway(document, &self.world))
+            .is_some_and(|document| throwaway::is_throwaway(document, &self.state))
     }
 
     /// Returns whether this is a temporary cluster that was never founded, because the first `spawn --ttl` was
@@ -205,15 +213,15 @@ impl ClusterSnapshot {
     /// Returns whether `plan` evicts every member, and so ends the cluster.
     pub(crate) fn ends_with(&self, plan: &Plan) -> bool {
         let evicted = evicted(plan);
-        self.world.members.keys().all(|node| evicted.contains(node))
+        self.state.members.keys().all(|node| evicted.contains(node))
     }
 
     /// Connects to a member that stays, if `plan` evicts the connected member but not all members. Returns `None`
     /// otherwise, or if no such member is reachable.
     pub(crate) async fn other_member(&self, session: &Session, plan: &Plan) -> Option<Connection> {
         let evicted = evicted(plan);
-        let executor = self.world.executor.filter(|executor| evicted.contains(executor))?;
-        if self.world.members.keys().all(|node| evicted.contains(node) || *node == executor) {
+        let executor = self.state.executor.filter(|executor| evicted.contains(executor))?;
+        if self.state.members.keys().all(|node| evicted.contains(node) || *node == executor) {
             return None;
         }
         agent::open_excluding(session, &self.cluster, &evicted).await
@@ -230,7 +238,7 @@ impl ClusterSnapshot {
     ) -> Vec<Endpoint> {
         // The home is gone if the plan destroyed the machine that this command ran on.
         if !session.home.exists() {
-            openssh::remove_unused();
+            openssh::remove_unused_control_directory();
             return Vec::new();
         }
 
@@ -249,7 +257,7 @@ impl ClusterSnapshot {
         let mut unreached = Vec::new();
         let forgotten = read_contexts(session).and_then(|mut contexts| {
             for request_id in &gone {
-                let Some(record) = self.world.machines.get(request_id) else { continue };
+                let Some(record) = self.state.machines.get(request_id) else { continue };
                 let Some(access) = &record.access else { continue };
                 let spawned =
                     if is_existing_host(&record.compute_type) { None } else { Some(*request_id) };
@@ -260,8 +268,8 @@ impl ClusterSnapshot {
             }
 
             let all_done = outcomes.iter().all(|outcome| outcome.failure.is_none());
-            let none_left = gone.len() == self.world.machines.len()
-                && outcomes.len() >= self.world.members.len();
+            let none_left = gone.len() == self.state.machines.len()
+                && outcomes.len() >= self.state.members.len();
             if all_done && none_left && self.connection.is_none() {
                 unreached =
                     contexts.contexts.get(&self.cluster).map(added_hosts).unwrap_or_default();

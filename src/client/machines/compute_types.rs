@@ -47,7 +47,7 @@ pub async fn configured(session: &Session) -> Result<Vec<ComputeTypeSummary>, Co
         Some(connection) => Some(connection.client.sections(&[CONFIG]).await?),
         None => None,
     };
-    let config = configuration::as_written(session, document.as_ref())?.config;
+    let config = configuration::load_with_untrusted(session, document.as_ref())?.config;
     let usable = config.compute_types.iter().filter(|(_, compute_type)| compute_type.available);
     Ok(usable
         .map(|(name, compute_type)| ComputeTypeSummary {
@@ -95,7 +95,7 @@ async fn open_driver(
     let (LoadedConfig { config, .. }, secrets) =
         config_and_secrets(session, trust::is_for_drivers).await?;
     let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
-    let directory = Home::new(&session.home).new_machines_folder();
+    let directory = Home::new(&session.home).new_machines_directory();
     let settings = driver_settings(&config, &name)?;
     session
         .infrastructure
@@ -110,7 +110,7 @@ async fn config_and_secrets(
     is_used: impl Fn(&Setting) -> bool,
 ) -> Result<(LoadedConfig, SecretLookup), CommandError> {
     let Some(connection) = agent::open_if_any(session).await? else {
-        return Ok((configuration::loaded(session, None)?, compute::no_secrets()));
+        return Ok((configuration::load_trusted(session, None)?, compute::no_secrets()));
     };
     let document = connection.client.sections(&[CLUSTER, CONFIG, SECRETS]).await?;
     let secrets = secrets::open(session, &document, connection.status.cluster_id)?;
@@ -162,10 +162,12 @@ impl ImageBuild {
             ));
             return Err(error.with_hint("choose a Docker compute type with --compute-type"));
         }
-        needs::check_pair(
+        needs::check_types_fit(
             session,
-            (&config, &modules),
-            (compute_type.as_str(), server_type.as_str()),
+            &config,
+            &modules,
+            compute_type.as_str(),
+            server_type.as_str(),
         )
         .await?;
         Ok(Self { compute_type, server_type, image, config, modules, secrets })
@@ -208,7 +210,7 @@ pub(crate) async fn destroy_leftovers(
     progress: Arc<dyn Progress>,
     interrupt: Interrupt,
 ) -> Result<usize, CommandError> {
-    if !Home::new(&session.home).temporary_machines_folder().exists() {
+    if !Home::new(&session.home).temporary_machines_directory().exists() {
         return Ok(0);
     }
     let (LoadedConfig { config, modules, .. }, secrets) =
@@ -238,7 +240,7 @@ fn executor(
         modules,
         secrets,
         settings: ExecutorSettings {
-            concurrent: 1,
+            max_parallel: 1,
             identity_file: None,
             sudo: SudoAuth::default(),
             force: false,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::request::GetSshInfo;
-use raptor_api::snapshots::{DrainMember, GetComputers, Moved, PlanMoves};
+use raptor_api::snapshots::{DrainMember, GetHosts, Moved, PlanMoves};
 use raptor_api::{
     AgentError, ApiClient, AppStatus, ReportedState, ServiceKind, ServiceReport, TaskReport,
     WriteRequest,
@@ -187,7 +187,7 @@ pub async fn plan_drain(
     }
 
     let mut scope = DrainScope::default();
-    let affected = client.call(&GetComputers).await?.with_guests([member.id]);
+    let affected = client.call(&GetHosts).await?.with_guests([member.id]);
     for member in members.iter().filter(|member| affected.contains(&member.id)) {
         scope.members.insert(member.id, member.name.clone());
     }

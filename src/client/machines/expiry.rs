@@ -19,7 +19,7 @@ use raptor_machines::recovery_key;
 use raptor_model::{MachineAccess, MachineRecord, Name, RequestId, Timestamp};
 use raptor_store::document::SECRETS;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{create_folder, write_atomic};
+use raptor_sys::files::{create_directory, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -77,7 +77,7 @@ pub(crate) fn check(
             && record.lifecycle.expires_at.is_none_or(|at| at > wall_clock().after(ttl))
     };
     let is_in_home = entry.driver == "plugin" || setting("token_file").is_some();
-    if is_shared || (is_in_home && known.world.machines.values().any(is_helper)) {
+    if is_shared || (is_in_home && known.state.machines.values().any(is_helper)) {
         return Ok(());
     }
 
@@ -124,7 +124,7 @@ impl Expiry {
     pub fn schedule(&self, session: &Session) -> Result<(), CommandError> {
         let path = self.path(&session.home);
         if !path.exists() {
-            create_folder(&expiry_directory(&session.home)).map_err(|error| user(&error))?;
+            create_directory(&expiry_directory(&session.home)).map_err(|error| user(&error))?;
             let text = serde_json::to_vec(self).map_err(|error| user(&error))?;
             write_atomic(&path, &text).map_err(|error| user(&error))?;
         }
@@ -174,7 +174,7 @@ impl Expiry {
         }
 
         if let Some(settings) = &self.settings {
-            let directory = Home::new(&session.home).new_machines_folder();
+            let directory = Home::new(&session.home).new_machines_directory();
             let driver =
                 compute::open_with(&self.compute_type, settings, &directory, compute::no_secrets());
             let driver = driver.map_err(|error| user(&error))?;

@@ -24,7 +24,7 @@ pub(crate) fn announce(session: &Session, members: &[Member]) {
 
 /// Warns that remote full members can run commands on this host, unless its `accept` settings forbid that.
 pub fn warn(session: &Session) {
-    let Ok(loaded) = configuration::loaded(session, None) else { return };
+    let Ok(loaded) = configuration::load_trusted(session, None) else { return };
     let accept = loaded.config.accept;
     if accept.commands || accept.hooks || accept.tasks {
         session.remark(&format!(

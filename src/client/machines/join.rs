@@ -123,7 +123,7 @@ pub async fn join(
     let host = name;
     let (name, mut notes) =
         entered.inspect_err(|_| progress.failed(host.as_str(), "not joined"))?;
-    notes.extend(member_overview::why_renamed(&host, &name));
+    notes.extend(member_overview::rename_notice(&host, &name));
     progress.done(name.as_str(), "joined");
     Ok(vec![MachineResult {
         machine: name.to_string(),
@@ -249,7 +249,7 @@ fn join_error(error: &JoinError) -> CommandError {
     let command_error = CommandError::caused(ErrorKind::Remote, error);
     match error {
         JoinError::Refused { .. } => command_error.with_hint(NEW_TICKET),
-        JoinError::NoAnswer { .. } => command_error.with_hint(
+        JoinError::NoResponse { .. } => command_error.with_hint(
             "check that the member is running and that UDP reaches it, or get a ticket from another member",
         ),
         _ => command_error,
@@ -279,10 +279,10 @@ async fn ask_for_ticket(
     };
     let (host, sudo) = ssh_login::open_host(session, &destination.clone().into())
         .await
-        .map_err(|cause| failed(cause.why))?;
+        .map_err(|cause| failed(cause.message))?;
 
     let layout = InstallPaths::default();
-    let binary = layout.program();
+    let binary = layout.binary();
     let home = layout.home();
     let words = ["-o", "json", "ticket", "create", "--uses", "1", "--ttl", "10m"];
     let mut command = Command::new([binary.as_str(), "--home", &home].into_iter().chain(words));
@@ -388,7 +388,7 @@ fn provision_spec(
         is_new: false,
         modules: executor.module_inputs(server_type)?,
         join: Some(AgentSpec {
-            program: executor.program()?,
+            binary: executor.own_binary()?,
             init,
             health_timeout: HEALTH_TIMEOUT_DEFAULT,
         }),

@@ -48,7 +48,7 @@ pub async fn spawn_and_keep(
     min: u32,
     mut interrupt: Interrupt,
 ) -> Result<MachineChange<'_>, CommandError> {
-    let known = &addition.known;
+    let known = &addition.snapshot;
     let nesting = if request.compute_type == POOL {
         pool::spawn::check(known, &request)?;
         if request.name.is_some() {
@@ -61,7 +61,7 @@ pub async fn spawn_and_keep(
         choose_nesting(session, known, &request, min).await?
     };
 
-    let keep = plan_keep(&request, min, nesting, &known.world, &known.config.rules);
+    let keep = plan_keep(&request, min, nesting, &known.state, &known.config.rules);
     let mut keep = keep.map_err(|error| user(&error))?;
     if request.compute_type == POOL {
         // Only members take spare hosts over, so the rule creates all machines.
@@ -72,13 +72,14 @@ pub async fn spawn_and_keep(
             keep.count = 1;
         }
         // Only this command sees the change, so the containers get no engine of their own.
-        if let Some(server_type) = addition.known.config.server_types.get_mut(&request.server_type)
+        if let Some(server_type) =
+            addition.snapshot.config.server_types.get_mut(&request.server_type)
         {
             server_type.modules.push(DOCKER_MODULE.to_owned());
         }
     }
 
-    let known = &addition.known;
+    let known = &addition.snapshot;
     let image = if nesting.is_nested() {
         Some(GuestImage::choose(session, known, &request).await?)
     } else {
@@ -88,7 +89,7 @@ pub async fn spawn_and_keep(
     let mut plan =
         if keep.count == 0 { Plan::default() } else { addition.plan_spawn(session, &request)? };
     addition.check_dry_run(session, &plan, &interrupt).await?;
-    let compute_type = keep.rule.sources(&request.compute_type).concat();
+    let compute_type = keep.rule.candidate_compute_types(&request.compute_type).concat();
     let rule = keep.name.clone();
     let ttl_ms = request.ttl_ms;
     plan.push(PlanAction::Keep { rule, min, compute_type, ttl_ms }, "--keep was given");
@@ -150,7 +151,7 @@ pub async fn spawn_and_keep(
 /// others.
 async fn choose_nesting(
     session: &Session,
-    ClusterSnapshot { config, modules, world, .. }: &ClusterSnapshot,
+    ClusterSnapshot { config, modules, state: world, .. }: &ClusterSnapshot,
     SpawnRequest { compute_type, server_type, count, .. }: &SpawnRequest,
     min: u32,
 ) -> Result<Nesting, CommandError> {
@@ -180,7 +181,7 @@ async fn choose_nesting(
         Nesting::InsideDockerHost => &config.default_server_type,
         Nesting::InsideFirst => server_type,
     };
-    needs::check_pair(session, (config, modules), (INNER_COMPUTE_TYPE, inner_type)).await?;
+    needs::check_types_fit(session, config, modules, INNER_COMPUTE_TYPE, inner_type).await?;
     Ok(nesting)
 }
 
@@ -197,7 +198,7 @@ fn makes_guests(config: &Config, compute_type: &str) -> bool {
 async fn has_docker_host(known: &ClusterSnapshot) -> bool {
     let Some(connection) = &known.connection else { return false };
     let probes =
-        known.world.members.keys().map(|node| {
+        known.state.members.keys().map(|node| {
             connection.client.run(*node, vec!["docker".to_owned(), "version".to_owned()])
         });
     join_all(probes).await.iter().any(|status| matches!(status, Ok(Some(0))))

@@ -224,7 +224,10 @@ impl Target {
     }
 
     /// Opens a shell locally or over SSH, without the agent. Returns `None` if no login is known.
-    pub async fn direct(&self, session: &Session) -> Option<Result<Shell, FailureCause>> {
+    pub async fn open_direct_shell(
+        &self,
+        session: &Session,
+    ) -> Option<Result<Shell, FailureCause>> {
         let endpoint = self.endpoint.as_ref()?;
         let opening = async {
             if let Endpoint::Unix(socket) = endpoint {
@@ -248,7 +251,7 @@ impl Target {
 
             // sudo may reject the login only when something is run.
             let loaded =
-                configuration::loaded(session, None).map_err(|error| error.on_one_line())?;
+                configuration::load_trusted(session, None).map_err(|error| error.on_one_line())?;
             let timeout = loaded.config.ssh.connect_timeout();
             host.run(Command { sudo, timeout, ..Command::new(["sh"]) }).await?;
             Ok(Shell { transport: Transport::Host { host, sudo }, variables: "home=".to_owned() })
@@ -261,7 +264,10 @@ impl Target {
     /// # Errors
     ///
     /// Fails if that agent is unreachable or rejects commands.
-    pub async fn through_agent(&self, client: Option<&ApiClient>) -> Result<Shell, FailureCause> {
+    pub async fn open_agent_shell(
+        &self,
+        client: Option<&ApiClient>,
+    ) -> Result<Shell, FailureCause> {
         let (client, member) = match (client, &self.member) {
             (Some(client), Some(member)) if self.is_alive() => (client, member),
             _ => return Err("its agent is unreachable".to_owned().into()),
@@ -317,7 +323,7 @@ impl Shell {
              3<&0 </dev/null\n",
             self.variables,
             paths.home(),
-            paths.program()
+            paths.binary()
         );
         let argv = vec!["sh".to_owned()];
         match &self.transport {

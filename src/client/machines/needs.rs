@@ -20,10 +20,12 @@ const WARNING: &str = "warning: these containers must be privileged to run conta
 
 /// Checks that machines of `compute_type` can run the modules of `server_type`. Unknown names and invalid driver
 /// settings pass, because other checks report them.
-pub async fn check_pair(
+pub async fn check_types_fit(
     session: &Session,
-    (config, modules): (&Config, &Modules),
-    (compute_type, server_type): (&str, &str),
+    config: &Config,
+    modules: &Modules,
+    compute_type: &str,
+    server_type: &str,
 ) -> Result<(), CommandError> {
     check_local(config, modules, compute_type, server_type)?;
     if let Ok(driver) = open_driver(session, config, compute_type, no_secrets()) {
@@ -45,7 +47,7 @@ pub(crate) async fn agree_to_nesting(
     cluster: &ClusterState,
 ) -> Result<(), CommandError> {
     // Machines that exist already have no driver.
-    let Ok(driver) = executor.compute(compute_type) else { return Ok(()) };
+    let Ok(driver) = executor.driver(compute_type) else { return Ok(()) };
     let rights = rights_for(driver.as_ref(), executor.config(), executor.modules(), server_type);
     if !rights.await?.contains(&Need::Nesting) {
         return Ok(());
@@ -67,7 +69,7 @@ async fn are_all_members_on_this_host(executor: &MachineExecutor, cluster: &Clus
     for (name, entry) in &executor.config().compute_types {
         if [LOCAL_DRIVER, "docker", "vagrant"].contains(&entry.driver.as_str())
             && cluster.machines.values().any(|record| record.compute_type == *name)
-            && let Ok(driver) = executor.compute(name)
+            && let Ok(driver) = executor.driver(name)
             && let Ok(scope) = driver.scope().await
         {
             scopes.insert(name, scope);

@@ -32,7 +32,8 @@ pub struct PluginStatus {
 
 /// Runs each installed plug-in to get its description.
 pub async fn installed_plugins(session: &Session) -> Vec<PluginStatus> {
-    let directories = process::plugin_folders(None, &Home::new(&session.home).drivers_folder());
+    let directories =
+        process::plugin_directories(None, &Home::new(&session.home).drivers_directory());
     join_all(process::find_all(&directories).into_iter().map(describe_plugin)).await
 }
 

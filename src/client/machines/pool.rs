@@ -61,7 +61,8 @@ impl<'g> Pool<'g> {
     /// Fails if the member is unreachable or the configuration is invalid.
     pub async fn read(session: &'g Session, client: &ApiClient) -> Result<Self, CommandError> {
         let document = client.sections(&[CONFIG, MACHINES, MEMBERS, SECRETS]).await?;
-        let mut hosts = spare_hosts(&configuration::as_written(session, Some(&document))?.config);
+        let mut hosts =
+            spare_hosts(&configuration::load_with_untrusted(session, Some(&document))?.config);
         // The members do not know the hosts that are only in this host's own configuration file.
         hosts.retain(|name, _| fields::setting(&host_path(name)).exists(&document));
 

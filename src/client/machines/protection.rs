@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
 use raptor_api::deploy::records;
-use raptor_api::snapshots::{GetComputers, ListSnapshots, PlanEvacuation, TakeSnapshot};
+use raptor_api::snapshots::{GetHosts, ListSnapshots, PlanEvacuation, TakeSnapshot};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{CopyStatus, SnapshotKind};
 use raptor_model::{NodeId, Status, Timestamp};
@@ -32,7 +32,7 @@ pub(crate) async fn copy_moved_volumes(
 ) -> Result<(), CommandError> {
     for MissingCopy { group, candidates } in find_missing_copies(client, removal).await? {
         let names = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
-        let mut outcome = Err(SnapshotError::NoHolder);
+        let mut outcome = Err(SnapshotError::NoDestination);
         for holder in candidates {
             session.note(&format!("copy {names} to another remaining member"));
             let request = TakeSnapshot {
@@ -67,7 +67,7 @@ async fn find_missing_copies(
     removal: &PlanEvacuation,
 ) -> Result<Vec<MissingCopy>, CommandError> {
     let apps = records(&client.app_sections().await?);
-    let hosts = client.call(&GetComputers).await?;
+    let hosts = client.call(&GetHosts).await?;
     let mut leaving: BTreeSet<NodeId> = removal.leaving.keys().copied().collect();
     for host in &removal.destroyed {
         leaving.extend(hosts.nested_in(*host));
@@ -108,7 +108,7 @@ pub async fn warn_of_unprotected_snapshots(
     let responses = tokio::try_join!(
         client.app_sections(),
         client.call(&ListSnapshots),
-        client.call(&GetComputers)
+        client.call(&GetHosts)
     );
     let (document, listed, hosts) = match responses {
         Ok(responses) => responses,

@@ -53,7 +53,7 @@ use crate::volumes::with_lost_data;
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long `destroy --all` waits to learn which snapshot repositories are redundant.
-const STORES_TIMEOUT: Duration = Duration::from_secs(30);
+const REPOSITORIES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state of a command that removes machines. The cluster is read once, and used for both planning and
 /// performing.
@@ -100,13 +100,13 @@ impl Removal {
             Err(error) => ClusterSnapshot::from_drivers(session).await?.ok_or(error)?,
         };
         let hint = "`raptor members` lists all members; `raptor service rm APP` removes an app";
-        let plan = remove::plan_destroy(request, &known.world)
+        let plan = remove::plan_destroy(request, &known.state)
             .map_err(|error| user(&error).with_hint(hint))?;
-        remove::check_full_member_stays(&plan, &known.world).map_err(|error| user(&error))?;
+        remove::check_full_member_stays(&plan, &known.state).map_err(|error| user(&error))?;
 
         let mut rules = known.config.rules.clone();
         rules.retain(|_, rule| !rule.has_ended(wall_clock()));
-        for replacement in remove::replacements(&plan, &known.world, &rules) {
+        for replacement in remove::replacements(&plan, &known.state, &rules) {
             session.note(&replacement);
         }
         let has_modules = |name: &str| {
@@ -115,7 +115,7 @@ impl Removal {
                 server_type.modules.iter().any(|module| module != BASIC_MODULE)
             })
         };
-        for leftover in remove::leftovers(&plan, &known.world, has_modules) {
+        for leftover in remove::leftovers(&plan, &known.state, has_modules) {
             session.note(&leftover);
         }
 
@@ -136,9 +136,9 @@ impl Removal {
         let known =
             ClusterSnapshot::fetch(session, agent::open(session).await?, trust::is_for_machines)
                 .await?;
-        let left = machines.iter().filter(|id| known.world.machines.contains_key(id));
+        let left = machines.iter().filter(|id| known.state.machines.contains_key(id));
         let request = DestroyRequest::Named(left.map(ToString::to_string).collect());
-        let plan = remove::plan_destroy(&request, &known.world).map_err(|error| user(&error))?;
+        let plan = remove::plan_destroy(&request, &known.state).map_err(|error| user(&error))?;
         Ok((Self { known, uninstalls: true, is_all: false, force: false, evacuation: None }, plan))
     }
 
@@ -162,7 +162,7 @@ impl Removal {
             restart_timeout: Duration::from_millis(known.config.fleet.replace_stopped_after_ms),
             now: wall_clock(),
         };
-        let pruned = remove::plan_prune(&request, &known.world)
+        let pruned = remove::plan_prune(&request, &known.state)
             .map_err(|error| user(&error).with_hint(prune_hint(&error)))?;
         for reason in &pruned.kept {
             session.note(reason);
@@ -200,7 +200,7 @@ impl Removal {
         }
 
         let settings = ExecutorSettings {
-            concurrent: DESTROY_CONCURRENT,
+            max_parallel: DESTROY_CONCURRENT,
             force: self.force,
             ..machines::settings(session, known)
         };
@@ -214,7 +214,7 @@ impl Removal {
         let client = connection.map(|connection| connection.client.clone());
         let data = match self.evacuation.clone().zip(client.as_ref()) {
             Some((evacuation, client)) => evacuation.perform(session, client, &interrupt).await?,
-            None => plan_stores_only(known, plan).await,
+            None => plan_repositories_only(known, plan).await,
         };
 
         // After an interrupted `destroy --all` the fleet is still paused.
@@ -227,9 +227,9 @@ impl Removal {
         }
         let context = DestroyContext {
             plan,
-            known: &known.world.machines,
+            known: &known.state.machines,
             cluster,
-            executor: connection.map(|connection| connection.status.node),
+            connected_member: connection.map(|connection| connection.status.node),
             ends_cluster: known.ends_with(plan),
             has_rules,
             uninstalls: self.uninstalls,
@@ -238,7 +238,7 @@ impl Removal {
                 .as_ref()
                 .is_some_and(|evacuation| !evacuation.is_forced()),
             own: known.local_member(session),
-            redundant_stores: data.redundant_stores,
+            redundant_repositories: data.redundant_stores,
         };
 
         let command = if self.uninstalls { "destroy" } else { "prune" };
@@ -290,7 +290,7 @@ impl Removal {
         };
         let question = match &self.evacuation {
             Some(evacuation) => evacuation.question(question),
-            None => with_lost_data(question, &self.known.world.lost_data(plan)),
+            None => with_lost_data(question, &self.known.state.lost_data(plan)),
         };
         confirm(session, &question).await?;
         // The user may have taken hours to confirm. A machine that the plan lacks would be forgotten with its
@@ -316,7 +316,7 @@ async fn plan_evacuation(
     let mut request = evacuation_request(known, plan);
     let mut unreachable = request.destroyed.clone();
     unreachable
-        .retain(|node| known.world.members.get(node).is_some_and(|member| !member.is_alive()));
+        .retain(|node| known.state.members.get(node).is_some_and(|member| !member.is_alive()));
     if !unreachable.is_empty() {
         request.vanished = ask_drivers(session, known, &unreachable, has_vanished).await;
     }
@@ -332,13 +332,13 @@ async fn plan_evacuation(
 
 /// Finds the redundant snapshot repositories for a removal that moves no data. If the cluster cannot tell, all
 /// repositories stay.
-async fn plan_stores_only(known: &ClusterSnapshot, plan: &Plan) -> EvacuationPlan {
+async fn plan_repositories_only(known: &ClusterSnapshot, plan: &Plan) -> EvacuationPlan {
     let request = evacuation_request(known, plan);
     let has_added_machines = request.leaving.len() > request.destroyed.len();
     if has_added_machines
         && let Some(connection) = &known.connection
         && let Ok(Ok(data)) =
-            tokio::time::timeout(STORES_TIMEOUT, connection.client.call(&request)).await
+            tokio::time::timeout(REPOSITORIES_TIMEOUT, connection.client.call(&request)).await
     {
         return EvacuationPlan {
             redundant_stores: data.redundant_stores,
@@ -355,7 +355,7 @@ fn evacuation_request(known: &ClusterSnapshot, plan: &Plan) -> PlanEvacuation {
             PlanAction::Evict { node, name } => (Some(*node), name),
             PlanAction::Destroy { request_id, name, .. }
             | PlanAction::Forget { request_id, name, .. } => {
-                (known.world.machines.get(request_id).and_then(|machine| machine.node), name)
+                (known.state.machines.get(request_id).and_then(|machine| machine.node), name)
             }
             _ => continue,
         };
@@ -378,9 +378,9 @@ async fn read_cluster(
             ClusterSnapshot::fetch(session, connection, trust::is_for_machines).await
         }
         // The founding may have been interrupted: the machines exist, but no member knows them.
-        None => {
-            ClusterSnapshot::from_drivers(session).await?.ok_or_else(|| agent::none(session).into())
-        }
+        None => ClusterSnapshot::from_drivers(session)
+            .await?
+            .ok_or_else(|| agent::no_endpoint_error(session).into()),
     }
 }
 
@@ -458,10 +458,10 @@ struct DriverListing {
 /// machine is not running.
 async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
     let is_gone = |node: &NodeId| {
-        let member = known.world.members.get(node);
+        let member = known.state.members.get(node);
         member.is_some_and(|member| matches!(member.status, Status::Failed | Status::Left))
     };
-    let gone: BTreeSet<NodeId> = known.world.members.keys().copied().filter(is_gone).collect();
+    let gone: BTreeSet<NodeId> = known.state.members.keys().copied().filter(is_gone).collect();
     let Some(connection) = &known.connection else { return };
     if gone.is_empty() {
         return;
@@ -470,7 +470,7 @@ async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
     let reachable: BTreeSet<NodeId> =
         others(session, connection).await.iter().map(|other| other.status.node).collect();
     let stopped = ask_drivers(session, known, &gone, is_stopped).await;
-    for (node, member) in known.world.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
+    for (node, member) in known.state.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
         if reachable.contains(node) {
             member.checked = Checked::Answers;
         } else if stopped.contains(node) {
@@ -489,7 +489,7 @@ async fn ask_drivers(
     let (Some(cluster), Ok(secrets)) = (known.cluster_id, known.secrets(session)) else {
         return BTreeSet::new();
     };
-    let machines = &known.world.machines;
+    let machines = &known.state.machines;
     let of_gone = || {
         machines.iter().filter(|(_, record)| record.node.is_some_and(|node| gone.contains(&node)))
     };
@@ -616,7 +616,7 @@ pub(crate) async fn is_nothing_left(session: &Session) -> Result<bool, CommandEr
     if !agent::means_listed_cluster(session) {
         return Ok(false);
     }
-    let config = configuration::loaded(session, None)?.config;
+    let config = configuration::load_trusted(session, None)?.config;
     let name = session.cluster.clone().or(read_contexts(session)?.current);
     let name = name.unwrap_or_else(|| config.cluster.name.clone());
     if session.yes {
@@ -648,7 +648,7 @@ fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
 async fn check_host(session: &Session, endpoint: &SshEndpoint, genesis: &Genesis) -> HostState {
     let (host, sudo) = match ssh_login::open_host(session, endpoint).await {
         Ok(host) => host,
-        Err(cause) => return HostState::Unknown(cause.why),
+        Err(cause) => return HostState::Unknown(cause.message),
     };
     let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
     let mut command = Command::new(["cat", path.as_str()]);
@@ -706,7 +706,7 @@ async fn uninstall_host(
                 Err(UninstallError::Raptor(reason)) => Some(reason),
                 Err(other @ UninstallError::OtherMachine) => Some(other.summary()),
             },
-            Err(cause) => Some(cause.why),
+            Err(cause) => Some(cause.message),
         },
     };
     let done = if details.is_empty() { "nothing is left" } else { "raptor uninstalled" };

@@ -14,7 +14,7 @@ use raptor_planner::machines::{BlockReason, FleetPlan, GuestKind};
 use raptor_sys::retry::retry_until;
 use raptor_sys::wait::announced;
 
-use crate::confirm::agrees;
+use crate::confirm::ask_yes_no;
 use crate::error::CommandError;
 use crate::session::Session;
 
@@ -43,7 +43,7 @@ pub(crate) async fn ask_for_privileges(
     if session.yes {
         session.alert("--yes or RAPTOR_YES allows that");
     }
-    agrees(session, "allow privileged containers").await.map(Some)
+    ask_yes_no(session, "allow privileged containers").await.map(Some)
 }
 
 /// Returns whether `rule` may create members as containers that have to run containers themselves.
@@ -55,7 +55,7 @@ fn may_need_privileges(loaded: &LoadedConfig, rule: &ScalingRule, members: &[Mem
         return false;
     }
 
-    let sources = rule.sources(&config.default_compute_type);
+    let sources = rule.candidate_compute_types(&config.default_compute_type);
     let installed =
         modules_of(config, modules, rule.server_type().unwrap_or(&config.default_server_type));
     if installed.iter().any(|module| module.manifest.needs.contains(&Need::Nesting)) {

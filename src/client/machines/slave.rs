@@ -51,14 +51,14 @@ pub async fn plan(
     }
     remove_duplicates(&mut targets);
 
-    addition.settings.concurrent = options.concurrent;
+    addition.settings.max_parallel = options.concurrent;
     addition.settings.force = options.force;
     let request = SlaveRequest {
         targets,
-        server_type: addition.known.config.default_server_type.clone(),
+        server_type: addition.snapshot.config.default_server_type.clone(),
         provision: options.provision,
         join: options.join,
-        cluster: addition.known.cluster.clone(),
+        cluster: addition.snapshot.cluster.clone(),
     };
     let plan = addition.plan_slave(session, &request).await?;
     Ok(machines::change(session, plan, async move |plan| {
@@ -72,7 +72,7 @@ async fn unlock_key(
     destination: &SshDestination,
     identity_file: Option<PathBuf>,
 ) -> Result<(), CommandError> {
-    let ssh = configuration::loaded(session, None)?.config.ssh;
+    let ssh = configuration::load_trusted(session, None)?.config.ssh;
     let mut target = SshTarget::new(destination.clone(), session.known_hosts());
     target.identity_file = identity_file.or(ssh.identity_file);
     target.config_file = ssh.config_file;

@@ -59,12 +59,18 @@ pub async fn plan(
         ..addition.spawn_request(options.compute_type, options.server_type)
     };
 
-    let ClusterSnapshot { config, modules, .. } = &addition.known;
+    let ClusterSnapshot { config, modules, .. } = &addition.snapshot;
     if request.provision {
-        let types = (request.compute_type.as_str(), request.server_type.as_str());
-        needs::check_pair(session, (config, modules), types).await?;
+        needs::check_types_fit(
+            session,
+            config,
+            modules,
+            request.compute_type.as_str(),
+            request.server_type.as_str(),
+        )
+        .await?;
     }
-    let known = &addition.known;
+    let known = &addition.snapshot;
     if let Some(ttl) = options.ttl {
         expiry::check(session, known, &request.compute_type, ttl)?;
     }

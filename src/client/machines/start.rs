@@ -183,7 +183,7 @@ pub async fn perform(session: &Session, context: Option<Context>) -> Result<Star
     let settle_timeout = if is_awaited { SETTLE_TIMEOUT } else { Duration::ZERO };
     let members = match connection {
         Ok(Some(connection)) => settled_members(&connection, settle_timeout).await,
-        Ok(None) => Err(agent::none(session).into()),
+        Ok(None) => Err(agent::no_endpoint_error(session).into()),
         Err(error) => Err(error),
     };
     let down =
@@ -257,8 +257,8 @@ fn stopped_here(session: &Session, context: Option<&Context>) -> Vec<StoppedAgen
     let wanted = session.cluster.as_ref().and(context);
     let wanted = wanted.and_then(|context| context.genesis.as_ref());
     let clusters = match wanted {
-        Some(genesis) => vec![home.machines_folder().join(genesis.cluster_id().to_string())],
-        None => visible_directories(&home.machines_folder()),
+        Some(genesis) => vec![home.machines_directory().join(genesis.cluster_id().to_string())],
+        None => visible_directories(&home.machines_directory()),
     };
     let machines = clusters.iter().flat_map(|cluster| visible_directories(cluster)).map(Home::new);
     let machines = machines.filter(is_stopped);
@@ -390,7 +390,9 @@ async fn stopped_machines(
         let current = connection.client.sections(&[CLUSTER, CONFIG, MACHINES, SECRETS]).await?;
         // Include members that still count as alive, because the others notice a stop only after some seconds.
         let mut wanted = machines(&current);
-        wanted.retain(|_, record| record.lifecycle.ending().is_none() && record.node.is_some());
+        wanted.retain(|_, record| {
+            record.lifecycle.pending_removal().is_none() && record.node.is_some()
+        });
         if wanted.is_empty() {
             return Ok(Vec::new());
         }

@@ -52,7 +52,7 @@ fn check_local_members(home: &Home) -> Result<(), CommandError> {
 
     // The homes are `machines/CLUSTER_ID/NAME`.
     let entries =
-        WalkDir::new(home.machines_folder()).min_depth(2).max_depth(2).sort_by_file_name();
+        WalkDir::new(home.machines_directory()).min_depth(2).max_depth(2).sort_by_file_name();
     let mut homes = entries.into_iter().flatten().map(|entry| Home::new(entry.path()));
     let Some(member) = homes.find(|member| local::is_running(member.root())) else { return Ok(()) };
 
@@ -74,12 +74,12 @@ fn check_local_members(home: &Home) -> Result<(), CommandError> {
 pub async fn stop_named(session: &Session, leave: bool) -> Result<(), CommandError> {
     let client = agent::open(session).await?.client;
     match client.call(&StopAgent { leave }).await {
-        Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
+        Ok(()) | Err(ClientError::Disconnected { .. }) => {}
         Err(error) => return Err(error.into()),
     }
     let gone = async {
         // While the agent shuts down, it rejects requests.
-        while matches!(client.status().await, Ok(_) | Err(ClientError::Refused(_))) {
+        while matches!(client.status().await, Ok(_) | Err(ClientError::Rejected(_))) {
             tokio::time::sleep(STOP_INTERVAL).await;
         }
     };
@@ -98,9 +98,9 @@ pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
     let client = ApiClient::new(&home.socket_file())?;
     let supervisor = SupervisorRecord::read(home.root());
     match client.call(&StopAgent { leave }).await {
-        Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
+        Ok(()) | Err(ClientError::Disconnected { .. }) => {}
         // The supervisor of an agent that is already exiting could restart it.
-        Err(ClientError::Unreachable { .. } | ClientError::Refused(AgentError::Stopping)) => {
+        Err(ClientError::Unreachable { .. } | ClientError::Rejected(AgentError::Stopping)) => {
             let stopped = local::stop(home.root(), STOP_TIMEOUT).await;
             stopped.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
         }
@@ -127,9 +127,9 @@ pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
 /// # Errors
 ///
 /// Fails if the firewall cannot be changed.
-pub fn release(session: &Session) -> Result<(), CommandError> {
+pub fn release_firewall(session: &Session) -> Result<(), CommandError> {
     let home = Home::new(&session.home);
-    bans::release(&home);
+    bans::remove_rules(&home);
     match boot_firewall::release_firewall(&home) {
         Ok(0) | Err(AgentFailure::Home(_)) => Ok(()),
         Ok(open) => {
@@ -157,7 +157,7 @@ mod tests {
     async fn agent_that_is_already_stopping_counts_as_stopped_once_it_has_exited() {
         let directory = tempfile::tempdir().unwrap();
         let home = Home::new(directory.path());
-        std::fs::create_dir(home.agent_folder()).unwrap();
+        std::fs::create_dir(home.agent_directory()).unwrap();
         let listener = UnixListener::bind(home.socket_file()).unwrap();
 
         // This agent rejects the first request, and then exits.

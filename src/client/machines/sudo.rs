@@ -6,7 +6,7 @@ use raptor_machines::ssh::shell::quote;
 use raptor_machines::ssh::{Command, Host, InstallPaths, Script};
 use raptor_model::MachineAccess;
 
-use crate::confirm::agrees;
+use crate::confirm::ask_yes_no;
 use crate::connect::ssh_login;
 use crate::error::{CommandError, ExitStatus};
 use crate::machines::cluster_snapshot;
@@ -49,7 +49,7 @@ async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), Com
     let recorded = outcome.request_id.map(|id| (id, host_keys.as_slice()));
     let (host, _) = ssh_login::open_machine(session, &endpoint, recorded)
         .await
-        .map_err(|cause| CommandError::remote(cause.why))?;
+        .map_err(|cause| CommandError::remote(cause.message))?;
     if has_agent_access(host.as_ref()).await {
         return Ok(());
     }
@@ -64,7 +64,7 @@ async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), Com
         session.alert("to add the rule, run this command again on a terminal, or with --yes");
         return Ok(());
     }
-    if agrees(session, &format!("give {destination} permanent access")).await? {
+    if ask_yes_no(session, &format!("give {destination} permanent access")).await? {
         grant_agent_access(host.as_ref(), &paths).await?;
         session.alert(&format!(
             "{destination} has permanent access now; delete that file to revoke it"
@@ -74,7 +74,7 @@ async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), Com
 }
 
 async fn has_agent_access(host: &dyn Host) -> bool {
-    let binary = InstallPaths::default().program();
+    let binary = InstallPaths::default().binary();
     let output = host.run(Command::new(["sudo", "-k", "-n", &binary, "--version"])).await;
     output.is_ok_and(|output| output.status == 0)
 }
@@ -84,7 +84,7 @@ async fn grant_agent_access(host: &dyn Host, paths: &InstallPaths) -> Result<(),
         "rules={} marker={} binary={} connect={}\n{}",
         paths.agent_access_rules(),
         paths.agent_access_marker(),
-        paths.program(),
+        paths.binary(),
         quote(&paths.agent_command("connect", true).argv.join(" ")),
         include_str!("sudo/agent_access.sh")
     );

@@ -170,7 +170,7 @@ async fn probe(
     for _ in 0..count {
         let report = client.call(&request).await?;
         if let Some(error) = report.error {
-            return Ok(vec![TraceHop { error: Some(error), ..silent_hop(distance) }]);
+            return Ok(vec![TraceHop { error: Some(error), ..unresponsive_hop(distance) }]);
         }
         let Some(answer) = report.answer else {
             lost += 1;
@@ -193,7 +193,7 @@ async fn probe(
     }
 
     if hops.is_empty() {
-        hops.push(silent_hop(distance));
+        hops.push(unresponsive_hop(distance));
     }
     if let Some(first) = hops.first_mut() {
         first.rtts_ms.extend(std::iter::repeat_n(None, lost));
@@ -202,7 +202,7 @@ async fn probe(
 }
 
 /// Returns a hop at `distance` from which no response arrived.
-pub fn silent_hop(distance: u8) -> TraceHop {
+pub fn unresponsive_hop(distance: u8) -> TraceHop {
     TraceHop {
         distance,
         node: None,

@@ -10,7 +10,7 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::recovery_key;
-use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
+use raptor_store::backup::{BackupLocation, BackupTargetAccess, Credentials, backend, catalog};
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -241,7 +241,7 @@ pub(crate) fn targets(
         };
         let access = access(session, config, credentials);
         targets.push(
-            store::open(url, access)
+            backend::open(url, access)
                 .map_err(|error| CommandError::caused(ErrorKind::User, &error))?,
         );
     }
@@ -253,8 +253,8 @@ pub(crate) fn access(
     session: &Session,
     config: &Config,
     credentials: Option<Credentials>,
-) -> StoreAccess {
-    StoreAccess {
+) -> BackupTargetAccess {
+    BackupTargetAccess {
         credentials,
         known_hosts: session.known_hosts(),
         identity_file: config.ssh.identity_file.clone(),

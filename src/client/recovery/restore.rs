@@ -17,7 +17,7 @@ use raptor_machines::ssh::shell::quote;
 use raptor_model::pool::POOL;
 use raptor_model::shell::hint_argument;
 use raptor_model::{ClusterId, Machine, Member, Name, Status, Timestamp};
-use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
+use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, backend, catalog};
 use raptor_store::document::{CONFIG, RESTORING};
 use raptor_store::secrets::AgeIdentity;
 use raptor_sys::clock::wall_clock;
@@ -34,7 +34,7 @@ use crate::display;
 use crate::error::{CommandError, ErrorKind, ExitStatus, user, with_causes};
 use crate::interrupt::Interrupt;
 use crate::machines::RunReport;
-use crate::machines::addition::{Addition, lock_folder};
+use crate::machines::addition::{Addition, lock_directory};
 use crate::machines::pool::{with_current_pool, with_quarantined_pool};
 use crate::recovery::backup::{access, credentials};
 use crate::recovery::survivors;
@@ -288,7 +288,7 @@ async fn recover_apps(
         "the cluster is restored; run `raptor volume recover --from {}` to retry the apps",
         hint_argument(&target)
     );
-    let recovered = recover_all((session, client), (target, None), interrupt).await;
+    let recovered = recover_all(session, client, target, None, interrupt).await;
     let recovered = recovered
         .map_err(|error| error.with_hint("run the same command again to continue the restore"))?;
     if !recovered.errors.is_empty() {
@@ -307,7 +307,7 @@ async fn confirm_backup(
     let is_used = |setting: &Setting| adds_machine && trust::is_for_adding(setting);
     trust::confirmed(session, Some(&content.document), is_used).await?;
 
-    let directory = Home::new(&session.home).modules_folder();
+    let directory = Home::new(&session.home).modules_directory();
     let mut new_files = Vec::new();
     for (name, encoded) in &content.modules {
         if directory.join(name).exists() {
@@ -330,7 +330,7 @@ struct RestoreLock {
 impl RestoreLock {
     async fn take(session: &Session) -> Result<Self, CommandError> {
         let home = Home::new(&session.home);
-        let lock = lock_folder(home.recovery_folder()).await?;
+        let lock = lock_directory(home.recovery_directory()).await?;
         Ok(Self { _lock: lock, home })
     }
 }
@@ -338,7 +338,7 @@ impl RestoreLock {
 impl Drop for RestoreLock {
     /// Removes the directories of the lock if they are empty, so that a rejected restore leaves nothing behind.
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir(self.home.recovery_folder());
+        let _ = std::fs::remove_dir(self.home.recovery_directory());
         let _ = std::fs::remove_dir(self.home.root());
     }
 }
@@ -355,7 +355,7 @@ async fn create_cluster(
     let document = &backup.archive.content.document;
     session.assumed_document = Some(Arc::new(document.clone()));
     // Check the configuration before anything is created, because it may need something that this host lacks.
-    configuration::loaded(session, Some(document))?;
+    configuration::load_trusted(session, Some(document))?;
 
     let home = Home::new(&session.home);
     let name = session.cluster.clone().unwrap_or_else(|| backup.archive.head.cluster.clone());
@@ -419,7 +419,7 @@ async fn write(
     } else {
         with_current_pool(saved, &connection.client.document().await?)
     };
-    let mut restored = backups::restored(&document, &backup.key, &target, now)
+    let mut restored = backups::restore_changes(&document, &backup.key, &target, now)
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     if is_new_cluster && let Some(last) = restored.batches.last_mut() {
         last.push(
@@ -455,7 +455,7 @@ fn drill_name(cluster: &Name) -> Name {
 /// backup targets and notification targets, and orders no certificates from others.
 fn disable_automation(session: &Session, document: &mut Value) -> Result<(), CommandError> {
     // Hooks in the user's own configuration file would run too.
-    let own = configuration::loaded(session, None)?.config.hooks;
+    let own = configuration::load_trusted(session, None)?.config.hooks;
     disable_in_document(document, own.keys());
     Ok(())
 }
@@ -726,7 +726,7 @@ async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Back
     let credentials = credentials(options.credentials_file.as_ref())?;
     let mut access = access(session, &Config::default(), credentials);
     access.identity_file.clone_from(&options.identity);
-    let target = store::open(&options.target, access).map_err(|error| user(&error))?;
+    let target = backend::open(&options.target, access).map_err(|error| user(&error))?;
     let found = catalog::read(&target, session.cluster.as_ref()).await;
     let FoundArchive { name, bytes, older, passed_over } = found.map_err(|error| user(&error))?;
     for other in passed_over {

@@ -84,7 +84,7 @@ pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Su
     let document = &archive.content.document;
     let cluster = archive.head.cluster_id;
     let mut survivors = Survivors::default();
-    let config = configuration::loaded(session, Some(document)).map(|loaded| loaded.config);
+    let config = configuration::load_trusted(session, Some(document)).map(|loaded| loaded.config);
     let config = config.unwrap_or_else(|error| {
         let reason = error.render(false);
         survivors.unchecked.push(format!("the compute types: {}", reason.trim_end()));
@@ -94,7 +94,7 @@ pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Su
     let vault = Arc::new(Vault::new(vec![Decryptor::Recovery(key.clone())]));
     vault.replace(Arc::new(secrets::records(document)));
     let records = trust::machine_records(session, document);
-    let secrets = vault.source();
+    let secrets = vault.secret_lookup();
     let listings = list_with_all_drivers(session, &config, &secrets, cluster).await;
     let login = BackupLogin::new(session, &config, secrets, cluster);
     let needs_check = |(request_id, record): &(&RequestId, &MachineRecord)| {
@@ -307,10 +307,10 @@ impl BackupLogin {
         cluster: ClusterId,
     ) -> Result<Self, CommandError> {
         let parent = std::env::temp_dir();
-        let directory = input_file::private_folder(&parent)
+        let directory = input_file::private_directory(&parent)
             .map_err(|error| CommandError::file("create a directory in", &parent, &error))?;
         let settings = ExecutorSettings {
-            concurrent: 1,
+            max_parallel: 1,
             identity_file: None,
             sudo: session.sudo.clone(),
             force: false,
@@ -344,10 +344,10 @@ impl BackupLogin {
         let title = record.name.to_string();
         let mut target = if is_existing_host(&record.compute_type) {
             let via = via.as_ref();
-            self.executor.adopted_login(title, request_id, destination, via, host_keys)
+            self.executor.existing_machine_target(title, request_id, destination, via, host_keys)
         } else {
             let own = identity_file.clone().or_else(|| Some(self.own_key.clone()));
-            self.executor.spawned_login(
+            self.executor.created_machine_target(
                 title,
                 request_id,
                 destination.clone(),

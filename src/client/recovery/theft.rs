@@ -14,7 +14,7 @@ use raptor_api::request::GetAuthorship;
 use raptor_api::{WriteRequest, fields};
 use raptor_machines::cluster_key;
 use raptor_machines::config::Home;
-use raptor_machines::executor::login_keys::{USER, revocation};
+use raptor_machines::executor::login_keys::{USER_OWNER_PREFIX, revocation};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
 use raptor_model::pool::POOL;
@@ -33,7 +33,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::configuration::trust;
-use crate::confirm::agrees;
+use crate::confirm::ask_yes_no;
 use crate::connect::agent::{self, Connection};
 use crate::display::format_duration;
 use crate::error::{CommandError, ErrorKind};
@@ -294,7 +294,7 @@ impl<'g> Lockout<'g> {
         while let Some(finding) = self.next_removal(&asked) {
             asked.insert(finding.path.clone());
             let may_be_own = self.session.yes && self.has_done_owners_work() && !finding.is_way_in;
-            if may_be_own || !agrees(self.session, &finding.describe()).await? {
+            if may_be_own || !ask_yes_no(self.session, &finding.describe()).await? {
                 continue;
             }
 
@@ -438,14 +438,14 @@ impl<'g> Lockout<'g> {
         for (owner, line) in &keys {
             let Some(line) = line.as_str().filter(|line| *line != own_key.trim()) else { continue };
             let is_thiefs = self.stolen.iter().any(|node| node.to_string() == *owner);
-            let may_be_stolen = if owner.starts_with(USER) {
+            let may_be_stolen = if owner.starts_with(USER_OWNER_PREFIX) {
                 is_compromised(&[SSH_KEYS, owner])
             } else {
                 written.contains(&vec![SSH_KEYS.to_owned(), owner.clone()])
             };
             let question =
                 format!("revoke the SSH key of a computer that may be the stolen one: {line}");
-            if is_thiefs || (may_be_stolen && agrees(self.session, &question).await?) {
+            if is_thiefs || (may_be_stolen && ask_yes_no(self.session, &question).await?) {
                 changes.extend(revocation(owner, line));
                 report.replaced.push(format!("the SSH key {owner}"));
             }

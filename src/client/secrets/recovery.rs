@@ -72,7 +72,7 @@ pub fn kept_recovery_keys(
         kept.retain(|kept| Some(&kept.path) == own.as_ref());
     }
     let Some(first) = kept.first() else {
-        let directory = home.recovery_folder();
+        let directory = home.recovery_directory();
         return Err(
             error.with_detail(format!("there is no recovery key in {}", directory.display()))
         );

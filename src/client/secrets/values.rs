@@ -3,7 +3,7 @@
 use raptor_api::request::GetAppSecrets;
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::cluster_key::{self, CLUSTER_KEY};
-use raptor_model::secret::{OWN_KEYS, POOL_KEY, SecretRefusal};
+use raptor_model::secret::{OWN_KEYS, POOL_KEY, SecretAccessError};
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
     FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
@@ -46,12 +46,12 @@ pub struct SecretRow {
     /// Whether a recovery key can decrypt the current value.
     pub recoverable: bool,
     /// The members that know the value but may no longer read it. If there are any, the secret should be rotated.
-    pub rotate: Vec<FormerHolder>,
+    pub rotate: Vec<FormerRecipient>,
 }
 
 /// A member that knows the current value of a secret, but is no longer one of its recipients.
 #[derive(Debug, Serialize)]
-pub struct FormerHolder {
+pub struct FormerRecipient {
     /// When the member lost its access.
     pub at: Timestamp,
     /// The id of the member.
@@ -149,7 +149,7 @@ pub async fn set(
 ) -> Result<PlannedChange<'_, SetPlan, SecretChanged>, CommandError> {
     check_settable(&name)?;
     let document = connection.client.sections(&SECTIONS).await?;
-    if secrets::is_of_revision(&document, &name) {
+    if secrets::belongs_to_revision(&document, &name) {
         let error = CommandError::user(format!(
             "{name} is managed by raptor: it holds the values or the key of an app's revision"
         ));
@@ -169,7 +169,7 @@ pub async fn set(
     check_unmanaged(&name, known)?;
     // The new record would belong to the user, so every app could use it.
     if let Some(app) = known.app() {
-        let refusal = SecretRefusal::OtherApp { name: name.to_string(), owner: app.to_owned() };
+        let refusal = SecretAccessError::OtherApp { name: name.to_string(), owner: app.to_owned() };
         let error = user(&refusal);
         return Err(error.with_hint(format!(
             "deploy the app with the new value, or run `raptor secret rotate {name}`"
@@ -215,12 +215,12 @@ pub async fn rotate(
     let known = records.get(&name).ok_or_else(|| unknown_secret(&name, &records))?;
     check_unmanaged(&name, known)?;
     if known.is_orphaned(name.as_str()) {
-        let refusal = SecretRefusal::UnknownOwner { name: name.to_string() };
+        let refusal = SecretAccessError::UnknownOwner { name: name.to_string() };
         return Err(user(&refusal));
     }
 
     let record = SecretRecord::clone(known);
-    if secrets::is_of_revision(&document, &name) {
+    if secrets::belongs_to_revision(&document, &name) {
         return encrypt_again(session, connection, document, name, record).await;
     }
     Ok(Rotation::Asked(replace_value(
@@ -429,7 +429,7 @@ fn rows(records: &SecretRecords, document: &Value) -> Vec<SecretRow> {
         let mut rotate = Vec::new();
         for (id, exposure) in record.to_rotate() {
             let node = exposure.name.to_string();
-            rotate.push(FormerHolder {
+            rotate.push(FormerRecipient {
                 at: exposure.at,
                 id,
                 node,

@@ -7,8 +7,8 @@ use raptor_api::WriteRequest;
 use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
 use raptor_api::fields::settings;
 use raptor_api::transport::file_body;
-use raptor_machines::config::artefact_store::digest_of;
-use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
+use raptor_machines::config::artefact_directory::digest_of;
+use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactDirectory, Home};
 use raptor_machines::program::{self, Program};
 use raptor_model::{BUILD, FieldChange, Name, SecretRecord};
 use raptor_store::document::{RECOVERY, SECRETS};
@@ -102,7 +102,7 @@ fn artefacts(
     session: &Session,
     source: &ConfigSource,
 ) -> Result<BTreeMap<String, Artefact>, CommandError> {
-    Ok(configuration::as_written(session, source.document.as_ref())?.config.artefacts)
+    Ok(configuration::load_with_untrusted(session, source.document.as_ref())?.config.artefacts)
 }
 
 /// Looks up the artefact `name`. The error lists the existing artefacts.
@@ -186,8 +186,8 @@ pub fn add(
             }
             // Without a cluster, keep the file on this host. Members get a raptor binary when a machine needs it, and
             // any other file when it is added again.
-            None => ArtefactStore::new(&Home::new(&session.home))
-                .keep(&bytes)
+            None => ArtefactDirectory::new(&Home::new(&session.home))
+                .insert(&bytes)
                 .map(drop)
                 .map_err(|error| CommandError::caused(ErrorKind::User, &error))?,
         }
@@ -234,7 +234,8 @@ async fn encrypt(
         let record =
             SecretRecord { note: "encrypts artefacts".to_owned(), ..SecretRecord::default() };
         let text = || Ok(identity.to_text());
-        let change = secrets::sealed(session, connection, document, name, record, text).await?;
+        let change =
+            secrets::encrypted_change(session, connection, document, name, record, text).await?;
         let note = format!("set secret {name}");
         let request = WriteRequest { note, changes: vec![change] };
         journal::write_document(session, &connection.client, &request, None).await?;

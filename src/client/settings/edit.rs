@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use raptor_machines::config::durations::convert_durations;
-use raptor_machines::config::jsonc::{self, inexact};
+use raptor_machines::config::jsonc::{self, find_inexact_number};
 use raptor_model::text_decoding::decode;
 use raptor_model::{FieldChange, FieldPath};
 use serde_json::{Map, Value};
@@ -174,7 +174,7 @@ fn read_edited(file: &Path, before: &Value) -> Result<Edited, CommandError> {
 
 /// Rejects a text that contains a number with too many digits to be stored exactly.
 fn check_numbers_are_exact(text: &str) -> Result<(), CommandError> {
-    let Some((_, number)) = inexact(text) else { return Ok(()) };
+    let Some((_, number)) = find_inexact_number(text) else { return Ok(()) };
     let error = CommandError::usage(format!(
         "the number {number} has too many digits to be stored exactly"
     ));

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use raptor_api::fields::settings;
-use raptor_machines::config::module::found_in;
+use raptor_machines::config::module::find_modules;
 use raptor_machines::config::{Home, InlineModule};
 use raptor_model::FieldChange;
 use raptor_sys::task::spawn_blocking;
@@ -158,7 +158,7 @@ fn resolve_source(module: &str, home: &Home) -> Result<ModuleSource, CommandErro
         return Ok(ModuleSource::Directory(directory.to_owned()));
     }
     for kind in ["provisioning", "compute_types"] {
-        let directory = home.modules_folder().join(kind).join(module);
+        let directory = home.modules_directory().join(kind).join(module);
         if !module.contains('/') && !module.starts_with('.') && directory.is_dir() {
             return Ok(ModuleSource::Directory(directory));
         }
@@ -182,7 +182,7 @@ fn resolve_source(module: &str, home: &Home) -> Result<ModuleSource, CommandErro
         return Ok(ModuleSource::Git { url: format!("{prefix}/{name}"), revision });
     }
     if prefix.is_empty() || prefix.contains(['/', '.']) {
-        let directory = home.modules_folder();
+        let directory = home.modules_directory();
         return Err(CommandError::user(format!("there is no module {module:?}")).with_hint(
             format!(
                 "use a directory, a name in {}, OWNER/REPOSITORY, or a git URL",
@@ -214,7 +214,7 @@ fn pack_modules(
     revision: Option<&str>,
 ) -> Result<Vec<(String, InlineModule)>, CommandError> {
     let found =
-        found_in(directory).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
+        find_modules(directory).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
     if found.is_empty() {
         return Err(CommandError::user(format!("there is no module in {source}")).with_hint(
             "a module is a directory with module.toml; a repository may have several in provisioning/ and \
@@ -296,7 +296,7 @@ mod tests {
     fn module_argument_is_recognised_as_a_folder_or_git_repository() {
         let directory = tempfile::tempdir().unwrap();
         let home = Home::new(directory.path());
-        let own = home.modules_folder().join("provisioning/web");
+        let own = home.modules_directory().join("provisioning/web");
         std::fs::create_dir_all(&own).unwrap();
         let git = |url: &str, revision: Option<&str>| ModuleSource::Git {
             url: url.to_owned(),

@@ -6,7 +6,7 @@ use raptor_store::document::CONFIG;
 
 use crate::change::{PlannedChange, Prepared};
 use crate::configuration::pending_edits;
-use crate::confirm::agrees;
+use crate::confirm::ask_yes_no;
 use crate::error::CommandError;
 use crate::session::Session;
 use crate::settings::source::ConfigSource;
@@ -113,7 +113,7 @@ pub async fn remind(session: &Session, may_offer: bool) -> Result<Option<Pending
     for edit in &pending.edits {
         session.alert(&format!("  {edit}"));
     }
-    if !agrees(session, "apply them to the cluster first").await? {
+    if !ask_yes_no(session, "apply them to the cluster first").await? {
         return Ok(None);
     }
 

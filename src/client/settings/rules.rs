@@ -14,7 +14,7 @@ use crate::configuration;
 use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::machines::compute_types::check_available;
-use crate::machines::needs::check_pair;
+use crate::machines::needs::check_types_fit;
 use crate::machines::replacements::ask_for_privileges;
 use crate::session::Session;
 use crate::settings::source::{CONFIG_SECTIONS, ConfigSource};
@@ -27,7 +27,8 @@ use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 /// Fails if no member responds.
 pub async fn list(session: &Session) -> Result<ScalingRules, CommandError> {
     let source = ConfigSource::of_cluster(session).await?;
-    let mut rules = configuration::as_written(session, source.document.as_ref())?.config.rules;
+    let mut rules =
+        configuration::load_with_untrusted(session, source.document.as_ref())?.config.rules;
     rules.retain(|_, rule| !rule.has_ended(wall_clock()));
     Ok(rules)
 }
@@ -43,7 +44,7 @@ pub async fn add<'a>(
     name: &Name,
     mut rule: ScalingRule,
 ) -> Result<ConfigWrite<'a>, CommandError> {
-    let loaded = configuration::as_written(session, source.document.as_ref())?;
+    let loaded = configuration::load_with_untrusted(session, source.document.as_ref())?;
     rule.compute_types = stored_list(rule.compute_types);
     check_compute_types(session, &loaded, &rule).await?;
     warn_of_unusable_clouds(session, &loaded.config, &rule).await;
@@ -65,7 +66,7 @@ pub async fn remove<'a>(
     name: &Name,
 ) -> Result<ConfigWrite<'a>, CommandError> {
     let source = ConfigSource::of_cluster(session).await?;
-    let rules = configuration::as_written(session, source.document.as_ref())?.config.rules;
+    let rules = configuration::load_with_untrusted(session, source.document.as_ref())?.config.rules;
     let path = settings::rule(name.as_str());
 
     // Invalid rules, which the cluster ignores, can be removed, too.
@@ -98,7 +99,7 @@ pub async fn scale<'a>(
     count: u32,
     compute_types: Vec<String>,
 ) -> Result<ConfigWrite<'a>, CommandError> {
-    let loaded = configuration::as_written(session, source.document.as_ref())?;
+    let loaded = configuration::load_with_untrusted(session, source.document.as_ref())?;
     let mut rule = loaded.config.rules.get(name.as_str()).cloned().unwrap_or_default();
 
     let set = |key: &str, value| FieldChange::Set {
@@ -191,7 +192,7 @@ async fn check_compute_types(
         if compute_type == POOL && rule.role.is_worker() {
             return Err(CommandError::usage(NO_WORKERS));
         }
-        let checked = check_pair(session, (config, modules), (compute_type, server_type)).await;
+        let checked = check_types_fit(session, config, modules, compute_type, server_type).await;
         checked.map_err(|error| {
             error.with_hint("choose another --compute-type, or `--select server_type=TYPE`")
         })?;
@@ -204,7 +205,7 @@ async fn check_compute_types(
 /// This is only a warning, because the members create the machines, and may have a token that this host
 /// lacks. A member that cannot use a compute type requests no machines from it.
 async fn warn_of_unusable_clouds(session: &Session, config: &Config, rule: &ScalingRule) {
-    for name in rule.sources(&config.default_compute_type) {
+    for name in rule.candidate_compute_types(&config.default_compute_type) {
         if config
             .compute_types
             .get(name)

@@ -101,7 +101,7 @@ pub async fn export(session: &Session) -> Result<Value, CommandError> {
     let source = ConfigSource::open(session).await?;
     let Some(document) = &source.document else { return source.own_layer(session) };
 
-    let (layer, problems) = configuration::sound_layer(session, document)?;
+    let (layer, problems) = configuration::layer_without_invalid_values(session, document)?;
     for problem in &problems {
         session.note(&format!(
             "corrected in the output: {}",

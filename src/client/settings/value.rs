@@ -1,7 +1,7 @@
 //! Reads the value of `config set`: JSON, or a bare word where the schema allows a string.
 
 use raptor_machines::config::durations::{convert_durations, is_duration};
-use raptor_machines::config::jsonc::inexact;
+use raptor_machines::config::jsonc::find_inexact_number;
 use raptor_model::{FieldChange, FieldPath, Json};
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ use crate::error::CommandError;
 /// Fails if `text` does not have the type of the setting.
 pub fn set(path: FieldPath, text: &str) -> Result<FieldChange, CommandError> {
     let value = parse(&path, text)?;
-    if inexact(value.as_str()).is_some() {
+    if find_inexact_number(value.as_str()).is_some() {
         return Ok(FieldChange::SetExact { path, value });
     }
 

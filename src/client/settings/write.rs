@@ -273,7 +273,7 @@ fn replace_file(
 
     std::fs::rename(draft, path).map_err(failed)?;
     let directory = path.parent().unwrap_or(path);
-    raptor_sys::files::sync_folder(directory).map_err(|error| failed(error.source))
+    raptor_sys::files::sync_directory(directory).map_err(|error| failed(error.source))
 }
 
 fn write_draft(draft: &Path, text: &str) -> io::Result<()> {

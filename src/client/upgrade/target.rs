@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::{ApiClient, ClientError};
-use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Config};
 use raptor_machines::program::{Program, own_architecture};
 use raptor_machines::release::Release;
@@ -13,8 +13,8 @@ use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::is_valid_name;
 use raptor_model::version::{is_newer, is_version};
 use raptor_model::{BUILD, Progress};
-use raptor_planner::upgrade::{ProgramFile, Upgrade, UpgradeMember, UpgradeView, names};
-use raptor_sys::files::{OWN_PROGRAM, read_bounded};
+use raptor_planner::upgrade::{BinaryFile, Upgrade, UpgradeMember, UpgradeView, names};
+use raptor_sys::files::{OWN_BINARY, read_bounded};
 
 use crate::error::{CommandError, ErrorKind};
 use crate::input_file::InputFile;
@@ -84,7 +84,7 @@ impl BinarySource {
 pub struct TargetBinaries {
     pub version: String,
     /// The digest and size of each binary, by architecture.
-    pub programs: BTreeMap<String, ProgramFile>,
+    pub programs: BTreeMap<String, BinaryFile>,
     /// The binaries that the members do not have yet, by their SHA-256 digest.
     pub uploads: BTreeMap<String, Program>,
 }
@@ -114,7 +114,7 @@ impl BinarySearch<'_> {
                     ..TargetBinaries::default()
                 }
             }
-            _ if own_architecture().is_some() => read_files(self.session, &[OWN_PROGRAM.into()])?,
+            _ if own_architecture().is_some() => read_files(self.session, &[OWN_BINARY.into()])?,
             _ => TargetBinaries { version: BUILD.to_owned(), ..TargetBinaries::default() },
         };
 
@@ -216,7 +216,7 @@ impl TargetBinaries {
         let sha256 = digest_of(&program.bytes);
         let bytes = program.bytes.len() as u64;
         self.programs
-            .insert(program.architecture.to_owned(), ProgramFile { sha256: sha256.clone(), bytes });
+            .insert(program.architecture.to_owned(), BinaryFile { sha256: sha256.clone(), bytes });
         self.uploads.insert(sha256, program);
     }
 }

@@ -7,7 +7,7 @@ use raptor_api::deploy::records;
 use raptor_api::snapshots::{ListBackedUpSnapshots, ListSnapshots};
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
-use raptor_model::snapshot::{BEFORE_RESTORE, REPLACED, Snapshot, SnapshotKind, StoreId};
+use raptor_model::snapshot::{BEFORE_RESTORE, REPLACED, RepositoryId, Snapshot, SnapshotKind};
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::volumes::{app_volumes, project_volume};
 use raptor_sys::clock::wall_clock;
@@ -57,7 +57,7 @@ pub struct HistoryRow {
     pub volumes: Vec<String>,
     /// The repository that contains the snapshot.
     #[serde(skip)]
-    pub store: StoreId,
+    pub store: RepositoryId,
     /// The id of the member that the listing names for this repository.
     #[serde(skip)]
     pub holder_id: NodeId,
@@ -106,8 +106,8 @@ pub(crate) async fn read_history(
         |node| members.iter().find(|member| member.id == node).map(|member| member.name.clone());
 
     let mut rows = Vec::new();
-    for store in &list.stores {
-        for snapshot in &store.snapshots {
+    for repository in &list.stores {
+        for snapshot in &repository.snapshots {
             let Some(taken) = snapshot.volumes.get(volume) else { continue };
             rows.push(HistoryRow {
                 id: snapshot.id.clone(),
@@ -115,14 +115,14 @@ pub(crate) async fn read_history(
                 kind: snapshot.kind,
                 at: snapshot.at,
                 size_bytes: taken.size_bytes,
-                owner: name(store.id.owner),
-                holder: from.cloned().or(name(store.holder).map(|name| name.to_string())),
+                owner: name(repository.id.owner),
+                holder: from.cloned().or(name(repository.holder).map(|name| name.to_string())),
                 is_damaged: snapshot.is_damaged,
                 is_incomplete: taken.is_incomplete,
                 epoch: taken.epoch,
                 volumes: snapshot.volumes.keys().cloned().collect(),
-                store: store.id.clone(),
-                holder_id: store.holder,
+                store: repository.id.clone(),
+                holder_id: repository.holder,
                 snapshot: snapshot.clone(),
             });
         }
@@ -136,7 +136,7 @@ pub(crate) async fn read_history(
         let stored = list
             .stores
             .iter()
-            .flat_map(|store| &store.snapshots)
+            .flat_map(|repository| &repository.snapshots)
             .flat_map(|snapshot| snapshot.volumes.keys());
         let known: BTreeSet<&str> =
             stored.chain(used.iter().map(|volume| &volume.name)).map(String::as_str).collect();
@@ -300,7 +300,7 @@ mod tests {
             is_incomplete: false,
             epoch,
             volumes: Vec::new(),
-            store: StoreId { app: "shop".to_owned(), owner: node },
+            store: RepositoryId { app: "shop".to_owned(), owner: node },
             holder_id: node,
             snapshot: Snapshot::default(),
         };

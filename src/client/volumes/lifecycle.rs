@@ -151,7 +151,7 @@ pub async fn forget(
 ///
 /// If apps use several instances, as with a project directory, each has its own data and only lost ones are
 /// replaced. A single instance moves, so the result is empty.
-pub fn staying(volumes: &[VolumeReport], name: &str) -> Vec<Name> {
+pub fn members_keeping_their_data(volumes: &[VolumeReport], name: &str) -> Vec<Name> {
     let used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
     if used.clone().count() <= 1 {
         return Vec::new();
@@ -187,12 +187,12 @@ pub async fn create(
     let node = node.or_else(|| copies.iter().find(|copy| copy.is_missing)?.node.clone());
     let node = node.unwrap_or_else(|| connection.status.name.clone());
     let is_here = |copy: &VolumeReport| copy.node.as_ref() == Some(&node);
-    let staying = staying(&copies, &name);
+    let staying = members_keeping_their_data(&copies, &name);
     copies.retain(|copy| {
         is_here(copy) || copy.node.as_ref().is_none_or(|owner| !staying.contains(owner))
     });
 
-    let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
+    let is_pinned = uses.iter().any(|volume| !volume.ownership_keys.is_empty());
     let mut question = match copies
         .iter()
         .find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy))
@@ -293,12 +293,12 @@ async fn record_new_owner(
 
     let mut summary = String::new();
     let mut changes = Vec::new();
-    for volume in uses.iter().filter(|volume| !stays(volume) && !volume.placed_by.is_empty()) {
+    for volume in uses.iter().filter(|volume| !stays(volume) && !volume.ownership_keys.is_empty()) {
         let AppVolume { app, name, .. } = volume;
         let Some(record) = apps.get(app) else { continue };
         changes.extend(
             volume
-                .placed_by
+                .ownership_keys
                 .iter()
                 .filter_map(|key| HistoryWriter { app, record }.set_owner(key, new.id)),
         );

@@ -166,8 +166,10 @@ async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
 /// Recovers from the backup target `from` the project directories, local images and volumes that no member has. The
 /// volumes go to the member `target`, if one is given.
 pub(crate) async fn recover_all(
-    (session, client): (&Session, &ApiClient),
-    (from, target): (String, Option<NodeId>),
+    session: &Session,
+    client: &ApiClient,
+    from: String,
+    target: Option<NodeId>,
     interrupt: &Interrupt,
 ) -> Result<Recoveries, CommandError> {
     let request = FetchAppFiles { target: from.clone() };
@@ -216,6 +218,6 @@ pub async fn recover_lost(
     let volume = format!("{what} from {from}");
     Ok(PlannedChange::new(VolumePlan { plan: "recover", volume: volume.clone() }, async move {
         confirm(session, &format!("recover {volume}")).await?;
-        recover_all((session, &connection.client), (from, target), &interrupt).await
+        recover_all(session, &connection.client, from, target, &interrupt).await
     }))
 }

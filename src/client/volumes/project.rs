@@ -36,7 +36,7 @@ impl<'a> Project<'a> {
         histories_of(app, record, name).next()?;
 
         let uses = volumes_of(app, record).into_iter().filter(|volume| volume.name == name);
-        let used_paths = uses.flat_map(|volume| volume.placed_by).collect();
+        let used_paths = uses.flat_map(|volume| volume.ownership_keys).collect();
         Some(Self { name: name.to_owned(), record, used_paths })
     }
 

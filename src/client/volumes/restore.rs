@@ -304,15 +304,15 @@ impl RestoreOptions {
 
         let was_container = snapshot.volumes.get(source).is_some_and(|taken| taken.is_container);
         let users = uses(apps, source);
-        if users.iter().any(|user| user.is_container == was_container) {
+        if users.iter().any(|user| user.is_docker_volume == was_container) {
             return was_container;
         }
-        users.first().map_or(was_container, |user| user.is_container)
+        users.first().map_or(was_container, |user| user.is_docker_volume)
     }
 
     /// Returns the volumes to restore. The volume that the user named comes first.
     fn volumes(&self, apps: &AppRecords, row: &HistoryRow) -> Vec<VolumeRestore> {
-        let HistoryRow { store, holder_id, snapshot, .. } = row;
+        let HistoryRow { store: repository, holder_id, snapshot, .. } = row;
         let others = row.volumes.iter().filter(|name| self.all && **name != self.volume);
         let volume = |source: &String| VolumeRestore {
             name: self.new_name.as_ref().unwrap_or(source).clone(),
@@ -323,7 +323,7 @@ impl RestoreOptions {
             kept_paths: BTreeSet::new(),
             computer: None,
             holder: *holder_id,
-            store: store.clone(),
+            store: repository.clone(),
         };
         [&self.volume].into_iter().chain(others).map(volume).collect()
     }

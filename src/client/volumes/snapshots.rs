@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use raptor_api::deploy::records_with_removed;
-use raptor_api::snapshots::{CheckStore, ForgetSnapshot, GetComputers, StoreCheck, TakeSnapshot};
+use raptor_api::snapshots::{
+    CheckRepository, ForgetSnapshot, GetHosts, RepositoryCheck, TakeSnapshot,
+};
 use raptor_model::snapshot::{SnapshotKind, is_plain_name};
 use raptor_model::{EventKind, Name, NodeId};
 use raptor_sys::clock::wall_clock;
@@ -69,7 +71,7 @@ pub async fn take(
         VolumePlan { plan: "take a snapshot of", volume: volume.clone() },
         async move {
             let members = connection.client.members().await?;
-            let hosts = connection.client.call(&GetComputers).await?;
+            let hosts = connection.client.call(&GetHosts).await?;
 
             let mut holders = Vec::new();
             for group in groups {
@@ -145,8 +147,8 @@ pub async fn forget(
         VolumePlan { plan: "delete the snapshot", volume: what.clone() },
         async move {
             confirm(session, &format!("delete the snapshot {what}")).await?;
-            for HistoryRow { id, store, holder_id: node, .. } in rows {
-                connection.client.call(&ForgetSnapshot { node, store, id }).await?;
+            for HistoryRow { id, store: repository, holder_id: node, .. } in rows {
+                connection.client.call(&ForgetSnapshot { node, store: repository, id }).await?;
             }
             let event = AuditEvent::new(
                 EventKind::Volume,
@@ -165,7 +167,7 @@ pub struct Checked {
     /// The name of the volume.
     pub volume: String,
     /// The result for each repository.
-    pub stores: Vec<CheckedStore>,
+    pub stores: Vec<CheckedRepository>,
     /// Whether the repositories were only located, so that the user can open them with restic.
     #[serde(skip)]
     pub is_for_restic: bool,
@@ -173,14 +175,14 @@ pub struct Checked {
 
 /// The result of checking one snapshot repository.
 #[derive(Debug, Serialize)]
-pub struct CheckedStore {
+pub struct CheckedRepository {
     /// The member that stores the repository.
     pub holder: String,
     /// The member that took the snapshots in the repository.
     pub owner: String,
     /// What the member found in the repository.
     #[serde(flatten)]
-    pub check: StoreCheck,
+    pub check: RepositoryCheck,
 }
 
 /// Plans to verify every repository that has snapshots of `volume`. With `only_locates`, the members only report
@@ -204,22 +206,22 @@ pub async fn check(
     Ok(PlannedChange::new(
         VolumePlan { plan: "check the snapshots of", volume: volume.clone() },
         async move {
-            let mut stores = Vec::new();
-            for (holder, owner, node, store) in places {
+            let mut repositories = Vec::new();
+            for (holder, owner, node, repository) in places {
                 let owner = match owner {
                     Some(name) => name.to_string(),
-                    None => format!("the former member {}", store.owner.short()),
+                    None => format!("the former member {}", repository.owner.short()),
                 };
                 let holder = holder.unwrap_or_default();
                 let what = format!("{holder} to read its repository");
-                let request = CheckStore { node, store, only_locates };
-                stores.push(CheckedStore {
+                let request = CheckRepository { node, store: repository, only_locates };
+                repositories.push(CheckedRepository {
                     check: announced(&what, connection.client.call(&request)).await?,
                     holder,
                     owner,
                 });
             }
-            Ok(Checked { volume, stores, is_for_restic: only_locates })
+            Ok(Checked { volume, stores: repositories, is_for_restic: only_locates })
         },
     ))
 }

@@ -114,7 +114,7 @@ fn compare_health(name: &str, found: &ServiceSpec, expected: &Value) {
 }
 
 pub(super) fn compare(reading: &Reading, expected: &str) {
-    assert_eq!(reading.refusals, []);
+    assert_eq!(reading.errors, []);
     let expected: Value = serde_json::from_str(expected).unwrap();
     assert_eq!(expected["name"], reading.app.name);
     let services = expected["services"].as_object().unwrap();

@@ -2,7 +2,7 @@
 //! as the original files.
 
 use crate::tests::project::{DIRECTORY, Project};
-use crate::{Request, find_app, read, to_yaml};
+use crate::{Request, find_app_name, read, to_yaml};
 
 const FILE: &str = r#"include: [parts/more.yaml]
 services:
@@ -71,14 +71,14 @@ fn project() -> Project {
     ])
 }
 
-fn request(folder: &str) -> Request {
-    Request { folder: format!("{DIRECTORY}{folder}"), ..Request::default() }
+fn request(directory: &str) -> Request {
+    Request { directory: format!("{DIRECTORY}{directory}"), ..Request::default() }
 }
 
 #[test]
 fn printed_file_has_the_final_values_and_means_the_same() {
     let reading = project().read();
-    assert_eq!(reading.refusals, []);
+    assert_eq!(reading.errors, []);
     let printed = to_yaml(&reading.config);
     assert_eq!(printed, PRINTED);
     let again = Project::new(&[("compose.yaml", printed.as_str())]).read();
@@ -88,14 +88,15 @@ fn printed_file_has_the_final_values_and_means_the_same() {
 #[test]
 fn naming_a_service_activates_its_profile() {
     let reading = read(&Request { services: vec!["tool".to_owned()], ..request("") }, &project());
-    assert_eq!(reading.refusals, []);
+    assert_eq!(reading.errors, []);
     assert!(reading.app.services.contains_key("tool"));
 }
 
 #[test]
 fn app_is_found_from_below_although_its_file_is_wrong() {
-    let find = |text: &str| find_app(&request("/src"), &Project::new(&[("compose.yaml", text)]));
+    let find =
+        |text: &str| find_app_name(&request("/src"), &Project::new(&[("compose.yaml", text)]));
     assert_eq!(find("name: shop\nservices: [").as_deref(), Some("shop"));
     assert_eq!(find("services: {web: {imag: '${A:?}'}}").as_deref(), Some("project"));
-    assert_eq!(find_app(&request(""), &Project::new(&[])), None);
+    assert_eq!(find_app_name(&request(""), &Project::new(&[])), None);
 }

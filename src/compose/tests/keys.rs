@@ -34,7 +34,7 @@ fn seccomp_profile_travels_and_a_missing_one_is_refused() {
         reading.app.services["web"].engine_options,
         ["--security-opt=seccomp={\"a\": 1}", "--security-opt=seccomp=unconfined"]
     );
-    let refusals = Project::new(&[("compose.yaml", text)]).read().refusals;
+    let refusals = Project::new(&[("compose.yaml", text)]).read().errors;
     assert_eq!(refusals[0].reason, "the file ./p.json does not exist");
 }
 

@@ -69,7 +69,7 @@ secrets:
         ("token.txt", "geheim"),
     ]);
     let reading = project.read();
-    assert_eq!(reading.refusals, []);
+    assert_eq!(reading.errors, []);
     let web = &reading.app.services["web"];
     let source =
         |target: &str| &web.mounts.iter().find(|mount| mount.target == target).unwrap().source;
@@ -112,7 +112,7 @@ services:
 ";
     let files = [("compose.yaml", text), ("server.py", "x"), ("public/a", "y")];
     let reading = Project::new(&files).read();
-    assert_eq!((&reading.refusals[..], &reading.warnings[..]), (&[][..], &[][..]));
+    assert_eq!((&reading.errors[..], &reading.warnings[..]), (&[][..], &[][..]));
     let web = &reading.app.services["web"];
     assert_eq!(web.runtime, Runtime::Process);
     assert_eq!(web.command.as_ref().unwrap()[3], "$PORT");
@@ -239,7 +239,7 @@ services:
 secrets: {pem: {external: true}, users: {file: users}}
 ";
     let reading = Project::new(&[("compose.yaml", text), ("users", "ann:hunter2")]).read();
-    assert_eq!(reading.refusals, []);
+    assert_eq!(reading.errors, []);
     let web = &reading.app.services["web"];
     let [route, redirect] = web.http_routes().collect::<Vec<_>>()[..] else { panic!("{web:?}") };
     assert!(route.options.strip_prefix && route.options.allow.len() == 1 && web.secrets.is_empty());
@@ -307,6 +307,6 @@ fn whatever_limits_a_port_under_compose_limits_it_here() {
 fn limit_of_a_port_that_would_have_no_effect_is_refused() {
     for limit in ["x-scope: lan", "x-machines: []", "x-machine: [a]", "mode: local"] {
         let file = format!("services: {{web: {{image: x, ports: [{{target: 80, {limit}}}]}}}}");
-        assert_eq!(crate::tests::project::read_text(&file).refusals.len(), 1, "{limit}");
+        assert_eq!(crate::tests::project::read_text(&file).errors.len(), 1, "{limit}");
     }
 }

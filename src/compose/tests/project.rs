@@ -21,7 +21,7 @@ impl Project {
 
     pub(super) fn read(&self) -> Reading {
         let request = Request {
-            folder: DIRECTORY.to_owned(),
+            directory: DIRECTORY.to_owned(),
             variables: [("HOME".to_owned(), "/home/ann".to_owned())].into(),
             ..Request::default()
         };
@@ -37,7 +37,7 @@ pub(super) fn read_text(text: &str) -> Reading {
 /// Reads one Compose file, and asserts that it has no errors.
 pub(super) fn accept(text: &str) -> Reading {
     let reading = read_text(text);
-    assert_eq!(reading.refusals, [], "{text}");
+    assert_eq!(reading.errors, [], "{text}");
     reading
 }
 

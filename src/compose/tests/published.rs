@@ -14,11 +14,11 @@ fn texts(findings: &[super::super::Finding]) -> Vec<String> {
     findings.iter().map(ToString::to_string).collect()
 }
 
-fn read_in(project: &Project, folder: &str, variables: &[(&str, &str)]) -> Reading {
+fn read_in(project: &Project, directory: &str, variables: &[(&str, &str)]) -> Reading {
     let variables = variables.iter();
     let variables =
         variables.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-    read(&Request { folder: folder.to_owned(), variables, ..Request::default() }, project)
+    read(&Request { directory: directory.to_owned(), variables, ..Request::default() }, project)
 }
 
 #[test]
@@ -27,25 +27,25 @@ fn findings_about_the_whole_app_name_its_compose_file() {
         "docker-compose.yml: there are no services in the file. Add them below `services:`";
     for text in ["", "# nothing", "services: {}", "services:", "volumes: {a: }"] {
         let project = Project::new(&[("docker-compose.yml", text), (".env", "A=1")]);
-        assert_eq!(texts(&project.read().refusals), [nothing], "{text:?}");
+        assert_eq!(texts(&project.read().errors), [nothing], "{text:?}");
     }
-    let inactive = read_text("services: {a: {image: x, profiles: [debug]}}").refusals;
+    let inactive = read_text("services: {a: {image: x, profiles: [debug]}}").errors;
     assert!(inactive[0].to_string().contains("--profile NAME"), "{inactive:?}");
 }
 
 #[test]
 fn app_is_called_as_its_folder() {
-    for (folder, name) in [
+    for (directory, name) in [
         ("My App", "myapp"),
         ("app.v2", "appv2"),
         ("_x-Y_", "x-y_"),
         ("Ünï 1", "n1"),
         ("123", "123"),
     ] {
-        let path = format!("{folder}/compose.yaml");
+        let path = format!("{directory}/compose.yaml");
         let project = Project::new(&[(&path, "services: {a: {image: x}}")]);
-        let reading = read_in(&project, &format!("/project/{folder}"), &[]);
-        assert_eq!((reading.app.name.as_str(), reading.refusals.len()), (name, 0), "{folder}");
+        let reading = read_in(&project, &format!("/project/{directory}"), &[]);
+        assert_eq!((reading.app.name.as_str(), reading.errors.len()), (name, 0), "{directory}");
     }
 }
 
@@ -61,7 +61,7 @@ fn files_are_found_in_folders_above_and_by_variables() {
         ("deep/other/.env", "TAG=3\nMORE=4"),
     ]);
     let above = read_in(&project, "/project/deep", &[]);
-    assert_eq!(texts(&above.refusals), [""; 0]);
+    assert_eq!(texts(&above.errors), [""; 0]);
     let json = above.app.to_canonical_json();
     assert!(
         json.contains("x:1") && json.contains("--user=ann") && json.contains("\"./b\""),
@@ -151,7 +151,7 @@ fn what_cannot_work_is_refused_with_advice() {
         ("{image: x}, b: {image: x, network_mode: 'service:a', ports: [80]}", "Move `ports` to a"),
         ("{image: x, network_mode: 'container:other'}", "not a service of this app"),
     ] {
-        let found = texts(&read_text(&format!("services: {{a: {text}}}")).refusals);
+        let found = texts(&read_text(&format!("services: {{a: {text}}}")).errors);
         assert!(found.len() == 1 && found[0].contains(reason), "{text}: {found:?}");
     }
 }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use crate::tests::project::{Project, accept, read_text};
 
 fn refusals(text: &str) -> Vec<String> {
-    read_text(text).refusals.iter().map(ToString::to_string).collect()
+    read_text(text).errors.iter().map(ToString::to_string).collect()
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn files_that_are_no_compose_files_are_refused() {
         let found = refusals(text);
         assert!(found.iter().any(|found| found.contains(reason)), "{text:?}: {found:?}");
     }
-    let missing = Project::new(&[]).read().refusals;
+    let missing = Project::new(&[]).read().errors;
     let expected = "compose.yaml: there is no such file in this directory. Change to the app's directory, or name \
          the file: raptor deploy FILE";
     assert_eq!(missing[0].to_string(), expected);

@@ -250,7 +250,7 @@ fn is_noticed(path: &str, value: &Value) -> Result<bool, String> {
     };
     // Each provider defines its own options, and raptor rejects all that it does not know.
     let is_free = path.starts_with("services.web.provider.");
-    match with.refusals.first() {
+    match with.errors.first() {
         Some(refusal) if is_named(&refusal.reason) || is_free => return Ok(true),
         Some(refusal) => return Err(refusal.to_string()),
         None => {}
@@ -259,7 +259,7 @@ fn is_noticed(path: &str, value: &Value) -> Result<bool, String> {
     let is_warned = new.any(|warning| is_named(&warning.reason));
     let has_effect = (&with.app, &with.builds, &with.secrets)
         != (&without.app, &without.builds, &without.secrets);
-    Ok(is_warned || has_effect || !without.refusals.is_empty())
+    Ok(is_warned || has_effect || !without.errors.is_empty())
 }
 
 #[test]

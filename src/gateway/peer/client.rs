@@ -185,7 +185,7 @@ impl PeerLink {
             match self.ask_over_mesh(endpoint, PeerRequest::Ping).await {
                 Ok(_) => return Ok(Some(endpoint)),
                 Err(error) => {
-                    tracing::debug!(%address, %error, "cannot reach a member over the mesh; falling back to streams")
+                    tracing::debug!(%address, %error, "cannot reach a member over the mesh; falling back to streams");
                 }
             }
         }

@@ -96,7 +96,7 @@ impl PeerServer {
                     }));
                 }
                 Err(error) => {
-                    tracing::warn!(%address, %error, "cannot listen on the mesh address; members must use streams")
+                    tracing::warn!(%address, %error, "cannot listen on the mesh address; members must use streams");
                 }
             }
         }

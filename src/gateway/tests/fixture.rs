@@ -79,7 +79,7 @@ impl Fixture {
 
     /// Returns the number of requests and connections that are in flight to `task`.
     pub(super) async fn in_flight(&self, task: &str) -> u64 {
-        self.client.status().await.unwrap().open(task)
+        self.client.status().await.unwrap().in_flight(task)
     }
 }
 

@@ -180,7 +180,7 @@ async fn access_log_has_each_request_once_and_no_control_character() {
     publish(&gateway, "b", routes(&task, &both)).await;
     ask(address, "/x?\u{9b}2J", "x-forwarded-for: 192.0.2.1\r\n").await;
     ask(address, "/admin", "").await;
-    let directory = |owner| access_log::folder(gateway.directory.path(), owner, "shop/web");
+    let directory = |owner| access_log::directory(gateway.directory.path(), owner, "shop/web");
     let read = || std::fs::read_to_string(file_path(&directory("a"), 1)).unwrap_or_default();
     until(async || read().lines().count() == 2).await;
     let log = read();

@@ -41,7 +41,8 @@ use crate::compute::cloud::linode::Linode;
 use crate::compute::cloud::tags::{TagFilter, Tags};
 use crate::compute::cloud::vultr::Vultr;
 use crate::compute::{
-    Availability, Catalog, ComputeCause, ComputeError, Driver, FailedStep, LOOK_FIRST, SecretLookup,
+    Availability, Catalog, ComputeCause, ComputeError, Driver, FIND_EXISTING_STEP, FailedStep,
+    SecretLookup,
 };
 
 /// The names of the drivers for cloud providers.
@@ -271,8 +272,8 @@ impl CloudDriver {
             Ok(found) => self.without_destroyed(found).await,
             Err(cause) => Err(cause),
         };
-        let found =
-            found.map_err(|cause| FailedStep::new(LOOK_FIRST, ComputeCause::from(cause)))?;
+        let found = found
+            .map_err(|cause| FailedStep::new(FIND_EXISTING_STEP, ComputeCause::from(cause)))?;
         let (id, is_new) = match found.first() {
             Some(server) => (server.id.clone(), false),
             None => (self.request_machine(spec).await?, true),

@@ -20,7 +20,7 @@ const INTERRUPTIONS: u32 = 6;
 #[derive(Debug)]
 pub struct CheckResult {
     /// The requirement as a phrase about the driver, such as "leaves nothing behind".
-    pub promise: &'static str,
+    pub requirement: &'static str,
     /// The time that the check took.
     pub took: Duration,
     /// The way in which the driver has failed the check, or `None` if it has passed.
@@ -107,7 +107,11 @@ pub async fn run<'a>(
         Ok(suite) => suite,
         Err(fault) => {
             let promise = "the system provides random numbers";
-            return vec![CheckResult { promise, took: Duration::ZERO, fault: Some(fault) }];
+            return vec![CheckResult {
+                requirement: promise,
+                took: Duration::ZERO,
+                fault: Some(fault),
+            }];
         }
     };
     for (promise, check) in REQUIREMENTS {
@@ -116,7 +120,7 @@ pub async fn run<'a>(
         }
         let start = Instant::now();
         let fault = suite.check(check).await.err();
-        let result = CheckResult { promise, took: start.elapsed(), fault };
+        let result = CheckResult { requirement: promise, took: start.elapsed(), fault };
         on_result(&result);
         let is_broken = result.fault.is_some();
         results.push(result);

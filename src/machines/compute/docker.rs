@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use data_encoding::HEXLOWER;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raptor_model::data_note::DataNote;
+use raptor_model::data_note::DataMarker;
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use raptor_sys::retry::retry_until;
@@ -299,12 +299,12 @@ impl DockerDriver {
     }
 
     /// Reads the data notes in the container `id`, even if the container is stopped.
-    pub(super) async fn read_data_notes(&self, id: &str) -> Result<Vec<DataNote>, ComputeCause> {
+    pub(super) async fn read_data_notes(&self, id: &str) -> Result<Vec<DataMarker>, ComputeCause> {
         /// The phrases with which Docker 20, later versions and Podman report a missing path or container.
         const MISSING: [&str; 3] =
             ["no such container", "could not find the file", "could not be found"];
 
-        let notes = Home::new(InstallPaths::default().home()).data_notes_folder();
+        let notes = Home::new(InstallPaths::default().home()).data_notes_directory();
         let source = format!("{id}:{}", notes.display());
         let archive = match self.client.run(DockerCommand::new(&["cp", &source, "-"])).await {
             Ok(archive) => archive,
@@ -586,14 +586,14 @@ impl Driver for DockerDriver {
         done.map_err(|cause| self.error(Some(&machine.name), "remove its container", cause))
     }
 
-    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataNote>>, ComputeError> {
+    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         let found = self.read_data_notes(&machine.id).await.map(Some);
         found.map_err(|cause| self.error(Some(&machine.name), "look for its data", cause))
     }
 }
 
 /// Returns the data notes in `archive`, the tar file that `docker cp` prints for their directory.
-fn notes_in_archive(archive: &[u8]) -> std::io::Result<Vec<DataNote>> {
+fn notes_in_archive(archive: &[u8]) -> std::io::Result<Vec<DataMarker>> {
     let mut archive = tar::Archive::new(archive);
     let mut entries = archive.entries()?;
     let top = entries.next().ok_or(std::io::ErrorKind::UnexpectedEof)??;
@@ -604,7 +604,7 @@ fn notes_in_archive(archive: &[u8]) -> std::io::Result<Vec<DataNote>> {
     let mut notes = Vec::new();
     for entry in entries {
         let path = entry?.path()?.into_owned();
-        notes.push(DataNote::from_file_name(
+        notes.push(DataMarker::from_file_name(
             &path.file_name().unwrap_or_default().to_string_lossy(),
         ));
     }

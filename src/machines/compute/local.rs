@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use raptor_model::data_note::DataNote;
+use raptor_model::data_note::DataMarker;
 use raptor_model::{ClusterId, Labels, Machine, MachineAccess, MachineSpec, Name, RequestId};
 use raptor_sys::error::SystemError;
 use raptor_sys::file_lock::FileLock;
-use raptor_sys::files::{create_folder, subdirectories, sync_folder, write_atomic};
+use raptor_sys::files::{create_directory, subdirectories, sync_directory, write_atomic};
 use raptor_sys::process::{self, KILL_TIMEOUT, ProcessGroup, ProcessStat};
 use raptor_sys::retry::retry_until;
 use raptor_sys::task::spawn_blocking;
@@ -125,7 +125,7 @@ impl LocalDriver {
         }
 
         let cluster_directory = self.cluster_directory(spec.cluster);
-        create_folder(&cluster_directory)?;
+        create_directory(&cluster_directory)?;
         remove_leftovers(&cluster_directory)?;
         let directory = cluster_directory.join(spec.name.as_str());
         if fs::symlink_metadata(&directory).is_ok() {
@@ -133,12 +133,12 @@ impl LocalDriver {
         }
 
         let staging = cluster_directory.join(format!("{STAGING_PREFIX}{}", spec.request_id));
-        create_folder(&staging)?;
+        create_directory(&staging)?;
         let record = Record::of(spec);
         record.write(&staging)?;
         fs::rename(&staging, &directory)
             .map_err(|source| ComputeCause::io("create", &directory, source))?;
-        sync_folder(&cluster_directory)?;
+        sync_directory(&cluster_directory)?;
         Ok(LocalMachine { record, directory }.machine())
     }
 
@@ -190,7 +190,7 @@ impl Driver for LocalDriver {
             &self.compute_type,
             super::LOCAL_DRIVER,
         )?;
-        create_folder(&self.machines)
+        create_directory(&self.machines)
             .map_err(|error| self.error(None, "use its directory", error.into()))?;
         Ok(Availability { summary: format!("processes under {}", self.machines.display()) })
     }
@@ -224,14 +224,14 @@ impl Driver for LocalDriver {
         done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
 
-    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataNote>>, ComputeError> {
+    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         let found = read_data_notes(&Home::new(&machine.id)).map(Some);
         found.map_err(|cause| self.error(Some(&machine.name), "look for its data", cause))
     }
 }
 
 /// Reads the data notes of the member in `home`, and of the members whose home directories are inside it.
-fn read_data_notes(home: &Home) -> Result<Vec<DataNote>, ComputeCause> {
+fn read_data_notes(home: &Home) -> Result<Vec<DataMarker>, ComputeCause> {
     let unreadable = |error| ComputeCause::io("read", home.root(), error);
     let mut notes = Vec::new();
     for home in home.with_local_machines().map_err(unreadable)? {
@@ -271,7 +271,7 @@ pub(super) fn remove_leftovers(cluster_directory: &Path) -> Result<(), ComputeCa
     for directory in list_subdirectories(cluster_directory)? {
         let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVING_PREFIX) {
-            raptor_sys::memory_folder::remove(&Home::new(&directory).memory_link());
+            raptor_sys::memory_directory::remove(&Home::new(&directory).memory_link());
             match fs::remove_dir_all(&directory) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(ComputeCause::io("remove", &directory, error));
@@ -290,7 +290,7 @@ pub(super) async fn lock_machines(machines: &Path) -> Result<FileLock, ComputeCa
     // because the hundredth machine has to wait for all machines before it.
     static QUEUE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _turn = QUEUE.lock().await;
-    create_folder(machines)?;
+    create_directory(machines)?;
     let path = machines.join(".lock");
     let locked = announced("another raptor command that changes machines", FileLock::wait(&path));
     let lock = tokio::time::timeout(TIMEOUT, locked).await;

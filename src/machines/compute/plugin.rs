@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use raptor_model::text_decoding::without_marks;
+use raptor_model::text_decoding::trim_invisible;
 use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::error::SystemError;
 use raptor_sys::retry::Retryable as _;
@@ -66,10 +66,10 @@ impl PluginDriver {
         secrets: SecretLookup,
     ) -> Self {
         let name = settings.plugin.clone().unwrap_or_else(|| compute_type.to_owned());
-        let folders = process::plugin_folders(settings.folder.as_deref(), home_plugins);
+        let directories = process::plugin_directories(settings.folder.as_deref(), home_plugins);
         Self {
             secrets,
-            ..Self::with_location(compute_type, settings, PluginLocation::Named(name, folders))
+            ..Self::with_location(compute_type, settings, PluginLocation::Named(name, directories))
         }
     }
 
@@ -100,7 +100,7 @@ impl PluginDriver {
     /// Fails if the plug-in is given by name, and none of the searched directories has it.
     pub fn program(&self) -> Result<PathBuf, PluginCause> {
         match &self.location {
-            PluginLocation::Named(name, folders) => process::find(name, folders),
+            PluginLocation::Named(name, directories) => process::find(name, directories),
             PluginLocation::At(path) => Ok(path.clone()),
         }
     }
@@ -343,12 +343,12 @@ impl Driver for PluginDriver {
 #[derive(Debug, thiserror::Error)]
 pub enum PluginCause {
     /// The plug-in's executable is not installed.
-    #[error("cannot find the executable {PREFIX}{name} in {}", join_paths(folders))]
+    #[error("cannot find the executable {PREFIX}{name} in {}", join_paths(directories))]
     Missing {
         /// The name of the plug-in, without the prefix `raptor-driver-`.
         name: String,
         /// The directories that were searched, in order.
-        folders: Vec<PathBuf>,
+        directories: Vec<PathBuf>,
     },
     /// The plug-in's file is unreadable, is not executable, or is writable by every user.
     #[error("refusing to run {path:?}: {why}")]
@@ -435,8 +435,9 @@ pub enum PluginSecretError {
     },
 }
 
-fn join_paths(folders: &[PathBuf]) -> String {
-    let shown: Vec<String> = folders.iter().map(|folder| folder.display().to_string()).collect();
+fn join_paths(directories: &[PathBuf]) -> String {
+    let shown: Vec<String> =
+        directories.iter().map(|directory| directory.display().to_string()).collect();
     shown.join(", ")
 }
 
@@ -444,11 +445,11 @@ impl PluginCause {
     /// Returns advice for the user on how to fix the problem.
     pub fn hint(&self) -> String {
         match self {
-            Self::Missing { name, folders } => {
-                let folder = folders.first().map(|folder| folder.display().to_string());
-                let folder = folder.unwrap_or_else(|| "a directory in PATH".to_owned());
+            Self::Missing { name, directories } => {
+                let directory = directories.first().map(|directory| directory.display().to_string());
+                let directory = directory.unwrap_or_else(|| "a directory in PATH".to_owned());
                 format!(
-                    "put an executable {PREFIX}{name} into {folder}; run `raptor compute ls` to list the \
+                    "put an executable {PREFIX}{name} into {directory}; run `raptor compute ls` to list the \
                      installed plug-ins"
                 )
             }
@@ -556,8 +557,8 @@ impl PluginSettings {
         if let Some(name) = self.plugin.as_ref().filter(|name| !is_plugin_name(name)) {
             return reject("plugin", format!("{name:?} is not a valid plug-in name"));
         }
-        if let Some(folder) = self.folder.as_ref().filter(|folder| !folder.is_absolute()) {
-            return reject("folder", format!("{} does not begin with '/'", folder.display()));
+        if let Some(directory) = self.folder.as_ref().filter(|directory| !directory.is_absolute()) {
+            return reject("folder", format!("{} does not begin with '/'", directory.display()));
         }
         let is_digest =
             |text: &&String| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -638,7 +639,7 @@ impl Secrets {
 fn read_secret_file(path: &Path) -> Result<Zeroizing<String>, PluginSecretError> {
     let reject = |cause| PluginSecretError::File { path: path.to_owned(), cause };
     let text = private_file::read(path, SECRET_SIZE_MAX).map_err(reject)?;
-    Ok(Zeroizing::new(without_marks(&text).to_owned()))
+    Ok(Zeroizing::new(trim_invisible(&text).to_owned()))
 }
 
 #[cfg(test)]

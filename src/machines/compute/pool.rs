@@ -16,7 +16,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use raptor_api::error::chain;
 use raptor_api::fleet::VisitPurpose;
-use raptor_model::data_note::DataNote;
+use raptor_model::data_note::DataMarker;
 use raptor_model::display::{abridged_list, printable_prefix};
 use raptor_model::pool::{MacAddress, POOL, SPARE_HOSTS_MAX, SpareHost, SpareHosts, SpareState};
 use raptor_model::secret::POOL_KEY;
@@ -166,7 +166,7 @@ impl PoolError {
                 | SshCause::LoginTimeout { .. }
                 | SshCause::Disconnected { .. } => SpareState::Unreachable,
                 SshCause::Client { .. }
-                | SshCause::ControlFolder { .. }
+                | SshCause::ControlDirectory { .. }
                 | SshCause::LocalFile { .. } => SpareState::Unknown,
                 _ => SpareState::Unusable,
             },
@@ -501,7 +501,7 @@ impl Driver for PoolDriver {
         })
     }
 
-    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataNote>>, ComputeError> {
+    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         let Some((name, host)) = self.host_of(machine.request_id) else { return Ok(None) };
         Ok(Some(self.inspect(name, host).await?.notes))
     }

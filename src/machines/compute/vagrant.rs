@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
-use raptor_model::data_note::DataNote;
+use raptor_model::data_note::DataMarker;
 use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
@@ -496,7 +496,7 @@ impl Driver for VagrantDriver {
         done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
 
-    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataNote>>, ComputeError> {
+    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         let to_error = |cause| self.error(Some(&machine.name), "look for its data", cause);
         let project = Project::find(&self.root, machine.request_id).map_err(to_error)?;
         match project.and_then(|project| project.container()) {

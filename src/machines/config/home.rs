@@ -79,40 +79,40 @@ impl Home {
 
     /// Returns the path of the symbolic link to the in-memory directory that contains the secrets of tasks.
     pub fn memory_link(&self) -> PathBuf {
-        self.services_folder().join("memory")
+        self.services_directory().join("memory")
     }
 
     /// Returns the directory of the modules that the user has installed.
-    pub fn modules_folder(&self) -> PathBuf {
+    pub fn modules_directory(&self) -> PathBuf {
         self.root.join("modules")
     }
 
-    pub(crate) fn artefacts_folder(&self) -> PathBuf {
+    pub(crate) fn artefacts_directory(&self) -> PathBuf {
         self.root.join("artefacts")
     }
 
     /// Returns the directory that caches binaries downloaded from raptor's releases.
-    pub(crate) fn programs_folder(&self) -> PathBuf {
+    pub(crate) fn programs_directory(&self) -> PathBuf {
         self.root.join("programs")
     }
 
     /// Returns the directory for image layers that are being transferred between members.
-    pub fn images_folder(&self) -> PathBuf {
+    pub fn images_directory(&self) -> PathBuf {
         self.root.join("images")
     }
 
     /// Returns the directory in which software that modules have installed reports its health.
-    pub fn health_folder(&self) -> PathBuf {
+    pub fn health_directory(&self) -> PathBuf {
         self.root().join("health")
     }
 
     /// Returns the directory of the user's own driver plug-ins.
-    pub fn drivers_folder(&self) -> PathBuf {
+    pub fn drivers_directory(&self) -> PathBuf {
         self.root.join("drivers")
     }
 
     /// Returns the directory that contains the home directories of `local` machines.
-    pub fn machines_folder(&self) -> PathBuf {
+    pub fn machines_directory(&self) -> PathBuf {
         self.root.join("machines")
     }
 
@@ -120,8 +120,8 @@ impl Home {
     ///
     /// For a `local` member this is the directory that contains the member itself, because a machine inside the
     /// member's home directory would be deleted with it.
-    pub fn new_machines_folder(&self) -> PathBuf {
-        Self::new(outermost_home(&self.root)).machines_folder()
+    pub fn new_machines_directory(&self) -> PathBuf {
+        Self::new(outermost_home(&self.root)).machines_directory()
     }
 
     /// Returns this home, and then the homes of the `local` machines inside it.
@@ -131,7 +131,7 @@ impl Home {
     /// Fails if a directory exists, but cannot be listed.
     pub fn with_local_machines(&self) -> io::Result<Vec<Self>> {
         let mut homes = vec![self.clone()];
-        for cluster in subdirectories(&self.machines_folder())? {
+        for cluster in subdirectories(&self.machines_directory())? {
             for machine in subdirectories(&cluster)? {
                 homes.extend(Self::new(machine).with_local_machines()?);
             }
@@ -141,112 +141,112 @@ impl Home {
 
     /// Returns the home directory of the `local` machine `name` in `cluster`.
     pub fn machine(&self, cluster: &Name, name: &Name) -> Self {
-        Self::new(self.machines_folder().join(cluster.as_str()).join(name.as_str()))
+        Self::new(self.machines_directory().join(cluster.as_str()).join(name.as_str()))
     }
 
     /// Returns the directory of the host's gateway. `local` machines share it with the home that contains them.
-    pub fn gateway_folder(&self) -> PathBuf {
+    pub fn gateway_directory(&self) -> PathBuf {
         outermost_home(&self.root).join("gateway")
     }
 
     /// Returns the directory with the agent's state, such as its key, document and journal.
-    pub fn agent_folder(&self) -> PathBuf {
+    pub fn agent_directory(&self) -> PathBuf {
         self.root.join("agent")
     }
 
     /// Returns the path of the file with the machine's secret key.
     pub fn identity_file(&self) -> PathBuf {
-        self.agent_folder().join("identity.key")
+        self.agent_directory().join("identity.key")
     }
 
     /// Returns the path of the file in which the agent keeps facts about its own machine across restarts.
     pub fn machine_file(&self) -> PathBuf {
-        self.agent_folder().join("agent.json")
+        self.agent_directory().join("agent.json")
     }
 
     /// Returns the path of the machine description that takes effect when the agent next starts.
     pub(crate) fn next_description_file(&self) -> PathBuf {
-        self.agent_folder().join("next_description.json")
+        self.agent_directory().join("next_description.json")
     }
 
     /// Returns the directory that has one record for each request of a temporary machine.
-    pub fn temporary_machines_folder(&self) -> PathBuf {
+    pub fn temporary_machines_directory(&self) -> PathBuf {
         self.root.join("temporary_machines")
     }
 
     pub(crate) fn temporary_machine_file(&self, request_id: RequestId) -> PathBuf {
-        self.temporary_machines_folder().join(format!("{request_id}.json"))
+        self.temporary_machines_directory().join(format!("{request_id}.json"))
     }
 
     /// Returns the path of the file that records the machine requests of a cluster that has no document yet.
-    pub(crate) fn founding_file(&self, cluster: &Name) -> PathBuf {
+    pub(crate) fn pending_requests_file(&self, cluster: &Name) -> PathBuf {
         self.root.join("founding").join(format!("{cluster}.json"))
     }
 
     /// Returns the directory with the recovery keys of the user's clusters.
-    pub fn recovery_folder(&self) -> PathBuf {
+    pub fn recovery_directory(&self) -> PathBuf {
         self.root.join("recovery")
     }
 
     /// Returns the path of the recovery key of `cluster`, which decrypts secrets and backups when no member is left.
     pub fn recovery_file(&self, cluster: ClusterId) -> PathBuf {
-        self.recovery_folder().join(format!("{cluster}.key"))
+        self.recovery_directory().join(format!("{cluster}.key"))
     }
 
     /// Returns the path of the file in which the agent remembers its peers across restarts.
     pub fn peers_file(&self) -> PathBuf {
-        self.agent_folder().join("peers.json")
+        self.agent_directory().join("peers.json")
     }
 
     /// Returns the directory of the on-disk store of the replicated document.
-    pub fn document_folder(&self) -> PathBuf {
-        self.agent_folder().join("document")
+    pub fn document_directory(&self) -> PathBuf {
+        self.agent_directory().join("document")
     }
 
     /// Returns the directory of the on-disk store of the journal.
-    pub fn journal_folder(&self) -> PathBuf {
-        self.agent_folder().join("journal")
+    pub fn journal_directory(&self) -> PathBuf {
+        self.agent_directory().join("journal")
     }
 
     /// Returns the path of a copy of the document's settings, which an agent reads before it opens the document.
     pub fn export_file(&self) -> PathBuf {
-        self.agent_folder().join("mutable_config.json")
+        self.agent_directory().join("mutable_config.json")
     }
 
     /// Returns the path of the Unix socket on which the agent serves its API.
     pub fn socket_file(&self) -> PathBuf {
-        self.agent_folder().join("agent.sock")
+        self.agent_directory().join("agent.sock")
     }
 
     /// Returns the path of the file that a running agent locks, so that only one agent uses this home directory.
     pub fn lock_file(&self) -> PathBuf {
-        self.agent_folder().join("agent.lock")
+        self.agent_directory().join("agent.lock")
     }
 
     /// Returns the directory with this member's files for apps and their tasks.
-    pub fn services_folder(&self) -> PathBuf {
+    pub fn services_directory(&self) -> PathBuf {
         self.root.join("services")
     }
 
     /// Returns the directory with the [data notes](raptor_model::data_note) of this member.
     /// A member without any file here has no data that its destruction would lose.
-    pub fn data_notes_folder(&self) -> PathBuf {
-        self.services_folder().join("data-notes")
+    pub fn data_notes_directory(&self) -> PathBuf {
+        self.services_directory().join("data-notes")
     }
 
     /// Returns the directory that contains the data of this member's volumes.
-    pub fn volumes_folder(&self) -> PathBuf {
+    pub fn volumes_directory(&self) -> PathBuf {
         self.root.join("volumes")
     }
 
     /// Returns the directory of the snapshot repositories that this member keeps for other members.
-    pub fn snapshots_folder(&self) -> PathBuf {
+    pub fn snapshots_directory(&self) -> PathBuf {
         self.root.join("snapshots")
     }
 
     /// Returns the path of the agent's log file.
     pub fn log_file(&self) -> PathBuf {
-        self.agent_folder().join("agent.log")
+        self.agent_directory().join("agent.log")
     }
 }
 
@@ -271,6 +271,6 @@ mod tests {
         let home = Home::new("/h");
         let machine = home.machine(&"default".parse().unwrap(), &"m-1".parse().unwrap());
         assert_eq!(machine.socket_file(), Path::new("/h/machines/default/m-1/agent/agent.sock"));
-        assert_eq!(machine.gateway_folder(), home.gateway_folder());
+        assert_eq!(machine.gateway_directory(), home.gateway_directory());
     }
 }

@@ -9,7 +9,7 @@ use std::{fs, io};
 use data_encoding::BASE32_NOPAD;
 use raptor_model::shell::hint_argument;
 use raptor_model::{IdentityError, SecretKey};
-use raptor_sys::files::{FileError, create_folder, read_bounded, write_atomic};
+use raptor_sys::files::{FileError, create_directory, read_bounded, write_atomic};
 use zeroize::Zeroizing;
 
 /// The first word of a key file, which identifies its format.
@@ -92,7 +92,7 @@ pub(crate) fn load_or_create(
         return Ok(key);
     }
     if let Some(directory) = path.parent() {
-        create_folder(directory)?;
+        create_directory(directory)?;
     }
     let key = SecretKey::generate(random);
     let digits = Zeroizing::new(BASE32_NOPAD.encode(key.to_seed().as_slice()));

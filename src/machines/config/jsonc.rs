@@ -133,7 +133,7 @@ fn to_cst_value(value: &Value) -> CstInputValue {
 
 /// Finds the first number in `text` that neither an `i64` nor an `f64` can store exactly, and returns its byte
 /// offset and its text. `text` must be valid JSON.
-pub fn inexact(text: &str) -> Option<(usize, &str)> {
+pub fn find_inexact_number(text: &str) -> Option<(usize, &str)> {
     let mut scanner = scanner(text);
     while let Ok(Some(token)) = scanner.scan() {
         if let Token::Number(number) = token
@@ -273,7 +273,7 @@ mod tests {
             "1e23",
             "3.141592653589793",
         ] {
-            assert_eq!(inexact(number), None, "{number}");
+            assert_eq!(find_inexact_number(number), None, "{number}");
         }
         for number in [
             "-0",
@@ -285,7 +285,7 @@ mod tests {
             "1e400",
             "1e-400",
         ] {
-            assert_eq!(inexact(number), Some((0, number)));
+            assert_eq!(find_inexact_number(number), Some((0, number)));
         }
     }
 
@@ -293,12 +293,12 @@ mod tests {
     fn digits_inside_json_strings_are_not_checked_as_numbers() {
         let text =
             r#"{"9999999999999999999": "a\"99999999999999999999", "b": [1, 99999999999999999999]}"#;
-        let (offset, number) = inexact(text).unwrap();
+        let (offset, number) = find_inexact_number(text).unwrap();
         assert_eq!(
             (offset, number),
             (text.rfind("9999999999999999999]").unwrap() - 1, "99999999999999999999")
         );
-        assert_eq!(inexact(r#"["99999999999999999999\\"]"#), None);
+        assert_eq!(find_inexact_number(r#"["99999999999999999999\\"]"#), None);
     }
 
     #[test]
@@ -306,7 +306,7 @@ mod tests {
         bolero::check!().with_iterations(5000).with_type::<i32>().for_each(|number| {
             for number in [f64::from(*number), f64::from(*number) / 1000.0] {
                 let text = serde_json::to_string(&number).unwrap();
-                assert_eq!(inexact(&text), None, "{text}");
+                assert_eq!(find_inexact_number(&text), None, "{text}");
             }
         });
     }

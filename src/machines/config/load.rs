@@ -11,7 +11,7 @@ use crate::config::durations::convert_durations;
 use crate::config::error::{ConfigError, LayerSource, Position, Problem, Severity, find};
 use crate::config::home::Home;
 use crate::config::json_decoding::{ValueLocation, read_strictly};
-use crate::config::jsonc::{self, inexact};
+use crate::config::jsonc::{self, find_inexact_number};
 use crate::config::module::{InlineModule, Modules};
 use crate::config::schema::{AcceptConfig, Config};
 use crate::config::usable::BaseLayers;
@@ -133,7 +133,8 @@ pub fn read_patch(path: &Path) -> Result<Value, ConfigError> {
     let root = FieldPath::root();
     let location =
         ValueLocation { source: &layer.source, text: layer.text.as_deref(), path: &root };
-    let (_, problems) = read_strictly::<Config>(&mut strip(&layer.value), location);
+    let (_, problems) =
+        read_strictly::<Config>(&mut without_comments_and_nulls(&layer.value), location);
     if problems.is_empty() { Ok(layer.value) } else { Err(ConfigError::Invalid(problems)) }
 }
 
@@ -156,7 +157,9 @@ pub fn accept(home: &Home) -> AcceptConfig {
     let path = home.config_file();
     match read_file(&path, false) {
         Ok(Some(layer)) => match layer.value.get("accept") {
-            Some(section) => serde_json::from_value(strip(section)).unwrap_or(deny_all),
+            Some(section) => {
+                serde_json::from_value(without_comments_and_nulls(section)).unwrap_or(deny_all)
+            }
             None => AcceptConfig::default(),
         },
         Err(_) if std::fs::read_to_string(&path).is_ok_and(|text| text.contains("accept")) => {
@@ -205,7 +208,7 @@ pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigErr
         let message = message.split(" at line ").next().unwrap_or_default();
         problem(Some(position), format!("not valid JSON: {message}"))
     })?;
-    if let Some((offset, number)) = inexact(text) {
+    if let Some((offset, number)) = find_inexact_number(text) {
         let what = format!("{number} cannot be stored exactly; write it as a string: \"{number}\"");
         return Err(problem(Some(Position::of_byte(text, offset)), what));
     }
@@ -231,7 +234,9 @@ fn resolve(layers: Layers, modules: Modules) -> Result<LoadedConfig, ConfigError
         let root = FieldPath::root();
         let location =
             ValueLocation { source: &layer.source, text: layer.text.as_deref(), path: &root };
-        problems.extend(read_strictly::<Config>(&mut strip(&layer.value), location).1);
+        problems.extend(
+            read_strictly::<Config>(&mut without_comments_and_nulls(&layer.value), location).1,
+        );
         merge(&mut base, &layer.value);
     }
     if !problems.is_empty() {
@@ -399,12 +404,12 @@ pub fn merge(base: &mut Value, over: &Value) {
 const COMMENT_PREFIX: &str = "_comment";
 
 /// Returns a copy of `value` without `_comment` keys, and without nulls, which only have a meaning in a merge.
-pub fn strip(value: &Value) -> Value {
+pub fn without_comments_and_nulls(value: &Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(
             map.iter()
                 .filter(|(key, value)| !key.starts_with(COMMENT_PREFIX) && !value.is_null())
-                .map(|(key, value)| (key.clone(), strip(value)))
+                .map(|(key, value)| (key.clone(), without_comments_and_nulls(value)))
                 .collect(),
         ),
         other => other.clone(),

@@ -102,7 +102,7 @@ impl Modules {
     ///
     /// Fails if a module's files cannot be read, or if its manifest is missing or invalid.
     pub fn load(home: &Home) -> Result<Self, ConfigError> {
-        let directory = home.modules_folder();
+        let directory = home.modules_directory();
         Ok(Self {
             compute_types: load_kind(&BUNDLED_COMPUTE_TYPES, &directory.join("compute_types"))?,
             provisioning: load_kind(&BUNDLED_PROVISIONING, &directory.join("provisioning"))?,
@@ -193,7 +193,7 @@ impl Modules {
 /// # Errors
 ///
 /// Fails if a file cannot be read, or if the directory's own manifest lacks a name or a known kind.
-pub fn found_in(directory: &Path) -> Result<Vec<(String, &'static str, Files)>, ConfigError> {
+pub fn find_modules(directory: &Path) -> Result<Vec<(String, &'static str, Files)>, ConfigError> {
     let files = read_module_files(directory)?;
     if let Some((name, kind)) =
         manifest::identify(&files, |name| LayerSource::File(directory.join(name)))?
@@ -281,7 +281,7 @@ fn subdirectory_names(directory: &Path) -> Result<Vec<String>, FileError> {
 pub fn installed_files(home: &Home) -> Result<BTreeMap<String, Vec<u8>>, ConfigError> {
     let mut found = BTreeMap::new();
     for kind in ["compute_types", "provisioning"] {
-        let directory = home.modules_folder().join(kind);
+        let directory = home.modules_directory().join(kind);
         for module in subdirectory_names(&directory)? {
             for (name, content) in read_module_files(&directory.join(&module))? {
                 found.insert(format!("{kind}/{module}/{name}"), content.into_owned());

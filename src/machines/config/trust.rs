@@ -9,10 +9,10 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use raptor_model::{FieldChange, FieldPath};
-use raptor_sys::files::{FileError, create_folder};
+use raptor_sys::files::{FileError, create_directory};
 use serde_json::{Value, json};
 
-use crate::config::artefact_store::digest_of;
+use crate::config::artefact_directory::digest_of;
 use crate::config::home::Home;
 
 /// The settings that need no trust, as pairs of a section and its space-separated keys.
@@ -69,7 +69,7 @@ impl Setting {
     }
 
     /// Creates a pseudo-setting that stands for the raptor binary with this digest, so that an upgrade can be trusted.
-    pub fn program(sha256: &str) -> Self {
+    pub fn binary(sha256: &str) -> Self {
         Self::new(&["program"], json!(sha256))
     }
 
@@ -148,7 +148,7 @@ pub fn remember(home: &Home, digests: impl IntoIterator<Item = String>) -> Resul
     if new.is_empty() {
         return Ok(());
     }
-    create_folder(home.root())?;
+    create_directory(home.root())?;
     let path = home.trusted_file();
     // Append all digests in a single write, so that concurrent commands need no lock.
     let file = File::options().append(true).create(true).mode(0o600).open(&path);

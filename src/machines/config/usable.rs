@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::config::error::{LayerSource, Problem};
 use crate::config::json_decoding::{ValueLocation, read_strictly};
-use crate::config::load::{merge, strip};
+use crate::config::load::{merge, without_comments_and_nulls};
 use crate::config::module::ModuleVariables;
 use crate::config::schema::Config;
 use crate::config::validate::validate;
@@ -91,7 +91,7 @@ impl BaseLayers<'_> {
         merge(&mut merged, layer);
         let root = FieldPath::root();
         let location = ValueLocation { source: &LayerSource::Merged, text: None, path: &root };
-        match read_strictly::<Config>(&mut strip(&merged), location) {
+        match read_strictly::<Config>(&mut without_comments_and_nulls(&merged), location) {
             (Some(config), problems) if problems.is_empty() => {
                 let problems = validate(&config, self.modules);
                 (Some(config), problems)
@@ -153,7 +153,7 @@ pub fn of_document(layer: &Value, sections: &[&str]) -> Config {
 ///
 /// Each argument is the document's layer together with its problems. An old problem counts as new if the write
 /// changes both the offending value and the problem's message.
-pub fn added(before: (&Value, &[Problem]), after: (&Value, Vec<Problem>)) -> Vec<Problem> {
+pub fn new_problems(before: (&Value, &[Problem]), after: (&Value, Vec<Problem>)) -> Vec<Problem> {
     let (old_layer, old_problems) = before;
     let (new_layer, mut new_problems) = after;
 

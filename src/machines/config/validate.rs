@@ -3,7 +3,7 @@
 
 use raptor_model::scaling_rule::AUTO;
 use raptor_model::{
-    FieldChange, FieldPath, Ipv4Range, LinkMode, Name, ScalingRule, UNSELECTABLE_WORDS,
+    FieldChange, FieldPath, Ipv4Range, LinkMode, Name, ScalingRule, UNSELECTABLE_KEYS,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -447,7 +447,7 @@ impl Validator {
             let what = format!("{word:?}: a rule selects by KEY=VALUE, not by name");
             self.reject(&path, what);
         }
-        if let Some(key) = rule.select.keys().find(|key| UNSELECTABLE_WORDS.contains(key)) {
+        if let Some(key) = rule.select.keys().find(|key| UNSELECTABLE_KEYS.contains(key)) {
             self.reject(&path, format!("a rule cannot select by {key}"));
         }
         if let Some(compute_type) = rule.compute_type() {

@@ -29,7 +29,7 @@ use crate::executor::{self, MachineExecutor, WithHint, failed_requests};
 use crate::provision::Rollback;
 use crate::recovery_key;
 
-/// The result of adding a batch of machines with [`MachineExecutor::build`].
+/// The result of adding a batch of machines with [`MachineExecutor::add_machines`].
 pub struct BatchReport {
     /// The outcome of each job, in the order of the jobs.
     pub outcomes: Vec<MachineOutcome>,
@@ -69,7 +69,7 @@ impl MachineExecutor {
     ///
     /// Fails if a driver cannot be opened, or if the machine requests cannot be recorded. No machine has been
     /// created then. The failure of a single machine is not an error: it is in [`BatchReport::outcomes`].
-    pub async fn build(
+    pub async fn add_machines(
         &self,
         mut jobs: Vec<MachineToAdd>,
         client: Option<ApiClient>,
@@ -95,7 +95,7 @@ impl MachineExecutor {
             pending_cluster,
             drivers,
             gate: BootstrapGate::new(client),
-            permits: Arc::new(Semaphore::new(self.settings().concurrent.max(1))),
+            permits: Arc::new(Semaphore::new(self.settings().max_parallel.max(1))),
             in_flight: InFlight::default(),
             binaries: BinaryFinder::default(),
         });
@@ -184,7 +184,7 @@ impl MachineExecutor {
         for job in jobs.iter().filter(|job| job.origin == MachineSource::Created) {
             let name = &job.record.compute_type;
             if !drivers.contains_key(name) {
-                drivers.insert(name.clone(), self.compute(name)?);
+                drivers.insert(name.clone(), self.driver(name)?);
             }
         }
         Ok(drivers)

@@ -26,7 +26,7 @@ const RESTART_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Wraps `client`, so that concurrent requests are merged and requests survive a restart of the agent.
 pub(super) fn with_batching(client: ApiClient) -> ApiClient {
-    ApiClient::over(Arc::new(BatchingTransport {
+    ApiClient::with_transport(Arc::new(BatchingTransport {
         client,
         permits: Semaphore::new(REQUESTS_MAX),
         members: tokio::sync::Mutex::default(),
@@ -108,7 +108,7 @@ impl BatchingTransport {
         drop(write_lock);
         outcome.await.unwrap_or_else(|_| {
             let why = "the task of another machine has stopped".to_owned();
-            Err(ClientError::BrokenOff { request: "a write".to_owned(), why })
+            Err(ClientError::Disconnected { request: "a write".to_owned(), why })
         })
     }
 
@@ -208,7 +208,7 @@ mod tests {
     #[tokio::test]
     async fn concurrent_writes_are_batched_and_only_the_invalid_one_fails() {
         let counting = Arc::new(CountingClient::default());
-        let shared = with_batching(ApiClient::over(counting.clone()));
+        let shared = with_batching(ApiClient::with_transport(counting.clone()));
         let closed = counting.gate.lock().await;
         let requests = ["one", "two", "bad", "four"].map(request);
         let notes = requests.iter().map(|request| shared.write(request));

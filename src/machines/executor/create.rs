@@ -16,15 +16,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo, fields};
-use raptor_model::data_note::DataNote;
+use raptor_model::data_note::DataMarker;
 use raptor_model::pool::POOL;
 use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId};
 use raptor_planner::computers::Site;
-use raptor_sys::files::{OWN_PROGRAM, rotate_log};
+use raptor_sys::files::{OWN_BINARY, rotate_log};
 use raptor_sys::task::spawn_blocking;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::compute::{ComputeError, LOOK_FIRST};
+use crate::compute::{ComputeError, FIND_EXISTING_STEP};
 use crate::config::Home;
 use crate::data_notes;
 use crate::executor::batch::{
@@ -176,7 +176,7 @@ impl BatchContext {
     /// Creates the machine unless it already exists, then provisions it and lets it join.
     async fn set_up(&self, job: &MachineToAdd, state: &mut RollbackState) -> Result<()> {
         if let MachineSource::ExistingHost { destination, via } = &job.origin {
-            let mut login = self.executor.adopted_login(
+            let mut login = self.executor.existing_machine_target(
                 job.title(),
                 job.request_id,
                 destination,
@@ -224,7 +224,7 @@ impl BatchContext {
                 self.set_up_local(job, Home::new(home), state).await
             }
             Some(MachineAccess::Ssh { destination, identity_file, host_keys, .. }) => {
-                let login = self.executor.spawned_login(
+                let login = self.executor.created_machine_target(
                     job.title(),
                     job.request_id,
                     destination,
@@ -274,7 +274,7 @@ impl BatchContext {
         if is_installed_member
             && compute_type.is_some_and(|compute_type| Site::is_used_by(&compute_type.driver))
         {
-            data_notes::add(home, &DataNote::Guest(job.request_id))?;
+            data_notes::add(home, &DataMarker::Guest(job.request_id))?;
         }
         Ok(())
     }
@@ -417,7 +417,7 @@ impl BatchContext {
                 compute_type: job.record.compute_type.clone(),
                 server_type: job.record.server_type.clone(),
                 labels: job.record.labels.clone(),
-                listen: self.executor.listen(&job.record.compute_type),
+                listen: self.executor.listen_address(&job.record.compute_type),
                 ssh_port: None,
                 ssh_user: None,
             },
@@ -482,7 +482,7 @@ impl BatchContext {
         // A resumed request may have a machine from the last attempt.
         let is_fresh = self.pending_cluster.is_none() && !job.is_recorded;
         let step = executor::find_cause::<ComputeError>(error).map(|error| error.step);
-        if job.origin != MachineSource::Created || (is_fresh && step == Some(LOOK_FIRST)) {
+        if job.origin != MachineSource::Created || (is_fresh && step == Some(FIND_EXISTING_STEP)) {
             return;
         }
 
@@ -673,7 +673,7 @@ fn raptor_command(home: &Home, own: &Home, step: &'static str) -> Result<Command
     let log =
         OpenOptions::new().create(true).append(true).mode(0o600).open(&log_path).context(step)?;
     let errors = log.try_clone().context(step)?;
-    let mut command = Command::new(OWN_PROGRAM);
+    let mut command = Command::new(OWN_BINARY);
     command
         .arg0("raptor")
         .arg("--home")
@@ -695,7 +695,9 @@ pub fn sibling_home(home: &Home) -> Home {
     let above = home.root().parent().and_then(Path::parent);
     let root = above.and_then(Path::parent);
     match root {
-        Some(root) if above == Some(Home::new(root).machines_folder().as_path()) => Home::new(root),
+        Some(root) if above == Some(Home::new(root).machines_directory().as_path()) => {
+            Home::new(root)
+        }
         _ => home.clone(),
     }
 }

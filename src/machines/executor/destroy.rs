@@ -19,10 +19,10 @@ use raptor_api::{
     AgentError, AgentStatus, ApiClient, ClientError, VolumeReport, WriteRequest, fields,
 };
 use raptor_gateway::client::GatewayClient;
-use raptor_model::data_note::DataNote;
+use raptor_model::data_note::DataMarker;
 use raptor_model::gateway::{GatewayPart, GatewayTls};
 use raptor_model::pool::POOL;
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::{
     ClusterId, FieldChange, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan,
     PlanAction, RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
@@ -73,7 +73,7 @@ pub struct DestroyContext<'a> {
     /// The id of the cluster. Machines that turn out to belong to another cluster are left alone.
     pub cluster: ClusterId,
     /// The member through which the API requests go. It is removed last.
-    pub executor: Option<NodeId>,
+    pub connected_member: Option<NodeId>,
     /// Whether the plan removes the whole cluster.
     pub ends_cluster: bool,
     /// Whether members may be following scaling rules. A member that does not learn of the cluster's removal
@@ -87,7 +87,7 @@ pub struct DestroyContext<'a> {
     pub own: Option<NodeId>,
     /// The snapshot repositories to delete when raptor is uninstalled, keyed by member. All other repositories
     /// stay.
-    pub redundant_stores: BTreeMap<NodeId, BTreeSet<StoreId>>,
+    pub redundant_repositories: BTreeMap<NodeId, BTreeSet<RepositoryId>>,
 }
 
 /// The result of asking a driver to destroy a machine.
@@ -137,7 +137,7 @@ pub async fn may_have_data(
     let notes = driver.data_notes(&machine).await?;
 
     // Listing the volumes measures them on all members, so it is done only if it matters.
-    let has_copies = notes.iter().flatten().any(|note| matches!(note, DataNote::Copies(_)));
+    let has_copies = notes.iter().flatten().any(|note| matches!(note, DataMarker::Copies(_)));
     let originals = if has_copies {
         originals.get_or_try_init(|| find_originals(client)).await?
     } else {
@@ -161,7 +161,7 @@ async fn find_originals(client: &ApiClient) -> Result<Originals, ClientError> {
 /// Evicts a member by force. Succeeds if the member is already gone.
 pub(crate) async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), ClientError> {
     match client.force_evict(&node.to_string()).await {
-        Err(ClientError::Refused(AgentError::NotFound(_))) => Ok(()),
+        Err(ClientError::Rejected(AgentError::NotFound(_))) => Ok(()),
         evicted => evicted,
     }
 }
@@ -180,7 +180,7 @@ struct DestroyOptions {
     is_last: bool,
     /// Whether the current command runs on this machine.
     is_this_host: bool,
-    redundant_stores: BTreeSet<StoreId>,
+    redundant_repositories: BTreeSet<RepositoryId>,
 }
 
 impl DestroyJob {
@@ -284,7 +284,7 @@ impl MachineExecutor {
         context: &DestroyContext<'_>,
         client: Option<ApiClient>,
     ) -> Vec<MachineOutcome> {
-        let executor = context.executor;
+        let executor = context.connected_member;
         let is_executor = |job: &DestroyJob| executor.is_some() && job.evict == executor;
         let jobs = destroy_jobs(context.plan, context.known);
         let (last, first): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_executor);
@@ -329,13 +329,13 @@ impl MachineExecutor {
         is_last: bool,
         client: Option<&ApiClient>,
     ) -> Vec<MachineOutcome> {
-        let permits = Arc::new(Semaphore::new(self.settings().concurrent.max(1)));
+        let permits = Arc::new(Semaphore::new(self.settings().max_parallel.max(1)));
         let mut tasks = JoinSet::new();
         for (index, job) in jobs.into_iter().enumerate() {
             let executor = self.clone();
             let client = client.cloned();
             let permits = Arc::clone(&permits);
-            let redundant = job.evict.and_then(|node| context.redundant_stores.get(&node));
+            let redundant = job.evict.and_then(|node| context.redundant_repositories.get(&node));
             let options = DestroyOptions {
                 cluster: context.cluster,
                 uninstalls: context.uninstalls,
@@ -344,7 +344,7 @@ impl MachineExecutor {
                 ends_cluster: context.ends_cluster,
                 is_last,
                 is_this_host: job.evict.is_some() && job.evict == context.own,
-                redundant_stores: redundant.cloned().unwrap_or_default(),
+                redundant_repositories: redundant.cloned().unwrap_or_default(),
             };
             tasks.spawn(async move {
                 let _permit = permits.acquire().await.ok();
@@ -452,7 +452,7 @@ impl MachineExecutor {
 
         self.progress().stage(job.name.as_str(), "uninstalling raptor");
         let record = job.forget.first().copied().zip(job.record.as_deref());
-        let redundant = &options.redundant_stores;
+        let redundant = &options.redundant_repositories;
         let uninstalled = if options.is_this_host {
             uninstall_from_this_host(redundant).await
         } else {
@@ -576,7 +576,7 @@ impl MachineExecutor {
             }
         }
 
-        let compute = self.compute(compute_type)?;
+        let compute = self.driver(compute_type)?;
         let result =
             destroy_instance(compute.as_ref(), request_id, Some(cluster)).await.context(STEP)?;
         if job.is_stand_in() && result == DestroyResult::NotFound {
@@ -667,7 +667,7 @@ async fn reason_to_keep(job: &DestroyJob, client: Option<&ApiClient>) -> Option<
 async fn close_ports(job: &DestroyJob) {
     let Some(record) = &job.record else { return };
     if let (Some(MachineAccess::Local { home }), Some(node)) = (&record.access, record.node) {
-        let gateway = GatewayClient::new(&Home::new(home).gateway_folder());
+        let gateway = GatewayClient::new(&Home::new(home).gateway_directory());
         // Ignore errors, because no gateway runs if no service ever published a port.
         let _ = gateway.put(&node.to_string(), &GatewayPart::default()).await;
         let _ = gateway.put_tls(&node.to_string(), &GatewayTls::default()).await;
@@ -826,7 +826,7 @@ impl MachineExecutor {
         cluster: ClusterId,
         record: Option<(RequestId, &MachineRecord)>,
         addresses: &[IpAddr],
-        redundant: &BTreeSet<StoreId>,
+        redundant: &BTreeSet<RepositoryId>,
     ) -> Result<UninstallReport, UninstallError> {
         let raptor = |reason: &str| UninstallError::Raptor(reason.to_owned());
         let Some((request_id, record)) = record else {
@@ -845,8 +845,13 @@ impl MachineExecutor {
         let mut remains = None;
         for candidate in candidate_destinations(destination, addresses) {
             let title = record.name.to_string();
-            let mut target =
-                self.adopted_login(title, request_id, &candidate, via.as_ref(), host_keys);
+            let mut target = self.existing_machine_target(
+                title,
+                request_id,
+                &candidate,
+                via.as_ref(),
+                host_keys,
+            );
             target.identity_file = identity_file.clone().or(target.identity_file);
             match log_in_to_member(target, cluster, record.node, needs_sudo).await {
                 Ok(host) => return uninstall_on(&host, needs_sudo, redundant).await,
@@ -891,7 +896,9 @@ async fn log_in_to_member(
         cause => UninstallError::Raptor(chain(&cause)),
     })?;
     match node {
-        _ if is_of_another(&host, cluster, needs_sudo).await => Err(UninstallError::OtherMachine),
+        _ if belongs_to_another_cluster(&host, cluster, needs_sudo).await => {
+            Err(UninstallError::OtherMachine)
+        }
         Some(node) if runs_another_member(&host, node, needs_sudo).await => {
             Err(UninstallError::OtherMachine)
         }
@@ -903,7 +910,11 @@ async fn log_in_to_member(
 ///
 /// The check is needed because any member can write a foreign address into a record, and the user's keys may be
 /// able to log in there.
-pub(crate) async fn is_of_another(host: &dyn Host, cluster: ClusterId, needs_sudo: bool) -> bool {
+pub(crate) async fn belongs_to_another_cluster(
+    host: &dyn Host,
+    cluster: ClusterId,
+    needs_sudo: bool,
+) -> bool {
     let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
     let mut command = Command::new(["cat", path.as_str()]);
     command.sudo = needs_sudo;
@@ -927,7 +938,7 @@ async fn runs_another_member(host: &dyn Host, node: NodeId, needs_sudo: bool) ->
 pub(super) async fn uninstall_through_agent(
     client: &ApiClient,
     node: NodeId,
-    redundant: &BTreeSet<StoreId>,
+    redundant: &BTreeSet<RepositoryId>,
 ) -> bool {
     let script = install::uninstall_script(&InstallPaths::default(), redundant);
     let argv = ["sh", "-c", RUN_DETACHED, "sh", script.as_str()].map(str::to_owned).to_vec();
@@ -948,7 +959,7 @@ pub(super) async fn uninstall_through_agent(
 
 /// Uninstalls raptor from the local host. Only the `redundant` snapshot repositories are deleted.
 pub(super) async fn uninstall_from_this_host(
-    redundant: &BTreeSet<StoreId>,
+    redundant: &BTreeSet<RepositoryId>,
 ) -> Result<UninstallReport, UninstallError> {
     uninstall_on(&LocalHost::new("this machine", "/"), false, redundant).await
 }
@@ -967,7 +978,7 @@ pub(crate) const UNINSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 pub async fn uninstall_on(
     host: &dyn Host,
     needs_sudo: bool,
-    redundant: &BTreeSet<StoreId>,
+    redundant: &BTreeSet<RepositoryId>,
 ) -> Result<UninstallReport, UninstallError> {
     let script = install::uninstall_script(&InstallPaths::default(), redundant);
     let mut script = Script::new("uninstalling raptor", script);

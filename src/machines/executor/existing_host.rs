@@ -157,7 +157,7 @@ impl BatchContext {
         // A binary that is not for Linux fits no machine. The probe then fails, and reports the architecture
         // that is needed.
         let (architecture, program) = match own_architecture() {
-            Some(own) if job.join => (own, self.executor.program()?),
+            Some(own) if job.join => (own, self.executor.own_binary()?),
             _ => (std::env::consts::OS.to_owned(), RaptorBinary::default()),
         };
 
@@ -180,7 +180,7 @@ impl BatchContext {
         let join = if job.join {
             let mut init = self.init(job, target).await;
             init.insert("challenge".to_owned(), json!(challenge));
-            Some(AgentSpec { program, init, health_timeout: HEALTH_TIMEOUT })
+            Some(AgentSpec { binary: program, init, health_timeout: HEALTH_TIMEOUT })
         } else {
             None
         };
@@ -347,7 +347,7 @@ impl JoiningMachine<'_> {
 
         let mut reason = None;
         if self.job.is_named || !was_member {
-            reason = member_overview::why_renamed(&wanted, &bootstrap.name);
+            reason = member_overview::rename_notice(&wanted, &bootstrap.name);
         }
         state.joins_as(&bootstrap.name, Membership { node, was_member, note: reason });
         Ok(bootstrap)

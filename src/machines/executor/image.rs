@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, anyhow};
 use raptor_api::ApiClient;
 use raptor_model::{ClusterId, Labels, Machine, MachineAccess, MachineSpec, Name, RequestId};
 use raptor_sys::clock::{self, wall_clock};
-use raptor_sys::files::{create_folder, read_bounded};
+use raptor_sys::files::{create_directory, read_bounded};
 use serde::{Deserialize, Serialize};
 
 use crate::compute::Driver;
@@ -59,7 +59,7 @@ impl MachineExecutor {
         client: Option<&ApiClient>,
     ) -> Result<()> {
         let nonce = u64::from_le_bytes(clock::random().context(STEP)?);
-        let compute = self.compute(compute_type)?;
+        let compute = self.driver(compute_type)?;
         let spec = MachineSpec {
             request_id: RequestId::from_bytes(clock::random().context(STEP)?),
             cluster: ClusterId::derive(nonce, self.cluster()),
@@ -162,7 +162,7 @@ impl MachineExecutor {
                 .context(STEP)
                 .with_hint("choose a Docker compute type with --compute-type"));
         };
-        let target = self.spawned_login(
+        let target = self.created_machine_target(
             machine.name.to_string(),
             machine.request_id,
             destination.clone(),
@@ -222,7 +222,7 @@ impl TemporaryMachine {
             CleanupRecord { version: 1, compute_type: compute_type.to_owned(), request_id };
         let path = home.temporary_machine_file(request_id);
         let text = serde_json::to_vec_pretty(&record).context(STEP)?;
-        create_folder(&home.temporary_machines_folder()).context(STEP)?;
+        create_directory(&home.temporary_machines_directory()).context(STEP)?;
 
         let temporary_path = path.with_extension("new");
         let write_locked = || -> io::Result<File> {
@@ -277,7 +277,7 @@ fn try_lock_record(path: PathBuf) -> Option<(CleanupRecord, TemporaryMachine)> {
 impl MachineExecutor {
     /// Counts the temporary machines of killed commands that may still exist.
     pub fn count_leftovers(&self) -> usize {
-        abandoned_records(&self.home().temporary_machines_folder()).len()
+        abandoned_records(&self.home().temporary_machines_directory()).len()
     }
 
     /// Destroys the temporary machines of killed commands, and returns their number.
@@ -289,7 +289,7 @@ impl MachineExecutor {
     pub async fn destroy_leftovers(&self) -> Result<usize> {
         let mut count = 0;
         let mut first_error = None;
-        for (record, temporary) in abandoned_records(&self.home().temporary_machines_folder()) {
+        for (record, temporary) in abandoned_records(&self.home().temporary_machines_directory()) {
             match self.destroy_temporary(&record.compute_type, record.request_id).await {
                 Ok(existed) => {
                     count += usize::from(existed);
@@ -307,7 +307,7 @@ impl MachineExecutor {
         compute_type: &str,
         request_id: RequestId,
     ) -> Result<bool> {
-        let compute = self.compute(compute_type)?;
+        let compute = self.driver(compute_type)?;
         let gone = destroy_instance(compute.as_ref(), request_id, None).await;
         Ok(gone.context(DESTROY_STEP)? == DestroyResult::Destroyed)
     }
@@ -321,19 +321,19 @@ mod tests {
     fn cleanup_record_in_use_is_not_reported_as_left_over() {
         let directory = tempfile::tempdir().unwrap();
         let home = Home::new(directory.path());
-        assert!(abandoned_records(&home.temporary_machines_folder()).is_empty());
+        assert!(abandoned_records(&home.temporary_machines_directory()).is_empty());
         let one = RequestId::from_bytes([1; 10]);
         let two = RequestId::from_bytes([2; 10]);
         let in_use = TemporaryMachine::record(&home, "docker", one).unwrap();
         drop(TemporaryMachine::record(&home, "docker", two).unwrap());
-        fs::write(home.temporary_machines_folder().join("torn.json"), "{").unwrap();
-        let found = abandoned_records(&home.temporary_machines_folder());
+        fs::write(home.temporary_machines_directory().join("torn.json"), "{").unwrap();
+        let found = abandoned_records(&home.temporary_machines_directory());
         assert_eq!(found.iter().map(|(record, _)| record.request_id).collect::<Vec<_>>(), [two]);
         for (_, temporary) in found {
             temporary.forget();
         }
-        assert!(abandoned_records(&home.temporary_machines_folder()).is_empty());
+        assert!(abandoned_records(&home.temporary_machines_directory()).is_empty());
         drop(in_use);
-        assert_eq!(abandoned_records(&home.temporary_machines_folder()).len(), 1);
+        assert_eq!(abandoned_records(&home.temporary_machines_directory()).len(), 1);
     }
 }

@@ -18,7 +18,7 @@ use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 use sha2::Digest;
 
-use crate::cluster_key::{self, is_key};
+use crate::cluster_key::{self, is_valid_public_key};
 use crate::executor::MachineExecutor;
 use crate::executor::batch::{BatchContext, MachineToAdd, write};
 use crate::executor::create::RollbackState;
@@ -27,7 +27,7 @@ use crate::ssh::{Host, Script, SshTarget};
 
 /// The prefix of an SSH key's owner in the document if that owner is not a member. A digest of the key follows
 /// the prefix. A member's key is stored under its node id instead.
-pub const USER: &str = "user-";
+pub const USER_OWNER_PREFIX: &str = "user-";
 
 const KEYS_MAX: usize = 64;
 
@@ -95,10 +95,11 @@ pub fn revocation(owner: &str, line: &str) -> [FieldChange; 2] {
     [fields::ssh_key(owner).unset(), fields::revoked_ssh_key(&user_key_owner(line)).set(line)]
 }
 
-/// Returns the owner name for a key that belongs to no member: [`USER`] and the start of the key's SHA-256.
+/// Returns the owner name for a key that belongs to no member: [`USER_OWNER_PREFIX`] and the start of the key's
+/// SHA-256.
 fn user_key_owner(key: &str) -> String {
     let digest = sha2::Sha256::digest(key);
-    format!("{USER}{}", data_encoding::HEXLOWER.encode(&digest[..8]))
+    format!("{USER_OWNER_PREFIX}{}", data_encoding::HEXLOWER.encode(&digest[..8]))
 }
 
 /// Returns the public SSH keys of current members and of users. Malformed keys are skipped, because each key
@@ -107,12 +108,12 @@ fn trusted_keys(document: &Value) -> impl Iterator<Item = &str> {
     let members = document.get("members");
     let is_trusted = move |owner: &str| {
         let member = members.and_then(|members| members.get(owner));
-        owner.starts_with(USER)
+        owner.starts_with(USER_OWNER_PREFIX)
             || member.is_some_and(|member| member.get("evicted") != Some(&Value::Bool(true)))
     };
     let keys = document.get(SSH_KEYS).and_then(Value::as_object).into_iter().flatten();
     let keys = keys.filter(move |(owner, _)| is_trusted(owner));
-    keys.filter_map(|(_, key)| key.as_str().filter(|key| is_key(key)))
+    keys.filter_map(|(_, key)| key.as_str().filter(|key| is_valid_public_key(key)))
 }
 
 /// A shell script that generates a second SSH host key, and prints its public half.

@@ -84,7 +84,7 @@ const STEP: &str = "join the cluster";
 /// member's key.
 pub(super) fn check_proof(challenge: &Challenge, response: &InitResponse) -> Result<()> {
     let proof = response.proof.as_deref().unwrap_or_default();
-    if challenge.is_met(response.node_id, proof) {
+    if challenge.verify(response.node_id, proof) {
         return Ok(());
     }
     let reason = format!("it cannot prove that it has the key {}", response.node_id.short());
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn machine_that_cannot_prove_its_key_is_refused() {
         let challenge = Challenge::new(ClusterId::derive(1, &"a".parse().unwrap()), &[7; 32]);
-        let proof = Some(challenge.answer(&key(1)));
+        let proof = Some(challenge.sign(&key(1)));
         assert!(check_proof(&challenge, &response(1, proof.clone())).is_ok());
         for claimed in [response(2, proof), response(1, None)] {
             let failure = check_proof(&challenge, &claimed).unwrap_err();

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use raptor_model::{ClusterId, MachineRecords, Name, RequestId};
 use raptor_sys::clock;
-use raptor_sys::files::{create_folder, read_bounded, write_atomic};
+use raptor_sys::files::{create_directory, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
 
 use crate::config::Home;
@@ -55,7 +55,7 @@ impl PendingCluster {
     ///
     /// Fails if the file exists, but is unreadable, too large or malformed.
     pub fn load(home: &Home, cluster: &Name) -> Result<Option<Self>> {
-        let path = home.founding_file(cluster);
+        let path = home.pending_requests_file(cluster);
         if !path.exists() {
             return Ok(None);
         }
@@ -71,16 +71,16 @@ impl PendingCluster {
     ///
     /// Fails if the file or its directory cannot be written.
     pub fn save(&self, home: &Home) -> Result<()> {
-        let path = home.founding_file(&self.cluster);
+        let path = home.pending_requests_file(&self.cluster);
         let text = serde_json::to_vec_pretty(self)?;
-        create_folder(path.parent().unwrap_or(home.root()))?;
+        create_directory(path.parent().unwrap_or(home.root()))?;
         Ok(write_atomic(&path, &text)?)
     }
 
     /// Deletes the file of a pending cluster. Call this once its machine requests are in the document.
     pub fn forget(home: &Home, cluster: &Name) {
         // A leftover file is harmless: the machines in it are found by their request ids.
-        let path = home.founding_file(cluster);
+        let path = home.pending_requests_file(cluster);
         let _ = std::fs::remove_file(&path);
         // This fails harmlessly while another cluster is being bootstrapped, because the directory is not
         // empty.

@@ -13,14 +13,14 @@ use raptor_api::{ApiClient, fields};
 use raptor_model::BUILD;
 use raptor_planner::upgrade::Upgrade;
 use raptor_store::document::{CONFIG, UPGRADES};
-use raptor_sys::files::{create_folder, read_bounded, write_atomic};
+use raptor_sys::files::{create_directory, read_bounded, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use crate::config::artefact_store::digest_of;
+use crate::config::artefact_directory::digest_of;
 use crate::config::trust::{self, Setting};
-use crate::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
+use crate::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactDirectory, Home};
 use crate::executor::batch::write;
 use crate::executor::{MachineExecutor, WithHint};
 use crate::program::{self, own_architecture};
@@ -93,7 +93,7 @@ impl BinaryFinder {
         // Escape the text, because it comes from the machine and is printed.
         let architecture = program::architecture(uname_machine).escape_default().to_string();
         if own_architecture().as_ref() == Some(&architecture) {
-            return executor.program();
+            return executor.own_binary();
         }
 
         let step = format!("get raptor {BUILD} for its architecture, {architecture}");
@@ -168,15 +168,16 @@ impl MachineExecutor {
             None => (self.upgrade_binary_sha256(&document, architecture)?, true),
         };
 
-        let store = ArtefactStore::new(self.home());
-        if store.find(&sha256).is_none() {
+        let artefacts = ArtefactDirectory::new(self.home());
+        if artefacts.find(&sha256).is_none() {
             let bytes =
                 client?.download(&GetBlob::new(BlobKind::Artefact, sha256.clone())).await.ok()?;
-            let store_for_thread = store.clone();
-            spawn_blocking(move || store_for_thread.keep(&bytes)).await.ok()?.ok()?;
+            let artefacts_for_thread = artefacts.clone();
+            spawn_blocking(move || artefacts_for_thread.insert(&bytes)).await.ok()?.ok()?;
         }
 
-        let binary = RaptorBinary { path: store.find(&sha256)?, sha256, version: BUILD.to_owned() };
+        let binary =
+            RaptorBinary { path: artefacts.find(&sha256)?, sha256, version: BUILD.to_owned() };
         Some(FoundBinary { binary, is_shared })
     }
 
@@ -187,7 +188,7 @@ impl MachineExecutor {
             Upgrade::latest(&document[UPGRADES]).filter(|upgrade| upgrade.version == BUILD)?;
         let sha256 = upgrade.programs.remove(architecture)?.sha256;
         let is_trusted = self.settings().member.is_some()
-            || trust::trusted(self.home()).contains(&Setting::program(&sha256).digest());
+            || trust::trusted(self.home()).contains(&Setting::binary(&sha256).digest());
         if is_trusted { Some(sha256) } else { None }
     }
 
@@ -211,7 +212,7 @@ impl MachineExecutor {
         // The file name includes the signing key, because a download that one key verified is not trusted
         // under another.
         let signer = digest_of(release.public_key.as_bytes());
-        let directory = self.home().programs_folder();
+        let directory = self.home().programs_directory();
         let path = directory.join(format!("raptor-{BUILD}-{architecture}-{signer:.12}"));
 
         let mut fetched = None;
@@ -231,7 +232,7 @@ impl MachineExecutor {
 
         spawn_blocking(move || {
             if let Some(program) = fetched {
-                create_folder(&directory)?;
+                create_directory(&directory)?;
                 write_atomic(&path, &program.bytes)?;
             }
             let sha256 = digest_of(&read_bounded(&path, ARTEFACT_BYTES_MAX)?);
@@ -294,7 +295,7 @@ mod tests {
             modules: Modules::default(),
             secrets: compute::no_secrets(),
             settings: ExecutorSettings {
-                concurrent: 1,
+                max_parallel: 1,
                 identity_file: None,
                 sudo: crate::ssh::SudoAuth::default(),
                 force: false,
@@ -310,7 +311,7 @@ mod tests {
     async fn artefact_of_another_version_is_never_installed() {
         let directory = tempfile::tempdir().unwrap();
         let home = Home::new(directory.path());
-        let sha256 = ArtefactStore::new(&home).keep(b"program").unwrap();
+        let sha256 = ArtefactDirectory::new(&home).insert(b"program").unwrap();
         for (version, is_used) in [(Some(BUILD), true), (Some("0.0.1"), false), (None, false)] {
             let target = Some(OTHER.to_owned());
             let version = version.map(str::to_owned);

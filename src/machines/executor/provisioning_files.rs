@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_model::BUILD;
-use raptor_sys::files::{OWN_PROGRAM, sha256};
+use raptor_sys::files::{OWN_BINARY, sha256};
 
 use crate::config::module::ordered;
 use crate::config::module::variable::VariableError;
@@ -128,8 +128,8 @@ impl MachineExecutor {
     /// # Errors
     ///
     /// Fails if the binary cannot be read.
-    pub fn program(&self) -> Result<RaptorBinary> {
-        let path = PathBuf::from(OWN_PROGRAM);
+    pub fn own_binary(&self) -> Result<RaptorBinary> {
+        let path = PathBuf::from(OWN_BINARY);
         let sha256 = if let Some(known) = self.binary_sha256().get() {
             known.clone()
         } else {

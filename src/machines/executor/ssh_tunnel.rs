@@ -119,7 +119,7 @@ impl SshTunnel {
     /// Fails if no HTTP client can be built for the socket's path.
     pub fn client(self: &Arc<Self>) -> Result<ApiClient, ClientError> {
         // Any request may need a new session, and the time for that varies.
-        ApiClient::through(&self.socket, Arc::clone(self), self.session_delay * 2)
+        ApiClient::with_tunnel(&self.socket, Arc::clone(self), self.session_delay * 2)
     }
 
     /// Returns the error of the last failed SSH session, or `None` if none has failed.

@@ -84,7 +84,7 @@ impl BatchContext {
         job: &MachineToAdd,
         error: anyhow::Error,
     ) -> anyhow::Error {
-        let Ok(compute) = self.executor.compute(&job.record.compute_type) else { return error };
+        let Ok(compute) = self.executor.driver(&job.record.compute_type) else { return error };
         match compute.obstacles().await {
             Ok(obstacles) if !obstacles.is_empty() => error.with_hint(obstacles.join("; ")),
             _ => error,
@@ -242,7 +242,7 @@ async fn wait_until_ready(
     loop {
         let error = match client.status().await {
             Ok(_) => return Ok(()),
-            Err(error @ ClientError::Refused(_)) => return Err(error.into()),
+            Err(error @ ClientError::Rejected(_)) => return Err(error.into()),
             Err(error) => error,
         };
 
@@ -332,9 +332,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_for_a_machine_continues_while_others_become_alive() {
         let slow = SlowCluster { began: Instant::now(), pause: SEEN_TIMEOUT / 2 };
-        wait_until_alive(&ApiClient::over(Arc::new(slow)), node(COUNT - 1)).await.unwrap();
+        wait_until_alive(&ApiClient::with_transport(Arc::new(slow)), node(COUNT - 1))
+            .await
+            .unwrap();
         let began = Instant::now();
-        let standing = ApiClient::over(Arc::new(SlowCluster { began, pause: SEEN_TIMEOUT * 2 }));
+        let standing =
+            ApiClient::with_transport(Arc::new(SlowCluster { began, pause: SEEN_TIMEOUT * 2 }));
         let failure = wait_until_alive(&standing, node(COUNT - 1)).await.unwrap_err();
         assert!(error_cause(&failure).ends_with("its status is booting"), "{failure:?}");
         assert!(began.elapsed() < SEEN_TIMEOUT * 2);
@@ -460,7 +463,7 @@ mod tests {
         let response = wait_until_ready(&client, None, || None).await;
         agent.abort();
         assert!(
-            matches!(response, Err(OpenAgentError::Client(ClientError::Refused(_)))),
+            matches!(response, Err(OpenAgentError::Client(ClientError::Rejected(_)))),
             "{response:?}"
         );
     }

@@ -96,7 +96,7 @@ fn evicted_machine_that_rejoins_is_no_longer_marked_as_evicted() {
     let (_, file) = load(&home).unwrap();
     assert!(!file.evicted);
     assert_eq!(file.description.name.as_str(), "given");
-    assert!(!DocumentStore::exists(&home.document_folder()), "the old document still says it");
+    assert!(!DocumentStore::exists(&home.document_directory()), "the old document still says it");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn an_evicted_machine_can_join_or_create_another_cluster() {
     adopt(&home, &bootstrap(again.clone()), false).unwrap();
     assert!(!load(&home).unwrap().1.evicted, "its agent would not start");
     assert!(
-        DocumentStore::exists(&home.document_folder()),
+        DocumentStore::exists(&home.document_directory()),
         "the new cluster has lost its document"
     );
 

@@ -30,7 +30,7 @@ fn open(home: &Home, member: Option<NodeId>) -> MachineExecutor {
         modules,
         secrets: no_secrets(),
         settings: ExecutorSettings {
-            concurrent: 1,
+            max_parallel: 1,
             identity_file: None,
             sudo: crate::ssh::SudoAuth::default(),
             force: false,
@@ -50,7 +50,7 @@ async fn each_pair_of_compute_type_and_server_type_gets_its_rights_or_is_refused
     let modules = executor.modules();
     let decide = async |compute_type: &str, server_type: &str| {
         check_local(config, modules, compute_type, server_type).ok()?;
-        let driver = executor.compute(compute_type).unwrap();
+        let driver = executor.driver(compute_type).unwrap();
         let rights = rights_for(driver.as_ref(), config, modules, server_type).await.ok()?;
         Some(rights.into_iter().collect::<Vec<_>>())
     };
@@ -96,7 +96,7 @@ async fn member_grants_nesting_only_to_a_cluster_for_which_the_owner_has_agreed(
     let home = Home::new(directory.path());
     let agent = open(&home, Some(key(1).node_id()));
     let command = open(&home, None);
-    let driver = agent.compute("docker").unwrap();
+    let driver = agent.driver("docker").unwrap();
     let cluster = fresh_cluster();
     let driver = driver.as_ref();
     let refusal = error_text(&agent.grant(driver, "docker", cluster).await.unwrap_err());

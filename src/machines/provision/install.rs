@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::{Name, NodeId};
 use raptor_sys::docker::HOME_LABEL;
 use serde_json::Value;
@@ -415,7 +415,7 @@ const AGENT_SSH_ENTRIES: [&str; 3] = ["known_hosts", "known_hosts.lock", "ssh"];
 
 /// Returns all paths that raptor may create on a machine. The `raptor` command is left out, because it belongs
 /// to the installation only if it links to the installed binary.
-pub fn traces(layout: &InstallPaths) -> Vec<String> {
+pub fn installed_paths(layout: &InstallPaths) -> Vec<String> {
     let mut traces = all_service_files(layout);
     let library = format!("{}/", layout.library());
     traces.retain(|path| !path.starts_with(&library));
@@ -428,11 +428,11 @@ pub fn traces(layout: &InstallPaths) -> Vec<String> {
 /// Returns a script that stops the agent and removes raptor. It continues after errors, and
 /// [`UninstallReport::parse`] reads its output.
 ///
-/// The script removes [`traces`], the `redundant` snapshot repositories, the `raptor` command if it links to
+/// The script removes [`installed_paths`], the `redundant` snapshot repositories, the `raptor` command if it links to
 /// the installed binary, and the home directory if that is then empty.
-pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) -> String {
+pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId>) -> String {
     let home = quote(&layout.home());
-    let mut all: Vec<String> = traces(layout).iter().map(|path| quote(path)).collect();
+    let mut all: Vec<String> = installed_paths(layout).iter().map(|path| quote(path)).collect();
     all.extend(
         redundant.iter().map(|store| quote(&format!("{}/snapshots/{store}", layout.home()))),
     );
@@ -469,7 +469,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) ->
         root = quote(layout.root()),
         functions = include_str!("uninstall.sh"),
         services = remove_all_services(layout),
-        program = quote(&layout.program()),
+        program = quote(&layout.binary()),
         label = quote(&format!("label={HOME_LABEL}={}", layout.home())),
         command = quote(&layout.command()),
         library = quote(&layout.library()),
@@ -539,7 +539,7 @@ mod tests {
         fs::write(path, "").unwrap();
     }
 
-    fn uninstall(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) -> UninstallReport {
+    fn uninstall(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId>) -> UninstallReport {
         let script = uninstall_script(layout, redundant);
         let output = Command::new("sh").arg("-c").arg(script).output().unwrap();
         UninstallReport::parse(&output.stdout).unwrap()
@@ -556,7 +556,7 @@ mod tests {
 
     fn installed(root: &Path) -> InstallPaths {
         let layout = InstallPaths::below(root.display().to_string());
-        for path in traces(&layout) {
+        for path in installed_paths(&layout) {
             write(if path.contains(".lock") || path.contains("/etc/") {
                 path
             } else {
@@ -566,7 +566,7 @@ mod tests {
         write(format!("{}/boot", layout.library()));
         write(format!("{}/known_hosts.lock", layout.home()));
         fs::create_dir_all(root.join("usr/local/bin")).unwrap();
-        symlink(layout.program(), layout.command()).unwrap();
+        symlink(layout.binary(), layout.command()).unwrap();
         layout
     }
 
@@ -605,7 +605,7 @@ mod tests {
         let layout = installed(&root);
         let home = layout.home();
         let stores = layout.path("/docker/raptor-snapshots");
-        let redundant = StoreId { app: "shop".to_owned(), owner: key(1).node_id() };
+        let redundant = RepositoryId { app: "shop".to_owned(), owner: key(1).node_id() };
         write(format!("{stores}/{redundant}/password"));
         symlink(&stores, format!("{home}/snapshots")).unwrap();
         write(root.join("dev/raptor-secrets-1/token"));

@@ -112,7 +112,7 @@ pub(crate) fn probe_script(layout: &InstallPaths) -> String {
         quote(&layout.library()),
         quote(&layout.home()),
         quote(&layout.command()),
-        quote(&layout.program()),
+        quote(&layout.binary()),
         quote(&services.join(" ")),
         include_str!("probe.sh")
     )

@@ -7,7 +7,7 @@ use std::fs::File;
 
 use anyhow::{Context as _, Result, bail};
 use raptor_model::BUILD;
-use raptor_sys::files::{OWN_PROGRAM, sha256};
+use raptor_sys::files::{OWN_BINARY, sha256};
 
 use crate::program::{architecture, own_architecture};
 use crate::provision::ProvisionCause;
@@ -41,10 +41,8 @@ pub async fn repair_agent(host: &dyn Host, sudo: bool) -> Result<Repair> {
 
     let mut builder = ScriptBuilder::new(&layout);
     // A shell runs an empty file successfully, so the exit status alone proves nothing.
-    let check = format!(
-        "version=$({} version </dev/null) && [ -n \"$version\" ]",
-        quote(&layout.program())
-    );
+    let check =
+        format!("version=$({} version </dev/null) && [ -n \"$version\" ]", quote(&layout.binary()));
     if run(host, sudo, check).await?.status == 0 {
         builder.add(LINK_COMMAND);
     } else {
@@ -89,14 +87,14 @@ async fn upload_binary(
         bail!(
             "its binary is damaged; copy raptor for Linux on {} to {} there, and try again",
             needed.escape_default(),
-            layout.program()
+            layout.binary()
         );
     }
 
-    let digest = File::open(OWN_PROGRAM).and_then(sha256).context("read raptor's own binary")?;
+    let digest = File::open(OWN_BINARY).and_then(sha256).context("read raptor's own binary")?;
     let release = release_name(BUILD, &digest);
     let upload = Upload {
-        source: FileContent::File(OWN_PROGRAM.into()),
+        source: FileContent::File(OWN_BINARY.into()),
         destination: layout.release(&release),
         mode: 0o755,
         sha256: Some(digest),

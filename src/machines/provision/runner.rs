@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use raptor_model::{AnnotatedProgress, Name, Progress};
-use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::files::OWN_BINARY;
 use serde_json::Value;
 use tokio::sync::Notify;
 
@@ -180,7 +180,7 @@ impl<'a> ProvisionRun<'a> {
     ///
     /// Fails if the transfer fails, for example because the machine's disk is full.
     pub async fn upload(&mut self) -> Result<(), ProvisionError> {
-        let Some(AgentSpec { program, .. }) = &self.spec.join else { return Ok(()) };
+        let Some(AgentSpec { binary: program, .. }) = &self.spec.join else { return Ok(()) };
         if self.upload_result.is_none() && self.is_installed(program) {
             return Ok(());
         }
@@ -196,7 +196,7 @@ impl<'a> ProvisionRun<'a> {
         let uploaded = uploaded.map_err(|error| self.failure("copying raptor", error))?;
         self.uploaded = !uploaded.skipped;
         // A binary from the cluster's artefacts is a different build, which may well be optimised.
-        if self.uploaded && cfg!(debug_assertions) && program.path == Path::new(OWN_PROGRAM) {
+        if self.uploaded && cfg!(debug_assertions) && program.path == Path::new(OWN_BINARY) {
             self.progress.warn(
                 "this is a development build of raptor, which is slow; for real machines, install the \
                  optimised one with `cargo install --path .`",
@@ -277,7 +277,7 @@ impl<'a> ProvisionRun<'a> {
             self.notes.push(note);
         }
 
-        let release = release_name(&join.program.version, &join.program.sha256);
+        let release = release_name(&join.binary.version, &join.binary.sha256);
         match self.facts.release.as_ref().filter(|before| **before != release) {
             Some(before) => self.changes.push(format!("replaced raptor {before} with {release}")),
             None if self.uploaded => self.changes.push("reinstalled raptor".to_owned()),
@@ -401,7 +401,7 @@ impl<'a> ProvisionRun<'a> {
     /// a machine that is new or lacks the binary.
     fn needs_early_upload(&self) -> bool {
         self.spec.join.as_ref().is_some_and(|join| {
-            self.spec.is_root && (self.spec.is_new || !self.is_installed(&join.program))
+            self.spec.is_root && (self.spec.is_new || !self.is_installed(&join.binary))
         })
     }
 
@@ -416,7 +416,7 @@ impl<'a> ProvisionRun<'a> {
         AgentSetup {
             layout: &self.spec.layout,
             service: &self.service,
-            program: &join.program,
+            program: &join.binary,
             facts: &self.facts,
             force: self.spec.requirements.force,
         }
@@ -519,12 +519,10 @@ impl<'a> SpeculativeUpload<'a> {
         let permission = Arc::new(Notify::new());
         let waits_for = if spec.is_new { None } else { Some(Arc::clone(&permission)) };
         let upload_future = Box::pin(async move {
-            let join = spec
-                .join
-                .as_ref()
-                .filter(|join| spec.is_root && !join.program.sha256.is_empty())?;
+            let join =
+                spec.join.as_ref().filter(|join| spec.is_root && !join.binary.sha256.is_empty())?;
             let mut binary_upload =
-                binary_upload(spec, &join.program, false).with_progress(&progress, host.name());
+                binary_upload(spec, &join.binary, false).with_progress(&progress, host.name());
             binary_upload.permission = waits_for;
             Some(host.upload(binary_upload).await)
         });

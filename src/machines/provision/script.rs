@@ -49,7 +49,7 @@ impl ScriptBuilder {
             quote(&layout.library()),
             quote(&layout.home()),
             quote(&layout.command()),
-            quote(&layout.program()),
+            quote(&layout.binary()),
             quote(&layout.log()),
             include_str!("prelude.sh")
         );
@@ -279,7 +279,7 @@ pub(crate) fn undo_script(layout: &InstallPaths, actions: &[UndoAction]) -> Stri
         quote(&layout.library()),
         quote(&layout.home()),
         quote(&layout.command()),
-        quote(&layout.program()),
+        quote(&layout.binary()),
         quote(TOOLS),
     );
     for (index, action) in actions.iter().enumerate() {

@@ -146,7 +146,7 @@ fn systemd(layout: &InstallPaths) -> Service {
          \n\
          [Install]\n\
          WantedBy=multi-user.target\n",
-        layout.program(),
+        layout.binary(),
         home = layout.home()
     );
     let path = layout.path("/etc/systemd/system/raptor.service");
@@ -209,7 +209,7 @@ fn protection_unit(layout: &InstallPaths) -> ServiceFile {
          WantedBy=sysinit.target\n",
         library = layout.library(),
         home = layout.home(),
-        program = layout.program(),
+        program = layout.binary(),
     );
     let path = layout.path("/etc/systemd/system/raptor-protect.service");
     ServiceFile { path, mode: 0o644, text }
@@ -250,7 +250,7 @@ fn openrc(layout: &InstallPaths) -> Service {
          \tafter localmount net\n\
          \tbefore docker\n\
          }}\n",
-        layout.program(),
+        layout.binary(),
         layout.home()
     );
     let path = layout.path("/etc/init.d/raptor");
@@ -276,7 +276,7 @@ fn runit(layout: &InstallPaths) -> Service {
         "#!/bin/sh\n\
          exec 2>&1\n\
          exec {} --home {} agent supervise\n",
-        quote(&layout.program()),
+        quote(&layout.binary()),
         quote(&layout.home())
     );
     let path = layout.path("/etc/sv/raptor/run");
@@ -305,7 +305,7 @@ fn runit(layout: &InstallPaths) -> Service {
 /// supervisor, and a cron entry that runs the script at boot.
 fn supervised(layout: &InstallPaths) -> Service {
     let boot = format!("{}/boot", layout.library());
-    let program = quote(&layout.program());
+    let program = quote(&layout.binary());
     let home = quote(&layout.home());
     let log = quote(&format!("{}/agent/agent.log", layout.home()));
     let boot_d = quote(&format!("{boot}.d"));

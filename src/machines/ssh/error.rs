@@ -70,7 +70,7 @@ pub enum SshCause {
     },
     /// Either the jump host or the host behind it did not respond in time.
     #[error("no response within {} s through the jump host {jump}", after.as_secs())]
-    SilentBehind {
+    JumpHostTimeout {
         /// The last jump host on the way to the host.
         jump: String,
         /// The timeout that expired.
@@ -115,7 +115,7 @@ pub enum SshCause {
     },
     /// The directory for the control sockets of SSH connections cannot be created, or is not private.
     #[error("cannot use the directory {} for SSH connections: {detail}", directory.display())]
-    ControlFolder {
+    ControlDirectory {
         /// The path of the directory.
         directory: PathBuf,
         /// What is wrong with the directory.
@@ -293,7 +293,7 @@ impl SshCause {
     /// Returns whether the host may merely be slow, so that a longer timeout could help.
     pub(crate) fn may_be_slow_login(&self) -> bool {
         match self {
-            Self::LoginTimeout { .. } | Self::SilentBehind { .. } => true,
+            Self::LoginTimeout { .. } | Self::JumpHostTimeout { .. } => true,
             Self::JumpHost { cause, .. } => cause.may_be_slow_login(),
             _ => false,
         }
@@ -357,7 +357,7 @@ impl SshCause {
             Self::LoginTimeout { .. } => format!(
                 "on {machine}, check the load, the name servers, and `UseDNS` in sshd_config; {RAISE_TIMEOUT_HINT}"
             ),
-            Self::SilentBehind { jump, .. } => {
+            Self::JumpHostTimeout { jump, .. } => {
                 format!(
                     "check that both are running, and that `ssh {} true` works",
                     ssh_argument(jump)
@@ -377,7 +377,7 @@ impl SshCause {
                 "install OpenSSH's client (Debian: openssh-client) and check ~/.ssh/config"
                     .to_owned()
             }
-            Self::ControlFolder { directory, .. } => {
+            Self::ControlDirectory { directory, .. } => {
                 format!(
                     "remove {} or set XDG_RUNTIME_DIR to a directory that you own",
                     directory.display()

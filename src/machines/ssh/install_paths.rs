@@ -29,7 +29,7 @@ impl InstallPaths {
     /// Returns the command that runs `raptor agent VERB` with the installed binary and the machine's home
     /// directory.
     pub fn agent_command(&self, verb: &str, needs_sudo: bool) -> Command {
-        let program = self.program();
+        let program = self.binary();
         let home = self.home();
         let mut command = Command::new([program.as_str(), "--home", home.as_str(), "agent", verb]);
         command.sudo = needs_sudo;
@@ -47,7 +47,7 @@ impl InstallPaths {
     }
 
     /// Returns the path of the binary of the active release.
-    pub fn program(&self) -> String {
+    pub fn binary(&self) -> String {
         format!("{}/current/raptor", self.library())
     }
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use raptor_model::SshDestination;
-use raptor_sys::files::{create_folder, open_or_create, write_atomic};
+use raptor_sys::files::{create_directory, open_or_create, write_atomic};
 use tokio::process::Command;
 
 use crate::ssh::target::SshTarget;
@@ -79,7 +79,7 @@ impl KnownHosts {
     /// Fails if either cannot be created.
     pub fn prepare(&self) -> io::Result<()> {
         if let Some(directory) = self.path.parent() {
-            create_folder(directory).map_err(|error| error.source)?;
+            create_directory(directory).map_err(|error| error.source)?;
         }
         open_or_create(&self.path).map(drop)
     }

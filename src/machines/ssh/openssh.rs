@@ -448,7 +448,7 @@ pub(crate) fn new_socket_path() -> Result<PathBuf, SshCause> {
 }
 
 /// Removes the directory for SSH control sockets, unless a running process has a socket there.
-pub fn remove_unused() {
+pub fn remove_unused_control_directory() {
     let directory = control_directory(std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from));
     if directory.is_dir() && prepare(&directory).is_ok() {
         remove_stale_sockets(&directory);
@@ -505,7 +505,7 @@ fn control_directory_in(shared: &Path, user: u32) -> PathBuf {
 /// Creates the control directory, or checks that the existing one is private to this user.
 fn prepare(directory: &Path) -> Result<(), SshCause> {
     let reject =
-        |detail: String| SshCause::ControlFolder { directory: directory.to_path_buf(), detail };
+        |detail: String| SshCause::ControlDirectory { directory: directory.to_path_buf(), detail };
     match DirBuilder::new().mode(0o700).create(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             return Err(reject(error.to_string()));

@@ -243,7 +243,7 @@ impl MarkedProgram {
             "if test -e {marker} && sudo -n {binary} --version >/dev/null 2>&1 </dev/null; then \
              exec sh -c {bridge} sudo -n {arguments}; fi; ",
             marker = paths.agent_access_marker(),
-            binary = paths.program(),
+            binary = paths.binary(),
             bridge = quote_all(&[self.text, &mark.0]),
             arguments = quote_all(&self.arguments),
         )

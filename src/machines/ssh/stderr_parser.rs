@@ -41,7 +41,10 @@ pub(crate) fn classify(stderr: &str, attempt: &SshAttempt) -> SshCause {
 
         let inner = text_about_jumps(stderr);
         if inner.is_empty() && stderr.contains("timed out") {
-            return SshCause::SilentBehind { jump: last.clone(), after: attempt.connect_timeout };
+            return SshCause::JumpHostTimeout {
+                jump: last.clone(),
+                after: attempt.connect_timeout,
+            };
         }
         if !inner.is_empty() && !stderr.contains("open failed:") && mentions_proxy_pipe(stderr) {
             let jump =

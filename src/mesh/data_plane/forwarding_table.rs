@@ -488,7 +488,7 @@ pub enum PacketAction<'a> {
     },
     /// Handle this reassembled datagram as if it had arrived in one piece. The received datagram was its last
     /// fragment.
-    Whole(Vec<u8>),
+    Reassembled(Vec<u8>),
     /// Pass the datagram to [`Mesh::handle_datagram`](crate::Mesh::handle_datagram), because it is not a data
     /// packet.
     Control,

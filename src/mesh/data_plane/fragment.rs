@@ -164,7 +164,7 @@ impl DataPlane {
             inbound.keys.reassemble(header, datagram.get(HEADER_LENGTH..).unwrap_or_default());
         // A fragment must not contain another fragment.
         match whole.filter(|whole| FragmentHeader::read(whole).is_none()) {
-            Some(whole) => PacketAction::Whole(whole),
+            Some(whole) => PacketAction::Reassembled(whole),
             None => PacketAction::Drop,
         }
     }

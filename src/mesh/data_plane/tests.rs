@@ -143,7 +143,7 @@ fn relay_fragments_datagrams_that_exceed_the_next_path_mtu() {
     for piece in bytes.chunks(length) {
         assert_eq!(whole, None);
         match planes[2].receive(NOW, endpoint(2), &mut piece.to_vec()) {
-            PacketAction::Whole(datagram) => whole = Some(datagram),
+            PacketAction::Reassembled(datagram) => whole = Some(datagram),
             verdict => assert_eq!(verdict, PacketAction::Drop),
         }
     }

@@ -159,8 +159,8 @@ async fn socket_counters_include_data_plane_traffic() {
     let mut one = local("127.0.0.1:0");
     let mut other = local("127.0.0.1:0");
     let destination = other.local_address().unwrap();
-    let mut sender = one.leave_receiving().unwrap();
-    let receiver = other.leave_receiving().unwrap().try_clone().unwrap();
+    let mut sender = one.hand_over_receiving().unwrap();
+    let receiver = other.hand_over_receiving().unwrap().try_clone().unwrap();
     sender.send(destination.into(), &[0; 2_500], 1_000);
     sender.send("192.0.2.1:9".parse::<SocketAddr>().unwrap().into(), b"lost", 4);
     one.send(destination, b"by the loop");

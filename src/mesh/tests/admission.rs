@@ -52,7 +52,7 @@ fn join_request_and_response_arrive_despite_packet_loss() {
     assert_eq!(delivered_request, request);
     sim.run(seconds(3));
     let now = sim.now;
-    sim.with(0, |mesh| mesh.answer_join(now, join_request, response.clone()));
+    sim.with(0, |mesh| mesh.respond_to_join(now, join_request, response.clone()));
     sim.run_until(seconds(20), |sim| received_response(sim).is_some());
     assert_eq!(received_response(&sim), Some(response));
     sim.run(seconds(70));
@@ -67,7 +67,7 @@ fn empty_join_request_and_response_are_delivered() {
     let (join_request, request) = received_request(&sim).unwrap();
     assert!(request.is_empty());
     let now = sim.now;
-    sim.with(0, |mesh| mesh.answer_join(now, join_request, Vec::new()));
+    sim.with(0, |mesh| mesh.respond_to_join(now, join_request, Vec::new()));
     sim.run_until(seconds(1), |sim| received_response(sim).is_some());
 }
 

@@ -38,7 +38,7 @@ fn station(member: usize) -> Station {
 }
 
 fn start(station: &mut Station, now: Moment) -> Handover {
-    match station.watch((now, Timestamp::default()), &ring(|_| true), station.latest_lap(), EVERY) {
+    match station.watch(now, Timestamp::default(), &ring(|_| true), station.latest_lap(), EVERY) {
         MonitorStep::Start(handover) => handover,
         other => panic!("{other:?}"),
     }
@@ -219,8 +219,8 @@ impl World {
         let seen =
             last.filter(|last| last.0 == monitor).map_or(station.latest_lap(), |last| last.1);
         *last = Some((monitor, station.latest_lap()));
-        match station.watch((self.now, Timestamp::default()), &self.views[monitor], seen, EVERY) {
-            MonitorStep::Answer(lap) => laps.push(lap),
+        match station.watch(self.now, Timestamp::default(), &self.views[monitor], seen, EVERY) {
+            MonitorStep::Respond(lap) => laps.push(lap),
             MonitorStep::Start(handover) if is_first => {
                 self.held.push(Held { holder: monitor, handover, offer: None, signed: None });
             }

@@ -77,7 +77,7 @@ pub struct AddressProtection {
 
 impl AddressProtection {
     /// Prepares the protection for the member at `own`, whose mesh interface is named `interface`. Nothing is
-    /// installed before [`Self::keep`].
+    /// installed before [`Self::protect`].
     ///
     /// # Errors
     ///
@@ -103,7 +103,7 @@ impl AddressProtection {
     ///
     /// Fails if the kernel rejects a route or a routing rule. A rejected packet filter is reported by
     /// [`Self::problem`] instead.
-    pub fn keep(
+    pub fn protect(
         &mut self,
         members: impl Iterator<Item = IpAddr>,
         settings: ProtectionSettings,
@@ -165,11 +165,11 @@ impl AddressProtection {
     /// # Errors
     ///
     /// Fails if the kernel rejects the new rule.
-    pub fn lead(&mut self, member: IpAddr, index: u32) -> io::Result<bool> {
+    pub fn prioritise_rule(&mut self, member: IpAddr, index: u32) -> io::Result<bool> {
         let network = if member.is_ipv4() { self.ipv4_network() } else { MESH_NETWORK };
         routes::delete_rules(&mut self.netlink, network);
         self.netlink.execute(routes::host_routes_rule(network, None).create())?;
-        Ok(self.leads(member, index))
+        Ok(self.is_routed_to(member, index))
     }
 
     /// Returns the error with which the kernel rejected the packet filter, or `None` if it did not. Without the
@@ -179,7 +179,7 @@ impl AddressProtection {
     }
 
     /// Returns whether packets to `member` go to the interface `index`.
-    pub fn leads(&mut self, member: IpAddr, index: u32) -> bool {
+    pub fn is_routed_to(&mut self, member: IpAddr, index: u32) -> bool {
         route::outgoing_interface(&mut self.netlink, member).is_ok_and(|found| found == Some(index))
     }
 

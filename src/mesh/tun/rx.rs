@@ -118,7 +118,7 @@ impl<C: PacketTransport> RxPath<C> {
                         ForwardedPacket { destination, start, end },
                     );
                 }
-                PacketAction::Whole(datagram) => reassembled.push(datagram),
+                PacketAction::Reassembled(datagram) => reassembled.push(datagram),
                 // The datagram is unchanged, but still borrowed. Remember where it is.
                 PacketAction::Control => {
                     self.forwarded.push(ForwardedPacket {

@@ -53,7 +53,8 @@ pub enum ControlEvent {
         /// The decrypted payload.
         payload: Vec<u8>,
     },
-    /// An outgoing IP packet that has no session or no route yet. Pass it to [`Mesh::carry`](crate::Mesh::carry).
+    /// An outgoing IP packet that has no session or no route yet. Pass it to
+    /// [`Mesh::send_payload`](crate::Mesh::send_payload).
     Unsent {
         /// The mesh address of the member that the packet is for.
         destination: Ipv6Addr,

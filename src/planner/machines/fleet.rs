@@ -8,10 +8,10 @@
 
 pub mod assign;
 pub(super) mod change_set;
+mod claims;
 pub mod executor;
 pub mod forecast;
 mod instance_health;
-mod leases;
 pub mod plan;
 mod removal;
 mod scaling;
@@ -30,7 +30,7 @@ use crate::machines::fleet::view::FleetView;
 pub fn reconcile(view: &FleetView) -> FleetPlan {
     let mut builder = PlanBuilder::new(view);
     // A pause is reported even without rules, because it also applies to rules that are added later.
-    if view.has_nothing_to_tend() && !view.limits.paused {
+    if view.has_nothing_to_manage() && !view.limits.paused {
         return builder.finish();
     }
     if let Some(reason) = &view.not_synced {
@@ -44,7 +44,7 @@ pub fn reconcile(view: &FleetView) -> FleetPlan {
         return builder.finish();
     }
 
-    leases::plan_claims(&mut builder);
+    claims::plan_claims(&mut builder);
     instance_health::check_health(&mut builder);
     removal::plan_expiry(&mut builder);
     removal::mark_dead(&mut builder);

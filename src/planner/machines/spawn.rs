@@ -261,7 +261,7 @@ pub fn plan_slave(
     let mut taken = cluster.reserved_names();
     for target in targets {
         let destination = &target.destination;
-        let known = taken_over_at(cluster, destination, target.via.as_ref());
+        let known = machine_at_address(cluster, destination, target.via.as_ref());
         let known_name = known.map(|(_, record)| &record.name);
         if let Some(name) = target.name.as_ref().filter(|name| known_name != Some(*name))
             && !taken.insert(name.clone())
@@ -334,7 +334,7 @@ fn labels(target: &SlaveTarget, known: Option<&MachineRecord>) -> Labels {
 }
 
 /// Returns the request id and record of the machine that was previously added or created at this SSH address.
-pub fn taken_over_at<'w>(
+pub fn machine_at_address<'w>(
     cluster: &'w ClusterState,
     address: &SshDestination,
     jump_hosts: Option<&JumpHosts>,

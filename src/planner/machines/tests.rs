@@ -466,7 +466,7 @@ fn keep_creates_only_what_is_missing_and_spares_the_rules_of_others() {
     assert_eq!((first.name.as_str(), first.count, first.rule.max), ("default", 3, None));
     assert_eq!(first.rule.select.to_string(), "compute_type=local,server_type=headless");
     let nested = plan_keep(&request, 3, Nesting::InsideDockerHost, &empty, &rules).unwrap();
-    assert_eq!((nested.count, nested.rule.sources("local")), (1, vec!["docker"]));
+    assert_eq!((nested.count, nested.rule.candidate_compute_types("local")), (1, vec!["docker"]));
     assert!(nested.rule.select.is_empty());
 
     let one =

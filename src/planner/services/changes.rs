@@ -7,7 +7,7 @@ use raptor_model::{AppRecord, AppSpec, ImageReference, Name, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::services::desired::targets;
+use crate::services::desired::service_targets;
 
 /// The effect of a deploy on one service, as a line of the printed plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +86,7 @@ pub fn changes_with_order(
     new: &AppSpec,
     jobs: &BTreeSet<String>,
 ) -> Vec<ServiceChange> {
-    let planned = |spec: &AppSpec| targets(record, spec, &|_| String::new());
+    let planned = |spec: &AppSpec| service_targets(record, spec, &|_| String::new());
     let before = old.map(planned).unwrap_or_default();
     let after = planned(new);
     let mut found = changes(old, new);

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::service::{MountSource, Replicas};
-use raptor_model::snapshot::{CopyPolicy, Snapshot, StoreReport};
+use raptor_model::snapshot::{CopyPolicy, RepositoryReport, Snapshot};
 use raptor_model::volume_history::{Generation, VolumeHistory};
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 
@@ -24,8 +24,8 @@ use crate::services::volumes::{AppVolume, histories_of, project_volume, volumes_
 
 pub(crate) use failover::keep_tasks_until_release;
 pub use failover::{
-    SilentOwner, asked_failover, failover, is_fresh, lease_terms, may_fail_over, needs_lease,
-    plan_failover, shared_volume, tenure,
+    UnreachableOwner, configured_failover_ms, effective_failover_ms, has_fresh_copies, lease_terms,
+    may_fail_over, needs_lease, plan_failover, shared_volume_obstacle, tenure,
 };
 pub(crate) use project_paths::split_by_path;
 pub use project_paths::{authored_paths, paths_on};
@@ -35,9 +35,9 @@ pub use protection::{
 pub use recovery::{
     RecoveredVolume, RecoveryError, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
 };
-pub use retention::{Retention, is_past_grace, retain, unreplaced_copies};
-pub use status::{CopyMember, assess};
-pub use workers::{UploadRefusal, WorkerUpload, holders_for_workers};
+pub use retention::{Retention, expire_snapshots, is_past_grace, unreplaced_copies};
+pub use status::{CopyMember, assess_replication};
+pub use workers::{UploadError, WorkerUpload, destinations_for_workers};
 
 /// The time between two snapshots, unless the Compose file sets `every`.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
@@ -82,7 +82,7 @@ impl VolumeGroup {
     }
 
     /// Returns for how long a snapshot may pause tasks: the highest limit among the volumes, or one second by default.
-    pub fn pause_max(&self) -> Duration {
+    pub fn max_pause(&self) -> Duration {
         let longest_ms = self.policies.iter().filter_map(|policy| policy.pause_ms).max();
         longest_ms.map_or(DEFAULT_PAUSE, Duration::from_millis)
     }
@@ -109,7 +109,7 @@ fn declaring_spec<'a>(record: &'a AppRecord, volume: &AppVolume) -> Option<&'a A
 }
 
 /// Returns the copy policy of `volume`, or the default policy if no current revision declares the volume.
-pub fn policy(record: &AppRecord, volume: &AppVolume) -> CopyPolicy {
+pub fn copy_policy(record: &AppRecord, volume: &AppVolume) -> CopyPolicy {
     declaring_spec(record, volume).map(|spec| policy_in(spec, &volume.key)).unwrap_or_default()
 }
 
@@ -135,7 +135,7 @@ pub(super) fn unmanaged_reason(record: &AppRecord, volume: &AppVolume) -> Option
 }
 
 fn is_copied(record: &AppRecord, volume: &AppVolume) -> bool {
-    !volume.placed_by.is_empty()
+    !volume.ownership_keys.is_empty()
         && declaring_spec(record, volume)
             .is_some_and(|spec| exclusion_reason(spec, &volume.key).is_none())
 }
@@ -182,7 +182,7 @@ pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
             volumes: Vec::new(),
             policies: Vec::new(),
         });
-        group.policies.push(policy(record, &volume));
+        group.policies.push(copy_policy(record, &volume));
         group.volumes.push(volume);
     }
     groups.into_values().collect()
@@ -194,8 +194,8 @@ pub fn volume_group(app: &str, record: &AppRecord, owner: NodeId) -> Option<Volu
 }
 
 /// Returns the epoch of the current generation of `volume`, or 0 if the volume has no history.
-pub fn epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
-    let generations = volume.placed_by.iter().filter_map(|key| record.generation(key));
+pub fn current_epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
+    let generations = volume.ownership_keys.iter().filter_map(|key| record.generation(key));
     generations.map(|generation| generation.epoch).max().unwrap_or(0)
 }
 
@@ -212,7 +212,7 @@ pub fn is_given_away(
             names.contains(&volume.name)
                 && volume.services.iter().any(|name| name == service)
                 && volume.node.is_some_and(|owner| owner != node)
-                && generations(record, volume).count() > volume.placed_by.len()
+                && generations(record, volume).count() > volume.ownership_keys.len()
         })
 }
 
@@ -222,7 +222,7 @@ fn generations<'a>(
     volume: &'a AppVolume,
 ) -> impl Iterator<Item = &'a Generation> {
     let histories =
-        volume.placed_by.iter().filter_map(|key| record.ownership.data.histories.get(key));
+        volume.ownership_keys.iter().filter_map(|key| record.ownership.data.histories.get(key));
     histories.flat_map(|history| history.generations.values())
 }
 
@@ -275,35 +275,36 @@ fn is_of_present_data(record: &AppRecord, volume: &AppVolume, snapshot: &Snapsho
 pub fn latest_copy<'a>(
     record: &AppRecord,
     volume: &AppVolume,
-    stores: impl IntoIterator<Item = &'a StoreReport>,
-) -> Option<(&'a StoreReport, &'a Snapshot)> {
-    let is_owner = |store: &StoreReport| Some(store.id.owner) == volume.node;
-    let stores = stores.into_iter().filter(|store| {
-        store.id.app == volume.app
-            && (is_owner(store)
-                || generations(record, volume).any(|former| former.owner == store.id.owner))
+    repositories: impl IntoIterator<Item = &'a RepositoryReport>,
+) -> Option<(&'a RepositoryReport, &'a Snapshot)> {
+    let is_owner = |repository: &RepositoryReport| Some(repository.id.owner) == volume.node;
+    let repositories = repositories.into_iter().filter(|repository| {
+        repository.id.app == volume.app
+            && (is_owner(repository)
+                || generations(record, volume).any(|former| former.owner == repository.id.owner))
     });
 
     let histories =
-        volume.placed_by.iter().filter_map(|key| record.ownership.data.histories.get(key));
+        volume.ownership_keys.iter().filter_map(|key| record.ownership.data.histories.get(key));
     let first_epoch = histories.map(VolumeHistory::first_epoch).min().unwrap_or(0);
     let is_usable = |snapshot: &&Snapshot| {
         snapshot.kind.is_of_live_data()
             && snapshot.volumes.get(&volume.name).is_some_and(|taken| taken.epoch >= first_epoch)
     };
-    let is_project = volume.placed_by.iter().any(|key| key.starts_with('.'));
+    let is_project = volume.ownership_keys.iter().any(|key| key.starts_with('.'));
 
     // `max_by_key` returns the last of equal elements, which is the newest snapshot of a repository.
-    let latest = stores.filter_map(|store| {
-        let usable = store.snapshots.iter().filter(is_usable).filter(|snapshot| {
+    let latest = repositories.filter_map(|repository| {
+        let usable = repository.snapshots.iter().filter(is_usable).filter(|snapshot| {
             !is_project
-                || !authored_paths(record, &store.id, snapshot).is_disjoint(&volume.placed_by)
+                || !authored_paths(record, &repository.id, snapshot)
+                    .is_disjoint(&volume.ownership_keys)
         });
-        Some((store, usable.max_by_key(|snapshot| !snapshot.is_damaged)?))
+        Some((repository, usable.max_by_key(|snapshot| !snapshot.is_damaged)?))
     });
-    latest.max_by_key(|(store, snapshot)| {
+    latest.max_by_key(|(repository, snapshot)| {
         let epoch = snapshot.volumes.get(&volume.name).map(|taken| taken.epoch);
-        let is_present = is_owner(store) && is_of_present_data(record, volume, snapshot);
+        let is_present = is_owner(repository) && is_of_present_data(record, volume, snapshot);
         (!snapshot.is_damaged, is_present, epoch, snapshot.current_at)
     })
 }
@@ -312,7 +313,7 @@ pub fn latest_copy<'a>(
 ///
 /// A restored document may be older than a move or a recovery, and would otherwise ignore the newest snapshots.
 /// Call this only for the repositories of a backup target, which members have checked.
-pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
+pub fn accept_later_owners(apps: &AppRecords, repositories: &mut [RepositoryReport]) {
     for (app, record) in apps {
         for volume in volume_groups(app, record).iter().flat_map(|group| &group.volumes) {
             // If several members own paths of a project directory, an epoch does not tell which have moved.
@@ -322,18 +323,19 @@ pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
                 continue;
             }
 
-            let newest_known =
-                latest_copy(record, volume, &*stores).map(|(_, snapshot)| snapshot.current_at);
+            let newest_known = latest_copy(record, volume, &*repositories)
+                .map(|(_, snapshot)| snapshot.current_at);
             let is_later = |snapshot: &Snapshot| {
                 let taken = snapshot.volumes.get(&volume.name);
                 Some(snapshot.current_at) > newest_known
-                    && taken.is_some_and(|taken| taken.epoch > epoch(record, volume))
+                    && taken.is_some_and(|taken| taken.epoch > current_epoch(record, volume))
             };
-            for store in stores.iter_mut().filter(|store| store.id.app == *app) {
+            for repository in repositories.iter_mut().filter(|repository| repository.id.app == *app)
+            {
                 if let Some(owner) = volume.node
-                    && store.snapshots.iter().any(is_later)
+                    && repository.snapshots.iter().any(is_later)
                 {
-                    store.id.owner = owner;
+                    repository.id.owner = owner;
                 }
             }
         }

@@ -162,7 +162,7 @@ fn pre_start_job(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSp
 /// Returns the desired state of each service of the revision `spec`, by service name.
 ///
 /// `secret_version` identifies the current value of a secret. A new version restarts the tasks that use the secret.
-pub fn targets(
+pub fn service_targets(
     app: &AppRecord,
     spec: &AppSpec,
     secret_version: &dyn Fn(&str) -> String,
@@ -189,7 +189,7 @@ pub fn targets(
             is_stop_first: stops_first(app, name, service),
             holds: holds(spec, name, service),
             binds: binds(app, spec, name, service),
-            beside: service.network_of.clone(),
+            network_of: service.network_of.clone(),
             needs: needs(spec, service),
             ready_timeout: ready_timeout(&service.healthcheck),
             monitor: monitor_time(service),
@@ -198,7 +198,7 @@ pub fn targets(
             has_data: service.has_local_data() || !unnamed.is_empty(),
             has_healthcheck: service.has_healthcheck(),
             slot_binds: unnamed,
-            lacking: members_lacking_paths(app, service),
+            members_lacking_paths: members_lacking_paths(app, service),
             moved_to: app.intent.moved.get(name).copied(),
             job: classify_job(app, name, service, dependents),
             may_be_job: may_be_job(app, name, service),
@@ -362,13 +362,13 @@ fn binds(
         .retain(|resource| !matches!(resource, HostResource::Port(_) | HostResource::UnknownPorts));
     for mount in service.mounts.iter().filter(|mount| !mount.is_local_data()) {
         match mounted_data(spec, mount) {
-            Some(HostResource::Folder(path)) => {
+            Some(HostResource::Directory(path)) => {
                 let now = spec.services.values().flat_map(|other| written_keys(spec, other));
                 // An absolute path that is no longer written binds nothing: each deploy asks which members have it.
                 let earlier =
                     app.ownership.volumes.keys().filter(|key| key.starts_with('.')).cloned();
                 let written = now.chain(earlier).filter(|key| paths_overlap(key, &path));
-                binds.extend(written.map(HostResource::Folder));
+                binds.extend(written.map(HostResource::Directory));
             }
             Some(volume) => {
                 binds.insert(volume);
@@ -383,7 +383,7 @@ fn binds(
 pub(super) fn mounted_data(spec: &AppSpec, mount: &Mount) -> Option<HostResource> {
     match &mount.source {
         MountSource::HostPath { path } | MountSource::Project { path, is_written: true, .. } => {
-            Some(HostResource::Folder(path.clone()))
+            Some(HostResource::Directory(path.clone()))
         }
         _ => mount.volume().map(|key| HostResource::Volume(volume_name(spec, key))),
     }

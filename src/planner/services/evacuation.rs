@@ -13,7 +13,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use raptor_model::snapshot::{Snapshot, StoreId, StoreReport};
+use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot};
 use raptor_model::{
     AppRecord, AppRecords, MachineAccess, MachineRecord, MachineRecords, Name, NodeId,
 };
@@ -43,7 +43,7 @@ pub struct EvacuationPlan {
     pub orphans: Vec<Orphan>,
     /// For each leaving member, the repositories that can be deleted from its machine without losing a last copy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub redundant_stores: BTreeMap<NodeId, BTreeSet<StoreId>>,
+    pub redundant_stores: BTreeMap<NodeId, BTreeSet<RepositoryId>>,
 }
 
 impl EvacuationPlan {
@@ -87,10 +87,10 @@ impl fmt::Display for Orphan {
     }
 }
 
-/// Finds the volumes whose owner is gone, and that have a standby or a copy in `stores` that is not gone.
+/// Finds the volumes whose owner is gone, and that have a standby or a copy in `repositories` that is not gone.
 pub fn orphans(
     apps: &AppRecords,
-    stores: &[StoreReport],
+    repositories: &[RepositoryReport],
     is_gone: impl Fn(NodeId) -> bool,
 ) -> Vec<Orphan> {
     let mut orphans = Vec::new();
@@ -99,7 +99,8 @@ pub fn orphans(
             let mut standbys = record.ownership.standbys.get(&group.owner).into_iter().flatten();
             let has_standby = standbys.any(|standby| !is_gone(*standby));
             let copied = group.volumes.iter().find(|volume| {
-                let remaining = stores.iter().filter(|store| !is_gone(store.holder));
+                let remaining =
+                    repositories.iter().filter(|repository| !is_gone(repository.holder));
                 latest_copy(record, volume, remaining).is_some()
             });
 
@@ -132,7 +133,7 @@ pub struct Departure {
     /// [`Contact::members_with_unknown_data`].
     pub with_unknown_data: BTreeSet<NodeId>,
     /// The snapshot repositories that the reachable members have listed.
-    pub stores: Vec<StoreReport>,
+    pub repositories: Vec<RepositoryReport>,
     /// The volumes of each member that was asked. The caller must ask the reachable members that leave, and
     /// [`Self::owners_to_ask`]. The volumes of an owner without an entry count as unavailable.
     pub volumes: BTreeMap<NodeId, VolumeListing>,
@@ -162,32 +163,33 @@ impl Departure {
         EvacuationPlan {
             moves: self.moves().cloned().collect(),
             losses: losses.into_iter().collect(),
-            orphans: orphans(&self.apps, &self.stores, |node| !self.stays(node)),
-            redundant_stores: self.redundant_stores(),
+            orphans: orphans(&self.apps, &self.repositories, |node| !self.stays(node)),
+            redundant_stores: self.redundant_repositories(),
         }
     }
 
-    fn redundant_stores(&self) -> BTreeMap<NodeId, BTreeSet<StoreId>> {
-        let mut redundant = BTreeMap::<NodeId, BTreeSet<StoreId>>::new();
-        for store in &self.stores {
-            if !self.stays(store.holder) && self.is_redundant(store) {
-                redundant.entry(store.holder).or_default().insert(store.id.clone());
+    fn redundant_repositories(&self) -> BTreeMap<NodeId, BTreeSet<RepositoryId>> {
+        let mut redundant = BTreeMap::<NodeId, BTreeSet<RepositoryId>>::new();
+        for repository in &self.repositories {
+            if !self.stays(repository.holder) && self.is_redundant(repository) {
+                redundant.entry(repository.holder).or_default().insert(repository.id.clone());
             }
         }
         redundant
     }
 
-    /// Returns whether each snapshot in `store` is also on a remaining member, or expires and has a surviving original.
-    fn is_redundant(&self, store: &StoreReport) -> bool {
+    /// Returns whether each snapshot in `repository` is also on a remaining member, or expires and has a surviving
+    /// original.
+    fn is_redundant(&self, repository: &RepositoryReport) -> bool {
         // A repository whose catalog cannot be read looks empty.
-        if store.snapshots.is_empty() {
-            return store.notice.is_none();
+        if repository.snapshots.is_empty() {
+            return repository.notice.is_none();
         }
 
-        let app = &store.id.app;
-        store.snapshots.iter().all(|snapshot| {
+        let app = &repository.id.app;
+        repository.snapshots.iter().all(|snapshot| {
             snapshot.volumes.iter().all(|(name, volume)| {
-                let is_elsewhere = self.staying_snapshots(app, store.id.owner).any(|other| {
+                let is_elsewhere = self.staying_snapshots(app, repository.id.owner).any(|other| {
                     other.name == snapshot.name
                         && other
                             .volumes
@@ -226,7 +228,7 @@ impl Departure {
         let expires =
             |node| lifecycle(node).is_some_and(|lifecycle| lifecycle.expires_at.is_some());
         let is_being_removed =
-            lifecycle(target).is_some_and(|lifecycle| lifecycle.ending().is_some());
+            lifecycle(target).is_some_and(|lifecycle| lifecycle.pending_removal().is_some());
         !is_being_removed && (expires(source) || !expires(target))
     }
 
@@ -245,15 +247,15 @@ impl Departure {
         })
     }
 
-    fn staying_stores(&self) -> impl Iterator<Item = &StoreReport> {
-        self.stores.iter().filter(|store| self.stays(store.holder))
+    fn staying_repositories(&self) -> impl Iterator<Item = &RepositoryReport> {
+        self.repositories.iter().filter(|repository| self.stays(repository.holder))
     }
 
     /// Returns the undamaged snapshots that `owner` has taken of `app`, and that remain after the removal.
     fn staying_snapshots(&self, app: &str, owner: NodeId) -> impl Iterator<Item = &Snapshot> {
-        self.staying_stores()
-            .filter(move |store| store.id.app == app && store.id.owner == owner)
-            .flat_map(|store| &store.snapshots)
+        self.staying_repositories()
+            .filter(move |repository| repository.id.app == app && repository.id.owner == owner)
+            .flat_map(|repository| &repository.snapshots)
             .filter(|snapshot| !snapshot.is_damaged)
     }
 
@@ -267,7 +269,9 @@ impl Departure {
         let mut owners = BTreeSet::new();
         for (app, record) in &self.apps {
             let may_have_copy = |node: &NodeId| {
-                self.stores.iter().any(|store| store.holder == *node && store.id.app == *app)
+                self.repositories
+                    .iter()
+                    .any(|repository| repository.holder == *node && repository.id.app == *app)
                     || record.ownership.standbys.values().any(|standbys| standbys.contains(node))
                     || record
                         .ownership
@@ -290,7 +294,8 @@ impl Departure {
 fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     let mounted = volumes_of(app, record);
     let is_kept = |key: &str| {
-        can_have_copies(record, key) && !mounted.iter().any(|volume| volume.placed_by.contains(key))
+        can_have_copies(record, key)
+            && !mounted.iter().any(|volume| volume.ownership_keys.contains(key))
     };
 
     let volume = |(key, owner): (&String, &NodeId)| AppVolume {
@@ -298,10 +303,10 @@ fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
         services: Vec::new(),
         key: String::new(),
         name: data_name(app, key),
-        is_container: false,
+        is_docker_volume: false,
         is_external: false,
         node: Some(*owner),
-        placed_by: [key.clone()].into(),
+        ownership_keys: [key.clone()].into(),
     };
     record.ownership.volumes.iter().filter(|(key, _)| is_kept(key)).map(volume).collect()
 }
@@ -373,7 +378,7 @@ impl<'a> LeavingMember<'a> {
         let Some(volume) = volumes.iter().find(is_meant) else {
             return LossReason::Unused;
         };
-        if volume.placed_by.is_empty() {
+        if volume.ownership_keys.is_empty() {
             return unmovable("a global service has separate data on each member");
         }
 
@@ -512,14 +517,15 @@ impl<'a> LeavingMember<'a> {
                 && standbys.is_some_and(|standbys| standbys.contains(&self.node));
         }
 
-        let content = |part: &AppVolume, stores: Vec<&'a StoreReport>| {
-            let (_, snapshot) = latest_copy(record, part, stores)?;
+        let content = |part: &AppVolume, repositories: Vec<&'a RepositoryReport>| {
+            let (_, snapshot) = latest_copy(record, part, repositories)?;
             Some((&snapshot.volumes.get(&volume.name)?.content, snapshot.has_all_of(&volume.name)))
         };
         split_by_path(volume).iter().any(|part| {
-            let own = departure.stores.iter().filter(|store| store.holder == self.node);
-            let with_member = content(part, own.chain(departure.staying_stores()).collect());
-            let without_member = content(part, departure.staying_stores().collect());
+            let own =
+                departure.repositories.iter().filter(|repository| repository.holder == self.node);
+            let with_member = content(part, own.chain(departure.staying_repositories()).collect());
+            let without_member = content(part, departure.staying_repositories().collect());
             with_member != without_member
         })
     }
@@ -564,12 +570,15 @@ impl<'a> LeavingMember<'a> {
             }
         }
 
-        for store in departure.stores.iter().filter(|store| store.holder == node) {
-            let app = &store.id.app;
-            for snapshot in store.snapshots.iter().filter(|snapshot| !snapshot.kind.expires()) {
+        for repository in
+            departure.repositories.iter().filter(|repository| repository.holder == node)
+        {
+            let app = &repository.id.app;
+            for snapshot in repository.snapshots.iter().filter(|snapshot| !snapshot.kind.expires())
+            {
                 let is_elsewhere = |volume: &String| {
                     departure
-                        .staying_snapshots(app, store.id.owner)
+                        .staying_snapshots(app, repository.id.owner)
                         .any(|other| other.is_copy_of(snapshot, volume))
                 };
                 for volume in snapshot.volumes.keys().filter(|volume| !is_elsewhere(volume)) {

@@ -152,7 +152,7 @@ struct Binding {
 ///
 /// Returns the service in `spec`, the port as in `8080/tcp`, and the other app's service as `APP/SERVICE`. HTTP
 /// routes may share a port, and so do not conflict.
-pub fn taken_port<'a>(
+pub fn find_port_conflict<'a>(
     old: Option<&AppSpec>,
     spec: &'a AppSpec,
     apps: &[&AppSpec],

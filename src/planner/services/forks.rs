@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::shell::hint_argument;
-use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
+use raptor_model::snapshot::{RepositoryId, Snapshot, SnapshotKind};
 use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
 use raptor_model::{AppRecord, AppRecords, Name, NodeId, Problem, Reason, Subject, Timestamp};
 
@@ -50,8 +50,8 @@ pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
 
         for generation in former_owners.into_iter().filter_map(|owner| history.last_on(owner)) {
             let same_files = DataOrigin::SameVolume { parent: generation.id() };
-            let is_taken_over = history.generations.values().any(|next| next.origin == same_files);
-            if !is_taken_over
+            let has_successor = history.generations.values().any(|next| next.origin == same_files);
+            if !has_successor
                 && !generation.is_end()
                 && !history.includes(generation)
                 && history.check(generation).is_none()
@@ -164,7 +164,8 @@ impl Leftover<'_> {
     /// The former owner saved the old files at that time.
     fn is_reused_as(&self, volume: &AppVolume) -> bool {
         // A path that was added during a concurrent recovery has the epoch of the old files.
-        let mut generations = volume.placed_by.iter().filter_map(|key| self.record.generation(key));
+        let mut generations =
+            volume.ownership_keys.iter().filter_map(|key| self.record.generation(key));
         volume.name == self.name
             && volume.node == Some(self.generation.owner)
             && generations.all(|generation| generation.epoch > self.generation.epoch)
@@ -183,7 +184,7 @@ impl Leftover<'_> {
     pub fn copied_volume(&self) -> Option<AppVolume> {
         let mut volumes =
             volume_groups(self.app, self.record).into_iter().flat_map(|group| group.volumes);
-        volumes.find(|volume| volume.placed_by.contains(self.key))
+        volumes.find(|volume| volume.ownership_keys.contains(self.key))
     }
 
     /// Returns the time of the snapshot from which the current data was recovered, if the former owner took it.
@@ -331,9 +332,9 @@ pub fn unpacking_remedy<'a>(
 pub type ForkedUntil = BTreeMap<String, BTreeMap<u64, Timestamp>>;
 
 /// A search of one repository for snapshots with writes that the current data lacks.
-pub struct StoreReview<'a> {
+pub struct RepositoryReview<'a> {
     /// The repository to search.
-    pub store: &'a StoreId,
+    pub repository: &'a RepositoryId,
     /// The name of the member that took the snapshots.
     pub owner_name: &'a str,
     /// The record of the repository's app, with the histories of its volumes.
@@ -352,7 +353,7 @@ enum Verdict {
     Fork,
 }
 
-impl StoreReview<'_> {
+impl RepositoryReview<'_> {
     /// Turns the snapshots with missing writes into forks, which never expire. `snapshots` are in the
     /// order of their arrival. Returns the volumes whose snapshots must stay until a later review.
     pub fn mark_forks(
@@ -360,7 +361,7 @@ impl StoreReview<'_> {
         snapshots: &mut [Snapshot],
         forked: &mut ForkedUntil,
     ) -> BTreeSet<String> {
-        let leftovers = leftovers(&self.store.app, self.record);
+        let leftovers = leftovers(&self.repository.app, self.record);
         let mut pending = BTreeSet::new();
 
         for snapshot in snapshots.iter_mut().rev() {
@@ -375,8 +376,8 @@ impl StoreReview<'_> {
                     continue;
                 }
 
-                let id = Generation::id_of(volume.epoch, self.store.owner);
-                for history in histories_of(&self.store.app, self.record, name) {
+                let id = Generation::id_of(volume.epoch, self.repository.owner);
+                for history in histories_of(&self.repository.app, self.record, name) {
                     let Some(generation) = history.generations.get(&id) else { continue };
                     if has_writes(history, generation, snapshot.taken_at, &volume.content) {
                         continue;
@@ -405,7 +406,7 @@ impl StoreReview<'_> {
     }
 
     fn awaits_recovery(&self, name: &str) -> bool {
-        let StoreId { app, owner } = self.store;
+        let RepositoryId { app, owner } = self.repository;
         !self.reachable.contains(owner)
             && histories_of(app, self.record, name).any(|history| history.owner() == Some(*owner))
     }

@@ -95,7 +95,7 @@ impl LeaseHolder {
     ///
     /// A renewal counts from `asked_at`, when the request was sent. That is safe, because the grantor has begun to
     /// wait only after that time.
-    pub fn take_answer(&mut self, lease: Lease, asked_at: Moment, response: LeaseState) {
+    pub fn apply_response(&mut self, lease: Lease, asked_at: Moment, response: LeaseState) {
         if self.lease() != Some(lease) {
             return;
         }
@@ -130,7 +130,7 @@ impl GrantorRecord {
     /// Returns the record to store after an owner's request, or `None` if the request is outdated.
     ///
     /// The state in the returned record is the response to the owner.
-    pub fn after(stored: Option<Self>, lease: Lease, action: LeaseAction) -> Option<Self> {
+    pub fn after_request(stored: Option<Self>, lease: Lease, action: LeaseAction) -> Option<Self> {
         let same_or_newer = stored.filter(|stored| {
             let is_same_app =
                 stored.lease.terms.tenure.app_created_at == lease.terms.tenure.app_created_at;

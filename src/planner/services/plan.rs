@@ -199,7 +199,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     }
 
     let view = &*view;
-    let revision = view.target();
+    let revision = view.target_revision();
     let Some(services) = view.revisions.get(revision) else { return ServicePlan::default() };
     let mut plan = ServicePlan {
         revision: revision.clone(),
@@ -284,7 +284,7 @@ fn plan_service<'a>(
     let missing_need = target.needs.iter().find(|need| !is_met(need, view));
     let rollout = Rollout {
         name,
-        revision: view.target(),
+        revision: view.target_revision(),
         target,
         good_fingerprint: view.good_service(name).map(|good| &good.fingerprint),
         tasks: tasks.of_service(name).to_vec(),

@@ -262,7 +262,7 @@ impl MemberInventory {
     ///
     /// A worker counts only if the placement rules allow it. It could otherwise claim to have the data of any app,
     /// and so get that app's tasks.
-    pub fn has_say(&self, spec: &AppSpec) -> bool {
+    pub fn is_trusted_for(&self, spec: &AppSpec) -> bool {
         let member = self.attributes();
         !self.role.is_worker()
             || spec.services.values().any(|service| service.placement.allows(&member, ""))
@@ -276,7 +276,7 @@ impl MemberInventory {
 }
 
 /// The inputs from which [`plan_data`] decides where the data of a deploy is.
-pub struct Situation<'a> {
+pub struct DataPlanInput<'a> {
     /// The revision to deploy.
     pub spec: &'a AppSpec,
     /// The app's record. For a new app, it has only the data that an earlier app of the same name has left.
@@ -292,10 +292,10 @@ pub struct Situation<'a> {
     /// The absolute paths that replace project paths after a takeover, as [`use_in_place`] returns them.
     pub in_place: &'a BTreeSet<String>,
     /// The project directory on the user's machine.
-    pub folder: &'a str,
+    pub directory: &'a str,
 }
 
-impl Situation<'_> {
+impl DataPlanInput<'_> {
     fn pending_takeover(&self) -> Option<&Takeover> {
         if self.record.observed.last_good.is_none() { self.takeover } else { None }
     }
@@ -338,7 +338,7 @@ impl DataPlan {
 }
 
 /// Decides which member's data each volume and path of a deploy uses, and rejects deploys that would endanger data.
-pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
+pub fn plan_data(situation: &DataPlanInput<'_>) -> DataPlan {
     let mut data_uses = data_uses(situation.spec, situation.record);
     add_read_project_paths(situation, &mut data_uses);
 
@@ -410,7 +410,7 @@ fn read_paths(spec: &AppSpec) -> impl Iterator<Item = (&ServiceSpec, ProjectPath
 /// Adds to `data_uses` the project paths that were written before, and that services only read now.
 ///
 /// The key is the path that was written. A parent directory as the key would make all its other files count as written.
-fn add_read_project_paths<'a>(situation: &Situation<'a>, data_uses: &mut DataUses<'a>) {
+fn add_read_project_paths<'a>(situation: &DataPlanInput<'a>, data_uses: &mut DataUses<'a>) {
     let spec = situation.spec;
     let recorded = &situation.record.ownership.volumes;
     let inventories = situation.members.iter().flat_map(|member| &member.inventory);

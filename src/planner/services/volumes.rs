@@ -31,14 +31,14 @@ pub struct AppVolume {
     /// The volume's name on its member.
     pub name: String,
     /// Whether this is a Docker volume, as opposed to a directory that raptor manages.
-    pub is_container: bool,
+    pub is_docker_volume: bool,
     /// Whether the volume is declared `external`, so that it existed before the app and outlives it.
     pub is_external: bool,
     /// The member that has the volume, or `None` if the volume has no owner yet.
     pub node: Option<NodeId>,
     /// The keys in [`raptor_model::DataOwnership::volumes`] that record the owner. The project directory has a key for
     /// each written path. The set is empty for a global service, which has a separate volume on each member.
-    pub placed_by: BTreeSet<String>,
+    pub ownership_keys: BTreeSet<String>,
 }
 
 /// Returns `APP.project`, the name of the volume with the paths of an app's project directory that services write.
@@ -83,12 +83,12 @@ pub fn volumes_of(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     });
     for volume in of_app {
         let is_same = |known: &&mut AppVolume| {
-            (&known.name, known.is_container, known.node)
-                == (&volume.name, volume.is_container, volume.node)
+            (&known.name, known.is_docker_volume, known.node)
+                == (&volume.name, volume.is_docker_volume, volume.node)
         };
         match found.iter_mut().find(is_same) {
             Some(known) => {
-                known.placed_by.extend(volume.placed_by);
+                known.ownership_keys.extend(volume.ownership_keys);
                 known.services.retain(|service| !volume.services.contains(service));
                 known.services.extend(volume.services);
             }
@@ -121,10 +121,10 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
             services: vec![name.to_owned()],
             key: key.to_owned(),
             name: data_name(app, &recorded),
-            is_container: service.runtime != Runtime::Process && !recorded.starts_with('.'),
+            is_docker_volume: service.runtime != Runtime::Process && !recorded.starts_with('.'),
             is_external: spec.volumes.get(key).is_some_and(|volume| volume.external),
             node: record.ownership.volumes.get(&recorded).copied(),
-            placed_by: BTreeSet::new(),
+            ownership_keys: BTreeSet::new(),
         };
         if service.replicas == Replicas::Global
             && let Some(nodes) = record.ownership.global_volumes.get(&recorded)
@@ -133,7 +133,7 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
                 found.push(AppVolume { node: Some(*node), ..volume.clone() });
             }
         } else {
-            found.push(AppVolume { placed_by: [recorded].into(), ..volume });
+            found.push(AppVolume { ownership_keys: [recorded].into(), ..volume });
         }
     }
     found
@@ -538,7 +538,9 @@ mod tests {
         let found = app_volumes(&apps);
         let found: Vec<_> = found
             .iter()
-            .map(|volume| (volume.name.as_str(), volume.is_container, volume.placed_by.len()))
+            .map(|volume| {
+                (volume.name.as_str(), volume.is_docker_volume, volume.ownership_keys.len())
+            })
             .collect();
         assert_eq!(
             found,

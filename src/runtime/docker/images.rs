@@ -486,7 +486,7 @@ impl DockerImages {
         match response.status() {
             StatusCode::CONFLICT => Ok(false),
             StatusCode::NOT_FOUND => Ok(true),
-            _ => response.done("remove an image").await.map(|_| true),
+            _ => response.into_body("remove an image").await.map(|_| true),
         }
     }
 }

@@ -14,7 +14,7 @@ use raptor_model::gateway::ContainerNetwork;
 use raptor_sys::docker::{DockerError, Engine, encode};
 use raptor_sys::error::SystemError;
 use raptor_sys::file_lock::FileLock;
-use raptor_sys::files::create_folder;
+use raptor_sys::files::create_directory;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -249,7 +249,7 @@ impl DockerRuntime {
 async fn lock_networks(path: &Path) -> Result<Option<FileLock>, SystemError> {
     let lock = async {
         if let Some(directory) = path.parent() {
-            create_folder(directory)?;
+            create_directory(directory)?;
         }
         FileLock::wait(path).await
     };
@@ -271,7 +271,7 @@ async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), DockerE
     let response = engine.call(Method::POST, "/networks/create", Some(body)).await?;
     // A conflict means that another task of the app has already created the network.
     if response.status() != StatusCode::CONFLICT {
-        response.done(format!("create the network {name}")).await?;
+        response.into_body(format!("create the network {name}")).await?;
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use crate::health::{
     HealthSchedule, accepts_connections, monitor, monitor_ports, responds_to_http, until_ready,
 };
-use crate::process::folder::TaskFolder;
+use crate::process::directory::TaskDirectory;
 use crate::process::plugin::PluginAction;
 use crate::process::program;
 use crate::process::user::{User, holds_as_self_or_user, run_as};
@@ -31,7 +31,7 @@ pub(super) enum Change {
 
 /// The health and port checks for one run of a process task.
 pub(super) struct Checks {
-    pub(super) directory: TaskFolder,
+    pub(super) directory: TaskDirectory,
     pub(super) spec: TaskSpec,
     pub(super) ports: BTreeMap<u16, u16>,
     pub(super) group: i32,

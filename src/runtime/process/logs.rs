@@ -14,7 +14,7 @@ use raptor_sys::task::spawn;
 use tokio::net::unix::pipe::Receiver;
 use tokio::sync::mpsc;
 
-use crate::process::folder::TaskFolder;
+use crate::process::directory::TaskDirectory;
 use crate::{LOG_QUEUE, split_off_overlong};
 
 /// The size in bytes at which a log file is rotated. Containers have the same limit.
@@ -39,7 +39,7 @@ struct OutputPipe {
 }
 
 impl LogCopier {
-    pub(super) fn open(directory: &TaskFolder) -> io::Result<Self> {
+    pub(super) fn open(directory: &TaskDirectory) -> io::Result<Self> {
         let open = |name: &str, stream| {
             // Open for writing too, so that the pipe does not reach end-of-file each time the task's process
             // exits.
@@ -152,7 +152,7 @@ pub fn read_log(directory: PathBuf, query: LogQuery) -> mpsc::Receiver<LogLine> 
 
 /// Sends the task's log lines that match `query`, until the log is exhausted or the receiver is dropped.
 pub(super) async fn send_lines(
-    directory: &TaskFolder,
+    directory: &TaskDirectory,
     query: LogQuery,
     lines: &mpsc::Sender<LogLine>,
 ) -> io::Result<()> {
@@ -323,7 +323,7 @@ mod tests {
             let path = directory.path().join(pipe);
             raptor_sys::os::mkfifo(&path).unwrap();
         }
-        let mut copier = LogCopier::open(&TaskFolder::new(directory.path())).unwrap();
+        let mut copier = LogCopier::open(&TaskDirectory::new(directory.path())).unwrap();
         fs::write(directory.path().join("stdout"), "last words").unwrap();
         copier.finish();
         assert_eq!(read(&directory, LogQuery::default()).await, ["last words"]);
@@ -342,7 +342,7 @@ mod tests {
 
     async fn read(directory: &tempfile::TempDir, query: LogQuery) -> Vec<String> {
         let (sender, mut receiver) = mpsc::channel(100);
-        send_lines(&TaskFolder::new(directory.path()), query, &sender).await.unwrap();
+        send_lines(&TaskDirectory::new(directory.path()), query, &sender).await.unwrap();
         drop(sender);
         let mut lines = Vec::new();
         while let Some(line) = receiver.recv().await {

@@ -9,10 +9,10 @@ use std::{fs, io};
 
 use raptor_model::service::MountSource;
 use raptor_model::{Name, TaskSpec};
-use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::files::OWN_BINARY;
 use rustix::fs::{Mode, OFlags};
 
-use crate::process::folder::{TaskFolder, is_copied, mount_source};
+use crate::process::directory::{TaskDirectory, is_copied, mount_source};
 
 const PREFIX: &str = "raptor-runtime-";
 const PROTOCOL: &str = "1";
@@ -64,7 +64,7 @@ fn find(home: &Path, name: &Name) -> io::Result<PathBuf> {
 
 /// Returns the command line that runs `argv` through the plug-in `name`, and adapts the task's `environment`.
 pub(super) fn wrap(
-    directory: &TaskFolder,
+    directory: &TaskDirectory,
     spec: &TaskSpec,
     name: &Name,
     action: PluginAction,
@@ -93,16 +93,16 @@ pub(super) fn wrap(
     Ok(wrapped)
 }
 
-/// Replaces [`OWN_PROGRAM`] at the start of `argv` by the path of an inherited descriptor, which the caller
+/// Replaces [`OWN_BINARY`] at the start of `argv` by the path of an inherited descriptor, which the caller
 /// must keep open.
 ///
-/// `raptor cp` runs raptor's own binary inside a task, but once the plug-in has started, [`OWN_PROGRAM`] refers to
+/// `raptor cp` runs raptor's own binary inside a task, but once the plug-in has started, [`OWN_BINARY`] refers to
 /// another binary.
 pub(super) fn pass_own_binary(argv: &mut [String]) -> io::Result<Option<OwnedFd>> {
-    let Some(program) = argv.first_mut().filter(|program| *program == OWN_PROGRAM) else {
+    let Some(program) = argv.first_mut().filter(|program| *program == OWN_BINARY) else {
         return Ok(None);
     };
-    let binary = rustix::fs::open(OWN_PROGRAM, OFlags::RDONLY, Mode::empty())?;
+    let binary = rustix::fs::open(OWN_BINARY, OFlags::RDONLY, Mode::empty())?;
     *program = format!("/proc/self/fd/{}", binary.as_raw_fd());
     Ok(Some(binary))
 }
@@ -123,7 +123,7 @@ fn reject_links(source: &Path, home: &Path) -> io::Result<()> {
 }
 
 /// Returns the value of `RAPTOR_MOUNTS`: one line of `ro PATH` or `rw PATH` for each path that the task needs.
-fn mount_list(directory: &TaskFolder, spec: &TaskSpec) -> io::Result<String> {
+fn mount_list(directory: &TaskDirectory, spec: &TaskSpec) -> io::Result<String> {
     // The links in the working directory lead to the same paths, but the task can replace those links.
     let volumes = directory.home().join("volumes");
     let mut mounts = String::new();

@@ -16,7 +16,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
-use crate::process::folder::{ProcessIdentity, TaskFolder, secret_variables};
+use crate::process::directory::{ProcessIdentity, TaskDirectory, secret_variables};
 use crate::process::plugin::{self, PluginAction};
 use crate::process::user::{User, holds_as_self_or_user, run_as};
 
@@ -42,7 +42,7 @@ pub(super) struct MainProcess {
 
 /// Returns the environment variables of a task, apart from those that it inherits from the agent.
 pub(super) fn environment(
-    directory: &TaskFolder,
+    directory: &TaskDirectory,
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
 ) -> io::Result<BTreeMap<String, String>> {
@@ -88,7 +88,7 @@ fn substitute_ports(text: &str, spec: &TaskSpec, ports: &BTreeMap<u16, u16>) -> 
 /// Builds a command that runs `argv` in the task's working directory and environment. The caller must spawn it
 /// as `user`.
 pub(super) fn command(
-    directory: &TaskFolder,
+    directory: &TaskDirectory,
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
     user: Option<&User>,
@@ -118,7 +118,7 @@ pub(super) fn command(
 
 impl MainProcess {
     pub(super) fn start(
-        directory: &TaskFolder,
+        directory: &TaskDirectory,
         spec: &TaskSpec,
         ports: &BTreeMap<u16, u16>,
     ) -> io::Result<Self> {
@@ -150,7 +150,7 @@ impl MainProcess {
     /// Finds the main process that an earlier supervisor started, or returns `None` if it is not running.
     /// `record` is `None` if that supervisor died before it recorded the PID.
     pub(super) fn adopt(
-        directory: &TaskFolder,
+        directory: &TaskDirectory,
         user: Option<&User>,
         record: Option<ProcessIdentity>,
     ) -> Option<Self> {
@@ -227,7 +227,7 @@ impl MainProcess {
 
 /// Kills the task's processes that have left its process group, as happens when a container exits. They are
 /// recognised by their environment.
-pub(super) fn kill_strays(directory: &TaskFolder, user: Option<&User>) {
+pub(super) fn kill_strays(directory: &TaskDirectory, user: Option<&User>) {
     /// How often to repeat the search, because a process may fork before it is killed.
     const ROUNDS_MAX: usize = 10;
     let kill = || {
@@ -244,11 +244,11 @@ pub(super) fn kill_strays(directory: &TaskFolder, user: Option<&User>) {
 
 /// Opens one of the task's named pipes for its output. The pipe is also opened for reading, so that without a
 /// supervisor the task blocks instead of receiving `SIGPIPE`.
-fn output(directory: &TaskFolder, name: &str) -> io::Result<File> {
+fn output(directory: &TaskDirectory, name: &str) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(directory.path().join(name))
 }
 
-fn belongs_to_task(pid: i32, directory: &TaskFolder) -> bool {
+fn belongs_to_task(pid: i32, directory: &TaskDirectory) -> bool {
     process::variable(pid, TASK_VARIABLE).is_some_and(|value| value == directory.path())
 }
 
@@ -312,7 +312,7 @@ mod tests {
         spec.service.ports = vec![port(8080), port(80)];
         spec.environment.insert("URL".to_owned(), "http://localhost:$PORT".to_owned());
         let ports = BTreeMap::from([(80, 40_001), (8080, 40_002)]);
-        let directory = TaskFolder::new("/tasks/x");
+        let directory = TaskDirectory::new("/tasks/x");
         let argv = spec.service.command.clone().unwrap();
         let command = command(&directory, &spec, &ports, None, PluginAction::Run, &argv).unwrap();
         let arguments: Vec<_> = command.get_args().collect();
@@ -338,7 +338,7 @@ mod tests {
         let mut spec = spec("shop.web.1.1", &["serve"]);
         spec.secret_variables = Some(file.clone());
         let directory =
-            TaskFolder::create::<raptor_sys::files::FileError>(home.path(), &spec, |_| Ok(()))
+            TaskDirectory::create::<raptor_sys::files::FileError>(home.path(), &spec, |_| Ok(()))
                 .unwrap();
         let ports = BTreeMap::from([(80, 40_001)]);
         assert!(directory.awaits_secrets());

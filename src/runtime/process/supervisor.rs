@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::oom::OomWatch;
 use crate::process::checks::{self, Change, Checks};
-use crate::process::folder::{ProcessState, TaskFolder, notify_agent};
+use crate::process::directory::{ProcessState, TaskDirectory, notify_agent};
 use crate::process::logs::LogCopier;
 use crate::process::program::{MainProcess, kill_strays, parse_signal};
 use crate::process::user::User;
@@ -43,10 +43,10 @@ pub fn supervise(directory: &Path) -> io::Result<()> {
     // This fails only if the process already leads a session, in which case it needs no new one.
     let _ = rustix::process::setsid();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(TaskFolder::new(directory)))
+    runtime.block_on(run(TaskDirectory::new(directory)))
 }
 
-async fn run(directory: TaskFolder) -> io::Result<()> {
+async fn run(directory: TaskDirectory) -> io::Result<()> {
     // Install the handler before taking the lock, because the agent may send SIGTERM as soon as it sees the lock.
     let mut terminate = signal(SignalKind::terminate())?;
     // The task would inherit ignored signals, for example from `nohup` or a shell's `&`, and miss its
@@ -85,7 +85,7 @@ async fn run(directory: TaskFolder) -> io::Result<()> {
 }
 
 struct Supervisor {
-    directory: TaskFolder,
+    directory: TaskDirectory,
     spec: TaskSpec,
     state: ProcessState,
     /// Whether a process that an earlier supervisor started may still be running.

@@ -15,7 +15,7 @@ use raptor_sys::untrusted_files::path_of;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Gid, Uid, getegid, geteuid};
 
-use crate::process::folder::TaskFolder;
+use crate::process::directory::TaskDirectory;
 use crate::process::plugin;
 use crate::volume_name;
 
@@ -94,7 +94,11 @@ impl User {
 
     /// Makes this user the owner of the task's files, and lets the user traverse raptor's home directory to
     /// reach them. This is done only once, because afterwards the user could redirect root with symlinks.
-    pub(super) fn grant_access(&self, directory: &TaskFolder, spec: &TaskSpec) -> io::Result<()> {
+    pub(super) fn grant_access(
+        &self,
+        directory: &TaskDirectory,
+        spec: &TaskSpec,
+    ) -> io::Result<()> {
         // Secrets are the exception, because they are written anew after each reboot.
         if self.uid != 0
             && let Some(secrets) = &spec.secrets

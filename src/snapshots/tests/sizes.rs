@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Command, Stdio};
 
-use raptor_model::snapshot::StoreSpace;
+use raptor_model::snapshot::RepositorySpace;
 use rustic_core::CheckOptions;
 
 use super::*;
@@ -14,22 +14,26 @@ use crate::shadow::ShadowLocations;
 impl Fixture {
     /// Adds the volume `media`, and returns a request for both volumes.
     fn request_with_media(&self, free_bytes: u64) -> SnapshotRequest {
-        let folder = self.root.path().join("media");
-        fs::create_dir_all(&folder).unwrap();
+        let directory = self.root.path().join("media");
+        fs::create_dir_all(&directory).unwrap();
         let mut request = self.request();
-        request.sources.push(SourceVolume { name: "media".into(), folder, size_max: None });
-        request.space = Some(StoreSpace { free_bytes, headroom_bytes: 0 });
+        request.sources.push(SourceVolume {
+            name: "media".into(),
+            folder: directory,
+            size_max: None,
+        });
+        request.space = Some(RepositorySpace { free_bytes, headroom_bytes: 0 });
         request.may_leave_out = true;
         request
     }
 
     fn take_request(&self, request: &SnapshotRequest) -> Result<TakenSnapshot, SnapshotError> {
-        take(&self.store(), request, &mut fake_writers(|| {}))
+        take_snapshot(&self.repository(), request, &mut fake_writers(|| {}))
     }
 
-    fn check_store(&self) {
+    fn check_repository(&self) {
         let options = CheckOptions::default().read_data(true);
-        self.store().with(|repository| Ok(repository.check(options)?.is_ok()?)).unwrap();
+        self.repository().with(|repository| Ok(repository.check(options)?.is_ok()?)).unwrap();
     }
 }
 
@@ -55,7 +59,7 @@ fn volume_that_does_not_fit_is_not_sent_and_the_other_is_copied() {
 
     fs::write(film, noise(1, 100_000)).unwrap();
     assert_eq!(fixture.take_request(&request).unwrap().snapshot.unwrap().volumes.len(), 2);
-    fixture.check_store();
+    fixture.check_repository();
 }
 
 #[test]
@@ -65,7 +69,7 @@ fn volume_that_outlasts_the_pause_does_not_stop_the_other() {
     let write_table = || drop(fixture.write("table", vec![1; 128 << 20]));
     let take_too_slowly = |request: &SnapshotRequest| {
         let mut writers = FakeWriters { pause: Pause::Expired, ..fake_writers(write_table) };
-        take(&fixture.store(), request, &mut fixture.write_until_paused(&mut writers))
+        take_snapshot(&fixture.repository(), request, &mut fixture.write_until_paused(&mut writers))
     };
 
     request.may_leave_out_slowest = true;
@@ -146,7 +150,7 @@ fn holes_of_a_busy_file_are_not_counted_read_or_filled() {
     assert!(second.volumes["db"].size_bytes < 1 << 20);
 
     fixture
-        .store()
+        .repository()
         .unpack_over(Some(&first.id), &second.id, "db", &copy, Privileges::Keep)
         .unwrap();
     let restored = File::open(copy.join("disk")).unwrap();
@@ -157,7 +161,7 @@ fn holes_of_a_busy_file_are_not_counted_read_or_filled() {
     }
     assert_eq!(restored.metadata().unwrap().len(), LENGTH);
     assert!(restored.metadata().unwrap().blocks() < 1024);
-    fixture.check_store();
+    fixture.check_repository();
 }
 
 #[test]
@@ -333,5 +337,5 @@ fn watched_volume_has_every_kind_of_write_from_just_before_the_pause() {
         let wrong: Vec<_> = found.symmetric_difference(&expected).collect();
         assert!(wrong.is_empty(), "round {round}: {wrong:#?}");
     }
-    fixture.check_store();
+    fixture.check_repository();
 }

@@ -12,10 +12,10 @@ use serde_json::json;
 use super::{Fixture, Forged};
 use crate::files::id_of;
 use crate::untrusted::RewriteTarget;
-use crate::{FileKind, Privileges, SnapshotError, StoreFiles as _, StoreFolder};
+use crate::{FileKind, LocalRepository, Privileges, RepositoryFiles as _, SnapshotError};
 
 fn forge(fixture: &Fixture, nodes: Vec<(&'static str, Node)>) -> SnapshotFile {
-    let forged = fixture.store().with(|repository| {
+    let forged = fixture.repository().with(|repository| {
         let options = BackupOptions::default();
         let repository = repository.to_indexed_ids()?;
         Ok(repository.archive(
@@ -43,7 +43,8 @@ fn snapshot_of_a_worker_brings_no_setuid_program_and_no_device() {
     let id = forge(&fixture, nodes).id.to_hex();
 
     let copy = &fixture.volume;
-    let warnings = fixture.store().unpack_over(None, &id, "db", copy, Privileges::Drop).unwrap();
+    let warnings =
+        fixture.repository().unpack_over(None, &id, "db", copy, Privileges::Drop).unwrap();
 
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(!copy.join("disk").exists());
@@ -58,8 +59,8 @@ fn forged_index_cannot_change_an_earlier_snapshot() {
     let forged = forge(&fixture, vec![entry("forged", NodeType::File)]);
 
     // Rewrite the index, so that the honest snapshot's tree leads to the forged tree.
-    let files = &fixture.link.folder;
-    let rewritten = fixture.store().with(|repository| {
+    let files = &fixture.link.directory;
+    let rewritten = fixture.repository().with(|repository| {
         let key = repository.key();
         let key = [&key.encrypt[..], &key.mac.k[..], &key.mac.r[..]].concat();
         let cipher = Aes256CtrPoly1305Aes::new(key.as_slice().into());
@@ -78,7 +79,8 @@ fn forged_index_cannot_change_an_earlier_snapshot() {
     });
     rewritten.unwrap();
 
-    let error = fixture.store().unpack(&honest.id.to_hex(), "db", &fixture.volume).unwrap_err();
+    let error =
+        fixture.repository().unpack(&honest.id.to_hex(), "db", &fixture.volume).unwrap_err();
     assert!(matches!(&error, SnapshotError::Damaged(reason) if reason.contains("hash")), "{error}");
     assert_eq!(fs::read_dir(&fixture.volume).unwrap().count(), 0);
 }
@@ -86,12 +88,12 @@ fn forged_index_cannot_change_an_earlier_snapshot() {
 #[test]
 fn rewrite_of_a_store_cannot_multiply_its_size() {
     let directory = tempfile::tempdir().unwrap();
-    let store = StoreFolder(directory.path().join("repository"));
+    let repository = LocalRepository(directory.path().join("repository"));
     let pack = bytes::Bytes::from(vec![0_u8; 2 << 20]);
     let id = id_of(&pack);
-    store.write(FileKind::Pack, &id, pack.clone()).unwrap();
+    repository.write(FileKind::Pack, &id, pack.clone()).unwrap();
 
-    let target = RewriteTarget::new(&store, store.clone()).unwrap();
+    let target = RewriteTarget::new(&repository, repository.clone()).unwrap();
 
     target.write(FileKind::Pack, &id, pack.clone()).unwrap();
     target.write(FileKind::Pack, &id, pack).unwrap_err();

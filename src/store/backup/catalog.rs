@@ -10,9 +10,9 @@ use futures_util::StreamExt;
 use raptor_model::{ClusterId, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::BackupStoreError;
+use crate::backup::BackupTargetError;
 use crate::backup::archive::{AncestorClusters, ArchiveHeader};
-use crate::backup::store::{ARCHIVE_SUFFIX, BackupLocation};
+use crate::backup::backend::{ARCHIVE_SUFFIX, BackupLocation};
 
 /// The maximum size of an archive, in bytes.
 pub(crate) const ARCHIVE_SIZE_MAX: u64 = 1024 * 1024 * 1024;
@@ -41,7 +41,7 @@ pub struct BackupReceipt {
     /// The names of the older archives that were deleted.
     pub removed: Vec<String>,
     /// Why an older archive could not be deleted. The new backup is valid nevertheless.
-    pub left: Option<BackupStoreError>,
+    pub left: Option<BackupTargetError>,
 }
 
 /// A backup archive that was read from a backup target, with the names of the alternatives.
@@ -70,7 +70,7 @@ pub async fn write(
     head: &ArchiveHeader,
     archive: &[u8],
     keep: u32,
-) -> Result<BackupReceipt, BackupStoreError> {
+) -> Result<BackupReceipt, BackupTargetError> {
     let name = target.file.clone().unwrap_or_else(|| name_of(head));
     let receipt =
         |removed, left| BackupReceipt { name: name.clone(), bytes: archive.len(), removed, left };
@@ -91,7 +91,7 @@ pub async fn write(
     };
     if let Err(error) = upload.await {
         // Otherwise each failed attempt would leave an unlisted archive behind.
-        let _ = target.store.delete(&name).await;
+        let _ = target.backend.delete(&name).await;
         return Err(error);
     }
 
@@ -108,10 +108,10 @@ async fn put_verified(
     target: &BackupLocation,
     name: &str,
     archive: &[u8],
-) -> Result<(), BackupStoreError> {
-    target.store.put(name, archive).await?;
-    let fail = |why: &str| BackupStoreError::new(&target.title, format!("check {name}"), why);
-    match target.store.get(name).await? {
+) -> Result<(), BackupTargetError> {
+    target.backend.put(name, archive).await?;
+    let fail = |why: &str| BackupTargetError::new(&target.title, format!("check {name}"), why);
+    match target.backend.get(name).await? {
         Some(found) if found == archive => Ok(()),
         Some(_) => Err(fail("the stored file differs from the written one")),
         None => Err(fail("the written file is missing")),
@@ -126,7 +126,7 @@ struct Deletion {
     /// The archives that still exist.
     remaining: Vec<ArchiveEntry>,
     /// Why the first of the remaining archives could not be deleted.
-    error: Option<BackupStoreError>,
+    error: Option<BackupTargetError>,
 }
 
 /// Deletes the `surplus` archives, oldest first, and stops at the first failure.
@@ -135,7 +135,7 @@ async fn delete_archives(target: &BackupLocation, surplus: Vec<ArchiveEntry>) ->
     for entry in surplus.into_iter().rev() {
         // If one archive cannot be deleted, the others probably cannot either.
         if deletion.error.is_none() {
-            match target.store.delete(&entry.name).await {
+            match target.backend.delete(&entry.name).await {
                 Ok(()) => {
                     deletion.removed.push(entry.name);
                     continue;
@@ -158,8 +158,8 @@ async fn delete_archives(target: &BackupLocation, surplus: Vec<ArchiveEntry>) ->
 pub async fn read(
     target: &BackupLocation,
     cluster: Option<&Name>,
-) -> Result<FoundArchive, BackupStoreError> {
-    let fail = |why: String| BackupStoreError::new(&target.title, "find a backup", why);
+) -> Result<FoundArchive, BackupTargetError> {
+    let fail = |why: String| BackupTargetError::new(&target.title, "find a backup", why);
 
     let mut older = Vec::new();
     let mut passed_over = Vec::new();
@@ -183,7 +183,7 @@ pub async fn read(
         latest
     };
 
-    match target.store.get(&name).await? {
+    match target.backend.get(&name).await? {
         Some(bytes) => Ok(FoundArchive { name, bytes, older, passed_over }),
         None if older.is_empty() => Err(fail(format!("there is no {name}"))),
         None => Err(fail(format!("{name} does not exist; older ones are {}", older.join(", ")))),
@@ -241,9 +241,10 @@ impl ArchiveIndex {
     pub(super) async fn read(
         target: &BackupLocation,
         cluster: Option<&Name>,
-    ) -> Result<Self, BackupStoreError> {
-        let text = target.store.get(INDEX).await?.unwrap_or_default();
-        let fail = |why: String| BackupStoreError::new(&target.title, format!("read {INDEX}"), why);
+    ) -> Result<Self, BackupTargetError> {
+        let text = target.backend.get(INDEX).await?.unwrap_or_default();
+        let fail =
+            |why: String| BackupTargetError::new(&target.title, format!("read {INDEX}"), why);
         let mut index = match serde_json::from_slice::<Self>(&text) {
             Ok(index) if index.version > INDEX_VERSION => {
                 let why = format!(
@@ -266,11 +267,11 @@ impl ArchiveIndex {
         Ok(index)
     }
 
-    pub(super) async fn write(&self, target: &BackupLocation) -> Result<(), BackupStoreError> {
+    pub(super) async fn write(&self, target: &BackupLocation) -> Result<(), BackupTargetError> {
         let text = serde_json::to_vec_pretty(self).map_err(|error| {
-            BackupStoreError::new(&target.title, "list the backups", error.to_string())
+            BackupTargetError::new(&target.title, "list the backups", error.to_string())
         })?;
-        target.store.put(INDEX, &text).await
+        target.backend.put(INDEX, &text).await
     }
 
     /// Adds an archive to the index. Removes and returns the same cluster's archives beyond the newest `keep`.
@@ -351,7 +352,7 @@ async fn search_archives(
     cluster: Option<&Name>,
 ) -> Vec<ArchiveEntry> {
     // A target that cannot list its files must not make the backup fail.
-    let listing = target.store.listing().await.unwrap_or_default();
+    let listing = target.backend.listing().await.unwrap_or_default();
     let mut names: Vec<String> = names_in(&listing).union(&names_in(damaged)).cloned().collect();
     names.retain(|name| cluster.is_none_or(|cluster| name.starts_with(&format!("{cluster}-"))));
     // A name ends with the archive's time, so this sorts the newest first.
@@ -359,7 +360,7 @@ async fn search_archives(
     names.truncate(REBUILT_MAX);
 
     let entries = names.into_iter().map(|name| async move {
-        let head = ArchiveHeader::read(&target.store.get(&name).await.ok()??).ok()?;
+        let head = ArchiveHeader::read(&target.backend.get(&name).await.ok()??).ok()?;
         if name != name_of(&head) {
             return None;
         }

@@ -11,9 +11,9 @@ use reqwest::Url;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use crate::backup::BackupStoreError;
+use crate::backup::BackupTargetError;
+use crate::backup::backend::{BackupBackend, BackupTargetAccess};
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
-use crate::backup::store::{BackupStore, StoreAccess};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -34,8 +34,8 @@ pub(super) struct Sftp {
 impl Sftp {
     /// Opens the target at `sftp://USER@HOST:PORT/DIRECTORY`. A path that starts with `/~/` is relative to the
     /// remote user's home directory.
-    pub(super) fn open(url: &Url, access: StoreAccess) -> Result<Self, BackupStoreError> {
-        let reject = |why: &str| BackupStoreError::new(url.as_str(), "use this address", why);
+    pub(super) fn open(url: &Url, access: BackupTargetAccess) -> Result<Self, BackupTargetError> {
+        let reject = |why: &str| BackupTargetError::new(url.as_str(), "use this address", why);
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let is_word = |text: &str| {
             !text.starts_with('-')
@@ -74,8 +74,8 @@ impl Sftp {
         Ok(Self { place: url.to_string(), host, options, identity_file, directory })
     }
 
-    fn fail(&self, step: &str, why: impl Into<String>) -> BackupStoreError {
-        BackupStoreError::new(&self.place, step, why)
+    fn fail(&self, step: &str, why: impl Into<String>) -> BackupTargetError {
+        BackupTargetError::new(&self.place, step, why)
     }
 
     fn path(&self, name: &str) -> String {
@@ -88,7 +88,7 @@ impl Sftp {
 
     /// Runs a batch of sftp commands and returns their output. Fails if a command fails, unless that command starts
     /// with `-`.
-    async fn batch(&self, step: &str, commands: &str) -> Result<Vec<u8>, BackupStoreError> {
+    async fn batch(&self, step: &str, commands: &str) -> Result<Vec<u8>, BackupTargetError> {
         let output = self.run(step, commands).await?;
         if output.status.success() {
             Ok(output.stdout)
@@ -98,7 +98,7 @@ impl Sftp {
     }
 
     /// Runs `sftp`, and returns its output whatever its exit status is.
-    async fn run(&self, step: &str, commands: &str) -> Result<Output, BackupStoreError> {
+    async fn run(&self, step: &str, commands: &str) -> Result<Output, BackupTargetError> {
         let failed = |error: std::io::Error| self.fail(step, format!("sftp: {error}"));
         let mut command = Command::new("sftp");
         command.args(["-b", "-"]);
@@ -119,7 +119,7 @@ impl Sftp {
         finished.map_err(|_| self.fail(step, "it took longer than 10 min"))?.map_err(failed)
     }
 
-    fn failed_run(&self, step: &str, output: &Output) -> BackupStoreError {
+    fn failed_run(&self, step: &str, output: &Output) -> BackupTargetError {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let lines: Vec<&str> =
             stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
@@ -127,10 +127,10 @@ impl Sftp {
     }
 
     /// Creates a private temporary directory for one transfer.
-    fn scratch(&self, step: &str) -> Result<TemporaryDirectory, BackupStoreError> {
+    fn scratch(&self, step: &str) -> Result<TemporaryDirectory, BackupTargetError> {
         let name = format!("raptor-sftp-{}-{}", std::process::id(), next_unique_number());
         let path = std::env::temp_dir().join(name);
-        files::create_folder(&path).map_err(|error| self.fail(step, error.to_string()))?;
+        files::create_directory(&path).map_err(|error| self.fail(step, error.to_string()))?;
         Ok(TemporaryDirectory(path))
     }
 }
@@ -162,8 +162,8 @@ fn quoted(path: &Path) -> String {
 }
 
 #[async_trait]
-impl BackupStore for Sftp {
-    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
+impl BackupBackend for Sftp {
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupTargetError> {
         let step = format!("read {name}");
         let scratch = self.scratch(&step)?;
         let file = scratch.file();
@@ -182,7 +182,7 @@ impl BackupStore for Sftp {
         Err(self.failed_run(&step, &output))
     }
 
-    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupTargetError> {
         let step = format!("write {name}");
         let scratch = self.scratch(&step)?;
         let file = scratch.file();
@@ -207,12 +207,12 @@ impl BackupStore for Sftp {
         self.batch(&step, &batch).await.map(drop)
     }
 
-    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+    async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let directory = if self.directory.is_empty() { "." } else { &self.directory };
         self.batch("list the backups", &format!("ls -1 {directory}\n")).await
     }
 
-    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+    async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {
         let step = format!("remove {name}");
         self.batch(&step, &format!("-rm {}\n", self.path(name))).await.map(drop)
     }

@@ -16,8 +16,8 @@ use raptor_sys::sync::lock;
 use serde_json::{Map, Value, json};
 
 use crate::backup::archive::{AncestorClusters, ArchiveHeader};
+use crate::backup::backend::{self, BackupLocation, BackupTargetAccess, Credentials};
 use crate::backup::catalog;
-use crate::backup::store::{self, BackupLocation, Credentials, StoreAccess};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -223,7 +223,8 @@ fn couch(state: &mut ServerState, method: &Method, uri: &Uri, body: &[u8]) -> Re
 
 fn open(address: &str, credentials: &str) -> BackupLocation {
     let credentials = Some(Credentials::new(credentials));
-    store::open(address, StoreAccess { credentials, ..StoreAccess::default() }).unwrap()
+    backend::open(address, BackupTargetAccess { credentials, ..BackupTargetAccess::default() })
+        .unwrap()
 }
 
 fn head(created_ms: u64) -> ArchiveHeader {
@@ -280,10 +281,10 @@ async fn writes_keeps_and_finds(kind: Kind, address: &str, credentials: &str, pr
     );
     assert!(files.iter().all(|path| path.starts_with(prefix)), "{files:?}");
     let name = "volumes/a/data/0b";
-    target.store.put(name, b"pack").await.unwrap();
-    assert_eq!(target.store.get(name).await.unwrap().unwrap(), b"pack", "{kind:?}");
-    target.store.delete(name).await.unwrap();
-    assert_eq!(target.store.get(name).await.unwrap(), None, "{kind:?}");
+    target.backend.put(name, b"pack").await.unwrap();
+    assert_eq!(target.backend.get(name).await.unwrap().unwrap(), b"pack", "{kind:?}");
+    target.backend.delete(name).await.unwrap();
+    assert_eq!(target.backend.get(name).await.unwrap(), None, "{kind:?}");
     // Wrong credentials give no access.
     let closed = open(&address, "you:nothing more");
     let refused = catalog::read(&closed, None).await.unwrap_err().to_string();
@@ -343,7 +344,8 @@ async fn backup_succeeds_when_old_backups_cannot_be_deleted() {
 #[tokio::test]
 async fn rebuilt_backup_index_ignores_files_that_a_user_added() {
     let directory = tempfile::tempdir().unwrap();
-    let target = store::open(directory.path().to_str().unwrap(), StoreAccess::default()).unwrap();
+    let target =
+        backend::open(directory.path().to_str().unwrap(), BackupTargetAccess::default()).unwrap();
     std::fs::write(directory.path().join("before-upgrade.raptor"), archive(1)).unwrap();
     for day in 2..=3 {
         catalog::write(&target, &head(day), &archive(day), 1).await.unwrap();
@@ -360,7 +362,8 @@ async fn rebuilt_backup_index_ignores_files_that_a_user_added() {
 #[tokio::test]
 async fn backups_are_found_when_the_index_does_not_list_them() {
     let directory = tempfile::tempdir().unwrap();
-    let target = store::open(directory.path().to_str().unwrap(), StoreAccess::default()).unwrap();
+    let target =
+        backend::open(directory.path().to_str().unwrap(), BackupTargetAccess::default()).unwrap();
     for day in 1..=2 {
         catalog::write(&target, &head(day), &archive(day), 5).await.unwrap();
     }
@@ -381,7 +384,7 @@ async fn backups_are_found_when_the_index_does_not_list_them() {
 #[test]
 fn backup_credentials_are_sent_only_over_tls() {
     let credentials = Some(Credentials::new("me:password"));
-    let access = StoreAccess { credentials, ..StoreAccess::default() };
-    let error = store::open("http://example.org/b", access).err().unwrap().to_string();
+    let access = BackupTargetAccess { credentials, ..BackupTargetAccess::default() };
+    let error = backend::open("http://example.org/b", access).err().unwrap().to_string();
     assert!(error.contains("credentials are only sent over TLS") && !error.contains("password"));
 }

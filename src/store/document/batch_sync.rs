@@ -5,7 +5,7 @@
 //! | client | offer: its clock, and the digest of all its batches | [`Document::offer`] |
 //! | server | summary: a fingerprint for each time range, or empty if the digests are equal | [`Document::summarise`] |
 //! | client | request: the short ids of its batches in each range that differs | [`Document::request`] |
-//! | server | the short ids that it wants, and frames of the batches that the client lacks | [`Document::answer`] |
+//! | server | the short ids that it wants, and frames of the batches that the client lacks | [`Document::respond_to_sync`] |
 //! | client | frames of the batches that the server wants | [`Document::wanted`] |
 //!
 //! Each step only reads the document. Both sides apply the received batches at once, after the last frame.
@@ -182,7 +182,7 @@ impl Document {
     /// # Errors
     ///
     /// Fails if `request` is malformed.
-    pub fn answer(&self, request: &[u8]) -> Result<SyncResponse, SyncError> {
+    pub fn respond_to_sync(&self, request: &[u8]) -> Result<SyncResponse, SyncError> {
         let (salt, mut ranges) = read_ranges(request)?;
         let mut batches = Vec::new();
         for range in &mut ranges {

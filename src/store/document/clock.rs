@@ -53,7 +53,7 @@ impl Hlc {
 ///
 /// A host without a clock battery starts in 1970, and would reject all batches of other members. Therefore, of two
 /// clocks, the later one is the median.
-pub fn agreed(own: Timestamp, neighbours: Vec<Timestamp>) -> Timestamp {
+pub fn agreed_time(own: Timestamp, neighbours: Vec<Timestamp>) -> Timestamp {
     let mut clocks = neighbours;
     clocks.push(own);
     clocks.sort_unstable();
@@ -164,9 +164,9 @@ mod tests {
 
     #[test]
     fn members_with_the_same_neighbours_go_by_the_same_clock() {
-        assert_eq!(agreed(at(0), vec![at(90_000), at(90_001), at(0)]), at(90_000));
-        assert_eq!(agreed(at(90_000), vec![at(90_100), at(0)]), at(90_000));
-        assert_eq!(agreed(at(7), Vec::new()), at(7));
-        assert_eq!(agreed(at(0), vec![at(90_000)]), agreed(at(90_000), vec![at(0)]));
+        assert_eq!(agreed_time(at(0), vec![at(90_000), at(90_001), at(0)]), at(90_000));
+        assert_eq!(agreed_time(at(90_000), vec![at(90_100), at(0)]), at(90_000));
+        assert_eq!(agreed_time(at(7), Vec::new()), at(7));
+        assert_eq!(agreed_time(at(0), vec![at(90_000)]), agreed_time(at(90_000), vec![at(0)]));
     }
 }

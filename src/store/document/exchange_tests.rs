@@ -64,7 +64,7 @@ fn no_message_of_a_member_panics() {
             for bytes in [&bytes, tail] {
                 let _ = a.summarise(bytes, at(9), 1);
                 let _ = a.request(bytes);
-                let _ = a.answer(bytes);
+                let _ = a.respond_to_sync(bytes);
                 let _ = a.wanted(bytes);
                 let _ = BatchReceiver::default().add(bytes);
             }

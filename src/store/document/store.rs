@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use raptor_model::{ClusterId, Genesis, Json, NodeId};
 use raptor_sys::disk::{Flush, flush};
-use raptor_sys::files::{FileError, create_folder, open_or_create, write_atomic};
+use raptor_sys::files::{FileError, create_directory, open_or_create, write_atomic};
 
 use crate::document::batch::Batch;
 use crate::document::batch_sync::VersionVector;
@@ -113,7 +113,7 @@ impl DocumentStore {
             return Err(DocumentStoreError::Older { directory: directory.to_owned() });
         }
 
-        create_folder(directory)?;
+        create_directory(directory)?;
         let cluster = genesis.cluster_id();
         let found = read_and_repair(directory, cluster)?;
         let mut document = Document::new(genesis.clone(), me);

@@ -91,7 +91,7 @@ pub fn transfer(client: &Document, server: &Document, now: Timestamp) -> Exchang
         return Exchanged { to_client: vec![], to_server: vec![], overhead: offer.len() };
     }
     let request = client.request(&summary).unwrap();
-    let answer = server.answer(&request.message).unwrap();
+    let answer = server.respond_to_sync(&request.message).unwrap();
     let wanted = client.wanted(&answer.wanted).unwrap();
     let carry = |batches: &[Batch]| {
         let mut incoming = BatchReceiver::default();

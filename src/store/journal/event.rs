@@ -269,7 +269,7 @@ fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
     out.extend(field.unwrap_or_default());
 }
 
-/// Encodes `events` as one message for another member, which [`crate::journal::Journal::screen`] reads.
+/// Encodes `events` as one message for another member, which [`crate::journal::Journal::verify_events`] reads.
 pub fn pack(events: &[SignedEvent]) -> Vec<u8> {
     let mut message = Vec::new();
     for event in events {

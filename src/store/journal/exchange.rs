@@ -66,7 +66,7 @@ impl Journal {
 
     /// Returns the keys of the events that the sender of `request` lacks, oldest first. Returns `None` if the
     /// request is malformed.
-    pub fn lacking(&self, request: &[u8]) -> Option<Vec<EventKey>> {
+    pub fn missing_events(&self, request: &[u8]) -> Option<Vec<EventKey>> {
         let mut reader = open(request)?;
         let cutoff = Timestamp::from_millis(reader.u64()?);
 
@@ -89,7 +89,7 @@ impl Journal {
     ///
     /// Events that are already known or older than `cutoff` are skipped. `writer` returns the node id for a key
     /// that may write events, or that could before its eviction.
-    pub fn screen(
+    pub fn verify_events(
         &self,
         message: &[u8],
         cluster: ClusterId,

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use raptor_model::{ClusterId, Timestamp};
 use raptor_sys::disk::{Flush, flush};
 use raptor_sys::files::{
-    FileError, create_folder, open_or_create, read_bounded, sync_folder, write_atomic,
+    FileError, create_directory, open_or_create, read_bounded, sync_directory, write_atomic,
 };
 
 use crate::document::store::record::{FRAME_LENGTH, ScannedRecord, put, record_at};
@@ -214,8 +214,8 @@ impl JournalStore {
     /// Opens the journal's file, and creates it and its directory if necessary.
     fn file(&self) -> Result<File, FileError> {
         if !self.path.exists() {
-            create_folder(&self.directory)?;
-            sync_folder(self.directory.parent().unwrap_or(&self.directory))?;
+            create_directory(&self.directory)?;
+            sync_directory(self.directory.parent().unwrap_or(&self.directory))?;
             write_atomic(&self.path, &[])?;
         }
         open_or_create(&self.path).map_err(FileError::new("open", &self.path))

@@ -111,11 +111,12 @@ impl Member {
     fn pull(&mut self, other: &mut Self, cutoff: Timestamp, limit: usize) -> usize {
         let summary = other.store.journal().summary();
         let request = self.store.journal().request(&summary, cutoff, writer).unwrap();
-        let mut keys = other.store.journal().lacking(&request).unwrap();
+        let mut keys = other.store.journal().missing_events(&request).unwrap();
         keys.truncate(limit);
         for keys in keys.chunks(100) {
             let message = pack(&other.store.read(keys).unwrap());
-            let (new, refused) = self.store.journal().screen(&message, cluster(), cutoff, writer);
+            let (new, refused) =
+                self.store.journal().verify_events(&message, cluster(), cutoff, writer);
             assert_eq!(refused, []);
             self.store.add(new).unwrap();
         }
@@ -221,7 +222,7 @@ fn flood_pushes_out_only_its_own_kind_and_user_events_are_refused_before_they_ar
     let mut journal = Journal::default();
     let mut kept = vec![write(&mut journal, 1, NOW, &content(EventKind::Note, "note", 9))];
     let user = |id: usize| content(EventKind::User, &format!("user-{id}"), 4000);
-    while journal.has_room(&sign(&journal, 1, NOW, &user(kept.len()))) {
+    while journal.has_space_for(&sign(&journal, 1, NOW, &user(kept.len()))) {
         kept.push(write(&mut journal, 1, NOW, &user(kept.len())));
         assert!(kept.len() < 100);
     }
@@ -234,7 +235,7 @@ fn flood_pushes_out_only_its_own_kind_and_user_events_are_refused_before_they_ar
     assert!(journal.size() <= AUTHOR_SIZE_MAX);
     assert!(kept.iter().all(|event| journal.entry(&event.key()).is_some()));
     assert!(journal.find("Exec299").is_some() && journal.find("Exec0").is_none());
-    assert!(journal.has_room(&sign(&journal, 1, NOW.after(days(2)), &user(0))));
+    assert!(journal.has_space_for(&sign(&journal, 1, NOW.after(days(2)), &user(0))));
 }
 
 #[test]
@@ -314,7 +315,7 @@ fn changed(event: &SignedEvent, change: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
 fn forged_oversized_and_foreign_events_are_refused_and_those_of_newer_versions_kept() {
     let journal = Journal::default();
     let note = content(EventKind::Note, "a", 1);
-    let screen = |message: &[u8]| journal.screen(message, cluster(), cutoff(NOW), writer);
+    let screen = |message: &[u8]| journal.verify_events(message, cluster(), cutoff(NOW), writer);
     let good = sign(&journal, 1, NOW, &note);
     let other_cluster = ClusterId::derive(2, &"test".parse().unwrap());
     let events = [
@@ -406,8 +407,8 @@ fn decoders_never_panic() {
             [&valid[..position.min(valid.len())], bytes, rest].concat()
         });
         for message in mutated.chain([bytes.to_vec()]) {
-            assert_eq!(journal.screen(&message, cluster(), NOW, writer).0, []);
-            let _ = (journal.request(&message, NOW, writer), journal.lacking(&message));
+            assert_eq!(journal.verify_events(&message, cluster(), NOW, writer).0, []);
+            let _ = (journal.request(&message, NOW, writer), journal.missing_events(&message));
         }
     });
 }

@@ -7,11 +7,11 @@ use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
 /// The artefact folder of each local machine.
-fn folders(sandbox: &Sandbox) -> Vec<PathBuf> {
+fn directories(sandbox: &Sandbox) -> Vec<PathBuf> {
     let clusters = fs::read_dir(sandbox.home().join("machines")).unwrap();
     let visible = |path: &PathBuf| !path.file_name().unwrap().to_string_lossy().starts_with('.');
-    let paths = |folder: PathBuf| {
-        fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path())
+    let paths = |directory: PathBuf| {
+        fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path())
     };
     let machines = clusters.flat_map(|cluster| paths(cluster.unwrap().path()));
     let machines = machines.filter(|path| path.is_dir()).filter(visible);
@@ -21,7 +21,7 @@ fn folders(sandbox: &Sandbox) -> Vec<PathBuf> {
 /// Waits until `count` machines have the file `digest`. Returns their contents.
 fn wait_for(sandbox: &Sandbox, count: usize, digest: &str) -> Vec<Vec<u8>> {
     wait_until(CONVERGENCE_LIMIT, &format!("{count} that keep {digest}"), || {
-        let files = folders(sandbox).into_iter().map(|folder| folder.join(digest));
+        let files = directories(sandbox).into_iter().map(|directory| directory.join(digest));
         let kept: Vec<Vec<u8>> = files.filter_map(|file| fs::read(file).ok()).collect();
         if kept.len() == count { Ok(kept) } else { Err(kept.len()) }
     })

@@ -19,8 +19,8 @@ fn status(sandbox: &Sandbox) -> Value {
     sandbox.raptor(["status", "-o", "json"]).run().stdout_json()
 }
 
-fn archives(folder: &Path) -> Vec<String> {
-    let names = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name());
+fn archives(directory: &Path) -> Vec<String> {
+    let names = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> = names.map(|name| name.into_string().unwrap()).collect();
     names.retain(|name| name.ends_with(".raptor"));
     names.sort();
@@ -55,16 +55,16 @@ fn lost_cluster_is_restored_from_a_backup_and_the_recovery_key() {
     sandbox.raptor(["secret", "set", "token"]).stdin("open sesame").success();
     sandbox.raptor(["scale", "3"]).success();
     let before = status(&sandbox);
-    let folder = sandbox.path().join("backups");
-    let place = folder.to_str().unwrap();
+    let directory = sandbox.path().join("backups");
+    let place = directory.to_str().unwrap();
     sandbox.raptor(["backup", place, "--dry-run"]).success().stdout_contains("write a backup to ");
-    assert!(!folder.exists());
+    assert!(!directory.exists());
     for _ in 0..3 {
         let made = sandbox.raptor(["backup", place, "--keep", "2"]).success();
         made.stdout_contains(" bytes, verified\n");
     }
-    assert_eq!(archives(&folder).len(), 2, "as many as are to be kept");
-    let content = fs::read(folder.join(&archives(&folder)[1])).unwrap();
+    assert_eq!(archives(&directory).len(), 2, "as many as are to be kept");
+    let content = fs::read(directory.join(&archives(&directory)[1])).unwrap();
     for needle in [&b"sesame"[..], b"motto", b"local-1"] {
         assert!(!content.windows(needle.len()).any(|window| window == needle));
     }
@@ -202,7 +202,7 @@ fn drill_leaves_a_running_cluster_alone_and_restore_replaces_a_dead_one() {
     let forced = sandbox.raptor(restore).arg("--force").arg("--destroy-old").arg("--yes");
     forced.limit(MENDED).success().stderr_contains("old machine, to be destroyed: local-1");
     sandbox.wait_for_alive(1);
-    assert_eq!(sandbox.folders().len(), 1, "the old machine is gone");
+    assert_eq!(sandbox.directories().len(), 1, "the old machine is gone");
     sandbox.raptor(["config", "get", "user.motto"]).success().stdout_is("\"kept\"\n");
 }
 
@@ -211,18 +211,18 @@ fn drill_leaves_a_running_cluster_alone_and_restore_replaces_a_dead_one() {
 fn members_make_scheduled_backups_and_restore_refuses_altered_ones() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
-    let folder = sandbox.path().join("backups");
-    let backup = json!({"every_ms": 1000, "keep": 2, "targets": {"here": {"url": folder}}});
+    let directory = sandbox.path().join("backups");
+    let backup = json!({"every_ms": 1000, "keep": 2, "targets": {"here": {"url": directory}}});
     sandbox.raptor(["config", "set", "backup", &backup.to_string()]).success();
     wait_until(MENDED, "two backups", || {
-        let count = if folder.exists() { archives(&folder).len() } else { 0 };
+        let count = if directory.exists() { archives(&directory).len() } else { 0 };
         if count >= 2 { Ok(()) } else { Err(count) }
     });
     sandbox.raptor(["config", "unset", "backup"]).success();
     let status = status(&sandbox);
     assert_eq!(status["problems"], json!([]));
-    let latest = archives(&folder).pop().unwrap();
-    let path = folder.join(&latest);
+    let latest = archives(&directory).pop().unwrap();
+    let path = directory.join(&latest);
     let sound = fs::read(&path).unwrap();
     let restore_error = |bytes: &[u8]| {
         let copy = sandbox.path().join("copy.raptor");

@@ -51,7 +51,7 @@ fn machine_that_never_joined_expires_and_an_agent_ends_without_its_home() {
         let left: Vec<String> = left.iter().flatten().map(ToString::to_string).collect();
         if left.is_empty() { Ok(()) } else { Err(left.join("\n")) }
     });
-    assert_eq!((unjoined.folders().len(), keys(&unjoined)), (0, 0));
+    assert_eq!((unjoined.directories().len(), keys(&unjoined)), (0, 0));
 }
 
 #[test]

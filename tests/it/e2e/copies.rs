@@ -16,7 +16,7 @@ use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use raptor_sys::file_lock::wait_for_folder;
+use raptor_sys::file_lock::wait_for_directory;
 use raptor_sys::process::is_stopped;
 use serde_json::Value;
 
@@ -91,7 +91,7 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
         self.shop.sandbox.raptor(["volume", verb, VOLUME, "--yes"]).args(words)
     }
 
-    fn folder(&self, node: &str) -> PathBuf {
+    fn directory(&self, node: &str) -> PathBuf {
         self.shop.sandbox.machine(node).join("volumes").join(VOLUME)
     }
 
@@ -105,10 +105,10 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
 
     /// Returns the count at which it rests.
     fn rest(&self, node: &str) -> u64 {
-        fs::write(self.folder(node).join("rest"), "").unwrap();
+        fs::write(self.directory(node).join("rest"), "").unwrap();
         let mut last = None;
         wait_until(LIMIT, "the counter to rest", || {
-            let now = count(&self.folder(node), "z");
+            let now = count(&self.directory(node), "z");
             if last.replace(now) == Some(now) { Ok(now) } else { Err(now) }
         })
     }
@@ -137,9 +137,9 @@ fn row(sandbox: &Sandbox) -> Value {
     rows.as_array().unwrap().iter().find(is_it).cloned().unwrap_or_default()
 }
 
-fn count(folder: &Path, file: &str) -> u64 {
+fn count(directory: &Path, file: &str) -> u64 {
     let mut digits = [0; 12];
-    fs::File::open(folder.join(file)).unwrap().read_exact_at(&mut digits, 0).unwrap();
+    fs::File::open(directory.join(file)).unwrap().read_exact_at(&mut digits, 0).unwrap();
     String::from_utf8_lossy(&digits).parse().unwrap()
 }
 
@@ -164,7 +164,7 @@ pub(super) fn restic(sandbox: &Sandbox, volume: &str) -> impl Fn(&[&str]) -> Str
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn snapshots_of_a_busy_volume_are_of_one_moment_and_bring_it_back() {
     let app = Counter::deploy(2, "pause: 30s");
-    let (sandbox, live) = (&app.shop.sandbox, app.folder(&app.owner));
+    let (sandbox, live) = (&app.shop.sandbox, app.directory(&app.owner));
     let restic = restic(sandbox, VOLUME);
     let mut counts = Vec::new();
     for name in ["one", "two"] {
@@ -218,14 +218,14 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
     app.volume("recover", &[]).run().status(1).stderr_contains("which is reachable");
     let copied = app.rest(owner);
     app.volume("snapshot", &[]).success();
-    fs::write(app.folder(owner).join("newer"), "write").unwrap();
+    fs::write(app.directory(owner).join("newer"), "write").unwrap();
     app.cut_power();
     let line = app.wait_for_problem(&format!("{standby} has a copy from"));
     assert!(line.contains(&format!("{VOLUME}: {owner} is unreachable")), "{line}");
 
     sandbox.raptor(["volume", "recover", VOLUME]).run().status(1).stderr_contains("kept as a fork");
     app.volume("recover", &[]).success();
-    let new = app.folder(standby);
+    let new = app.directory(standby);
     assert_eq!((count(&new, "a"), new.join("newer").exists()), (copied, false));
     assert_eq!(app.shop.service("db")["nodes"][0], standby.as_str());
     sandbox.raptor(["events", "--kind", "volume"]).success().stdout_contains("recovered shop_data");
@@ -254,7 +254,7 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
         let row = app.shop.service("db");
         if row["ready"] == 1 && row["nodes"][0] == owner.as_str() { Ok(()) } else { Err(row) }
     });
-    assert!(app.folder(owner).join("second").exists());
+    assert!(app.directory(owner).join("second").exists());
     assert!(app.history().iter().any(|row| row["kind"] == "before_restore"));
 }
 
@@ -306,9 +306,9 @@ fn tasks_go_on_whatever_becomes_of_the_copier_and_the_agent() {
 
     // An agent dies in a restore, whose copier waits for this lock.
     let (home, agent) = (sandbox.machine(&app.owner), sandbox.agent(&app.owner, "run").unwrap());
-    let staged = app.folder(&app.owner).with_added_extension("raptor-unpacking");
+    let staged = app.directory(&app.owner).with_added_extension("raptor-unpacking");
     app.volume("snapshot", &[]).success();
-    let lock = wait_for_folder(&home.join("services/copies/shop")).unwrap();
+    let lock = wait_for_directory(&home.join("services/copies/shop")).unwrap();
     let _command = app.volume("restore", &["--at", "latest"]).start();
     wait_until(LIMIT, "the unpacking", || staged.exists().then_some(()).ok_or("none"));
     agent.kill();
@@ -323,7 +323,7 @@ fn idle_volume_stays_current_and_its_damaged_copy_is_sent_again() {
     let sandbox = &app.shop.sandbox;
     app.rest(&app.owner);
     let noise: Vec<u8> = (0..200_000).map(|_| rand::random()).collect();
-    fs::write(app.folder(&app.owner).join("noise"), &noise).unwrap();
+    fs::write(app.directory(&app.owner).join("noise"), &noise).unwrap();
     app.volume("snapshot", &["kept"]).success();
     let (before, copied_at) = (app.history(), || row(sandbox)["copy"]["copied_at"].clone());
     let first = copied_at();
@@ -346,7 +346,7 @@ fn idle_volume_stays_current_and_its_damaged_copy_is_sent_again() {
         .write_all_at(b"flip", 100_000)
         .unwrap();
     app.volume("restore", &["--at", "kept"]).run().status(1).stderr_contains("damaged");
-    assert!(fs::read(app.folder(&app.owner).join("noise")).unwrap() == noise);
+    assert!(fs::read(app.directory(&app.owner).join("noise")).unwrap() == noise);
     app.volume("check", &[]).run().status(1).stdout_contains("kept");
     app.wait_for_problem("the snapshot kept on");
     let restic = restic(sandbox, VOLUME);
@@ -361,7 +361,7 @@ fn idle_volume_stays_current_and_its_damaged_copy_is_sent_again() {
     app.volume("forget", &["kept"]).success();
     app.volume("restore", &["--at", "latest", "--as", "whole"]).success();
     assert!(
-        fs::read(app.folder(&app.owner).with_file_name("whole").join("noise")).unwrap() == noise
+        fs::read(app.directory(&app.owner).with_file_name("whole").join("noise")).unwrap() == noise
     );
     wait_until(LIMIT, "the prune", || {
         let count = restic(&["list", "snapshots"]).lines().count();

@@ -8,9 +8,9 @@ use rustix::process::Signal;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-fn wait_for_files(folder: &Path, count: usize) {
+fn wait_for_files(directory: &Path, count: usize) {
     wait_until(CONVERGENCE_LIMIT, "the number of files in the target", || {
-        let found = fs::read_dir(folder).unwrap().count();
+        let found = fs::read_dir(directory).unwrap().count();
         if found == count { Ok(()) } else { Err(found) }
     });
 }

@@ -44,10 +44,10 @@ fn problems(sandbox: &Sandbox, home: &Path) -> String {
     status["problems"].to_string()
 }
 
-fn only_file(folder: &Path, prefix: &str) -> PathBuf {
-    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+fn only_file(directory: &Path, prefix: &str) -> PathBuf {
+    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let starts = |path: &PathBuf| path.file_name().unwrap().to_str().unwrap().starts_with(prefix);
-    entries.filter(starts).max().unwrap_or_else(|| panic!("no {prefix} in {}", folder.display()))
+    entries.filter(starts).max().unwrap_or_else(|| panic!("no {prefix} in {}", directory.display()))
 }
 
 #[test]
@@ -162,19 +162,19 @@ fn second_agent_on_the_same_state_folder_is_refused() {
     let at_home = ["--home", home.to_str().unwrap(), "agent"];
     let agent = sandbox.agent("local-1", "run").unwrap();
     let second = sandbox.raptor([&at_home[..], &["run"]].concat()).run().status(78);
-    let folder = home.join("agent");
+    let directory = home.join("agent");
     second.stderr_contains(&format!(
         "error: an agent (process {}) is already running in {}\n",
         agent.pid,
-        folder.display()
+        directory.display()
     ));
     assert!(agent.is_running());
 
     // SIGTERM to the supervisor stops both processes. The log is complete and the socket is removed.
     sandbox.agent("local-1", "supervise").unwrap().signal(Signal::TERM);
     sandbox.wait_for_silence();
-    assert!(!folder.join("agent.sock").exists());
-    let log = fs::read_to_string(folder.join("agent.log")).unwrap();
+    assert!(!directory.join("agent.sock").exists());
+    let log = fs::read_to_string(directory.join("agent.log")).unwrap();
     assert!(log.lines().last().unwrap().contains("the agent is stopping"), "{log}");
     // An agent in the foreground exits with status 0 after SIGTERM.
     let agent = run_agent(&sandbox, &home);

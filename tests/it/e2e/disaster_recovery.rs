@@ -17,7 +17,7 @@ const IMPATIENCE: &str = r#"{"destroy_stopped_after_ms": 1000, "stabilization_wi
 /// The living members according to the first agent that answers. The command line does not know the machines
 /// that members have created.
 fn alive(sandbox: &Sandbox) -> BTreeSet<String> {
-    let output = sandbox.folders().into_iter().find_map(|name| {
+    let output = sandbox.directories().into_iter().find_map(|name| {
         // The folder may be deleted between two checks.
         let socket = sandbox.socket(&name)?;
         let run = sandbox.raptor(["--connect", &socket, "members", "-o", "json"]).run();
@@ -31,7 +31,7 @@ fn alive(sandbox: &Sandbox) -> BTreeSet<String> {
 /// Waits until exactly `count` machines exist, all of them alive and each with one agent.
 fn wait_for_exactly(sandbox: &Sandbox, count: usize) -> BTreeSet<String> {
     wait_until(MENDED, &format!("exactly {count}"), || {
-        let (there, alive) = (sandbox.folders(), alive(sandbox));
+        let (there, alive) = (sandbox.directories(), alive(sandbox));
         let agents = sandbox.processes_with(&["agent run"]).len();
         let is_so = there.len() == count && there == alive && agents == count;
         if is_so { Ok(there) } else { Err(format!("{there:?}, alive {alive:?}, {agents} agents")) }
@@ -67,12 +67,12 @@ fn machine_destroyed_by_a_user_is_not_restored() {
     sandbox.raptor(["scale", "2"]).success();
     let third = wait_for_exactly(&sandbox, 2);
     stays(Duration::from_secs(10), "nobody comes back, nobody else comes", || {
-        let there = sandbox.folders();
+        let there = sandbox.directories();
         if there == third { Ok(()) } else { Err(format!("{there:?}")) }
     });
     // Nobody is left that could undo this, and nobody does so while it is in progress.
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
-    assert_eq!(sandbox.folders(), BTreeSet::new());
+    assert_eq!(sandbox.directories(), BTreeSet::new());
     sandbox.wait_for_silence();
 }
 
@@ -88,7 +88,7 @@ fn cluster_with_a_ttl_destroys_itself_when_it_expires() {
         if is_told { Ok(()) } else { Err(run.stdout) }
     });
     wait_until(MENDED, "no machine left", || {
-        let there = sandbox.folders();
+        let there = sandbox.directories();
         if there.is_empty() { Ok(()) } else { Err(format!("{there:?}")) }
     });
     sandbox.wait_for_silence();

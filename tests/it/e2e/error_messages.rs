@@ -32,8 +32,8 @@ impl<'a> Transcript<'a> {
         assert_eq!(error["error"]["kind"], kind, "{words:?}: {error}");
         let run = self.sandbox.raptor(words).run().status(status).stdout_is("");
         let entry = format!("$ raptor {}\n{}", words.join(" "), run.stderr);
-        let folder = self.sandbox.path().to_str().unwrap();
-        writeln!(self.text, "{}", entry.replace(folder, "SANDBOX")).unwrap();
+        let directory = self.sandbox.path().to_str().unwrap();
+        writeln!(self.text, "{}", entry.replace(directory, "SANDBOX")).unwrap();
     }
 }
 

@@ -27,9 +27,9 @@ const NEWCOMER_MAX: Duration = Duration::from_secs(5);
 fn power_off(sandbox: &Sandbox, name: &str) {
     let home = sandbox.machine(name);
     let is_of_member = |process: &crate::support::process::Process| {
-        let folder = fs::read_link(format!("/proc/{}/cwd", process.pid)).unwrap_or_default();
-        let is_inside =
-            folder.starts_with(&home) || process.command_line.contains(&home.display().to_string());
+        let directory = fs::read_link(format!("/proc/{}/cwd", process.pid)).unwrap_or_default();
+        let is_inside = directory.starts_with(&home)
+            || process.command_line.contains(&home.display().to_string());
         is_inside && !process.command_line.contains("agent gateway")
     };
     wait_until(LIMIT, "no process of the member", || {

@@ -73,7 +73,7 @@ struct Site {
     sandbox: Sandbox,
     key: KeyPair,
     network: Network,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl Site {
@@ -81,9 +81,9 @@ impl Site {
     fn new() -> Self {
         let sandbox = Sandbox::new();
         configure(&sandbox, &json!({}));
-        let folder = tempfile::tempdir().unwrap();
-        let key = KeyPair::create(folder.path(), "client");
-        Self { sandbox, key, network: Network::create(), _folder: folder }
+        let directory = tempfile::tempdir().unwrap();
+        let key = KeyPair::create(directory.path(), "client");
+        Self { sandbox, key, network: Network::create(), _directory: directory }
     }
 
     fn host(&self, name: &str) -> Container {

@@ -33,7 +33,7 @@ const TOOLS: [&str; 14] = [
 /// The files of a release, and a user who wants to install it.
 struct Release {
     sandbox: Sandbox,
-    folder: PathBuf,
+    directory: PathBuf,
     url: String,
     key: KeyPair,
 }
@@ -42,7 +42,7 @@ impl Release {
     /// Packs a release of version 9.9.9 and serves it.
     fn new() -> Self {
         let sandbox = Sandbox::new();
-        let [folder, manual, program] =
+        let [directory, manual, program] =
             ["release", "manual", "program"].map(|name| sandbox.path().join(name));
         write_script(&program, "echo raptor 9.9.9");
         fs::create_dir(&manual).unwrap();
@@ -53,11 +53,11 @@ impl Release {
         sandbox
             .program(packaging.join("archive.sh"))
             .args([&program, Path::new(std::env::consts::ARCH), Path::new("9.9.9")])
-            .args([&manual, &folder])
+            .args([&manual, &directory])
             .success();
-        let url = format!("http://127.0.0.1:{}", Service::files(folder.clone()).port);
+        let url = format!("http://127.0.0.1:{}", Service::files(directory.clone()).port);
         let key = KeyPair::create(sandbox.path(), "key");
-        let release = Self { sandbox, folder, url, key };
+        let release = Self { sandbox, directory, url, key };
         release.index("9.9.9", &release.key).success();
         release
     }
@@ -65,7 +65,7 @@ impl Release {
     /// Writes `install.sh` and the list of checksums, signed with `key`.
     fn index(&self, version: &str, key: &KeyPair) -> Invocation {
         let index = self.sandbox.program(source::root().join("packaging/index.sh"));
-        let index = index.arg(&self.folder).args([self.url.as_str(), version]);
+        let index = index.arg(&self.directory).args([self.url.as_str(), version]);
         index.env("RAPTOR_SIGNING_KEY_FILE", &key.secret).env("RAPTOR_RELEASE_KEY", &key.public)
     }
 
@@ -79,7 +79,7 @@ impl Release {
             }
             write_script(&tools.join("id"), "echo 1000");
         }
-        self.sandbox.program("/bin/sh").arg(self.folder.join("install.sh")).env("PATH", tools)
+        self.sandbox.program("/bin/sh").arg(self.directory.join("install.sh")).env("PATH", tools)
     }
 
     /// Where the program is installed.
@@ -106,7 +106,7 @@ fn write_script(path: &Path, command: &str) {
 /// The path of a program.
 fn find(name: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap();
-    let mut places = std::env::split_paths(&path).map(|folder| folder.join(name));
+    let mut places = std::env::split_paths(&path).map(|directory| directory.join(name));
     places.find(|place| place.is_file()).unwrap_or_else(|| panic!("{name} is not installed"))
 }
 
@@ -130,12 +130,12 @@ fn installer_installs_and_removes_the_released_program() {
 fn installer_refuses_a_program_with_the_wrong_checksum() {
     let release = Release::new();
     let archive = format!("raptor-{}-linux.tar.gz", std::env::consts::ARCH);
-    let mut content = fs::read(release.folder.join(&archive)).unwrap();
+    let mut content = fs::read(release.directory.join(&archive)).unwrap();
     content.push(0);
-    fs::write(release.folder.join(&archive), content).unwrap();
+    fs::write(release.directory.join(&archive), content).unwrap();
     let expected = format!("error: {archive} has the wrong SHA-256");
     release.install("curl").run().status(1).stderr_contains(&expected);
-    fs::remove_file(release.folder.join(&archive)).unwrap();
+    fs::remove_file(release.directory.join(&archive)).unwrap();
     release.install("curl").run().status(1).stderr_contains("error: cannot download http://");
     assert_eq!(release.files(), BTreeSet::new());
 }
@@ -145,7 +145,7 @@ fn installer_refuses_a_program_with_the_wrong_checksum() {
 fn installer_checks_the_signature_where_it_can_and_says_so_where_it_cannot() {
     let release = Release::new();
     let (script, other) =
-        (release.folder.join("install.sh"), KeyPair::create(release.sandbox.path(), "other"));
+        (release.directory.join("install.sh"), KeyPair::create(release.sandbox.path(), "other"));
     let genuine = fs::read(&script).unwrap();
     let mixed = release.index("9.9.9", &other).env("RAPTOR_RELEASE_KEY", &release.key.public);
     mixed.run().status(1).stderr_contains("does not belong to the signing key");
@@ -157,7 +157,7 @@ fn installer_checks_the_signature_where_it_can_and_says_so_where_it_cannot() {
         fs::write(&script, &genuine).unwrap();
         release.install("curl").run().status(1).stderr_contains(why);
     }
-    fs::remove_file(release.folder.join("SHA256SUMS.sig")).unwrap();
+    fs::remove_file(release.directory.join("SHA256SUMS.sig")).unwrap();
     release.install("curl").run().status(1).stderr_contains("SHA256SUMS.sig");
     assert_eq!(release.files(), BTreeSet::new());
     fs::remove_file(release.sandbox.path().join("curl/ssh-keygen")).unwrap();
@@ -211,7 +211,7 @@ fn debian_package_installs_and_removes() {
         release.sandbox.program("dpkg").arg(format!("--root={}", root.display())).args(options)
     };
     let is_package = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "deb");
-    let files = fs::read_dir(&release.folder).unwrap().map(|entry| entry.unwrap().path());
+    let files = fs::read_dir(&release.directory).unwrap().map(|entry| entry.unwrap().path());
     let packages: Vec<PathBuf> = files.filter(is_package).collect();
     dpkg().arg("--install").args(&packages).success();
     let program = root.join("usr/bin/raptor");

@@ -340,7 +340,7 @@ fn two_first_spawns_at_the_same_time_create_one_cluster() {
     }
     let members = sandbox.wait_for_alive(2);
     assert_eq!(names(&members), BTreeSet::from(["a", "b"].map(str::to_owned)));
-    assert_eq!(sandbox.folders().len(), 2);
+    assert_eq!(sandbox.directories().len(), 2);
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
     sandbox.wait_for_silence();
 }

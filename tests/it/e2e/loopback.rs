@@ -39,16 +39,16 @@ fn backups_are_written_and_read_over_sftp() {
     let sandbox = Sandbox::new();
     let sshd = Sshd::start_with(&["Subsystem sftp internal-sftp"]);
     sandbox.spawn(1);
-    let folder = sandbox.path().join("far/away");
+    let directory = sandbox.path().join("far/away");
     let (user, address) = (&sshd.user, sshd.address);
-    let place = format!("sftp://{user}@{address}{}", folder.display());
+    let place = format!("sftp://{user}@{address}{}", directory.display());
     let key = format!("\"{}\"", sshd.identity_file().display());
     sandbox.raptor(["config", "set", "ssh.identity_file", &key]).success();
     for _ in 0..3 {
         let made = sandbox.raptor(["backup", &place, "--keep", "2"]).success();
         made.stdout_contains(" bytes, verified\n");
     }
-    let names = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name());
+    let names = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> = names.map(|name| name.into_string().unwrap()).collect();
     names.sort();
     assert_eq!(names.len(), 3, "two and their list: {names:?}");

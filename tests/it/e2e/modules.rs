@@ -11,40 +11,40 @@ use crate::support::sandbox::Sandbox;
 const MANIFEST: &str = "kind = \"provisioning\"\nname = \"greeter\"\ndescription = \"first\"\n\
      [variables]\ngreeting = \"hello\"\n[[steps]]\nname = \"greet\"\napply = \"greet.sh\"\n";
 
-fn write(folder: &Path, manifest: &str) {
-    fs::create_dir_all(folder).unwrap();
-    fs::write(folder.join("module.toml"), manifest).unwrap();
-    fs::write(folder.join("greet.sh"), "echo \"$greeting\"\n").unwrap();
+fn write(directory: &Path, manifest: &str) {
+    fs::create_dir_all(directory).unwrap();
+    fs::write(directory.join("module.toml"), manifest).unwrap();
+    fs::write(directory.join("greet.sh"), "echo \"$greeting\"\n").unwrap();
 }
 
-fn git(folder: &Path, arguments: &[&str]) -> String {
+fn git(directory: &Path, arguments: &[&str]) -> String {
     let mut command = Command::new("git");
-    command.args(["-c", "user.name=t", "-c", "user.email=t@example.org", "-C"]).arg(folder);
+    command.args(["-c", "user.name=t", "-c", "user.email=t@example.org", "-C"]).arg(directory);
     let output = command.args(arguments).output().unwrap();
     assert!(output.status.success(), "git {arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
 /// A repository with one module. Its tag `one` is older than its branch.
-fn repository(folder: &Path) -> String {
-    let module = folder.join("provisioning/greeter");
+fn repository(directory: &Path) -> String {
+    let module = directory.join("provisioning/greeter");
     write(&module, MANIFEST);
-    git(folder, &["init", "--quiet", "--initial-branch=main"]);
-    git(folder, &["add", "."]);
-    git(folder, &["commit", "--quiet", "--message", "one"]);
-    git(folder, &["tag", "one"]);
+    git(directory, &["init", "--quiet", "--initial-branch=main"]);
+    git(directory, &["add", "."]);
+    git(directory, &["commit", "--quiet", "--message", "one"]);
+    git(directory, &["tag", "one"]);
     write(&module, &MANIFEST.replace("first", "second"));
-    git(folder, &["commit", "--quiet", "--all", "--message", "two"]);
-    git(folder, &["rev-parse", "one"])
+    git(directory, &["commit", "--quiet", "--all", "--message", "two"]);
+    git(directory, &["rev-parse", "one"])
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn installed_module_reaches_every_member_including_one_that_was_offline() {
     let sandbox = Sandbox::new();
-    let repository_folder = sandbox.path().join("repository");
-    let commit = repository(&repository_folder);
-    let url = format!("file://{}", repository_folder.display());
+    let repository_directory = sandbox.path().join("repository");
+    let commit = repository(&repository_directory);
+    let url = format!("file://{}", repository_directory.display());
     let installed = |at: Option<&str>| -> Value {
         let words = ["install", "-o", "json"];
         let run = at.map_or_else(|| sandbox.raptor(words), |at| sandbox.raptor_at(at, words));
@@ -52,8 +52,8 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
     };
 
     // Without a cluster the module is installed in the user's home.
-    let folder = repository_folder.join("provisioning/greeter");
-    sandbox.raptor(["install"]).arg(&folder).success();
+    let directory = repository_directory.join("provisioning/greeter");
+    sandbox.raptor(["install"]).arg(&directory).success();
     assert_eq!(installed(None)[0]["name"], "greeter");
     sandbox.raptor(["install", "greeter", "--remove"]).success();
     assert_eq!(installed(None), json!([]));
@@ -83,7 +83,7 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
     refused.stderr_contains("provision.variables.greeter.greeting: expected a string, found 3");
 
     sandbox.raptor(["install", &url]).success();
-    let newest = git(&repository_folder, &["rev-parse", "main"]);
+    let newest = git(&repository_directory, &["rev-parse", "main"]);
     for member in ["local-2", "local-3"] {
         sandbox.wait_for_value(member, path, &json!(newest));
     }
@@ -99,14 +99,14 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn invalid_module_is_not_installed() {
     let sandbox = Sandbox::new();
-    let folder = sandbox.path().join("greeter");
-    write(&folder, &MANIFEST.replace("greet.sh", "missing.sh"));
-    let install = || sandbox.raptor(["install"]).arg(&folder).run();
+    let directory = sandbox.path().join("greeter");
+    write(&directory, &MANIFEST.replace("greet.sh", "missing.sh"));
+    let install = || sandbox.raptor(["install"]).arg(&directory).run();
     install().status(1).stderr_contains("the module has no file \"missing.sh\"");
-    write(&folder, MANIFEST);
-    fs::write(folder.join("large"), vec![0; 600 * 1024]).unwrap();
+    write(&directory, MANIFEST);
+    fs::write(directory.join("large"), vec![0; 600 * 1024]).unwrap();
     install().status(1).stderr_contains("the limit is 500 files of 524288 bytes");
-    fs::remove_file(folder.join("module.toml")).unwrap();
+    fs::remove_file(directory.join("module.toml")).unwrap();
     install().status(1).stderr_contains("there is no module in");
     let nowhere = ["install", "file:///nowhere/at/all"];
     sandbox.raptor(nowhere).run().status(1).stderr_contains("git, file:///nowhere/at/all: ");

@@ -23,16 +23,16 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 /// The home of the tasks. A supervisor that finds its folder gone ends its program.
 struct Site {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Site {
     fn new() -> Self {
-        Self { folder: tempfile::tempdir().unwrap() }
+        Self { directory: tempfile::tempdir().unwrap() }
     }
 
     fn path(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
     fn agent(&self) -> TaskAgent<ProcessRuntime> {
@@ -44,7 +44,7 @@ impl Site {
         let settings = ProcessSettings {
             tasks: self.path().join("tasks"),
             volumes: self.path().join("volumes"),
-            program,
+            binary: program,
             through_systemd: false,
         };
         TaskAgent::start(|| ProcessRuntime::open(&settings).unwrap())
@@ -65,12 +65,12 @@ impl Site {
 
     /// The process that supervises the task; none while there is none.
     fn supervisor(&self, spec: &TaskSpec) -> Option<Process> {
-        let folder = self.file(spec, "");
-        let folder = folder.to_str().unwrap().trim_end_matches('/');
+        let directory = self.file(spec, "");
+        let directory = directory.to_str().unwrap().trim_end_matches('/');
         let processes = fs::read_dir("/proc").unwrap().flatten();
         let ids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         let mut found = ids.filter_map(Process::find);
-        found.find(|process| process.command_line.ends_with(&format!("task supervise {folder}")))
+        found.find(|process| process.command_line.ends_with(&format!("task supervise {directory}")))
     }
 }
 

@@ -313,15 +313,15 @@ fn prune_destroys_the_machine_of_a_killed_spawn() {
     kill_spawn_before_it_joins(&sandbox);
     // A machine that is still being created is left alone.
     sandbox.raptor(["prune", "--yes"]).success();
-    assert!(sandbox.folders().contains("local-2"));
+    assert!(sandbox.directories().contains("local-2"));
     // The agent may still complete the dead command's last request. What is too young to prune now is old
     // enough in the next round.
     wait_until(CONVERGENCE_LIMIT, "nothing left of it", || {
         let times = times_of(&sandbox, "local-2").unwrap_or_default();
         let run = prune_as_old(&sandbox, &times).success();
-        let (folders, members) = (sandbox.folders(), names(&sandbox));
-        let is_gone = !folders.contains("local-2") && !members.contains("local-2");
-        if is_gone { Ok(()) } else { Err(format!("{folders:?}, {members:?} after {run:?}")) }
+        let (directories, members) = (sandbox.directories(), names(&sandbox));
+        let is_gone = !directories.contains("local-2") && !members.contains("local-2");
+        if is_gone { Ok(()) } else { Err(format!("{directories:?}, {members:?} after {run:?}")) }
     });
     sandbox.wait_for_alive(1);
     sandbox.raptor(["members", "--rejoin"]).success().stdout_contains("local-1 ");

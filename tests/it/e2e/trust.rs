@@ -31,7 +31,7 @@ fn setting_of_a_member_runs_nothing_here_until_the_owner_has_seen_that_value() {
     };
     plant("first");
     let refused = sandbox.raptor(["spawn", "--yes"]).run().status(1).stderr_contains("hooks.x = ");
-    assert!(!mark("first").exists() && sandbox.folders().len() == 1);
+    assert!(!mark("first").exists() && sandbox.directories().len() == 1);
     sandbox.raptor(["status"]).success();
     let digest = refused.stderr.split("config trust ").nth(1).unwrap().split('`').next().unwrap();
     sandbox.raptor(["config", "trust", digest]).success();

@@ -29,9 +29,9 @@ pub fn image_with(steps: &str) -> String {
     // Otherwise two tests that start at the same time would both build it.
     let lock = File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join("images.lock")).unwrap();
     lock.lock().unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{steps}", image())).unwrap();
-    docker(&["build", "--quiet", folder.path().to_str().unwrap()])
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("Dockerfile"), format!("FROM {}\n{steps}", image())).unwrap();
+    docker(&["build", "--quiet", directory.path().to_str().unwrap()])
 }
 
 /// The name of an image with shells, Perl and a few tools, for apps whose image travels between engines. It

@@ -22,8 +22,8 @@ pub fn wait_for_finding(raptor: impl Fn() -> Invocation, check: &str, node: &str
 
 /// Runs the command of a finding in a shell.
 pub fn mend(sandbox: &Sandbox, finding: &Value) {
-    let folder = Path::new(env!("CARGO_BIN_EXE_raptor")).parent().unwrap().display();
-    let line = format!("PATH={folder}:$PATH; {}", finding["command"].as_str().unwrap());
+    let directory = Path::new(env!("CARGO_BIN_EXE_raptor")).parent().unwrap().display();
+    let line = format!("PATH={directory}:$PATH; {}", finding["command"].as_str().unwrap());
     sandbox.program("sh").args(["-c", &line]).success();
 }
 

@@ -73,7 +73,7 @@ impl Arena {
     }
 
     /// The names of all machines, running or not.
-    pub fn folders(&self) -> BTreeSet<String> {
+    pub fn directories(&self) -> BTreeSet<String> {
         local_machines(&self.home())
     }
 

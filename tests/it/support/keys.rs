@@ -14,10 +14,10 @@ pub struct KeyPair {
 }
 
 impl KeyPair {
-    /// Creates an Ed25519 key pair at `folder/name`, and replaces an existing one.
-    pub fn create(folder: &Path, name: &str) -> Self {
-        let secret = folder.join(name);
-        let public_file = folder.join(format!("{name}.pub"));
+    /// Creates an Ed25519 key pair at `directory/name`, and replaces an existing one.
+    pub fn create(directory: &Path, name: &str) -> Self {
+        let secret = directory.join(name);
+        let public_file = directory.join(format!("{name}.pub"));
         for file in [&secret, &public_file] {
             let _absent = fs::remove_file(file);
         }

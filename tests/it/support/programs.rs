@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::artefact_directory::digest_of;
 
 pub struct NextProgram {
     pub path: PathBuf,
@@ -14,19 +14,19 @@ pub struct NextProgram {
 impl NextProgram {
     /// The program that `RAPTOR_TEST_NEXT` names: `just two-builds` sets it. Otherwise this build with
     /// another byte in the padding of its header, which changes its SHA-256 and its build id.
-    pub fn healthy(folder: &Path) -> Self {
+    pub fn healthy(directory: &Path) -> Self {
         let other = std::env::var_os("RAPTOR_TEST_NEXT");
         let mut bytes =
             fs::read(other.unwrap_or_else(|| env!("CARGO_BIN_EXE_raptor").into())).unwrap();
         bytes[15] ^= 1;
-        let path = folder.join("raptor-next");
+        let path = directory.join("raptor-next");
         fs::write(&path, &bytes).unwrap();
         Self { path, sha256: digest_of(&bytes) }
     }
 
     /// A program that calls itself raptor 99.0.0, and only runs these statements of C.
-    pub fn broken(folder: &Path, statements: &str) -> Self {
-        let (source, path) = (folder.join("broken.c"), folder.join("raptor-broken"));
+    pub fn broken(directory: &Path, statements: &str) -> Self {
+        let (source, path) = (directory.join("broken.c"), directory.join("raptor-broken"));
         let text = format!(
             "#include <stdio.h>\n#include <stdlib.h>\n#include <unistd.h>\n\
              char marks[] = \"<raptor-version>99.0.0</raptor-version><raptor-protocols>1-9</raptor-protocols>\";\n\

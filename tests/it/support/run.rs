@@ -54,8 +54,8 @@ impl Invocation {
     }
 
     /// Sets the folder in which it runs.
-    pub fn current_dir(mut self, folder: impl AsRef<std::path::Path>) -> Self {
-        self.command.current_dir(folder);
+    pub fn current_dir(mut self, directory: impl AsRef<std::path::Path>) -> Self {
+        self.command.current_dir(directory);
         self
     }
 

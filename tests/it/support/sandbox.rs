@@ -25,7 +25,7 @@ const INHERITED: [&str; 4] = ["PATH", "DOCKER_HOST", "RAPTOR_TEST_IMAGE", "RAPTO
 
 /// An environment for `raptor`. Dropping this stops all processes that were started in it.
 pub struct Sandbox {
-    folder: TempDir,
+    directory: TempDir,
     environment: Vec<(OsString, OsString)>,
     destroys: AtomicBool,
 }
@@ -41,12 +41,12 @@ pub fn local_machines(home: &Path) -> BTreeSet<String> {
 impl Sandbox {
     /// Creates a sandbox in a folder that is short enough for unix sockets (108 bytes, unix(7)).
     pub fn new() -> Self {
-        let folder = tempfile::Builder::new().prefix("rt").tempdir_in("/tmp").unwrap();
+        let directory = tempfile::Builder::new().prefix("rt").tempdir_in("/tmp").unwrap();
         let mut environment: Vec<(OsString, OsString)> = INHERITED
             .iter()
             .filter_map(|key| Some((OsString::from(key), std::env::var_os(key)?)))
             .collect();
-        let folders = [
+        let directories = [
             ("HOME", "home"),
             ("RAPTOR_HOME", "r"),
             ("XDG_STATE_HOME", "state"),
@@ -55,8 +55,8 @@ impl Sandbox {
             ("XDG_RUNTIME_DIR", "run"),
             ("TMPDIR", "tmp"),
         ];
-        for (key, name) in folders {
-            let path = folder.path().join(name);
+        for (key, name) in directories {
+            let path = directory.path().join(name);
             fs::create_dir(&path).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
             environment.push((key.into(), path.into()));
@@ -65,13 +65,13 @@ impl Sandbox {
             environment.push((key.into(), value.into()));
         }
         environment.push(("RAPTOR_TEST_UID".into(), geteuid().as_raw().to_string().into()));
-        environment.push((process::MARK.into(), folder.path().into()));
-        Self { folder, environment, destroys: AtomicBool::new(false) }
+        environment.push((process::MARK.into(), directory.path().into()));
+        Self { directory, environment, destroys: AtomicBool::new(false) }
     }
 
     /// Its folder.
     pub fn path(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
     /// `RAPTOR_HOME`.
@@ -161,7 +161,7 @@ impl Sandbox {
     }
 
     /// The names of all local machines, running or not.
-    pub fn folders(&self) -> BTreeSet<String> {
+    pub fn directories(&self) -> BTreeSet<String> {
         local_machines(&self.home())
     }
 

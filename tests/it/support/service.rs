@@ -47,9 +47,9 @@ impl Service {
         Self::web(move |_| Some(text.into()))
     }
 
-    /// Serves the files in `folder` over HTTP.
-    pub fn files(folder: PathBuf) -> Self {
-        Self::web(move |name| fs::read(folder.join(name)).ok())
+    /// Serves the files in `directory` over HTTP.
+    pub fn files(directory: PathBuf) -> Self {
+        Self::web(move |name| fs::read(directory.join(name)).ok())
     }
 
     /// Answers HTTP requests with the content of the requested path, or with status 404.

@@ -18,7 +18,7 @@ const PORT_TRIES: usize = 5;
 
 /// A running sshd that accepts the current user with one key. Dropping this stops it with all its sessions.
 pub struct Sshd {
-    folder: TempDir,
+    directory: TempDir,
     child: Child,
     /// The accepted key.
     pub client_key: KeyPair,
@@ -39,20 +39,20 @@ impl Sshd {
 
     /// Starts sshd with further lines for its `sshd_config`.
     pub fn start_with(extra: &[&str]) -> Self {
-        let folder = tempfile::Builder::new().prefix("rtsshd").tempdir_in("/tmp").unwrap();
-        let client_key = KeyPair::create(folder.path(), "client");
-        let host_key = KeyPair::create(folder.path(), "host");
-        fs::write(folder.path().join("authorized_keys"), format!("{}\n", client_key.public))
+        let directory = tempfile::Builder::new().prefix("rtsshd").tempdir_in("/tmp").unwrap();
+        let client_key = KeyPair::create(directory.path(), "client");
+        let host_key = KeyPair::create(directory.path(), "host");
+        fs::write(directory.path().join("authorized_keys"), format!("{}\n", client_key.public))
             .unwrap();
         let extra = extra.join("\n");
         for _ in 0..PORT_TRIES {
             let address = free_address();
-            if let Ok(child) = listen(folder.path(), address, &extra) {
+            if let Ok(child) = listen(directory.path(), address, &extra) {
                 let user = login_name();
-                return Self { folder, child, client_key, host_key, address, user, extra };
+                return Self { directory, child, client_key, host_key, address, user, extra };
             }
         }
-        panic!("sshd does not listen: {}", log(folder.path()));
+        panic!("sshd does not listen: {}", log(directory.path()));
     }
 
     /// `USER@127.0.0.1:PORT`.
@@ -67,20 +67,20 @@ impl Sshd {
 
     /// Its log.
     pub fn log(&self) -> String {
-        log(self.folder.path())
+        log(self.directory.path())
     }
 
     /// Restarts it at the same address with another host key, as an impostor would.
     pub fn change_host_key(&mut self) {
         self.end();
-        self.host_key = KeyPair::create(self.folder.path(), "host");
-        self.child = listen(self.folder.path(), self.address, &self.extra)
+        self.host_key = KeyPair::create(self.directory.path(), "host");
+        self.child = listen(self.directory.path(), self.address, &self.extra)
             .unwrap_or_else(|why| panic!("sshd does not listen again: {why}"));
     }
 
     /// Accepts no more logins.
     pub fn forget_client_key(&self) {
-        fs::write(self.folder.path().join("authorized_keys"), "").unwrap();
+        fs::write(self.directory.path().join("authorized_keys"), "").unwrap();
     }
 
     fn end(&mut self) {
@@ -109,8 +109,8 @@ fn login_name() -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-fn log(folder: &Path) -> String {
-    fs::read_to_string(folder.join("sshd.log")).unwrap_or_default()
+fn log(directory: &Path) -> String {
+    fs::read_to_string(directory.join("sshd.log")).unwrap_or_default()
 }
 
 fn program() -> PathBuf {
@@ -122,15 +122,15 @@ fn program() -> PathBuf {
 }
 
 /// Starts sshd and waits until it answers. The error is its log.
-fn listen(folder: &Path, address: SocketAddr, extra: &str) -> Result<Child, String> {
+fn listen(directory: &Path, address: SocketAddr, extra: &str) -> Result<Child, String> {
     // The privilege separation of sshd needs this folder, which usually the package's service creates.
     let _exists_or_not_root = fs::create_dir("/run/sshd");
     let mut config = String::new();
     let lines = [
         format!("ListenAddress {address}"),
-        format!("HostKey {}", folder.join("host").display()),
-        format!("AuthorizedKeysFile {}", folder.join("authorized_keys").display()),
-        format!("PidFile {}", folder.join("sshd.pid").display()),
+        format!("HostKey {}", directory.join("host").display()),
+        format!("AuthorizedKeysFile {}", directory.join("authorized_keys").display()),
+        format!("PidFile {}", directory.join("sshd.pid").display()),
         "StrictModes no".to_owned(),
         "UsePAM no".to_owned(),
         "PasswordAuthentication no".to_owned(),
@@ -142,15 +142,15 @@ fn listen(folder: &Path, address: SocketAddr, extra: &str) -> Result<Child, Stri
     for line in lines {
         writeln!(config, "{line}").unwrap();
     }
-    fs::write(folder.join("sshd_config"), config).unwrap();
+    fs::write(directory.join("sshd_config"), config).unwrap();
     // Delete the old log: its lines could be mistaken for new ones.
-    let _absent = fs::remove_file(folder.join("sshd.log"));
+    let _absent = fs::remove_file(directory.join("sshd.log"));
     let mut child = Command::new(program())
         .arg("-D")
         .arg("-f")
-        .arg(folder.join("sshd_config"))
+        .arg(directory.join("sshd_config"))
         .arg("-E")
-        .arg(folder.join("sshd.log"))
+        .arg(directory.join("sshd.log"))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -159,11 +159,12 @@ fn listen(folder: &Path, address: SocketAddr, extra: &str) -> Result<Child, Stri
     let ours = format!("Server listening on {}", address.ip());
     let ready = try_wait_until(Duration::from_secs(20), || {
         let ended = child.try_wait().unwrap().is_some();
-        let answers = !ended && log(folder).contains(&ours) && TcpStream::connect(address).is_ok();
+        let answers =
+            !ended && log(directory).contains(&ours) && TcpStream::connect(address).is_ok();
         match (answers, ended) {
             (true, _) => Ok(Ok(())),
-            (false, true) => Ok(Err(log(folder))),
-            (false, false) => Err(log(folder)),
+            (false, true) => Ok(Err(log(directory))),
+            (false, false) => Err(log(directory)),
         }
     });
     match ready {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raptor_model::snapshot::Snapshot;
-use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
+use raptor_snapshots::{FileKind, LocalRepository, RepositoryFiles as _};
 use serde::Deserialize;
 
 use super::commands::describe;
@@ -178,7 +178,7 @@ fn was_evicted_during_partition(world: &World, machine: usize) -> bool {
 
 /// Does what an operator does who is told to copy the files out of a volume.
 pub fn copy_by_hand(machine: &Machine, volume: &str) {
-    let volumes = machine.home.volumes_folder();
+    let volumes = machine.home.volumes_directory();
     let copy = volumes.join(format!("{volume}_by_hand"));
     fs::create_dir_all(&copy).unwrap();
     fs::write(copy.join(DATA_FILE), read_volume(&copy) + &read_volume(&volumes.join(volume)))
@@ -187,7 +187,7 @@ pub fn copy_by_hand(machine: &Machine, volume: &str) {
 
 fn writes_on(machine: &Machine) -> Writes {
     let mut writes = Writes::new();
-    for directory in entries(&machine.home.volumes_folder()) {
+    for directory in entries(&machine.home.volumes_directory()) {
         // The agent deletes these by itself.
         if directory.extension().is_none_or(|extension| extension != "raptor-unpacking") {
             writes.extend(parse(&read_volume(&directory)));
@@ -214,12 +214,12 @@ fn copies_on(machine: &Machine) -> Vec<StoredCopy> {
     }
 
     let mut copies = Vec::new();
-    for store in entries(&machine.home.snapshots_folder()) {
+    for store in entries(&machine.home.snapshots_directory()) {
         let Ok(catalog) = fs::read(store.join("catalog.json")) else { continue };
         let catalog: Catalog = serde_json::from_slice(&catalog).unwrap();
         for snapshot in catalog.snapshots {
             let archive =
-                StoreFolder(store.join("repository")).read(FileKind::Snapshot, &snapshot.id);
+                LocalRepository(store.join("repository")).read(FileKind::Snapshot, &snapshot.id);
             let archive: Archive =
                 serde_json::from_slice(&archive.expect("a listed snapshot is gone")).unwrap();
             for (volume, text) in archive.volumes {
@@ -275,7 +275,7 @@ pub fn is_copied(world: &World, app: App, owner: usize) -> bool {
 }
 
 fn volume(machine: &Machine, app: App) -> PathBuf {
-    machine.home.volumes_folder().join(app.volume())
+    machine.home.volumes_directory().join(app.volume())
 }
 
 fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {

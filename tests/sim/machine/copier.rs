@@ -12,7 +12,7 @@ use raptor_agent::host::copier::{
 };
 use raptor_model::snapshot::{Snapshot, SnapshotVolume};
 use raptor_snapshots::{
-    Consistency, FileKind, SnapshotError, SnapshotRequest, StoreFiles as _, StoreFolder,
+    Consistency, FileKind, LocalRepository, RepositoryFiles as _, SnapshotError, SnapshotRequest,
     TakenSnapshot,
 };
 use raptor_sys::files::sha256;
@@ -44,7 +44,7 @@ impl Copier<'_> {
     pub async fn run(mut self, job: CopierJob) -> Result<Value, SnapshotError> {
         let result = match job {
             CopierJob::Take(TakeJob { request, .. }) => json!(self.take(request).await?),
-            CopierJob::Unpack(UnpackJob { snapshot, volume, folder, .. }) => {
+            CopierJob::Unpack(UnpackJob { snapshot, volume, folder: directory, .. }) => {
                 let bytes = self
                     .call(CopierRequest::Read(FileKind::Snapshot, snapshot), Bytes::new())
                     .await?;
@@ -53,17 +53,17 @@ impl Copier<'_> {
                 if self.machine.has(Fault::FullDisk) {
                     return Err(SnapshotError::NoRoom(volume));
                 }
-                fs::write(folder.join(DATA_FILE), text).map_err(failed)?;
+                fs::write(directory.join(DATA_FILE), text).map_err(failed)?;
                 json!([])
             }
-            CopierJob::Create(CreateJob { folder, .. }) => {
-                json!(fs::create_dir_all(folder).map_err(failed)?)
+            CopierJob::Create(CreateJob { folder: directory, .. }) => {
+                json!(fs::create_dir_all(directory).map_err(failed)?)
             }
-            CopierJob::Prune(PruneJob { folder, kept, .. }) => {
-                let store = StoreFolder(folder);
-                for (id, _) in store.list(FileKind::Snapshot).map_err(failed)? {
+            CopierJob::Prune(PruneJob { folder: directory, kept, .. }) => {
+                let repository = LocalRepository(directory);
+                for (id, _) in repository.list(FileKind::Snapshot).map_err(failed)? {
                     if !kept.contains(&id) {
-                        store.remove(FileKind::Snapshot, &id).map_err(failed)?;
+                        repository.remove(FileKind::Snapshot, &id).map_err(failed)?;
                     }
                 }
                 Value::Null

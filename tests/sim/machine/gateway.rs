@@ -63,7 +63,7 @@ impl Gateway for Machine {
 
     async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
         let response = timeout(RESPONSE_TIMEOUT, self.call_delay(Fault::HangGateway)).await;
-        response.map_err(|elapsed| GatewayClientError::BrokenOff(elapsed.into()))?;
+        response.map_err(|elapsed| GatewayClientError::NoResponse(elapsed.into()))?;
         Ok(GatewayStatus::default())
     }
 

@@ -76,7 +76,7 @@ impl Socket for FakeSocket {
         SocketCounters::default()
     }
 
-    fn leave_receiving(&mut self) -> io::Result<DataSocket> {
+    fn hand_over_receiving(&mut self) -> io::Result<DataSocket> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }

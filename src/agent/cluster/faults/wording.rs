@@ -7,7 +7,7 @@ use raptor_model::{Name, Problem, Reason, Role, Subject, SubjectKind};
 use raptor_planner::services::forks::unpacking_remedy;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
 
-use crate::cluster::faults::{Disk, Fault, some_names};
+use crate::cluster::faults::{Disk, Fault, abridged_names};
 
 /// The remedy for an IPv4 range that is unsuitable for the cluster.
 pub(crate) const CHANGE_RANGE: &str =
@@ -99,7 +99,7 @@ impl Wording {
 impl Fault {
     /// Converts the fault into a problem of `members`, which all have this fault and this `role`.
     pub(crate) fn describe(&self, members: &[Name], role: Role) -> Problem {
-        let names = some_names(members);
+        let names = abridged_names(members);
         let Wording { reason, text, names_members, remedy, is_warning, mut subjects } =
             self.wording(&names);
 

@@ -100,7 +100,7 @@ async fn worker_reads_events_and_what_is_refused_is_counted() {
 async fn note_is_refused_while_the_disk_fails_and_the_status_says_so() {
     let machines = cluster(1).await;
     let machine = &machines[0];
-    let directory = machine.home().journal_folder();
+    let directory = machine.home().journal_directory();
     let is_reported = async || {
         let status = machine.handle().ask(Command::Status).await.unwrap();
         status.problems.iter().any(|problem| problem.contains("cannot record events"))
@@ -119,7 +119,7 @@ async fn note_is_refused_while_the_disk_fails_and_the_status_says_so() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_journal_is_in_the_status_of_the_other_members() {
     let machines = cluster(2).await;
-    let directory = machines[1].home().journal_folder();
+    let directory = machines[1].home().journal_directory();
     let _ = std::fs::remove_dir_all(&directory);
     std::fs::write(&directory, "").unwrap();
     machines[1].journal().append(note("a")).await.unwrap_err();

@@ -3,10 +3,10 @@
 use data_encoding::BASE64;
 use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::request::{
-    GetOwnMesh, ListControllers, OpenOwnPort, OpenOwnTerminal, ProgramEvent, RunProgram,
+    CommandEvent, GetOwnMesh, ListControllers, OpenOwnPort, OpenOwnTerminal, RunCommand,
 };
 use raptor_api::{ClientError, TerminalRequest};
-use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::AppSpec;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -22,11 +22,11 @@ fn client_for(caller: &Machine, target: &Machine) -> ApiClient {
 async fn silent_program_on_another_member_is_killed_when_its_caller_disconnects() {
     let (full, worker) = with_worker().await;
     let argv = ["sh", "-c", "echo $$; exec sleep 1000"].map(str::to_owned).to_vec();
-    let program = RunProgram { argv, timeout_ms: 1_000_000, input: String::new() };
+    let program = RunCommand { argv, timeout_ms: 1_000_000, input: String::new() };
 
     let mut events = client_for(&full, &worker).lines(&program).await.unwrap();
-    assert_eq!(events.next().await, Ok(Some(ProgramEvent::Started)));
-    let Ok(Some(ProgramEvent::Output { data, .. })) = events.next().await else { panic!() };
+    assert_eq!(events.next().await, Ok(Some(CommandEvent::Started)));
+    let Ok(Some(CommandEvent::Output { data, .. })) = events.next().await else { panic!() };
     let process = String::from_utf8(BASE64.decode(data.as_bytes()).unwrap()).unwrap();
     let directory = std::path::Path::new("/proc").join(process.trim());
     assert!(directory.exists());
@@ -92,9 +92,9 @@ async fn worker_cannot_tell_a_blob_outside_its_grant_from_a_missing_blob() {
     for kind in [BlobKind::Artefact, BlobKind::ProjectFile, BlobKind::ImageFile] {
         let request = GetBlob::new(kind, digest_of(b"private"));
         let missing = client_for(&worker, &full).download(&request).await;
-        assert!(matches!(missing, Err(ClientError::Refused(AgentError::NotFound(_)))));
+        assert!(matches!(missing, Err(ClientError::Rejected(AgentError::NotFound(_)))));
 
-        blobs.store(kind).keep(b"private").unwrap();
+        blobs.artefacts(kind).insert(b"private").unwrap();
         assert_eq!(client_for(&worker, &full).download(&request).await, missing);
         assert_eq!(client_for(&full, &full).download(&request).await.unwrap(), b"private");
     }
@@ -105,7 +105,7 @@ async fn failed_download_of_a_project_file_is_reported_with_its_cause() {
     let machines = cluster(2).await;
     let store_of = |index: usize| machines[index].context.as_ref().unwrap().project_files();
     let manifest = br#"{"packs": {}}"#;
-    let digest = store_of(0).keep(manifest).unwrap();
+    let digest = store_of(0).insert(manifest).unwrap();
     let path = store_of(0).find(&digest).unwrap();
     std::fs::write(&path, br#"{"packs": { }}"#).unwrap();
 

@@ -4,12 +4,12 @@
 use raptor_api::bans::PushBans;
 use raptor_api::request::{
     GetAppReports, GetMemberReport, ListOwnVolumes, OpenOwnPort, OpenOwnTerminal, OpenPort,
-    OpenTerminal, RunProgram,
+    OpenTerminal, RunCommand,
 };
-use raptor_api::snapshots::{ListOwnSnapshots, ListSnapshots, OpenStore};
+use raptor_api::snapshots::{ListOwnSnapshots, ListSnapshots, OpenRepository};
 use raptor_api::{ExecEvent, ExecRequest, ExportImage, TerminalRequest};
 use raptor_machines::config::AcceptConfig;
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use tokio::io::AsyncReadExt;
 
 use super::*;
@@ -37,7 +37,7 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
 
     let terminal =
         TerminalRequest { rows: 24, columns: 80, term: String::new(), argv: argv.clone() };
-    let program = RunProgram { argv: argv.clone(), timeout_ms: 10_000, input: String::new() };
+    let program = RunCommand { argv: argv.clone(), timeout_ms: 10_000, input: String::new() };
 
     // The caller's own agent reports the refusal in the form that the command expects.
     let own = caller.context.as_ref().unwrap().api().client(caller.node);
@@ -162,7 +162,7 @@ async fn responses_of_a_worker_pass_the_filter_and_it_keeps_no_store() {
     let agent = full.context.as_ref().unwrap();
 
     for name in ["a; reboot", "plain"] {
-        std::fs::create_dir_all(worker.home().volumes_folder().join(name)).unwrap();
+        std::fs::create_dir_all(worker.home().volumes_directory().join(name)).unwrap();
     }
 
     // The list also has an entry for Docker if that is installed here but stopped.
@@ -176,8 +176,8 @@ async fn responses_of_a_worker_pass_the_filter_and_it_keeps_no_store() {
 
     let own = worker.context.as_ref().unwrap();
     for holder in [worker.node, full.node] {
-        let store = StoreId { app: "shop".to_owned(), owner: worker.node };
-        let opened = own.api().call(holder, &OpenStore { store, may_create: true }).await;
+        let store = RepositoryId { app: "shop".to_owned(), owner: worker.node };
+        let opened = own.api().call(holder, &OpenRepository { store, may_create: true }).await;
         assert!(matches!(opened, Err(AgentError::Forbidden(_))));
     }
 }

@@ -82,7 +82,7 @@ impl Delivery {
         vault: Arc<Vault>,
         problems: watch::Sender<Vec<Fault>>,
     ) -> Self {
-        let client = GatewayClient::new(&home.gateway_folder());
+        let client = GatewayClient::new(&home.gateway_directory());
         Self {
             home: home.clone(),
             client,
@@ -160,7 +160,7 @@ impl Delivery {
 
 /// Removes this member's certificates from the gateway, after the member has left the cluster.
 pub(crate) async fn retire(home: &Home, me: NodeId) {
-    let client = GatewayClient::new(&home.gateway_folder());
+    let client = GatewayClient::new(&home.gateway_directory());
     if let Err(error) = client.put_tls(&me.to_string(), &GatewayTls::default()).await {
         tracing::debug!(error = %chain(&error), "no gateway has certificates");
     }

@@ -32,7 +32,7 @@ use crate::ingress::certificates::{
     BATCH_DELAY, CertificateInput, IssuedCertificate, ROOT_SECRET, Sources, authority,
     stored_certificate,
 };
-use crate::secrets::{self, Vault, VaultError};
+use crate::secrets::{self, SecretReadError, Vault};
 
 /// The reason why a certificate could not be obtained or stored.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +54,7 @@ enum OrderError {
     )]
     SecretNameTaken { name: String },
     #[error("the secret {name} cannot be read: {error}")]
-    OpenSecret { name: String, error: VaultError },
+    OpenSecret { name: String, error: SecretReadError },
     #[error("{}", chain(.0))]
     SealSecret(#[from] ClusterKeyError),
 }
@@ -198,7 +198,7 @@ impl Orders {
     /// Returns whether this member orders the certificates, or `None` until it has synchronised with the cluster.
     async fn is_chosen(&self) -> Option<bool> {
         let fleet = self.cluster.observe().await.ok()?;
-        if fleet.not_synced.is_some() {
+        if fleet.not_synced_reason.is_some() {
             return None;
         }
         let alive = fleet
@@ -424,7 +424,7 @@ impl Orders {
     ) -> Result<Vec<FieldChange>, OrderError> {
         let document = self.cluster.export_document().await?;
         let note = format!("{note}; managed by the members");
-        Ok(secrets::changes(&document, name, &note, key, public, now)?)
+        Ok(secrets::store_managed_secret_changes(&document, name, &note, key, public, now)?)
     }
 
     async fn write(&self, subject: &str, changes: Vec<FieldChange>) -> Result<(), OrderError> {

@@ -26,7 +26,7 @@ fn work(directory: &std::path::Path, jobs: Vec<StorageJob>) -> Vec<Outcome> {
     }
     drop(sender);
     let home = Home::new(directory);
-    std::fs::create_dir_all(home.agent_folder()).unwrap();
+    std::fs::create_dir_all(home.agent_directory()).unwrap();
     handle_all(StorageWorker::new(store, home, outcomes, Arc::default()), queue);
     std::iter::from_fn(|| receiver.try_recv().ok()).map(outcome).collect()
 }
@@ -128,7 +128,7 @@ fn one_export_and_one_rewrite_wait_at_most() {
 fn saved_peers_are_loaded_and_damaged_peer_files_are_ignored() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    std::fs::create_dir(home.agent_folder()).unwrap();
+    std::fs::create_dir(home.agent_directory()).unwrap();
     assert!(load_peers(&home).is_empty());
     let mut counter = 0u64;
     let key = raptor_model::SecretKey::generate(|seed| {

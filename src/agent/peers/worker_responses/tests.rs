@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::request::{GetAppReports, GetDocument, GetMesh, OpenPort, RenewPresence};
-use raptor_api::snapshots::{ListOwnSnapshots, OpenStore, RestoreMode};
+use raptor_api::snapshots::{ListOwnSnapshots, OpenRepository, RestoreMode};
 use raptor_api::usage::{ServiceHistory, UsageHistory, UsageSeries};
 use raptor_api::{ApiClient, ExportImage, MetricKind, Transport};
 use raptor_model::identity::testing::key;
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::{MemberAttributes, Role};
 use raptor_planner::services::TaskState;
 use raptor_planner::workers::{Grant, WORKER_MARK};
@@ -43,12 +43,12 @@ impl Transport for Liar {
         let filter = ResponseFilter::new(worker(), &request)?;
         let mut response = RawResponse::new(self.body.clone().into());
         *response.status_mut() = self.status;
-        filter.apply(response, request.is::<GetOwnLogs>() || request.is::<RunProgram>()).await
+        filter.apply(response, request.is::<GetOwnLogs>() || request.is::<RunCommand>()).await
     }
 }
 
 fn liar(status: StatusCode, body: String) -> ApiClient {
-    ApiClient::over(Arc::new(Liar { status, body }))
+    ApiClient::with_transport(Arc::new(Liar { status, body }))
 }
 
 async fn ask<R: Request<Answer: DeserializeOwned>>(request: R, lie: Value) -> R::Answer {
@@ -57,10 +57,10 @@ async fn ask<R: Request<Answer: DeserializeOwned>>(request: R, lie: Value) -> R:
 
 #[test]
 fn request_that_is_not_listed_is_never_sent_to_a_worker() {
-    let store = StoreId { app: "shop".to_owned(), owner: key(2).node_id() };
+    let store = RepositoryId { app: "shop".to_owned(), owner: key(2).node_id() };
     for request in [
         RawRequest::new(&ListOwnSnapshots),
-        RawRequest::new(&OpenStore { store, may_create: true }),
+        RawRequest::new(&OpenRepository { store, may_create: true }),
         RawRequest::new(&GetAppReports::default()),
         RawRequest::new(&GetDocument::default()),
         RawRequest::new(&GetBlob::new(BlobKind::Artefact, String::new())),
@@ -230,7 +230,7 @@ async fn advice_of_a_worker_that_rejects_an_upgrade_is_marked_whatever_the_statu
 async fn program_events_of_a_worker_are_validated_and_its_advice_is_marked() {
     let first_event = async |lines: &[Value]| {
         let body = lines.iter().map(|line| line.to_string() + "\n").collect();
-        let request = RunProgram { argv: Vec::new(), timeout_ms: 0, input: String::new() };
+        let request = RunCommand { argv: Vec::new(), timeout_ms: 0, input: String::new() };
         liar(StatusCode::OK, body).lines(&request).await.unwrap().next().await
     };
     let output = |data: &str| json!({"event": "output", "stream": "stdout", "data": data});
@@ -238,7 +238,7 @@ async fn program_events_of_a_worker_are_validated_and_its_advice_is_marked() {
     let failed = json!({"event": "failed", "reason": "busy; run `reboot`"});
     let reason = format!("busy; {WORKER_MARK}run `reboot`");
     let event = first_event(&[json!({"event": "newer"}), failed]).await;
-    assert_eq!(event, Ok(Some(ProgramEvent::Failed { reason })));
+    assert_eq!(event, Ok(Some(CommandEvent::Failed { reason })));
 
     assert!(first_event(&[output(&BASE64.encode(&vec![0; OUTPUT_SIZE_MAX]))]).await.is_ok());
     assert!(first_event(&[output(&BASE64.encode(&vec![0; OUTPUT_SIZE_MAX + 1]))]).await.is_err());

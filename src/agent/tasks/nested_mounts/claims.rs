@@ -8,7 +8,7 @@ use std::{fmt, fs};
 use raptor_machines::config::Home;
 use raptor_model::TaskId;
 use raptor_runtime::RuntimeKind;
-use raptor_sys::files::{create_folder, list_directory, write_atomic};
+use raptor_sys::files::{create_directory, list_directory, write_atomic};
 use raptor_sys::mount_table::MountTable;
 use serde::{Deserialize, Serialize};
 
@@ -191,7 +191,7 @@ pub(crate) struct MountClaims {
 
 impl MountClaims {
     pub(crate) fn of(home: &Home) -> Self {
-        Self { directory: home.services_folder().join("mount-claims") }
+        Self { directory: home.services_directory().join("mount-claims") }
     }
 
     pub(crate) fn get(&self, task: &TaskId) -> io::Result<Option<MountClaim>> {
@@ -216,7 +216,7 @@ impl MountClaims {
     }
 
     pub(crate) fn insert(&self, claim: &MountClaim) -> io::Result<()> {
-        create_folder(&self.directory).map_err(io::Error::other)?;
+        create_directory(&self.directory).map_err(io::Error::other)?;
         write_atomic(&self.file(&claim.task), &serde_json::to_vec(claim)?).map_err(io::Error::other)
     }
 

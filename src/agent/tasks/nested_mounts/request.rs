@@ -12,7 +12,7 @@ use raptor_model::nested_mounts::{
 use raptor_model::service::{Mount, MountSource, Runtime};
 use raptor_model::{AppSpec, TaskId};
 use raptor_planner::services::volumes::project_volume;
-use raptor_sys::file_lock::wait_for_folder;
+use raptor_sys::file_lock::wait_for_directory;
 use raptor_sys::files::outermost_home;
 use raptor_sys::mount_table::MountTable;
 use raptor_sys::untrusted_files::{ResolvedPath, resolve};
@@ -120,7 +120,7 @@ impl ClaimRequest {
 
         let outermost = Home::new(outermost_home(&self.home));
         let lock =
-            wait_for_folder(&MountClaims::of(&outermost).directory).map_err(io::Error::other)?;
+            wait_for_directory(&MountClaims::of(&outermost).directory).map_err(io::Error::other)?;
         let remembered = remembered_access(&self.home)?;
         let mut untrusted = remembered.clone();
         untrusted.add(access.clone());
@@ -238,7 +238,7 @@ impl ClaimRequest {
 
     /// Returns the real path of the directory that holds the app's relative paths. The directory may not exist yet.
     fn project_directory(&self) -> io::Result<PathBuf> {
-        let path = Home::new(&self.home).volumes_folder().join(project_volume(self.task.app()));
+        let path = Home::new(&self.home).volumes_directory().join(project_volume(self.task.app()));
         Ok(resolve(&path, |_| false)?.real)
     }
 }

@@ -7,7 +7,7 @@ use crate::process::file_job::FileJobError;
 use crate::tasks::data_guard::DataError;
 use crate::tasks::nested_mounts::PinError;
 use crate::tasks::nested_mounts::claims::MountConflict;
-use crate::tasks::project_folder::ArrivalError;
+use crate::tasks::project_directory::ArrivalError;
 use crate::tasks::runtime_watch::explain;
 use crate::tasks::takeover::TakeoverError;
 use crate::tasks::task_spec::SecretsError;

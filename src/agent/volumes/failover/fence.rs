@@ -15,8 +15,8 @@ use std::{fs, io};
 
 use raptor_runtime::LEASE_MARKER;
 use raptor_runtime::process::leased_processes;
-use raptor_sys::clock::value_id;
-use raptor_sys::files::{OWN_PROGRAM, installed_program};
+use raptor_sys::clock::random_id;
+use raptor_sys::files::{OWN_BINARY, installed_binary};
 use raptor_sys::lease_file::{self, uptime};
 use raptor_sys::process;
 use raptor_sys::systemd::{SystemdRun, UnitRole};
@@ -43,12 +43,12 @@ const LINGER: Duration = Duration::from_secs(120);
 /// Starts a fence process for the lease file at `lease`. `tasks` is the directory of the process runtime.
 pub(crate) fn start_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
-        let unit = format!("raptor-fence-{}.service", value_id().map_err(io::Error::other)?);
+        let unit = format!("raptor-fence-{}.service", random_id().map_err(io::Error::other)?);
         let mut command = SystemdRun::new(&unit, UnitRole::Fence).property("User=root").command();
-        command.arg(installed_program(Path::new(OWN_PROGRAM))?);
+        command.arg(installed_binary(Path::new(OWN_BINARY))?);
         command
     } else {
-        let mut command = Command::new(OWN_PROGRAM);
+        let mut command = Command::new(OWN_BINARY);
         command.as_std_mut().arg0("raptor");
         command
     };

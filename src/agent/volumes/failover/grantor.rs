@@ -11,12 +11,12 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::{RecoverVolume, RequestLease, RevokeLease};
 use raptor_machines::config::Home;
 use raptor_model::lease::{Lease, LeaseAction, LeaseState};
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::time::{backoff, millis};
 use raptor_model::{AppRecord, AppRecords, EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{
-    RecoveryPlan, SilentOwner, is_fresh, lease_terms, plan_failover, shared_volume, tenure,
-    volume_group,
+    RecoveryPlan, UnreachableOwner, has_fresh_copies, lease_terms, plan_failover,
+    shared_volume_obstacle, tenure, volume_group,
 };
 use raptor_planner::services::lease::GrantorRecord;
 use raptor_planner::services::volumes::project_volume;
@@ -48,7 +48,7 @@ const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
 pub(crate) struct GrantedLeases {
     directory: PathBuf,
     /// The lease of each app and owner, or `None` until the files have been read.
-    leases: Mutex<Option<BTreeMap<StoreId, GrantedLease>>>,
+    leases: Mutex<Option<BTreeMap<RepositoryId, GrantedLease>>>,
     changed: Notify,
 }
 
@@ -71,11 +71,11 @@ impl GrantedLease {
 
 impl GrantedLeases {
     pub(crate) fn new(home: &Home) -> Self {
-        let directory = home.services_folder().join("granted-leases");
+        let directory = home.services_directory().join("granted-leases");
         Self { directory, leases: Mutex::default(), changed: Notify::new() }
     }
 
-    fn read(&self) -> BTreeMap<StoreId, GrantedLease> {
+    fn read(&self) -> BTreeMap<RepositoryId, GrantedLease> {
         let read = |file: fs::DirEntry| {
             let record = serde_json::from_slice(&fs::read(file.path()).ok()?).ok();
             let heard_at = file.metadata().and_then(|metadata| metadata.modified()).ok()?.into();
@@ -84,11 +84,11 @@ impl GrantedLeases {
         fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read).collect()
     }
 
-    async fn all(&self) -> BTreeMap<StoreId, GrantedLease> {
+    async fn all(&self) -> BTreeMap<RepositoryId, GrantedLease> {
         self.leases.lock().await.get_or_insert_with(|| self.read()).clone()
     }
 
-    async fn write(&self, id: &StoreId, record: GrantorRecord) -> Result<(), AgentError> {
+    async fn write(&self, id: &RepositoryId, record: GrantorRecord) -> Result<(), AgentError> {
         write_json(self.directory.join(id.to_string()), record).await
     }
 
@@ -96,7 +96,7 @@ impl GrantedLeases {
     /// the time since the last renewal. Returns `false` if there is no record, or if `change` returns `None`.
     async fn change(
         &self,
-        id: &StoreId,
+        id: &RepositoryId,
         change: impl FnOnce(GrantorRecord, Duration) -> Option<GrantorRecord>,
     ) -> Result<bool, AgentError> {
         let mut leases = self.leases.lock().await;
@@ -116,7 +116,7 @@ impl GrantedLeases {
     }
 
     /// Handles an owner's request to renew or release its lease, and returns the resulting state of the lease.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle_request(
         &self,
         agent: &VolumeContext,
         RequestLease { store: id, lease, action }: RequestLease,
@@ -141,7 +141,7 @@ impl GrantedLeases {
         let mut leases = self.leases.lock().await;
         let entry = leases.get_or_insert_with(|| self.read()).entry(id.clone());
         let known = entry.or_insert_with(|| GrantedLease::new(None, wall_clock()));
-        let Some(mut record) = GrantorRecord::after(known.record, lease, action) else {
+        let Some(mut record) = GrantorRecord::after_request(known.record, lease, action) else {
             return Ok(LeaseState::Revoked);
         };
         if lease.terms.tenure < tenure(app, id.owner) {
@@ -190,7 +190,7 @@ impl GrantedLeases {
     ) -> Result<(), AgentError> {
         let reject = |reason: &str| Err(AgentError::Conflict(reason.to_owned()));
         let apps = agent.cluster.apps();
-        let stores = agent.copies.stores.list(agent.cluster.me()).await?;
+        let repositories = agent.copies.repositories.list(agent.cluster.me()).await?;
         let found = apps
             .get(&id.app)
             .and_then(|record| Some((record, volume_group(&id.app, record, id.owner)?)));
@@ -199,7 +199,7 @@ impl GrantedLeases {
         };
 
         let silent_since = wall_clock().before(silence).max(known.heard_at);
-        if !is_fresh((record, &group), &stores, silent_since) {
+        if !has_fresh_copies((record, &group), &repositories, silent_since) {
             return reject(
                 "its standby had no recent copy of each volume when its owner became unreachable",
             );
@@ -219,14 +219,14 @@ impl GrantedLeases {
     pub(crate) async fn release(
         &self,
         agent: &VolumeContext,
-        id: &StoreId,
+        id: &RepositoryId,
     ) -> Result<(), AgentError> {
         let current = agent.cluster.apps().get(&id.app).map(|record| tenure(record, id.owner));
         let mut has_agreed = false;
         self.change(id, |record, _| {
             has_agreed =
                 record.state == LeaseState::Revoked && current == Some(record.lease.terms.tenure);
-            GrantorRecord::after(Some(record), record.lease, LeaseAction::Release)
+            GrantorRecord::after_request(Some(record), record.lease, LeaseAction::Release)
         })
         .await?;
 
@@ -236,7 +236,7 @@ impl GrantedLeases {
         Ok(())
     }
 
-    async fn forget(&self, id: &StoreId) {
+    async fn forget(&self, id: &RepositoryId) {
         let mut leases = self.leases.lock().await;
         // If the file cannot be removed, the next agent reads it and tries again.
         let _ = fs::remove_file(self.directory.join(id.to_string()));
@@ -245,7 +245,7 @@ impl GrantedLeases {
 }
 
 /// Reports why the data of `id` cannot fail over. `None` clears the error.
-fn set_failover_error(agent: &VolumeContext, id: &StoreId, error: Option<String>) {
+fn set_failover_error(agent: &VolumeContext, id: &RepositoryId, error: Option<String>) {
     agent.tasks.copies.send_if_modified(|report| match error {
         Some(error) => report.failover_errors.insert(id.clone(), error.clone()) != Some(error),
         None => report.failover_errors.remove(id).is_some(),
@@ -256,8 +256,8 @@ fn set_failover_error(agent: &VolumeContext, id: &StoreId, error: Option<String>
 pub(crate) struct OwnerWatchers {
     agent: VolumeContext,
     /// The owners that have a task in `watchers`.
-    running: BTreeSet<StoreId>,
-    watchers: JoinSet<StoreId>,
+    running: BTreeSet<RepositoryId>,
+    watchers: JoinSet<RepositoryId>,
 }
 
 impl OwnerWatchers {
@@ -288,7 +288,7 @@ impl Controller for OwnerWatchers {
                 .ownership
                 .grantors
                 .keys()
-                .map(|owner| StoreId { app: app.clone(), owner: *owner })
+                .map(|owner| RepositoryId { app: app.clone(), owner: *owner })
         });
         for id in named.chain(leases.keys().cloned()) {
             let record = leases.get(&id).and_then(|lease| lease.record);
@@ -314,7 +314,7 @@ impl Controller for OwnerWatchers {
 /// Returns whether the witness `me` has revoked the lease, but no failover has followed. Such a revocation must be
 /// taken back, even if the document no longer asks for failover.
 fn is_revocation_unfinished(
-    id: &StoreId,
+    id: &RepositoryId,
     app: &AppRecord,
     record: GrantorRecord,
     me: NodeId,
@@ -327,7 +327,7 @@ fn is_revocation_unfinished(
 
 /// Returns whether `me` is the witness of the owner in `id`, or still has a revocation to take back.
 fn decides_failover(
-    id: &StoreId,
+    id: &RepositoryId,
     app: &AppRecord,
     record: Option<GrantorRecord>,
     me: NodeId,
@@ -338,7 +338,7 @@ fn decides_failover(
 
 /// Watches the owner in `id`, and fails its data over if it stays unreachable. Returns `id` once this member no longer
 /// decides about that failover.
-async fn watch_owner(agent: VolumeContext, id: StoreId) -> StoreId {
+async fn watch_owner(agent: VolumeContext, id: RepositoryId) -> RepositoryId {
     let granted = &agent.copies.granted;
     let me = agent.cluster.me();
     let mut failures = 0;
@@ -401,14 +401,14 @@ fn silent_owner(
     seen: &FleetObservation,
     standby: NodeId,
     known: Option<GrantedLease>,
-) -> SilentOwner {
+) -> UnreachableOwner {
     let record =
         known.and_then(|known| known.record).filter(|record| record.state != LeaseState::Released);
     let standby = seen.members.get(&standby).filter(|member| member.status == Status::Alive);
-    SilentOwner {
+    UnreachableOwner {
         lease: record.map(|record| record.lease),
         silence: known.map(|known| known.granted_at.elapsed()).unwrap_or_default(),
-        standby_answers_for: standby.map(|member| member.status_for),
+        standby_reachable_for: standby.map(|member| member.status_for),
     }
 }
 
@@ -419,11 +419,15 @@ fn is_unreachable(seen: &FleetObservation, node: NodeId) -> bool {
 }
 
 /// Revokes `lease` on the standby and on this witness, and then recovers the owner's volumes on the standby.
-async fn fail_over(agent: &VolumeContext, id: &StoreId, lease: Lease) -> Result<(), AgentError> {
+async fn fail_over(
+    agent: &VolumeContext,
+    id: &RepositoryId,
+    lease: Lease,
+) -> Result<(), AgentError> {
     let reject = |reason: &str| AgentError::Conflict(reason.to_owned());
     let apps = agent.cluster.apps();
     let granted = &agent.copies.granted;
-    if let Some(obstacle) = shared_volume(&apps, &id.app, id.owner) {
+    if let Some(obstacle) = shared_volume_obstacle(&apps, &id.app, id.owner) {
         return Err(reject(&obstacle));
     }
 

@@ -12,10 +12,10 @@ use futures_util::FutureExt as _;
 use raptor_api::AgentError;
 use raptor_api::snapshots::RequestLease;
 use raptor_model::lease::{Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerms};
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::{AppRecord, AppRecords, Moment, NodeId, TaskPhase};
 use raptor_planner::services::copies::{
-    lease_terms, lost_volumes, may_fail_over, needs_lease, shared_volume, tenure,
+    lease_terms, lost_volumes, may_fail_over, needs_lease, shared_volume_obstacle, tenure,
 };
 use raptor_planner::services::lease::{HolderRecord, LeaseHolder};
 use raptor_runtime::RuntimeKind;
@@ -33,7 +33,7 @@ use crate::cluster::view::ClusterView;
 use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::tasks::gate::lease_path;
 use crate::tasks::known_task::KnownTask;
-use crate::tasks::task_spec::in_memory_folder;
+use crate::tasks::task_spec::in_memory_directory;
 use crate::volumes::restore::tasks_with;
 use crate::volumes::{VolumeContext, write_json};
 
@@ -114,8 +114,11 @@ fn read_record(agent: &VolumeContext, app: &str) -> HolderRecord {
 fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedHolder> {
     let load = || {
         let record = read_record(agent, app);
-        let file =
-            lease_file::open(&lease_path(&agent.home.services_folder(), agent.cluster.me(), app));
+        let file = lease_file::open(&lease_path(
+            &agent.home.services_directory(),
+            agent.cluster.me(),
+            app,
+        ));
         let holder = LeaseHolder::new(record, file.as_ref().map(lease_file::expiry));
         Arc::new(SharedHolder {
             holder: holder.into(),
@@ -194,7 +197,7 @@ impl LeaseKeepers {
 
     /// Returns the apps for which an earlier agent has left a lease on disk.
     fn inherited_leases(&self, apps: &AppRecords) -> BTreeSet<String> {
-        let path = lease_path(&self.agent.home.services_folder(), self.agent.cluster.me(), "");
+        let path = lease_path(&self.agent.home.services_directory(), self.agent.cluster.me(), "");
         let files = path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
         let app_of = |file: fs::DirEntry| {
             Some(file.path().to_str()?.strip_prefix(path.to_str()?)?.to_owned())
@@ -269,7 +272,7 @@ impl Keeper {
     fn new(agent: &VolumeContext, app: String) -> Self {
         Self {
             agent: agent.clone(),
-            path: lease_path(&agent.home.services_folder(), agent.cluster.me(), &app),
+            path: lease_path(&agent.home.services_directory(), agent.cluster.me(), &app),
             shared: shared_holder(agent, &app),
             app,
             stored: None,
@@ -314,7 +317,7 @@ impl Keeper {
                         self.granted_at.insert(grantor, uptime());
                     }
                     if let Some(state) = state {
-                        holder.take_answer(lease, requested_at, state);
+                        holder.apply_response(lease, requested_at, state);
                     }
                 }
             }
@@ -386,7 +389,7 @@ impl Keeper {
     /// Returns a message for the operator if failover would be unsafe, because the fence would leave a writer of the
     /// app's volumes running.
     fn obstacle(&self, apps: &AppRecords) -> Option<String> {
-        let shared = shared_volume(apps, &self.app, self.agent.cluster.me());
+        let shared = shared_volume_obstacle(apps, &self.app, self.agent.cluster.me());
         if shared.is_some() {
             return shared;
         }
@@ -449,7 +452,7 @@ impl Keeper {
     /// Writes `expiry` to the lease file unless it has passed, and starts a fence if the file has none.
     async fn update_fence(&self, expiry: Moment) -> io::Result<()> {
         if uptime() < expiry {
-            in_memory_folder(&self.agent.home.services_folder(), || {
+            in_memory_directory(&self.agent.home.services_directory(), || {
                 lease_file::write(&self.path, expiry)
             })?;
         }
@@ -475,10 +478,10 @@ impl Keeper {
         self.next_request_at = Instant::now() + interval;
 
         let Some((lease, action)) = request else { return };
-        let store = StoreId { app: self.app.clone(), owner: self.agent.cluster.me() };
+        let repository = RepositoryId { app: self.app.clone(), owner: self.agent.cluster.me() };
         for grantor in lease.terms.grantors.all() {
             let agent = self.agent.clone();
-            let request = RequestLease { store: store.clone(), lease, action };
+            let request = RequestLease { store: repository.clone(), lease, action };
             let requested_at = uptime();
             self.requests.spawn(async move {
                 let response = timeout(10 * interval, agent.api.call(grantor, &request)).await;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::ImageContent;
-use raptor_model::snapshot::{Snapshot, StoreReport};
+use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::{AppRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::{VolumeGroup, latest_copy, volume_groups};
 use raptor_snapshots::FileKind;
@@ -36,7 +36,7 @@ pub(crate) struct Catalog {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Mirror {
     /// The description of the repository. It lists only the snapshots whose files have all arrived.
-    pub(crate) report: StoreReport,
+    pub(crate) report: RepositoryReport,
     pub(crate) password: String,
     /// The size in bytes of each file, keyed by its kind and id.
     pub(crate) files: BTreeMap<FileKind, BTreeMap<String, u32>>,
@@ -55,11 +55,11 @@ pub(crate) struct MirrorFile {
 }
 
 impl Mirror {
-    /// Returns whether the repository `store` has lost data that this copy may still have. The repository must then be
+    /// Returns whether `repository` has lost data that this copy may still have. The repository must then be
     /// copied to a new directory.
-    pub(crate) fn is_better_than(&self, store: &StoreReport) -> bool {
+    pub(crate) fn is_better_than(&self, repository: &RepositoryReport) -> bool {
         let known = &self.report.snapshots;
-        let mut damaged = store.snapshots.iter().filter(|snapshot| snapshot.is_damaged);
+        let mut damaged = repository.snapshots.iter().filter(|snapshot| snapshot.is_damaged);
         !known.is_empty() && damaged.any(|new| known.iter().all(|old| old.id != new.id))
     }
 
@@ -118,13 +118,14 @@ pub(super) fn password_name(directory: &str) -> String {
 }
 
 impl Catalog {
-    fn reports(&self) -> impl Iterator<Item = &StoreReport> {
+    fn reports(&self) -> impl Iterator<Item = &RepositoryReport> {
         self.stores.values().map(|mirror| &mirror.report)
     }
 
-    /// Returns whether the target has a copy of the repository `store` from the same member.
-    pub(crate) fn has(&self, store: &StoreReport) -> bool {
-        self.reports().any(|report| report.id == store.id && report.holder == store.holder)
+    /// Returns whether the target has a copy of `repository` from the same member.
+    pub(crate) fn has(&self, repository: &RepositoryReport) -> bool {
+        self.reports()
+            .any(|report| report.id == repository.id && report.holder == repository.holder)
     }
 
     /// Chooses the repository from which the target gets `volume`, or returns `None` if no repository has it.
@@ -136,33 +137,33 @@ impl Catalog {
         group: &VolumeGroup,
         standbys: &BTreeSet<NodeId>,
         volume: &str,
-        stores: &'a [StoreReport],
-    ) -> Option<&'a StoreReport> {
+        repositories: &'a [RepositoryReport],
+    ) -> Option<&'a RepositoryReport> {
         let mut candidates = Vec::new();
-        for store in stores {
-            if store.id.app == group.app
-                && store.id.owner == group.owner
-                && let Some(copied_at) = newest_copy_time(store, volume)
+        for repository in repositories {
+            if repository.id.app == group.app
+                && repository.id.owner == group.owner
+                && let Some(copied_at) = newest_copy_time(repository, volume)
             {
-                candidates.push((store, copied_at));
+                candidates.push((repository, copied_at));
             }
         }
 
         let (newest, newest_at) = *candidates.iter().max_by_key(|(_, copied_at)| *copied_at)?;
-        let is_standby = |store: &StoreReport| standbys.contains(&store.holder);
+        let is_standby = |repository: &RepositoryReport| standbys.contains(&repository.holder);
         if !is_standby(newest) {
             return Some(newest);
         }
 
         let keeps_up = |copied_at| newest_at.since(copied_at) <= group.interval().saturating_mul(2);
-        let known = candidates.into_iter().find(|(store, copied_at)| {
-            is_standby(store) && keeps_up(*copied_at) && self.has(store)
+        let known = candidates.into_iter().find(|(repository, copied_at)| {
+            is_standby(repository) && keeps_up(*copied_at) && self.has(repository)
         });
-        Some(known.map_or(newest, |(store, _)| store))
+        Some(known.map_or(newest, |(repository, _)| repository))
     }
 
     /// Returns the latest snapshot of each volume with its repository, keyed by volume name. A snapshot may be damaged.
-    fn copies(&self, apps: &AppRecords) -> BTreeMap<String, (&StoreReport, &Snapshot)> {
+    fn copies(&self, apps: &AppRecords) -> BTreeMap<String, (&RepositoryReport, &Snapshot)> {
         let mut copies = BTreeMap::new();
         for (app, record) in apps {
             for volume in volume_groups(app, record).into_iter().flat_map(|group| group.volumes) {
@@ -176,11 +177,14 @@ impl Catalog {
 
     /// Returns the repository with each volume's latest snapshot and the time of its data, keyed by volume name. A
     /// volume whose latest snapshot is damaged is left out.
-    pub(crate) fn latest(&self, apps: &AppRecords) -> BTreeMap<String, (&StoreReport, Timestamp)> {
+    pub(crate) fn latest(
+        &self,
+        apps: &AppRecords,
+    ) -> BTreeMap<String, (&RepositoryReport, Timestamp)> {
         let mut latest = BTreeMap::new();
-        for (volume, (store, snapshot)) in self.copies(apps) {
+        for (volume, (repository, snapshot)) in self.copies(apps) {
             if !snapshot.is_damaged {
-                latest.insert(volume, (store, snapshot.current_at));
+                latest.insert(volume, (repository, snapshot.current_at));
             }
         }
         latest
@@ -191,8 +195,8 @@ impl Catalog {
     ///
     /// Returns the SHA-256 and size of each dropped file of a project directory or an image.
     pub(crate) fn expire(&mut self, apps: &AppRecords, now: Timestamp) -> Vec<(String, u64)> {
-        let needed: Vec<StoreReport> =
-            self.copies(apps).into_values().map(|(store, _)| store.clone()).collect();
+        let needed: Vec<RepositoryReport> =
+            self.copies(apps).into_values().map(|(repository, _)| repository.clone()).collect();
         let has_expired = |Mirror { report, seen_at, .. }: &Mirror| {
             now.since(*seen_at) > GRACE
                 && !needed.contains(report)
@@ -216,9 +220,9 @@ impl Catalog {
     }
 }
 
-/// Returns the time of the newest undamaged copy of the live data of `volume` in `store`.
-fn newest_copy_time(store: &StoreReport, volume: &str) -> Option<Timestamp> {
-    let live = store
+/// Returns the time of the newest undamaged copy of the live data of `volume` in `repository`.
+fn newest_copy_time(repository: &RepositoryReport, volume: &str) -> Option<Timestamp> {
+    let live = repository
         .snapshots
         .iter()
         .filter(|snapshot| snapshot.kind.is_of_live_data() && !snapshot.is_damaged);
@@ -230,7 +234,7 @@ fn newest_copy_time(store: &StoreReport, volume: &str) -> Option<Timestamp> {
 mod tests {
     use raptor_model::AppRecord;
     use raptor_model::identity::testing::key;
-    use raptor_model::snapshot::{SnapshotKind, SnapshotVolume, StoreId};
+    use raptor_model::snapshot::{RepositoryId, SnapshotKind, SnapshotVolume};
     use serde_json::json;
 
     use super::*;
@@ -253,15 +257,15 @@ mod tests {
         [("shop".to_owned(), AppRecord::read(&record.to_string()).into())].into()
     }
 
-    fn store(holder: u64, minute: u64, kind: SnapshotKind) -> StoreReport {
+    fn repository(holder: u64, minute: u64, kind: SnapshotKind) -> RepositoryReport {
         let volumes = [("shop_db".to_owned(), SnapshotVolume::default())].into();
         let snapshot = Snapshot { current_at: at(minute), kind, volumes, ..Snapshot::default() };
-        let id = StoreId { app: "shop".to_owned(), owner: node(1) };
-        StoreReport { id, holder: node(holder), snapshots: vec![snapshot], notice: None }
+        let id = RepositoryId { app: "shop".to_owned(), owner: node(1) };
+        RepositoryReport { id, holder: node(holder), snapshots: vec![snapshot], notice: None }
     }
 
-    fn catalog(stores: &[StoreReport]) -> Catalog {
-        let mirror = |(number, report): (usize, &StoreReport)| {
+    fn catalog(repositories: &[RepositoryReport]) -> Catalog {
+        let mirror = |(number, report): (usize, &RepositoryReport)| {
             let mirror = Mirror {
                 report: report.clone(),
                 password: String::new(),
@@ -271,21 +275,25 @@ mod tests {
             };
             (number.to_string(), mirror)
         };
-        Catalog { stores: stores.iter().enumerate().map(mirror).collect(), ..Catalog::default() }
+        Catalog {
+            stores: repositories.iter().enumerate().map(mirror).collect(),
+            ..Catalog::default()
+        }
     }
 
     #[test]
     fn target_stays_with_one_standby_until_that_falls_behind_or_is_replaced() {
         let group = volume_groups("shop", &apps()["shop"]).remove(0);
-        let scheduled = |holder, minute| store(holder, minute, SnapshotKind::Scheduled);
+        let scheduled = |holder, minute| repository(holder, minute, SnapshotKind::Scheduled);
         let known = catalog(&[scheduled(2, 0)]);
         for (minute, standbys, holder) in
             [(55, [2, 3], 2), (45, [2, 3], 3), (55, [3, 3], 3), (55, [2, 2], 3)]
         {
-            let stores = [scheduled(2, minute), scheduled(3, 60), store(4, 99, SnapshotKind::Fork)];
+            let repositories =
+                [scheduled(2, minute), scheduled(3, 60), repository(4, 99, SnapshotKind::Fork)];
             assert_eq!(
                 known
-                    .choose(&group, &standbys.map(node).into(), "shop_db", &stores)
+                    .choose(&group, &standbys.map(node).into(), "shop_db", &repositories)
                     .unwrap()
                     .holder,
                 node(holder)
@@ -295,16 +303,16 @@ mod tests {
 
     #[test]
     fn latest_copy_and_named_snapshots_outlast_the_week_also_if_damaged() {
-        let mut stores = [
-            store(2, 1, SnapshotKind::Scheduled),
-            store(3, 2, SnapshotKind::Manual),
-            store(4, 3, SnapshotKind::Scheduled),
+        let mut repositories = [
+            repository(2, 1, SnapshotKind::Scheduled),
+            repository(3, 2, SnapshotKind::Manual),
+            repository(4, 3, SnapshotKind::Scheduled),
         ];
-        for store in &mut stores {
-            store.snapshots[0].is_damaged = true;
+        for repository in &mut repositories {
+            repository.snapshots[0].is_damaged = true;
         }
         let left = |apps: &AppRecords, days: u64| {
-            let mut catalog = catalog(&stores);
+            let mut catalog = catalog(&repositories);
             catalog.expire(apps, at(days * 24 * 60));
             catalog.stores.into_keys().collect::<String>()
         };
@@ -317,7 +325,7 @@ mod tests {
             let ids = |ids: &str| ids.chars().map(|id| (id.to_string(), 0)).collect();
             let files = [(FileKind::Pack, ids(packs)), (FileKind::Index, ids(index))].into();
             let mirror =
-                catalog(&[store(2, 1, SnapshotKind::Manual)]).stores.pop_first().unwrap().1;
+                catalog(&[repository(2, 1, SnapshotKind::Manual)]).stores.pop_first().unwrap().1;
             Mirror { files, ..mirror }
         };
         let old = mirror("ab", "i");
@@ -343,11 +351,12 @@ mod tests {
     #[test]
     fn volume_comes_from_a_store_that_has_it() {
         let group = volume_groups("shop", &apps()["shop"]).remove(0);
-        let mut stores =
-            [store(2, 60, SnapshotKind::Scheduled), store(3, 1, SnapshotKind::Scheduled)];
-        stores[0].snapshots[0].volumes.clear();
+        let mut repositories =
+            [repository(2, 60, SnapshotKind::Scheduled), repository(3, 1, SnapshotKind::Scheduled)];
+        repositories[0].snapshots[0].volumes.clear();
 
-        let chosen = catalog(&stores[..1]).choose(&group, &[node(2)].into(), "shop_db", &stores);
+        let chosen =
+            catalog(&repositories[..1]).choose(&group, &[node(2)].into(), "shop_db", &repositories);
 
         assert_eq!(chosen.unwrap().holder, node(3));
     }

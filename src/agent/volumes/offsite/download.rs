@@ -4,8 +4,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{SnapshotList, VolumeRestore};
-use raptor_machines::config::ArtefactStore;
-use raptor_model::snapshot::StoreReport;
+use raptor_machines::config::ArtefactDirectory;
+use raptor_model::snapshot::RepositoryReport;
 use serde_json::{Value, json};
 
 use crate::backups::ancestors;
@@ -13,12 +13,12 @@ use crate::blobs::images::local_images;
 use crate::blobs::project_fetcher::{PackList, manifests};
 use crate::host::copier::{Answer, CopierHandler, CopierRequest};
 use crate::volumes::offsite::catalog::{Catalog, Mirror, file_name};
-use crate::volumes::offsite::folder::BackupFolder;
+use crate::volumes::offsite::directory::BackupDirectory;
 use crate::volumes::{VolumeContext, blocking, unavailable};
 
 /// The volume backups of one cluster at a backup target.
 struct Backup {
-    directory: BackupFolder,
+    directory: BackupDirectory,
     catalog: Catalog,
 }
 
@@ -29,7 +29,7 @@ async fn backups(agent: &VolumeContext, target: &str) -> Result<Vec<Backup>, Age
     let earlier = ancestors(&agent.cluster.export_document().await?);
     let mut found = Vec::new();
     for cluster in [own].into_iter().chain(earlier.into_keys()) {
-        let directory = BackupFolder::open(agent, target, cluster)?;
+        let directory = BackupDirectory::open(agent, target, cluster)?;
         if let Some(catalog) = directory.catalog().await? {
             found.push(Backup { directory, catalog });
         }
@@ -54,21 +54,21 @@ pub(crate) async fn list(agent: &VolumeContext, target: &str) -> Result<Snapshot
 }
 
 /// A repository at a backup target, from which a copier can read.
-pub(crate) struct BackedUpStore {
-    directory: BackupFolder,
+pub(crate) struct BackedUpRepository {
+    directory: BackupDirectory,
     /// The name of the repository's own directory inside `directory`.
     name: String,
     mirror: Mirror,
 }
 
-impl BackedUpStore {
+impl BackedUpRepository {
     /// Opens the repository at `target` that has the snapshot which `volume` names.
     pub(crate) async fn open(
         agent: &VolumeContext,
         target: &str,
         volume: &VolumeRestore,
     ) -> Result<Self, AgentError> {
-        let has_snapshot = |report: &StoreReport| {
+        let has_snapshot = |report: &RepositoryReport| {
             report.id.app == volume.store.app
                 && report.snapshots.iter().any(|snapshot| snapshot.id == volume.snapshot)
         };
@@ -89,7 +89,7 @@ impl BackedUpStore {
 }
 
 #[async_trait]
-impl CopierHandler for BackedUpStore {
+impl CopierHandler for BackedUpRepository {
     async fn answer(&mut self, call: CopierRequest, _: Bytes) -> Answer {
         match call {
             CopierRequest::List(kind) => {
@@ -99,7 +99,11 @@ impl CopierHandler for BackedUpStore {
             CopierRequest::Read(kind, id) => {
                 let name = file_name(&self.name, kind, &id).unwrap_or_default();
                 // The encryption proves that a file belongs to the repository, but not that it has the right name.
-                match self.directory.get(&name).await?.filter(|content| kind.is_whole(&id, content))
+                match self
+                    .directory
+                    .get(&name)
+                    .await?
+                    .filter(|content| kind.matches_hash(&id, content))
                 {
                     Some(content) => Ok((Value::Null, content.into())),
                     None => Err(AgentError::Unavailable(format!(
@@ -120,15 +124,15 @@ pub(crate) async fn fetch_app_files(
 ) -> Result<Vec<String>, AgentError> {
     let backups = backups(agent, target).await?;
     let apps = agent.cluster.apps();
-    let store = &agent.project_files;
+    let repository = &agent.project_files;
     let mut warnings = Vec::new();
 
     for manifest in manifests(&apps) {
         let project = async {
-            fetch(&backups, store, &manifest).await?;
-            let list = PackList::read(store, &manifest).await;
+            fetch(&backups, repository, &manifest).await?;
+            let list = PackList::read(repository, &manifest).await;
             for pack in list.map(|list| list.packs).unwrap_or_default().keys() {
-                fetch(&backups, store, pack).await?;
+                fetch(&backups, repository, pack).await?;
             }
             Ok::<_, AgentError>(())
         };
@@ -145,7 +149,7 @@ pub(crate) async fn fetch_app_files(
             let content = backups.iter().find_map(|backup| backup.catalog.images.get(&image));
             let content = content.ok_or_else(missing_at_target)?;
             for blob in content.blobs() {
-                fetch(&backups, images.store(), &blob.sha256).await?;
+                fetch(&backups, images.artefacts(), &blob.sha256).await?;
             }
             images.load(content).await
         };
@@ -163,9 +167,13 @@ fn missing_at_target() -> AgentError {
     AgentError::NotFound("the backup target does not have it".to_owned())
 }
 
-/// Downloads the file with the SHA-256 `digest` into `store`, unless it is there already.
-async fn fetch(backups: &[Backup], store: &ArtefactStore, digest: &str) -> Result<(), AgentError> {
-    if store.find(digest).is_some() {
+/// Downloads the file with the SHA-256 `digest` into `artefacts`, unless it is there already.
+async fn fetch(
+    backups: &[Backup],
+    artefacts: &ArtefactDirectory,
+    digest: &str,
+) -> Result<(), AgentError> {
+    if artefacts.find(digest).is_some() {
         return Ok(());
     }
 
@@ -175,7 +183,7 @@ async fn fetch(backups: &[Backup], store: &ArtefactStore, digest: &str) -> Resul
     });
     let (directory, size) = found.ok_or_else(missing_at_target)?;
 
-    let mut incoming = store.begin(digest).map_err(|error| unavailable(&error))?;
+    let mut incoming = artefacts.begin(digest).map_err(|error| unavailable(&error))?;
     for name in directory.pieces(digest, size) {
         let piece = directory.get_sealed(&name).await.inspect_err(|_| incoming.discard())?;
         let write =

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::snapshots::{ListOwnSnapshots, VolumesBackedUp};
-use raptor_machines::config::ArtefactStore;
-use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::ArtefactDirectory;
+use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::usable::of_document;
 use raptor_machines::recovery_key::recipients;
-use raptor_model::snapshot::StoreReport;
+use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{AppRecords, EventKind, Timestamp};
 use raptor_planner::services::copies::volume_groups;
 use raptor_snapshots::FileKind;
@@ -27,7 +27,7 @@ use crate::blobs::images::local_images;
 use crate::blobs::project_fetcher::{PackList, manifests};
 use crate::volumes::offsite::catalog::{Catalog, Mirror, MirrorFile, file_name, password_name};
 use crate::volumes::offsite::check_responsible;
-use crate::volumes::offsite::folder::{BackupFolder, PIECE_SIZE};
+use crate::volumes::offsite::directory::{BackupDirectory, PIECE_SIZE};
 use crate::volumes::recovery::list_all;
 use crate::volumes::session::Session;
 use crate::volumes::{VolumeContext, unavailable};
@@ -50,7 +50,7 @@ const KINDS: [FileKind; 5] =
 /// The state of one backup of all volumes to one target.
 struct Upload<'a> {
     agent: &'a VolumeContext,
-    directory: BackupFolder,
+    directory: BackupDirectory,
     catalog: Catalog,
     /// When this backup began.
     now: Timestamp,
@@ -68,7 +68,7 @@ pub(super) async fn all(
 ) -> Result<VolumesBackedUp, AgentError> {
     let seen = agent.cluster.observe().await?;
     let cluster = agent.cluster.id();
-    let directory = BackupFolder::open(agent, target, cluster)?;
+    let directory = BackupDirectory::open(agent, target, cluster)?;
     let mut upload = Upload {
         agent,
         catalog: directory.catalog().await?.unwrap_or_default(),
@@ -81,21 +81,22 @@ pub(super) async fn all(
 
     let apps = agent.cluster.apps();
     let mut list = list_all(agent).await?;
-    list.stores.retain(|store| !store.snapshots.is_empty());
+    list.stores.retain(|repository| !repository.snapshots.is_empty());
     let is_reachable =
         |node| seen.members.get(&node).is_some_and(|member| !list.silent.contains(&member.name));
-    let is_wanted = |store: &&StoreReport| {
-        upload.catalog.has(store) || store.snapshots.iter().any(|snapshot| !snapshot.kind.expires())
+    let is_wanted = |repository: &&RepositoryReport| {
+        upload.catalog.has(repository)
+            || repository.snapshots.iter().any(|snapshot| !snapshot.kind.expires())
     };
-    let mut stores: Vec<&StoreReport> = list.stores.iter().filter(is_wanted).collect();
+    let mut repositories: Vec<&RepositoryReport> = list.stores.iter().filter(is_wanted).collect();
     for group in apps.iter().flat_map(|(app, record)| volume_groups(app, record)) {
         let standbys =
             apps[&group.app].ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
         let mut lacks_volume = false;
         for volume in &group.volumes {
             match upload.catalog.choose(&group, &standbys, &volume.name, &list.stores) {
-                Some(chosen) if stores.contains(&chosen) => {}
-                Some(chosen) => stores.push(chosen),
+                Some(chosen) if repositories.contains(&chosen) => {}
+                Some(chosen) => repositories.push(chosen),
                 None => lacks_volume = true,
             }
         }
@@ -104,11 +105,11 @@ pub(super) async fn all(
         }
     }
 
-    for store in stores {
-        let mirrored = upload.mirror(store).await;
-        upload.record_error(&store.id.app, mirrored);
+    for repository in repositories {
+        let mirrored = upload.mirror(repository).await;
+        upload.record_error(&repository.id.app, mirrored);
     }
-    upload.check_other_stores(&apps).await?;
+    upload.check_other_repositories(&apps).await?;
 
     upload.check_files().await?;
     for manifest in manifests(&apps) {
@@ -141,7 +142,7 @@ fn sample<T>(all: &[T]) -> Option<&T> {
 
 /// Returns whether the target has the file with the right content. `config` is the SHA-256 of the repository's config.
 async fn is_intact(
-    directory: &BackupFolder,
+    directory: &BackupDirectory,
     config: &str,
     MirrorFile { kind, id, name }: &MirrorFile,
 ) -> Result<bool, AgentError> {
@@ -195,9 +196,12 @@ impl<'a> Upload<'a> {
         self.save().await
     }
 
-    async fn open_store(&self, store: &StoreReport) -> Result<Session<'a>, AgentError> {
-        let opening = Session::open(self.agent, store.holder, &store.id, false);
-        if self.agent.peers.table().is_trusted_author(store.id.owner) {
+    async fn open_repository(
+        &self,
+        repository: &RepositoryReport,
+    ) -> Result<Session<'a>, AgentError> {
+        let opening = Session::open(self.agent, repository.holder, &repository.id, false);
+        if self.agent.peers.table().is_trusted_author(repository.id.owner) {
             return opening.await;
         }
 
@@ -208,11 +212,16 @@ impl<'a> Upload<'a> {
     }
 
     /// Opens a repository, unless its key predates the recovery key. A thief may know such a key.
-    async fn open_with_current_key(&self, store: &StoreReport) -> Result<Session<'a>, AgentError> {
+    async fn open_with_current_key(
+        &self,
+        repository: &RepositoryReport,
+    ) -> Result<Session<'a>, AgentError> {
         let open = || async {
-            match self.open_store(store).await {
+            match self.open_repository(repository).await {
                 // This drops the session, which would keep the standby from replacing the key.
-                Ok(session) if !self.directory.accepts_password(&session.store.password) => None,
+                Ok(session) if !self.directory.accepts_password(&session.repository.password) => {
+                    None
+                }
                 opened => Some(opened),
             }
         };
@@ -224,24 +233,25 @@ impl<'a> Upload<'a> {
         Err(AgentError::Unavailable(reason.to_owned()))
     }
 
-    /// Brings the target's copy of the repository `store` up to date.
-    async fn mirror(&mut self, store: &StoreReport) -> Result<(), AgentError> {
+    /// Brings the target's copy of `repository` up to date.
+    async fn mirror(&mut self, repository: &RepositoryReport) -> Result<(), AgentError> {
         // Nothing is deleted from the repository while the session is open.
-        let session = self.open_with_current_key(store).await?;
-        // The snapshots are listed again, because `store` may be hours old by now.
-        let stores = self.agent.api.call_member(store.holder, &ListOwnSnapshots).await?;
-        let found =
-            stores.into_iter().find(|listed| listed.id == store.id && !listed.snapshots.is_empty());
-        let Some(store) = found else { return Ok(()) };
-        session.during(self.mirror_from(&session, store)).await
+        let session = self.open_with_current_key(repository).await?;
+        // The snapshots are listed again, because `repository` may be hours old by now.
+        let repositories = self.agent.api.call_member(repository.holder, &ListOwnSnapshots).await?;
+        let found = repositories
+            .into_iter()
+            .find(|listed| listed.id == repository.id && !listed.snapshots.is_empty());
+        let Some(repository) = found else { return Ok(()) };
+        session.during(self.mirror_from(&session, repository)).await
     }
 
     async fn mirror_from(
         &mut self,
         session: &Session<'_>,
-        mut report: StoreReport,
+        mut report: RepositoryReport,
     ) -> Result<(), AgentError> {
-        let password = &session.store.password;
+        let password = &session.repository.password;
         let directory = self.directory_for(&report, password);
         let mut files = BTreeMap::<FileKind, BTreeMap<String, u32>>::new();
         for kind in KINDS {
@@ -263,7 +273,7 @@ impl<'a> Upload<'a> {
             Mirror { report, password: password.clone(), files, config, seen_at: self.now };
         if !self.catalog.stores.contains_key(&directory) {
             self.put_password(&directory, password).await?;
-            let report = StoreReport { snapshots: Vec::new(), ..new.report.clone() };
+            let report = RepositoryReport { snapshots: Vec::new(), ..new.report.clone() };
             let empty = Mirror { report, files: BTreeMap::new(), ..new.clone() };
             self.catalog.stores.insert(directory.clone(), empty);
         }
@@ -292,12 +302,12 @@ impl<'a> Upload<'a> {
 
     /// Returns the name of the directory for a repository's copy. A repository that has lost data continues in a new
     /// directory, and the old directory stays until it expires.
-    fn directory_for(&self, store: &StoreReport, password: &str) -> String {
-        let subject = format!("{} {} {password}", store.id, store.holder);
-        let first = format!("{}-{}", store.id.app, self.directory.name_for(&subject));
+    fn directory_for(&self, repository: &RepositoryReport, password: &str) -> String {
+        let subject = format!("{} {} {password}", repository.id, repository.holder);
+        let first = format!("{}-{}", repository.id.app, self.directory.name_for(&subject));
         let last = self.catalog.stores.iter().rfind(|(name, _)| name.starts_with(&first));
         match last {
-            Some((_, old)) if old.is_better_than(store) => {
+            Some((_, old)) if old.is_better_than(repository) => {
                 format!("{first}-{}", self.now.compact())
             }
             Some((name, _)) => name.clone(),
@@ -334,7 +344,7 @@ impl<'a> Upload<'a> {
 
         let content = session.read(kind, id.to_owned()).await?;
         let name = match file_name(directory, kind, id) {
-            Some(name) if kind.is_whole(id, &content) => name,
+            Some(name) if kind.matches_hash(id, &content) => name,
             _ => {
                 let reason =
                     "a file of its standby is damaged; run `raptor volume check` to remove it";
@@ -392,13 +402,13 @@ impl<'a> Upload<'a> {
 
     /// Spot-checks the copies that have the latest snapshot of a volume, but that this backup has not updated, for
     /// example because their member is unreachable.
-    async fn check_other_stores(&mut self, apps: &AppRecords) -> Result<(), AgentError> {
+    async fn check_other_repositories(&mut self, apps: &AppRecords) -> Result<(), AgentError> {
         let latest = self.catalog.latest(apps);
-        let stores = self.catalog.stores.iter().filter(|(_, mirror)| {
+        let repositories = self.catalog.stores.iter().filter(|(_, mirror)| {
             mirror.seen_at != self.now
                 && latest.values().any(|(report, _)| **report == mirror.report)
         });
-        for directory in stores.map(|(directory, _)| directory.clone()).collect::<Vec<_>>() {
+        for directory in repositories.map(|(directory, _)| directory.clone()).collect::<Vec<_>>() {
             if !self.forget_lost_files(&directory).await? {
                 self.result.errors.push(format!("{directory} has lost files that no member has"));
             }
@@ -431,10 +441,11 @@ impl<'a> Upload<'a> {
     }
 
     async fn send_project(&mut self, manifest: &str) -> Result<(), AgentError> {
-        let store = &self.agent.project_files;
-        let list = PackList::read(store, manifest).await.map(|list| list.packs).unwrap_or_default();
+        let repository = &self.agent.project_files;
+        let list =
+            PackList::read(repository, manifest).await.map(|list| list.packs).unwrap_or_default();
         for digest in list.keys().map(String::as_str).chain([manifest]) {
-            self.send_file(store, digest).await?;
+            self.send_file(repository, digest).await?;
         }
         Ok(())
     }
@@ -451,7 +462,7 @@ impl<'a> Upload<'a> {
             images.gather(image, &known).await?
         };
         for blob in content.blobs() {
-            self.send_file(images.store(), &blob.sha256).await?;
+            self.send_file(images.artefacts(), &blob.sha256).await?;
         }
         self.catalog.images.insert(image.to_owned(), content);
         Ok(())
@@ -459,7 +470,11 @@ impl<'a> Upload<'a> {
 
     /// Uploads the file with the SHA-256 `digest` in encrypted pieces. If the target has the file already, only records
     /// that it is still needed.
-    async fn send_file(&mut self, store: &ArtefactStore, digest: &str) -> Result<(), AgentError> {
+    async fn send_file(
+        &mut self,
+        artefacts: &ArtefactDirectory,
+        digest: &str,
+    ) -> Result<(), AgentError> {
         if let Some((_, needed_at)) = self.catalog.files.get_mut(digest) {
             *needed_at = self.now;
             return Ok(());
@@ -467,8 +482,9 @@ impl<'a> Upload<'a> {
 
         let missing = || AgentError::NotFound("this member lacks one of its files".to_owned());
         let failed = |error: std::io::Error| unavailable(&error);
-        let mut file =
-            tokio::fs::File::open(store.find(digest).ok_or_else(missing)?).await.map_err(failed)?;
+        let mut file = tokio::fs::File::open(artefacts.find(digest).ok_or_else(missing)?)
+            .await
+            .map_err(failed)?;
         let size = file.metadata().await.map_err(failed)?.len();
         for name in self.directory.pieces(digest, size) {
             let mut piece = Vec::new();

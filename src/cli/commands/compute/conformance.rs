@@ -93,7 +93,7 @@ struct CheckRow {
 impl From<&CheckResult> for CheckRow {
     fn from(result: &CheckResult) -> Self {
         Self {
-            check: result.promise,
+            check: result.requirement,
             passed: result.fault.is_none(),
             problem: result.fault.as_ref().map(|fault| with_causes(fault)),
             took_ms: u64::try_from(result.took.as_millis()).unwrap_or(u64::MAX),
@@ -141,7 +141,7 @@ pub fn run<'a>(globals: &'a GlobalOptions, arguments: &ConformanceArguments) -> 
             log_in: Some(Box::new(|machine| log_in(home.clone(), machine))),
         };
         let results = conformance::run(&plugin, options, |result| {
-            globals.note(&format!("{}: {}", result.promise, verdict(result.fault.is_none())));
+            globals.note(&format!("{}: {}", result.requirement, verdict(result.fault.is_none())));
         })
         .await;
         let checks: Vec<CheckRow> = results.iter().map(CheckRow::from).collect();
@@ -186,7 +186,7 @@ fn open_plugin(
     }
     plugin_settings.plugin = Some(arguments.plugin.clone());
     plugin_settings.check().map_err(|error| to_error(&error))?;
-    let drivers_directory = Home::new(&globals.home).drivers_folder();
+    let drivers_directory = Home::new(&globals.home).drivers_directory();
     Ok(PluginDriver::new("test", plugin_settings, &drivers_directory, no_secrets()))
 }
 

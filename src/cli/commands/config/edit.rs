@@ -19,7 +19,7 @@ use crate::cli::output::print_message;
 pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult<'_> {
     let draft = EditableConfig::open(globals).await?;
     let parent = std::env::temp_dir();
-    let directory = input_file::private_folder(&parent)
+    let directory = input_file::private_directory(&parent)
         .map_err(|error| CommandError::file("create a directory in", &parent, &error))?;
     let file = directory.path().join("mutable_config.json");
     std::fs::write(&file, &draft.text)

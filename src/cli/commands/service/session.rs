@@ -14,7 +14,7 @@ use raptor_client::display::printable;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::journal::{AuditedCommand, program_name};
-use raptor_compose::{Reading, find_app, read, split_words};
+use raptor_compose::{Reading, find_app_name, read, split_words};
 use raptor_machines::ssh::shell::quote_all;
 use raptor_model::EventKind;
 use raptor_model::service::Replicas;
@@ -140,7 +140,7 @@ pub(super) async fn run(
     let (mut request, _files) = compose.open(globals, &[])?;
 
     // A service of the local project may not be deployed yet. Its dependencies are then deployed first.
-    let app = find_app(&request, &Project);
+    let app = find_app_name(&request, &Project);
     let mut in_project = app.and_then(|app| Some((session.target.service_of(&app)?, app)));
     if let Some((service, app)) = in_project.clone() {
         if is_deployed(
@@ -152,7 +152,7 @@ pub(super) async fn run(
         } else {
             request.services.push(service.clone());
             let reading = read(&request, &Project);
-            if reading.refusals.is_empty() && !reading.app.services.contains_key(&service) {
+            if reading.errors.is_empty() && !reading.app.services.contains_key(&service) {
                 in_project = None;
             } else if let Some(outcome) =
                 Box::pin(deploy_dependencies(globals, reading, service, interrupt)).await?

@@ -244,7 +244,7 @@ fn named_path_follows_no_link_inside_a_directory_of_tasks() {
         directories: [root.path().canonicalize().unwrap().join("srv")].into(),
         ..WriteAccess::default()
     };
-    fs::create_dir_all(Home::new(&home).services_folder()).unwrap();
+    fs::create_dir_all(Home::new(&home).services_directory()).unwrap();
     remember_access(&home, &access).unwrap();
     let links = LinkPolicy { member_home: Some(home) };
     let archive = forged(&[("file", EntryType::Regular, "")]);

@@ -232,7 +232,8 @@ async fn member_that_is_cut_off_is_not_used_if_another_answers() {
     contexts.save(home.path()).unwrap();
     let connection = open(&Session::new(home.path())).await.unwrap();
     assert_eq!(connection.endpoint, healthy);
-    let parted: Vec<&Endpoint> = connection.parted.iter().map(|other| &other.endpoint).collect();
+    let parted: Vec<&Endpoint> =
+        connection.other_members.iter().map(|other| &other.endpoint).collect();
     assert_eq!(parted, [&cut_off]);
     let contexts = Contexts::load(home.path()).unwrap();
     assert_eq!(contexts.contexts[&genesis.name].connections, [healthy, cut_off]);

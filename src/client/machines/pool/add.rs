@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::change::PlannedChange;
 use crate::configuration::trust;
-use crate::confirm::agrees;
+use crate::confirm::ask_yes_no;
 use crate::display::printable;
 use crate::error::{CommandError, ExitStatus};
 use crate::machines::inventory::{absolute_key_file, read_inventory};
@@ -261,7 +261,7 @@ async fn accepts_volumes(
     if !session.yes && !session.ui.can_confirm() {
         return Ok(false);
     }
-    agrees(session, &format!("use {name} anyway")).await
+    ask_yes_no(session, &format!("use {name} anyway")).await
 }
 
 fn explain(error: &PoolError) -> CommandError {

@@ -188,5 +188,8 @@ pub(crate) fn own_login(
     session: &Session,
     destination: SshDestination,
 ) -> Result<SshTarget, CommandError> {
-    Ok(configuration::loaded(session, None)?.config.ssh.target(destination, session.known_hosts()))
+    Ok(configuration::load_trusted(session, None)?
+        .config
+        .ssh
+        .target(destination, session.known_hosts()))
 }

@@ -9,7 +9,7 @@ use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::executor::batch::machine_jobs;
 use raptor_machines::executor::machine_records::{self, tombstones};
 use raptor_model::pool::{NO_WORKERS, POOL};
-use raptor_model::{CreationLease, MachineRecords, Name, NodeId, Plan, RequestId};
+use raptor_model::{CreationClaim, MachineRecords, Name, NodeId, Plan, RequestId};
 use raptor_planner::machines::spawn::{SpawnRequest, plan_spawn};
 use raptor_store::document::{MACHINES, RETIRED};
 use raptor_sys::clock::wall_clock;
@@ -66,7 +66,7 @@ pub async fn plan<'g>(
 ) -> Result<MachineChange<'g>, CommandError> {
     let client = check(known, request)?.clone();
     let creators = assign_hosts(&Pool::read(session, &client).await?, request.count).await?;
-    let plan = plan_spawn(request, &known.world, &mut creators.keys().copied())
+    let plan = plan_spawn(request, &known.state, &mut creators.keys().copied())
         .map_err(|error| user(&error))?;
     let timeout = Duration::from_millis(known.config.fleet.node_startup_timeout_ms);
 
@@ -124,7 +124,7 @@ async fn write_requests(
     for mut job in machine_jobs(plan, &MachineRecords::new(), now) {
         let lifecycle = &mut job.record.lifecycle;
         lifecycle.lease =
-            Some(CreationLease { holder: creators[&job.request_id], at: now, attempt: 0 });
+            Some(CreationClaim { holder: creators[&job.request_id], at: now, attempt: 0 });
         lifecycle.driver_scope = Some(POOL.to_owned());
 
         changes.push(fields::machine(job.request_id).set(&job.record));
@@ -181,7 +181,7 @@ async fn wait_for_join(
             return Ok(Some(tombstone.reason));
         }
         if let Some(record) = machine_records::machines(&document).get(&request_id) {
-            if let Some(mark) = record.lifecycle.ending() {
+            if let Some(mark) = record.lifecycle.pending_removal() {
                 return Ok(Some(mark.reason.clone()));
             }
             if record.node.is_some() && record.lifecycle.lease.is_none() {

@@ -575,14 +575,14 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::sync::Arc;
 
-    use raptor_store::secrets::VaultError;
+    use raptor_store::secrets::SecretReadError;
 
     use super::*;
 
     fn environment(variable: Option<&'static str>) -> TokenSources {
         let secrets: SecretLookup = Arc::new(|name| match name {
             "token" => Ok(Zeroizing::new("from-secret\n".to_owned())),
-            _ => Err(VaultError::Unknown.into()),
+            _ => Err(SecretReadError::Unknown.into()),
         });
         let lookup = move |name: &str| if name == "T" { variable.map(str::to_owned) } else { None };
         TokenSources::new(lookup, secrets)

@@ -33,6 +33,6 @@ pub(crate) async fn assert_conforms(compute: &dyn Driver, create_time: Duration)
     let options =
         ConformanceOptions { create_time: Some(create_time), ..ConformanceOptions::default() };
     for result in run(compute, options, |_| {}).await {
-        assert!(result.fault.is_none(), "{}: {:?}", result.promise, result.fault);
+        assert!(result.fault.is_none(), "{}: {:?}", result.requirement, result.fault);
     }
 }

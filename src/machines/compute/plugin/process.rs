@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{env, io};
 
 use raptor_sys::files::sha256;
-use raptor_sys::process::{GroupLeader, keep_end, last_lines};
+use raptor_sys::process::{GroupLeader, last_lines, read_tail};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
@@ -156,7 +156,7 @@ impl PluginCall<'_> {
         };
         let read_output =
             read_until_exit(has_exited.clone(), self.read_output(output, reply_reader));
-        let log = async { keep_end(errors, log).await.map_err(ProtocolError::Io) };
+        let log = async { read_tail(errors, log).await.map_err(ProtocolError::Io) };
         let log = read_until_exit(has_exited, log);
         let wait = async {
             let status = group.wait().await.map_err(ProtocolError::Io);
@@ -238,7 +238,7 @@ pub struct FoundPlugin {
 
 /// Returns the directories to search for plug-ins, in order: `configured`, `home_plugins`, and the absolute
 /// directories in `PATH`.
-pub fn plugin_folders(configured: Option<&Path>, home_plugins: &Path) -> Vec<PathBuf> {
+pub fn plugin_directories(configured: Option<&Path>, home_plugins: &Path) -> Vec<PathBuf> {
     search_path(configured, home_plugins, env::var_os("PATH").as_deref())
 }
 
@@ -251,27 +251,28 @@ fn search_path(
     // Relative directories are not safe, because they depend on the working directory.
     let path = path.into_iter().filter(|directory| directory.is_absolute());
     let first = configured.into_iter().chain([home_plugins]).map(Path::to_owned);
-    let mut folders: Vec<PathBuf> = Vec::new();
+    let mut directories: Vec<PathBuf> = Vec::new();
     for directory in first.chain(path) {
-        if !folders.contains(&directory) {
-            folders.push(directory);
+        if !directories.contains(&directory) {
+            directories.push(directory);
         }
     }
-    folders
+    directories
 }
 
 /// Returns the path of the plug-in `name` in the first of `folders` that contains it.
-pub(super) fn find(name: &str, folders: &[PathBuf]) -> Result<PathBuf, PluginCause> {
+pub(super) fn find(name: &str, directories: &[PathBuf]) -> Result<PathBuf, PluginCause> {
     let file = format!("{PREFIX}{name}");
-    let mut candidates = folders.iter().map(|directory| directory.join(&file));
-    let missing = || PluginCause::Missing { name: name.to_owned(), folders: folders.to_vec() };
+    let mut candidates = directories.iter().map(|directory| directory.join(&file));
+    let missing =
+        || PluginCause::Missing { name: name.to_owned(), directories: directories.to_vec() };
     candidates.find(|candidate| candidate.is_file()).ok_or_else(missing)
 }
 
 /// Returns all plug-ins in `folders`, sorted by name. If a name occurs twice, the earlier directory wins.
-pub fn find_all(folders: &[PathBuf]) -> Vec<FoundPlugin> {
+pub fn find_all(directories: &[PathBuf]) -> Vec<FoundPlugin> {
     let mut found: Vec<FoundPlugin> = Vec::new();
-    for directory in folders {
+    for directory in directories {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let file = entry.file_name();
             let name = file.to_str().and_then(|file| file.strip_prefix(PREFIX));
@@ -338,17 +339,17 @@ mod tests {
             ["given", "own", "path"].map(|name| root.path().join(name));
         let in_path = [program(&path, "a", 0o755), program(&path, "b", 0o755)];
         let in_own = program(&home_plugins, "a", 0o755);
-        let folders = search_path(Some(&given), &home_plugins, Some(OsStr::new("rel")));
-        assert_eq!(folders, [given.clone(), home_plugins.clone()]);
-        let folders = search_path(Some(&given), &home_plugins, Some(path.as_os_str()));
-        assert_eq!(find("a", &folders).unwrap(), in_own);
-        assert_eq!(find("b", &folders).unwrap(), in_path[1]);
+        let directories = search_path(Some(&given), &home_plugins, Some(OsStr::new("rel")));
+        assert_eq!(directories, [given.clone(), home_plugins.clone()]);
+        let directories = search_path(Some(&given), &home_plugins, Some(path.as_os_str()));
+        assert_eq!(find("a", &directories).unwrap(), in_own);
+        assert_eq!(find("b", &directories).unwrap(), in_path[1]);
         let in_given = program(&given, "a", 0o755);
-        assert_eq!(find("a", &folders).unwrap(), in_given);
+        assert_eq!(find("a", &directories).unwrap(), in_given);
         program(&home_plugins, "-x", 0o755);
-        let found = find_all(&folders).into_iter().map(|found| found.path).collect::<Vec<_>>();
+        let found = find_all(&directories).into_iter().map(|found| found.path).collect::<Vec<_>>();
         assert_eq!(found, [in_given, in_path[1].clone()]);
-        let error = find("c", &folders).unwrap_err().to_string();
+        let error = find("c", &directories).unwrap_err().to_string();
         assert!(error.starts_with("cannot find the executable raptor-driver-c in /"), "{error}");
     }
 

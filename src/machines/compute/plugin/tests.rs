@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
-use raptor_store::secrets::VaultError;
+use raptor_store::secrets::SecretReadError;
 use raptor_sys::error::SystemError;
 use raptor_sys::testing::write_script;
 use serde_json::json;
@@ -132,7 +132,7 @@ async fn plugin_of_a_compute_type_receives_cluster_secrets() {
     });
     let secrets: SecretLookup = Arc::new(|name| match name {
         "lab" => Ok(Zeroizing::new("hunter2".to_owned())),
-        _ => Err(VaultError::Unknown.into()),
+        _ => Err(SecretReadError::Unknown.into()),
     });
     let open = |secrets| open_with("mine", &settings, &fixture.path("machines"), secrets).unwrap();
     let found = open(secrets).find(RequestId::from_bytes([7; 10])).await.unwrap();
@@ -352,7 +352,7 @@ fn plugin_settings_can_refer_to_a_cluster_secret() {
     let settings = settings(json!({"secrets": {"token": "secret:lab"}}));
     let sealed: SecretLookup = Arc::new(|name| match name {
         "lab" => Ok(Zeroizing::new("hunter2".to_owned())),
-        _ => Err(VaultError::Unknown.into()),
+        _ => Err(SecretReadError::Unknown.into()),
     });
     let secrets = settings.read_secrets(&sealed).ok().unwrap();
     assert_eq!(secrets.reveal(), [("token", "hunter2")].into());

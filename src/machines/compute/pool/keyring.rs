@@ -100,7 +100,7 @@ impl Keyring {
         let randomness = Zeroizing::new(clock::random()?);
         let mut value = seal(&text, full_members(document), &recovery, wall_clock(), &randomness)?;
         value.public = Some(self.public_key());
-        let values = [(clock::value_id()?, value)].into();
+        let values = [(clock::random_id()?, value)].into();
         let record = SecretRecord {
             owner: SecretOwner::Members,
             note: NOTE.to_owned(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::data_note::DataNote;
+use raptor_model::data_note::DataMarker;
 use raptor_model::shell::quote;
 use raptor_model::{ClusterId, Name, RequestId};
 
@@ -12,7 +12,7 @@ use crate::compute::docker::CLUSTER_LABEL;
 use crate::compute::pool::PoolError;
 use crate::compute::pool::keyring::COMMENT_PREFIX;
 use crate::config::Home;
-use crate::executor::destroy::{UNINSTALL_TIMEOUT, is_of_another};
+use crate::executor::destroy::{UNINSTALL_TIMEOUT, belongs_to_another_cluster};
 use crate::provision::install::uninstall_script;
 use crate::ssh::shell::quote_all;
 use crate::ssh::{Host, HostError, InstallPaths, OpenSshHost, Script, SshTarget};
@@ -54,7 +54,7 @@ pub struct Inspection {
     /// The claim on the host, or `None` if no cluster has claimed it.
     pub claim: Option<Claim>,
     /// The data notes of the member on the host, if the host is claimed.
-    pub notes: Vec<DataNote>,
+    pub notes: Vec<DataMarker>,
     /// Whether raptor is installed although the host has no claim.
     pub is_installed: bool,
     /// The names of the volumes on an unclaimed host, except those that an operator has accepted.
@@ -68,7 +68,7 @@ impl Inspection {
         for line in output.lines() {
             match line.split_once(' ').unwrap_or((line, "")) {
                 ("@claim", claim) => inspection.claim = Some(Claim::parse(claim)?),
-                ("@note", name) => inspection.notes.push(DataNote::from_file_name(name)),
+                ("@note", name) => inspection.notes.push(DataMarker::from_file_name(name)),
                 ("@installed", _) => inspection.is_installed = true,
                 ("@volume", name) => inspection.leftover_volumes.push(name.to_owned()),
                 ("@end", _) => return Some(inspection),
@@ -162,11 +162,12 @@ impl SpareSession {
     /// Uninstalls raptor and removes `claim`, if the host still has that claim. Volumes and snapshots are kept.
     pub(super) async fn release(&self, claim: &Claim) -> Result<(), PoolError> {
         // The host's owner may have added it to another cluster meanwhile.
-        let uninstall = if is_of_another(&self.host, claim.cluster, self.needs_sudo).await {
-            String::new()
-        } else {
-            uninstall_script(&InstallPaths::default(), &BTreeSet::new())
-        };
+        let uninstall =
+            if belongs_to_another_cluster(&self.host, claim.cluster, self.needs_sudo).await {
+                String::new()
+            } else {
+                uninstall_script(&InstallPaths::default(), &BTreeSet::new())
+            };
         let guests = format!("label={CLUSTER_LABEL}={}", claim.cluster);
         let command = format!("release {}", quote_all(&[claim.to_string(), guests, uninstall]));
         self.call("releasing it", &command, UNINSTALL_TIMEOUT).await.map(drop)
@@ -189,7 +190,7 @@ impl SpareSession {
             "home={}\nmachine_file={}\nnotes={}\n{}\n{command}\nreport\n",
             home.root().display(),
             home.machine_file().display(),
-            home.data_notes_folder().display(),
+            home.data_notes_directory().display(),
             include_str!("host.sh")
         );
 

@@ -11,7 +11,7 @@ use std::{fs, io};
 use raptor_model::{Machine, MachineAccess, MachineSpec, RequestId, SshDestination};
 use raptor_sys::error::SystemError;
 use raptor_sys::file_lock::FileLock;
-use raptor_sys::files::{create_folder, sync_folder, write_atomic};
+use raptor_sys::files::{create_directory, sync_directory, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -99,7 +99,7 @@ impl Project {
         remove_leftovers(root)?;
         let directory = root.join(spec.request_id.to_string());
         let staging = root.join(format!("{STAGING_PREFIX}{}", spec.request_id));
-        create_folder(&staging)?;
+        create_directory(&staging)?;
         let data = serde_json::to_vec_pretty(definition).map_err(|source| {
             ComputeCause::System(SystemError::UnreadableOutput {
                 command: DATA_FILE.to_owned(),
@@ -114,7 +114,7 @@ impl Project {
         record.write(&staging)?;
         fs::rename(&staging, &directory)
             .map_err(|source| ComputeCause::io("create", &directory, source))?;
-        sync_folder(root)?;
+        sync_directory(root)?;
         Ok(Self { record, directory })
     }
 
@@ -245,7 +245,7 @@ pub(super) fn lacks_box(name: &str) -> bool {
 /// the user's Vagrant directory, except the Vagrantfile.
 pub(super) fn prepare_home(root: &Path, users: &Path) -> Result<PathBuf, ComputeCause> {
     let directory = root.join(VAGRANT_HOME_NAME);
-    create_folder(&directory)?;
+    create_directory(&directory)?;
     for name in SHARED {
         let path = users.join(name);
         fs::create_dir_all(&path).map_err(|source| ComputeCause::io("create", &path, source))?;

@@ -173,7 +173,7 @@ fn example_configuration_is_valid_and_shows_every_key() {
     assert_eq!(loaded.layers.value_raw(LayerName::File), raw);
     // The configuration must survive a round trip through JSON.
     let written = serde_json::to_value(&loaded.config).unwrap();
-    let again: Config = serde_json::from_value(strip(&written)).unwrap();
+    let again: Config = serde_json::from_value(without_comments_and_nulls(&written)).unwrap();
     assert_eq!(again, loaded.config);
     // The example shows every key of the schema.
     let defaults = serde_json::to_value(Config::default()).unwrap();
@@ -211,7 +211,7 @@ fn compute_type_examples_in_the_documentation_are_valid() {
     // Creates the plug-in exactly as the page describes it.
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    let manifest = home.modules_folder().join("compute_types/helsinki/module.toml");
+    let manifest = home.modules_directory().join("compute_types/helsinki/module.toml");
     std::fs::create_dir_all(manifest.parent().unwrap()).unwrap();
     std::fs::write(&manifest, code_blocks(page, "toml").next().unwrap()).unwrap();
     let installed = load(&home, None, None).unwrap().config;
@@ -301,7 +301,7 @@ fn origin_of_a_value_is_the_highest_layer_that_sets_it() {
 #[test]
 fn comments_and_nulls_are_removed_at_every_level() {
     let value = json!({"_comment": "x", "a": {"_comment_2": 1, "b": null, "c": [null]}});
-    assert_eq!(strip(&value), json!({"a": {"c": [null]}}));
+    assert_eq!(without_comments_and_nulls(&value), json!({"a": {"c": [null]}}));
 }
 
 /// Generates random JSON values, which contain nulls only if `nulls` is true.
@@ -353,7 +353,7 @@ proptest! {
 
     #[test]
     fn merged_layers_contain_no_nulls(a in object(false), b in object(true)) {
-        prop_assert_eq!(strip(&merged(&a, &b)), merged(&a, &b));
+        prop_assert_eq!(without_comments_and_nulls(&merged(&a, &b)), merged(&a, &b));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Tests loading, validating, ordering and packing modules.
 
-use raptor_sys::files::{create_folder, write_atomic};
+use raptor_sys::files::{create_directory, write_atomic};
 
 use super::*;
 use crate::config::load::merge;
@@ -11,8 +11,8 @@ fn home_with(files: &[(&str, &str)]) -> (tempfile::TempDir, Home) {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     for (name, content) in files {
-        let path = home.modules_folder().join(name);
-        create_folder(path.parent().unwrap()).unwrap();
+        let path = home.modules_directory().join(name);
+        create_directory(path.parent().unwrap()).unwrap();
         write_atomic(&path, content.as_bytes()).unwrap();
     }
     (directory, home)
@@ -182,8 +182,8 @@ fn order(requires: &[(&str, &str)], wanted: &[&str]) -> Result<Vec<String>, Stri
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     for (name, required) in requires {
-        let path = home.modules_folder().join("provisioning").join(name).join("module.toml");
-        create_folder(path.parent().unwrap()).unwrap();
+        let path = home.modules_directory().join("provisioning").join(name).join("module.toml");
+        create_directory(path.parent().unwrap()).unwrap();
         let text = format!("kind = \"provisioning\"\nname = \"{name}\"\nrequires = [{required}]");
         write_atomic(&path, text.as_bytes()).unwrap();
     }

@@ -119,7 +119,7 @@ impl World {
         change.apply(&mut after).ok()?;
         let known = self.load(before).problems;
         let found = self.load(&after).problems;
-        if added((before, &known), (&after, found)).is_empty() { Some(after) } else { None }
+        if new_problems((before, &known), (&after, found)).is_empty() { Some(after) } else { None }
     }
 
     /// Writes the changes with the indices `picks` to `document` as the member `author`, skipping rejected changes.

@@ -156,7 +156,7 @@ async fn remove_with(
         modules: Modules::default(),
         secrets: compute::no_secrets(),
         settings: ExecutorSettings {
-            concurrent: 3,
+            max_parallel: 3,
             identity_file: None,
             sudo: crate::ssh::SudoAuth::default(),
             force,
@@ -175,15 +175,16 @@ async fn remove_with(
         plan: &plan,
         known: &MachineRecords::new(),
         cluster: ClusterId::derive(1, &"default".parse().unwrap()),
-        executor: Some(node(1)),
+        connected_member: Some(node(1)),
         ends_cluster,
         has_rules,
         uninstalls: true,
         spares_owners: false,
         own: None,
-        redundant_stores: BTreeMap::new(),
+        redundant_repositories: BTreeMap::new(),
     };
-    let outcomes = executor.destroy_all(&context, Some(ApiClient::over(cluster.clone()))).await;
+    let outcomes =
+        executor.destroy_all(&context, Some(ApiClient::with_transport(cluster.clone()))).await;
     let failed = outcomes.into_iter().filter(|outcome| outcome.failure.is_some());
     let evicted = cluster.evicted.lock().unwrap().len();
     (failed.map(|outcome| outcome.machine).collect(), evicted)

@@ -79,7 +79,7 @@ impl FakeMachine {
             is_root: true,
             is_new: false,
             modules: vec![ModuleInput { name: "test".to_owned(), ..ModuleInput::default() }],
-            join: Some(AgentSpec { program, init, health_timeout: HEALTH_TIMEOUT_DEFAULT }),
+            join: Some(AgentSpec { binary: program, init, health_timeout: HEALTH_TIMEOUT_DEFAULT }),
         }
     }
 

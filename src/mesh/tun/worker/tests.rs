@@ -100,7 +100,7 @@ impl World {
         let endpoint = network.local_addr().unwrap();
         let transport = PlainTransport { endpoint, is_second: Arc::clone(&is_second) };
         let device = DeviceFile::of(device);
-        let data = own.leave_receiving().unwrap();
+        let data = own.hand_over_receiving().unwrap();
         let clock = Arc::new(|| Moment::START);
         let worker = TunWorker::start(Arc::new(transport), device, data, OWN, clock).unwrap();
         let sent = 0;

@@ -1,7 +1,7 @@
 //! Builds the writes to the document that record the fleet's actions.
 
 use raptor_model::{
-    CreationLease, Labels, Lifecycle, MachineRecord, Name, PlanAction, RemovalMark, RequestId,
+    CreationClaim, Labels, Lifecycle, MachineRecord, Name, PlanAction, RemovalMark, RequestId,
     Role, Timestamp,
 };
 use serde_json::{Value, json};
@@ -64,7 +64,7 @@ impl DocumentEdit {
             lifecycle: Lifecycle {
                 rule: Some(request.rule.clone()),
                 stand_in: request.stand_in,
-                lease: Some(CreationLease { holder: request.holder, at: now, attempt: 0 }),
+                lease: Some(CreationClaim { holder: request.holder, at: now, attempt: 0 }),
                 driver_scope: Some(request.scope.clone()),
                 expires_at: request.expires_at,
                 ..Lifecycle::default()
@@ -98,16 +98,16 @@ impl ChangeSet {
         let now = view.now;
         Some(match action {
             FleetAction::RenewLease { request_id, name } => {
-                let lease = view.machines.get(request_id)?.lifecycle.lease.as_ref()?;
+                let claim = view.machines.get(request_id)?.lifecycle.lease.as_ref()?;
                 write_claim(
                     *request_id,
-                    &CreationLease { at: now, ..lease.clone() },
+                    &CreationClaim { at: now, ..claim.clone() },
                     format!("still creating {name}"),
                 )
             }
             FleetAction::AcquireLease { request_id, name, attempt } => {
-                let lease = CreationLease { holder: view.me, at: now, attempt: *attempt };
-                write_claim(*request_id, &lease, format!("take over the creation of {name}"))
+                let claim = CreationClaim { holder: view.me, at: now, attempt: *attempt };
+                write_claim(*request_id, &claim, format!("take over the creation of {name}"))
             }
             FleetAction::ReleaseLease { request_id, name } => Self::release(*request_id, name),
             FleetAction::RecordPowerState { request_id, name, stopped } => {
@@ -121,7 +121,7 @@ impl ChangeSet {
                 Self::single(format!("{name} expires at {expires_at}"), edit)
             }
             FleetAction::MarkForRemoval { request_id, name, failed } => {
-                Self::retire(*request_id, name, reason, *failed, now)
+                Self::mark_for_removal(*request_id, name, reason, *failed, now)
             }
             FleetAction::CancelRemoval { request_id, name } => {
                 let edit = DocumentEdit::machine(*request_id, &["removal"], None);
@@ -154,7 +154,7 @@ impl ChangeSet {
     }
 
     /// Returns the change that marks a machine for removal. `failed` says that its creation has failed.
-    pub fn retire(
+    pub fn mark_for_removal(
         request_id: RequestId,
         name: &Name,
         reason: &str,
@@ -197,8 +197,8 @@ impl ChangeSet {
     }
 }
 
-fn write_claim(request_id: RequestId, lease: &CreationLease, note: String) -> ChangeSet {
-    ChangeSet::single(note, DocumentEdit::machine(request_id, &["lease"], Some(json!(lease))))
+fn write_claim(request_id: RequestId, claim: &CreationClaim, note: String) -> ChangeSet {
+    ChangeSet::single(note, DocumentEdit::machine(request_id, &["lease"], Some(json!(claim))))
 }
 
 /// Returns the change that adds a record for an orphan: a machine that a driver lists and the document lacks. This
@@ -222,7 +222,7 @@ fn adopt(
         access: None,
         node: None,
         lifecycle: Lifecycle {
-            lease: Some(CreationLease { holder: view.me, at: view.now, attempt: 0 }),
+            lease: Some(CreationClaim { holder: view.me, at: view.now, attempt: 0 }),
             driver_scope: Some(scope),
             ..Lifecycle::default()
         },

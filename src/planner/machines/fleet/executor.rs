@@ -416,7 +416,7 @@ impl MachineOperation {
         let record = view.machines.get(&request_id);
         let node = record.and_then(|record| record.node);
         let node = node.filter(|node| view.members.contains_key(node));
-        let mark = record.and_then(|record| record.lifecycle.ending());
+        let mark = record.and_then(|record| record.lifecycle.pending_removal());
         let failed = mark.is_some_and(|mark| mark.failed);
         Self {
             stage: if node.is_some() {
@@ -514,8 +514,8 @@ impl MachineOperation {
     ) -> Option<FleetStep> {
         if matches!(self.stage, OperationStage::Creating | OperationStage::Joining) {
             let record = view.machines.get(&request_id);
-            let lease = record.and_then(|record| record.lifecycle.lease.as_ref());
-            if lease.is_some_and(|lease| lease.holder != view.me) {
+            let claim = record.and_then(|record| record.lifecycle.lease.as_ref());
+            if claim.is_some_and(|claim| claim.holder != view.me) {
                 // Another member has claimed the machine.
                 return None;
             }
@@ -602,7 +602,13 @@ impl MachineOperation {
             }
             (OperationStage::Marking, Some(record)) => {
                 let Removal { reason, failed } = self.removal.as_ref()?;
-                FleetStep::Write(ChangeSet::retire(request_id, &record.name, reason, *failed, now))
+                FleetStep::Write(ChangeSet::mark_for_removal(
+                    request_id,
+                    &record.name,
+                    reason,
+                    *failed,
+                    now,
+                ))
             }
             (OperationStage::CheckingDisk, _) | (_, None) => return None,
         })
@@ -639,7 +645,7 @@ fn disk_check(view: &FleetView, request_id: RequestId) -> Option<DiskCheck> {
 /// of the machine.
 fn is_unknown_to_unreachable_members(view: &FleetView, record: &MachineRecord) -> bool {
     let lifecycle = &record.lifecycle;
-    let is_first_attempt = lifecycle.lease.as_ref().is_some_and(|lease| lease.attempt == 0);
+    let is_first_attempt = lifecycle.lease.as_ref().is_some_and(|claim| claim.attempt == 0);
     if !is_first_attempt || lifecycle.rule.is_none() || lifecycle.may_have_unknown_data {
         return false;
     }

@@ -310,7 +310,7 @@ impl RuleState {
     }
 
     /// Returns whether the number of members is between the rule's minimum and maximum.
-    pub fn holds(&self) -> bool {
+    pub fn is_satisfied(&self) -> bool {
         self.alive >= self.min && self.surplus() == 0
     }
 
@@ -376,7 +376,7 @@ impl FleetPlan {
     }
 
     /// Returns whether the plan has nothing to do, now or soon.
-    pub fn is_calm(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.actions.is_empty()
             && self.waits.iter().all(|wait| wait.why == BlockReason::NotExpiring)
     }

@@ -147,7 +147,7 @@ fn is_draining(
     }
 
     machine.is_stand_in()
-        && view.serving.contains(&node)
+        && view.members_with_tasks.contains(&node)
         && view.mark_known_for.get(&request_id).is_none_or(|known_for| *known_for < DRAIN_TIMEOUT)
 }
 
@@ -197,7 +197,7 @@ fn destroy(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>) {
         return;
     };
 
-    let reason = match (record.lifecycle.ending(), view.tombstones.get(&request_id)) {
+    let reason = match (record.lifecycle.pending_removal(), view.tombstones.get(&request_id)) {
         (Some(mark), _) => mark.reason.clone(),
         (None, Some(tombstone)) => tombstone.reason.clone(),
         (None, None) => return,
@@ -340,7 +340,7 @@ pub(super) fn plan_expiry(builder: &mut PlanBuilder<'_>) {
 pub(super) fn handle_orphans(builder: &mut PlanBuilder<'_>) {
     let view = builder.view;
     let Some(own) = view.members.get(&view.me).filter(|member| member.can_act()) else { return };
-    for (compute_type, scope) in own.drives.iter().flatten() {
+    for (compute_type, scope) in own.driver_scopes.iter().flatten() {
         let is_responsible = if compute_type == POOL {
             // Members reach different hosts, and listing them takes a login to each.
             let states = &own.capacity.spare_hosts;

@@ -12,7 +12,7 @@ use raptor_model::pool::POOL;
 use raptor_model::{Name, RequestId, Role, ScalingRule, Selectable, Timestamp};
 
 use crate::machines::fleet::assign::new_request_id;
-use crate::machines::fleet::leases;
+use crate::machines::fleet::claims;
 use crate::machines::fleet::plan::{BlockReason, FleetAction, MachineRequest, PlanBuilder};
 use crate::machines::fleet::sources::{Obstacle, Source, Supply};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
@@ -139,7 +139,7 @@ fn request_machines<'v>(
         let source = sources.into_iter().find(|source| source.free_slots() > 0);
 
         // A slow check must not cause a stand-in where a better machine is available.
-        let mut checking = leases::member_without_driver_report(view);
+        let mut checking = claims::member_without_driver_report(view);
         if source.as_ref().is_some_and(|source| source.is_stand_in) {
             checking = view.member_checking_sources().map(Name::to_string);
         }
@@ -221,7 +221,7 @@ fn request_from(
             rule: name.to_owned(),
             holder: slot.creator,
             scope: slot.scope.to_owned(),
-            expires_at: rule.end_of_machine(view.now),
+            expires_at: rule.machine_expiry(view.now),
             stand_in: source.is_stand_in,
             spare_host: slot.spare_host.map(str::to_owned),
         };
@@ -245,7 +245,7 @@ fn explain_shortage(
     };
     let message = match obstacle {
         None => {
-            let sources = rule.sources(&view.default_compute_type);
+            let sources = rule.candidate_compute_types(&view.default_compute_type);
             let has_pool = sources.contains(&POOL) && !view.sources.spare_hosts.is_empty();
             let hint = if has_pool { "; run `raptor pool ls` to list the spare hosts" } else { "" };
             format!(

@@ -177,7 +177,8 @@ impl<'v> Supply<'v> {
         let mut supply = Self { sources: Vec::new(), obstacle: None };
         let mut replaces_stand_ins = true;
 
-        for (rank, compute_type) in rule.sources(&view.default_compute_type).into_iter().enumerate()
+        for (rank, compute_type) in
+            rule.candidate_compute_types(&view.default_compute_type).into_iter().enumerate()
         {
             let is_stand_in = rank > 0 && view.sources.guest_kinds.contains_key(compute_type);
             replaces_stand_ins &= !is_stand_in;
@@ -407,7 +408,7 @@ fn failed_machines(view: &FleetView, rule: &str, source: &str) -> Vec<String> {
     let mut names = Vec::new();
     for record in view.machines.values().filter(|record| record.compute_type == source) {
         let lifecycle = &record.lifecycle;
-        let has_failed = lifecycle.ending().is_some_and(|mark| mark.failed);
+        let has_failed = lifecycle.pending_removal().is_some_and(|mark| mark.failed);
         // The machines on a dead host must not keep the survivors from replacing them.
         let is_driven = || view.drivers(source, lifecycle.driver_scope.as_deref()).next().is_some();
         if has_failed && lifecycle.rule.as_deref() == Some(rule) && is_driven() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_model::identity::testing::key;
 use raptor_model::{
-    CreationLease, FleetLimits, Lifecycle, MachineRecord, NodeId, RemovalMark, RequestId, Role,
+    CreationClaim, FleetLimits, Lifecycle, MachineRecord, NodeId, RemovalMark, RequestId, Role,
     ScalingRule, Status, Timestamp,
 };
 
@@ -51,19 +51,19 @@ impl FleetScenario {
             default_server_type: "headless".to_owned(),
             sources: SourceSettings::default(),
             computers: Computers::default(),
-            serving: BTreeSet::new(),
+            members_with_tasks: BTreeSet::new(),
             running_jobs: BTreeSet::new(),
             machines: BTreeMap::new(),
             tombstones: BTreeMap::new(),
             members: BTreeMap::new(),
-            lease_known_for: BTreeMap::new(),
+            claim_known_for: BTreeMap::new(),
             mark_known_for: BTreeMap::new(),
             time_left: BTreeMap::new(),
             listings: BTreeMap::from([("local".to_owned(), DriverListing::default())]),
             busy: BTreeSet::new(),
             data: BTreeMap::new(),
             settled_for: LONG,
-            tended_for: LONG,
+            managed_for: LONG,
             not_synced: None,
         };
 
@@ -99,7 +99,7 @@ impl FleetScenario {
             compute_type: "local".to_owned(),
             server_type: "headless".to_owned(),
             labels: BTreeMap::new(),
-            drives: Some(BTreeMap::from([("local".to_owned(), HERE.to_owned())])),
+            driver_scopes: Some(BTreeMap::from([("local".to_owned(), HERE.to_owned())])),
             capacity: Capacity::default(),
             is_restarting: false,
         };
@@ -127,16 +127,17 @@ impl FleetScenario {
         self.view.listings.get_mut("local").unwrap().machines.insert(request_id(number), listed);
     }
 
-    /// Adds a request that has no machine yet, and that the member `holder` has claimed.
-    pub(super) fn request(mut self, number: u8, holder: u8, known_for: Duration) -> Self {
+    /// Adds a request that has no machine yet, and that the member `claimant` has claimed.
+    pub(super) fn request(mut self, number: u8, claimant: u8, known_for: Duration) -> Self {
         self.add(number);
         self.view.members.remove(&node(number));
         self.view.listings.get_mut("local").unwrap().machines.remove(&request_id(number));
         let record = self.view.machines.get_mut(&request_id(number)).unwrap();
         record.node = None;
         record.lifecycle.rule = Some("default".to_owned());
-        record.lifecycle.lease = Some(CreationLease { holder: node(holder), at: NOW, attempt: 0 });
-        self.view.lease_known_for.insert(request_id(number), known_for);
+        record.lifecycle.lease =
+            Some(CreationClaim { holder: node(claimant), at: NOW, attempt: 0 });
+        self.view.claim_known_for.insert(request_id(number), known_for);
         self
     }
 

@@ -187,7 +187,7 @@ fn next_compute_type_is_used_after_repeated_failures() {
         scenario.view.rules.get_mut("default").unwrap().compute_types =
             vec!["cloud".to_owned(), "docker".to_owned(), "local".to_owned()];
         for member in scenario.view.members.values_mut() {
-            member.drives.as_mut().unwrap().insert("docker".to_owned(), "engine".to_owned());
+            member.driver_scopes.as_mut().unwrap().insert("docker".to_owned(), "engine".to_owned());
         }
         for number in 0..failures {
             let mut record = scenario.record(1).clone();
@@ -243,15 +243,15 @@ fn lease_is_renewed_during_creation_and_released_at_the_end() {
     let mut scenario = FleetScenario::of(3).rule("default", 4, None).request(7, 1, SECOND);
     scenario.view.busy.insert(request_id(7));
     assert_eq!(scenario.lines(), none());
-    scenario.view.lease_known_for.insert(request_id(7), SECOND * 30);
+    scenario.view.claim_known_for.insert(request_id(7), SECOND * 30);
     assert_eq!(
         scenario.lines(),
         ["continue creating local-7 (rule default: it is still being created)"]
     );
     let mut scenario = FleetScenario::of(3).rule("default", 3, None).request(7, 1, SECOND);
-    let lease = scenario.record(7).lifecycle.lease.take();
+    let claim = scenario.record(7).lifecycle.lease.take();
     scenario.view.machines.remove(&request_id(7));
-    scenario.record(3).lifecycle.lease = lease;
+    scenario.record(3).lifecycle.lease = claim;
     assert_eq!(scenario.lines(), ["note that local-3 is created (it is a running member)"]);
 }
 

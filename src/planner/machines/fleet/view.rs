@@ -46,7 +46,7 @@ pub struct FleetView {
     pub members: BTreeMap<NodeId, SeenMember>,
     /// How long this member has known the current claim on each request. This is measured with the member's own
     /// clock, so that a wrong clock elsewhere cannot make a claim expire early.
-    pub lease_known_for: BTreeMap<RequestId, Duration>,
+    pub claim_known_for: BTreeMap<RequestId, Duration>,
     /// How long this member has known, by its own clock, that a machine is marked for removal.
     pub mark_known_for: BTreeMap<RequestId, Duration>,
     /// The remaining lifetime of each machine that expires. For a machine that is missing here, the wall clock
@@ -59,13 +59,13 @@ pub struct FleetView {
     /// A human-readable description of the service data on each member that has any.
     pub data: BTreeMap<NodeId, String>,
     /// The members that run tasks.
-    pub serving: BTreeSet<NodeId>,
+    pub members_with_tasks: BTreeSet<NodeId>,
     /// The members on which a job is running or about to start.
     pub running_jobs: BTreeSet<NodeId>,
     /// The time since the membership last changed.
     pub settled_for: Duration,
     /// How long this member has known that there are rules or machines to manage.
-    pub tended_for: Duration,
+    pub managed_for: Duration,
     /// The reason why this member's view is too incomplete to act on. `None` if the member can act.
     pub not_synced: Option<String>,
 }
@@ -93,7 +93,7 @@ pub struct SeenMember {
     pub labels: Labels,
     /// The scope of each compute type that the member can use, by the name of the compute type. `None` if the
     /// member does not manage the fleet, or has not reported yet.
-    pub drives: Option<BTreeMap<String, String>>,
+    pub driver_scopes: Option<BTreeMap<String, String>>,
     /// The resources that the member has for creating machines.
     pub capacity: Capacity,
     /// Whether the member has announced a restart, because its machine reboots or its service was stopped.
@@ -104,12 +104,12 @@ impl SeenMember {
     /// Returns whether the member can perform fleet actions: it is reachable, is a full member, and manages the
     /// fleet.
     pub(crate) fn can_act(&self) -> bool {
-        self.status == Status::Alive && self.role == Role::Full && self.drives.is_some()
+        self.status == Status::Alive && self.role == Role::Full && self.driver_scopes.is_some()
     }
 
     /// Returns the scope in which the member can use `compute_type`, or `None` if it cannot use that compute type.
     pub fn scope(&self, compute_type: &str) -> Option<&str> {
-        self.drives.as_ref()?.get(compute_type).map(String::as_str)
+        self.driver_scopes.as_ref()?.get(compute_type).map(String::as_str)
     }
 }
 
@@ -142,7 +142,7 @@ impl FleetView {
 
     /// Returns whether the planner has nothing to manage: there are no rules and no pool hosts, and no machine
     /// expires, is a stand-in or is marked for removal.
-    pub fn has_nothing_to_tend(&self) -> bool {
+    pub fn has_nothing_to_manage(&self) -> bool {
         let is_left_alone = |MachineRecord { lifecycle, .. }: &MachineRecord| {
             lifecycle.removal.is_none() && lifecycle.expires_at.is_none() && !lifecycle.stand_in
         };
@@ -169,7 +169,7 @@ impl FleetView {
     pub(super) fn member_checking_sources(&self) -> Option<&Name> {
         let is_checking = |member: &SeenMember| {
             let is_unchecked = |name| !member.capacity.spare_hosts.contains_key(name);
-            member.drives.is_none()
+            member.driver_scopes.is_none()
                 || member.capacity.is_checking_drivers
                 || (member.scope(POOL).is_some()
                     && self.unused_spare_hosts().any(|(name, _)| is_unchecked(name)))
@@ -177,7 +177,7 @@ impl FleetView {
         self.members
             .values()
             .filter(|member| member.role == Role::Full && member.status == Status::Alive)
-            .filter(|member| self.tended_for.min(member.status_for) < SOURCE_CHECK_TIMEOUT)
+            .filter(|member| self.managed_for.min(member.status_for) < SOURCE_CHECK_TIMEOUT)
             .find(|member| is_checking(member))
             .map(|member| &member.name)
     }

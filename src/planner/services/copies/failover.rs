@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_model::lease::{Lease, LeaseReport, LeaseTerms, Tenure};
 use raptor_model::service::Replicas;
-use raptor_model::snapshot::StoreReport;
+use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, AttemptFailure, NodeId, ServiceSpec, TaskId, Timestamp,
 };
@@ -15,29 +15,29 @@ use crate::services::plan::{ServicePlan, Step, Waiting};
 use crate::services::volumes::{app_volumes, occupying_app};
 
 /// Returns the shortest `failover` timeout in a Compose file, in milliseconds, or `None` if recovery is manual.
-pub fn asked_failover(spec: &AppSpec) -> Option<u64> {
+pub fn configured_failover_ms(spec: &AppSpec) -> Option<u64> {
     spec.copy_policies.values().filter_map(|policy| policy.failover_ms).min()
 }
 
 /// Returns the failover timeout that is in effect for an app, in milliseconds.
 ///
 /// Returns `None` while tasks of a revision without automatic failover may run, because no fence stops those tasks.
-pub fn failover(record: &AppRecord) -> Option<u64> {
-    let good = asked_failover(record.spec(record.observed.last_good.as_ref()?)?)?;
+pub fn effective_failover_ms(record: &AppRecord) -> Option<u64> {
+    let good = configured_failover_ms(record.spec(record.observed.last_good.as_ref()?)?)?;
     if record.observed.failed.contains_key(&record.intent.desired) {
         return Some(good);
     }
-    asked_failover(record.spec(record.intent.desired.revision())?)
+    configured_failover_ms(record.spec(record.intent.desired.revision())?)
 }
 
 /// Returns whether the running or the desired revision of an app asks for automatic failover.
 pub fn may_fail_over(record: &AppRecord) -> bool {
-    record.current_specs().any(|spec| asked_failover(spec).is_some())
+    record.current_specs().any(|spec| configured_failover_ms(spec).is_some())
 }
 
 /// Returns whether a task of `service` needs a lease if it has a volume, which its image may also declare.
 pub fn needs_lease(spec: &AppSpec, service: &ServiceSpec) -> bool {
-    asked_failover(spec).is_some() && service.replicas != Replicas::Global
+    configured_failover_ms(spec).is_some() && service.replicas != Replicas::Global
 }
 
 /// Returns the current period of ownership of `owner`.
@@ -54,7 +54,7 @@ pub fn tenure(record: &AppRecord, owner: NodeId) -> Tenure {
 /// Returns the terms of the lease that `owner` should have, or `None` if it should have no lease for this app.
 pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<LeaseTerms> {
     let grantors = *record.ownership.grantors.get(&owner)?;
-    let failover_ms = failover(record)?;
+    let failover_ms = effective_failover_ms(record)?;
     volume_group(app, record, owner)?;
     Some(LeaseTerms { grantors, failover_ms, tenure: tenure(record, owner) })
 }
@@ -70,7 +70,7 @@ pub(crate) fn keep_tasks_until_release(
     plan: &mut ServicePlan,
 ) {
     let Some(grantors) = lease.grantors else { return };
-    let asks = |revision| record.spec(revision).and_then(asked_failover).is_some();
+    let asks = |revision| record.spec(revision).and_then(configured_failover_ms).is_some();
     if !record.observed.last_good.as_ref().is_some_and(asks) || asks(&plan.revision) {
         return;
     }
@@ -105,7 +105,7 @@ pub(crate) fn keep_tasks_until_release(
 ///
 /// An app that shares one of the volumes would go on writing to it. An app with a volume of the same name on the
 /// standby would have that volume replaced.
-pub fn shared_volume(apps: &AppRecords, app: &str, owner: NodeId) -> Option<String> {
+pub fn shared_volume_obstacle(apps: &AppRecords, app: &str, owner: NodeId) -> Option<String> {
     let mut all = app_volumes(apps);
     all.retain(|volume| volume.node == Some(owner));
     let is_used = |name: &str| {
@@ -117,21 +117,21 @@ pub fn shared_volume(apps: &AppRecords, app: &str, owner: NodeId) -> Option<Stri
 
     let standby = apps.get(app)?.ownership.grantors.get(&owner)?.standby;
     let own = all.iter().filter(|volume| volume.app == app && !volume.is_external);
-    own.filter(|volume| !volume.placed_by.is_empty()).find_map(|volume| {
+    own.filter(|volume| !volume.ownership_keys.is_empty()).find_map(|volume| {
         let other = occupying_app(apps, app, &volume.name, standby)?;
         Some(format!("the app {other} has a different volume {} on the standby", volume.name))
     })
 }
 
-/// Returns whether `stores` had a complete and recent copy of each volume when the owner became unreachable.
-pub fn is_fresh(
+/// Returns whether `repositories` had a complete and recent copy of each volume when the owner became unreachable.
+pub fn has_fresh_copies(
     (record, group): (&AppRecord, &VolumeGroup),
-    stores: &[StoreReport],
+    repositories: &[RepositoryReport],
     silent_since: Timestamp,
 ) -> bool {
     let age_max = group.interval().saturating_mul(3).max(group.age_max());
     group.volumes.iter().flat_map(split_by_path).all(|volume| {
-        latest_copy(record, &volume, stores).is_some_and(|(_, copy)| {
+        latest_copy(record, &volume, repositories).is_some_and(|(_, copy)| {
             copy.has_all_of(&volume.name) && silent_since.since(copy.current_at) <= age_max
         })
     })
@@ -139,13 +139,13 @@ pub fn is_fresh(
 
 /// The witness's knowledge about an unreachable owner, from which it decides on a failover.
 #[derive(Debug, Clone, Copy)]
-pub struct SilentOwner {
+pub struct UnreachableOwner {
     /// The lease that the witness granted last, or `None` if there is none or the owner has released it.
     pub lease: Option<Lease>,
     /// The time since the witness last granted that lease.
     pub silence: Duration,
     /// For how long the standby has been reachable without interruption, or `None` if it is unreachable.
-    pub standby_answers_for: Option<Duration>,
+    pub standby_reachable_for: Option<Duration>,
 }
 
 /// Returns the lease to revoke for a failover, or `None` if it is too early. `terms` are those in the document.
@@ -153,11 +153,14 @@ pub struct SilentOwner {
 /// # Errors
 ///
 /// Fails with an explanation for the user if the owner had no lease on these terms, or if the standby is unreachable.
-pub fn plan_failover(terms: LeaseTerms, owner: SilentOwner) -> Result<Option<Lease>, &'static str> {
+pub fn plan_failover(
+    terms: LeaseTerms,
+    owner: UnreachableOwner,
+) -> Result<Option<Lease>, &'static str> {
     let lease = owner.lease.filter(|lease| lease.terms == terms);
     let lease =
         lease.ok_or("its owner has not yet held a lease with the current standby, witness and `failover` setting")?;
-    let standby_answers_for = owner.standby_answers_for.ok_or("its standby is unreachable")?;
+    let standby_answers_for = owner.standby_reachable_for.ok_or("its standby is unreachable")?;
 
     // When a network partition heals, the owner needs some time to reconnect, too.
     if owner.silence < terms.failover() || standby_answers_for < terms.failover() / 4 {

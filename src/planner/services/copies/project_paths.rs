@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::snapshot::{Snapshot, StoreId};
+use raptor_model::snapshot::{RepositoryId, Snapshot};
 use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{AppRecord, NodeId};
 
@@ -14,18 +14,18 @@ use crate::services::volumes::{AppVolume, project_volume};
 /// Returns the written paths, such as `./data`, that the author of `snapshot` owned when it took the snapshot.
 pub fn authored_paths(
     record: &AppRecord,
-    store: &StoreId,
+    repository: &RepositoryId,
     snapshot: &Snapshot,
 ) -> BTreeSet<String> {
     let mut paths = BTreeSet::new();
-    let Some(taken) = snapshot.volumes.get(&project_volume(&store.app)) else { return paths };
+    let Some(taken) = snapshot.volumes.get(&project_volume(&repository.app)) else { return paths };
 
     for (key, history) in &record.ownership.data.histories {
         let is_authored = if snapshot.kind.is_of_live_data() {
-            was_owner(history, store.owner, taken.epoch)
+            was_owner(history, repository.owner, taken.epoch)
         } else {
             // A member sets files aside after it has lost their ownership, so the epoch says nothing about them.
-            history.has_been_on(store.owner)
+            history.has_been_on(repository.owner)
         };
         if key.starts_with('.') && is_authored {
             paths.insert(key.clone());
@@ -61,10 +61,11 @@ pub fn paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<String> {
 /// Splits a project directory into one volume for each path, because the latest copies of two paths can be in
 /// different snapshots. Any other volume is returned as it is.
 pub(crate) fn split_by_path(volume: &AppVolume) -> Vec<AppVolume> {
-    if volume.placed_by.len() < 2 {
+    if volume.ownership_keys.len() < 2 {
         return vec![volume.clone()];
     }
 
-    let with_key = |key: &String| AppVolume { placed_by: [key.clone()].into(), ..volume.clone() };
-    volume.placed_by.iter().map(with_key).collect()
+    let with_key =
+        |key: &String| AppVolume { ownership_keys: [key.clone()].into(), ..volume.clone() };
+    volume.ownership_keys.iter().map(with_key).collect()
 }

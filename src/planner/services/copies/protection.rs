@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::display::abridged_list;
-use raptor_model::snapshot::{CopyStatus, Snapshot, StoreReport};
+use raptor_model::snapshot::{CopyStatus, RepositoryReport, Snapshot};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, NodeId, Problem, Reason, Subject};
 
@@ -46,15 +46,17 @@ pub fn assess_protection(
             else {
                 continue;
             };
-            let stores = members
+            let repositories = members
                 .values()
                 .filter_map(|member| member.report)
                 .flat_map(|report| &report.stores)
-                .filter(|store| !computers.is_shared(store.holder, group.owner));
-            let copy = latest_copy(record, volume, stores).filter(|(_, copy)| !copy.is_damaged);
+                .filter(|repository| !computers.is_shared(repository.holder, group.owner));
+            let copy =
+                latest_copy(record, volume, repositories).filter(|(_, copy)| !copy.is_damaged);
 
-            let former =
-                copy.map(|(store, _)| store.holder).filter(|node| !standbys.contains(node));
+            let former = copy
+                .map(|(repository, _)| repository.holder)
+                .filter(|node| !standbys.contains(node));
             status.protected_by = former.iter().chain(&standbys).filter_map(name).collect();
             status.protected_at = copy.map(|(_, snapshot)| snapshot.current_at);
 
@@ -87,7 +89,7 @@ pub fn assess_protection(
 
         // An unreachable owner is reported separately, and a new owner gets its standbys in a moment.
         let is_reachable =
-            members.get(&group.owner).is_some_and(|owner| owner.silent_since.is_none());
+            members.get(&group.owner).is_some_and(|owner| owner.unreachable_since.is_none());
         if is_reachable
             && record.ownership.standbys.contains_key(&group.owner)
             && standbys.len() < group.copies()
@@ -125,7 +127,7 @@ fn subjects(group: &VolumeGroup) -> impl Iterator<Item = Subject> {
 /// Returns whether `snapshot` has the data with which the current owner of `volume` started, or newer data.
 fn covers_arrival(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
     let Some(taken) = snapshot.volumes.get(&volume.name) else { return false };
-    let mut current = volume.placed_by.iter().filter_map(|key| record.generation(key));
+    let mut current = volume.ownership_keys.iter().filter_map(|key| record.generation(key));
     let is_origin = current.any(|generation| match &generation.origin {
         DataOrigin::Move { content, .. } | DataOrigin::Snapshot { content, .. } => {
             *content == taken.content
@@ -150,7 +152,7 @@ pub struct MissingCopy {
 /// repeated command also finds the moves of an interrupted command.
 pub fn missing_copies(
     apps: &AppRecords,
-    stores: &[StoreReport],
+    repositories: &[RepositoryReport],
     leaving: &BTreeSet<NodeId>,
     holders: &BTreeSet<NodeId>,
     computers: &Computers,
@@ -172,7 +174,9 @@ pub fn missing_copies(
             });
 
             let lacks_copy = group.volumes.iter().any(|volume| {
-                let staying = stores.iter().filter(|store| candidates.contains(&store.holder));
+                let staying = repositories
+                    .iter()
+                    .filter(|repository| candidates.contains(&repository.holder));
                 let is_copied = latest_copy(record, volume, staying)
                     .is_some_and(|(_, copy)| covers_arrival(record, volume, copy));
                 !is_copied
@@ -189,14 +193,15 @@ pub fn missing_copies(
 /// Returns the names of the snapshots of `volume` that would be lost together with the host of its owner.
 pub fn unprotected_snapshots(
     volume: &AppVolume,
-    stores: &[StoreReport],
+    repositories: &[RepositoryReport],
     computers: &Computers,
 ) -> BTreeSet<String> {
     let mut beside = BTreeSet::new();
     let mut elsewhere = BTreeSet::new();
-    for store in stores.iter().filter(|store| store.id.app == volume.app) {
-        let is_beside = volume.node.is_some_and(|owner| computers.is_shared(store.holder, owner));
-        for snapshot in &store.snapshots {
+    for repository in repositories.iter().filter(|repository| repository.id.app == volume.app) {
+        let is_beside =
+            volume.node.is_some_and(|owner| computers.is_shared(repository.holder, owner));
+        for snapshot in &repository.snapshots {
             if snapshot.name.is_empty() || !snapshot.volumes.contains_key(&volume.name) {
                 continue;
             }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::snapshot::{Snapshot, StoreId, StoreReport};
+use raptor_model::snapshot::{RepositoryId, RepositoryReport, Snapshot};
 use raptor_model::volume_history::{DataOrigin, Generation};
 use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId};
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,7 @@ pub struct RecoveredVolume {
     /// The repository to restore from, the member that stores it, and the snapshot.
     ///
     /// This is `None` if nothing is restored, as for a cache with `copies: 0`, which starts empty.
-    pub copy: Option<(StoreId, NodeId, Snapshot)>,
+    pub copy: Option<(RepositoryId, NodeId, Snapshot)>,
     /// The origin of the data if another app has already recovered this shared volume. `copy` is then `None`.
     pub in_use: Option<DataOrigin>,
 }
@@ -59,8 +59,8 @@ pub struct RecoveredVolume {
 impl RecoveredVolume {
     /// Returns the data from which the new generation of `key` starts. `key` is one of [`Self::keys`].
     pub fn origin(&self, app: &str, record: &AppRecord, key: &str) -> DataOrigin {
-        if let Some((store, _, snapshot)) = &self.copy {
-            return snapshot_origin(app, record, key, store, snapshot);
+        if let Some((repository, _, snapshot)) = &self.copy {
+            return snapshot_origin(app, record, key, repository, snapshot);
         }
 
         // The other app numbers its generations differently.
@@ -79,7 +79,7 @@ pub fn snapshot_origin(
     app: &str,
     record: &AppRecord,
     key: &str,
-    store: &StoreId,
+    repository: &RepositoryId,
     snapshot: &Snapshot,
 ) -> DataOrigin {
     let Some(taken) = snapshot.volumes.get(&data_name(app, key)) else {
@@ -91,7 +91,8 @@ pub fn snapshot_origin(
 
     // If the volume is shared, another app may have taken the snapshot, with epochs of its own.
     let candidates = history.generations.values().filter(|generation| {
-        generation.owner == store.owner && (generation.epoch <= taken.epoch || store.app != app)
+        generation.owner == repository.owner
+            && (generation.epoch <= taken.epoch || repository.app != app)
     });
     let Some(parent) = candidates.max_by_key(|generation| generation.epoch) else {
         return DataOrigin::Unrelated;
@@ -189,12 +190,12 @@ pub enum RecoveryError {
 pub fn plan_recovery(
     (apps, name): (&AppRecords, &str),
     (members, wanted): (&[MemberAttributes], Option<NodeId>),
-    stores: &[StoreReport],
+    repositories: &[RepositoryReport],
     is_missing: bool,
 ) -> Result<RecoveryPlan, RecoveryError> {
     let member = |node: NodeId| members.iter().find(|member| member.id == node);
     let mut uses = app_volumes(apps);
-    uses.retain(|volume| volume.name == name && !volume.placed_by.is_empty());
+    uses.retain(|volume| volume.name == name && !volume.ownership_keys.is_empty());
     let with_owner = uses.iter().filter_map(|volume| Some((volume, volume.node?)));
     let Some((volume, previous_owner)) = with_owner.min_by_key(|(_, node)| member(*node).is_some())
     else {
@@ -214,12 +215,12 @@ pub fn plan_recovery(
     }
 
     let mut lost = volumes_of(app, record);
-    lost.retain(|other| other.node == volume.node && !other.placed_by.is_empty());
+    lost.retain(|other| other.node == volume.node && !other.ownership_keys.is_empty());
     lost.retain(|other| reachable_owner.is_none() || other.name == name);
     let moved = |volume: &AppVolume| recovered_by_another_app(apps, volume, members);
     let parts = lost.iter().flat_map(split_by_path);
     let volumes =
-        join_parts(parts.filter_map(|part| plan_volume(apps, &part, stores, moved(&part))));
+        join_parts(parts.filter_map(|part| plan_volume(apps, &part, repositories, moved(&part))));
 
     let Some(requested) = volumes.iter().find(|volume| volume.name == name) else {
         return Err(RecoveryError::NoCopy { volume: name.to_owned() });
@@ -229,7 +230,7 @@ pub fn plan_recovery(
         requested.copy.as_ref().or_else(|| volumes.iter().find_map(|volume| volume.copy.as_ref()));
     let shared_owner = lost.iter().find_map(moved).map(|(node, _)| node);
     let (writer, holder) = match (copy, shared_owner) {
-        (Some((store, holder, _)), _) => (store.owner, *holder),
+        (Some((repository, holder, _)), _) => (repository.owner, *holder),
         (None, Some(node)) => (node, node),
         (None, None) => return Err(RecoveryError::NoCopy { volume: name.to_owned() }),
     };
@@ -326,7 +327,7 @@ fn join_parts(parts: impl Iterator<Item = RecoveredVolume>) -> Vec<RecoveredVolu
 
 /// Returns the paths of the `wanted` volumes that no snapshot provides.
 fn uncopied_paths(wanted: &[AppVolume], found: &[RecoveredVolume]) -> Vec<String> {
-    let keys = wanted.iter().flat_map(|volume| &volume.placed_by);
+    let keys = wanted.iter().flat_map(|volume| &volume.ownership_keys);
     keys.filter(|key| found.iter().all(|volume| !volume.keys.contains(*key))).cloned().collect()
 }
 
@@ -353,11 +354,11 @@ pub fn plan_resumption(
     owner: &MemberAttributes,
 ) -> RecoveryPlan {
     let mut all = volumes_of(app, record);
-    all.retain(|volume| volume.node == Some(owner.id) && !volume.placed_by.is_empty());
+    all.retain(|volume| volume.node == Some(owner.id) && !volume.ownership_keys.is_empty());
     let kept = |volume: &AppVolume| RecoveredVolume {
         name: volume.name.clone(),
-        is_container: volume.is_container,
-        keys: volume.placed_by.clone(),
+        is_container: volume.is_docker_volume,
+        keys: volume.ownership_keys.clone(),
         copy: None,
         in_use: None,
     };
@@ -381,7 +382,7 @@ fn is_awaited(record: &AppRecord, app: &str, data: &str) -> bool {
     (data.starts_with('/') && record.ownership.volumes.contains_key(data))
         || volumes_of(app, record)
             .iter()
-            .any(|volume| volume.name == data && !volume.placed_by.is_empty())
+            .any(|volume| volume.name == data && !volume.ownership_keys.is_empty())
 }
 
 /// Returns the reachable member on which another app has already recovered `volume`, and the origin of that data.
@@ -397,7 +398,7 @@ fn recovered_by_another_app(
     }
 
     app_volumes(apps).iter().filter(|other| other.name == volume.name).find_map(|other| {
-        let last = other.placed_by.iter().find_map(|key| apps[&other.app].generation(key))?;
+        let last = other.ownership_keys.iter().find_map(|key| apps[&other.app].generation(key))?;
         let is_reachable = members.iter().any(|member| member.id == last.owner);
 
         // The same name does not make it the same volume. The other app must have given up its files on
@@ -408,7 +409,7 @@ fn recovered_by_another_app(
         let has_same_files = last.previous_owner == Some(lost_owner)
             && matches!(last.origin, DataOrigin::SameVolume { .. });
         let was_taken = last.previous_owner.is_some()
-            && other.is_container == volume.is_container
+            && other.is_docker_volume == volume.is_docker_volume
             && (has_left_files || has_same_files);
         if other.app != volume.app && other.node != volume.node && was_taken && is_reachable {
             Some((last.owner, last.origin.clone()))
@@ -424,7 +425,7 @@ fn recovered_by_another_app(
 fn plan_volume(
     apps: &AppRecords,
     volume: &AppVolume,
-    stores: &[StoreReport],
+    repositories: &[RepositoryReport],
     moved: Option<(NodeId, DataOrigin)>,
 ) -> Option<RecoveredVolume> {
     // Each app that uses the volume takes snapshots on its own schedule.
@@ -432,22 +433,24 @@ fn plan_volume(
     uses.retain(|used| used.name == volume.name && used.node == volume.node);
     // `volume` may be a single path of a project directory.
     for own in uses.iter_mut().filter(|used| used.app == volume.app) {
-        own.placed_by.clone_from(&volume.placed_by);
+        own.ownership_keys.clone_from(&volume.ownership_keys);
     }
 
-    let copies = uses.iter().filter_map(|used| latest_copy(&apps[&used.app], used, stores));
+    let copies = uses.iter().filter_map(|used| latest_copy(&apps[&used.app], used, repositories));
     let newest = copies.max_by_key(|(_, snapshot)| (!snapshot.is_damaged, snapshot.current_at));
     let copy = match exclusion_reason(declaring_spec(&apps[&volume.app], volume)?, &volume.key) {
         _ if moved.is_some() => None,
-        Some(SWITCHED_OFF) => newest.filter(|(store, _)| store.id.app != volume.app),
+        Some(SWITCHED_OFF) => newest.filter(|(repository, _)| repository.id.app != volume.app),
         Some(_) => return None,
         None => Some(newest?),
     };
     Some(RecoveredVolume {
         name: volume.name.clone(),
-        is_container: volume.is_container,
-        keys: volume.placed_by.clone(),
-        copy: copy.map(|(store, snapshot)| (store.id.clone(), store.holder, snapshot.clone())),
+        is_container: volume.is_docker_volume,
+        keys: volume.ownership_keys.clone(),
+        copy: copy.map(|(repository, snapshot)| {
+            (repository.id.clone(), repository.holder, snapshot.clone())
+        }),
         in_use: moved.map(|(_, origin)| origin),
     })
 }

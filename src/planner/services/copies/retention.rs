@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreReport};
+use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotKind};
 use raptor_model::{AppRecord, Timestamp};
 
 use crate::services::copies::{latest_copy, split_by_path, volume_groups};
@@ -25,7 +25,7 @@ const SHRUNK_MAX: usize = 3;
 /// How long snapshots are kept after their volume was deleted, or got another owner or standby.
 const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The circumstances under which [`retain`] decides about the snapshots of one repository.
+/// The circumstances under which [`expire_snapshots`] decides about the snapshots of one repository.
 #[derive(Debug, Clone, Default)]
 pub struct Retention {
     /// The current time, against which the age of snapshots is measured.
@@ -45,23 +45,26 @@ pub fn is_past_grace(snapshot: &Snapshot, now: Timestamp) -> bool {
 /// `known` are the repositories of the members that have responded.
 pub fn unreplaced_copies(
     record: &AppRecord,
-    own: &StoreReport,
-    known: &[StoreReport],
+    own: &RepositoryReport,
+    known: &[RepositoryReport],
 ) -> BTreeSet<String> {
     let mut unreplaced = BTreeSet::new();
     for group in volume_groups(&own.id.app, record) {
         let standbys = record.ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
-        let may_replace = |store: &&StoreReport| {
+        let may_replace = |repository: &&RepositoryReport| {
             // A copy beside the data does not replace a copy on another member.
-            let is_as_safe = store.holder != group.owner || own.holder == group.owner;
-            store.id.owner == group.owner && standbys.contains(&store.holder) && is_as_safe
+            let is_as_safe = repository.holder != group.owner || own.holder == group.owner;
+            repository.id.owner == group.owner
+                && standbys.contains(&repository.holder)
+                && is_as_safe
         };
 
         let parts: Vec<_> = group.volumes.iter().flat_map(split_by_path).collect();
         for volume in &parts {
             let is_replaced = known.iter().filter(may_replace).any(|other| {
-                latest_copy(record, volume, [other, own])
-                    .is_some_and(|(store, copy)| store != own && copy.has_all_of(&volume.name))
+                latest_copy(record, volume, [other, own]).is_some_and(|(repository, copy)| {
+                    repository != own && copy.has_all_of(&volume.name)
+                })
             });
             if !is_replaced && latest_copy(record, volume, [own]).is_some() {
                 unreplaced.insert(volume.name.clone());
@@ -74,7 +77,7 @@ pub fn unreplaced_copies(
 /// Removes the expired entries from `snapshots`, which are ordered oldest first.
 ///
 /// Forks, manual snapshots and the data that a restore has saved never expire. Only a user deletes those.
-pub fn retain(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
+pub fn expire_snapshots(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
     let is_recent = |snapshot: &Snapshot| !is_past_grace(snapshot, retention.now);
     let is_needed = |name: &String| retention.needed.contains(name);
     let newest_first = || snapshots.iter().enumerate().rev();

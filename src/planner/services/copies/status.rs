@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use raptor_model::display::{abridged_list, decimal_size, printable_prefix};
 use raptor_model::snapshot::{
-    CopyReport, CopyStatus, LONGER_PAUSE_REMEDY, LeftOut, OwnerReport, Snapshot, SnapshotKind,
-    StoreReport,
+    CopyReport, CopyStatus, LONGER_PAUSE_REMEDY, LeftOut, OwnerReport, RepositoryReport, Snapshot,
+    SnapshotKind,
 };
 use raptor_model::time::millis;
 use raptor_model::{
@@ -28,7 +28,7 @@ const REASON_LENGTH_MAX: usize = 400;
 const RETRY_REMEDY: &str =
     "raptor keeps retrying; to turn replication off, set `copies: 0` in the volume's `x-raptor`";
 
-/// A member with its latest report about snapshots, as an input to [`assess`].
+/// A member with its latest report about snapshots, as an input to [`assess_replication`].
 #[derive(Debug, Clone)]
 pub struct CopyMember<'a> {
     /// The member's name, for messages.
@@ -36,10 +36,10 @@ pub struct CopyMember<'a> {
     /// The member's report, or `None` if it has not reported yet or is unreachable.
     pub report: Option<&'a CopyReport>,
     /// When the member became unreachable, or `None` if it is reachable.
-    pub silent_since: Option<Timestamp>,
+    pub unreachable_since: Option<Timestamp>,
 }
 
-/// The inputs of [`assess`], and the problems that it has found so far.
+/// The inputs of [`assess_replication`], and the problems that it has found so far.
 struct Assessment<'a> {
     app: &'a str,
     record: &'a AppRecord,
@@ -49,7 +49,7 @@ struct Assessment<'a> {
 }
 
 /// Returns the replication status of each replicated volume of an app, and the problems to show to the user.
-pub fn assess(
+pub fn assess_replication(
     (app, record): (&str, &AppRecord),
     members: &BTreeMap<NodeId, CopyMember<'_>>,
     now: Timestamp,
@@ -57,7 +57,7 @@ pub fn assess(
     let mut assessment = Assessment { app, record, members, now, problems: Vec::new() };
     let groups = volume_groups(app, record);
     let statuses = groups.iter().flat_map(|group| assessment.assess_group(group)).collect();
-    assessment.check_stores();
+    assessment.check_repositories();
     (statuses, assessment.problems)
 }
 
@@ -66,10 +66,10 @@ fn names<'a>(volumes: impl IntoIterator<Item = &'a AppVolume>) -> String {
 }
 
 impl<'a> Assessment<'a> {
-    fn stores(&self) -> impl Iterator<Item = &'a StoreReport> + use<'a> {
+    fn repositories(&self) -> impl Iterator<Item = &'a RepositoryReport> + use<'a> {
         let app = self.app;
         let reports = self.members.values().filter_map(|member| member.report);
-        reports.flat_map(|report| &report.stores).filter(move |store| store.id.app == app)
+        reports.flat_map(|report| &report.stores).filter(move |repository| repository.id.app == app)
     }
 
     fn name(&self, node: NodeId) -> &'a str {
@@ -97,7 +97,7 @@ impl<'a> Assessment<'a> {
         let standbys =
             self.record.ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
 
-        let is_unreachable = owner.is_none_or(|owner| owner.silent_since.is_some());
+        let is_unreachable = owner.is_none_or(|owner| owner.unreachable_since.is_some());
         let mut is_late = is_unreachable;
         if is_unreachable {
             self.check_unreachable_owner(group);
@@ -111,14 +111,15 @@ impl<'a> Assessment<'a> {
 
         let status = |volume: &AppVolume| {
             // A copy on the owner counts only if the owner is its own standby, because there is no other member.
-            let counts = |store: &&StoreReport| {
-                store.holder != group.owner || standbys.contains(&store.holder)
+            let counts = |repository: &&RepositoryReport| {
+                repository.holder != group.owner || standbys.contains(&repository.holder)
             };
-            let copy = latest_copy(self.record, volume, self.stores().filter(counts));
+            let copy = latest_copy(self.record, volume, self.repositories().filter(counts));
             let has_fork = |snapshot: &&Snapshot| {
                 snapshot.kind == SnapshotKind::Fork && snapshot.volumes.contains_key(&volume.name)
             };
-            let forks = self.stores().flat_map(|store| &store.snapshots).filter(has_fork);
+            let forks =
+                self.repositories().flat_map(|repository| &repository.snapshots).filter(has_fork);
             let left_out =
                 owner_report.and_then(|owner_report| owner_report.left_out.get(&volume.name));
             CopyStatus {
@@ -131,8 +132,9 @@ impl<'a> Assessment<'a> {
                 copied_at: copy
                     .filter(|(_, snapshot)| !snapshot.is_damaged)
                     .map(|(_, snapshot)| snapshot.current_at),
-                holder: copy
-                    .and_then(|(store, _)| Some(self.members.get(&store.holder)?.name.clone())),
+                holder: copy.and_then(|(repository, _)| {
+                    Some(self.members.get(&repository.holder)?.name.clone())
+                }),
                 protected_by: Vec::new(),
                 protected_at: None,
                 every_ms: millis(group.interval()),
@@ -200,11 +202,11 @@ impl<'a> Assessment<'a> {
             None => String::new(),
         };
 
-        let Some((_, snapshot)) = latest_copy(self.record, volume, self.stores()) else {
+        let Some((_, snapshot)) = latest_copy(self.record, volume, self.repositories()) else {
             let standbys = self.record.ownership.standbys.get(&owner).into_iter().flatten();
             let standbys = standbys.filter_map(|standby| self.members.get(standby));
             let unreachable: Vec<&Name> = standbys
-                .filter(|standby| standby.silent_since.is_some())
+                .filter(|standby| standby.unreachable_since.is_some())
                 .map(|standby| standby.name)
                 .collect();
             if !unreachable.is_empty() {
@@ -230,8 +232,8 @@ impl<'a> Assessment<'a> {
     }
 
     fn describe_copy(&self, volume: &AppVolume) -> Option<String> {
-        let (store, snapshot) = latest_copy(self.record, volume, self.stores())?;
-        let holder = self.name(store.holder);
+        let (repository, snapshot) = latest_copy(self.record, volume, self.repositories())?;
+        let holder = self.name(repository.holder);
         let time = snapshot.current_at.time_of_day(self.now);
         let kind = if snapshot.is_damaged { "damaged copy" } else { "copy" };
         Some(format!("{holder} has a {kind} from {time}"))
@@ -249,8 +251,10 @@ impl<'a> Assessment<'a> {
             .iter()
             .filter(|volume| !owner_report.left_out.contains_key(&volume.name))
             .collect();
-        let standby_stores = || {
-            self.stores().filter(|store| store.holder == standby && store.id.owner == group.owner)
+        let standby_repositories = || {
+            self.repositories().filter(|repository| {
+                repository.holder == standby && repository.id.owner == group.owner
+            })
         };
         let has_reported = self.members.get(&standby).is_some_and(|member| member.report.is_some());
         let copied_at = |volume: &&AppVolume| {
@@ -258,7 +262,7 @@ impl<'a> Assessment<'a> {
                 return owner_report.copied_at.get(&standby).copied();
             }
             let copy =
-                latest_copy(self.record, volume, standby_stores()).filter(|(_, snapshot)| {
+                latest_copy(self.record, volume, standby_repositories()).filter(|(_, snapshot)| {
                     !snapshot.is_damaged && is_of_present_data(self.record, volume, snapshot)
                 });
             copy.map(|(_, snapshot)| snapshot.current_at)
@@ -269,26 +273,29 @@ impl<'a> Assessment<'a> {
         let is_late = since.is_some_and(|since| self.now.since(since) > limit);
 
         let is_damaged = |volume: &&AppVolume| {
-            latest_copy(self.record, volume, standby_stores())
+            latest_copy(self.record, volume, standby_repositories())
                 .is_some_and(|(_, snapshot)| snapshot.is_damaged)
         };
         let failure = |cause: &str, remedy: &str| Failure {
             cause: cause.to_owned(),
             remedy: Some(remedy.to_owned()),
         };
-        let error =
-            if self.members.get(&standby).is_some_and(|member| member.silent_since.is_some()) {
-                let remedy =
-                    "bring it back; after ten minutes another member takes its place, if one can";
-                Some(failure("it is unreachable", remedy))
-            } else if let Some(error) = owner_report.errors.get(&standby) {
-                // The owner may be a worker, so any advice in its error stays in the message.
-                Some(Failure { cause: printable_prefix(error, REASON_LENGTH_MAX), remedy: None })
-            } else if volumes.iter().any(is_damaged) {
-                Some(failure("its copy is damaged", "the next snapshot sends all data again"))
-            } else {
-                None
-            };
+        let error = if self
+            .members
+            .get(&standby)
+            .is_some_and(|member| member.unreachable_since.is_some())
+        {
+            let remedy =
+                "bring it back; after ten minutes another member takes its place, if one can";
+            Some(failure("it is unreachable", remedy))
+        } else if let Some(error) = owner_report.errors.get(&standby) {
+            // The owner may be a worker, so any advice in its error stays in the message.
+            Some(Failure { cause: printable_prefix(error, REASON_LENGTH_MAX), remedy: None })
+        } else if volumes.iter().any(is_damaged) {
+            Some(failure("its copy is damaged", "the next snapshot sends all data again"))
+        } else {
+            None
+        };
 
         if is_late || error.is_some() {
             let subjects = self.subjects(volumes.iter().copied(), standby);
@@ -414,21 +421,23 @@ impl<'a> Assessment<'a> {
     }
 
     /// Records the problems with forks, with damaged named snapshots, and with the repositories themselves.
-    fn check_stores(&mut self) {
-        for store in self.stores() {
-            for snapshot in &store.snapshots {
-                if let Some(problem) = self.snapshot_problem(store, snapshot) {
+    fn check_repositories(&mut self) {
+        for repository in self.repositories() {
+            for snapshot in &repository.snapshots {
+                if let Some(problem) = self.snapshot_problem(repository, snapshot) {
                     self.problems.push(problem);
                 }
             }
-            if let Some(notice) = &store.notice {
+            if let Some(notice) = &repository.notice {
                 let notice = printable_prefix(notice, REASON_LENGTH_MAX);
-                let holder = self.name(store.holder);
+                let holder = self.name(repository.holder);
                 let message = format!("the snapshots of {} on {holder}: {notice}", self.app);
                 let remedy =
                     "check the disk there; run `raptor volume check` to verify the snapshots again";
-                let subjects =
-                    self.member_subject(store.holder).into_iter().chain([Subject::app(self.app)]);
+                let subjects = self
+                    .member_subject(repository.holder)
+                    .into_iter()
+                    .chain([Subject::app(self.app)]);
                 self.problems
                     .push(Problem::new(Reason::StoreDamaged, subjects, message, remedy).warning());
             }
@@ -446,7 +455,11 @@ impl<'a> Assessment<'a> {
         }
     }
 
-    fn snapshot_problem(&self, store: &StoreReport, snapshot: &Snapshot) -> Option<Problem> {
+    fn snapshot_problem(
+        &self,
+        repository: &RepositoryReport,
+        snapshot: &Snapshot,
+    ) -> Option<Problem> {
         let volumes = || snapshot.volumes.keys();
         let volume = volumes().min_by_key(|volume| **volume == project_volume(self.app))?;
         let all = abridged_list(volumes(), NAMES_MAX);
@@ -461,10 +474,10 @@ impl<'a> Assessment<'a> {
         };
 
         if snapshot.is_damaged && !name.is_empty() {
-            let holder = self.name(store.holder);
+            let holder = self.name(repository.holder);
             let message = format!("{all}: the snapshot {name} on {holder} is damaged");
             let remedy = format!("a restore recovers the undamaged data; {forget} it");
-            return Some(problem(Reason::SnapshotDamaged, store.holder, message, remedy));
+            return Some(problem(Reason::SnapshotDamaged, repository.holder, message, remedy));
         }
         if snapshot.kind != SnapshotKind::Fork {
             return None;
@@ -472,16 +485,18 @@ impl<'a> Assessment<'a> {
         if is_adopted(self.app, self.record, snapshot) {
             let message = format!("{all}: {name} has been restored, and is still stored");
             let remedy = format!("{forget} it");
-            return Some(problem(Reason::ForkRestored, store.id.owner, message, remedy).warning());
+            return Some(
+                problem(Reason::ForkRestored, repository.id.owner, message, remedy).warning(),
+            );
         }
 
-        let owner = self.name(store.id.owner);
+        let owner = self.name(repository.id.owner);
         let message = format!("{all}: {owner} had diverging writes. They are kept as {name}");
         let remedy = format!(
             "{}. With `--all` instead of `--as NEW`, the fork replaces the app's current data",
             unpacking_remedy(name, volume, volumes())
         );
-        Some(problem(Reason::ForkKept, store.id.owner, message, remedy))
+        Some(problem(Reason::ForkKept, repository.id.owner, message, remedy))
     }
 
     /// Returns why `node` cannot save its old volume as a fork.

@@ -7,7 +7,7 @@ use raptor_model::identity::testing::key;
 use raptor_model::lease::{Grantors, Lease, LeaseReport};
 use raptor_model::service::Mount;
 use raptor_model::snapshot::{
-    CopyReport, LeftOut, OwnerReport, SnapshotKind, SnapshotVolume, StoreId,
+    CopyReport, LeftOut, OwnerReport, RepositoryId, SnapshotKind, SnapshotVolume,
 };
 use raptor_model::volume_history::{DataOrigin, DataRecord, RestoredFork};
 use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
@@ -75,9 +75,9 @@ fn snapshot(minute: u32, epoch: u64) -> Snapshot {
     }
 }
 
-fn store(owner: u64, holder: u64, snapshots: Vec<Snapshot>) -> StoreReport {
-    let id = StoreId { app: "shop".to_owned(), owner: node(owner) };
-    StoreReport { id, holder: node(holder), snapshots, notice: None }
+fn repository(owner: u64, holder: u64, snapshots: Vec<Snapshot>) -> RepositoryReport {
+    let id = RepositoryId { app: "shop".to_owned(), owner: node(owner) };
+    RepositoryReport { id, holder: node(holder), snapshots, notice: None }
 }
 
 fn member(number: u64, role: Role) -> MemberAttributes {
@@ -127,8 +127,9 @@ fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
     generations.get_mut(&id(1)).unwrap().origin = DataOrigin::Ended { parent: id(0) };
     generations.get_mut(&id(2)).unwrap().origin = DataOrigin::Recreated { parent: id(1) };
     let volume = &volumes_of("shop", &record)[0];
-    let is_copy =
-        |epoch| latest_copy(&record, volume, &[store(1, 2, vec![snapshot(5, epoch)])]).is_some();
+    let is_copy = |epoch| {
+        latest_copy(&record, volume, &[repository(1, 2, vec![snapshot(5, epoch)])]).is_some()
+    };
     assert_eq!([0, 2].map(is_copy), [false, true]);
 }
 
@@ -148,10 +149,10 @@ fn later_owner_counts_for_a_document_that_is_older_than_its_snapshots() {
     let apps = [("shop".to_owned(), shop().into())].into();
     let volume = &volume_groups("shop", &record)[0].volumes[0];
     for (minute, expected) in [(9, "9"), (1, "5")] {
-        let mut stores =
-            [store(1, 2, vec![snapshot(5, 0)]), store(2, 3, vec![snapshot(minute, 1)])];
-        accept_later_owners(&apps, &mut stores);
-        assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, expected);
+        let mut repositories =
+            [repository(1, 2, vec![snapshot(5, 0)]), repository(2, 3, vec![snapshot(minute, 1)])];
+        accept_later_owners(&apps, &mut repositories);
+        assert_eq!(latest_copy(&record, volume, &repositories).unwrap().1.id, expected);
     }
 }
 
@@ -173,26 +174,30 @@ fn recovery_never_goes_by_the_clock_of_a_member_that_has_lost() {
     let volume = &volumes_of("shop", &record)[0];
     let fork = Snapshot { kind: SnapshotKind::Fork, ..snapshot(50, 1) };
     let damaged = Snapshot { is_damaged: true, ..snapshot(52, 1) };
-    let stores = [
-        store(1, 3, vec![snapshot(1440, 0)]),
+    let repositories = [
+        repository(1, 3, vec![snapshot(1440, 0)]),
         // The clock of the repository's member was set back between the first two snapshots.
-        store(2, 3, vec![snapshot(9, 1), snapshot(8, 1), fork, damaged]),
-        store(5, 3, vec![snapshot(60, 9)]),
+        repository(2, 3, vec![snapshot(9, 1), snapshot(8, 1), fork, damaged]),
+        repository(5, 3, vec![snapshot(60, 9)]),
     ];
-    assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, "8");
-    assert_eq!(latest_copy(&record, volume, [&stores[0], &stores[2]]).unwrap().1.id, "1440");
+    assert_eq!(latest_copy(&record, volume, &repositories).unwrap().1.id, "8");
+    assert_eq!(
+        latest_copy(&record, volume, [&repositories[0], &repositories[2]]).unwrap().1.id,
+        "1440"
+    );
 }
 
 #[test]
 fn copy_of_an_owner_from_before_the_volume_came_back_is_older_than_that_of_the_owner_between() {
-    let stores = [store(1, 3, vec![snapshot(1, 0)]), store(2, 3, vec![snapshot(5, 1)])];
+    let repositories =
+        [repository(1, 3, vec![snapshot(1, 0)]), repository(2, 3, vec![snapshot(5, 1)])];
     // In the last case, the owner continues with its data after its lease has expired.
     for (changes, expected) in
         [(&[(1, 1, 2), (2, 2, 1)][..], "5"), (&[(1, 1, 2), (2, 2, 2)], "5"), (&[(1, 1, 1)], "1")]
     {
         let record = recovered(changes);
         let volume = &volumes_of("shop", &record)[0];
-        assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, expected);
+        assert_eq!(latest_copy(&record, volume, &repositories).unwrap().1.id, expected);
     }
 }
 
@@ -205,19 +210,25 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
         member(4, Role::Worker),
         member(1, Role::Full),
     ];
-    let stores = [store(1, 2, vec![snapshot(4, 0)])];
-    let plan = |count: usize, wanted: Option<u64>, stores: &[StoreReport], is_missing| {
-        plan_recovery((&apps, "shop_db"), (&members[..count], wanted.map(node)), stores, is_missing)
-    };
-    let found = plan(3, None, &stores, false).unwrap();
+    let repositories = [repository(1, 2, vec![snapshot(4, 0)])];
+    let plan =
+        |count: usize, wanted: Option<u64>, repositories: &[RepositoryReport], is_missing| {
+            plan_recovery(
+                (&apps, "shop_db"),
+                (&members[..count], wanted.map(node)),
+                repositories,
+                is_missing,
+            )
+        };
+    let found = plan(3, None, &repositories, false).unwrap();
     let copies: Vec<_> =
         found.volumes.iter().map(|volume| (volume.name.as_str(), volume.copy.is_some())).collect();
     assert_eq!((found.owner, copies), (node(2), vec![("shop_db", true), ("shop_cache", false)]));
     assert_eq!(found.stranded, ["/srv".to_owned(), "photos".to_owned()].into());
-    let by_name = |name| plan_recovery((&apps, name), (&members[..3], None), &stores, false);
+    let by_name = |name| plan_recovery((&apps, name), (&members[..3], None), &repositories, false);
     assert_eq!((by_name("shop_cache"), by_name("photos").is_err()), (Ok(found), true));
-    assert_eq!(plan(3, Some(3), &stores, false).unwrap().owner, node(3));
-    assert!(plan(3, Some(4), &stores, false).unwrap_err().to_string().contains("worker"));
+    assert_eq!(plan(3, Some(3), &repositories, false).unwrap().owner, node(3));
+    assert!(plan(3, Some(4), &repositories, false).unwrap_err().to_string().contains("worker"));
     assert!(
         plan(3, None, &[], false)
             .unwrap_err()
@@ -225,12 +236,12 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
             .contains("no reachable member has a copy")
     );
     assert!(
-        plan(4, None, &stores, false)
+        plan(4, None, &repositories, false)
             .unwrap_err()
             .to_string()
             .contains("on m1, which is reachable")
     );
-    let in_place = plan(4, None, &stores, true).unwrap();
+    let in_place = plan(4, None, &repositories, true).unwrap();
     assert_eq!((in_place.owner, in_place.volumes.len(), in_place.stranded.len()), (node(1), 1, 0));
 }
 
@@ -241,23 +252,26 @@ fn problems(own: Option<OwnerReport>, snapshots: Vec<Snapshot>, minute: u32) -> 
         owned: [("shop".to_owned(), own)].into(),
         ..CopyReport::default()
     });
-    let standby = CopyReport { stores: vec![store(1, 2, snapshots)], ..CopyReport::default() };
+    let standby = CopyReport { stores: vec![repository(1, 2, snapshots)], ..CopyReport::default() };
     let silent_since = if owner.is_none() { Some(at(7)) } else { None };
     let members = [
-        (node(1), CopyMember { name: &names[0], report: owner.as_ref(), silent_since }),
-        (node(2), CopyMember { name: &names[1], report: Some(&standby), silent_since: None }),
+        (
+            node(1),
+            CopyMember { name: &names[0], report: owner.as_ref(), unreachable_since: silent_since },
+        ),
+        (node(2), CopyMember { name: &names[1], report: Some(&standby), unreachable_since: None }),
     ];
-    let (_, problems) = assess(("shop", &shop()), &members.into(), at(minute));
+    let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(minute));
     problems.iter().map(|problem| format!("{:?}: {problem}", problem.severity)).collect()
 }
 
 #[test]
 fn unreachable_standby_is_suggested_before_an_empty_volume() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
-    let dead = |name| CopyMember { name, report: None, silent_since: Some(at(7)) };
+    let dead = |name| CopyMember { name, report: None, unreachable_since: Some(at(7)) };
     let members = [(node(1), dead(&names[0])), (node(2), dead(&names[1]))];
 
-    let (_, problems) = assess(("shop", &shop()), &members.into(), at(8));
+    let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(8));
     let expected = "bring back b, which should have a copy of shop_db; as a last resort, run `raptor volume create";
     assert!(problems[0].remedy.contains(expected), "{problems:?}");
 }
@@ -361,13 +375,15 @@ fn fork_is_adopted_only_while_all_of_its_volumes_continue_from_it() {
 #[test]
 fn copy_on_the_computer_of_the_owner_is_no_protection() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
-    let report =
-        CopyReport { stores: vec![store(1, 2, vec![snapshot(4, 0)])], ..CopyReport::default() };
+    let report = CopyReport {
+        stores: vec![repository(1, 2, vec![snapshot(4, 0)])],
+        ..CopyReport::default()
+    };
     let members = BTreeMap::from([
-        (node(1), CopyMember { name: &names[0], report: None, silent_since: None }),
-        (node(2), CopyMember { name: &names[1], report: Some(&report), silent_since: None }),
+        (node(1), CopyMember { name: &names[0], report: None, unreachable_since: None }),
+        (node(2), CopyMember { name: &names[1], report: Some(&report), unreachable_since: None }),
     ]);
-    let (mut statuses, _) = assess(("shop", &shop()), &members, at(5));
+    let (mut statuses, _) = assess_replication(("shop", &shop()), &members, at(5));
     let mut computers = Computers::default();
 
     assert_eq!(assess_protection("shop", &shop(), &members, &computers, &mut statuses), []);
@@ -394,9 +410,9 @@ fn worker_cannot_report_unsaved_writes_of_an_app_that_it_never_owned() {
     let name: Name = "vps".parse().unwrap();
     let lie = OwnerReport { fork_error: Some("forged".to_owned()), ..OwnerReport::default() };
     let report = CopyReport { owned: [("shop".to_owned(), lie)].into(), ..CopyReport::default() };
-    let worker = CopyMember { name: &name, report: Some(&report), silent_since: None };
+    let worker = CopyMember { name: &name, report: Some(&report), unreachable_since: None };
 
-    let (_, problems) = assess(("shop", &shop()), &[(node(9), worker)].into(), at(1));
+    let (_, problems) = assess_replication(("shop", &shop()), &[(node(9), worker)].into(), at(1));
 
     assert!(problems.iter().all(|problem| !problem.to_string().contains("forged")), "{problems:?}");
 }
@@ -407,10 +423,10 @@ fn restarted_owner_does_not_say_that_a_silent_standby_has_no_copy() {
     let owned = [("shop".to_owned(), OwnerReport::default())].into();
     let report = CopyReport { owned, ..CopyReport::default() };
     let members = [
-        (node(1), CopyMember { name: &names[0], report: Some(&report), silent_since: None }),
-        (node(2), CopyMember { name: &names[1], report: None, silent_since: Some(at(0)) }),
+        (node(1), CopyMember { name: &names[0], report: Some(&report), unreachable_since: None }),
+        (node(2), CopyMember { name: &names[1], report: None, unreachable_since: Some(at(0)) }),
     ];
-    let (_, problems) = assess(("shop", &shop()), &members.into(), at(1));
+    let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(1));
     assert!(
         problems[0].to_string().contains("the age of the copy on b is unknown"),
         "{problems:?}"
@@ -426,7 +442,7 @@ fn history_thins_out_and_keeps_what_a_person_must_decide_on() {
     for minute in (10..20 * 1440).step_by(5) {
         snapshots.push(snapshot(minute, 0));
         retention.now = at(minute);
-        retain(&mut snapshots, &retention);
+        expire_snapshots(&mut snapshots, &retention);
     }
     let count = |snapshots: &[Snapshot], kind| {
         snapshots.iter().filter(|snapshot| snapshot.kind == kind).count()
@@ -438,7 +454,7 @@ fn history_thins_out_and_keeps_what_a_person_must_decide_on() {
     let kept_ids = |retention: Retention| {
         let mut snapshots = snapshots.clone();
         for _ in 0..10 {
-            retain(&mut snapshots, &retention);
+            expire_snapshots(&mut snapshots, &retention);
         }
         snapshots.into_iter().map(|snapshot| snapshot.id).collect::<Vec<_>>()
     };
@@ -456,7 +472,7 @@ fn last_snapshot_of_a_missing_volume_is_not_pushed_out_by_the_others() {
     };
     let mut snapshots: Vec<_> = [snapshot(0, 0)].into_iter().chain((1..20).map(without)).collect();
     let needed = ["shop_db".to_owned(), "other".to_owned()].into();
-    retain(&mut snapshots, &Retention { now: at(20), needed });
+    expire_snapshots(&mut snapshots, &Retention { now: at(20), needed });
     assert_eq!((snapshots.len(), snapshots[0].id.as_str()), (7, "0"));
 }
 
@@ -466,7 +482,10 @@ fn last_whole_snapshot_is_not_pushed_out_by_incomplete_snapshots() {
     for later in &mut snapshots[1..] {
         later.volumes.get_mut("shop_db").unwrap().is_incomplete = true;
     }
-    retain(&mut snapshots, &Retention { now: at(20), needed: ["shop_db".to_owned()].into() });
+    expire_snapshots(
+        &mut snapshots,
+        &Retention { now: at(20), needed: ["shop_db".to_owned()].into() },
+    );
     assert_eq!(snapshots[0].id, "0");
 }
 
@@ -479,7 +498,7 @@ fn last_snapshot_before_a_volume_was_emptied_stays_for_a_week() {
         let volumes =
             [("shop_db".to_owned(), SnapshotVolume { size_bytes, ..SnapshotVolume::default() })];
         snapshots.push(Snapshot { volumes: volumes.into(), ..snapshot(minute, 0) });
-        retain(&mut snapshots, &Retention { now: at(minute), needed: needed.clone() });
+        expire_snapshots(&mut snapshots, &Retention { now: at(minute), needed: needed.clone() });
         assert_eq!(
             snapshots.iter().any(|snapshot| snapshot.id == "2"),
             (2..2 + 7 * 1440).contains(&minute),
@@ -496,14 +515,15 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
         .replace(r#""name":"shop""#, r#""name":"blog""#)
         .replace(r#""db":{}"#, r#""db":{"name":"shop_db"}"#);
     other.intent.revisions = [("a".into(), spec.into())].into();
-    let mut of_blog = store(1, 3, vec![snapshot(9, 0)]);
+    let mut of_blog = repository(1, 3, vec![snapshot(9, 0)]);
     of_blog.id.app = "blog".to_owned();
-    let stores = [store(1, 2, vec![snapshot(4, 0)]), of_blog];
+    let repositories = [repository(1, 2, vec![snapshot(4, 0)]), of_blog];
     let members = [member(2, Role::Full), member(3, Role::Full)];
     let plan = |own: AppRecord| {
         let apps =
             [("blog".to_owned(), other.clone().into()), ("shop".to_owned(), own.into())].into();
-        let plan = plan_recovery((&apps, "shop_db"), (&members, None), &stores, false).unwrap();
+        let plan =
+            plan_recovery((&apps, "shop_db"), (&members, None), &repositories, false).unwrap();
         (
             plan.owner,
             plan.volumes[0].copy.clone().map(|(_, _, snapshot)| snapshot.id),
@@ -522,9 +542,10 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
     history.generations.remove(&Generation::id_of(0, node(1)));
     let mut apps: AppRecords =
         [("shop".to_owned(), shop().into()), ("stage".to_owned(), stage.into())].into();
-    let stores = [store(1, 2, vec![snapshot(4, 0)])];
+    let repositories = [repository(1, 2, vec![snapshot(4, 0)])];
     let members = [member(2, Role::Full), member(3, Role::Full)];
-    let recover = |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &stores, false);
+    let recover =
+        |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &repositories, false);
 
     let plan = recover(None).unwrap();
     assert_eq!(plan.owner, node(3));
@@ -535,15 +556,16 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
 
     apps.insert("shop".to_owned(), shop_that_fails_over().into());
     Arc::make_mut(apps.get_mut("stage").unwrap()).ownership.volumes.remove("shop_cache");
-    assert!(shared_volume(&apps, "shop", node(1)).unwrap().contains("on the standby"));
+    assert!(shared_volume_obstacle(&apps, "shop", node(1)).unwrap().contains("on the standby"));
 }
 
 #[test]
 fn recovery_avoids_a_former_owner_with_a_leftover() {
     let apps: AppRecords = [("shop".to_owned(), recovered(&[(1, 1, 2)]).into())].into();
-    let stores = [store(2, 1, vec![snapshot(4, 1)])];
+    let repositories = [repository(2, 1, vec![snapshot(4, 1)])];
     let members = [member(1, Role::Full), member(3, Role::Full)];
-    let recover = |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &stores, false);
+    let recover =
+        |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &repositories, false);
 
     assert_eq!(recover(None).unwrap().owner, node(3));
     assert_eq!(recover(Some(node(1))).unwrap().owner, node(1));
@@ -584,7 +606,7 @@ fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
         }
         let last_good = good.map(Into::into);
         let desired = desired.into();
-        failover(&AppRecord {
+        effective_failover_ms(&AppRecord {
             intent: AppIntent { desired, ..shop_that_fails_over().intent },
             observed: AppObservations { last_good, failed, ..shop_that_fails_over().observed },
             ..shop_that_fails_over()
@@ -601,7 +623,7 @@ fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
     let record = shop_that_fails_over();
     let fingerprint = |revision: &str| {
         let spec = record.spec(&revision.into()).unwrap();
-        crate::services::desired::targets(&record, spec, &|_| String::new())["db"]
+        crate::services::desired::service_targets(&record, spec, &|_| String::new())["db"]
             .fingerprint
             .clone()
     };
@@ -646,28 +668,30 @@ fn failover_needs_silence_and_a_fresh_copy() {
     let record = shop_that_fails_over();
     let terms = lease_terms(("shop", &record), node(1)).unwrap();
     let plan = |silent: u32, standby: u32| {
-        let owner = SilentOwner {
+        let owner = UnreachableOwner {
             lease: Some(Lease { serial: 1, terms }),
             silence: MINUTE * silent,
-            standby_answers_for: Some(MINUTE * standby),
+            standby_reachable_for: Some(MINUTE * standby),
         };
         plan_failover(terms, owner).map(|lease| lease.is_some()).ok()
     };
     assert_eq!([plan(2, 1), plan(1, 1), plan(2, 0)], [true, false, false].map(Some));
 
     let group = &volume_groups("shop", &record)[0];
-    let stores = [store(1, 2, vec![snapshot(4, 0)])];
+    let repositories = [repository(1, 2, vec![snapshot(4, 0)])];
     assert_eq!(
-        [19, 20].map(|minute| is_fresh((&record, group), &stores, at(minute))),
+        [19, 20].map(|minute| has_fresh_copies((&record, group), &repositories, at(minute))),
         [true, false]
     );
-    assert!(!is_fresh((&record, group), &[], at(4)));
+    assert!(!has_fresh_copies((&record, group), &[], at(4)));
     let mut apps = AppRecords::from([("shop".to_owned(), record.clone().into())]);
-    assert_eq!(shared_volume(&apps, "shop", node(1)), None);
+    assert_eq!(shared_volume_obstacle(&apps, "shop", node(1)), None);
     // The other app uses the same names for its volumes.
     apps.insert("other".to_owned(), shop().into());
     assert!(
-        shared_volume(&apps, "shop", node(1)).unwrap().contains("the app other also uses shop_")
+        shared_volume_obstacle(&apps, "shop", node(1))
+            .unwrap()
+            .contains("the app other also uses shop_")
     );
 }
 
@@ -678,19 +702,22 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
     let look = |lease: Option<LeaseReport>, error: Option<&str>| {
         let leases = lease.map(|lease| [("shop".to_owned(), lease)].into());
         let owner = leases.map(|leases| CopyReport { leases, ..CopyReport::default() });
-        let store = store(1, 2, vec![snapshot(4, 0)]);
+        let repository = repository(1, 2, vec![snapshot(4, 0)]);
         let failover_errors =
-            error.map(|error| (store.id.clone(), error.to_owned())).into_iter().collect();
+            error.map(|error| (repository.id.clone(), error.to_owned())).into_iter().collect();
         let reports = [
             owner,
-            Some(CopyReport { stores: vec![store], ..CopyReport::default() }),
+            Some(CopyReport { stores: vec![repository], ..CopyReport::default() }),
             Some(CopyReport { failover_errors, ..CopyReport::default() }),
         ];
         let members = (1..).zip(names.iter().zip(&reports)).map(|(number, (name, report))| {
             let silent_since = if report.is_none() { Some(at(7)) } else { None };
-            (node(number), CopyMember { name, report: report.as_ref(), silent_since })
+            (
+                node(number),
+                CopyMember { name, report: report.as_ref(), unreachable_since: silent_since },
+            )
         });
-        let (volumes, problems) = assess(("shop", &record), &members.collect(), at(8));
+        let (volumes, problems) = assess_replication(("shop", &record), &members.collect(), at(8));
         let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
         (volumes[0].failover.as_ref().unwrap().is_ready, problems.concat())
     };
@@ -724,14 +751,18 @@ fn incomplete_snapshot(minute: u32) -> Snapshot {
 fn incomplete_copy_allows_no_failover() {
     let record = shop();
     let group = &volume_groups("shop", &record)[0];
-    assert!(!is_fresh((&record, group), &[store(1, 2, vec![incomplete_snapshot(4)])], at(4)));
+    assert!(!has_fresh_copies(
+        (&record, group),
+        &[repository(1, 2, vec![incomplete_snapshot(4)])],
+        at(4)
+    ));
 }
 
 #[test]
 fn former_standby_keeps_its_copy_until_a_present_standby_has_a_whole_newer_copy() {
-    let own = store(1, 3, vec![snapshot(4, 0)]);
+    let own = repository(1, 3, vec![snapshot(4, 0)]);
     let is_kept = |holder: u64, copy: Snapshot| {
-        unreplaced_copies(&shop(), &own, &[store(1, holder, vec![copy])]).contains("shop_db")
+        unreplaced_copies(&shop(), &own, &[repository(1, holder, vec![copy])]).contains("shop_db")
     };
 
     assert!(!is_kept(2, snapshot(5, 0)));

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use raptor_model::snapshot::{BEFORE_RESTORE, REPLACED, Snapshot, SnapshotKind, is_valid_name};
 use raptor_model::{AppRecord, NodeId, Timestamp};
 
-use crate::services::copies::{epoch, generations};
+use crate::services::copies::{current_epoch, generations};
 use crate::services::forks::leftovers;
 use crate::services::volumes::{AppVolume, volumes_of};
 use crate::workers::Worker;
@@ -24,10 +24,10 @@ const SET_ASIDE_MAX: usize = 10;
 
 /// The reason why a full member rejects a worker's upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum UploadRefusal {
+pub enum UploadError {
     /// The receiving member is neither a standby nor a volume owner of the app.
     #[error("a worker may send snapshots only to the app's standbys and volume owners")]
-    WrongHolder,
+    WrongDestination,
     /// The worker has no right to send this kind of snapshot of the volume.
     #[error("a worker may send snapshots only of its own volumes")]
     NotOwner,
@@ -46,7 +46,7 @@ pub enum UploadRefusal {
 
 /// Returns the members to which a worker may send snapshots of an app. Only the full members among them keep
 /// repositories.
-pub fn holders_for_workers(record: &AppRecord) -> BTreeSet<NodeId> {
+pub fn destinations_for_workers(record: &AppRecord) -> BTreeSet<NodeId> {
     let standbys = record.ownership.standbys.values().flatten();
     standbys.chain(record.ownership.volumes.values()).copied().collect()
 }
@@ -70,12 +70,12 @@ impl WorkerUpload<'_> {
     /// # Errors
     ///
     /// Fails if the holder has no part in the app's data, or if the worker has never owned any of that data.
-    pub fn check_access(&self) -> Result<(), UploadRefusal> {
-        if !holders_for_workers(self.record).contains(&self.holder) {
-            return Err(UploadRefusal::WrongHolder);
+    pub fn check_access(&self) -> Result<(), UploadError> {
+        if !destinations_for_workers(self.record).contains(&self.holder) {
+            return Err(UploadError::WrongDestination);
         }
         if !volumes_of(self.app, self.record).iter().any(|volume| self.has_owned(volume)) {
-            return Err(UploadRefusal::NotOwner);
+            return Err(UploadError::NotOwner);
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl WorkerUpload<'_> {
     /// # Errors
     ///
     /// Fails if the snapshot could be chosen in place of another member's snapshot.
-    pub fn check_snapshot(&self, snapshot: &Snapshot) -> Result<(), UploadRefusal> {
+    pub fn check_snapshot(&self, snapshot: &Snapshot) -> Result<(), UploadError> {
         self.check_access()?;
 
         // restic would resolve a prefix, or `latest`, to a snapshot that the worker writes later.
@@ -93,7 +93,7 @@ impl WorkerUpload<'_> {
             || !self.has_valid_name(snapshot)
             || snapshot.volumes.is_empty()
         {
-            return Err(UploadRefusal::Malformed);
+            return Err(UploadError::Malformed);
         }
 
         // A former owner only sets its own writes aside, and a user must ask for those by name.
@@ -107,15 +107,17 @@ impl WorkerUpload<'_> {
         let volumes = volumes_of(self.app, self.record);
         for (name, taken) in &snapshot.volumes {
             let allowed = volumes.iter().filter(|volume| volume.name == *name).filter(is_allowed);
-            let Some(current_epoch) = allowed.map(|volume| epoch(self.record, volume)).max() else {
-                return Err(UploadRefusal::NotOwner);
+            let Some(current_epoch) =
+                allowed.map(|volume| current_epoch(self.record, volume)).max()
+            else {
+                return Err(UploadError::NotOwner);
             };
             if taken.epoch > current_epoch {
-                return Err(UploadRefusal::UnknownHistory);
+                return Err(UploadError::UnknownHistory);
             }
             // A recovery copies the hash into the document.
             if !is_digest(&taken.content, CONTENT_DIGITS) {
-                return Err(UploadRefusal::Malformed);
+                return Err(UploadError::Malformed);
             }
         }
         Ok(())
@@ -131,12 +133,12 @@ impl WorkerUpload<'_> {
         &self,
         snapshot: &Snapshot,
         known: &[Snapshot],
-    ) -> Result<(), UploadRefusal> {
+    ) -> Result<(), UploadError> {
         self.check_snapshot(snapshot)?;
 
         let same_kind = known.iter().filter(|earlier| earlier.kind == snapshot.kind);
         if !snapshot.kind.is_of_live_data() && same_kind.count() >= SET_ASIDE_MAX {
-            return Err(UploadRefusal::TooMany);
+            return Err(UploadError::TooMany);
         }
         Ok(())
     }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::data_note::DataNote;
-use raptor_model::snapshot::StoreId;
+use raptor_model::data_note::DataMarker;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::{
     AppRecords, FleetLimits, MachineRecord, MachineRecords, NodeId, RequestId, Status, Timestamp,
     Tombstones,
@@ -63,27 +63,29 @@ impl DiskCheck {
     }
 
     /// Returns whether destroying the machine may lose data. `notes` is `None` if the driver cannot read the disk.
-    pub fn finds_data(&self, notes: Option<&[DataNote]>, originals: &Originals) -> bool {
+    pub fn finds_data(&self, notes: Option<&[DataMarker]>, originals: &Originals) -> bool {
         let Some(notes) = notes else { return !self.accepts_unreadable_disk };
         notes.iter().any(|note| match note {
-            DataNote::Copies(store) => !self.is_original_reachable(store, originals),
-            DataNote::Guest(machine) => !self.unaffected.contains(machine),
-            DataNote::KeptSnapshots | DataNote::AppData(_) => true,
+            DataMarker::Copies(repository) => !self.is_original_reachable(repository, originals),
+            DataMarker::Guest(machine) => !self.unaffected.contains(machine),
+            DataMarker::KeptSnapshots | DataMarker::AppData(_) => true,
         })
     }
 
-    /// Returns whether reachable members have the volumes of which the repository `store` has snapshots.
-    fn is_original_reachable(&self, store: &StoreId, originals: &Originals) -> bool {
+    /// Returns whether reachable members have the volumes of which `repository` has snapshots.
+    fn is_original_reachable(&self, repository: &RepositoryId, originals: &Originals) -> bool {
         let is_alive = |node: NodeId| self.statuses.get(&node) == Some(&Status::Alive);
-        let has_left = !self.statuses.contains_key(&store.owner);
-        let Some(record) = originals.apps.get(&store.app) else { return is_alive(store.owner) };
+        let has_left = !self.statuses.contains_key(&repository.owner);
+        let Some(record) = originals.apps.get(&repository.app) else {
+            return is_alive(repository.owner);
+        };
 
         let mut has_handed_over = false;
         for (key, history) in
             record.ownership.data.histories.iter().filter(|(key, _)| can_have_copies(record, key))
         {
-            let Some(last) = history.last_on(store.owner) else { continue };
-            let name = data_name(&store.app, key);
+            let Some(last) = history.last_on(repository.owner) else { continue };
+            let name = data_name(&repository.app, key);
             let is_unavailable = history
                 .owner()
                 .is_some_and(|owner| !is_alive(owner) || !originals.confirms(owner, &name));
@@ -92,7 +94,7 @@ impl DiskCheck {
             }
             has_handed_over = has_left;
         }
-        is_alive(store.owner) || has_handed_over
+        is_alive(repository.owner) || has_handed_over
     }
 }
 

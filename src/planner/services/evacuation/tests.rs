@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raptor_model::identity::testing::key;
 use raptor_model::lease::Grantors;
-use raptor_model::snapshot::{SnapshotKind, SnapshotVolume, StoreId};
+use raptor_model::snapshot::{RepositoryId, SnapshotKind, SnapshotVolume};
 use raptor_model::volume_history::{DataOrigin, ForkCheck, Generation};
 use raptor_model::{RequestId, Role, Timestamp};
 use serde_json::{Value, json};
@@ -70,8 +70,8 @@ impl Departure {
     }
 
     fn with_snapshot(mut self, holder: u64, snapshot: Snapshot) -> Self {
-        let id = StoreId { app: "shop".to_owned(), owner: node(OWNER) };
-        self.stores.push(StoreReport {
+        let id = RepositoryId { app: "shop".to_owned(), owner: node(OWNER) };
+        self.repositories.push(RepositoryReport {
             id,
             holder: node(holder),
             snapshots: vec![snapshot],
@@ -83,7 +83,7 @@ impl Departure {
     fn with_unreachable(mut self, number: u64) -> Self {
         self.reachable.remove(&node(number));
         self.volumes.remove(&node(number));
-        self.stores.retain(|store| store.holder != node(number));
+        self.repositories.retain(|repository| repository.holder != node(number));
         self
     }
 
@@ -170,12 +170,12 @@ fn store_is_redundant_only_if_its_data_survives_elsewhere() {
     assert!(is_redundant(all.with_machine("compute_type", &json!(ADOPTED))));
 
     let mut with_fork = removing(&[STANDBY]);
-    with_fork.stores[0].snapshots[0].kind = SnapshotKind::Fork;
+    with_fork.repositories[0].snapshots[0].kind = SnapshotKind::Fork;
     assert!(!is_redundant(with_fork));
 
     let mut unreadable = removing(&[STANDBY]);
-    unreadable.stores[0].snapshots.clear();
-    unreadable.stores[0].notice = Some("cannot read the catalog".to_owned());
+    unreadable.repositories[0].snapshots.clear();
+    unreadable.repositories[0].notice = Some("cannot read the catalog".to_owned());
     assert!(!is_redundant(unreadable));
 }
 

@@ -196,9 +196,9 @@ fn port_of_another_app_is_taken_where_both_need_one_socket() {
         for (one, other) in [(one, other), (other, one)] {
             let new = app("new", one);
             let first = app("first", other);
-            let found = taken_port(None, &new, &[&first, &new]);
+            let found = find_port_conflict(None, &new, &[&first, &new]);
             assert_eq!(found.is_some(), is_taken, "{one} {other}");
-            assert_eq!(taken_port(Some(&new), &new, &[&first]), None);
+            assert_eq!(find_port_conflict(Some(&new), &new, &[&first]), None);
         }
     }
 }

@@ -93,8 +93,8 @@ impl Scenario {
 
     /// Reviews the repository, and returns the ids of its forks followed by the pending volumes.
     fn review(&mut self, reachable: &[u64]) -> Vec<String> {
-        let review = StoreReview {
-            store: &StoreId { app: "shop".to_owned(), owner: node(1) },
+        let review = RepositoryReview {
+            repository: &RepositoryId { app: "shop".to_owned(), owner: node(1) },
             owner_name: "a",
             record: &self.record,
             reachable: &reachable.iter().copied().map(node).collect(),

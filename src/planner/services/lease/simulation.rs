@@ -227,13 +227,14 @@ impl World {
         let Envelope { from, to, agent, message, .. } = envelope;
         match message {
             Message::Request(lease, action, asked_at) => {
-                let state = match GrantorRecord::after(self.members[to].memory, lease, action) {
-                    Some(record) => {
-                        self.store(to, record);
-                        record.state
-                    }
-                    None => LeaseState::Revoked,
-                };
+                let state =
+                    match GrantorRecord::after_request(self.members[to].memory, lease, action) {
+                        Some(record) => {
+                            self.store(to, record);
+                            record.state
+                        }
+                        None => LeaseState::Revoked,
+                    };
                 if state == LeaseState::Granted {
                     self.members[to].granted_at = Some(self.now(to));
                 }
@@ -241,7 +242,7 @@ impl World {
             }
             Message::Response(lease, state, asked_at) if agent == self.members[OWNER].agent => {
                 let is_late = self.takes(Shortcut::LeaseCountedFromResponse);
-                self.holder.take_answer(
+                self.holder.apply_response(
                     lease,
                     if is_late { self.now(OWNER) } else { asked_at },
                     state,

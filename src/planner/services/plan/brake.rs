@@ -25,7 +25,7 @@ const REASON: &str = "waits for its turn, because several members have failed";
 
 /// The recent events that determine whether rescheduling is rate-limited, and which starts count towards the limit.
 #[derive(Debug, Default)]
-pub struct BrakeInput {
+pub struct RescheduleLimitInput {
     /// For how long each member whose tasks are being replaced has been unreachable.
     pub loss_ages: Vec<Duration>,
     /// The time since each of these starts was first ordered. A long time means that the member ignores the order.
@@ -36,7 +36,7 @@ pub struct BrakeInput {
 pub(super) fn brake_rescheduling(
     plans: &mut BTreeMap<String, ServicePlan>,
     views: &BTreeMap<String, AppView>,
-    input: &BrakeInput,
+    input: &RescheduleLimitInput,
 ) {
     if input.loss_ages.iter().filter(|age| **age < LOSS_WINDOW).count() < LOSSES_MIN {
         return;
@@ -126,11 +126,14 @@ mod tests {
     fn start_counts(apps: &[AppView], loss_ages: &[Duration]) -> Vec<usize> {
         start_counts_with(
             apps,
-            &BrakeInput { loss_ages: loss_ages.to_vec(), ..BrakeInput::default() },
+            &RescheduleLimitInput {
+                loss_ages: loss_ages.to_vec(),
+                ..RescheduleLimitInput::default()
+            },
         )
     }
 
-    fn start_counts_with(apps: &[AppView], input: &BrakeInput) -> Vec<usize> {
+    fn start_counts_with(apps: &[AppView], input: &RescheduleLimitInput) -> Vec<usize> {
         let views =
             apps.iter().enumerate().map(|(index, app)| (index.to_string(), app.clone())).collect();
         let mut plans = plan_all(&views, &members(1));
@@ -173,7 +176,7 @@ mod tests {
             let start =
                 |slot| TaskStart { slot: ServiceSlot::new("0", "web", slot), node: node(member) };
             let order_ages = (1..=8).map(|slot| (start(slot), age)).collect();
-            BrakeInput { loss_ages: TWO_LOSSES.to_vec(), order_ages }
+            RescheduleLimitInput { loss_ages: TWO_LOSSES.to_vec(), order_ages }
         };
         assert_eq!(start_counts_with(&apps, &ignored_by(1, Duration::ZERO)), [8]);
         assert_eq!(start_counts_with(&apps, &ignored_by(1, START_TIME_MAX)), [16]);

@@ -86,7 +86,7 @@ fn immovable_reason(
     if !others.values().any(|member| member.is_alive) {
         return "no member on another machine is reachable".to_owned();
     }
-    if let Some(leader) = &target.beside {
+    if let Some(leader) = &target.network_of {
         return format!("it uses the network of {leader}, which stays");
     }
     if view.network_group(service).any(ServiceTarget::is_bound) {

@@ -36,7 +36,7 @@ pub(super) fn find(
     members: &MemberViews,
     obstacle: Option<AttemptFailure>,
 ) -> Option<Step> {
-    let services = view.revisions.get(view.target())?;
+    let services = view.revisions.get(view.target_revision())?;
     let fail = |name: &str, reason: String, task: Option<&TaskView>| Step::Fail {
         attempt: view.desired.clone(),
         task: task.map(|task| (task.id.clone(), task.node)),

@@ -186,8 +186,10 @@ impl<'a> FetchGate<'a> {
 
             let unmet = target.needs.iter().filter(|need| !is_met(need, self.view));
             queue.extend(unmet.map(|need| need.service.as_str()));
-            let followers =
-                self.view.services().filter(|(_, other)| other.beside.as_deref() == Some(service));
+            let followers = self
+                .view
+                .services()
+                .filter(|(_, other)| other.network_of.as_deref() == Some(service));
             queue.extend(followers.map(|(name, _)| name.as_str()));
         }
         found

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::snapshot::{CopyStatus, StoreReport};
+use raptor_model::snapshot::{CopyStatus, RepositoryReport};
 use raptor_model::{AppRecord, AppRecords, Name, NodeId, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ pub struct Outage<'a> {
     /// The current replication status of the volumes, by app name.
     pub copies: BTreeMap<&'a str, &'a [CopyStatus]>,
     /// The snapshots on the surviving members.
-    pub stores: &'a [StoreReport],
+    pub repositories: &'a [RepositoryReport],
 }
 
 /// The services and volumes that an [`Outage`] affects.
@@ -203,17 +203,17 @@ impl Outage<'_> {
                 let successor =
                     status.and_then(|status| self.successor(record, group.owner, status));
 
-                for key in &volume.placed_by {
+                for key in &volume.ownership_keys {
                     uncopied.remove(&(group.owner, data_name(app, key)));
                     if let (Some(view), Some(successor)) = (&mut view, successor) {
                         view.volumes.insert(key.clone(), successor);
                     }
                 }
 
-                let on_member = latest_copy(record, volume, self.stores)
+                let on_member = latest_copy(record, volume, self.repositories)
                     .filter(|(_, snapshot)| !snapshot.is_damaged)
-                    .and_then(|(store, snapshot)| {
-                        let holder = self.name_of(store.holder)?.to_string();
+                    .and_then(|(repository, snapshot)| {
+                        let holder = self.name_of(repository.holder)?.to_string();
                         Some(SurvivingCopy {
                             holder,
                             is_backup: false,

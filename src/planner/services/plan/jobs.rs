@@ -25,7 +25,7 @@ const RETRY_TIME: Duration = Duration::from_secs(60);
 /// Returns when the job `service` was triggered, or `None` if it has no trigger for the target revision.
 fn trigger(view: &AppView, service: &str) -> Option<Timestamp> {
     let trigger = view.job_triggers.get(service)?;
-    if trigger.revision == *view.target() { Some(trigger.at) } else { None }
+    if trigger.revision == *view.target_revision() { Some(trigger.at) } else { None }
 }
 
 fn runs_of<'a>(view: &'a AppView, service: &'a str) -> impl Iterator<Item = (u32, &'a JobRun)> {
@@ -222,7 +222,7 @@ pub(super) fn is_met(view: &AppView, need: &Need) -> bool {
         JobState::Running => need.condition != Condition::Completed,
         JobState::Failed | JobState::Stopped | JobState::Unknown => !need.is_required,
     };
-    view.last_good.as_ref() == Some(view.target())
+    view.last_good.as_ref() == Some(view.target_revision())
         || (runs.len() >= replicas as usize && runs.iter().all(is_enough))
 }
 
@@ -243,7 +243,7 @@ pub(super) fn plan<'a>(
         let last_trigger = view.job_runs.get(&(name.to_owned(), slot)).and_then(|run| run.trigger);
         view.job_triggers
             .get(name)
-            .is_some_and(|trigger| trigger.awaits_run(view.target(), last_trigger))
+            .is_some_and(|trigger| trigger.awaits_run(view.target_revision(), last_trigger))
     };
 
     for task in &job.tasks {

@@ -158,7 +158,7 @@ impl<'a> MovePlanner<'a> {
     fn units(&self, source: NodeId) -> Vec<Unit<'a>> {
         let view = self.view;
         let mut units: Vec<Unit<'a>> = Vec::new();
-        let services = view.revisions.get(view.target()).into_iter().flatten();
+        let services = view.revisions.get(view.target_revision()).into_iter().flatten();
         for (name, target) in services.filter(|(_, target)| !target.is_global) {
             let data: Vec<String> = target.all_binds().map(super::HostResource::key).collect();
             let is_used =
@@ -189,7 +189,8 @@ impl<'a> MovePlanner<'a> {
             unit.keys.iter().map(|key| data_name(&self.view.name, key)).collect()
         };
         let follows = |one: &Unit<'_>, other: &Unit<'_>| {
-            let mut leaders = one.services.values().filter_map(|service| service.beside.as_deref());
+            let mut leaders =
+                one.services.values().filter_map(|service| service.network_of.as_deref());
             leaders.any(|leader| other.services.contains_key(leader))
         };
         !names(one).is_disjoint(&names(other)) || follows(one, other) || follows(other, one)
@@ -260,7 +261,8 @@ impl<'a> MovePlanner<'a> {
             return Err(MoveError::SharedWithGlobalService { key: key.clone() });
         }
 
-        let mut leaders = unit.services.values().filter_map(|service| service.beside.as_deref());
+        let mut leaders =
+            unit.services.values().filter_map(|service| service.network_of.as_deref());
         if let Some(leader) = leaders.find(|leader| !unit.services.contains_key(leader)) {
             return Err(MoveError::LeaderStays { leader: leader.to_owned() });
         }
@@ -332,8 +334,8 @@ impl<'a> MovePlanner<'a> {
         let checks = [
             (!member.is_alive, DestinationError::Unreachable),
             (member.is_drained, DestinationError::Drained),
-            (member.is_full, DestinationError::DiskFull),
-            (member.refuses_tasks, DestinationError::RejectsTasks),
+            (member.is_disk_full, DestinationError::DiskFull),
+            (member.rejects_tasks, DestinationError::RejectsTasks),
             (target.needs_docker && !member.has_docker, DestinationError::NoDocker),
             (!member.has_plugin_for(target), DestinationError::NoPlugin),
             (!member.can_execute(target), DestinationError::WrongArchitecture),
@@ -352,7 +354,7 @@ impl<'a> MovePlanner<'a> {
 
 fn volumes_with(app: &str, record: &AppRecord, keys: &BTreeSet<String>) -> Vec<AppVolume> {
     let mut volumes = volumes_of(app, record);
-    volumes.retain(|volume| !volume.placed_by.is_disjoint(keys));
+    volumes.retain(|volume| !volume.ownership_keys.is_disjoint(keys));
     volumes
 }
 
@@ -362,7 +364,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::services::desired::targets;
+    use crate::services::desired::service_targets;
     use crate::services::plan::placement::testing::{members, node};
 
     fn mount(name: &str) -> Value {
@@ -417,7 +419,8 @@ mod tests {
             volumes: record.ownership.volumes.clone(),
             desired: record.intent.desired.clone(),
             last_good: record.observed.last_good.clone(),
-            revisions: [("r".into(), targets(record, &spec(record), &|_| String::new()))].into(),
+            revisions: [("r".into(), service_targets(record, &spec(record), &|_| String::new()))]
+                .into(),
             ..AppView::default()
         };
         let planner = MovePlanner { apps: &apps, view: &view, members };
@@ -506,7 +509,7 @@ mod tests {
             (1, |member| member.role = Role::Worker, "m1 is a worker"),
             (2, |member| member.is_alive = false, "m2 is unreachable"),
             (2, |member| member.is_drained = true, "m2 is drained"),
-            (2, |member| member.is_full = true, "m2 has a full disk"),
+            (2, |member| member.is_disk_full = true, "m2 has a full disk"),
         ];
         for (number, change, why) in changes {
             let mut members = members(2);

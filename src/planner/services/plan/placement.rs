@@ -26,12 +26,12 @@ pub struct MemberView {
     /// Whether this is a full member or a worker.
     pub role: Role,
     /// An id that is equal for all members on one host. See [`crate::computers::Computers::representative`].
-    pub computer: NodeId,
+    pub host: NodeId,
     /// Whether a rule has created this member inside another member, for lack of a better compute type.
     /// See [`raptor_model::Lifecycle::stand_in`].
     pub is_stand_in: bool,
     /// Whether the member's own configuration sets `accept.tasks` to false.
-    pub refuses_tasks: bool,
+    pub rejects_tasks: bool,
     /// Whether the member counts as reachable. This may still be true while it is suspected.
     pub is_alive: bool,
     /// Whether the member has not responded for a moment, and may be dead.
@@ -45,7 +45,7 @@ pub struct MemberView {
     /// The member's runtime plug-ins. This is empty until the member has reported.
     pub plugins: BTreeSet<Name>,
     /// Whether the member's disk is full. It keeps its tasks, and gets only those that no other member can take.
-    pub is_full: bool,
+    pub is_disk_full: bool,
     /// The member's architecture as Docker names it, such as `amd64`. This is empty until the member has reported.
     pub architecture: String,
     /// The member's total memory, or 0 if that is unknown.
@@ -65,7 +65,7 @@ impl MemberView {
         (self.has_docker || !target.needs_docker)
             && self.has_plugin_for(target)
             && self.can_execute(target)
-            && !target.lacking.contains(&node)
+            && !target.members_lacking_paths.contains(&node)
             && self.is_allowed(node, target)
     }
 
@@ -81,7 +81,7 @@ impl MemberView {
             role: self.role,
             labels: self.labels.clone(),
         };
-        !self.refuses_tasks && target.placement.allows(&member, &self.architecture)
+        !self.rejects_tasks && target.placement.allows(&member, &self.architecture)
     }
 
     /// Returns whether the service's image exists for the member's architecture. An unknown architecture matches.
@@ -109,7 +109,7 @@ pub(super) struct Crowding {
 }
 
 pub(super) fn shares_computer(members: &MemberViews, one: NodeId, other: NodeId) -> bool {
-    let computer = |node| members.get(&node).map_or(node, |member| member.computer);
+    let computer = |node| members.get(&node).map_or(node, |member| member.host);
     computer(one) == computer(other)
 }
 
@@ -143,14 +143,14 @@ pub(super) fn able_members<'a>(
     let mut able: Candidates<'_> = members.iter().map(|(node, member)| (*node, member)).collect();
     retain_or_fail(&mut able, |_, member| member.is_alive, PlacementError::NoReachableMember)?;
 
-    let excluded = if let Some((_, member)) = able.iter().find(|(_, member)| member.refuses_tasks) {
+    let excluded = if let Some((_, member)) = able.iter().find(|(_, member)| member.rejects_tasks) {
         ExcludedMembers::RefusingMember(member.name.clone())
     } else if able.iter().any(|(_, member)| member.role.is_worker()) {
         ExcludedMembers::Workers
     } else {
         ExcludedMembers::Nobody
     };
-    retain_or_fail(&mut able, |_, member| !member.refuses_tasks, PlacementError::AllRefuseTasks)?;
+    retain_or_fail(&mut able, |_, member| !member.rejects_tasks, PlacementError::AllRefuseTasks)?;
 
     if target.needs_docker && !able.iter().any(|(_, member)| member.has_docker) {
         let only_member = match able.as_slice() {
@@ -185,7 +185,7 @@ pub(super) fn able_members<'a>(
     }
     retain_or_fail(
         &mut able,
-        |node, _| !target.lacking.contains(&node),
+        |node, _| !target.members_lacking_paths.contains(&node),
         PlacementError::MissingPaths,
     )?;
 
@@ -223,7 +223,7 @@ pub(super) fn member_of(view: &AppView, service: &str) -> Option<NodeId> {
 /// Returns `None` if the service is global, is tied to its data or to another service, or fits on no other member.
 pub fn successor(view: &AppView, members: &MemberViews, service: &str) -> Option<NodeId> {
     let target = view.service(service)?;
-    if target.is_bound() || target.is_global || target.beside.is_some() {
+    if target.is_bound() || target.is_global || target.network_of.is_some() {
         return None;
     }
     let mut others = members.clone();
@@ -310,7 +310,7 @@ impl<'a> Placer<'a> {
         replaced: &[&TaskView],
     ) -> Result<NodeId, PlacementError> {
         self.release((service, slot));
-        let node = match (&target.beside, self.place_of_data(service, target, slot)?) {
+        let node = match (&target.network_of, self.place_of_data(service, target, slot)?) {
             (Some(leader), _) => self.place_beside(leader, target, slot)?,
             (None, Some(node)) => node,
             (None, None) => {
@@ -439,11 +439,11 @@ impl<'a> Placer<'a> {
     ///
     /// Data is related if other services mount both, or if its service uses the network of `service`.
     fn place_of_related_data(&self, service: &str, target: &ServiceTarget) -> Option<NodeId> {
-        let services = self.view.revisions.get(self.view.target())?;
+        let services = self.view.revisions.get(self.view.target_revision())?;
         let mut related: BTreeSet<&HostResource> = target.binds.iter().collect();
         if !self.view.moves.contains_key(service) {
             let followers =
-                services.values().filter(|other| other.beside.as_deref() == Some(service));
+                services.values().filter(|other| other.network_of.as_deref() == Some(service));
             related.extend(followers.flat_map(|follower| &follower.binds));
         }
 
@@ -668,7 +668,7 @@ impl<'a> Placer<'a> {
             .collect();
         let neighbours = self.task_counts.get(&node).copied().unwrap_or(0);
         let has_directory =
-            target.binds.iter().any(|resource| matches!(resource, HostResource::Folder(_)));
+            target.binds.iter().any(|resource| matches!(resource, HostResource::Directory(_)));
         let is_home = self.view.home == Some(node);
         let is_destination = self.view.moves.get(service) == Some(&node);
         let fetch = slot.and_then(|slot| self.view.fetch_state(service, slot, node));
@@ -678,7 +678,7 @@ impl<'a> Placer<'a> {
         let cannot_fetch = matches!(fetch, Some(FetchState::Failed { .. }));
         let load = (member.reserved_bytes, member.tasks);
         (
-            (!is_destination, member.is_full, has_failed),
+            (!is_destination, member.is_disk_full, has_failed),
             (!has_fetched, !is_fetching, !is_same_place, has_directory && !is_home, cannot_fetch),
             zones,
             self.crowding(node, service),
@@ -704,7 +704,7 @@ pub(super) mod testing {
         let member = |number: u64| MemberView {
             name: format!("m{number}").parse().unwrap(),
             labels: Labels::new(),
-            computer: node(number),
+            host: node(number),
             is_stand_in: false,
             is_alive: true,
             is_suspect: false,
@@ -712,9 +712,9 @@ pub(super) mod testing {
             is_drained: false,
             has_docker: true,
             plugins: [].into(),
-            is_full: false,
+            is_disk_full: false,
             role: Role::Full,
-            refuses_tasks: false,
+            rejects_tasks: false,
             architecture: "amd64".to_owned(),
             memory_bytes: 8_000_000_000,
             reserved_bytes: 0,

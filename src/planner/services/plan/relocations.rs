@@ -124,7 +124,7 @@ mod tests {
             |_, members| drop(members.remove(&node(2))),
             |_, members| members.get_mut(&node(2)).unwrap().is_alive = false,
             |_, members| members.get_mut(&node(2)).unwrap().is_drained = true,
-            |_, members| members.get_mut(&node(2)).unwrap().refuses_tasks = true,
+            |_, members| members.get_mut(&node(2)).unwrap().rejects_tasks = true,
             |view, _| view.tasks.push(TaskView { node: node(2), restarts: 5, ..starting(1, "1") }),
         ];
         for (index, add_obstacle) in obstacles.into_iter().enumerate() {

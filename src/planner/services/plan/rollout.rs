@@ -146,7 +146,7 @@ impl<'a> Rollout<'a> {
         let target = self.target;
         let is_free = !(target.is_global || target.is_bound() || target.moved_to.is_some());
         let is_at_rest = tasks.outdated.is_empty() && tasks.working == tasks.places;
-        if !is_free || !is_at_rest || target.beside.is_some() || !self.is_accepted() {
+        if !is_free || !is_at_rest || target.network_of.is_some() || !self.is_accepted() {
             return;
         }
 
@@ -353,7 +353,7 @@ impl<'a> Rollout<'a> {
 
     /// Returns whether `task` must be replaced by a task on another member.
     fn must_move(&self, task: &TaskView) -> bool {
-        if let Some(other) = &self.target.beside {
+        if let Some(other) = &self.target.network_of {
             // The task uses the network of another service, so it follows that service.
             return self.has_lost_data(task)
                 || member_of(self.view, other).is_some_and(|node| node != task.node);
@@ -436,7 +436,7 @@ impl<'a> Rollout<'a> {
         let target = self.target;
         let is_wanted = task.fingerprint == target.fingerprint && task.slot <= target.replicas;
         let is_free = !target.is_global
-            && target.beside.is_none()
+            && target.network_of.is_none()
             && target.binds_of(task.slot).next().is_none();
 
         is_wanted

@@ -9,7 +9,7 @@ use crate::services::copies::keep_tasks_until_release;
 use crate::services::plan::brake::brake_rescheduling;
 use crate::services::plan::{AppView, MemberViews, ServicePlan, Step, TaskView, plan_all};
 
-pub use crate::services::plan::brake::BrakeInput;
+pub use crate::services::plan::brake::RescheduleLimitInput;
 pub use crate::services::plan::task_start::{ServiceSlot, TaskStart};
 
 /// The state of the cluster from which the coordinator plans one round.
@@ -21,7 +21,7 @@ pub struct RoundInput<'a> {
     /// The safety conditions of each app, by app name. An app without an entry has no restrictions.
     pub conditions: BTreeMap<&'a str, AppConditions<'a>>,
     /// The recent member failures and start orders, for the rate limit on rescheduling.
-    pub brake: BrakeInput,
+    pub brake: RescheduleLimitInput,
     /// The starts that were sent to a member that has not responded yet. `views` may lack their tasks.
     pub starts_in_flight: Vec<TaskStart>,
 }
@@ -98,7 +98,7 @@ pub fn plan_round(input: &RoundInput<'_>) -> Round {
 pub fn plan_spares(
     views: &BTreeMap<String, AppView>,
     members: &MemberViews,
-    brake: &BrakeInput,
+    brake: &RescheduleLimitInput,
 ) -> Vec<Order> {
     let mut plans = plan_without_suspects(views, members);
     for (app, plan) in &mut plans {
@@ -235,7 +235,7 @@ mod tests {
             views: &[(view.name.clone(), view.clone())].into(),
             members,
             conditions: [(view.name.as_str(), conditions)].into(),
-            brake: BrakeInput::default(),
+            brake: RescheduleLimitInput::default(),
             starts_in_flight,
         })
     }
@@ -285,9 +285,12 @@ mod tests {
         let web = ServiceTarget { has_ports: true, ..target(1, "1") };
         let lost = AppView { desired: "a".into(), ..update(web.clone(), web, Vec::new()) };
         let views = (0..20).map(|number| (format!("app{number}"), lost.clone())).collect();
-        assert_eq!(plan_spares(&views, &members(1), &BrakeInput::default()).len(), 20);
+        assert_eq!(plan_spares(&views, &members(1), &RescheduleLimitInput::default()).len(), 20);
 
-        let two_losses = BrakeInput { loss_ages: vec![Duration::ZERO; 2], ..BrakeInput::default() };
+        let two_losses = RescheduleLimitInput {
+            loss_ages: vec![Duration::ZERO; 2],
+            ..RescheduleLimitInput::default()
+        };
         assert_eq!(plan_spares(&views, &members(1), &two_losses).len(), 8);
     }
 }

@@ -327,7 +327,7 @@ impl World {
 
     /// Checks that exactly the tasks of the target revision run.
     fn check_result(&self) -> Result<(), String> {
-        let target = self.view.target();
+        let target = self.view.target_revision();
         let wanted = self.view.revisions[target].values().map(|target| {
             std::iter::repeat_n(target.fingerprint.clone(), target.replicas as usize)
         });

@@ -19,7 +19,7 @@ impl AppView {
         }
 
         let followed: BTreeSet<&String> =
-            self.services().flat_map(|(_, target)| &target.beside).collect();
+            self.services().flat_map(|(_, target)| &target.network_of).collect();
         for (name, target) in self.services() {
             let is_single_server = target.replicas == 1
                 && target.has_ports
@@ -29,7 +29,7 @@ impl AppView {
                 && !target.has_data
                 && !target.is_bound()
                 && target.holds.is_empty();
-            let shares_network = target.beside.is_some() || followed.contains(name);
+            let shares_network = target.network_of.is_some() || followed.contains(name);
             if is_single_server && may_run_twice && !shares_network && !self.is_paused(name) {
                 with_spares.insert(name.clone());
             }

@@ -46,7 +46,7 @@ pub(super) fn obstacle_to_leaving(
         return None;
     }
 
-    let leader = view.service(service)?.beside.as_deref().unwrap_or(service);
+    let leader = view.service(service)?.network_of.as_deref().unwrap_or(service);
     let mut tasks =
         view.tasks.iter().filter(|task| task.service == leader && task.is_alive()).peekable();
     let must_leave = tasks.peek().is_some()
@@ -76,7 +76,7 @@ pub(super) fn note_image_volumes(view: &mut Cow<'_, AppView>, members: &MemberVi
     }
 
     for service in found {
-        let revision = view.target().clone();
+        let revision = view.target_revision().clone();
         if let Some(services) = view.to_mut().revisions.get_mut(&revision)
             && let Some(target) = services.get_mut(&service)
         {

@@ -35,14 +35,14 @@ pub fn choose_standbys(
     // A full member that the placement excludes is better than no standby, and may read all data anyway.
     candidates.retain(|(node, member)| {
         **node != group.owner
-            && !member.refuses_tasks
+            && !member.rejects_tasks
             && (member.is_alive || current.contains(node))
             && !member.role.is_worker()
             && !member.is_stand_in
     });
     candidates.sort_by_key(|(node, member)| {
         (
-            unfit.contains(node) || member.is_full,
+            unfit.contains(node) || member.is_disk_full,
             member.is_drained,
             !fits(**node, member),
             !current.contains(node),
@@ -55,10 +55,10 @@ pub fn choose_standbys(
     });
 
     // Copies on one host are lost together, and a copy on the owner's host is lost with the volume.
-    let mut computers = BTreeSet::from([owner.computer]);
+    let mut computers = BTreeSet::from([owner.host]);
     let (separate, mut sharing): (Vec<_>, Vec<_>) =
-        candidates.into_iter().partition(|(_, member)| computers.insert(member.computer));
-    sharing.sort_by_key(|(_, member)| member.computer == owner.computer);
+        candidates.into_iter().partition(|(_, member)| computers.insert(member.host));
+    sharing.sort_by_key(|(_, member)| member.host == owner.host);
 
     let best = separate.into_iter().chain(sharing).take(group.copies());
     let chosen: BTreeSet<NodeId> = best.map(|(node, _)| *node).collect();
@@ -121,8 +121,8 @@ pub fn choose_grantors(
                 |other: &MemberView| member.labels.get(ZONE_LABEL) == other.labels.get(ZONE_LABEL);
             // A witness that dies together with the owner prevents the failover.
             (
-                member.computer == owner.computer,
-                member.computer == standby_member.computer,
+                member.host == owner.host,
+                member.host == standby_member.host,
                 member.is_drained || member.is_stand_in,
                 shares_zone(owner),
                 !is_current(node),
@@ -206,7 +206,7 @@ mod tests {
 
         for host in [1, 2] {
             let (group, view, mut members) = cluster(4, |_, _, _| {});
-            members.get_mut(&node(3)).unwrap().computer = node(host);
+            members.get_mut(&node(3)).unwrap().host = node(host);
             let current = Some(Grantors { standby: node(2), witness: node(3) });
             let chosen =
                 choose_grantors((&group, &nodes(&[2]), current), &view, &members, &nodes(&[]));
@@ -219,7 +219,7 @@ mod tests {
         let (group, view, mut members) = cluster(3, |_, _, target| {
             target.placement.members = ["m1".to_owned(), "m2".to_owned()].into();
         });
-        members.get_mut(&node(2)).unwrap().computer = node(1);
+        members.get_mut(&node(2)).unwrap().host = node(1);
 
         let chosen = choose_standbys((&group, &nodes(&[2])), &view, &members, &nodes(&[]));
 

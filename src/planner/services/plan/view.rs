@@ -80,7 +80,7 @@ impl AppView {
     }
 
     /// Returns the target revision, which must run: the desired revision, or the last good revision after a failure.
-    pub fn target(&self) -> &Revision {
+    pub fn target_revision(&self) -> &Revision {
         let has_failed = self.failed.contains(&self.desired);
         match &self.last_good {
             Some(good) if has_failed && self.revisions.contains_key(good) => good,
@@ -90,12 +90,12 @@ impl AppView {
 
     /// Returns the service `name` of the target revision.
     pub(super) fn service(&self, name: &str) -> Option<&ServiceTarget> {
-        self.revisions.get(self.target())?.get(name)
+        self.revisions.get(self.target_revision())?.get(name)
     }
 
     /// Returns all services of the target revision, with their names.
     pub(super) fn services(&self) -> impl Iterator<Item = (&String, &ServiceTarget)> {
-        self.revisions.get(self.target()).into_iter().flatten()
+        self.revisions.get(self.target_revision()).into_iter().flatten()
     }
 
     /// Returns `service` and the services that share its network. All of them run on the same member.
@@ -103,11 +103,13 @@ impl AppView {
         &'a self,
         service: &'a str,
     ) -> impl Iterator<Item = &'a ServiceTarget> {
-        let leader =
-            self.service(service).and_then(|target| target.beside.as_deref()).unwrap_or(service);
+        let leader = self
+            .service(service)
+            .and_then(|target| target.network_of.as_deref())
+            .unwrap_or(service);
         self.services()
             .filter(move |(name, target)| {
-                *name == leader || target.beside.as_deref() == Some(leader)
+                *name == leader || target.network_of.as_deref() == Some(leader)
             })
             .map(|(_, target)| target)
     }
@@ -234,7 +236,7 @@ pub struct ServiceTarget {
     /// The resources that tie all tasks to one member. [`AppView::volumes`] has their owners.
     pub binds: BTreeSet<HostResource>,
     /// The service whose network the tasks use, if any. The tasks must run on the member of that service.
-    pub beside: Option<String>,
+    pub network_of: Option<String>,
     /// The dependencies that must be met before a task starts.
     pub needs: Vec<Need>,
     /// The time that a task may take to become ready.
@@ -252,7 +254,7 @@ pub struct ServiceTarget {
     /// The unnamed volumes of each slot. They tie only the task of that slot to a member.
     pub slot_binds: BTreeMap<u32, BTreeSet<HostResource>>,
     /// The members that lack an absolute path which the service mounts.
-    pub lacking: BTreeSet<NodeId>,
+    pub members_lacking_paths: BTreeSet<NodeId>,
     /// The destination of the last `raptor service move` of this service. The next deploy clears it.
     pub moved_to: Option<NodeId>,
     /// The kind of job, or `None` for a long-running server.
@@ -295,7 +297,7 @@ pub enum HostResource {
     /// A volume, identified by its name on the machine.
     Volume(String),
     /// An absolute path, or a path in the project directory such as `./data`.
-    Folder(String),
+    Directory(String),
     /// The right to run a service that must never run twice.
     Exclusive(String),
     /// A port on which the task itself listens.
@@ -308,7 +310,7 @@ impl HostResource {
     /// Returns the key under which [`AppView::volumes`] records the owner of this resource.
     pub fn key(&self) -> String {
         match self {
-            Self::Volume(name) | Self::Folder(name) | Self::Exclusive(name) => name.clone(),
+            Self::Volume(name) | Self::Directory(name) | Self::Exclusive(name) => name.clone(),
             Self::Port(port) => port.to_string(),
             Self::UnknownPorts => String::new(),
         }
@@ -317,7 +319,7 @@ impl HostResource {
     /// Returns whether both resources are or may be the same, or one directory is inside the other.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Folder(one), Self::Folder(other)) => paths_overlap(one, other),
+            (Self::Directory(one), Self::Directory(other)) => paths_overlap(one, other),
             (Self::UnknownPorts, Self::Port(_)) | (Self::Port(_), Self::UnknownPorts) => true,
             _ => self == other,
         }

@@ -5,12 +5,12 @@ use raptor_model::{AppRecord, AppSpec, ServiceSpec};
 
 use crate::services::desired::volume_name;
 use crate::services::survey::{
-    DataKind, DataPlan, DataUses, Found, Situation, data_of, is_container, mounted,
+    DataKind, DataPlan, DataPlanInput, DataUses, Found, data_of, is_container, mounted,
 };
 use crate::services::volumes::driver_change_error;
 
 /// Rejects a change of a volume's driver, and asks before a service starts without its data.
-pub(super) fn check(situation: &Situation<'_>, data_uses: &DataUses<'_>, plan: &mut DataPlan) {
+pub(super) fn check(situation: &DataPlanInput<'_>, data_uses: &DataUses<'_>, plan: &mut DataPlan) {
     let record = situation.record;
     let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
     check_drivers(record, good, data_uses, plan);
@@ -61,8 +61,8 @@ fn check_drivers(
 }
 
 /// Returns the keys of the data that a service writes in the last good revision, and lacks in the new revision.
-fn replaced_data(situation: &Situation<'_>, good: &AppSpec) -> Vec<String> {
-    let Situation { spec, record, .. } = *situation;
+fn replaced_data(situation: &DataPlanInput<'_>, good: &AppSpec) -> Vec<String> {
+    let DataPlanInput { spec, record, .. } = *situation;
     let mut keys = Vec::new();
 
     for (name, old) in &good.services {
@@ -100,7 +100,7 @@ fn replaced_data(situation: &Situation<'_>, good: &AppSpec) -> Vec<String> {
 /// Returns the keys of the data that `service rm` has kept and the deploy does not mount.
 ///
 /// The result is empty unless the deploy starts with some new, empty data.
-fn unmounted_kept_data(situation: &Situation<'_>, data_uses: &DataUses<'_>) -> Vec<String> {
+fn unmounted_kept_data(situation: &DataPlanInput<'_>, data_uses: &DataUses<'_>) -> Vec<String> {
     let record = situation.record;
     let starts_empty = data_uses.iter().any(|(key, data_use)| {
         data_use.is_written && !has_owner(record, key) && !is_found(situation, key)
@@ -154,7 +154,7 @@ fn is_same_source(old_spec: &AppSpec, old: &Mount, new_spec: &AppSpec, new: &Mou
 }
 
 /// Returns whether `service` mounts existing data at `target`, such as a volume that the user has restored.
-fn gets_other_data(situation: &Situation<'_>, service: &ServiceSpec, target: &str) -> bool {
+fn gets_other_data(situation: &DataPlanInput<'_>, service: &ServiceSpec, target: &str) -> bool {
     let data = mount_at(service, target).and_then(|mount| data_of(situation.spec, service, mount));
     data.is_some_and(|(key, _)| is_found(situation, &key))
 }
@@ -169,7 +169,7 @@ fn mount_at<'a>(service: &'a ServiceSpec, target: &str) -> Option<&'a Mount> {
     service.mounts.iter().find(|mount| mount.target == target)
 }
 
-fn is_found(situation: &Situation<'_>, key: &str) -> bool {
+fn is_found(situation: &DataPlanInput<'_>, key: &str) -> bool {
     situation.members.iter().any(|member| member.found(key) == Some(Found::Data))
 }
 

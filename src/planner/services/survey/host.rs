@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::services::exposure::label;
-use crate::services::survey::{DataPlan, MemberInventory, Situation, is_container};
+use crate::services::survey::{DataPlan, DataPlanInput, MemberInventory, is_container};
 
 /// The firewall chains in which a host filters packets.
 ///
@@ -222,7 +222,7 @@ pub(super) fn check_port_bindings(
 }
 
 /// Rejects a deploy that needs a member whose engine cannot run tasks.
-pub(super) fn check_engines(situation: &Situation<'_>, plan: &mut DataPlan) {
+pub(super) fn check_engines(situation: &DataPlanInput<'_>, plan: &mut DataPlan) {
     let members = situation.members;
     for member in members {
         let Some(reason) = unsupported_engine(member) else { continue };

@@ -3,17 +3,17 @@
 use raptor_model::service::{Replicas, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, NodeId, Revision};
 
-use crate::services::desired::{targets, written_keys};
+use crate::services::desired::{service_targets, written_keys};
 use crate::services::plan::HostResource;
 use crate::services::survey::{
-    ComposeProject, DataKind, DataPlan, DataUse, EngineState, Found, MemberInventory, Situation,
-    is_container, names, one_per_host,
+    ComposeProject, DataKind, DataPlan, DataPlanInput, DataUse, EngineState, Found,
+    MemberInventory, is_container, names, one_per_host,
 };
 use crate::services::volumes::{app_volumes, data_name, is_exclusive};
 
 /// The members on which one volume or path may be, according to the app's record and the survey.
 struct DataLocator<'a> {
-    situation: &'a Situation<'a>,
+    situation: &'a DataPlanInput<'a>,
     key: &'a str,
     data_use: &'a DataUse<'a>,
     /// The member that a takeover or the app's record has already chosen for the data.
@@ -32,7 +32,7 @@ struct DataLocator<'a> {
 ///
 /// `taken` is the Compose project whose containers this deploy stops.
 pub(super) fn plan(
-    situation: &Situation<'_>,
+    situation: &DataPlanInput<'_>,
     key: &str,
     data_use: &DataUse<'_>,
     taken: Option<&ComposeProject>,
@@ -94,10 +94,10 @@ fn has_settled_owner(record: &AppRecord, key: &str) -> bool {
 }
 
 /// Returns the member that has other data of the services which use `key`, or `None` if no such data has an owner.
-fn bound_member(situation: &Situation<'_>, key: &str, plan: &DataPlan) -> Option<NodeId> {
+fn bound_member(situation: &DataPlanInput<'_>, key: &str, plan: &DataPlan) -> Option<NodeId> {
     let record = situation.record;
     let mut related: Vec<String> = Vec::new();
-    for target in targets(record, situation.spec, &|_| String::new()).into_values() {
+    for target in service_targets(record, situation.spec, &|_| String::new()).into_values() {
         let data = target.binds.iter().chain(target.slot_binds.values().flatten());
         let keys: Vec<String> = data.map(HostResource::key).collect();
         if !target.is_global && keys.iter().any(|other| paths_overlap(other, key)) {
@@ -115,7 +115,7 @@ fn bound_member(situation: &Situation<'_>, key: &str, plan: &DataPlan) -> Option
 
 impl<'a> DataLocator<'a> {
     fn new(
-        situation: &'a Situation<'a>,
+        situation: &'a DataPlanInput<'a>,
         key: &'a str,
         data_use: &'a DataUse<'a>,
         plan: &DataPlan,
@@ -388,7 +388,7 @@ impl<'a> DataLocator<'a> {
         if data_use.is_new && path.is_new {
             plan.findings.push(format!("creates the empty directory {key}"));
             if !is_in_place
-                && let Some(inner) = key.strip_prefix(situation.folder)
+                && let Some(inner) = key.strip_prefix(situation.directory)
                 && inner.starts_with('/')
             {
                 plan.warnings.push(format!(
@@ -401,7 +401,7 @@ impl<'a> DataLocator<'a> {
     }
 
     /// Lists the names of the members that have the data according to the document, but have not responded.
-    fn silent_holders(&self) -> String {
+    fn unreachable_members(&self) -> String {
         let Self { situation, key, data_use, .. } = *self;
         let name = data_name(&situation.spec.name, key);
         let is_holder = |member: &&MemberInventory| {
@@ -433,7 +433,7 @@ impl<'a> DataLocator<'a> {
         let mut hidden = self.possible.clone();
         hidden.retain(|member| member.is_alive && member.engine() == EngineState::Unknown);
         let is_first = situation.record.observed.last_good.is_none();
-        let away = self.silent_holders();
+        let away = self.unreachable_members();
         if !away.is_empty() && !data_use.pinned.is_empty() && self.fixed.is_none() {
             plan.refusals.push(format!(
                 "{} is on {away}, which is unreachable: bring it back, choose other members with \

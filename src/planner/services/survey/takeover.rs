@@ -11,8 +11,8 @@ use raptor_model::{
 
 use crate::services::survey::host::{check_firewall, check_port_bindings};
 use crate::services::survey::{
-    ComposeProject, Container, ContainerMount, DataKind, DataPlan, DataUses, EngineState,
-    MemberInventory, Situation, data_of, is_container, names, one_per_host,
+    ComposeProject, Container, ContainerMount, DataKind, DataPlan, DataPlanInput, DataUses,
+    EngineState, MemberInventory, data_of, is_container, names, one_per_host,
 };
 
 /// The number of hexadecimal digits in the name that Docker gives to an anonymous volume.
@@ -146,16 +146,17 @@ fn is_same_project(one: &ComposeProject, other: &ComposeProject) -> bool {
 }
 
 fn is_this_app(spec: &AppSpec, project: &ComposeProject) -> bool {
-    let ComposeProject { is_same_folder, has_same_file, was_taken_over, .. } = *project;
+    let ComposeProject { is_same_folder: is_same_directory, has_same_file, was_taken_over, .. } =
+        *project;
     if project.name != spec.name {
         // One directory may hold the Compose files of several apps.
-        return was_taken_over || (is_same_folder && has_same_file);
+        return was_taken_over || (is_same_directory && has_same_file);
     }
     let is_alike = |container: &Container| {
         let service = spec.services.get(&container.service);
         service.is_some_and(|service| resembles(container, service))
     };
-    was_taken_over || is_same_folder || has_same_file || project.containers.iter().all(is_alike)
+    was_taken_over || is_same_directory || has_same_file || project.containers.iter().all(is_alike)
 }
 
 /// Returns whether `container` has the same image repository and the same mount targets as `service`.
@@ -225,11 +226,11 @@ pub fn use_in_place(
 
 /// Plans a takeover that is not accepted yet. Returns its project, if the member has it.
 pub(super) fn plan<'a>(
-    situation: &Situation<'a>,
+    situation: &DataPlanInput<'a>,
     takeover: &Takeover,
     plan: &mut DataPlan,
 ) -> Option<&'a ComposeProject> {
-    let Takeover { node, project: name, folder } = takeover;
+    let Takeover { node, project: name, folder: directory } = takeover;
     let member = situation.members.iter().find(|member| member.node == *node);
     let Some(member) = member.filter(|member| member.engine() != EngineState::Unknown) else {
         let place = member.map_or("a member that has left", |member| member.name.as_str());
@@ -242,7 +243,7 @@ pub(super) fn plan<'a>(
     plan.takeover = Some(takeover.clone());
     plan.question = Some(format!("take over the Compose project {name} on {place}"));
     check_firewall(situation.spec, member, plan);
-    plan.findings.push(format!("takes over the Compose project {name} in {folder} on {place}"));
+    plan.findings.push(format!("takes over the Compose project {name} in {directory} on {place}"));
     for (service, spec) in &situation.spec.services {
         if spec.replicas != Replicas::Global && !member.may_run(spec) {
             plan.refusals.push(format!(
@@ -255,7 +256,7 @@ pub(super) fn plan<'a>(
     let project = member
         .projects()
         .iter()
-        .find(|project| project.name == *name && project.folder == *folder)?;
+        .find(|project| project.name == *name && project.folder == *directory)?;
     if let Some(ports) = &project.ports {
         check_port_bindings(situation.spec, ports, plan);
     }
@@ -327,7 +328,7 @@ fn keep_data(
 /// Warns about Compose projects that have only the name in common with the app. Rejects the deploy if the app would
 /// use one of their volumes.
 pub(super) fn check_namesakes(
-    situation: &Situation<'_>,
+    situation: &DataPlanInput<'_>,
     taken: Option<&ComposeProject>,
     data_uses: &DataUses<'_>,
     plan: &mut DataPlan,

@@ -8,7 +8,7 @@ use raptor_model::service::{PublishedPort, PullPolicy, VolumeSpec};
 use raptor_model::volume_history::{DataOrigin, DataRecord, Generation};
 
 use super::*;
-use crate::services::desired::targets;
+use crate::services::desired::service_targets;
 use crate::services::plan::HostResource;
 
 const DATA: Found = Found::Data;
@@ -130,7 +130,7 @@ impl Case {
         if let Some(takeover) = &takeover {
             in_place = use_in_place(&mut spec, record, takeover, &|path| path != "./certs");
         }
-        let plan = plan_data(&Situation {
+        let plan = plan_data(&DataPlanInput {
             spec: &spec,
             record,
             apps: &self.apps,
@@ -138,7 +138,7 @@ impl Case {
             members: &self.members,
             takeover: takeover.as_ref(),
             in_place: &in_place,
-            folder: "/home/me/shop",
+            directory: "/home/me/shop",
         });
         (spec, plan)
     }
@@ -444,7 +444,7 @@ fn reader_is_bound_to_the_written_paths_and_not_to_its_own() {
     let mut case = Case::new(&[".:/app", "./data:/data", "/srv:/srv:ro", "/srv/a:/a"]);
     case.db().mounts[0].read_only = true;
     case.record.ownership.volumes.insert("./old".to_owned(), node(1));
-    let targets = targets(&case.record, &case.spec, &|_| String::new());
+    let targets = service_targets(&case.record, &case.spec, &|_| String::new());
     let keys: Vec<String> = targets["db"].binds.iter().map(HostResource::key).collect();
     assert_eq!(keys, ["./data", "./old", "/srv/a"]);
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raptor_model::Timestamp;
-use raptor_sys::files::{FileError, create_folder, open_or_create};
+use raptor_sys::files::{FileError, create_directory, open_or_create};
 
 use crate::document::history::HistoryEntry;
 
@@ -73,7 +73,7 @@ impl HistoryWriter {
     /// Opens the newest file for appending, or starts the next file if the newest is full. Also removes outdated
     /// files.
     fn open(&mut self, now: Timestamp) -> Result<File, FileError> {
-        create_folder(&self.directory)?;
+        create_directory(&self.directory)?;
         let length = |path: &Path| fs::metadata(path).map_or(0, |found| found.len());
         if length(&path_of(&self.directory, self.number)) >= self.limits.bytes / FILE_COUNT {
             self.number += 1;

@@ -27,5 +27,5 @@ fn owner_that_was_evicted_while_away_stops_its_tasks_and_keeps_its_data() {
         agent.limit(LIMIT).run().status(78).stderr_contains("this machine was evicted");
         assert!(!program.is_running());
     }
-    assert!(count(&app.folder(&app.owner), "z") >= last);
+    assert!(count(&app.directory(&app.owner), "z") >= last);
 }

@@ -63,7 +63,7 @@ fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() 
         assert!(!(has_started && old.is_running()), "two writers");
         has_started.then_some(()).ok_or("none")
     });
-    let last = count(&app.folder(owner), "a");
+    let last = count(&app.directory(owner), "a");
     let events = sandbox.raptor_at(witness, ["events", "--kind", "volume"]).success();
     events
         .stdout_contains(&format!("failover of shop from {owner} to {standby}"))
@@ -75,8 +75,8 @@ fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() 
     app.signal_agent(owner, Signal::CONT);
     app.wait_for_problem(&format!("{owner} had diverging writes"));
     app.volume("restore", &["--at", "fork", "--as", "lost"]).success();
-    let fork = app.folder(standby).with_file_name("lost");
-    assert_eq!([count(&fork, "a"), count(&app.folder(owner), "a")], [last; 2]);
+    let fork = app.directory(standby).with_file_name("lost");
+    assert_eq!([count(&fork, "a"), count(&app.directory(owner), "a")], [last; 2]);
     assert_eq!(app.writers().iter().map(|it| it.pid).collect::<Vec<_>>(), [new.pid]);
 }
 

@@ -16,7 +16,7 @@ fn boot(app: &Counter, node: &str) {
 fn removed_app_keeps_its_owner_its_gap_and_its_fork() {
     let app = Counter::deploy(2, "pause: 30s");
     let Counter { shop, owner, standby } = &app;
-    fs::write(app.folder(owner).join("newer"), "write").unwrap();
+    fs::write(app.directory(owner).join("newer"), "write").unwrap();
     app.cut_power();
     shop.sandbox.raptor(["service", "rm", "shop"]).run();
 
@@ -45,7 +45,7 @@ fn removed_app_keeps_its_owner_its_gap_and_its_fork() {
     let events = shop.sandbox.raptor(["events", "--kind", "volume"]).success();
     events.stdout_contains(&format!("deleted the volume {VOLUME} on {owner}"));
 
-    fs::remove_dir_all(app.folder(standby)).unwrap();
+    fs::remove_dir_all(app.directory(standby)).unwrap();
     shop.deploy(&[]).run().status(1).stderr_contains(&format!("is missing on {standby}"));
     app.volume("rm", &[]).success();
     shop.deploy(&[]).success();

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use raptor_sys::file_lock::wait_for_folder;
+use raptor_sys::file_lock::wait_for_directory;
 
 use crate::e2e::copies::{Counter, LIMIT, VOLUME};
 use crate::support::run::Invocation;
@@ -34,7 +34,7 @@ impl Counter {
     }
 
     pub(super) fn wait_for_staged(&self, is_there: bool) {
-        let staged = self.folder(&self.standby).with_added_extension("raptor-unpacking");
+        let staged = self.directory(&self.standby).with_added_extension("raptor-unpacking");
         wait_until(LIMIT, "the staged volume", || {
             (staged.exists() == is_there).then_some(()).ok_or(!is_there)
         });
@@ -56,7 +56,7 @@ fn moves_and_a_drain_lose_no_write() {
     let count = std::env::var("RAPTOR_TEST_MOVES").map_or(2, |count| count.parse().unwrap());
     for (old, new) in [(first, second), (second, first)].into_iter().cycle().take(count) {
         app.move_to(new).success().stderr_contains(&format!("{old} has deleted its files"));
-        assert!(!app.folder(old).exists());
+        assert!(!app.directory(old).exists());
         app.wait_until_it_counts_on(new);
     }
     sandbox
@@ -76,11 +76,11 @@ fn moves_and_a_drain_lose_no_write() {
 
     // The target has other data under the same name.
     sandbox.raptor(["drain", first, "--undo"]).success();
-    fs::create_dir(app.folder(first)).unwrap();
-    fs::write(app.folder(first).join("stray"), "write").unwrap();
+    fs::create_dir(app.directory(first)).unwrap();
+    fs::write(app.directory(first).join("stray"), "write").unwrap();
     app.move_to(first).success().stderr_contains("was saved as the snapshot replaced-");
     app.wait_until_it_counts_on(first);
-    assert!(!app.folder(first).join("stray").exists());
+    assert!(!app.directory(first).join("stray").exists());
     assert_eq!(app.history().iter().filter(|row| row["kind"] == "before_restore").count(), 1);
 }
 
@@ -91,7 +91,7 @@ fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
     let (sandbox, source, target) = (&app.shop.sandbox, &app.owner, &app.standby);
     let (program, scratch) = (app.program(), sandbox.machine(target).join("services/copies/shop"));
     fs::create_dir_all(&scratch).unwrap();
-    let lock = wait_for_folder(&scratch).unwrap();
+    let lock = wait_for_directory(&scratch).unwrap();
     let command = app.move_to(target).start();
     app.wait_for_staged(true);
     drop(command);
@@ -148,8 +148,8 @@ volumes: {{data: {{name: {VOLUME}}}}}
     );
     fs::create_dir(&other).unwrap();
     fs::write(other.join("compose.yaml"), file).unwrap();
-    fs::create_dir_all(app.folder(&app.standby)).unwrap();
+    fs::create_dir_all(app.directory(&app.standby)).unwrap();
     sandbox.raptor(["deploy", "--yes"]).current_dir(&other).limit(LIMIT).success();
     app.move_to(&app.standby).run().status(1).stderr_contains("belongs to another app there");
-    assert!(app.folder(&app.owner).join("a").exists());
+    assert!(app.directory(&app.owner).join("a").exists());
 }

@@ -10,9 +10,10 @@ use crate::e2e::copies::{Counter, LIMIT, VOLUME, count, row};
 use crate::e2e::text;
 use crate::support::wait::wait_until;
 
-/// The files below `folder` whose path has `part`.
-fn files(folder: &Path, part: &str) -> Vec<PathBuf> {
-    let all = walkdir::WalkDir::new(folder).into_iter().flatten().map(walkdir::DirEntry::into_path);
+/// The files below `directory` whose path has `part`.
+fn files(directory: &Path, part: &str) -> Vec<PathBuf> {
+    let all =
+        walkdir::WalkDir::new(directory).into_iter().flatten().map(walkdir::DirEntry::into_path);
     all.filter(|path| path.is_file() && path.to_str().unwrap().contains(part)).collect()
 }
 
@@ -64,9 +65,9 @@ fn target_and_recovery_key_bring_an_app_back_when_all_machines_are_gone() {
     for pack in files(&target, "/data/") {
         fs::write(pack, "other").unwrap();
     }
-    fs::remove_file(app.folder(&app.owner).join("rest")).unwrap();
+    fs::remove_file(app.directory(&app.owner).join("rest")).unwrap();
     wait_until(LIMIT, "new counts", || {
-        (count(&app.folder(&app.owner), "z") > early).then_some(()).ok_or("none")
+        (count(&app.directory(&app.owner), "z") > early).then_some(()).ok_or("none")
     });
     let last = app.rest(&app.owner);
     sandbox.raptor(["backup"]).success().stdout_contains("nas: shop_data of ");
@@ -89,11 +90,11 @@ fn target_and_recovery_key_bring_an_app_back_when_all_machines_are_gone() {
         let row = app.shop.service("db");
         if row["ready"] == 1 { Ok(text(&row["nodes"][0])) } else { Err(row) }
     });
-    assert_eq!(count(&app.folder(&node), "a"), last);
+    assert_eq!(count(&app.directory(&node), "a"), last);
 
     app.volume("history", &["--from", "nas"]).success().stdout_contains("early");
     app.volume("restore", &["--at", "early", "--from", "nas", "--as", "old"]).success();
-    assert_eq!(count(&app.folder(&node).with_file_name("old"), "a"), early);
+    assert_eq!(count(&app.directory(&node).with_file_name("old"), "a"), early);
 
     // Whoever can write to the target puts one snapshot in the place of the others.
     let snapshots = files(&target, "/snapshots/");
@@ -103,7 +104,7 @@ fn target_and_recovery_key_bring_an_app_back_when_all_machines_are_gone() {
     fs::remove_dir_all(sandbox.machine(&node).join("services/copies/shop/cache")).unwrap();
     let swapped = app.volume("restore", &["--at", "early", "--from", "nas"]).run();
     swapped.status(1).stderr_contains("has lost or changed the file");
-    assert_eq!(count(&app.folder(&node), "a"), last);
+    assert_eq!(count(&app.directory(&node), "a"), last);
 }
 
 #[test]
@@ -119,7 +120,7 @@ fn store_password_from_before_a_theft_opens_no_later_backup() {
 
     sandbox.raptor(["spawn"]).success();
     sandbox.raptor(["evict", "--stolen", "local-3", "--yes"]).success();
-    fs::write(app.folder(&app.owner).join("later"), "new rows").unwrap();
+    fs::write(app.directory(&app.owner).join("later"), "new rows").unwrap();
     let target = sandbox.path().join("target");
     let backup = json!({"every_ms": 0, "targets": {"nas": {"url": target, "volumes": true}}});
     sandbox.raptor(["config", "set", "backup", &backup.to_string()]).success();
@@ -138,5 +139,5 @@ fn store_password_from_before_a_theft_opens_no_later_backup() {
     assert_eq!(app.count_by_restic(&target, Path::new(key.trim())), last);
     assert!(sandbox.path().join("by-restic").join(VOLUME).join("later").exists());
     app.volume("restore", &["--at", "early", "--as", "old"]).success();
-    assert_eq!(count(&app.folder(&app.owner).with_file_name("old"), "a"), last);
+    assert_eq!(count(&app.directory(&app.owner).with_file_name("old"), "a"), last);
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use raptor_sys::file_lock::wait_for_folder;
+use raptor_sys::file_lock::wait_for_directory;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -27,7 +27,7 @@ impl Counter {
 
     /// Adds a file that no snapshot has.
     fn write_uncopied_file(&self) {
-        fs::write(self.folder(&self.owner).join("newer"), "write").unwrap();
+        fs::write(self.directory(&self.owner).join("newer"), "write").unwrap();
     }
 }
 
@@ -46,7 +46,7 @@ fn stopped_service_outlives_its_owner_and_its_standby() {
         .stderr_contains(VOLUME);
     app.remove(&["destroy", &app.owner, &app.standby]).success();
 
-    assert!(app.folder(third).join("newer").exists());
+    assert!(app.directory(third).join("newer").exists());
     sandbox.raptor(["service", "start", "shop/db"]).success();
     app.wait_until_it_counts_on(third);
 
@@ -68,7 +68,7 @@ fn stolen_owner_is_evicted_without_its_data() {
         .stderr_contains(RECOVER);
     app.volume("recover", &[]).success();
 
-    assert!(!app.folder(&app.standby).join("newer").exists());
+    assert!(!app.directory(&app.standby).join("newer").exists());
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn destroy_removes_nothing_if_it_is_killed_or_data_appears_during_its_move() {
     let scratch = sandbox.machine(&app.standby).join("services/copies/shop");
     fs::create_dir_all(&scratch).unwrap();
 
-    let lock = wait_for_folder(&scratch).unwrap();
+    let lock = wait_for_directory(&scratch).unwrap();
     let command = app.remove(&["destroy", &app.owner]).start();
     app.wait_for_staged(true);
     drop(command);
@@ -91,10 +91,10 @@ fn destroy_removes_nothing_if_it_is_killed_or_data_appears_during_its_move() {
     app.wait_for_staged(false);
     app.wait_until_it_counts_on(&app.owner);
 
-    let lock = wait_for_folder(&scratch).unwrap();
+    let lock = wait_for_directory(&scratch).unwrap();
     let command = app.remove(&["destroy", &app.owner]).start();
     app.wait_for_staged(true);
-    let latecomer = app.folder(&app.owner).with_file_name("latecomer");
+    let latecomer = app.directory(&app.owner).with_file_name("latecomer");
     fs::create_dir(&latecomer).unwrap();
     fs::write(latecomer.join("file"), "write").unwrap();
     drop(lock);
@@ -118,7 +118,7 @@ fn page_follows_the_plan_of_the_command_for_a_volume_without_copies() {
     let plan = json!({"action": "evict", "member": app.owner, "dry_run": true});
     let mut evict = json!({"action": "evict", "member": app.owner, "confirm": app.owner});
 
-    let unused = app.folder(&app.owner).with_file_name("unused");
+    let unused = app.directory(&app.owner).with_file_name("unused");
     fs::create_dir(&unused).unwrap();
     fs::write(unused.join("file"), "write").unwrap();
     for action in [&plan, &evict] {
@@ -132,7 +132,7 @@ fn page_follows_the_plan_of_the_command_for_a_volume_without_copies() {
     assert_eq!(planned["lines"], json!(printed));
     evict["plan"] = planned;
     user.act(&evict, 200);
-    assert!(app.folder(&app.standby).join("newer").exists());
+    assert!(app.directory(&app.standby).join("newer").exists());
     app.remove(&["destroy", &app.owner]).success();
 }
 
@@ -192,7 +192,7 @@ fn standby_of_a_deleted_volume_is_removed_by_no_rule_and_no_command() {
     let app = Counter::deploy(2, "");
     let sandbox = &app.shop.sandbox;
     sandbox.raptor(["service", "stop", "shop/db"]).limit(LIMIT).success();
-    fs::remove_dir_all(app.folder(&app.owner)).unwrap();
+    fs::remove_dir_all(app.directory(&app.owner)).unwrap();
 
     sandbox.raptor(["scale", "1", "--yes"]).success();
     wait_until(2 * LIMIT, "the rule's refusal in `status`", || {
@@ -214,7 +214,7 @@ fn last_copy_of_a_removed_app_stays_until_it_is_restored() {
     let app = Counter::deploy(2, "");
     let sandbox = &app.shop.sandbox;
     let destroy_standby = || app.remove(&["destroy", &app.standby]).run();
-    let volume = app.folder(&app.owner);
+    let volume = app.directory(&app.owner);
     sandbox.raptor(["service", "rm", "shop"]).limit(LIMIT).success();
 
     fs::remove_dir_all(&volume).unwrap();

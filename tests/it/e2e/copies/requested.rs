@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use raptor_model::snapshot::UNASKED_SIZE_MAX;
+use raptor_model::snapshot::AUTO_COPY_SIZE_MAX;
 
 use crate::e2e::copies::LIMIT;
 use crate::e2e::services::Shop;
@@ -54,7 +54,7 @@ fn volume_above_the_size_limit_is_in_the_snapshot_that_names_it() {
     shop.deploy(&[]).success();
 
     // Allocated blocks count towards the size, but nothing has to write or read them.
-    let size = UNASKED_SIZE_MAX + 1;
+    let size = AUTO_COPY_SIZE_MAX + 1;
     let owner = sandbox.machine(shop.service("db")["nodes"][0].as_str().unwrap());
     let film = owner.join("volumes/shop_media/film");
     let allocated = Command::new("fallocate").args(["-l", &size.to_string()]).arg(film).status();

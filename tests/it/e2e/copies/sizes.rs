@@ -8,7 +8,7 @@ use super::{Counter, VOLUME};
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn deep_directory_is_reported_and_kept_and_does_not_block_a_restore() {
     let app = Counter::deploy(2, "every: 10s, pause: 30s");
-    let live = app.folder(&app.owner);
+    let live = app.directory(&app.owner);
     app.volume("snapshot", &["good"]).success();
 
     let deep = format!("{:0250}/", 0).repeat(14);

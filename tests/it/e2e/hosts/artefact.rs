@@ -27,9 +27,9 @@ const OTHER_PROCESSOR: &str = "riscv64-linux";
 
 /// Signs and serves a release of the tested program, and names it in the user's file. Returns its archive.
 fn publish(sandbox: &Sandbox) -> PathBuf {
-    let folder = sandbox.path().join("release");
-    fs::create_dir(&folder).unwrap();
-    let path = folder.join(format!("raptor-{ARCH}-linux.tar.gz"));
+    let directory = sandbox.path().join("release");
+    fs::create_dir(&directory).unwrap();
+    let path = directory.join(format!("raptor-{ARCH}-linux.tar.gz"));
     let mut archive =
         tar::Builder::new(GzEncoder::new(File::create(&path).unwrap(), Compression::none()));
     archive
@@ -37,12 +37,12 @@ fn publish(sandbox: &Sandbox) -> PathBuf {
         .unwrap();
     archive.into_inner().unwrap().finish().unwrap();
     let key = KeyPair::create(sandbox.path(), "release-key");
-    let index = sandbox.program(source::root().join("packaging/index.sh")).arg(&folder);
+    let index = sandbox.program(source::root().join("packaging/index.sh")).arg(&directory);
     index
         .env("RAPTOR_SIGNING_KEY_FILE", &key.secret)
         .env("RAPTOR_RELEASE_KEY", &key.public)
         .success();
-    let url = format!("http://127.0.0.1:{}", Service::files(folder).port);
+    let url = format!("http://127.0.0.1:{}", Service::files(directory).port);
     configure(sandbox, &json!({"release": {"url": url, "public_key": key.public}}));
     path
 }

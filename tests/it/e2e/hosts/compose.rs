@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::compose::{Case, Difference, cases, differences, folder};
+use crate::compose::{Case, Difference, cases, differences, directory};
 use crate::support::docker::{image, run_name};
 use crate::support::load::free_port;
 use crate::support::sandbox::Sandbox;
@@ -19,7 +19,7 @@ const SLOWEST_CASE: &str = "unhealthy";
 fn run(sandbox: &Sandbox, case: &Case, differences: &[Difference]) -> Vec<String> {
     let ports: Vec<String> = (0..4).map(|_| free_port().to_string()).collect();
     let run = sandbox
-        .program(folder().join("driver.sh"))
+        .program(directory().join("driver.sh"))
         .args(["raptor", env!("CARGO_BIN_EXE_raptor"), case.name.as_str()])
         .env("PORTS", ports.join(" "))
         .env("RAPTOR_TEST_IMAGE", image())

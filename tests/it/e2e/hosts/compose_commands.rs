@@ -45,8 +45,8 @@ fn first_migration_runs_before_its_service_and_the_usual_commands_work() {
     let app = Containers::new("commands");
     app.shop.write("compose.yaml", &file(&app.name));
     app.shop.write("other.env", "WORD=other");
-    let folder = app.shop.sandbox.path().join("shop");
-    let raptor = |words: &str| app.shop.sandbox.raptor(words.split(' ')).current_dir(&folder);
+    let directory = app.shop.sandbox.path().join("shop");
+    let raptor = |words: &str| app.shop.sandbox.raptor(words.split(' ')).current_dir(&directory);
     raptor("service config --services").success().stdout_is("db\njob\nweb\n");
     let config = raptor("service config -f compose.yaml --env-file other.env -o json").success();
     assert_eq!(config.stdout_json()["services"]["db"]["environment"]["WORD"], "other");
@@ -62,7 +62,7 @@ fn first_migration_runs_before_its_service_and_the_usual_commands_work() {
     exec.arg("echo $(id -u) $PWD $A").success().stdout_is("1234 /data b\n");
     raptor("cp other.env web:/data").success();
     raptor("cp -r web.1:/data saved").success();
-    assert_eq!(std::fs::read_to_string(folder.join("saved/other.env")).unwrap(), "WORD=other");
+    assert_eq!(std::fs::read_to_string(directory.join("saved/other.env")).unwrap(), "WORD=other");
     // Docker mounts this file, so no other file can take its place.
     raptor("cp other.env web:/etc/hostname").success();
     let mounted = raptor("service exec -T web sh -c");

@@ -69,7 +69,7 @@ impl App {
 
     fn start_agent(&self, node: NodeId) -> TaskAgent<DockerRuntime> {
         let settings = DockerRuntimeSettings {
-            program: "docker".to_owned(),
+            cli_binary: "docker".to_owned(),
             node,
             home: "/no/home".into(),
             network_lock: self.shared_directory.path().join("gateway/networks.lock"),
@@ -257,21 +257,21 @@ fn health_check_of_the_service_decides_whether_it_is_ready() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn container_gets_its_variables_secrets_files_and_volumes() {
     let app = App::new("data");
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let file = |name: &str, content: &str| {
-        fs::write(folder.path().join(name), content).unwrap();
-        folder.path().join(name)
+        fs::write(directory.path().join(name), content).unwrap();
+        directory.path().join(name)
     };
     let mut spec = app.spec("db", &["sleep", "1000"]);
     spec.environment.insert("LINES_OF_TEXT".to_owned(), "one\ntwo".to_owned());
     spec.environment.insert("PLAIN".to_owned(), "a b=c".to_owned());
     file("password", "hunter2");
-    spec.secrets = Some(folder.path().to_owned());
+    spec.secrets = Some(directory.path().to_owned());
     let target = "/run/secrets/db_password".to_owned();
     let secret = "password".to_owned();
     spec.service.secrets =
         vec![SecretMount { secret, target, uid: None, gid: None, mode: 0o400, is_base64: false }];
-    let initial = folder.path().join("data");
+    let initial = directory.path().join("data");
     fs::create_dir(&initial).unwrap();
     fs::write(initial.join("first"), "1").unwrap();
     let volume = MountSource::Volume { name: "data".to_owned(), subpath: None };

@@ -147,9 +147,9 @@ fn standby_alone_runs_the_app_after_a_power_cut_and_the_old_owner_waits_for_news
     let site = site();
     let hosts = [host(&site, "a"), host(&site, "b")];
     add(&site, &[&hosts[0], &hosts[1]]);
-    let (sandbox, folder) = (&site.sandbox, site.sandbox.path().join("cut"));
-    fs::create_dir_all(folder.join("uploads")).unwrap();
-    fs::write(folder.join("writer.sh"), WRITER).unwrap();
+    let (sandbox, directory) = (&site.sandbox, site.sandbox.path().join("cut"));
+    fs::create_dir_all(directory.join("uploads")).unwrap();
+    fs::write(directory.join("writer.sh"), WRITER).unwrap();
     let file = format!(
         "services:
   db:
@@ -161,8 +161,8 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
 ",
         small_image()
     );
-    fs::write(folder.join("compose.yaml"), file).unwrap();
-    sandbox.raptor(["deploy"]).current_dir(&folder).limit(3 * WORK_LIMIT).success();
+    fs::write(directory.join("compose.yaml"), file).unwrap();
+    sandbox.raptor(["deploy"]).current_dir(&directory).limit(3 * WORK_LIMIT).success();
     let taken =
         sandbox.raptor(["volume", "snapshot", "cut_data", "-o", "json"]).success().stdout_json();
     let is_first = text(&taken["holders"][0]) == "b";

@@ -25,7 +25,7 @@ fn engine_socket() -> String {
 /// The path of the Docker client, which needs only the C library.
 fn client() -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).map(|folder| folder.join("docker"));
+    let found = std::env::split_paths(&path).map(|directory| directory.join("docker"));
     let found: Option<PathBuf> = found.into_iter().find(|file| file.is_file());
     std::fs::canonicalize(found.expect("docker is installed")).unwrap().display().to_string()
 }

@@ -192,8 +192,8 @@ fn local_processes_and_containers_form_one_cluster() {
 
 /// The cluster id on the machines of an interrupted first `spawn`.
 fn requested_cluster(sandbox: &Sandbox) -> Option<String> {
-    let folder = sandbox.files();
-    let file = folder.iter().find(|file| file.to_string_lossy().contains("founding"))?;
+    let directory = sandbox.files();
+    let file = directory.iter().find(|file| file.to_string_lossy().contains("founding"))?;
     let text = std::fs::read(sandbox.home().join(file)).ok()?;
     let founding: Value = serde_json::from_slice(&text).ok()?;
     let request_id = founding["machines"].as_object()?.keys().next()?.clone();
@@ -402,8 +402,8 @@ fn ssh_keys_of_a_stolen_laptop_open_no_machine() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn raptor_runs_in_docker_engines_that_refuse_clone3() {
-    let folder = tempfile::tempdir().unwrap();
-    let profile = folder.path().join("old-engine.json");
+    let directory = tempfile::tempdir().unwrap();
+    let profile = directory.path().join("old-engine.json");
     let refused = serde_json::json!({
         "defaultAction": "SCMP_ACT_ALLOW",
         "syscalls": [{"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": 1}],

@@ -59,11 +59,11 @@ fn container_of_an_owner_that_is_cut_off_ends_first_and_stays_down_after_a_boot(
     let names = ["a", "b", "c"];
     let hosts = names.map(|name| host(&site, name));
     add(&site, &hosts.each_ref());
-    let (sandbox, folder) = (&site.sandbox, site.sandbox.path().join("cut"));
+    let (sandbox, directory) = (&site.sandbox, site.sandbox.path().join("cut"));
     // `just snapshots` asks for 120.
     let seconds = std::env::var("RAPTOR_TEST_FAILOVER").map_or(20, |it| it.parse().unwrap());
-    fs::create_dir_all(&folder).unwrap();
-    fs::write(folder.join("writer.sh"), WRITER).unwrap();
+    fs::create_dir_all(&directory).unwrap();
+    fs::write(directory.join("writer.sh"), WRITER).unwrap();
     let file = format!(
         "services:
   db:
@@ -75,8 +75,9 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
 ",
         small_image()
     );
-    fs::write(folder.join("compose.yaml"), file).unwrap();
-    let deployed = sandbox.raptor(["deploy"]).current_dir(&folder).limit(3 * WORK_LIMIT).success();
+    fs::write(directory.join("compose.yaml"), file).unwrap();
+    let deployed =
+        sandbox.raptor(["deploy"]).current_dir(&directory).limit(3 * WORK_LIMIT).success();
     deployed.stderr_contains("cut fails over to");
     let copy = wait_until(WORK_LIMIT, "the lease", || {
         let copy =

@@ -9,9 +9,9 @@ use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 
 fn key() -> (TempDir, KeyPair) {
-    let folder = tempfile::tempdir().unwrap();
-    let key = KeyPair::create(folder.path(), "client");
-    (folder, key)
+    let directory = tempfile::tempdir().unwrap();
+    let key = KeyPair::create(directory.path(), "client");
+    (directory, key)
 }
 
 /// Plain `ssh` as `user` to `host`, without prompts.
@@ -28,7 +28,7 @@ fn ssh(sandbox: &Sandbox, user: &str, host: &Container, network: &Network) -> In
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn test_harness_creates_hosts_users_and_partitions() {
     let sandbox = Sandbox::new();
-    let (_folder, key) = key();
+    let (_directory, key) = key();
     let network = Network::create();
     let one = Container::start("one", &network, &key);
     let two = Container::start("two", &network, &key);

@@ -115,7 +115,7 @@ impl<'a> BuiltApp<'a> {
     /// Writes an image whose unchanged layers are far larger than [`SLACK`].
     pub(super) fn new(site: &'a Site) -> Self {
         let app = Self { site, name: format!("travel{}", std::process::id()) };
-        fs::create_dir(app.folder()).unwrap();
+        fs::create_dir(app.directory()).unwrap();
         app.write_random("large", 8_000_000);
         let dockerfile = format!("FROM {}\nCOPY large /\nCOPY small /\n", small_image());
         app.write("Dockerfile", dockerfile.as_bytes());
@@ -136,12 +136,12 @@ secrets: {{password: {{file: ./password}}}}
         app
     }
 
-    pub(super) fn folder(&self) -> PathBuf {
+    pub(super) fn directory(&self) -> PathBuf {
         self.site.sandbox.path().join("app")
     }
 
     pub(super) fn write(&self, name: &str, content: &[u8]) {
-        fs::write(self.folder().join(name), content).unwrap();
+        fs::write(self.directory().join(name), content).unwrap();
     }
 
     /// Random bytes, so that no compression helps.
@@ -155,10 +155,10 @@ secrets: {{password: {{file: ./password}}}}
     fn build_changed(&self) -> ChangedImage {
         self.write_random("small", SMALL);
         // Without compression, these zeros would be more than a member may receive.
-        let small = File::options().write(true).open(self.folder().join("small")).unwrap();
+        let small = File::options().write(true).open(self.directory().join("small")).unwrap();
         small.set_len(SMALL + 2 * SLACK).unwrap();
-        let (name, folder) = (format!("{}-web:changed", self.name), self.folder());
-        docker(&["build", "--quiet", "--tag", &name, folder.to_str().unwrap()]);
+        let (name, directory) = (format!("{}-web:changed", self.name), self.directory());
+        docker(&["build", "--quiet", "--tag", &name, directory.to_str().unwrap()]);
         let id = docker(&["image", "inspect", "--format", "{{.Id}}", &name]);
         ChangedImage { pinned: format!("{name}@{id}"), name }
     }
@@ -166,7 +166,7 @@ secrets: {{password: {{file: ./password}}}}
     /// Deploys the app with another small file. Returns the image's reference.
     fn deploy_changed(&self) -> String {
         self.write_random("small", SMALL);
-        let file = self.folder().join("compose.yaml");
+        let file = self.directory().join("compose.yaml");
         let deploy = self.site.sandbox.raptor(["deploy", "-o", "json"]).arg(file);
         let done = deploy.limit(WORK_LIMIT).success().stdout_json();
         assert_eq!(done["result"], "deployed", "{done}");

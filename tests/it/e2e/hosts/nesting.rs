@@ -64,11 +64,11 @@ fn docker_machines_run_a_service_and_are_drained_restarted_and_destroyed() {
     sandbox.destroys_on_drop();
     let with_engine = json!({"driver": "docker", "image": image_with(PACKAGES)});
     configure(&sandbox, &json!({"compute_types": {"nesting": with_engine}}));
-    let folder = sandbox.path().join("shop");
-    fs::create_dir(&folder).unwrap();
+    let directory = sandbox.path().join("shop");
+    fs::create_dir(&directory).unwrap();
     let file = format!("services: {{web: {{image: '{}', ports: ['8080:8000']}}}}", server.0);
-    fs::write(folder.join("compose.yaml"), file).unwrap();
-    let raptor = |words: &[&str]| sandbox.raptor(words).current_dir(&folder).limit(WORK_LIMIT);
+    fs::write(directory.join("compose.yaml"), file).unwrap();
+    let raptor = |words: &[&str]| sandbox.raptor(words).current_dir(&directory).limit(WORK_LIMIT);
 
     raptor(&["spawn", "--compute-type", "docker"]).success();
     let refused = raptor(&["deploy"]).run().status(1).stderr_contains("docker-1 has no Docker");

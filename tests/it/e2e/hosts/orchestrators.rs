@@ -272,8 +272,8 @@ fn nomad_forms_behind_closed_ports_replaces_a_server_and_recovers_by_a_setting()
     });
     // One host downloads the program, and the others have it.
     let cluster = Cluster::start("nomad", &variables, |host| {
-        let folder = if host == "d" { "/srv" } else { "/usr/local/bin" };
-        vec!["--volume".to_owned(), format!("{nomad}:{folder}/nomad:ro")]
+        let directory = if host == "d" { "/srv" } else { "/usr/local/bin" };
+        vec!["--volume".to_owned(), format!("{nomad}:{directory}/nomad:ro")]
     });
     cluster.form("Business Source License");
     let servers = cluster.wait_for(3, 5);

@@ -1,7 +1,7 @@
 //! Services in Docker containers, deployed by a local member.
 
 mod nested_mounts;
-mod project_folder;
+mod project_directory;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -50,8 +50,8 @@ fn unreachable_hosts_do_not_stop_others_from_being_added() {
 
 /// A server type with one module, whose last step fails.
 fn write_failing_module(sandbox: &Sandbox) {
-    let folder = sandbox.home().join("modules/provisioning/breaks");
-    fs::create_dir_all(&folder).unwrap();
+    let directory = sandbox.home().join("modules/provisioning/breaks");
+    fs::create_dir_all(&directory).unwrap();
     let manifest = "kind = 'provisioning'\nname = 'breaks'\nversion = '1'\n\
         description = 'Leaves a file, then fails'\n\
         [[steps]]\nname = 'leave-a-file'\napply = 'apply.sh'\nundo = 'undo.sh'\n\
@@ -65,7 +65,7 @@ fn write_failing_module(sandbox: &Sandbox) {
             "test -e \"$RAPTOR_ROOT/etc/made-by-a-test\"\necho first; echo the reason >&2\nexit 7\n",
         ),
     ] {
-        fs::write(folder.join(name), content).unwrap();
+        fs::write(directory.join(name), content).unwrap();
     }
     configure(sandbox, &json!({"server_types": {"broken": {"modules": ["breaks"]}}}));
 }

@@ -85,11 +85,11 @@ impl Drop for Writer<'_> {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn task_that_is_replaced_while_its_container_is_created_never_starts() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str| folder.path().join(name);
+    let directory = tempfile::tempdir().unwrap();
+    let file = |name: &str| directory.path().join(name);
     fs::write(file("docker"), CLIENT).unwrap();
     fs::set_permissions(file("docker"), fs::Permissions::from_mode(0o755)).unwrap();
-    let path = format!("{}:{}", folder.path().display(), std::env::var("PATH").unwrap());
+    let path = format!("{}:{}", directory.path().display(), std::env::var("PATH").unwrap());
     let shop = Shop::with_agent_variable("PATH", &path);
     let app = Writer::new(&shop, "replaced");
     app.deploy("one", &[]);
@@ -133,8 +133,8 @@ fn engine_proxy(socket: &Path) -> Arc<RwLock<()>> {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn processes_are_deployed_while_the_engine_hangs_and_status_names_it() {
-    let folder = tempfile::tempdir_in("/tmp").unwrap();
-    let socket = folder.path().join("docker.sock");
+    let directory = tempfile::tempdir_in("/tmp").unwrap();
+    let socket = directory.path().join("docker.sock");
     let gate = engine_proxy(&socket);
     let shop = Shop::with_agent_variable("DOCKER_HOST", &format!("unix://{}", socket.display()));
     let app = Writer::new(&shop, "hanging");

@@ -89,9 +89,9 @@ secrets: {key: {file: key}}
 ";
 
 fn files_of_services_are_not_limited_by_the_sandbox(site: &Site, host: &Container) {
-    let folder = site.sandbox.path().join("shop");
+    let directory = site.sandbox.path().join("shop");
     let write = |name: &str, text: &str| {
-        let path = folder.join(name);
+        let path = directory.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, text).unwrap();
         // Who cannot give it away is not root either.
@@ -101,9 +101,9 @@ fn files_of_services_are_not_limited_by_the_sandbox(site: &Site, host: &Containe
     for (name, text) in [("compose.yaml", SHOP), ("key", "k"), ("data/a", "1"), ("site/a", "1")] {
         write(name, text);
     }
-    let owner = folder.join("key").metadata().unwrap().uid();
+    let owner = directory.join("key").metadata().unwrap().uid();
     host.sh("mkdir -p /home/ann/photos && echo cat >/home/ann/photos/a && chown -R 77 /home/ann");
-    let deploy = || site.sandbox.raptor(["deploy"]).arg(folder.join("compose.yaml")).success();
+    let deploy = || site.sandbox.raptor(["deploy"]).arg(directory.join("compose.yaml")).success();
     let in_task = |script: &str| {
         host.sh(&format!("cd /var/lib/raptor/services/tasks/shop.web.*/work && {script}"))
     };

@@ -25,12 +25,12 @@ impl Project {
     fn start() -> Self {
         let name = format!("taken{}", std::process::id());
         let mut project = Self { shop: Shop::new(2), name, container: String::new() };
-        fs::create_dir_all(project.folder().join("data")).unwrap();
-        let (name, folder) = (&project.name, project.folder().display().to_string());
+        fs::create_dir_all(project.directory().join("data")).unwrap();
+        let (name, directory) = (&project.name, project.directory().display().to_string());
         let labels = [
             format!("project={name}"),
-            format!("project.working_dir={folder}"),
-            format!("project.config_files={folder}/compose.yaml"),
+            format!("project.working_dir={directory}"),
+            format!("project.config_files={directory}/compose.yaml"),
             "service=web".to_owned(),
             "container-number=1".to_owned(),
             "oneoff=False".to_owned(),
@@ -41,7 +41,7 @@ impl Project {
             format!("--name={name}-web-1"),
             format!("--publish={}:8000", project.shop.port),
             format!("--volume={name}_db:/db"),
-            format!("--volume={folder}/data:/data"),
+            format!("--volume={directory}/data:/data"),
             format!(
                 "--volume={}/shop/server.pl:/server.pl:ro",
                 project.shop.sandbox.path().display()
@@ -64,7 +64,7 @@ impl Project {
         project
     }
 
-    fn folder(&self) -> PathBuf {
+    fn directory(&self) -> PathBuf {
         self.shop.sandbox.path().join("server")
     }
 
@@ -125,7 +125,7 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
     const MOUNTS: &str = "'/unnamed', './data:/data'";
     let project = Project::start();
     let (shop, name) = (&project.shop, project.name.as_str());
-    let data = project.folder().join("data");
+    let data = project.directory().join("data");
 
     // Only the name is the same.
     project.write(SERVE, "'./other:/other'");

@@ -64,9 +64,9 @@ fn mesh_ipv4(host: &Container) -> String {
 }
 
 fn deploy(site: &Site, name: &str, services: &str) {
-    let folder = site.sandbox.path().join(name);
-    fs::create_dir(&folder).unwrap();
-    fs::write(folder.join("net.pl"), NET).unwrap();
+    let directory = site.sandbox.path().join(name);
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("net.pl"), NET).unwrap();
     let file = format!(
         "x-base: &base
   image: {}
@@ -77,8 +77,8 @@ fn deploy(site: &Site, name: &str, services: &str) {
 services:{services}",
         small_image()
     );
-    fs::write(folder.join("compose.yaml"), file).unwrap();
-    let deploy = site.sandbox.raptor(["deploy", "--yes"]).arg(folder.join("compose.yaml"));
+    fs::write(directory.join("compose.yaml"), file).unwrap();
+    let deploy = site.sandbox.raptor(["deploy", "--yes"]).arg(directory.join("compose.yaml"));
     deploy.limit(WORK_LIMIT).success();
 }
 

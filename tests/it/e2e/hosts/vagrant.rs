@@ -87,7 +87,7 @@ impl Site {
     }
 
     /// Number of machine folders.
-    fn folders(&self) -> usize {
+    fn directories(&self) -> usize {
         let entries =
             fs::read_dir(self.sandbox.home().join("vagrant")).into_iter().flatten().flatten();
         // Names with a leading dot are Vagrant's own folders.
@@ -118,7 +118,7 @@ fn vagrant_machines_are_created_joined_and_destroyed() {
     site.spawn(&["spawn", "--compute-type", "vagrant", "--count", "2"]);
     let members = sandbox.wait_for_alive(2);
     assert_eq!(names(&members), ["vagrant-1", "vagrant-2"]);
-    assert_eq!((site.containers().lines().count(), site.folders()), (2, 2));
+    assert_eq!((site.containers().lines().count(), site.directories()), (2, 2));
     let ran = sandbox.raptor(["exec", "--", "cat", "/etc/os-release"]).success();
     ran.stdout_contains("2 / 2 node(s) completed / acknowledged\n");
     let interface = ["exec", "--", "ip", "link", "show", "raptor0"];
@@ -138,9 +138,9 @@ fn vagrant_machines_are_created_joined_and_destroyed() {
 
     sandbox.raptor(["destroy", "vagrant-2", "--yes"]).limit(WORK_LIMIT).success();
     sandbox.wait_for_alive(1);
-    assert_eq!((site.containers().lines().count(), site.folders()), (1, 1));
+    assert_eq!((site.containers().lines().count(), site.directories()), (1, 1));
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
-    assert_eq!((site.containers(), site.folders()), (String::new(), 0));
+    assert_eq!((site.containers(), site.directories()), (String::new(), 0));
     sandbox.wait_for_silence();
 }
 
@@ -165,7 +165,7 @@ fn vagrant_machine_creates_docker_machines_inside_itself() {
     let ran = ran.stdout_contains("3 / 3 node(s) completed / acknowledged\n");
     assert_eq!(ran.stdout.matches("PRETTY_NAME=").count(), 3, "{ran:?}");
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
-    assert_eq!((site.containers(), site.folders()), (String::new(), 0));
+    assert_eq!((site.containers(), site.directories()), (String::new(), 0));
 }
 
 /// Runs the lines of `docs/internals/origins.md`. Only the provider and the base image are configured.
@@ -220,7 +220,7 @@ fn vagrant_errors_are_reported_and_leave_no_machine() {
     let sandbox = &site.sandbox;
     let failed = || {
         let run = sandbox.raptor(["spawn", "--compute-type", "vagrant"]).limit(WORK_LIMIT).run();
-        assert_eq!((site.containers(), site.folders()), (String::new(), 0));
+        assert_eq!((site.containers(), site.directories()), (String::new(), 0));
         run.status(1)
     };
     let setting = "compute_types.vagrant.provider_settings.image";
@@ -241,7 +241,7 @@ fn vagrant_errors_are_reported_and_leave_no_machine() {
     configure(sandbox, &json!({"compute_types": {"vagrant": unknown}}));
     let run = sandbox.raptor(["spawn", "--compute-type", "vagrant"]).limit(WORK_LIMIT).run();
     run.status(1).stderr_contains("no_such_provider");
-    assert_eq!(site.folders(), 0);
+    assert_eq!(site.directories(), 0);
 }
 
 /// `configure` writes everything that a user has to set.

@@ -101,7 +101,7 @@ impl Site {
     }
 
     fn deploy(&self, x_raptor: &str) {
-        let (folder, machines) = (self.sandbox.path(), &self.machines);
+        let (directory, machines) = (self.sandbox.path(), &self.machines);
         let text = format!(
             "name: site
 services:
@@ -114,10 +114,10 @@ services:
     x-raptor: {x_raptor}
     deploy: {{replicas: 3, update_config: {{monitor: 100ms}}}}
 ",
-            folder.display()
+            directory.display()
         );
-        fs::write(folder.join("compose.yaml"), text).unwrap();
-        self.sandbox.raptor(["deploy"]).arg(folder.join("compose.yaml")).success();
+        fs::write(directory.join("compose.yaml"), text).unwrap();
+        self.sandbox.raptor(["deploy"]).arg(directory.join("compose.yaml")).success();
     }
 
     fn inspect(&self) -> Value {

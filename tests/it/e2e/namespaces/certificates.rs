@@ -89,12 +89,12 @@ impl Internet {
 
     /// Starts pebble and its DNS server. Returns the root certificate of pebble's own address.
     fn start_servers(&mut self) -> String {
-        let folder = self.sandbox.path().join("pebble");
-        fs::create_dir(&folder).unwrap();
+        let directory = self.sandbox.path().join("pebble");
+        fs::create_dir(&directory).unwrap();
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec![address(SERVERS)]).unwrap();
         let root = params.self_signed(&key).unwrap().pem();
-        let [certificate, private] = ["cert.pem", "key.pem"].map(|name| folder.join(name));
+        let [certificate, private] = ["cert.pem", "key.pem"].map(|name| directory.join(name));
         fs::write(&certificate, &root).unwrap();
         fs::write(&private, key.serialize_pem()).unwrap();
         let settings = json!({"pebble": {
@@ -102,7 +102,7 @@ impl Internet {
             "managementListenAddress": format!("{}:15000", address(SERVERS)),
             "certificate": certificate, "privateKey": private, "httpPort": 80, "tlsPort": 443,
         }});
-        let file = folder.join("config.json");
+        let file = directory.join("config.json");
         fs::write(&file, settings.to_string()).unwrap();
         let dns = self.shape.space(SERVERS).enter(&self.sandbox, "pebble-challtestsrv");
         let dns = dns.args(["-dns01", ":53", "-http01", "", "-https01", "", "-tlsalpn01", ""]);
@@ -181,9 +181,9 @@ impl Internet {
 
     /// Publishes a service at these hosts.
     fn deploy(&self, hosts: &[&str]) {
-        let folder = self.sandbox.path().join("shop");
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(folder.join("server.pl"), TASK).unwrap();
+        let directory = self.sandbox.path().join("shop");
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join("server.pl"), TASK).unwrap();
         let ports: Vec<String> = hosts.iter().map(|host| format!("'{host}:8000/https'")).collect();
         let text = format!(
             "services:
@@ -196,7 +196,7 @@ impl Internet {
 ",
             ports.join(", ")
         );
-        let file = folder.join("compose.yaml");
+        let file = directory.join("compose.yaml");
         fs::write(&file, text).unwrap();
         self.ask(0, &["deploy"]).arg(file).success();
     }

@@ -56,7 +56,7 @@ fn fleet_of(count: usize, limits: &str) -> Arena {
 /// Waits until exactly `count` machines exist, all of them alive and each with one agent.
 fn wait_for_exactly(arena: &Arena, count: usize, what: &str) -> BTreeSet<String> {
     wait_until(MENDED, what, || {
-        let (there, alive, agents) = (arena.folders(), arena.alive(), arena.agents());
+        let (there, alive, agents) = (arena.directories(), arena.alive(), arena.agents());
         // Two halves of a split network may each create the missing machines, but no more.
         assert!(agents <= 2 * count, "{what}: {agents} agents of {there:?}");
         let is_so = there.len() == count && there == alive && agents == count;
@@ -146,7 +146,7 @@ fn fleet_recovers_from_injected_faults() {
     }
     eprintln!("{rounds} rounds, the slowest {slowest:?}");
     arena.raptor(&["destroy", "--all", "--yes"]).success();
-    assert_eq!(arena.folders(), BTreeSet::new());
+    assert_eq!(arena.directories(), BTreeSet::new());
 }
 
 fn wait_for_motto(arena: &Arena, there: &BTreeSet<String>, motto: &str) {
@@ -183,7 +183,7 @@ fn isolated_member_does_not_replace_others_that_answer_a_probe() {
         if answers == 2 { Ok(()) } else { Err(format!("{run:?}")) }
     });
     stays(Duration::from_secs(15), "nobody is replaced", || {
-        let there = arena.folders();
+        let there = arena.directories();
         if there == three { Ok(()) } else { Err(format!("{there:?}")) }
     });
     arena.mend();

@@ -151,13 +151,13 @@ fn systemd_resolved_is_configured_at_start_and_reverted_at_stop() {
          'my $all = IO::Socket::UNIX->new(Local => shift, Listen => 9) or die; sleep 3600' \
          io.systemd.Resolve & } && until test -S io.systemd.Resolve; do sleep 0.1; done",
     );
-    let folder = place.sandbox.path().join("bin");
-    fs::create_dir(&folder).unwrap();
+    let directory = place.sandbox.path().join("bin");
+    fs::create_dir(&directory).unwrap();
     let log = place.sandbox.path().join("calls");
-    let program = folder.join("resolvectl");
+    let program = directory.join("resolvectl");
     fs::write(&program, format!("#!/bin/sh\necho \"$*\" >> {}\n", log.display())).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-    let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
+    let path = format!("{}:{}", directory.display(), std::env::var("PATH").unwrap());
     let spawn = place.enter(env!("CARGO_BIN_EXE_raptor")).env("PATH", path);
     spawn.args(["spawn", "--name", "ann"]).success();
     place.restart_with("{\"enabled\": \"on\"}");

@@ -71,12 +71,12 @@ fn stop(sandbox: &Sandbox, member: &mut Member) {
 }
 
 fn publish(sandbox: &Sandbox, member: &Member) {
-    let folder = sandbox.path().join("shop");
-    fs::create_dir(&folder).unwrap();
+    let directory = sandbox.path().join("shop");
+    fs::create_dir(&directory).unwrap();
     let server = "use IO::Socket::INET; my $s = IO::Socket::INET->new(Listen => 16, LocalAddr => \
                   '127.0.0.1', LocalPort => $ARGV[0]) or die $!; $SIG{PIPE} = 'IGNORE'; \
                   while (my $c = $s->accept) { print $c 'hello'; }";
-    fs::write(folder.join("server.pl"), server).unwrap();
+    fs::write(directory.join("server.pl"), server).unwrap();
     let text = format!(
         "services:
   far:
@@ -87,8 +87,8 @@ fn publish(sandbox: &Sandbox, member: &Member) {
     ports: ['{PUBLISHED}:8000']
 "
     );
-    fs::write(folder.join("compose.yaml"), text).unwrap();
-    member.raptor(sandbox).arg("deploy").arg(folder.join("compose.yaml")).success();
+    fs::write(directory.join("compose.yaml"), text).unwrap();
+    member.raptor(sandbox).arg("deploy").arg(directory.join("compose.yaml")).success();
 }
 
 #[test]

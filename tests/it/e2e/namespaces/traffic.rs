@@ -78,11 +78,11 @@ impl Pair {
         let sandbox = Sandbox::new();
         let row = Overlay::new(&sandbox, &[1_500], (!has_interface).then_some(0));
         let pair = Self { sandbox, row };
-        let folder = pair.sandbox.path().join("shop");
-        fs::create_dir(&folder).unwrap();
-        fs::write(folder.join("server.pl"), SERVER).unwrap();
-        fs::write(folder.join("many.pl"), MANY).unwrap();
-        let file = folder.join("compose.yaml");
+        let directory = pair.sandbox.path().join("shop");
+        fs::create_dir(&directory).unwrap();
+        fs::write(directory.join("server.pl"), SERVER).unwrap();
+        fs::write(directory.join("many.pl"), MANY).unwrap();
+        let file = directory.join("compose.yaml");
         let text = format!(
             "services:
   far:

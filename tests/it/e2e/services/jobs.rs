@@ -9,12 +9,12 @@ use crate::support::wait::{stays, wait_until};
 
 /// A process that notes its run in the file `runs`, and then follows `script`.
 fn process(shop: &Shop, name: &str, script: &str, more: &str) -> String {
-    let folder = shop.sandbox.path().display();
+    let directory = shop.sandbox.path().display();
     format!(
         "  {name}:
     provider:
       type: process
-      options: {{command: 'sh -c \"cd {folder}; echo {name} >>runs; {script}\"'}}
+      options: {{command: 'sh -c \"cd {directory}; echo {name} >>runs; {script}\"'}}
     environment: [RAPTOR_TEST_SANDBOX, 'V=${{V}}']
     stop_grace_period: 1s
     user: '${{RAPTOR_TEST_UID}}'

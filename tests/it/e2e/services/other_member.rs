@@ -23,10 +23,10 @@ fn gateway_reaches_the_tasks_of_another_member() {
     });
 
     // Members of one computer share a gateway, so this one plays another computer.
-    let folder = tempfile::tempdir().unwrap();
-    let place = folder.path().to_owned();
+    let directory = tempfile::tempdir().unwrap();
+    let place = directory.path().to_owned();
     runtime.spawn(async move { raptor_gateway::run(&place, false, false).await.unwrap() });
-    let client = GatewayClient::new(folder.path());
+    let client = GatewayClient::new(directory.path());
     wait_until(LIMIT, "the second gateway", || {
         runtime.block_on(client.status()).map(drop).map_err(|error| error.to_string())
     });

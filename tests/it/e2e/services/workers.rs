@@ -66,7 +66,7 @@ secrets: {cert: {file: cert.pem}, key: {file: key.pem}}
     }
     let home = sandbox.machine("vps");
     // A boot also removes the secrets from memory.
-    raptor_sys::memory_folder::remove(&home.join("services/memory"));
+    raptor_sys::memory_directory::remove(&home.join("services/memory"));
     sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
     let way = format!("::127.0.0.1:{https}");
     expect(&shop, &["--connect-to", &way, "https://shop.test/"], "sealed-word");

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use raptor_model::data_note::DataNote;
-use raptor_model::snapshot::StoreId;
+use raptor_model::data_note::DataMarker;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::volume_history::{DataOrigin, Generation};
 use raptor_model::{AppRecords, MachineRecord, RemovalMark, Status};
 
@@ -166,7 +166,7 @@ fn creation_of_an_admitted_machine_is_retried_for_a_limited_time() {
     let mut harness = with_claimed_request();
     harness.scenario.record(7).node = Some(node(7));
     assert_eq!(harness.failed(), "create");
-    harness.scenario.view.lease_known_for.insert(request_id(7), Duration::from_secs(240));
+    harness.scenario.view.claim_known_for.insert(request_id(7), Duration::from_secs(240));
     let expected = "remove local-7 (rule default: its compute type is not responding, and no other member can create \
          it)";
     assert_eq!(harness.scenario.lines(), [expected]);
@@ -336,7 +336,7 @@ fn failed_cloud_server_is_destroyed_only_if_no_unreachable_member_can_know_it() 
         let check = disk_check(&scenario.view, request_id(7)).unwrap();
         assert_eq!(check.finds_data(None, &Originals::default()), is_kept, "{age} s old");
         assert!(
-            check.finds_data(Some(&[DataNote::from_file_name("volume")]), &Originals::default())
+            check.finds_data(Some(&[DataMarker::from_file_name("volume")]), &Originals::default())
         );
     }
 }
@@ -357,18 +357,19 @@ fn new_machine_that_has_run_and_was_then_cut_off_alone_is_checked() {
 fn disk_passes_its_check_only_with_copies_of_reachable_owners_and_without_guests() {
     let scenario = FleetScenario::of(3).status(2, Status::Failed, 9).status(3, Status::Failed, 9);
     let check = disk_check(&scenario.view, request_id(3)).unwrap();
-    let copies = |owner| DataNote::Copies(StoreId { app: "shop".to_owned(), owner: node(owner) });
+    let copies =
+        |owner| DataMarker::Copies(RepositoryId { app: "shop".to_owned(), owner: node(owner) });
 
     for (note, is_data) in [
         (copies(1), false),
         (copies(2), true),
         (copies(9), true),
-        (DataNote::KeptSnapshots, true),
+        (DataMarker::KeptSnapshots, true),
         // This machine is in the same scope, so it is a sibling.
-        (DataNote::Guest(request_id(2)), false),
-        (DataNote::Guest(request_id(9)), true),
+        (DataMarker::Guest(request_id(2)), false),
+        (DataMarker::Guest(request_id(9)), true),
     ] {
-        let read = DataNote::from_file_name(&note.to_string());
+        let read = DataMarker::from_file_name(&note.to_string());
         assert_eq!(read, note);
         assert_eq!(check.finds_data(Some(&[read]), &Originals::default()), is_data, "{note}");
     }
@@ -378,7 +379,7 @@ fn disk_passes_its_check_only_with_copies_of_reachable_owners_and_without_guests
 fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_member() {
     let scenario = FleetScenario::of(3).status(2, Status::Failed, 9).status(3, Status::Failed, 9);
     let check = disk_check(&scenario.view, request_id(3)).unwrap();
-    let notes = [DataNote::Copies(StoreId { app: "shop".to_owned(), owner: node(9) })];
+    let notes = [DataMarker::Copies(RepositoryId { app: "shop".to_owned(), owner: node(9) })];
     let generation = |epoch, owner, origin| Generation {
         epoch,
         owner: node(owner),

@@ -5,8 +5,8 @@ use super::*;
 /// Returns a fleet with three of four wanted machines, in which each member has just requested the fourth.
 fn requested_by_all(by: u8, known_for: Duration) -> FleetScenario {
     let mut scenario = FleetScenario::of(3).rule("default", 4, Some(4));
-    for holder in 1..=3 {
-        scenario = scenario.request(6 + holder, holder, known_for);
+    for claimant in 1..=3 {
+        scenario = scenario.request(6 + claimant, claimant, known_for);
     }
     scenario.seen_by(by)
 }
@@ -42,9 +42,9 @@ fn no_machine_is_requested_until_the_drivers_of_others_are_known() {
     let scenario = |by: u8, tended_for| {
         let mut scenario = FleetScenario::of(3).rule("default", 4, Some(4)).seen_by(by);
         for other in (1..=3).filter(|other| *other != by) {
-            scenario.view.members.get_mut(&node(other)).unwrap().drives = None;
+            scenario.view.members.get_mut(&node(other)).unwrap().driver_scopes = None;
         }
-        scenario.view.tended_for = tended_for;
+        scenario.view.managed_for = tended_for;
         scenario
     };
     assert_eq!((1..=3).map(|by| requested(&scenario(by, SECOND))).sum::<usize>(), 0);

@@ -22,7 +22,7 @@ fn servers() -> FleetScenario {
 
     for number in 1..=3 {
         ADOPTED.clone_into(&mut fleet.record(number).compute_type);
-        fleet.member(number).drives = Some([].into());
+        fleet.member(number).driver_scopes = Some([].into());
         fleet.member(number).capacity.guest_memory_bytes = 1_500_000_000;
     }
     fleet
@@ -45,7 +45,7 @@ impl FleetScenario {
     }
 
     fn install(&mut self, number: u8, compute_type: &str) {
-        let drives = self.member(number).drives.as_mut().unwrap();
+        let drives = self.member(number).driver_scopes.as_mut().unwrap();
         drives.insert(compute_type.to_owned(), format!("{compute_type} {number}"));
     }
 
@@ -62,7 +62,7 @@ impl FleetScenario {
 
     fn add_stand_in(&mut self, number: u8) {
         self.add(number);
-        self.member(number).drives = Some([].into());
+        self.member(number).driver_scopes = Some([].into());
         let record = self.record(number);
         "docker".clone_into(&mut record.compute_type);
         record.lifecycle.driver_scope = Some("docker 1".to_owned());
@@ -184,14 +184,14 @@ fn stand_in_is_drained_and_removed_even_without_a_maximum() {
     );
 
     fleet.retire(4, "surplus", false);
-    fleet.view.serving.insert(node(4));
+    fleet.view.members_with_tasks.insert(node(4));
     fleet.view.mark_known_for.insert(request_id(4), Duration::from_secs(60));
     assert_eq!(
         lines_without_listings(&fleet),
         ["waiting: local-4 will be removed once its tasks have moved or finished (rule default)"]
     );
 
-    fleet.view.serving.clear();
+    fleet.view.members_with_tasks.clear();
     assert!(
         lines_without_listings(&fleet)[0].starts_with("destroy local-4"),
         "{:?}",

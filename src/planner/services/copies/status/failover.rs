@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use raptor_model::display::printable_prefix;
 use raptor_model::lease::{FailoverStatus, Grantors, LeaseReport};
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::{NodeId, Problem, Reason, Timestamp};
 
 use super::{Assessment, REASON_LENGTH_MAX, names};
-use crate::services::copies::{VolumeGroup, failover, is_fresh};
+use crate::services::copies::{VolumeGroup, effective_failover_ms, has_fresh_copies};
 
 /// The approximate time that the failure detector needs to declare an unreachable member failed.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ struct Obstacle {
 
 impl Assessment<'_> {
     fn is_unreachable(&self, node: NodeId) -> bool {
-        self.members.get(&node).is_none_or(|member| member.silent_since.is_some())
+        self.members.get(&node).is_none_or(|member| member.unreachable_since.is_some())
     }
 
     fn join_names(&self, nodes: impl Iterator<Item = NodeId>, separator: &str) -> String {
@@ -44,15 +44,16 @@ impl Assessment<'_> {
             return Some(format!("{standby} must first save its old volume as a fork"));
         }
 
-        let id = StoreId { app: self.app.to_owned(), owner };
+        let id = RepositoryId { app: self.app.to_owned(), owner };
         let error = |node| self.members.get(&node)?.report?.failover_errors.get(&id);
         grantors.all().find_map(error).map(|error| printable_prefix(error, REASON_LENGTH_MAX))
     }
 
     /// Returns `None` if the owner is reachable, or if only an operator recovers its volumes.
     pub(super) fn failover_outlook(&self, group: &VolumeGroup) -> Option<FailoverOutlook> {
-        let after = Duration::from_millis(failover(self.record)?).saturating_sub(DETECTION_TIME);
-        let since = self.members.get(&group.owner)?.silent_since?;
+        let after = Duration::from_millis(effective_failover_ms(self.record)?)
+            .saturating_sub(DETECTION_TIME);
+        let since = self.members.get(&group.owner)?.unreachable_since?;
         let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {
             return Some(FailoverOutlook::Blocked { cause: NO_GRANTORS.to_owned() });
         };
@@ -109,10 +110,15 @@ impl Assessment<'_> {
 
     /// Returns whether both `grantors` renew the owner's lease, and the standby has a recent copy of each volume.
     fn is_armed(&self, group: &VolumeGroup, lease: &LeaseReport, grantors: Grantors) -> bool {
-        let stores = self.stores().filter(|store| store.holder == grantors.standby);
+        let repositories =
+            self.repositories().filter(|repository| repository.holder == grantors.standby);
         lease.grantors == Some(grantors)
             && grantors.all().all(|node| lease.granted_by.contains(&node))
-            && is_fresh((self.record, group), &stores.cloned().collect::<Vec<_>>(), self.now)
+            && has_fresh_copies(
+                (self.record, group),
+                &repositories.cloned().collect::<Vec<_>>(),
+                self.now,
+            )
     }
 
     /// Records the problems with the lease of `group`, and returns its failover status.
@@ -149,7 +155,7 @@ impl Assessment<'_> {
             self.problems.push(problem(Reason::LeaseExpired, message, &remedy));
         }
 
-        let after_ms = failover(self.record)?;
+        let after_ms = effective_failover_ms(self.record)?;
         if let Some(lease) = lease
             && !lease.is_expired
             && let Some(Obstacle { cause, remedy }) = self.obstacle(group, lease)

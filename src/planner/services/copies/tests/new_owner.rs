@@ -23,31 +23,35 @@ fn moved_volume_needs_a_copy_on_a_member_that_stays() {
     let apps: AppRecords = [("shop".to_owned(), moved().into())].into();
     let leaving = BTreeSet::from([node(1)]);
     let holders = BTreeSet::from([1, 2, 3].map(node));
-    let missing = |store: StoreReport| {
-        missing_copies(&apps, &[store], &leaving, &holders, &Computers::default())
+    let missing = |repository: RepositoryReport| {
+        missing_copies(&apps, &[repository], &leaving, &holders, &Computers::default())
     };
 
     for useless in [
-        store(2, 1, vec![snapshot(5, 1)]),
-        store(1, 2, vec![snapshot_of_the_move()]),
-        store(1, 3, vec![snapshot(1, 0)]),
+        repository(2, 1, vec![snapshot(5, 1)]),
+        repository(1, 2, vec![snapshot_of_the_move()]),
+        repository(1, 3, vec![snapshot(1, 0)]),
     ] {
         assert_eq!(missing(useless)[0].candidates, [node(3)]);
     }
-    assert!(missing(store(1, 3, vec![snapshot_of_the_move()])).is_empty());
-    assert!(missing(store(2, 3, vec![snapshot(5, 1)])).is_empty());
+    assert!(missing(repository(1, 3, vec![snapshot_of_the_move()])).is_empty());
+    assert!(missing(repository(2, 3, vec![snapshot(5, 1)])).is_empty());
 }
 
 #[test]
 fn status_warns_until_another_computer_has_the_moved_data() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let warnings = |snapshots: Vec<Snapshot>| {
-        let report = CopyReport { stores: vec![store(1, 1, snapshots)], ..CopyReport::default() };
+        let report =
+            CopyReport { stores: vec![repository(1, 1, snapshots)], ..CopyReport::default() };
         let members = BTreeMap::from([
-            (node(1), CopyMember { name: &names[0], report: Some(&report), silent_since: None }),
-            (node(2), CopyMember { name: &names[1], report: None, silent_since: None }),
+            (
+                node(1),
+                CopyMember { name: &names[0], report: Some(&report), unreachable_since: None },
+            ),
+            (node(2), CopyMember { name: &names[1], report: None, unreachable_since: None }),
         ]);
-        let (mut statuses, _) = assess(("shop", &moved()), &members, at(5));
+        let (mut statuses, _) = assess_replication(("shop", &moved()), &members, at(5));
         assess_protection("shop", &moved(), &members, &Computers::default(), &mut statuses)
     };
 
@@ -59,13 +63,13 @@ fn status_warns_until_another_computer_has_the_moved_data() {
 #[test]
 fn named_snapshot_that_only_the_new_owner_has_is_unprotected() {
     let named = |name: &str| Snapshot { name: name.to_owned(), ..snapshot(1, 0) };
-    let stores = [
-        store(1, 2, vec![named("once"), named("twice"), snapshot(2, 0)]),
-        store(1, 3, vec![named("twice")]),
+    let repositories = [
+        repository(1, 2, vec![named("once"), named("twice"), snapshot(2, 0)]),
+        repository(1, 3, vec![named("twice")]),
     ];
     let volumes = volumes_of("shop", &moved());
 
-    let found = unprotected_snapshots(&volumes[0], &stores, &Computers::default());
+    let found = unprotected_snapshots(&volumes[0], &repositories, &Computers::default());
 
     assert_eq!(found, BTreeSet::from(["once".to_owned()]));
 }

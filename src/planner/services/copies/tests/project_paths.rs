@@ -38,17 +38,17 @@ fn project(has_moved: bool) -> AppRecords {
     [("shop".to_owned(), record.with_data(data).into())].into()
 }
 
-fn copy_by(author: u64, minute: u32, epoch: u64) -> StoreReport {
+fn copy_by(author: u64, minute: u32, epoch: u64) -> RepositoryReport {
     let taken = SnapshotVolume { epoch, ..SnapshotVolume::default() };
     let volumes = [("shop.project".to_owned(), taken)].into();
-    store(author, 3, vec![Snapshot { volumes, ..snapshot(minute, epoch) }])
+    repository(author, 3, vec![Snapshot { volumes, ..snapshot(minute, epoch) }])
 }
 
 #[test]
 fn snapshot_provides_only_the_paths_that_its_author_owned() {
     let apps = project(true);
     let paths =
-        |copy: StoreReport| json!(authored_paths(&apps["shop"], &copy.id, &copy.snapshots[0]));
+        |copy: RepositoryReport| json!(authored_paths(&apps["shop"], &copy.id, &copy.snapshots[0]));
 
     assert_eq!(paths(copy_by(1, 5, 0)), json!(["./a"]));
     assert_eq!(paths(copy_by(2, 5, 1)), json!(["./b"]));
@@ -64,24 +64,25 @@ fn snapshot_provides_only_the_paths_that_its_author_owned() {
 fn recovery_takes_each_path_from_its_own_latest_copy() {
     let apps = project(true);
     let members = [member(3, Role::Full)];
-    let recover = |stores: &[StoreReport]| {
-        let plan = plan_recovery((&apps, "shop.project"), (&members[..], None), stores, false);
+    let recover = |repositories: &[RepositoryReport]| {
+        let plan =
+            plan_recovery((&apps, "shop.project"), (&members[..], None), repositories, false);
         let plan = plan.unwrap();
         let parts = plan.volumes.iter().map(|part| (&part.copy.as_ref().unwrap().2.id, &part.keys));
         let parts: BTreeMap<_, _> = parts.collect();
         json!([parts, plan.stranded])
     };
-    let stores = [copy_by(1, 6, 0), copy_by(2, 5, 1), copy_by(2, 7, 2)];
+    let repositories = [copy_by(1, 6, 0), copy_by(2, 5, 1), copy_by(2, 7, 2)];
 
-    assert_eq!(recover(&stores[..1]), json!([{"6": ["./a"]}, ["./b"]]));
-    assert_eq!(recover(&stores[1..2]), json!([{"5": ["./b"]}, ["./a"]]));
-    assert_eq!(recover(&stores[..2]), json!([{"6": ["./a"], "5": ["./b"]}, []]));
-    assert_eq!(recover(&stores), json!([{"7": ["./a", "./b"]}, []]));
+    assert_eq!(recover(&repositories[..1]), json!([{"6": ["./a"]}, ["./b"]]));
+    assert_eq!(recover(&repositories[1..2]), json!([{"5": ["./b"]}, ["./a"]]));
+    assert_eq!(recover(&repositories[..2]), json!([{"6": ["./a"], "5": ["./b"]}, []]));
+    assert_eq!(recover(&repositories), json!([{"7": ["./a", "./b"]}, []]));
 }
 
 #[test]
 fn owner_of_another_path_does_not_pass_for_a_later_owner() {
-    let mut stores = [copy_by(1, 5, 0), copy_by(2, 6, 1)];
-    accept_later_owners(&project(false), &mut stores);
-    assert_eq!(stores.map(|copy| copy.id.owner), [node(1), node(2)]);
+    let mut repositories = [copy_by(1, 5, 0), copy_by(2, 6, 1)];
+    accept_later_owners(&project(false), &mut repositories);
+    assert_eq!(repositories.map(|copy| copy.id.owner), [node(1), node(2)]);
 }

@@ -15,7 +15,7 @@ fn upload(
     sender: u64,
     holder: u64,
     snapshot: &Snapshot,
-) -> Result<(), UploadRefusal> {
+) -> Result<(), UploadError> {
     let member = member(sender, Role::Worker);
     let worker = Worker { member, grant: Grant::default(), is_local: false };
     WorkerUpload { worker: &worker, holder: node(holder), app: "shop", record }
@@ -26,11 +26,11 @@ fn upload(
 fn worker_sends_only_its_own_volumes_and_only_to_members_of_the_app() {
     let mut snapshot = honest_snapshot();
     assert_eq!(upload(&shop(), 1, 2, &snapshot), Ok(()));
-    assert_eq!(upload(&shop(), 1, 3, &snapshot), Err(UploadRefusal::WrongHolder));
-    assert_eq!(upload(&shop(), 4, 2, &snapshot), Err(UploadRefusal::NotOwner));
+    assert_eq!(upload(&shop(), 1, 3, &snapshot), Err(UploadError::WrongDestination));
+    assert_eq!(upload(&shop(), 4, 2, &snapshot), Err(UploadError::NotOwner));
 
     snapshot.volumes.insert("bank_db".to_owned(), snapshot.volumes["shop_db"].clone());
-    assert_eq!(upload(&shop(), 1, 2, &snapshot), Err(UploadRefusal::NotOwner));
+    assert_eq!(upload(&shop(), 1, 2, &snapshot), Err(UploadError::NotOwner));
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn former_owner_only_sets_data_aside_under_its_own_name() {
 fn worker_without_a_leftover_sends_no_fork() {
     let name = "fork-m1-20261229-140000".to_owned();
     let fork = Snapshot { kind: SnapshotKind::Fork, name, ..honest_snapshot() };
-    assert_eq!(upload(&shop(), 1, 2, &fork), Err(UploadRefusal::NotOwner));
+    assert_eq!(upload(&shop(), 1, 2, &fork), Err(UploadError::NotOwner));
 }
 
 #[test]
@@ -90,6 +90,6 @@ fn worker_sets_only_a_few_snapshots_aside() {
             Snapshot { kind, name: format!("{prefix}-m1-20261229-140000"), ..honest_snapshot() };
         let known = vec![new.clone(); 10];
         assert_eq!(upload.check_addition(&new, &known[1..]), Ok(()));
-        assert_eq!(upload.check_addition(&new, &known), Err(UploadRefusal::TooMany));
+        assert_eq!(upload.check_addition(&new, &known), Err(UploadError::TooMany));
     }
 }

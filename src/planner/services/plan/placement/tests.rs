@@ -299,7 +299,7 @@ fn restored_data_wins_over_the_member_that_comes_back() {
 }
 
 fn directories(paths: &[&str]) -> BTreeSet<HostResource> {
-    paths.iter().map(|path| HostResource::Folder((*path).to_owned())).collect()
+    paths.iter().map(|path| HostResource::Directory((*path).to_owned())).collect()
 }
 
 #[test]
@@ -335,7 +335,7 @@ fn each_replica_waits_for_the_member_of_its_unnamed_volume() {
 
 #[test]
 fn tasks_avoid_members_that_lack_their_path() {
-    let web = ServiceTarget { lacking: [node(1), node(3)].into(), ..target(2) };
+    let web = ServiceTarget { members_lacking_paths: [node(1), node(3)].into(), ..target(2) };
     assert_eq!(starts(&plan(&view(&[("web", web)]), &members(3))), [node(2), node(2)]);
 }
 
@@ -409,7 +409,7 @@ fn deploy_with_split_data_fails_and_names_the_member_of_the_added_volume() {
 
 #[test]
 fn service_does_not_follow_a_network_away_from_its_data() {
-    let db = ServiceTarget { binds: volume("db"), beside: Some("vpn".to_owned()), ..target(1) };
+    let db = ServiceTarget { binds: volume("db"), network_of: Some("vpn".to_owned()), ..target(1) };
     let mut view = view(&[("db", db), ("vpn", target(1))]);
     view.name = "shop".to_owned();
     view.volumes.insert("db".to_owned(), node(1));
@@ -435,7 +435,7 @@ fn replicas_spread_over_computers_before_they_spread_over_members() {
     for separate in 2..=4 {
         let mut members = members(4);
         for (_, member) in members.iter_mut().filter(|(id, _)| **id != node(separate)) {
-            member.computer = node(1);
+            member.host = node(1);
         }
 
         let mut view = view(&[("web", target(2))]);
@@ -493,7 +493,7 @@ fn stand_in_starts_a_container_only_after_it_has_found_no_volume_in_the_image() 
 #[test]
 fn service_leaves_a_stand_in_when_a_service_with_data_joins_its_network() {
     let database =
-        ServiceTarget { binds: volume("db"), beside: Some("vpn".to_owned()), ..target(1) };
+        ServiceTarget { binds: volume("db"), network_of: Some("vpn".to_owned()), ..target(1) };
     let mut view = view(&[("db", database), ("vpn", target(1))]);
     view.tasks.push(task("vpn", 1, node(1)));
 
@@ -507,12 +507,12 @@ fn deploy_that_adds_data_fails_before_it_stops_the_task_on_the_only_open_stand_i
     members.get_mut(&node(2)).unwrap().is_drained = true;
     let with_data =
         ServiceTarget { has_data: true, is_stop_first: true, fingerprint: "2".into(), ..target(1) };
-    let sidecar = ServiceTarget { beside: Some("web".to_owned()), ..with_data.clone() };
+    let sidecar = ServiceTarget { network_of: Some("web".to_owned()), ..with_data.clone() };
 
     for (name, changed) in [("web", with_data), ("db", sidecar)] {
         let mut view = view(&[("web", target(1))]);
         view.tasks.push(task("web", 1, node(1)));
-        let mut services = view.revisions[view.target()].clone();
+        let mut services = view.revisions[view.target_revision()].clone();
         services.insert(name.to_owned(), changed);
         view.revisions.insert("b".into(), services);
         view.desired = "b".into();
@@ -556,7 +556,7 @@ fn replica_that_has_stopped_for_a_drain_gets_the_last_room() {
 #[test]
 fn drain_leaves_a_service_beside_the_data_of_its_sidecar() {
     let database =
-        ServiceTarget { binds: volume("db"), beside: Some("vpn".to_owned()), ..target(1) };
+        ServiceTarget { binds: volume("db"), network_of: Some("vpn".to_owned()), ..target(1) };
     let view = AppView {
         name: "shop".to_owned(),
         tasks: vec![task("db", 1, node(1)), task("vpn", 1, node(1))],
@@ -577,7 +577,7 @@ fn drain_names_the_services_that_cannot_move_and_stops_none_of_them() {
         ("free", target(1)),
         ("large", large),
         ("pinned", pinned),
-        ("sidecar", ServiceTarget { beside: Some("pinned".to_owned()), ..target(1) }),
+        ("sidecar", ServiceTarget { network_of: Some("pinned".to_owned()), ..target(1) }),
     ]);
     view.name = "shop".to_owned();
     view.tasks = ["free", "large", "pinned", "sidecar"].map(|name| task(name, 1, node(1))).into();

@@ -25,7 +25,7 @@ fn assert_image_volumes_avoid_stand_ins(site: &Site) {
 
     let tasks_on_survivor = |instruction: &str| {
         app.write("Dockerfile", format!("FROM {}\n{instruction}\n", small_image()).as_bytes());
-        site.raptor("deploy").arg(app.folder().join("compose.yaml")).success();
+        site.raptor("deploy").arg(app.directory().join("compose.yaml")).success();
 
         let tasks =
             site.raptor(&format!("service tasks {name}/web -o json")).success().stdout_json();

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_model::{NodeId, Role};
 use raptor_planner::workers::mark_worker_text;
 use raptor_snapshots::SnapshotError;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::volumes::VolumeContext;
 use crate::volumes::copier::CopyJob;
-use crate::volumes::stores::Stores;
+use crate::volumes::repositories::Repositories;
 
 /// How long the other repositories wait for a repository that is busy.
 pub(super) const TURN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,9 +25,11 @@ pub(super) const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 const JOB_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 const BYTES_PER_SECOND_MIN: u64 = 1_000_000;
 
-/// Returns the role of the member that has written `store`. An unknown or stolen member counts as a worker.
-pub(super) fn author_role(agent: &VolumeContext, store: &StoreId) -> Role {
-    if store.owner == agent.cluster.me() || agent.peers.table().is_trusted_author(store.owner) {
+/// Returns the role of the member that has written `repository`. An unknown or stolen member counts as a worker.
+pub(super) fn author_role(agent: &VolumeContext, repository: &RepositoryId) -> Role {
+    if repository.owner == agent.cluster.me()
+        || agent.peers.table().is_trusted_author(repository.owner)
+    {
         Role::Full
     } else {
         Role::Worker
@@ -61,33 +63,33 @@ impl Drop for WorkerUpkeep {
     }
 }
 
-impl Stores {
-    /// Runs a job that reads the content of the repository `store`. The caller must have exclusive use of it.
+impl Repositories {
+    /// Runs a job that reads the content of `repository`. The caller must have exclusive use of it.
     pub(crate) async fn run_job<J: CopyJob>(
         &self,
         agent: &VolumeContext,
-        store: &StoreId,
+        repository: &RepositoryId,
         job: J,
     ) -> Result<J::Output, SnapshotError> {
-        let result = if author_role(agent, store).is_worker() {
-            let size = self.size_of(store).await;
+        let result = if author_role(agent, repository).is_worker() {
+            let size = self.size_of(repository).await;
             let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
             confine(bytes, job.run_untrusted(&*agent.host)).await
         } else {
             job.run(&*agent.host, &mut ()).await
         };
 
-        lock(&self.shares).invalidate(store);
+        lock(&self.shares).invalidate(repository);
         result
     }
 }
 
 /// Limits the duration of a job on a worker's repository, and marks the errors that may quote its files as untrusted.
 async fn confine<T>(
-    store_bytes: u64,
+    repository_bytes: u64,
     job: impl Future<Output = Result<T, SnapshotError>>,
 ) -> Result<T, SnapshotError> {
-    let limit = JOB_TIMEOUT_MIN + Duration::from_secs(store_bytes / BYTES_PER_SECOND_MIN);
+    let limit = JOB_TIMEOUT_MIN + Duration::from_secs(repository_bytes / BYTES_PER_SECOND_MIN);
     match timeout(limit, job).await {
         Ok(Err(SnapshotError::Damaged(reason))) => {
             Err(SnapshotError::Damaged(mark_worker_text(&reason)))

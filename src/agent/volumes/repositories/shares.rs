@@ -9,12 +9,12 @@ use std::io;
 
 use raptor_api::AgentError;
 use raptor_model::Role;
-use raptor_model::snapshot::{StoreId, StoreSpace};
-use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder, store_space};
+use raptor_model::snapshot::{RepositoryId, RepositorySpace};
+use raptor_snapshots::{FileKind, LocalRepository, RepositoryFiles as _, repository_space};
 use raptor_sys::sync::lock;
 
 use crate::volumes::blocking;
-use crate::volumes::stores::Stores;
+use crate::volumes::repositories::Repositories;
 
 /// A full member's repository may be this many times as large as the space that it leaves free.
 const FULL_MEMBER_RATIO: u64 = 16;
@@ -32,28 +32,34 @@ struct Usage {
 
 /// The disk usage of each repository. A repository is measured when it is first used, and again after each upkeep job.
 #[derive(Default)]
-pub(crate) struct Shares(BTreeMap<StoreId, Usage>);
+pub(crate) struct Shares(BTreeMap<RepositoryId, Usage>);
 
 impl Shares {
-    /// Returns how many of the disk's `free_bytes` may be added to `store`. `role` is that of its owner.
-    fn allowance(&self, store: &StoreId, role: Role, free_bytes: u64) -> u64 {
+    /// Returns how many of the disk's `free_bytes` may be added to `repository`. `role` is that of its owner.
+    fn allowance(&self, repository: &RepositoryId, role: Role, free_bytes: u64) -> u64 {
         if role.is_worker() {
             // All repositories of a worker count together, and must leave as much space as they use.
-            let owned = self.0.iter().filter(|(other, _)| other.owner == store.owner);
+            let owned = self.0.iter().filter(|(other, _)| other.owner == repository.owner);
             let used: u64 = owned.map(|(_, usage)| usage.bytes).sum();
             return free_bytes.saturating_sub(used) / 2;
         }
 
-        let used = self.0.get(store).map_or(0, |usage| usage.bytes);
+        let used = self.0.get(repository).map_or(0, |usage| usage.bytes);
         free_bytes.saturating_sub(free_bytes.saturating_add(used) / (FULL_MEMBER_RATIO + 1))
     }
 
     /// Counts a new file. Returns `false` if the file exceeds the repository's allowance.
-    fn try_add(&mut self, store: &StoreId, role: Role, free_bytes: u64, file_bytes: u64) -> bool {
+    fn try_add(
+        &mut self,
+        repository: &RepositoryId,
+        role: Role,
+        free_bytes: u64,
+        file_bytes: u64,
+    ) -> bool {
         let bytes = file_bytes.max(FILE_BYTES_MIN);
-        let fits = bytes <= self.allowance(store, role, free_bytes);
+        let fits = bytes <= self.allowance(repository, role, free_bytes);
 
-        let usage = self.0.entry(store.clone()).or_default();
+        let usage = self.0.entry(repository.clone()).or_default();
         if fits {
             usage.bytes += bytes;
         } else {
@@ -62,41 +68,41 @@ impl Shares {
         fits
     }
 
-    pub(crate) fn has_overflowed(&self, store: &StoreId) -> bool {
-        self.0.get(store).is_some_and(|usage| usage.has_overflowed)
+    pub(crate) fn has_overflowed(&self, repository: &RepositoryId) -> bool {
+        self.0.get(repository).is_some_and(|usage| usage.has_overflowed)
     }
 
-    /// Forgets the size of `store`, so that it is measured again. Call this after deleting files of the repository.
-    pub(crate) fn invalidate(&mut self, store: &StoreId) {
-        self.0.remove(store);
+    /// Forgets the size of `repository`, so that it is measured again. Call this after deleting some of its files.
+    pub(crate) fn invalidate(&mut self, repository: &RepositoryId) {
+        self.0.remove(repository);
     }
 }
 
-impl Stores {
-    /// Returns what an upload may add to `store`, or `None` if the disk does not report its size.
+impl Repositories {
+    /// Returns what an upload may add to `repository`, or `None` if the disk does not report its size.
     pub(crate) async fn space_for(
         &self,
-        store: &StoreId,
+        repository: &RepositoryId,
         role: Role,
-    ) -> Result<Option<StoreSpace>, AgentError> {
-        self.measure(store, role).await?;
+    ) -> Result<Option<RepositorySpace>, AgentError> {
+        self.measure(repository, role).await?;
 
-        let Some(disk) = store_space(&self.folder) else { return Ok(None) };
-        let free_bytes = lock(&self.shares).allowance(store, role, disk.free_bytes);
-        Ok(Some(StoreSpace { free_bytes, ..disk }))
+        let Some(disk) = repository_space(&self.directory) else { return Ok(None) };
+        let free_bytes = lock(&self.shares).allowance(repository, role, disk.free_bytes);
+        Ok(Some(RepositorySpace { free_bytes, ..disk }))
     }
 
     /// Enforces [`Self::space_for`] on one file, because the owner's own check may be wrong or missing.
     pub(crate) async fn claim_space(
         &self,
-        store: &StoreId,
+        repository: &RepositoryId,
         role: Role,
         file_bytes: u64,
     ) -> Result<(), AgentError> {
-        self.measure(store, role).await?;
+        self.measure(repository, role).await?;
 
-        let Some(disk) = store_space(&self.folder) else { return Ok(()) };
-        if lock(&self.shares).try_add(store, role, disk.free_bytes, file_bytes) {
+        let Some(disk) = repository_space(&self.directory) else { return Ok(()) };
+        if lock(&self.shares).try_add(repository, role, disk.free_bytes, file_bytes) {
             return Ok(());
         }
         let reason =
@@ -105,29 +111,29 @@ impl Stores {
     }
 
     /// Returns the size of a repository in bytes, and caches it.
-    pub(crate) async fn size_of(&self, store: &StoreId) -> Result<u64, AgentError> {
-        let known = lock(&self.shares).0.get(store).map(|usage| usage.bytes);
+    pub(crate) async fn size_of(&self, id: &RepositoryId) -> Result<u64, AgentError> {
+        let known = lock(&self.shares).0.get(id).map(|usage| usage.bytes);
         if let Some(bytes) = known {
             return Ok(bytes);
         }
 
-        let repository = StoreFolder(self.path(store, "repository"));
+        let repository = LocalRepository(self.path(id, "repository"));
         let bytes = blocking(move || counted_bytes(&repository)).await?;
-        lock(&self.shares).0.entry(store.clone()).or_insert(Usage { bytes, has_overflowed: false });
+        lock(&self.shares).0.entry(id.clone()).or_insert(Usage { bytes, has_overflowed: false });
         Ok(bytes)
     }
 
-    /// Measures the repositories on which the allowance of `store` depends, unless their sizes are known.
-    async fn measure(&self, store: &StoreId, role: Role) -> Result<(), AgentError> {
+    /// Measures the repositories on which the allowance of `repository` depends, unless their sizes are known.
+    async fn measure(&self, repository: &RepositoryId, role: Role) -> Result<(), AgentError> {
         if !role.is_worker() {
-            return self.size_of(store).await.map(drop);
+            return self.size_of(repository).await.map(drop);
         }
 
         let ids = self.ids().map_err(|error| {
             AgentError::Unavailable(format!("cannot list its snapshots: {error}"))
         })?;
         for other in ids {
-            if other.owner == store.owner {
+            if other.owner == repository.owner {
                 self.size_of(&other).await?;
             }
         }
@@ -135,7 +141,7 @@ impl Stores {
     }
 }
 
-fn counted_bytes(repository: &StoreFolder) -> io::Result<u64> {
+fn counted_bytes(repository: &LocalRepository) -> io::Result<u64> {
     let mut bytes = 0;
     for kind in [FileKind::Index, FileKind::Snapshot, FileKind::Pack] {
         for (_, size) in repository.list(kind)? {
@@ -153,13 +159,13 @@ mod tests {
 
     const MB: u64 = 1_000_000;
 
-    fn store(app: &str) -> StoreId {
-        StoreId { app: app.to_owned(), owner: key(1).node_id() }
+    fn repository(app: &str) -> RepositoryId {
+        RepositoryId { app: app.to_owned(), owner: key(1).node_id() }
     }
 
     /// Uploads until a file is rejected. Returns the bytes that are still free.
     fn fill(shares: &mut Shares, app: &str, role: Role, mut free_bytes: u64) -> u64 {
-        while shares.try_add(&store(app), role, free_bytes, MB) {
+        while shares.try_add(&repository(app), role, free_bytes, MB) {
             free_bytes -= MB;
         }
         free_bytes
@@ -171,28 +177,31 @@ mod tests {
 
         assert_eq!(fill(&mut shares, "shop", Role::Worker, 1000 * MB), 500 * MB);
         assert_eq!(fill(&mut shares, "blog", Role::Worker, 500 * MB), 500 * MB);
-        assert!(shares.has_overflowed(&store("shop")));
+        assert!(shares.has_overflowed(&repository("shop")));
     }
 
     #[test]
     fn store_that_grows_in_small_steps_leaves_space_for_other_apps() {
         let mut shares = Shares::default();
-        assert_eq!(shares.allowance(&store("photos"), Role::Full, 1700 * MB), 1600 * MB);
+        assert_eq!(shares.allowance(&repository("photos"), Role::Full, 1700 * MB), 1600 * MB);
 
         assert_eq!(fill(&mut shares, "photos", Role::Full, 1700 * MB), 100 * MB);
-        assert!(shares.try_add(&store("bank"), Role::Full, 100 * MB, 90 * MB));
+        assert!(shares.try_add(&repository("bank"), Role::Full, 100 * MB, 90 * MB));
     }
 
     #[tokio::test]
     async fn tiny_files_from_before_a_restart_count_against_a_worker() {
         let home = tempfile::tempdir().unwrap();
-        let stores = Stores::new(home.path().to_owned());
-        let index = stores.path(&store("shop"), "repository/index");
+        let repositories = Repositories::new(home.path().to_owned());
+        let index = repositories.path(&repository("shop"), "repository/index");
         std::fs::create_dir_all(&index).unwrap();
         std::fs::write(index.join("0".repeat(64)), "x").unwrap();
 
-        stores.measure(&store("blog"), Role::Worker).await.unwrap();
+        repositories.measure(&repository("blog"), Role::Worker).await.unwrap();
 
-        assert_eq!(lock(&stores.shares).allowance(&store("blog"), Role::Worker, FILE_BYTES_MIN), 0);
+        assert_eq!(
+            lock(&repositories.shares).allowance(&repository("blog"), Role::Worker, FILE_BYTES_MIN),
+            0
+        );
     }
 }

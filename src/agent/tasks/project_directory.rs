@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_machines::config::artefact_store::digest_of;
-use raptor_machines::config::{ArtefactStore, Home};
+use raptor_machines::config::artefact_directory::digest_of;
+use raptor_machines::config::{ArtefactDirectory, Home};
 use raptor_model::manifest::{
     COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, ProjectPath, Tree, is_plain, is_within,
     location, project_paths, subtree,
@@ -25,8 +25,8 @@ use raptor_model::{AppRecord, AppRecords, AppSpec, TaskSpec};
 use raptor_planner::services::volumes::{AppVolume, project_volume};
 use raptor_runtime::NamedLocks;
 use raptor_store::secrets::AppKey;
-use raptor_sys::file_lock::wait_for_folder;
-use raptor_sys::files::{FileError, create_folder, read_bounded, sync_folder, write_atomic};
+use raptor_sys::file_lock::wait_for_directory;
+use raptor_sys::files::{FileError, create_directory, read_bounded, sync_directory, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedMutexGuard, watch};
@@ -75,9 +75,9 @@ pub(crate) struct ApplyError {
 
 /// The project files of all apps on this member.
 #[derive(Clone)]
-pub(crate) struct ProjectFolders {
+pub(crate) struct ProjectDirectories {
     home: PathBuf,
-    store: ArtefactStore,
+    artefacts: ArtefactDirectory,
     /// The directory of the immutable copies, each at `APP/DIGEST/content`.
     copies: PathBuf,
     volumes: PathBuf,
@@ -106,13 +106,13 @@ struct Applied {
     written: BTreeSet<String>,
 }
 
-impl ProjectFolders {
+impl ProjectDirectories {
     pub(crate) fn new(home: &Home) -> Self {
         Self {
             home: home.root().to_owned(),
-            store: ArtefactStore::of_projects(home),
-            copies: home.services_folder().join("files"),
-            volumes: home.volumes_folder(),
+            artefacts: ArtefactDirectory::of_projects(home),
+            copies: home.services_directory().join("files"),
+            volumes: home.volumes_directory(),
             locks: Arc::default(),
         }
     }
@@ -162,23 +162,23 @@ impl ProjectFolders {
         text: &str,
         stage: &(dyn Fn(&str) + Sync),
     ) -> Result<PathBuf, ArrivalError> {
-        if let Some(path) = self.store.find(digest) {
+        if let Some(path) = self.artefacts.find(digest) {
             return Ok(path);
         }
 
         stage(text);
-        let mut sizes = self.store.sizes();
+        let mut sizes = self.artefacts.sizes();
         let mut checked_at = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
-            if let Some(path) = self.store.find(digest) {
+            if let Some(path) = self.artefacts.find(digest) {
                 stage("");
                 return Ok(path);
             }
             if checked_at.elapsed() < STALL_TIMEOUT {
                 continue;
             }
-            let previous_sizes = std::mem::replace(&mut sizes, self.store.sizes());
+            let previous_sizes = std::mem::replace(&mut sizes, self.artefacts.sizes());
             if previous_sizes == sizes {
                 return Err(ArrivalError::Stalled);
             }
@@ -253,14 +253,14 @@ impl ProjectFolders {
         let directory = self.copies.join(app);
         let staging = directory.join(".new");
         let destination = directory.join(name);
-        let _lock = wait_for_folder(&directory).map_err(io::Error::other)?;
+        let _lock = wait_for_directory(&directory).map_err(io::Error::other)?;
         if destination.exists() {
             return Ok(destination.join(COPY_ROOT));
         }
 
         // An agent that crashed may have left a staging directory.
         let _ = fs::remove_dir_all(&staging);
-        create_folder(&staging).map_err(io::Error::other)?;
+        create_directory(&staging).map_err(io::Error::other)?;
         if let MountSource::Inline { text, mode, uid, gid } = source {
             let mut file = File::create_new(staging.join(COPY_ROOT))?;
             file.write_all(text.as_bytes())?;
@@ -269,15 +269,15 @@ impl ProjectFolders {
         } else {
             let tree = manifest.copies.get(name);
             let tree = tree.ok_or_else(|| io::Error::other("the revision does not list them"))?;
-            let merge = Merge::new(&staging, manifest, &self.store);
+            let merge = Merge::new(&staging, manifest, &self.artefacts);
             let mut applied = Tree::new();
             merge.run(&changes(&applied, tree, COPY_ROOT), &mut applied)?;
             merge.make_path(COPY_ROOT)?;
         }
 
-        sync_folder(&staging).map_err(io::Error::other)?;
+        sync_directory(&staging).map_err(io::Error::other)?;
         fs::rename(&staging, &destination)?;
-        sync_folder(&directory).map_err(io::Error::other)?;
+        sync_directory(&directory).map_err(io::Error::other)?;
         Ok(destination.join(COPY_ROOT))
     }
 
@@ -296,9 +296,9 @@ impl ProjectFolders {
         if !is_plain(&top) {
             return Err(io::Error::other(format!("{} points outside its directory", mount.path)));
         }
-        let _lock = wait_for_folder(&root).map_err(io::Error::other)?;
+        let _lock = wait_for_directory(&root).map_err(io::Error::other)?;
         self.protect_root(&root)?;
-        let merge = Merge::new(&root, manifest, &self.store);
+        let merge = Merge::new(&root, manifest, &self.artefacts);
 
         let mut applied = Applied::read(&root)?;
         let is_lost = |place: &PathBuf| {
@@ -383,10 +383,10 @@ impl ProjectFolders {
             None => BTreeSet::new(),
         };
 
-        let folder = directory.path();
-        let mut found = fs::read_dir(&folder).into_iter().flatten().flatten();
+        let app_path = directory.path();
+        let mut found = fs::read_dir(&app_path).into_iter().flatten().flatten();
         let has_unused = found.any(|copy| !is_kept(&copy, &kept));
-        RemoveCopies { folder, kept }.run_with_rights(has_unused).await
+        RemoveCopies { folder: app_path, kept }.run_with_rights(has_unused).await
     }
 }
 
@@ -454,7 +454,7 @@ pub(crate) async fn has_lost_path(root: PathBuf, mounted: Option<&AppVolume>) ->
         return false;
     }
 
-    let mounted_paths = mounted.map(|volume| volume.placed_by.clone());
+    let mounted_paths = mounted.map(|volume| volume.ownership_keys.clone());
     let check = spawn_blocking(move || {
         let is_absent = |path: &String| {
             let found = root.join(location(path)).symlink_metadata();
@@ -506,7 +506,7 @@ fn copy_name(source: &MountSource) -> Option<String> {
 
 /// Deletes the copies of project files that are no longer needed.
 pub(crate) struct ProjectCleaner {
-    projects: ProjectFolders,
+    projects: ProjectDirectories,
     apps: TasksHandle,
     tasks: watch::Receiver<OwnTasks>,
     /// The copies that were needed at the last cleanup.
@@ -515,7 +515,7 @@ pub(crate) struct ProjectCleaner {
 }
 
 impl ProjectCleaner {
-    pub(crate) fn new(projects: ProjectFolders, apps: TasksHandle) -> Self {
+    pub(crate) fn new(projects: ProjectDirectories, apps: TasksHandle) -> Self {
         Self { projects, tasks: apps.own.subscribe(), apps, cleaned_for: None, failure: None }
     }
 }
@@ -594,7 +594,7 @@ fn is_kept(copy: &fs::DirEntry, kept: &BTreeSet<String>) -> bool {
 }
 
 fn remove_copies(directory: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
-    let _lock = wait_for_folder(directory).map_err(io::Error::other)?;
+    let _lock = wait_for_directory(directory).map_err(io::Error::other)?;
     let old = directory.join(".old");
     // An agent that crashed may have left this directory.
     let _ = fs::remove_dir_all(&old);
@@ -624,7 +624,7 @@ impl FileJob for ApplyProject {
     type Output = TaskFiles;
 
     fn perform(self) -> anyhow::Result<Self::Output> {
-        let projects = ProjectFolders::new(&Home::new(self.home));
+        let projects = ProjectDirectories::new(&Home::new(self.home));
         Ok(projects.apply(&self.app, &self.mounts, &self.manifest, &self.record)?)
     }
 }

@@ -18,20 +18,22 @@ use std::{fs, io};
 use anyhow::Context as _;
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
-use raptor_api::snapshots::{OpenStore, SessionOutcome, StoreCheck, StoreSession};
-use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport, is_plain_name};
+use raptor_api::snapshots::{OpenRepository, RepositoryCheck, RepositorySession, SessionOutcome};
+use raptor_model::snapshot::{
+    RepositoryId, RepositoryReport, Snapshot, SnapshotKind, is_plain_name,
+};
 use raptor_model::time::millis;
 use raptor_model::volume_history::DataRecord;
 use raptor_model::{EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{
-    Retention, is_past_grace, retain, unreplaced_copies, volume_group,
+    Retention, expire_snapshots, is_past_grace, unreplaced_copies, volume_group,
 };
-use raptor_planner::services::forks::{ForkedUntil, StoreReview};
+use raptor_planner::services::forks::{ForkedUntil, RepositoryReview};
 use raptor_planner::services::volumes::data_name;
 use raptor_runtime::NamedLocks;
-use raptor_snapshots::{StoreFolder, is_short_of_room};
+use raptor_snapshots::{LocalRepository, is_low_on_space};
 use raptor_sys::clock::{random, wall_clock};
-use raptor_sys::files::{create_folder, sync_folder, write_atomic};
+use raptor_sys::files::{create_directory, sync_directory, write_atomic};
 use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -47,8 +49,8 @@ use crate::peers::caller::Caller;
 use crate::volumes::copier::CopyJob;
 use crate::volumes::forks::fork_of_removed_app;
 use crate::volumes::recovery::list_all;
-use crate::volumes::stores::isolation::{WorkerUpkeep, author_role};
-use crate::volumes::stores::shares::Shares;
+use crate::volumes::repositories::isolation::{WorkerUpkeep, author_role};
+use crate::volumes::repositories::shares::Shares;
 use crate::volumes::{VolumeContext, blocking, holdings, unavailable, worker_access};
 
 /// How long a session stays open without a request.
@@ -89,7 +91,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 struct Catalog {
     snapshots: Vec<Snapshot>,
     forked_until: ForkedUntil,
-    /// See [`StoreSession::new_ids`].
+    /// See [`RepositorySession::new_ids`].
     new_ids: BTreeMap<String, String>,
     /// How many snapshots have left the catalog since the last prune. Damaged and forgotten snapshots count several
     /// times, so that a prune follows at once.
@@ -122,7 +124,7 @@ impl Notice {
 /// A session that a member has opened with one of this member's repositories.
 #[derive(Clone)]
 struct OpenSession {
-    store: StoreId,
+    repository: RepositoryId,
     caller: Caller,
     /// Whether the session may only read. A worker may read its snapshots on members to which it may no longer upload.
     is_read_only: bool,
@@ -132,8 +134,8 @@ struct OpenSession {
 }
 
 /// The snapshot repositories on this member, and the sessions that use them.
-pub(crate) struct Stores {
-    folder: PathBuf,
+pub(crate) struct Repositories {
+    directory: PathBuf,
     /// One lock per repository id, held while its catalog changes. The lock with the empty name orders the reports.
     catalog_locks: NamedLocks,
     /// One lock per repository id, held during a prune, a check or a key change, and while a session is being opened.
@@ -143,16 +145,16 @@ pub(crate) struct Stores {
     /// The open sessions, keyed by their random ids.
     sessions: Mutex<BTreeMap<String, OpenSession>>,
     /// For each repository whose upkeep is blocked by sessions, the time of the first blocked attempt.
-    busy_since: Mutex<BTreeMap<StoreId, Instant>>,
+    busy_since: Mutex<BTreeMap<RepositoryId, Instant>>,
     shares: Mutex<Shares>,
     changed: Notify,
 }
 
-impl Stores {
-    pub(crate) fn new(folder: PathBuf) -> Self {
-        rekey::undo_interrupted_swaps(&folder);
+impl Repositories {
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        rekey::undo_interrupted_swaps(&directory);
         Self {
-            folder,
+            directory,
             catalog_locks: NamedLocks::default(),
             upkeep_locks: NamedLocks::default(),
             transfer_locks: NamedLocks::default(),
@@ -163,37 +165,39 @@ impl Stores {
         }
     }
 
-    fn path(&self, store: &StoreId, name: &str) -> PathBuf {
-        self.folder.join(store.to_string()).join(name)
+    fn path(&self, repository: &RepositoryId, name: &str) -> PathBuf {
+        self.directory.join(repository.to_string()).join(name)
     }
 
-    fn ids(&self) -> io::Result<BTreeSet<StoreId>> {
+    fn ids(&self) -> io::Result<BTreeSet<RepositoryId>> {
         let mut ids = BTreeSet::new();
-        let entries = match fs::read_dir(&self.folder) {
+        let entries = match fs::read_dir(&self.directory) {
             // A dangling link leads to a disk that is not mounted, which may have repositories.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !self.folder.is_symlink() => {
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound && !self.directory.is_symlink() =>
+            {
                 return Ok(ids);
             }
             entries => entries?,
         };
         for entry in entries {
-            if let Ok(id) = entry?.file_name().to_string_lossy().parse::<StoreId>() {
+            if let Ok(id) = entry?.file_name().to_string_lossy().parse::<RepositoryId>() {
                 ids.insert(id);
             }
         }
         Ok(ids)
     }
 
-    async fn catalog(&self, store: &StoreId) -> Result<Catalog, AgentError> {
-        let path = self.path(store, "catalog.json");
+    async fn catalog(&self, repository: &RepositoryId) -> Result<Catalog, AgentError> {
+        let path = self.path(repository, "catalog.json");
         let read = blocking(move || Ok(serde_json::from_slice(&fs::read(path)?)?)).await;
         read.map_err(|error| {
             AgentError::Unavailable(format!("cannot read catalog.json of the repository: {error}"))
         })
     }
 
-    async fn password(&self, store: &StoreId) -> Result<String, AgentError> {
-        let path = self.path(store, "password");
+    async fn password(&self, repository: &RepositoryId) -> Result<String, AgentError> {
+        let path = self.path(repository, "password");
         blocking(move || fs::read_to_string(path)).await
     }
 
@@ -201,13 +205,13 @@ impl Stores {
     /// `change` fails.
     async fn change<T>(
         &self,
-        store: &StoreId,
+        repository: &RepositoryId,
         change: impl FnOnce(&mut Catalog) -> Result<T, AgentError>,
     ) -> Result<T, AgentError> {
-        let exclusive_lock = self.catalog_locks.lock(&store.to_string()).await;
-        let before = self.catalog(store).await?;
+        let exclusive_lock = self.catalog_locks.lock(&repository.to_string()).await;
+        let before = self.catalog(repository).await?;
         let mut catalog = before.clone();
-        let path = self.path(store, "catalog.json");
+        let path = self.path(repository, "catalog.json");
         let result = change(&mut catalog)?;
 
         if catalog != before {
@@ -223,10 +227,10 @@ impl Stores {
 
     /// Lists all repositories with their snapshots. A repository whose catalog cannot be read has no snapshots, and
     /// the error as its notice.
-    pub(crate) async fn list(&self, me: NodeId) -> Result<Vec<StoreReport>, AgentError> {
+    pub(crate) async fn list(&self, me: NodeId) -> Result<Vec<RepositoryReport>, AgentError> {
         let ids = self.ids().map_err(|error| {
-            let folder = self.folder.display();
-            AgentError::Unavailable(format!("cannot list the snapshots in {folder}: {error}"))
+            let directory = self.directory.display();
+            AgentError::Unavailable(format!("cannot list the snapshots in {directory}: {error}"))
         })?;
 
         let mut reports = Vec::new();
@@ -238,7 +242,7 @@ impl Stores {
                 }
                 Err(error) => (Vec::new(), Some(error.to_string())),
             };
-            reports.push(StoreReport { id, holder: me, snapshots, notice });
+            reports.push(RepositoryReport { id, holder: me, snapshots, notice });
         }
         Ok(reports)
     }
@@ -256,24 +260,24 @@ impl Stores {
         let is_complete = listed.is_ok();
         let failure =
             listed.as_ref().err().map(|error| Fault::StoresUnreadable { cause: error.to_string() });
-        let mut stores = listed.unwrap_or_default();
-        let fork = fork_of_removed_app(&stores, &agent.cluster.apps());
+        let mut repositories = listed.unwrap_or_default();
+        let fork = fork_of_removed_app(&repositories, &agent.cluster.apps());
         agent.cluster.announce(Fact::Faults(Subsystem::Stores, Vec::from_iter(failure))).await;
         agent.cluster.announce(Fact::Faults(Subsystem::Forks, Vec::from_iter(fork))).await;
 
         let noted =
-            if is_complete { holdings::note_snapshots(agent, &stores).await } else { Ok(()) };
+            if is_complete { holdings::note_snapshots(agent, &repositories).await } else { Ok(()) };
 
-        for StoreReport { snapshots, .. } in &mut stores {
+        for RepositoryReport { snapshots, .. } in &mut repositories {
             *snapshots = snapshots_to_report(std::mem::take(snapshots));
         }
-        let is_short = is_short_of_room(&self.folder);
+        let is_short = is_low_on_space(&self.directory);
         agent.tasks.copies.send_if_modified(|report| {
             let was_complete = replace(&mut report.is_complete, is_complete);
             let is_new = was_complete != is_complete
-                || report.stores != stores
+                || report.stores != repositories
                 || report.is_short_of_room != is_short;
-            report.stores = stores;
+            report.stores = repositories;
             report.is_short_of_room = is_short;
             is_new
         });
@@ -285,29 +289,29 @@ impl Stores {
     pub(crate) async fn open(
         &self,
         agent: &VolumeContext,
-        OpenStore { store, may_create }: OpenStore,
-    ) -> Result<StoreSession, AgentError> {
-        worker_access::check_open(agent, &store, may_create)?;
-        let _no_upkeep = self.upkeep_locks.lock(&store.to_string()).await;
+        OpenRepository { store: repository, may_create }: OpenRepository,
+    ) -> Result<RepositorySession, AgentError> {
+        worker_access::check_open(agent, &repository, may_create)?;
+        let _no_upkeep = self.upkeep_locks.lock(&repository.to_string()).await;
         if may_create {
-            let notice = self.set_aside_if_broken(&store).await?;
-            if !self.path(&store, "").exists() {
-                self.create(agent, &store, rekey::new_password(agent)?, notice).await?;
-                lock(&self.shares).invalidate(&store);
+            let notice = self.set_aside_if_broken(&repository).await?;
+            if !self.path(&repository, "").exists() {
+                self.create(agent, &repository, rekey::new_password(agent)?, notice).await?;
+                lock(&self.shares).invalidate(&repository);
             }
         }
 
-        let catalog = self.catalog(&store).await?;
-        let password = self.password(&store).await?;
+        let catalog = self.catalog(&repository).await?;
+        let password = self.password(&repository).await?;
         let whole = catalog.snapshots.into_iter().filter(|snapshot| !snapshot.is_damaged);
         let latest = whole.max_by_key(|snapshot| snapshot.kind.is_of_live_data());
         let space = if may_create {
-            self.space_for(&store, author_role(agent, &store)).await?
+            self.space_for(&repository, author_role(agent, &repository)).await?
         } else {
             None
         };
 
-        if !self.has_free_session(&store, agent.caller) {
+        if !self.has_free_session(&repository, agent.caller) {
             return Err(AgentError::Unavailable("too many sessions use the repository".to_owned()));
         }
         let id = random_text()?;
@@ -315,7 +319,7 @@ impl Stores {
         let is_read_only = matches!(caller, Caller::Worker(_)) && !may_create;
         let now = Instant::now();
         let session = OpenSession {
-            store,
+            repository,
             caller,
             is_read_only,
             opened_at: now,
@@ -323,15 +327,18 @@ impl Stores {
             received_bytes: 0,
         };
         lock(&self.sessions).insert(id.clone(), session);
-        Ok(StoreSession { id, password, latest, space, new_ids: catalog.new_ids })
+        Ok(RepositorySession { id, password, latest, space, new_ids: catalog.new_ids })
     }
 
     /// Renames a repository that has lost its catalog or its password, so that a new repository can take its place.
     /// Returns a notice for the operator in that case.
-    async fn set_aside_if_broken(&self, store: &StoreId) -> Result<Option<String>, AgentError> {
-        let name = format!("broken.{}.{store}", wall_clock().as_millis());
-        let place = self.path(store, "");
-        let aside = self.folder.join(name);
+    async fn set_aside_if_broken(
+        &self,
+        repository: &RepositoryId,
+    ) -> Result<Option<String>, AgentError> {
+        let name = format!("broken.{}.{repository}", wall_clock().as_millis());
+        let place = self.path(repository, "");
+        let aside = self.directory.join(name);
         blocking(move || {
             let read = |name: &str| match fs::read(place.join(name)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -355,13 +362,13 @@ impl Stores {
     async fn create(
         &self,
         agent: &VolumeContext,
-        store: &StoreId,
+        repository: &RepositoryId,
         password: String,
         notice: Option<String>,
     ) -> Result<(), AgentError> {
-        let new = self.folder.join(format!(".new-{store}"));
-        let place = self.path(store, "");
-        let folder = new.clone();
+        let new = self.directory.join(format!(".new-{repository}"));
+        let place = self.path(repository, "");
+        let directory = new.clone();
         let now = wall_clock();
         let notice = notice.map(|text| Notice::new(now, text));
         let catalog = Catalog { pruned_at: now, checked_at: now, notice, ..Catalog::default() };
@@ -369,11 +376,11 @@ impl Stores {
 
         blocking(move || {
             // An agent that died may have left a partial directory.
-            let _ = fs::remove_dir_all(&folder);
+            let _ = fs::remove_dir_all(&directory);
             let catalog = serde_json::to_vec(&catalog)?;
-            create_folder(&folder)
-                .and_then(|()| write_atomic(&folder.join("password"), password.as_bytes()))
-                .and_then(|()| write_atomic(&folder.join("catalog.json"), &catalog))
+            create_directory(&directory)
+                .and_then(|()| write_atomic(&directory.join("password"), password.as_bytes()))
+                .and_then(|()| write_atomic(&directory.join("catalog.json"), &catalog))
                 .map_err(io::Error::other)
         })
         .await?;
@@ -381,23 +388,23 @@ impl Stores {
 
         blocking(move || {
             fs::rename(&new, place)?;
-            new.ancestors().skip(1).take(2).try_for_each(sync_folder).map_err(io::Error::other)
+            new.ancestors().skip(1).take(2).try_for_each(sync_directory).map_err(io::Error::other)
         })
         .await
     }
 
-    /// Removes all expired sessions, and returns the caller of each session that is open with `store`.
-    fn users_of(&self, store: &StoreId) -> Vec<Caller> {
+    /// Removes all expired sessions, and returns the caller of each session that is open with `repository`.
+    fn users_of(&self, repository: &RepositoryId) -> Vec<Caller> {
         let mut sessions = lock(&self.sessions);
         sessions.retain(|_, session| session.used_at.elapsed() < SESSION_TIMEOUT);
-        let open = sessions.values().filter(|session| session.store == *store);
+        let open = sessions.values().filter(|session| session.repository == *repository);
         open.map(|session| session.caller).collect()
     }
 
     /// Returns whether `caller` may open another session. The sessions of each caller count separately, so that a
     /// worker cannot lock out a restore or a backup.
-    fn has_free_session(&self, store: &StoreId, caller: Caller) -> bool {
-        self.users_of(store).into_iter().filter(|user| *user == caller).count() < SESSIONS_MAX
+    fn has_free_session(&self, repository: &RepositoryId, caller: Caller) -> bool {
+        self.users_of(repository).into_iter().filter(|user| *user == caller).count() < SESSIONS_MAX
     }
 
     /// Marks a session as used now, and returns it. Fails if it is not open, or belongs to another caller.
@@ -410,13 +417,13 @@ impl Stores {
     }
 
     /// Returns the repository of a session, for reading.
-    pub(crate) fn files(
+    pub(crate) fn repository_of_session(
         &self,
         agent: &VolumeContext,
         session: &str,
-    ) -> Result<StoreFolder, AgentError> {
+    ) -> Result<LocalRepository, AgentError> {
         let open = self.renew(agent, session)?;
-        Ok(StoreFolder(self.path(&open.store, "repository")))
+        Ok(LocalRepository(self.path(&open.repository, "repository")))
     }
 
     /// Returns the repository of a session, if the session may add a file of this many bytes.
@@ -425,7 +432,7 @@ impl Stores {
         agent: &VolumeContext,
         session: &str,
         bytes: u64,
-    ) -> Result<StoreFolder, AgentError> {
+    ) -> Result<LocalRepository, AgentError> {
         let open = self.renew(agent, session)?;
         if open.is_read_only {
             return Err(AgentError::Forbidden(
@@ -434,8 +441,8 @@ impl Stores {
         }
 
         self.count_received(session, bytes);
-        self.claim_space(&open.store, author_role(agent, &open.store), bytes).await?;
-        self.files(agent, session)
+        self.claim_space(&open.repository, author_role(agent, &open.repository), bytes).await?;
+        self.repository_of_session(agent, session)
     }
 
     /// Lets a worker transfer one file per repository at a time, because each file is held in memory. The turn
@@ -449,7 +456,7 @@ impl Stores {
         if !matches!(open.caller, Caller::Worker(_)) {
             return Ok(None);
         }
-        Ok(Some(self.transfer_locks.lock(&open.store.to_string()).await))
+        Ok(Some(self.transfer_locks.lock(&open.repository.to_string()).await))
     }
 
     fn count_received(&self, session: &str, bytes: u64) {
@@ -466,18 +473,25 @@ impl Stores {
         session: &str,
         mut outcome: SessionOutcome,
     ) -> Result<Option<u64>, AgentError> {
-        let OpenSession { store, opened_at, received_bytes, .. } = self.renew(agent, session)?;
+        let OpenSession { repository, opened_at, received_bytes, .. } =
+            self.renew(agent, session)?;
         let adds_snapshot = matches!(outcome, SessionOutcome::Added { .. });
         let close = |catalog: &mut Catalog| {
             let age = opened_at.elapsed();
-            worker_access::check_outcome(agent, &store, &catalog.snapshots, age, &mut outcome)?;
+            worker_access::check_outcome(
+                agent,
+                &repository,
+                &catalog.snapshots,
+                age,
+                &mut outcome,
+            )?;
             // An upload that adds no snapshot has used the link all the same.
             if received_bytes > 0 && !matches!(outcome, SessionOutcome::Added { .. }) {
                 catalog.traffic.push((wall_clock(), received_bytes));
             }
             catalog.close(outcome, wall_clock())
         };
-        let closed = self.change(&store, close).await;
+        let closed = self.change(&repository, close).await;
         lock(&self.sessions).remove(session);
         let noted = self.try_publish(agent).await;
         self.changed.notify_one();
@@ -493,31 +507,32 @@ impl Stores {
     pub(crate) async fn forget(
         &self,
         agent: &VolumeContext,
-        store: &StoreId,
+        repository: &RepositoryId,
         id: &str,
     ) -> Result<(), AgentError> {
-        self.change(store, |catalog| catalog.forget(id)).await?;
+        self.change(repository, |catalog| catalog.forget(id)).await?;
         self.publish(agent).await;
         self.changed.notify_one();
         Ok(())
     }
 
     /// Locks a repository for upkeep, or returns `None` while a session is open. No session opens under the lock.
-    async fn exclusive(&self, store: &StoreId) -> Option<OwnedMutexGuard<()>> {
-        let exclusive_lock = self.upkeep_locks.lock(&store.to_string()).await;
-        if self.users_of(store).is_empty() {
-            lock(&self.busy_since).remove(store);
+    async fn exclusive(&self, repository: &RepositoryId) -> Option<OwnedMutexGuard<()>> {
+        let exclusive_lock = self.upkeep_locks.lock(&repository.to_string()).await;
+        if self.users_of(repository).is_empty() {
+            lock(&self.busy_since).remove(repository);
             return Some(exclusive_lock);
         }
 
-        lock(&self.busy_since).entry(store.clone()).or_insert_with(Instant::now);
+        lock(&self.busy_since).entry(repository.clone()).or_insert_with(Instant::now);
         None
     }
 
     /// Fails if sessions have kept [`Self::exclusive`] from succeeding for longer than `limit`. The sessions stay
     /// open, because an honest transfer over a slow link can take days.
-    fn check_not_held(&self, store: &StoreId, limit: Duration) -> Result<(), AgentError> {
-        let held_for = lock(&self.busy_since).get(store).map_or(Duration::ZERO, Instant::elapsed);
+    fn check_not_held(&self, repository: &RepositoryId, limit: Duration) -> Result<(), AgentError> {
+        let held_for =
+            lock(&self.busy_since).get(repository).map_or(Duration::ZERO, Instant::elapsed);
         if held_for <= limit {
             return Ok(());
         }
@@ -533,51 +548,56 @@ impl Stores {
     pub(crate) async fn check_now(
         &self,
         agent: &VolumeContext,
-        store: &StoreId,
+        repository: &RepositoryId,
         only_locates: bool,
-    ) -> Result<StoreCheck, AgentError> {
+    ) -> Result<RepositoryCheck, AgentError> {
         if !only_locates {
             let _exclusive_lock = loop {
-                if let Some(exclusive_lock) = self.exclusive(store).await {
+                if let Some(exclusive_lock) = self.exclusive(repository).await {
                     break exclusive_lock;
                 }
-                self.check_not_held(store, CHECK_WAIT_MAX)?;
+                self.check_not_held(repository, CHECK_WAIT_MAX)?;
                 sleep(SESSION_POLL_INTERVAL).await;
             };
-            let checked = self.check(agent, store).await;
+            let checked = self.check(agent, repository).await;
             self.publish(agent).await;
             self.changed.notify_one();
             checked?;
         }
 
-        let mut snapshots = self.catalog(store).await?.snapshots;
+        let mut snapshots = self.catalog(repository).await?.snapshots;
         snapshots.retain(|snapshot| snapshot.is_damaged);
-        Ok(StoreCheck {
-            repository: self.path(store, "repository").display().to_string(),
-            password_file: self.path(store, "password").display().to_string(),
+        Ok(RepositoryCheck {
+            repository: self.path(repository, "repository").display().to_string(),
+            password_file: self.path(repository, "password").display().to_string(),
             damaged: snapshots.iter().map(|snapshot| snapshot.label().to_owned()).collect(),
         })
     }
 
     /// Verifies the data of a repository, and marks or removes its damaged snapshots. The caller must have exclusive
     /// use of the repository.
-    async fn check(&self, agent: &VolumeContext, store: &StoreId) -> Result<(), AgentError> {
+    async fn check(
+        &self,
+        agent: &VolumeContext,
+        repository: &RepositoryId,
+    ) -> Result<(), AgentError> {
         let begin = |catalog: &mut Catalog| {
             catalog.checked_at = wall_clock();
             catalog.is_check_wanted = true;
             Ok(catalog.ids())
         };
-        let kept = self.change(store, begin).await?;
-        let folder = self.path(store, "repository");
-        let job = CheckJob { password: self.password(store).await?, folder, kept };
-        let damaged = self.run_job(agent, store, job).await.map_err(|error| unavailable(&error))?;
+        let kept = self.change(repository, begin).await?;
+        let directory = self.path(repository, "repository");
+        let job = CheckJob { password: self.password(repository).await?, folder: directory, kept };
+        let damaged =
+            self.run_job(agent, repository, job).await.map_err(|error| unavailable(&error))?;
 
         let notice = format!("a check has found {} damaged snapshots", damaged.len());
         if !damaged.is_empty() {
-            agent.journal.record(EventKind::Volume, &store.app, notice.clone(), None);
+            agent.journal.record(EventKind::Volume, &repository.app, notice.clone(), None);
         }
 
-        self.change(store, |catalog| {
+        self.change(repository, |catalog| {
             catalog.snapshots.retain_mut(|snapshot| {
                 let Some(remainder) = damaged.get(&snapshot.id) else { return true };
                 // A damaged snapshot stays only if the check could save a part of it under a new id.
@@ -600,41 +620,47 @@ impl Stores {
     async fn review(
         &self,
         agent: &VolumeContext,
-        store: &StoreId,
+        repository: &RepositoryId,
     ) -> Result<BTreeSet<String>, AgentError> {
         let members = agent.cluster.members().await?;
         let apps = agent.cluster.apps_with_removed();
-        let Some(record) = apps.get(&store.app) else { return Ok(BTreeSet::new()) };
+        let Some(record) = apps.get(&repository.app) else { return Ok(BTreeSet::new()) };
 
         let alive = members.iter().filter(|member| member.status == Status::Alive);
         let reachable: BTreeSet<NodeId> = alive.map(|member| member.id).collect();
-        let owner = members.iter().find(|member| member.id == store.owner);
-        let owner_name = owner.map_or_else(|| store.owner.short(), |owner| owner.name.to_string());
-        let review = StoreReview { store, owner_name: &owner_name, record, reachable: &reachable };
+        let owner = members.iter().find(|member| member.id == repository.owner);
+        let owner_name =
+            owner.map_or_else(|| repository.owner.short(), |owner| owner.name.to_string());
+        let review =
+            RepositoryReview { repository, owner_name: &owner_name, record, reachable: &reachable };
         let mark = |catalog: &mut Catalog| {
             Ok(review.mark_forks(&mut catalog.snapshots, &mut catalog.forked_until))
         };
-        let mut needed = self.change(store, mark).await?;
+        let mut needed = self.change(repository, mark).await?;
 
         // While an owner is unreachable, nobody knows whether its standby has a later copy.
         let stranded =
             record.ownership.volumes.iter().filter(|(_, owner)| !reachable.contains(owner));
-        needed.extend(stranded.map(|(key, _)| data_name(&store.app, key)));
+        needed.extend(stranded.map(|(key, _)| data_name(&repository.app, key)));
 
         if record
             .ownership
             .standbys
-            .get(&store.owner)
+            .get(&repository.owner)
             .is_some_and(|standbys| standbys.contains(&agent.cluster.me()))
-            && let Some(group) = volume_group(&store.app, record, store.owner)
+            && let Some(group) = volume_group(&repository.app, record, repository.owner)
         {
             needed.extend(group.volumes.into_iter().map(|volume| volume.name));
         }
 
         // A volume may not fit on its present standby. The other members are asked only once that matters.
-        let snapshots = self.catalog(store).await?.snapshots;
-        let own =
-            StoreReport { id: store.clone(), holder: agent.cluster.me(), snapshots, notice: None };
+        let snapshots = self.catalog(repository).await?.snapshots;
+        let own = RepositoryReport {
+            id: repository.clone(),
+            holder: agent.cluster.me(),
+            snapshots,
+            notice: None,
+        };
         let mut unreplaced = unreplaced_copies(record, &own, &[]);
         let may_expire = own
             .snapshots
@@ -652,18 +678,19 @@ impl Stores {
     async fn perform_upkeep(
         &self,
         agent: &VolumeContext,
-        store: &StoreId,
+        repository: &RepositoryId,
     ) -> Result<(), AgentError> {
-        let needed = self.review(agent, store).await?;
-        let Some(_exclusive_lock) = self.exclusive(store).await else {
-            return self.check_not_held(store, BUSY_WARNING_AFTER);
+        let needed = self.review(agent, repository).await?;
+        let Some(_exclusive_lock) = self.exclusive(repository).await else {
+            return self.check_not_held(repository, BUSY_WARNING_AFTER);
         };
 
         let now = wall_clock();
-        let folder = self.path(store, "repository");
-        let is_short_of_room = is_short_of_room(&folder);
+        let directory = self.path(repository, "repository");
+        let is_short_of_room = is_low_on_space(&directory);
         let retention = Retention { now, needed };
-        let catalog = self.change(store, |catalog| Ok(catalog.expire(&retention).clone())).await?;
+        let catalog =
+            self.change(repository, |catalog| Ok(catalog.expire(&retention).clone())).await?;
         let since_check = now.since(catalog.checked_at);
         let since_prune = now.since(catalog.pruned_at);
 
@@ -671,21 +698,21 @@ impl Stores {
             && retention.needed.is_empty()
             && since_prune > SESSION_TIMEOUT
         {
-            let place = self.path(store, "");
-            let old = self.folder.join(format!(".new-{store}"));
+            let place = self.path(repository, "");
+            let old = self.directory.join(format!(".new-{repository}"));
             let remove = move || fs::rename(place, &old).and_then(|()| fs::remove_dir_all(old));
             let removed = blocking(remove).await;
-            lock(&self.shares).invalidate(store);
+            lock(&self.shares).invalidate(repository);
             return removed;
         }
 
         if since_check > CHECK_INTERVAL
             || (catalog.is_check_wanted && since_check > CHECK_INTERVAL_MIN)
         {
-            return self.check(agent, store).await;
+            return self.check(agent, repository).await;
         }
 
-        let needs_space = is_short_of_room || lock(&self.shares).has_overflowed(store);
+        let needs_space = is_short_of_room || lock(&self.shares).has_overflowed(repository);
         // Without a snapshot, a prune would delete what an interrupted first upload continues from.
         let is_worth_it = catalog.expired >= EXPIRED_MIN
             || (catalog.expired > 0 && (since_prune > PRUNE_INTERVAL || needs_space))
@@ -694,11 +721,12 @@ impl Stores {
             return Ok(());
         }
 
-        let password = self.password(store).await?;
+        let password = self.password(repository).await?;
         let kept = catalog.ids();
-        let job = PruneJob { password, folder, kept, has_room: !is_short_of_room };
-        let pruned = self.run_job(agent, store, job).await.map_err(|error| unavailable(&error));
-        self.change(store, |after| {
+        let job = PruneJob { password, folder: directory, kept, has_room: !is_short_of_room };
+        let pruned =
+            self.run_job(agent, repository, job).await.map_err(|error| unavailable(&error));
+        self.change(repository, |after| {
             after.expired = after.expired.saturating_sub(catalog.expired);
             after.pruned_at = now;
             after.is_check_wanted |= pruned.is_err();
@@ -845,7 +873,7 @@ impl Catalog {
 
     fn expire(&mut self, retention: &Retention) -> &Self {
         let count = self.snapshots.len();
-        retain(&mut self.snapshots, retention);
+        expire_snapshots(&mut self.snapshots, retention);
         self.expired += count - self.snapshots.len();
 
         let ids = self.ids();
@@ -859,31 +887,37 @@ fn random_text() -> Result<String, AgentError> {
 }
 
 /// Performs the upkeep of one repository. A failure becomes the repository's notice, and its entry in `failures`.
-async fn perform_upkeep_and_report(agent: VolumeContext, store: StoreId, failures: UpkeepFailures) {
-    let stores = &agent.copies.stores;
-    if let Err(error) = stores.perform_upkeep(&agent, &store).await {
-        tracing::warn!(%store, %error, "cannot maintain a snapshot repository");
-        lock(&failures).insert(store.clone(), error.to_string());
+async fn perform_upkeep_and_report(
+    agent: VolumeContext,
+    repository: RepositoryId,
+    failures: UpkeepFailures,
+) {
+    let repositories = &agent.copies.repositories;
+    if let Err(error) = repositories.perform_upkeep(&agent, &repository).await {
+        tracing::warn!(store = %repository, %error, "cannot maintain a snapshot repository");
+        lock(&failures).insert(repository.clone(), error.to_string());
         let notice = Some(Notice::new(wall_clock(), error.to_string()));
         // If the catalog cannot be changed because it is unreadable, the report of the repositories says so.
-        let _ = stores.change(&store, |catalog| Ok(replace(&mut catalog.notice, notice))).await;
+        let _ = repositories
+            .change(&repository, |catalog| Ok(replace(&mut catalog.notice, notice)))
+            .await;
     } else {
-        lock(&failures).remove(&store);
+        lock(&failures).remove(&repository);
     }
 }
 
 /// The error of each repository whose last upkeep has failed. It is shared, because the upkeep of a worker's repository
 /// may continue in the background.
-type UpkeepFailures = Arc<Mutex<BTreeMap<StoreId, String>>>;
+type UpkeepFailures = Arc<Mutex<BTreeMap<RepositoryId, String>>>;
 
 /// The controller that expires snapshots, and checks and prunes all repositories on this member.
-pub(crate) struct StoreUpkeep {
+pub(crate) struct RepositoryUpkeep {
     agent: VolumeContext,
     worker_upkeep: WorkerUpkeep,
     failures: UpkeepFailures,
 }
 
-impl StoreUpkeep {
+impl RepositoryUpkeep {
     pub(crate) fn new(agent: &VolumeContext) -> Self {
         Self {
             agent: agent.clone(),
@@ -893,7 +927,7 @@ impl StoreUpkeep {
     }
 }
 
-impl Controller for StoreUpkeep {
+impl Controller for RepositoryUpkeep {
     const NAME: &'static str = "snapshot-stores";
     const BACKOFF: Backoff = Backoff::constant(UPKEEP_INTERVAL);
     type Input = BTreeMap<String, DataRecord>;
@@ -908,39 +942,44 @@ impl Controller for StoreUpkeep {
 
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
         let agent = &self.agent;
-        let stores = &agent.copies.stores;
-        stores.publish(agent).await;
+        let repositories = &agent.copies.repositories;
+        repositories.publish(agent).await;
 
-        let ids = stores.ids();
-        for store in ids.iter().flatten() {
+        let ids = repositories.ids();
+        for repository in ids.iter().flatten() {
             // A record that this version cannot read may need any snapshot.
             let apps = agent.cluster.apps();
-            if apps.get(&store.app).is_some_and(|app| app.current_specs().next().is_none()) {
+            if apps.get(&repository.app).is_some_and(|app| app.current_specs().next().is_none()) {
                 continue;
             }
 
-            let upkeep =
-                perform_upkeep_and_report(agent.clone(), store.clone(), Arc::clone(&self.failures));
-            if author_role(agent, store).is_worker() {
-                self.worker_upkeep.take_turn(store.owner, upkeep).await;
+            let upkeep = perform_upkeep_and_report(
+                agent.clone(),
+                repository.clone(),
+                Arc::clone(&self.failures),
+            );
+            if author_role(agent, repository).is_worker() {
+                self.worker_upkeep.take_turn(repository.owner, upkeep).await;
             } else {
                 upkeep.await;
             }
         }
-        stores.publish(agent).await;
+        repositories.publish(agent).await;
         holdings::record(agent).await;
 
         let ids = ids.context("cannot list the snapshot repositories")?;
-        lock(&self.failures).retain(|store, _| ids.contains(store));
+        lock(&self.failures).retain(|repository, _| ids.contains(repository));
         Ok(Requeue::After(UPKEEP_INTERVAL))
     }
 
     async fn next_event(&mut self) {
-        self.agent.copies.stores.changed.notified().await;
+        self.agent.copies.repositories.changed.notified().await;
     }
 
     fn lasting_failure(&self) -> Option<String> {
-        lock(&self.failures).first_key_value().map(|(store, error)| format!("{store}: {error}"))
+        lock(&self.failures)
+            .first_key_value()
+            .map(|(repository, error)| format!("{repository}: {error}"))
     }
 }
 
@@ -953,11 +992,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn worker_that_holds_its_store_open_is_reported_and_locks_nobody_out() {
         let home = tempfile::tempdir().unwrap();
-        let stores = Stores::new(home.path().to_owned());
-        let store = StoreId { app: "shop".to_owned(), owner: key(1).node_id() };
-        let worker = Caller::Worker(store.owner);
+        let repositories = Repositories::new(home.path().to_owned());
+        let repository = RepositoryId { app: "shop".to_owned(), owner: key(1).node_id() };
+        let worker = Caller::Worker(repository.owner);
         let session = OpenSession {
-            store: store.clone(),
+            repository: repository.clone(),
             caller: worker,
             is_read_only: true,
             opened_at: Instant::now(),
@@ -965,20 +1004,20 @@ mod tests {
             received_bytes: 0,
         };
         for number in 0..SESSIONS_MAX {
-            lock(&stores.sessions).insert(number.to_string(), session.clone());
+            lock(&repositories.sessions).insert(number.to_string(), session.clone());
         }
-        assert!(!stores.has_free_session(&store, worker));
-        assert!(stores.has_free_session(&store, Caller::Owner));
+        assert!(!repositories.has_free_session(&repository, worker));
+        assert!(repositories.has_free_session(&repository, Caller::Owner));
 
         let limit = SESSION_TIMEOUT / 4;
-        assert!(stores.exclusive(&store).await.is_none());
+        assert!(repositories.exclusive(&repository).await.is_none());
         tokio::time::advance(2 * limit).await;
-        assert!(stores.exclusive(&store).await.is_none());
-        assert!(stores.check_not_held(&store, limit).is_err());
+        assert!(repositories.exclusive(&repository).await.is_none());
+        assert!(repositories.check_not_held(&repository, limit).is_err());
 
-        lock(&stores.sessions).clear();
-        assert!(stores.exclusive(&store).await.is_some());
-        assert!(stores.check_not_held(&store, limit).is_ok());
+        lock(&repositories.sessions).clear();
+        assert!(repositories.exclusive(&repository).await.is_some());
+        assert!(repositories.check_not_held(&repository, limit).is_ok());
     }
 
     #[test]
@@ -997,10 +1036,10 @@ mod tests {
     #[test]
     fn link_to_a_missing_disk_is_not_an_empty_list_of_stores() {
         let home = tempfile::tempdir().unwrap();
-        let stores = Stores::new(home.path().join("snapshots"));
-        assert!(stores.ids().unwrap().is_empty());
+        let repositories = Repositories::new(home.path().join("snapshots"));
+        assert!(repositories.ids().unwrap().is_empty());
 
-        std::os::unix::fs::symlink(home.path().join("unmounted"), &stores.folder).unwrap();
-        assert!(stores.ids().is_err());
+        std::os::unix::fs::symlink(home.path().join("unmounted"), &repositories.directory).unwrap();
+        assert!(repositories.ids().is_err());
     }
 }

@@ -12,7 +12,7 @@ use crate::support::wait::wait_until;
 
 const LARGE_BYTES: usize = 17_000_000;
 
-fn write_project(app: &Containers, folder: &Path) {
+fn write_project(app: &Containers, directory: &Path) {
     let common = format!(
         "image: {}, command: sleep 1000, stop_signal: SIGKILL, labels: {{{LABEL}: {}}}",
         image(),
@@ -29,15 +29,15 @@ configs: {{motd: {{content: hello}}}}
         app.name
     );
     app.shop.write("compose.yaml", &text);
-    fs::create_dir_all(folder.join("shared/empty")).unwrap();
+    fs::create_dir_all(directory.join("shared/empty")).unwrap();
     for name in ["shared/mine", "shared/both", "shared/gone", "key.pem"] {
         app.shop.write(name, "1");
     }
     app.shop.write("large", &"x".repeat(LARGE_BYTES));
-    symlink("/only/in/the/container", folder.join("shared/link")).unwrap();
+    symlink("/only/in/the/container", directory.join("shared/link")).unwrap();
     for (name, user, mode) in [("shared/empty", 999, 0o700), ("key.pem", 1000, 0o600)] {
-        chown(folder.join(name), Some(user), Some(user)).unwrap();
-        fs::set_permissions(folder.join(name), fs::Permissions::from_mode(mode)).unwrap();
+        chown(directory.join(name), Some(user), Some(user)).unwrap();
+        fs::set_permissions(directory.join(name), fs::Permissions::from_mode(mode)).unwrap();
     }
 }
 
@@ -46,7 +46,7 @@ configs: {{motd: {{content: hello}}}}
 fn project_folder_is_copied_shared_merged_and_cleaned_up() {
     let app = Containers { shop: Shop::new(2), name: format!("folder{}", std::process::id()) };
     let sandbox = &app.shop.sandbox;
-    let folder = sandbox.path().join("shop");
+    let directory = sandbox.path().join("shop");
     let homes = ["local-1", "local-2"].map(|name| sandbox.machine(name));
     let shell = |service: &str, script: &str| {
         let service = format!("{}/{service}", app.name);
@@ -62,7 +62,7 @@ fn project_folder_is_copied_shared_merged_and_cleaned_up() {
             if found == [count; 2] { Ok(()) } else { Err(format!("{found:?}")) }
         });
     };
-    write_project(&app, &folder);
+    write_project(&app, &directory);
     app.shop.deploy(&[]).success();
     shell("writer", "echo -n new > /s/new; echo -n service > /s/both");
     let script =
@@ -74,7 +74,7 @@ fn project_folder_is_copied_shared_merged_and_cleaned_up() {
 
     app.shop.write("shared/mine", "2");
     app.shop.write("shared/both", "2");
-    fs::remove_file(folder.join("shared/gone")).unwrap();
+    fs::remove_file(directory.join("shared/gone")).unwrap();
     app.shop.deploy(&[]).run().status(1).stderr_contains("./shared/gone").stderr_contains("--yes");
     app.shop
         .deploy(&["--yes"])

@@ -25,8 +25,8 @@ use std::time::Duration;
 use raptor_model::service::{Mount, MountSource};
 use raptor_model::{Health, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp};
 use raptor_sys::error::SystemError;
-use raptor_sys::files::{FileError, SocketPath, create_folder, read_bounded, write_atomic};
-use raptor_sys::memory_folder;
+use raptor_sys::files::{FileError, SocketPath, create_directory, read_bounded, write_atomic};
+use raptor_sys::memory_directory;
 use raptor_sys::untrusted_files::remove_tree;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::{Flock, FlockType, Pid, Signal, fcntl_getlk, geteuid};
@@ -49,7 +49,7 @@ const REMOVED_PREFIX: &str = ".gone-";
 
 /// The directory that holds a process task's specification, state, log and working directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TaskFolder {
+pub struct TaskDirectory {
     path: PathBuf,
 }
 
@@ -111,7 +111,7 @@ pub(super) struct SupervisorLock {
     _file: File,
 }
 
-impl TaskFolder {
+impl TaskDirectory {
     /// Refers to the task directory at `path`, which need not exist.
     pub(super) fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
@@ -132,8 +132,8 @@ impl TaskFolder {
         let staging = Self::new(tasks.join(format!("{STAGING_PREFIX}{}", spec.id)));
         // A crashed agent may have left an incomplete staging directory.
         let _ = fs::remove_dir_all(&staging.path);
-        create_folder(&staging.path.join("log"))?;
-        create_folder(&staging.work())?;
+        create_directory(&staging.path.join("log"))?;
+        create_directory(&staging.work())?;
         for pipe in ["stdout", "stderr"] {
             let path = staging.path.join(pipe);
             raptor_sys::os::mkfifo(&path)
@@ -332,13 +332,13 @@ impl TaskFolder {
 
     /// Returns the path to which this directory is renamed for deletion. Files that a sandboxed agent may not
     /// delete, such as those of other users, are left there.
-    pub fn remains(&self) -> PathBuf {
+    pub fn removal_path(&self) -> PathBuf {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         self.path.with_file_name(format!("{REMOVED_PREFIX}{name}"))
     }
 
     pub(super) fn remove(&self) -> Result<(), FileError> {
-        let removed = self.remains();
+        let removed = self.removal_path();
         let _ = remove_tree(&removed);
         match fs::rename(&self.path, &removed) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -387,7 +387,7 @@ fn write_new(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Returns whether a reboot has erased a path on a memory file system, even if another user has since recreated
 /// it.
 fn is_lost(path: &Path) -> bool {
-    let is_foreign = |link: &Path| link.is_symlink() && memory_folder::find(link).is_none();
+    let is_foreign = |link: &Path| link.is_symlink() && memory_directory::find(link).is_none();
     !path.exists() || path.parent().is_some_and(is_foreign)
 }
 
@@ -410,7 +410,7 @@ fn to_json(value: &impl Serialize) -> Vec<u8> {
 const CHANGES_SOCKET: &str = "changes.sock";
 
 /// Notifies the agent that a task's state has changed. Errors are ignored, because there may be no agent running.
-pub(super) fn notify_agent(directory: &TaskFolder) {
+pub(super) fn notify_agent(directory: &TaskDirectory) {
     let Some(tasks) = directory.path().parent() else { return };
     let send = || {
         let path = SocketPath::new(&tasks.join(CHANGES_SOCKET))?;
@@ -440,7 +440,7 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
         if let MountSource::Volume { name, .. } = &mount.source
             && !name.is_empty()
         {
-            create_folder(&volumes.join(volume_name(spec, name)))?;
+            create_directory(&volumes.join(volume_name(spec, name)))?;
         }
         let source = mount_source(volumes, spec, mount)?;
         if source.as_deref() == Some(target) {
@@ -449,17 +449,17 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
         let place = work.join(target);
         match source {
             Some(source) => {
-                create_folder(place.parent().unwrap_or(work))?;
+                create_directory(place.parent().unwrap_or(work))?;
                 let linked = symlink(&source, &place);
                 linked.map_err(|error| SystemError::io("create", place, error))?;
             }
-            None => create_folder(&place)?,
+            None => create_directory(&place)?,
         }
     }
     Ok(())
 }
 
-/// Returns whether [`TaskFolder::copy_files`] gives the task its own copy of this mount.
+/// Returns whether [`TaskDirectory::copy_files`] gives the task its own copy of this mount.
 pub(super) fn is_copied(spec: &TaskSpec, mount: &Mount) -> bool {
     let source = spec.carried.get(&mount.target);
     !matches!(mount.source, MountSource::Project { is_written: true, .. })
@@ -524,7 +524,7 @@ mod tests {
         }
         assert!(volumes.join("shop_db/a").exists());
         let task =
-            TaskFolder::create(directory.path(), &spec, |work| prepare(work, &volumes, &spec))
+            TaskDirectory::create(directory.path(), &spec, |work| prepare(work, &volumes, &spec))
                 .unwrap();
         task.check_volumes(&spec).unwrap();
         fs::remove_dir_all(volumes).unwrap();
@@ -542,8 +542,9 @@ mod tests {
             spec.service.mounts.push(mount(name, source));
             spec.carried.insert(name.to_owned(), home.path().join(name));
         }
-        let task = TaskFolder::create(home.path(), &spec, |work| prepare(work, home.path(), &spec))
-            .unwrap();
+        let task =
+            TaskDirectory::create(home.path(), &spec, |work| prepare(work, home.path(), &spec))
+                .unwrap();
         task.copy_files(&spec).unwrap();
         let copy = task.work().join("main.py");
         let written = task.work().join("state.db");

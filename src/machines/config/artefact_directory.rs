@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use data_encoding::HEXLOWER;
 use raptor_model::Timestamp;
 use raptor_model::manifest::PACK_BYTES_MAX;
-use raptor_sys::files::{FileError, create_folder, sha256, sync_folder};
+use raptor_sys::files::{FileError, create_directory, sha256, sync_directory};
 use ring::digest::{SHA256, digest};
 
 use crate::config::home::Home;
@@ -32,7 +32,7 @@ const LAYER_BYTES_MAX: u64 = 64 << 30;
 /// A counter that makes the names of this process's temporary files unique.
 static NEXT_TEMPORARY_NUMBER: AtomicU64 = AtomicU64::new(0);
 
-/// A failure to add a file to an [`ArtefactStore`].
+/// A failure to add a file to an [`ArtefactDirectory`].
 #[derive(Debug, thiserror::Error)]
 pub enum ArtefactError {
     /// The given name is not a SHA-256 digest.
@@ -58,26 +58,26 @@ pub enum ArtefactError {
 ///
 /// The constructors do not touch the disk. The directory is created when the first file is written.
 #[derive(Debug, Clone)]
-pub struct ArtefactStore {
+pub struct ArtefactDirectory {
     directory: PathBuf,
     /// The maximum size of one file, in bytes.
     bytes_max: u64,
 }
 
-impl ArtefactStore {
+impl ArtefactDirectory {
     /// Returns the directory in `home` for the cluster's artefacts.
     pub fn new(home: &Home) -> Self {
-        Self { directory: home.artefacts_folder(), bytes_max: ARTEFACT_BYTES_MAX }
+        Self { directory: home.artefacts_directory(), bytes_max: ARTEFACT_BYTES_MAX }
     }
 
     /// Returns the directory in `home` for the layers of container images.
     pub fn of_images(home: &Home) -> Self {
-        Self { directory: home.images_folder(), bytes_max: LAYER_BYTES_MAX }
+        Self { directory: home.images_directory(), bytes_max: LAYER_BYTES_MAX }
     }
 
     /// Returns the directory in `home` for the manifests and packs of uploaded project directories.
     pub fn of_projects(home: &Home) -> Self {
-        Self { directory: home.services_folder().join("packs"), bytes_max: PACK_BYTES_MAX }
+        Self { directory: home.services_directory().join("packs"), bytes_max: PACK_BYTES_MAX }
     }
 
     /// Returns the size in bytes of each file, keyed by file name, including files that are still incomplete.
@@ -91,7 +91,7 @@ impl ArtefactStore {
     }
 
     /// Returns the path of the directory, which may not exist yet.
-    pub fn folder(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         &self.directory
     }
 
@@ -126,7 +126,7 @@ impl ArtefactStore {
     /// # Errors
     ///
     /// Fails if `bytes` exceeds the size limit, or if the file cannot be written.
-    pub fn keep(&self, bytes: &[u8]) -> Result<String, ArtefactError> {
+    pub fn insert(&self, bytes: &[u8]) -> Result<String, ArtefactError> {
         let digest = digest_of(bytes);
         let mut incoming = self.begin(&digest)?;
         incoming.write(bytes)?;
@@ -145,7 +145,7 @@ impl ArtefactStore {
             return Err(ArtefactError::NoDigest(digest.chars().take(80).collect()));
         }
 
-        create_folder(&self.directory)?;
+        create_directory(&self.directory)?;
         let path = self.directory.join(name);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(truncate).mode(0o600);
@@ -221,7 +221,7 @@ impl ArtefactStore {
     }
 }
 
-/// A complete file in an [`ArtefactStore`]. The order of the fields makes the oldest file sort first.
+/// A complete file in an [`ArtefactDirectory`]. The order of the fields makes the oldest file sort first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct StoredFile {
     modified: SystemTime,
@@ -256,7 +256,7 @@ fn is_modified_after(path: &Path, time: Timestamp) -> bool {
     since_epoch.is_none_or(|since_epoch| since_epoch.as_millis() > u128::from(time.as_millis()))
 }
 
-/// A file that is being written to an [`ArtefactStore`]. It gets its final name in [`Self::finish`].
+/// A file that is being written to an [`ArtefactDirectory`]. It gets its final name in [`Self::finish`].
 #[derive(Debug)]
 pub struct IncomingArtefact {
     file: File,
@@ -312,7 +312,7 @@ impl IncomingArtefact {
         }
         self.file.sync_all().map_err(FileError::new("write", &self.path))?;
         fs::rename(&self.path, &self.destination).map_err(FileError::new("move", &self.path))?;
-        sync_folder(self.destination.parent().unwrap_or(Path::new("/")))?;
+        sync_directory(self.destination.parent().unwrap_or(Path::new("/")))?;
         Ok(())
     }
 
@@ -326,15 +326,15 @@ impl IncomingArtefact {
 mod tests {
     use super::*;
 
-    fn artefacts() -> (tempfile::TempDir, ArtefactStore) {
-        let folder = tempfile::tempdir().unwrap();
-        let artefacts = ArtefactStore::new(&Home::new(folder.path()));
-        (folder, artefacts)
+    fn artefacts() -> (tempfile::TempDir, ArtefactDirectory) {
+        let directory = tempfile::tempdir().unwrap();
+        let artefacts = ArtefactDirectory::new(&Home::new(directory.path()));
+        (directory, artefacts)
     }
 
     #[test]
     fn artefact_is_stored_only_if_its_checksum_matches_even_when_resumed() {
-        let (_folder, artefacts) = artefacts();
+        let (_directory, artefacts) = artefacts();
         let digest = digest_of(b"one two");
         let mut incoming = artefacts.resume(&digest).unwrap();
         incoming.write(b"one ").unwrap();
@@ -358,26 +358,26 @@ mod tests {
 
     #[test]
     fn only_old_and_unused_artefacts_are_deleted() {
-        let (folder, artefacts) = artefacts();
-        let wanted = artefacts.keep(b"a").unwrap();
-        let unwanted = artefacts.keep(b"b").unwrap();
+        let (directory, artefacts) = artefacts();
+        let wanted = artefacts.insert(b"a").unwrap();
+        let unwanted = artefacts.insert(b"b").unwrap();
         drop(artefacts.resume(&digest_of(b"c")).unwrap());
-        let stranger = folder.path().join("artefacts/notes");
+        let stranger = directory.path().join("artefacts/notes");
         fs::write(&stranger, "").unwrap();
         let set = BTreeSet::from([wanted.as_str()]);
         artefacts.prune(&set, Timestamp::from_millis(1)).unwrap();
         assert!(artefacts.find(&unwanted).is_some());
         artefacts.prune(&set, Timestamp::from_millis(u64::MAX)).unwrap();
         assert!(artefacts.find(&wanted).is_some() && artefacts.find(&unwanted).is_none());
-        assert_eq!(fs::read_dir(folder.path().join("artefacts")).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(directory.path().join("artefacts")).unwrap().count(), 2);
         assert!(stranger.exists());
     }
 
     #[test]
     fn oldest_files_go_when_there_are_too_many_bytes() {
-        let (_folder, artefacts) = artefacts();
-        let old = artefacts.keep(b"old").unwrap();
-        let new = artefacts.keep(b"new").unwrap();
+        let (_directory, artefacts) = artefacts();
+        let old = artefacts.insert(b"old").unwrap();
+        let new = artefacts.insert(b"new").unwrap();
         let file = File::open(artefacts.find(&old).unwrap()).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         let found = || [&old, &new].map(|digest| artefacts.find(digest).is_some());

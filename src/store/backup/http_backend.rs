@@ -15,9 +15,9 @@ use raptor_sys::sigv4::{self, SignableRequest};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
 use serde_json::{Value, json};
 
-use crate::backup::BackupStoreError;
+use crate::backup::BackupTargetError;
+use crate::backup::backend::{BackupBackend, Credentials, with_scheme};
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
-use crate::backup::store::{BackupStore, Credentials, with_scheme};
 
 /// The time without any received data after which a connection counts as broken.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const MESSAGE_LENGTH_MAX: usize = 200;
 
 /// An HTTP client for one backup target, which all HTTP-based protocols share.
-pub(super) struct HttpStore {
+pub(super) struct HttpBackend {
     http: Client,
     base: Url,
     credentials: Option<Credentials>,
@@ -37,17 +37,17 @@ pub(super) struct HttpResponse {
     pub(super) body: Vec<u8>,
 }
 
-impl HttpStore {
+impl HttpBackend {
     /// Creates a client for the directory at `base`. Fails if credentials would be sent to another host without
     /// TLS.
     pub(super) fn open(
         mut base: Url,
         credentials: Option<Credentials>,
-    ) -> Result<Self, BackupStoreError> {
+    ) -> Result<Self, BackupTargetError> {
         if !base.path().ends_with('/') {
             base.set_path(&format!("{}/", base.path()));
         }
-        let reject = |why: String| BackupStoreError::new(base.as_str(), "use this address", why);
+        let reject = |why: String| BackupTargetError::new(base.as_str(), "use this address", why);
         let is_local = http::is_loopback(&base);
         if credentials.is_some() && base.scheme() != "https" && !is_local {
             return Err(reject(
@@ -66,12 +66,12 @@ impl HttpStore {
         self.base.as_str()
     }
 
-    pub(super) fn url(&self, name: &str) -> Result<Url, BackupStoreError> {
+    pub(super) fn url(&self, name: &str) -> Result<Url, BackupTargetError> {
         self.base.join(name).map_err(|error| self.fail(name, error.to_string()))
     }
 
-    pub(super) fn fail(&self, step: &str, why: impl Into<String>) -> BackupStoreError {
-        BackupStoreError::new(self.place(), step, why)
+    pub(super) fn fail(&self, step: &str, why: impl Into<String>) -> BackupTargetError {
+        BackupTargetError::new(self.place(), step, why)
     }
 
     /// Starts a request that carries the credentials, either for basic authentication or as a bearer token.
@@ -92,7 +92,7 @@ impl HttpStore {
         &self,
         step: &str,
         request: RequestBuilder,
-    ) -> Result<HttpResponse, BackupStoreError> {
+    ) -> Result<HttpResponse, BackupTargetError> {
         let failed = |error: reqwest::Error| self.fail(step, innermost(&error.without_url()));
         let response = request.send().await.map_err(failed)?;
         let status = response.status();
@@ -100,7 +100,7 @@ impl HttpStore {
         Ok(HttpResponse { status, body })
     }
 
-    async fn body(&self, step: &str, mut response: Response) -> Result<Vec<u8>, BackupStoreError> {
+    async fn body(&self, step: &str, mut response: Response) -> Result<Vec<u8>, BackupTargetError> {
         let mut body = Vec::new();
         loop {
             let chunk = response.chunk().await;
@@ -119,7 +119,7 @@ impl HttpStore {
         &self,
         step: &str,
         response: HttpResponse,
-    ) -> Result<Vec<u8>, BackupStoreError> {
+    ) -> Result<Vec<u8>, BackupTargetError> {
         if response.status.is_success() {
             Ok(response.body)
         } else {
@@ -128,7 +128,7 @@ impl HttpStore {
     }
 
     /// Builds the error for a response with an error status.
-    pub(super) fn status_error(&self, step: &str, response: &HttpResponse) -> BackupStoreError {
+    pub(super) fn status_error(&self, step: &str, response: &HttpResponse) -> BackupTargetError {
         let message =
             printable_prefix(&String::from_utf8_lossy(&response.body), MESSAGE_LENGTH_MAX);
         let detail = if message.trim().is_empty() { String::new() } else { format!(": {message}") };
@@ -139,7 +139,7 @@ impl HttpStore {
 /// A backup target on a plain HTTP server, or on a `WebDAV` server (RFC 4918), where directories must be created
 /// first.
 pub(super) struct WebDav {
-    web: HttpStore,
+    web: HttpBackend,
     creates_directories: bool,
 }
 
@@ -148,22 +148,22 @@ impl WebDav {
     pub(super) fn plain(
         url: Url,
         credentials: Option<Credentials>,
-    ) -> Result<Self, BackupStoreError> {
-        Ok(Self { web: HttpStore::open(url, credentials)?, creates_directories: false })
+    ) -> Result<Self, BackupTargetError> {
+        Ok(Self { web: HttpBackend::open(url, credentials)?, creates_directories: false })
     }
 
     /// Opens the `WebDAV` target at a `webdav://` URL, or at a `webdavs://` URL for TLS.
     pub(super) fn open(
         url: &Url,
         credentials: Option<Credentials>,
-    ) -> Result<Self, BackupStoreError> {
-        let web = HttpStore::open(with_scheme(url, url.scheme() == "webdavs")?, credentials)?;
+    ) -> Result<Self, BackupTargetError> {
+        let web = HttpBackend::open(with_scheme(url, url.scheme() == "webdavs")?, credentials)?;
         Ok(Self { web, creates_directories: true })
     }
 
     /// Creates the directory of the file `name`, and its parents. Error statuses are ignored, because the
     /// directories may already exist.
-    async fn create_directories(&self, step: &str, name: &str) -> Result<(), BackupStoreError> {
+    async fn create_directories(&self, step: &str, name: &str) -> Result<(), BackupTargetError> {
         let place = self.web.url(name.rsplit_once('/').map_or("./", |(directory, _)| directory))?;
         let mut path = String::from("/");
         for part in place.path().split('/').filter(|part| !part.is_empty()) {
@@ -180,8 +180,8 @@ impl WebDav {
 }
 
 #[async_trait]
-impl BackupStore for WebDav {
-    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
+impl BackupBackend for WebDav {
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupTargetError> {
         let step = format!("read {name}");
         let request = self.web.request(Method::GET, self.web.url(name)?);
         let response = self.web.send(&step, request).await?;
@@ -192,7 +192,7 @@ impl BackupStore for WebDav {
         }
     }
 
-    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupTargetError> {
         let step = format!("write {name}");
         let url = self.web.url(name)?;
         let put = || self.web.request(Method::PUT, url.clone()).body(bytes.to_vec());
@@ -208,7 +208,7 @@ impl BackupStore for WebDav {
 
     /// Lists the directory with `PROPFIND`, or with `GET` on a plain server, which may respond with a page of
     /// links.
-    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+    async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let step = "list the backups";
         let method = if self.creates_directories { &b"PROPFIND"[..] } else { b"GET" };
         let method =
@@ -218,7 +218,7 @@ impl BackupStore for WebDav {
         self.web.success_body(step, response)
     }
 
-    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+    async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {
         let step = format!("remove {name}");
         let request = self.web.request(Method::DELETE, self.web.url(name)?);
         let response = self.web.send(&step, request).await?;
@@ -233,26 +233,26 @@ impl BackupStore for WebDav {
 const ATTACHMENT: &str = "archive";
 
 /// A backup target in a `CouchDB` database. Each file is the attachment of its own `CouchDB` document.
-pub(super) struct CouchDb(HttpStore);
+pub(super) struct CouchDb(HttpBackend);
 
 impl CouchDb {
     /// Opens the database at `couchdb://HOST:PORT/DATABASE`, or at a `couchdbs://` URL for TLS.
     pub(super) fn open(
         url: &Url,
         credentials: Option<Credentials>,
-    ) -> Result<Self, BackupStoreError> {
-        HttpStore::open(with_scheme(url, url.scheme() == "couchdbs")?, credentials).map(Self)
+    ) -> Result<Self, BackupTargetError> {
+        HttpBackend::open(with_scheme(url, url.scheme() == "couchdbs")?, credentials).map(Self)
     }
 
     /// Returns the URL of the `CouchDB` document `name`, followed by `rest`. Slashes in `name` are escaped, because
     /// a slash would start the name of an attachment.
-    fn document(&self, name: &str, rest: &str) -> Result<Url, BackupStoreError> {
+    fn document(&self, name: &str, rest: &str) -> Result<Url, BackupTargetError> {
         self.0.url(&(name.replace('/', "%2F") + rest))
     }
 
     /// Fetches the current revision of a `CouchDB` document, which every change must include. Returns `None` if the
     /// document does not exist.
-    async fn revision(&self, step: &str, name: &str) -> Result<Option<String>, BackupStoreError> {
+    async fn revision(&self, step: &str, name: &str) -> Result<Option<String>, BackupTargetError> {
         let request = self.0.request(Method::GET, self.document(name, "")?);
         let response = self.0.send(step, request).await?;
         match response.status {
@@ -268,8 +268,8 @@ impl CouchDb {
 }
 
 #[async_trait]
-impl BackupStore for CouchDb {
-    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
+impl BackupBackend for CouchDb {
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupTargetError> {
         let step = format!("read {name}");
         let url = self.document(name, &format!("/{ATTACHMENT}"))?;
         let response = self.0.send(&step, self.0.request(Method::GET, url)).await?;
@@ -280,7 +280,7 @@ impl BackupStore for CouchDb {
         }
     }
 
-    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupTargetError> {
         let step = format!("write {name}");
         let mut document = json!({ "_attachments": { ATTACHMENT: {
                 "content_type": "application/octet-stream",
@@ -294,14 +294,14 @@ impl BackupStore for CouchDb {
         self.0.success_body(&step, response).map(drop)
     }
 
-    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+    async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let step = "list the backups";
         let request = self.0.request(Method::GET, self.0.url("_all_docs")?);
         let response = self.0.send(step, request).await?;
         self.0.success_body(step, response)
     }
 
-    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+    async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {
         let step = format!("remove {name}");
         let Some(revision) = self.revision(&step, name).await? else { return Ok(()) };
         let mut url = self.document(name, "")?;
@@ -354,7 +354,7 @@ fn uri_encode(text: &str) -> String {
 
 /// A backup target in a bucket of Amazon S3 or of a compatible service.
 pub(super) struct S3 {
-    web: HttpStore,
+    web: HttpBackend,
     bucket: Url,
     /// The prefix of the object names in the bucket: the target's directory with a trailing slash, or empty.
     prefix: String,
@@ -367,8 +367,8 @@ impl S3 {
     pub(super) fn open(
         url: &Url,
         credentials: Option<&Credentials>,
-    ) -> Result<Self, BackupStoreError> {
-        let reject = |why: &str| BackupStoreError::new(url.as_str(), "use this address", why);
+    ) -> Result<Self, BackupTargetError> {
+        let reject = |why: &str| BackupTargetError::new(url.as_str(), "use this address", why);
         let bucket = url.host_str().filter(|bucket| !bucket.is_empty());
         let bucket = bucket.ok_or_else(|| reject("it has no bucket"))?;
 
@@ -414,7 +414,7 @@ impl S3 {
 
         let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
         Ok(Self {
-            web: HttpStore::open(base, None)?,
+            web: HttpBackend::open(base, None)?,
             bucket: bucket_url,
             prefix,
             region,
@@ -428,7 +428,7 @@ impl S3 {
         method: Method,
         name: &str,
         body: &[u8],
-    ) -> Result<HttpResponse, BackupStoreError> {
+    ) -> Result<HttpResponse, BackupTargetError> {
         self.send_to(step, method, self.web.url(name)?, body).await
     }
 
@@ -438,7 +438,7 @@ impl S3 {
         method: Method,
         url: Url,
         body: &[u8],
-    ) -> Result<HttpResponse, BackupStoreError> {
+    ) -> Result<HttpResponse, BackupTargetError> {
         let host = http::host_of(&url);
         let date = sigv4::date(http::unix_seconds());
         let hash = sigv4::hash(body);
@@ -469,8 +469,8 @@ impl S3 {
 }
 
 #[async_trait]
-impl BackupStore for S3 {
-    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
+impl BackupBackend for S3 {
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupTargetError> {
         let step = format!("read {name}");
         let response = self.send(&step, Method::GET, name, &[]).await?;
         match response.status {
@@ -480,14 +480,14 @@ impl BackupStore for S3 {
         }
     }
 
-    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupTargetError> {
         let step = format!("write {name}");
         let response = self.send(&step, Method::PUT, name, bytes).await?;
         self.web.success_body(&step, response).map(drop)
     }
 
     /// Returns the concatenated XML of all pages of `ListObjectsV2`.
-    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+    async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let step = "list the backups";
         // The signature needs the parameters sorted by name.
         let query = format!("delimiter=%2F&list-type=2&prefix={}", uri_encode(&self.prefix));
@@ -511,7 +511,7 @@ impl BackupStore for S3 {
             .fail(step, "the listing is too long; give the backups a directory of their own"))
     }
 
-    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+    async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {
         let step = format!("remove {name}");
         let response = self.send(&step, Method::DELETE, name, &[]).await?;
         let is_gone = response.status.is_success() || response.status == StatusCode::NOT_FOUND;

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use crate::backups::scheduler::open_target;
 use crate::volumes::offsite::catalog::Catalog;
-use crate::volumes::stores::rekey::password_prefix;
+use crate::volumes::repositories::rekey::password_prefix;
 use crate::volumes::{VolumeContext, unavailable};
 
 const CATALOG: &str = "catalog";
@@ -20,13 +20,13 @@ const CATALOG: &str = "catalog";
 pub(super) const PIECE_SIZE: u64 = 4 << 20;
 
 /// The directory with one cluster's volume backups at a backup target, and the key that encrypts its files.
-pub(crate) struct BackupFolder {
+pub(crate) struct BackupDirectory {
     target: BackupLocation,
     key: BackupMacKey,
     path: String,
 }
 
-impl BackupFolder {
+impl BackupDirectory {
     /// Opens the directory of `cluster` at `target`, which is a name in `backup.targets`. The directory's name depends
     /// on the recovery key, so a new recovery key starts a new directory.
     pub(crate) fn open(
@@ -47,9 +47,9 @@ impl BackupFolder {
         })?;
 
         let target = target.map_err(|error| unavailable(&error))?;
-        let mut folder = Self { target, key, path: String::new() };
-        folder.path = format!("volumes/{}", folder.name_for(&format!("cluster {cluster}")));
-        Ok(folder)
+        let mut directory = Self { target, key, path: String::new() };
+        directory.path = format!("volumes/{}", directory.name_for(&format!("cluster {cluster}")));
+        Ok(directory)
     }
 
     /// Returns whether a repository with this password was created under the same recovery key as this directory.
@@ -73,19 +73,19 @@ impl BackupFolder {
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, AgentError> {
-        self.target.store.get(&self.full_path(name)).await.map_err(|error| unavailable(&error))
+        self.target.backend.get(&self.full_path(name)).await.map_err(|error| unavailable(&error))
     }
 
     pub(crate) async fn put(&self, name: &str, content: &[u8]) -> Result<(), AgentError> {
         self.target
-            .store
+            .backend
             .put(&self.full_path(name), content)
             .await
             .map_err(|error| unavailable(&error))
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), AgentError> {
-        self.target.store.delete(&self.full_path(name)).await.map_err(|error| unavailable(&error))
+        self.target.backend.delete(&self.full_path(name)).await.map_err(|error| unavailable(&error))
     }
 
     /// Encrypts `text` for the file `name`. The result cannot be decrypted under another name.

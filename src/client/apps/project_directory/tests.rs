@@ -17,14 +17,14 @@ use crate::apps::project_upload::read_files;
 
 /// A project directory, and the files that earlier deploys have sent from it to the cluster.
 struct TestProject {
-    folder: TempDir,
+    directory: TempDir,
     earlier: DeployedFiles,
 }
 
 impl TestProject {
     fn new(files: &[&str]) -> Self {
         let project = Self {
-            folder: tempfile::tempdir().unwrap(),
+            directory: tempfile::tempdir().unwrap(),
             earlier: DeployedFiles::from_record(&AppRecord::default(), AppKey::new(b"a", "shop")),
         };
         for name in files {
@@ -34,7 +34,7 @@ impl TestProject {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -49,11 +49,11 @@ impl TestProject {
             "compose.yaml",
             &format!("name: shop\nservices: {{a: {service}, b: {service}}}"),
         );
-        let folder = self.folder.path().display().to_string();
-        let reading = raptor_compose::read(&Request { folder, ..Request::default() }, &Project);
+        let directory = self.directory.path().display().to_string();
+        let reading = raptor_compose::read(&Request { directory, ..Request::default() }, &Project);
         let old = self.earlier.specs.last();
         let mut spec = raptor_api::deploy::choose_services(old, &reading.app, only).unwrap();
-        let files = MountedFiles::read(self.folder.path(), &mut spec, only, &self.earlier)?;
+        let files = MountedFiles::read(self.directory.path(), &mut spec, only, &self.earlier)?;
         if let Some((digest, bytes)) = &files.upload.manifest {
             let manifest = self.earlier.key.open_manifest(bytes).unwrap();
             self.earlier.stored.extend(manifest.packs.keys().chain([digest]).cloned());
@@ -184,15 +184,18 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
     ] {
         symlink(project.path(target), project.path(link)).unwrap();
     }
-    let folder = project.path("repo/app").display().to_string();
+    let directory = project.path("repo/app").display().to_string();
     let refusals = |(service, rest): (&str, &str), env_files: &[String]| {
         project.write(
             "repo/app/compose.yaml",
             &format!("services: {{a: {{image: x, {service}}}}}\n{rest}"),
         );
-        let request =
-            Request { folder: folder.clone(), env_files: env_files.to_vec(), ..Request::default() };
-        format!("{:?}", raptor_compose::read(&request, &Project).refusals)
+        let request = Request {
+            directory: directory.clone(),
+            env_files: env_files.to_vec(),
+            ..Request::default()
+        };
+        format!("{:?}", raptor_compose::read(&request, &Project).errors)
     };
     for case in [
         ("env_file: key", ""),
@@ -222,7 +225,7 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
         symlink(project.path("private/key"), project.path(link)).unwrap();
     }
     assert!(refusals(("", ""), &[]).contains("points outside"));
-    let named = [format!("{folder}/.env")];
+    let named = [format!("{directory}/.env")];
     assert_eq!(refusals(("", ""), &named), "[]");
     assert!(refusals(("build: .", ""), &named).contains("points outside"));
 }

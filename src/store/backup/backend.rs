@@ -11,9 +11,9 @@ use raptor_sys::task::spawn_blocking;
 use reqwest::Url;
 use zeroize::Zeroizing;
 
-use crate::backup::BackupStoreError;
+use crate::backup::BackupTargetError;
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
-use crate::backup::http_store::{CouchDb, S3, WebDav};
+use crate::backup::http_backend::{CouchDb, S3, WebDav};
 use crate::backup::sftp::Sftp;
 
 /// The suffix of an archive's file name.
@@ -28,16 +28,16 @@ pub(crate) const SCHEMES: [&str; 8] =
 /// A name may include directories, separated by `/`, which are created as needed. Every method fails if the target
 /// is unreachable or rejects the operation.
 #[async_trait]
-pub trait BackupStore: Send + Sync {
+pub trait BackupBackend: Send + Sync {
     /// Reads the file `name`. Returns `None` if it does not exist.
-    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError>;
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupTargetError>;
     /// Writes the file `name`, replacing any existing file of that name.
-    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError>;
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupTargetError>;
     /// Deletes a file. A missing file is not an error.
-    async fn delete(&self, name: &str) -> Result<(), BackupStoreError>;
+    async fn delete(&self, name: &str) -> Result<(), BackupTargetError>;
     /// Returns a text in any format that contains the names of the target's files. The text is empty if the target
     /// cannot list them.
-    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError>;
+    async fn listing(&self) -> Result<Vec<u8>, BackupTargetError>;
 }
 
 /// An opened backup target, and optionally one archive in it.
@@ -45,14 +45,14 @@ pub struct BackupLocation {
     /// The address as the user gave it, for messages.
     pub title: String,
     /// The client that reads and writes the target's files.
-    pub store: Box<dyn BackupStore>,
+    pub backend: Box<dyn BackupBackend>,
     /// The name of the archive at the end of the address, or `None` if the address names only a directory.
     pub file: Option<String>,
 }
 
 /// The credentials and SSH files that are needed to access a backup target.
 #[derive(Debug, Clone, Default)]
-pub struct StoreAccess {
+pub struct BackupTargetAccess {
     /// The credentials for a target that uses HTTP, including S3.
     pub credentials: Option<Credentials>,
     /// raptor's own file of known SSH host keys, for an SFTP target.
@@ -67,13 +67,16 @@ pub struct StoreAccess {
 ///
 /// Fails if the address is malformed, has an unknown scheme or contains a password, or if credentials are missing
 /// for S3 or would be sent without TLS.
-pub fn open(address: &str, access: StoreAccess) -> Result<BackupLocation, BackupStoreError> {
-    let reject = |why: &str| BackupStoreError::new(address, "use this address", why);
+pub fn open(
+    address: &str,
+    access: BackupTargetAccess,
+) -> Result<BackupLocation, BackupTargetError> {
+    let reject = |why: &str| BackupTargetError::new(address, "use this address", why);
     if !address.contains("://") {
         let (directory, file) = split_name(address);
         let directory = if directory.is_empty() { "." } else { directory };
-        let store = Box::new(DirectoryStore::new(PathBuf::from(directory)));
-        return Ok(BackupLocation { title: address.to_owned(), store, file });
+        let backend = Box::new(DirectoryBackend::new(PathBuf::from(directory)));
+        return Ok(BackupLocation { title: address.to_owned(), backend, file });
     }
 
     let url = Url::parse(address).map_err(|error| reject(&error.to_string()))?;
@@ -81,14 +84,14 @@ pub fn open(address: &str, access: StoreAccess) -> Result<BackupLocation, Backup
         // Do not repeat the address: it contains a password.
         let place = url.host_str().unwrap_or_default();
         let why = "an address must not contain a password; put it into a secret or a file";
-        return Err(BackupStoreError::new(place, "use this address", why));
+        return Err(BackupTargetError::new(place, "use this address", why));
     }
 
     let (path, file) = split_name(url.path());
     let mut place = url.clone();
     place.set_path(path);
     let credentials = access.credentials.clone();
-    let store: Box<dyn BackupStore> = match url.scheme() {
+    let backend: Box<dyn BackupBackend> = match url.scheme() {
         "http" | "https" => Box::new(WebDav::plain(place, credentials)?),
         "webdav" | "webdavs" => Box::new(WebDav::open(&place, credentials)?),
         "couchdb" | "couchdbs" => Box::new(CouchDb::open(&place, credentials)?),
@@ -99,7 +102,7 @@ pub fn open(address: &str, access: StoreAccess) -> Result<BackupLocation, Backup
             return Err(reject(&format!("{other:?} is not a path and not one of {known}")));
         }
     };
-    Ok(BackupLocation { title: address.to_owned(), store, file })
+    Ok(BackupLocation { title: address.to_owned(), backend, file })
 }
 
 /// Splits a path into its directory and, if the path ends with one, the name of an archive.
@@ -114,12 +117,12 @@ fn split_name(path: &str) -> (&str, Option<String>) {
 }
 
 /// Returns `url` with the scheme `https` if `is_secure`, and otherwise with `http`.
-pub(super) fn with_scheme(url: &Url, is_secure: bool) -> Result<Url, BackupStoreError> {
+pub(super) fn with_scheme(url: &Url, is_secure: bool) -> Result<Url, BackupTargetError> {
     let text = url.as_str();
     let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
     let scheme = if is_secure { "https" } else { "http" };
     Url::parse(&format!("{scheme}://{rest}"))
-        .map_err(|error| BackupStoreError::new(text, "use this address", error.to_string()))
+        .map_err(|error| BackupTargetError::new(text, "use this address", error.to_string()))
 }
 
 /// The credentials for a backup target. They are wiped from memory when dropped, and `Debug` does not show them.
@@ -150,9 +153,9 @@ impl std::fmt::Debug for Credentials {
 }
 
 /// A backup target that is a directory on this host.
-pub(super) struct DirectoryStore(PathBuf);
+pub(super) struct DirectoryBackend(PathBuf);
 
-impl DirectoryStore {
+impl DirectoryBackend {
     pub(super) fn new(path: PathBuf) -> Self {
         Self(path)
     }
@@ -162,7 +165,7 @@ impl DirectoryStore {
     ///
     /// Other users may be able to write to the target. A symbolic link there could lead outside it, and reading a
     /// pipe would never finish.
-    async fn path(&self, name: &str) -> Result<PathBuf, BackupStoreError> {
+    async fn path(&self, name: &str) -> Result<PathBuf, BackupTargetError> {
         let mut path = self.0.clone();
         for part in name.split('/') {
             path.push(part);
@@ -178,15 +181,15 @@ impl DirectoryStore {
         Ok(path)
     }
 
-    fn fail(&self, step: String) -> impl FnOnce(String) -> BackupStoreError {
+    fn fail(&self, step: String) -> impl FnOnce(String) -> BackupTargetError {
         let place = self.0.display().to_string();
-        move |why| BackupStoreError { place, step, why }
+        move |why| BackupTargetError { place, step, why }
     }
 }
 
 #[async_trait]
-impl BackupStore for DirectoryStore {
-    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
+impl BackupBackend for DirectoryBackend {
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupTargetError> {
         let path = self.path(name).await?;
         let fail = self.fail(format!("read {name}"));
         let work = move || files::read_bounded(&path, ARCHIVE_SIZE_MAX);
@@ -198,7 +201,7 @@ impl BackupStore for DirectoryStore {
         }
     }
 
-    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupTargetError> {
         let directory = self.0.clone();
         let path = self.path(name).await?;
         let bytes = bytes.to_vec();
@@ -206,13 +209,13 @@ impl BackupStore for DirectoryStore {
         let work = move || {
             let parent = path.parent().unwrap_or(&directory);
             if !parent.exists() {
-                files::create_folder(parent)?;
+                files::create_directory(parent)?;
                 for ancestor in parent
                     .ancestors()
                     .skip(1)
                     .take_while(|ancestor| ancestor.starts_with(&directory))
                 {
-                    files::sync_folder(ancestor)?;
+                    files::sync_directory(ancestor)?;
                 }
             }
             files::write_atomic(&path, &bytes)
@@ -224,7 +227,7 @@ impl BackupStore for DirectoryStore {
         }
     }
 
-    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+    async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let fail =
             |error: std::io::Error| self.fail("list the backups".to_owned())(error.to_string());
         let mut entries = tokio::fs::read_dir(&self.0).await.map_err(fail)?;
@@ -236,7 +239,7 @@ impl BackupStore for DirectoryStore {
         Ok(names)
     }
 
-    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+    async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {
         match tokio::fs::remove_file(self.path(name).await?).await {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(self.fail(format!("remove {name}"))(error.to_string()))
@@ -267,17 +270,17 @@ mod tests {
     async fn link_in_a_folder_of_volumes_is_not_followed() {
         let target = tempfile::tempdir().unwrap();
         let other = tempfile::tempdir().unwrap();
-        let store = DirectoryStore::new(target.path().to_owned());
-        store.put("volumes/a/config", b"one").await.unwrap();
+        let backend = DirectoryBackend::new(target.path().to_owned());
+        backend.put("volumes/a/config", b"one").await.unwrap();
         std::os::unix::fs::symlink(other.path(), target.path().join("volumes/b")).unwrap();
-        assert!(store.put("volumes/b/config", b"two").await.is_err());
+        assert!(backend.put("volumes/b/config", b"two").await.is_err());
         assert!(!other.path().join("config").exists());
     }
 
     #[test]
     fn invalid_backup_address_is_refused_without_showing_its_password() {
         let error =
-            |address: &str| open(address, StoreAccess::default()).err().unwrap().to_string();
+            |address: &str| open(address, BackupTargetAccess::default()).err().unwrap().to_string();
         assert!(
             error("gopher://x/").contains("\"gopher\" is not a path and not one of http, https")
         );

@@ -13,20 +13,20 @@ use anyhow::Context as _;
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
 use raptor_model::SecretRecords;
-use raptor_model::snapshot::StoreId;
+use raptor_model::snapshot::RepositoryId;
 use raptor_snapshots::SnapshotError;
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{create_folder, sync_folder, write_atomic};
+use raptor_sys::files::{create_directory, sync_directory, write_atomic};
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
 use crate::host::copier::RekeyJob;
-use crate::volumes::stores::Notice;
-use crate::volumes::stores::isolation::{TURN_TIMEOUT, author_role};
-use crate::volumes::stores::{
-    Catalog, SESSION_POLL_INTERVAL, Stores, UPKEEP_INTERVAL, random_text,
+use crate::volumes::repositories::Notice;
+use crate::volumes::repositories::isolation::{TURN_TIMEOUT, author_role};
+use crate::volumes::repositories::{
+    Catalog, Repositories, SESSION_POLL_INTERVAL, UPKEEP_INTERVAL, random_text,
 };
 use crate::volumes::{VolumeContext, blocking, unavailable};
 
@@ -59,14 +59,14 @@ pub(super) fn new_password(agent: &VolumeContext) -> Result<String, AgentError> 
 
 /// Replaces outdated keys for as long as the agent runs.
 pub(crate) async fn run(agent: &VolumeContext) {
-    agent.copies.stores.remove_leftovers().await;
+    agent.copies.repositories.remove_leftovers().await;
     agent.driver.run(KeyRotation { agent: agent.clone(), failed_at: BTreeMap::new() }).await;
 }
 
 /// The controller that re-encrypts each repository whose password predates the recovery key.
 struct KeyRotation {
     agent: VolumeContext,
-    failed_at: BTreeMap<StoreId, Instant>,
+    failed_at: BTreeMap<RepositoryId, Instant>,
 }
 
 impl Controller for KeyRotation {
@@ -79,38 +79,40 @@ impl Controller for KeyRotation {
 
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
         let agent = &self.agent;
-        let stores = &agent.copies.stores;
+        let repositories = &agent.copies.repositories;
         let mut pause = UPKEEP_INTERVAL;
         self.failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
 
         // The repositories of workers go last, because a forged repository can use up its whole timeout.
         let mut ids =
-            Vec::from_iter(stores.ids().context("cannot list the snapshot repositories")?);
-        ids.sort_by_cached_key(|store| author_role(agent, store).is_worker());
-        for store in ids {
-            if self.failed_at.contains_key(&store) || !stores.has_outdated_key(agent, &store).await
+            Vec::from_iter(repositories.ids().context("cannot list the snapshot repositories")?);
+        ids.sort_by_cached_key(|repository| author_role(agent, repository).is_worker());
+        for repository in ids {
+            if self.failed_at.contains_key(&repository)
+                || !repositories.has_outdated_key(agent, &repository).await
             {
                 continue;
             }
-            let Ok(Some(_exclusive_lock)) = timeout(TURN_TIMEOUT, stores.exclusive(&store)).await
+            let Ok(Some(_exclusive_lock)) =
+                timeout(TURN_TIMEOUT, repositories.exclusive(&repository)).await
             else {
                 pause = SESSION_POLL_INTERVAL;
                 continue;
             };
 
-            let result = stores.rekey(agent, &store).await;
-            stores.remove_leftovers().await;
+            let result = repositories.rekey(agent, &repository).await;
+            repositories.remove_leftovers().await;
             if let Err(error) = result {
-                stores.note_rekey_failure(&store, &error).await;
-                self.failed_at.insert(store, Instant::now());
+                repositories.note_rekey_failure(&repository, &error).await;
+                self.failed_at.insert(repository, Instant::now());
             }
-            stores.publish(agent).await;
+            repositories.publish(agent).await;
         }
         Ok(Requeue::After(pause))
     }
 
     fn lasting_failure(&self) -> Option<String> {
-        self.failed_at.keys().next().map(|store| format!("{store}: {FAILURE_NOTICE}"))
+        self.failed_at.keys().next().map(|repository| format!("{repository}: {FAILURE_NOTICE}"))
     }
 }
 
@@ -119,54 +121,61 @@ enum RekeyError {
     #[error(transparent)]
     Copy(#[from] SnapshotError),
     #[error(transparent)]
-    Store(#[from] AgentError),
+    Repository(#[from] AgentError),
 }
 
-impl Stores {
-    async fn has_outdated_key(&self, agent: &VolumeContext, store: &StoreId) -> bool {
+impl Repositories {
+    async fn has_outdated_key(&self, agent: &VolumeContext, repository: &RepositoryId) -> bool {
         let Some(prefix) = current_prefix(agent) else { return false };
-        self.password(store).await.is_ok_and(|password| !password.starts_with(&prefix))
+        self.password(repository).await.is_ok_and(|password| !password.starts_with(&prefix))
     }
 
     /// Replaces a repository with a copy under a new key. The caller must have exclusive use of the repository.
-    async fn rekey(&self, agent: &VolumeContext, store: &StoreId) -> Result<(), RekeyError> {
-        let staging = self.folder.join(STAGING);
-        create_folder(&staging).map_err(|error| unavailable(&error))?;
+    async fn rekey(
+        &self,
+        agent: &VolumeContext,
+        repository: &RepositoryId,
+    ) -> Result<(), RekeyError> {
+        let staging = self.directory.join(STAGING);
+        create_directory(&staging).map_err(|error| unavailable(&error))?;
         let password = new_password(agent)?;
         let job = RekeyJob {
-            password: self.password(store).await?,
-            folder: self.path(store, "repository"),
-            kept: self.catalog(store).await?.ids(),
+            password: self.password(repository).await?,
+            folder: self.path(repository, "repository"),
+            kept: self.catalog(repository).await?.ids(),
             new_password: password.clone(),
             new_folder: staging.join("repository"),
         };
-        let new_ids = self.run_job(agent, store, job).await?;
+        let new_ids = self.run_job(agent, repository, job).await?;
 
         // Read the catalog again, because a snapshot may have been forgotten during the copy.
-        let _no_change = self.catalog_locks.lock(&store.to_string()).await;
-        let mut catalog = self.catalog(store).await?;
+        let _no_change = self.catalog_locks.lock(&repository.to_string()).await;
+        let mut catalog = self.catalog(repository).await?;
         catalog.notice.take_if(|notice| notice.is_rekey_failure);
         catalog.change_ids(&new_ids)?;
 
         // No report may list the repositories between the two renames.
         let _no_report = self.catalog_locks.lock("").await;
-        let stores = self.folder.clone();
-        let name = store.to_string();
+        let repositories = self.directory.clone();
+        let name = repository.to_string();
         let commit = move || {
             write_atomic(&staging.join("password"), password.as_bytes())
                 .map_err(io::Error::other)?;
             write_atomic(&staging.join("catalog.json"), &serde_json::to_vec(&catalog)?)
                 .map_err(io::Error::other)?;
-            fs::rename(stores.join(&name), stores.join(format!("{REPLACED_PREFIX}{name}")))?;
-            fs::rename(staging, stores.join(name))
-                .inspect_err(|_| undo_interrupted_swaps(&stores))?;
-            sync_folder(&stores).map_err(io::Error::other)
+            fs::rename(
+                repositories.join(&name),
+                repositories.join(format!("{REPLACED_PREFIX}{name}")),
+            )?;
+            fs::rename(staging, repositories.join(name))
+                .inspect_err(|_| undo_interrupted_swaps(&repositories))?;
+            sync_directory(&repositories).map_err(io::Error::other)
         };
         Ok(blocking(commit).await?)
     }
 
-    async fn note_rekey_failure(&self, store: &StoreId, error: &RekeyError) {
-        tracing::warn!(%store, %error, "{FAILURE_NOTICE}");
+    async fn note_rekey_failure(&self, repository: &RepositoryId, error: &RekeyError) {
+        tracing::warn!(store = %repository, %error, "{FAILURE_NOTICE}");
         let note = |catalog: &mut Catalog| {
             let text = format!("{FAILURE_NOTICE}: {error}");
             catalog.notice = Some(Notice { at: wall_clock(), text, is_rekey_failure: true });
@@ -174,17 +183,17 @@ impl Stores {
             Ok(())
         };
         // Even without the notice, the next backup reports the old key.
-        let _ = self.change(store, note).await;
+        let _ = self.change(repository, note).await;
     }
 
     /// Deletes an unfinished re-encrypted copy, and the old repositories whose successors are in place.
     async fn remove_leftovers(&self) {
-        let mut leftovers = vec![self.folder.join(STAGING)];
+        let mut leftovers = vec![self.directory.join(STAGING)];
         leftovers.extend(
             self.ids()
                 .unwrap_or_default()
                 .iter()
-                .map(|store| self.folder.join(format!("{REPLACED_PREFIX}{store}"))),
+                .map(|repository| self.directory.join(format!("{REPLACED_PREFIX}{repository}"))),
         );
         let remove =
             move || leftovers.iter().filter(|path| path.exists()).try_for_each(fs::remove_dir_all);
@@ -195,14 +204,14 @@ impl Stores {
 }
 
 /// Puts back each old repository whose successor never took its place. Call this before any repository is opened.
-pub(super) fn undo_interrupted_swaps(stores: &Path) {
-    for entry in fs::read_dir(stores).into_iter().flatten().flatten() {
+pub(super) fn undo_interrupted_swaps(repositories: &Path) {
+    for entry in fs::read_dir(repositories).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        if let Some(store) = name.to_string_lossy().strip_prefix(REPLACED_PREFIX)
-            && !stores.join(store).exists()
-            && let Err(error) = fs::rename(entry.path(), stores.join(store))
+        if let Some(repository) = name.to_string_lossy().strip_prefix(REPLACED_PREFIX)
+            && !repositories.join(repository).exists()
+            && let Err(error) = fs::rename(entry.path(), repositories.join(repository))
         {
-            tracing::error!(store, %error, "a snapshot repository could not be restored");
+            tracing::error!(store = repository, %error, "a snapshot repository could not be restored");
         }
     }
 }
@@ -215,9 +224,9 @@ mod tests {
 
     #[tokio::test]
     async fn crash_at_any_step_of_a_key_change_leaves_exactly_one_store() {
-        let store = StoreId { app: "shop".to_owned(), owner: key(1).node_id() };
-        let live = store.to_string();
-        let replaced = format!("{REPLACED_PREFIX}{store}");
+        let repository = RepositoryId { app: "shop".to_owned(), owner: key(1).node_id() };
+        let live = repository.to_string();
+        let replaced = format!("{REPLACED_PREFIX}{repository}");
 
         for (old, new, expected) in
             [(&live, STAGING, "old"), (&replaced, STAGING, "old"), (&replaced, &live, "new")]
@@ -228,9 +237,9 @@ mod tests {
                 fs::write(root.path().join(name).join("password"), password).unwrap();
             }
 
-            let stores = Stores::new(root.path().to_owned());
-            stores.remove_leftovers().await;
-            assert_eq!(stores.password(&store).await.unwrap(), expected);
+            let repositories = Repositories::new(root.path().to_owned());
+            repositories.remove_leftovers().await;
+            assert_eq!(repositories.password(&repository).await.unwrap(), expected);
             assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
         }
     }

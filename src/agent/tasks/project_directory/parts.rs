@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::data_directories::{refuse_mounts_in, replace};
-use crate::tasks::project_folder::{Applied, STATE_FILE};
+use crate::tasks::project_directory::{Applied, STATE_FILE};
 
 /// Selects which written paths, such as `./data`, are restored from a snapshot. If paths are nested, the innermost
 /// path decides about a file.

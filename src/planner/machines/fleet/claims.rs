@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_model::pool::POOL;
-use raptor_model::{CreationLease, MachineRecord, RequestId, Role, ScalingRule, Status};
+use raptor_model::{CreationClaim, MachineRecord, RequestId, Role, ScalingRule, Status};
 
 use crate::machines::fleet::plan::{BlockReason, FleetAction, PlanBuilder};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
@@ -31,16 +31,16 @@ pub(super) fn plan_claims(builder: &mut PlanBuilder<'_>) {
     for machine in builder.inventory.clone() {
         let Some((request_id, record)) = machine.managed_record() else { continue };
         match (&record.lifecycle.lease, machine.phase) {
-            (Some(lease), MachinePhase::Alive) => {
-                release_claim(builder, &machine, request_id, lease);
+            (Some(claim), MachinePhase::Alive) => {
+                release_claim(builder, &machine, request_id, claim);
             }
             (Some(_), MachinePhase::Creating)
                 if surplus.contains(&request_id) && is_unstarted(builder, &machine) =>
             {
                 withdraw(builder, &machine, request_id);
             }
-            (Some(lease), MachinePhase::Creating) => {
-                plan_claimed(builder, &machine, request_id, record, lease);
+            (Some(claim), MachinePhase::Creating) => {
+                plan_claimed(builder, &machine, request_id, record, claim);
             }
             (None, MachinePhase::Creating | MachinePhase::Late) => {
                 plan_unclaimed(builder, &machine, request_id, record);
@@ -89,10 +89,10 @@ fn plan_unclaimed(
 fn is_unstarted(builder: &PlanBuilder<'_>, machine: &MachineState<'_>) -> bool {
     let view = builder.view;
     let record = machine.record;
-    let holder =
-        record.and_then(|record| record.lifecycle.lease.as_ref()).map(|lease| lease.holder);
+    let claimant =
+        record.and_then(|record| record.lifecycle.lease.as_ref()).map(|claim| claim.holder);
     let is_busy = machine.request_id.is_some_and(|request_id| view.busy.contains(&request_id));
-    holder == Some(view.me) && machine.node.is_none() && !is_busy
+    claimant == Some(view.me) && machine.node.is_none() && !is_busy
 }
 
 fn withdraw(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>, request_id: RequestId) {
@@ -111,14 +111,14 @@ fn release_claim(
     builder: &mut PlanBuilder<'_>,
     machine: &MachineState<'_>,
     request_id: RequestId,
-    lease: &CreationLease,
+    claim: &CreationClaim,
 ) {
     let view = builder.view;
-    let holder = view.members.get(&lease.holder).filter(|holder| holder.can_act());
+    let claimant = view.members.get(&claim.holder).filter(|claimant| claimant.can_act());
     // A creator that is still working on the machine releases the claim itself.
-    let by = match holder {
-        Some(_) if lease.holder == view.me && view.busy.contains(&request_id) => return,
-        Some(_) => Some(lease.holder),
+    let by = match claimant {
+        Some(_) if claim.holder == view.me && view.busy.contains(&request_id) => return,
+        Some(_) => Some(claim.holder),
         None => builder.chosen(&request_id.to_string(), None),
     };
     let action = FleetAction::ReleaseLease { request_id, name: machine.name.clone() };
@@ -133,17 +133,17 @@ fn plan_claimed(
     machine: &MachineState<'_>,
     request_id: RequestId,
     record: &MachineRecord,
-    lease: &CreationLease,
+    claim: &CreationClaim,
 ) {
     let view = builder.view;
     let name = machine.name.clone();
     let rule = record.lifecycle.rule.as_deref();
-    let known_for = view.lease_known_for.get(&request_id).copied().unwrap_or_default();
+    let known_for = view.claim_known_for.get(&request_id).copied().unwrap_or_default();
     let claim_timeout = Duration::from_millis(view.limits.lease_ms);
     // Members that plan at the same time choose the same pool host, and only one of them can acquire that host.
-    let may_be_surplus = rule.is_some() && lease.attempt == 0 && record.compute_type != POOL;
+    let may_be_surplus = rule.is_some() && claim.attempt == 0 && record.compute_type != POOL;
 
-    if lease.holder == view.me {
+    if claim.holder == view.me {
         if view.busy.contains(&request_id) {
             if known_for * 2 >= claim_timeout {
                 builder.push(
@@ -170,17 +170,17 @@ fn plan_claimed(
         return;
     }
 
-    let holder = view.members.get(&lease.holder);
-    let holder_name = view.name_of(lease.holder);
-    let holder_problem = match holder.map(|holder| holder.status) {
+    let claimant = view.members.get(&claim.holder);
+    let claimant_name = view.name_of(claim.holder);
+    let claimant_problem = match claimant.map(|claimant| claimant.status) {
         Some(Status::Alive | Status::Booting) if known_for < claim_timeout => {
-            let message = format!("{name} is being created by {holder_name}");
+            let message = format!("{name} is being created by {claimant_name}");
             builder.wait(rule, BlockReason::HeldByOther, message);
             return;
         }
         Some(Status::Suspect) => {
             let message =
-                format!("{name} is being created by {holder_name}, which is not responding");
+                format!("{name} is being created by {claimant_name}, which is not responding");
             builder.wait(rule, BlockReason::Suspect, message);
             return;
         }
@@ -189,17 +189,23 @@ fn plan_claimed(
         None => "was evicted",
     };
 
-    let attempt = lease.attempt + 1;
+    let attempt = claim.attempt + 1;
     let subject = format!("{request_id} {attempt}");
     let scope = record.lifecycle.driver_scope.as_deref();
-    let next = builder.chosen_driver(&subject, &record.compute_type, scope, Some(lease.holder));
+    let next = builder.chosen_driver(&subject, &record.compute_type, scope, Some(claim.holder));
     match next {
         Some(by) if attempt < ATTEMPTS_MAX => {
-            let reason = format!("{holder_name} {holder_problem}");
+            let reason = format!("{claimant_name} {claimant_problem}");
             builder.push(by, FleetAction::AcquireLease { request_id, name, attempt }, rule, reason);
         }
         _ => {
-            give_up(builder, machine, request_id, rule, &format!("{holder_name} {holder_problem}"));
+            give_up(
+                builder,
+                machine,
+                request_id,
+                rule,
+                &format!("{claimant_name} {claimant_problem}"),
+            );
         }
     }
 }
@@ -232,13 +238,15 @@ pub(super) fn has_propagated(view: &FleetView, known_for: Duration) -> bool {
 /// Returns the name of a running full member that has not reported its compute types yet. Returns `None` once
 /// [`DRIVER_REPORT_TIMEOUT`] has passed.
 pub(super) fn member_without_driver_report(view: &FleetView) -> Option<String> {
-    if view.tended_for >= DRIVER_REPORT_TIMEOUT {
+    if view.managed_for >= DRIVER_REPORT_TIMEOUT {
         return None;
     }
     view.members
         .values()
         .find(|member| {
-            member.role == Role::Full && member.status == Status::Alive && member.drives.is_none()
+            member.role == Role::Full
+                && member.status == Status::Alive
+                && member.driver_scopes.is_none()
         })
         .map(|member| member.name.to_string())
 }

@@ -17,7 +17,7 @@ use rustic_core::{
 
 use crate::cache::Cache;
 use crate::error::SnapshotError;
-use crate::files::{FileKind, StoreFiles, id_of};
+use crate::files::{FileKind, RepositoryFiles, id_of};
 
 /// The size of a chunk in bytes. Databases change single pages, so small chunks at fixed offsets upload a sixth
 /// of what restic's content-defined chunks do.
@@ -33,16 +33,16 @@ const SCRYPT_LOG_N: u8 = 10;
 const SCRYPT_R: u32 = 8;
 
 /// An encrypted restic repository that holds snapshots of volumes, on this member or elsewhere.
-pub struct Store {
+pub struct SnapshotRepository {
     backend: Arc<Backend>,
     password: String,
     options: RepositoryOptions,
 }
 
-impl Store {
+impl SnapshotRepository {
     /// Creates a handle without accessing the repository. `cache` is a local directory for indexes and trees;
     /// without it, each directory in a snapshot costs a request.
-    pub fn new(files: impl StoreFiles, password: &str, cache: Option<&Path>) -> Self {
+    pub fn new(files: impl RepositoryFiles, password: &str, cache: Option<&Path>) -> Self {
         let mut options = RepositoryOptions::default();
         // Disable the cache of `rustic_core`, which trusts files that a power cut has truncated.
         options.no_cache = true;
@@ -136,9 +136,9 @@ fn key_file(key: &MasterKey, password: &str) -> io::Result<Vec<u8>> {
     })?)
 }
 
-/// Adapts [`StoreFiles`] to the backend interface of `rustic_core`, and adds caching.
+/// Adapts [`RepositoryFiles`] to the backend interface of `rustic_core`, and adds caching.
 pub(crate) struct Backend {
-    files: Box<dyn StoreFiles>,
+    files: Box<dyn RepositoryFiles>,
     cache: Option<Cache>,
     /// The most recently read pack. Packs are fetched whole, because a request for each 64 KiB chunk would be
     /// too slow.

@@ -13,14 +13,14 @@ const TIME_SECONDS: i64 = 1_500_000_000;
 /// A member, and the record of the app `shop`, which writes `./data`.
 struct Member {
     home: TempDir,
-    projects: ProjectFolders,
+    projects: ProjectDirectories,
     record: AppRecord,
 }
 
 impl Member {
     fn new() -> Self {
         let home = tempfile::tempdir().unwrap();
-        let projects = ProjectFolders::new(&Home::new(home.path()));
+        let projects = ProjectDirectories::new(&Home::new(home.path()));
         Self { home, projects, record: AppRecord::default() }
     }
 
@@ -34,7 +34,8 @@ impl Member {
             } else if let Some(target) = text.strip_prefix('@') {
                 Content::Link(target.to_owned())
             } else {
-                let pack = self.projects.store.keep(format!("..{text}..").as_bytes()).unwrap();
+                let pack =
+                    self.projects.artefacts.insert(format!("..{text}..").as_bytes()).unwrap();
                 manifest.pieces.insert(
                     digest_of(text.as_bytes()),
                     Piece { pack, offset: 2, is_sealed: false },
@@ -189,7 +190,7 @@ fn damaged_pack_changes_nothing() {
     let mut member = Member::new();
     member.deploy(&[("a", "1"), ("b", "1")]);
     let next = member.manifest("files/data", &[("", "/"), ("a", "2"), ("b", "3")]);
-    fs::write(member.projects.store.find(&digest_of(b"..3..")).unwrap(), "..4..").unwrap();
+    fs::write(member.projects.artefacts.find(&digest_of(b"..3..")).unwrap(), "..4..").unwrap();
     assert!(member.start("shop", "./data", &next).is_err());
     assert_eq!(["a", "b"].map(|name| member.read(name)), ["1"; 2]);
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use raptor_api::ApiClient;
 use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::request::ListProjectFiles;
-use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::manifest::{
     COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, Piece, ProjectPath, Tree, is_within, location,
     mark_written, project_paths, subtree, subtree_digest, writable_paths,
@@ -373,7 +373,7 @@ fn update_shared_file_mounts(
             };
             let top = location(path);
             let is_file =
-                before.get(&top).or(new.get(&top)).is_some_and(|entry| !entry.is_folder());
+                before.get(&top).or(new.get(&top)).is_some_and(|entry| !entry.is_directory());
             if is_file && subtree_digest(before, &top) != subtree_digest(new, &top) {
                 *digest = earlier.digest(new, &top);
                 warnings.push(format!(
@@ -400,12 +400,12 @@ fn find_file_changes(
         let last = earlier.mounts().filter(|(old, _)| paths_overlap(old.path, mount.path)).last();
         let counted = if last.is_some() { &mut touched } else { &mut offered };
         for (path, entry) in subtree(new, &top) {
-            if !entry.is_folder() && !before.get(path).is_some_and(|old| old.is_same(entry)) {
+            if !entry.is_directory() && !before.get(path).is_some_and(|old| old.is_same(entry)) {
                 counted.insert(path.clone());
             }
         }
         for (path, old) in subtree(before, &top) {
-            if !old.is_folder() && new.get(path).is_none_or(Entry::is_folder) {
+            if !old.is_directory() && new.get(path).is_none_or(Entry::is_directory) {
                 changes.deleted.insert(mount.show(path));
             }
         }
