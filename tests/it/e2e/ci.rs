@@ -94,12 +94,12 @@ fn interrupt_at_the_end_of_spawn_is_not_lost() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
-fn example_job_tests_its_app_and_leaves_nothing_running() {
+fn example_job_tests_its_app_and_destroys_its_cluster() {
     let sandbox = Sandbox::new();
     let mut walkthrough = Walkthrough::of_example(&sandbox, "ci");
     walkthrough.replace("8080", &free_port().to_string());
 
     walkthrough.follow(|action| panic!("unknown action: {action}"));
 
-    sandbox.wait_for_silence();
+    assert_eq!(sandbox.directories().len(), 0);
 }
