@@ -2,7 +2,8 @@ set -eu
 current=$RAPTOR_ROOT/etc/docker/daemon.json
 wanted=$current.raptor
 last_installed=$RAPTOR_STATE/docker.daemon.json
-# This file tells configuration.undo.sh that there is something to undo.
+# These two files tell configuration.undo.sh whether there is something to undo, and what was there before.
+previous=$RAPTOR_STATE/docker.daemon.json.previous
 replaced=$RAPTOR_STATE/docker.daemon.json.replaced
 rm -f "$replaced"
 
@@ -26,7 +27,10 @@ fi
 if dockerd --help 2>&1 | grep -q -- --validate; then
     dockerd --validate --config-file "$wanted"
 fi
-file_put daemon.json /etc/docker/daemon.json 644 ""
+rm -f "$previous"
+[ ! -e "$current" ] || cp -p "$current" "$previous"
+cp "$wanted" "$current.new"
+mv -f "$current.new" "$current"
 : >"$replaced"
 cp "$wanted" "$last_installed"
 

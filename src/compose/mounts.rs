@@ -288,7 +288,7 @@ fn bind(reader: &mut Reader<'_>, written: &ParsedMount, location: Location) -> M
     MountSource::HostPath { path }
 }
 
-/// The end of the warning about a setting that gives a service root access to its member. The cause precedes it.
+/// The text that is appended to the name of a setting to warn that it gives a service root access to its member.
 pub(super) const ROOT_ACCESS_WARNING: &str =
     "lets the service become root on its member, and thereby control all members";
 

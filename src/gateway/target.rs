@@ -401,7 +401,7 @@ impl BackendGuard {
     }
 
     /// Returns a future that resolves if the backend's member dies after this guard was created.
-    pub(crate) fn member_died(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn wait_for_member_death(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut deaths = self.deaths.clone();
         async move {
             if deaths.changed().await.is_err() {

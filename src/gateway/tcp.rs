@@ -164,7 +164,7 @@ pub(crate) async fn relay(
     };
     let is_complete = tokio::select! {
         copied = copying => copied.is_ok(),
-        () = backend_guard.member_died() => false,
+        () = backend_guard.wait_for_member_death() => false,
     };
     client.is_complete = is_complete;
     backend.is_complete = is_complete;

@@ -163,7 +163,7 @@ impl<O: Origin> Flows<O> {
                 tokio::select! {
                     () = failing => if !target.has_every_port() { target.mark_failed() },
                     () = task_flow.expired() => {}
-                    () = task_flow.backend_guard.member_died() => {}
+                    () = task_flow.backend_guard.wait_for_member_death() => {}
                     () = flows.origin.gone() => {}
                 }
             };

@@ -310,8 +310,8 @@ impl AppRecord {
         })
     }
 
-    /// Adds the histories of the app's data, and the owners that follow from them. A removed app also gets
-    /// its standbys and snapshot holders from `data`.
+    /// Completes this record with `data`, which says which members have owned each of the app's volumes. For a
+    /// removed app, `data` also says which members still keep its snapshots.
     pub fn with_data(mut self, data: DataRecord) -> Self {
         for (key, history) in &data.histories {
             if let Some(owner) = history.owner() {
@@ -396,7 +396,8 @@ impl AppRecord {
 /// Kubernetes. A stamp is a hash, so its sort order has no meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Stamp {
-    /// The hash of the writes that decide which tasks must run.
+    /// A hash of the document writes that affect scheduling. Two members with the same hash have seen the same
+    /// such writes.
     pub hash: u64,
     /// The time of the newest of these writes, by the document's hybrid logical clock.
     pub newest_write: u64,

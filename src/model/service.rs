@@ -220,12 +220,12 @@ impl Placement {
         };
         (self.members.is_empty() || self.members.contains(member.name.as_str()))
             && self.constraints.iter().all(is_met)
-            && (!member.role.is_worker() || self.opts_in_to(member))
+            && (!member.role.is_worker() || self.may_run_on_worker(member))
     }
 
     /// Returns whether the Compose file explicitly opts in to `worker`, which already satisfies the constraints. A
     /// constraint on a label is not enough, because the file's author may never have thought of workers.
-    fn opts_in_to(&self, worker: &MemberAttributes) -> bool {
+    fn may_run_on_worker(&self, worker: &MemberAttributes) -> bool {
         use ConstraintSubject::{Id, Name, Role};
 
         let is_explicit = |constraint: &Constraint| {

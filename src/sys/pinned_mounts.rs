@@ -18,8 +18,9 @@ use serde::{Deserialize, Serialize};
 use crate::os;
 use crate::untrusted_files::{locate_below, path_of};
 
-/// The directory with the pins of all members on this host. It is outside their homes, so that deleting a home
-/// never descends into a pinned directory. `uninstall.sh` knows this layout too.
+/// The directory that holds the protective bind mounts (pins) of all members on this host. It is outside raptor's home
+/// directories, so that deleting one of those never descends into a mounted directory.
+/// `uninstall.sh` knows this layout too.
 pub const PINS_DIRECTORY: &str = "/run/raptor-mounts";
 
 /// The subdirectory in which the pins appear once all of them are mounted. Until then the engine fails to start the

@@ -58,7 +58,7 @@ pub(crate) trait CopyJob: Sized + Send {
     }
 
     /// Runs the job in a copier with limited memory, for a local repository that a worker may have forged.
-    async fn run_untrusted(self, host: &dyn Host) -> Result<Self::Output, SnapshotError> {
+    async fn run_with_memory_limit(self, host: &dyn Host) -> Result<Self::Output, SnapshotError> {
         let job = CopierJob::Untrusted(Box::new(Self::VARIANT(self)));
         let output = host.run_copier(job, &mut ()).await?;
         serde_json::from_value(output).map_err(|error| snapshot_unavailable(&error))

@@ -212,7 +212,7 @@ fn report<T: Serialize>(result: &Result<T, &PauseError>) {
 ///
 /// Fails if the request cannot be read, if the list of paused writers cannot be written or removed, or if a container
 /// cannot be thawed.
-pub fn serve_guard() -> io::Result<()> {
+pub fn serve_pause_guard() -> io::Result<()> {
     // The guard must survive a signal to the copier's process group.
     let _ = rustix::process::setsid();
     let (PauseRequest { writers, limit, note }, _) = read_message(&mut io::stdin().lock())?;

@@ -10,7 +10,7 @@ use raptor_agent::bans::logins;
 use raptor_agent::daemon::file_jobs::serve_file_work;
 use raptor_agent::volumes::copier::serve_copier;
 use raptor_agent::volumes::failover::fence::serve_fence;
-use raptor_agent::volumes::guard::serve_guard;
+use raptor_agent::volumes::guard::serve_pause_guard;
 use raptor_api::request::{GetMetrics, ListControllers};
 use raptor_api::{AgentStatus, ApiClient, ClientError, ControllerStatus, MetricFamily, metrics};
 use raptor_client::configuration;
@@ -507,7 +507,7 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CommandError> {
             let result = clone3_fallback::enable().and_then(|()| match command {
                 TaskCommand::Files => serve_file_work(),
                 TaskCommand::Copy => serve_copier(),
-                TaskCommand::Pause => serve_guard(),
+                TaskCommand::Pause => serve_pause_guard(),
                 TaskCommand::Fence { lease, tasks } => serve_fence(lease, tasks),
                 _ => raptor_gateway::serve_helper(),
             });

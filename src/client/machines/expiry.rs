@@ -188,7 +188,8 @@ impl Expiry {
         Ok(())
     }
 
-    /// Removes the machines from this home's records, and the cluster too if it has no other known machine.
+    /// Removes the expired machines from the records in raptor's home directory, and the cluster too if it has no other
+    /// known machine. `is_throwaway` allows deleting the cluster's recovery key as well.
     fn forget_machines(&self, session: &Session, is_throwaway: bool) -> Result<(), CommandError> {
         let home = Home::new(&session.home);
         let mut contexts = read_contexts(session)?;

@@ -363,7 +363,7 @@ async fn send_watched(
             target.http.close_idle();
             None
         }
-        () = backend_guard.member_died() => None,
+        () = backend_guard.wait_for_member_death() => None,
     }
 }
 
@@ -408,7 +408,7 @@ async fn relay_upgraded(
                 let mut backend = TokioIo::new(backend);
                 tokio::select! {
                     _ = copy_bidirectional(&mut client, &mut backend) => {}
-                    () = backend_guard.member_died() => {}
+                    () = backend_guard.wait_for_member_death() => {}
                 }
             }
         }
@@ -569,7 +569,7 @@ pub(crate) struct BackendBody {
     backend_guard: BackendGuard,
     /// A future that resolves when the member that sends the body dies. Nothing else would notice that for half a
     /// minute.
-    member_died: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    member_death: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl BackendBody {
@@ -579,9 +579,12 @@ impl BackendBody {
         backend_guard: BackendGuard,
     ) -> Self {
         let is_remote = backend_guard.target().is_member() && !body.is_end_stream();
-        let member_died =
-            if is_remote { Some(Box::pin(backend_guard.member_died()) as _) } else { None };
-        Self { body, is_complete: false, sender, backend_guard, member_died }
+        let member_death = if is_remote {
+            Some(Box::pin(backend_guard.wait_for_member_death()) as _)
+        } else {
+            None
+        };
+        Self { body, is_complete: false, sender, backend_guard, member_death }
     }
 
     fn poll_frame(
@@ -592,9 +595,9 @@ impl BackendBody {
             self.is_complete |= frame.is_none();
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        let Some(member_died) = &mut self.member_died else { return Poll::Pending };
-        ready!(member_died.as_mut().poll(context));
-        self.member_died = None;
+        let Some(member_death) = &mut self.member_death else { return Poll::Pending };
+        ready!(member_death.as_mut().poll(context));
+        self.member_death = None;
         Poll::Ready(Some(Err("the task's machine has become unreachable".into())))
     }
 }

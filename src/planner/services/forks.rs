@@ -171,7 +171,8 @@ impl Leftover<'_> {
             && generations.all(|generation| generation.epoch > self.generation.epoch)
     }
 
-    /// Returns whether one of `apps` has since moved or recovered its current data into the leftover's volume.
+    /// Returns whether this outdated volume is in use again, because one of `apps` has moved or recovered its data
+    /// back to the same member.
     pub(crate) fn is_current_data_of<'r>(&self, apps: impl Iterator<Item = &'r AppRecord>) -> bool {
         apps.filter_map(|record| record.generation(&self.name)).any(|current| {
             current.owner == self.generation.owner && current.previous_owner.is_some()

@@ -127,7 +127,8 @@ impl PathSelection {
         innermost(&self.taken) > innermost(&self.kept)
     }
 
-    /// Copies the merge state of the restored paths, so that the next merge knows which deployed files they contain.
+    /// For the restored paths, copies the record of which files came from a deploy. The next deploy needs that record
+    /// to tell those files from the files that a service has changed.
     fn transfer_state(&self, from: Applied, to: &mut Applied) {
         self.transfer(from.entries, &mut to.entries);
         self.transfer(from.digests, &mut to.digests);

@@ -74,7 +74,7 @@ impl Repositories {
         let result = if author_role(agent, repository).is_worker() {
             let size = self.size_of(repository).await;
             let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
-            confine(bytes, job.run_untrusted(&*agent.host)).await
+            confine(bytes, job.run_with_memory_limit(&*agent.host)).await
         } else {
             job.run(&*agent.host, &mut ()).await
         };
