@@ -172,14 +172,23 @@ fn is_shown_as(line: &str, shown: &str) -> bool {
     }
 }
 
-/// Returns the words of a line, without those that differ between runs: ids, IPv6 addresses and ages.
+/// Returns the words of a line, without those that differ between runs: ids, IPv6 addresses, task names and ages.
 fn stable_words(line: &str) -> Vec<&str> {
-    line.split_whitespace().filter(|word| !is_id(word) && !is_age(word)).collect()
+    line.split_whitespace()
+        .filter(|word| !is_id(word) && !is_task_name(word) && !is_age(word))
+        .collect()
 }
 
 fn is_id(word: &str) -> bool {
     word.len() >= 8
         && word.chars().all(|character| character.is_ascii_hexdigit() || character == ':')
+}
+
+/// Recognises names such as `hello.web.1.1`. Which replica runs on which member is not predictable.
+fn is_task_name(word: &str) -> bool {
+    word.starts_with(char::is_alphabetic)
+        && word.matches('.').count() == 3
+        && word.ends_with(char::is_numeric)
 }
 
 fn is_age(word: &str) -> bool {
