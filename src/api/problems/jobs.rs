@@ -21,15 +21,20 @@ pub(super) fn job_problem(
     job: &JobReport,
 ) -> Option<Problem> {
     let name = &subject.name;
+    let message = |what: &str| format!("job {name}: {what}");
     let problem = |reason, what: &str, remedy: String| {
-        Problem::new(reason, [subject.clone()], format!("job {name}: {what}"), remedy)
+        Problem::new(reason, [subject.clone()], message(what), remedy)
     };
 
     if job.is_paused {
-        let command = format!("service start {name}");
-        let remedy = format!("run `raptor {command}` to resume the schedule");
-        let paused = problem(Reason::JobPaused, "the schedule is paused", remedy);
-        return Some(paused.offering(&command).warning());
+        let paused = Problem::with_command(
+            Reason::JobPaused,
+            [subject.clone()],
+            message("the schedule is paused"),
+            &format!("service start {name}"),
+            "resumes the schedule",
+        );
+        return Some(paused.warning());
     }
 
     if job.state == Some(JobState::Unknown) {
@@ -65,12 +70,13 @@ pub(super) fn job_problem(
             return Some(problem(Reason::JobFailed, what, end_run_advice(name)));
         }
 
-        let command = format!("logs {name} --previous");
-        let what = "a run has failed, and another run is in progress";
-        let remedy = format!(
-            "run `raptor {command}` to see why; the problem is resolved when a run succeeds"
-        );
-        return Some(problem(Reason::JobFailed, what, remedy).offering(&command));
+        return Some(Problem::with_command(
+            Reason::JobFailed,
+            [subject.clone()],
+            message("a run has failed, and another run is in progress"),
+            &format!("logs {name} --previous"),
+            "shows why; the problem is resolved when a run succeeds",
+        ));
     }
 
     if !job.is_missed {
