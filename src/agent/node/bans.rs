@@ -39,8 +39,7 @@ impl Core {
         Ok(BanView {
             cluster: self.parts.genesis.cluster_id(),
             role: own.role,
-            shares_host: self.parts.file.description.is_local()
-                || bound.ip().to_canonical().is_loopback(),
+            shares_host: self.shares_host(),
             mesh_port: bound.port(),
             own: ProtectedAddresses {
                 name: own.name.clone(),

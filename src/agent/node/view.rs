@@ -88,17 +88,21 @@ impl Core {
         });
     }
 
-    pub(crate) fn publish_gateway_machine(&self) {
+    /// Returns whether this member is only one process among others on its host: it is a `local` member, or its
+    /// agent listens on a loopback address. Such a member must not change the host's network.
+    pub(crate) fn shares_host(&self) -> bool {
         let address = self.parts.socket.local_address();
         let is_on_loopback = address.is_ok_and(|address| address.ip().to_canonical().is_loopback());
-        let shares_host = self.parts.file.description.is_local() || is_on_loopback;
+        self.parts.file.description.is_local() || is_on_loopback
+    }
 
+    pub(crate) fn publish_gateway_machine(&self) {
         let range = self.document_members().ipv4.range;
         let last = range.network | Ipv4Addr::from_bits(u32::MAX >> range.prefix);
         let machine = GatewayNetwork {
             mesh_addresses: self.parts.interface.addresses(),
             mesh_ranges: vec![range.network.into()..=last.into()],
-            may_change_network: !shares_host
+            may_change_network: !self.shares_host()
                 && self.parts.host.has_firewall()
                 && has_cap_net_admin(),
         };
