@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Component, Path};
 
 use serde::{Deserialize, Serialize};
@@ -683,6 +683,13 @@ pub struct PublishedPort {
     /// Whether the task expects a header of the PROXY protocol on `target`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub proxy_protocol: bool,
+}
+
+impl PublishedPort {
+    /// Returns whether the port is published on `::`, which means all IPv6 addresses and no IPv4 address.
+    pub fn is_ipv6_only(&self) -> bool {
+        self.host_ip == Some(Ipv6Addr::UNSPECIFIED.into())
+    }
 }
 
 /// The transport protocol of a [`PublishedPort`].

@@ -400,8 +400,8 @@ impl Publisher<'_> {
                 hashing.replicas.retain(|replica| replica.node == self.me);
             }
         }
-        let is_ipv6_only = port.host_ip == Some(Ipv6Addr::UNSPECIFIED.into());
-        route.access = Access { scope, mesh: self.network.mesh.clone(), is_ipv6_only };
+        route.access =
+            Access { scope, mesh: self.network.mesh.clone(), is_ipv6_only: port.is_ipv6_only() };
 
         Some(Listener {
             name: ListenerKey::Published { app: &self.app.name, service, port }.to_string(),
@@ -505,21 +505,24 @@ pub(crate) fn public_url(
     // A router may forward ports 80 and 443 to different ports of this machine.
     let usual = port.http.as_ref().and_then(default_port);
     let number = port.published.or(usual).unwrap_or_else(|| address.port());
-    let is_ipv6_only = port.host_ip == Some(Ipv6Addr::UNSPECIFIED.into());
-    let is_everywhere =
-        port.limits.members.is_empty() && !port.limits.is_host_mode && !has_failed && !is_ipv6_only;
+    let is_everywhere = port.limits.members.is_empty()
+        && !port.limits.is_host_mode
+        && !has_failed
+        && !port.is_ipv6_only();
 
     let mut own = None;
     if address.ip().is_unspecified() && !is_everywhere {
         let prefers_public = port.limits.scope != Some(Scope::Private);
         let candidates =
-            member.addresses.iter().copied().filter(|ip| ip.is_ipv6() || !is_ipv6_only);
+            member.addresses.iter().copied().filter(|ip| ip.is_ipv6() || !port.is_ipv6_only());
         own = candidates.min_by_key(|ip| (ip.is_ipv6(), is_public(*ip) != prefers_public));
     }
     let host = match (&port.http, own.unwrap_or(address.ip())) {
         (Some(http), _) if !http.host.is_empty() => http.host.clone(),
         _ if port.limits.scope == Some(Scope::Mesh) => format!("{}.{DOMAIN}", member.name),
-        (_, ip) if ip.is_unspecified() && is_ipv6_only => format!("{}.{DOMAIN}", member.name),
+        (_, ip) if ip.is_unspecified() && port.is_ipv6_only() => {
+            format!("{}.{DOMAIN}", member.name)
+        }
         // The client that displays this placeholder knows an address of this machine.
         (_, ip) if ip.is_unspecified() => ANY_ADDRESS.to_owned(),
         (_, IpAddr::V6(ip)) => format!("[{ip}]"),
