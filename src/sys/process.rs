@@ -14,7 +14,10 @@ use std::{fs, io, thread};
 
 use procfs_core::FromRead as _;
 use procfs_core::process::{FDTarget, Stat};
-use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use rustix::io::Errno;
+use rustix::process::{
+    Pid, Signal, kill_process_group, test_kill_process, test_kill_process_group,
+};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
@@ -139,6 +142,11 @@ pub(crate) fn families_among(all: &[Stat], groups: &[i32]) -> BTreeSet<i32> {
 /// process leaves the kernel.
 pub fn is_stopped(pid: i32) -> bool {
     stat(pid).is_none_or(|process| matches!(process.state, 'T' | 't' | 'Z' | 'X' | 'x'))
+}
+
+/// Returns whether the kernel confirms that there is no process `pid`. Returns `false` for the PID 0.
+pub fn is_gone(pid: i32) -> bool {
+    Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
 /// Returns whether any running process has `argument` on its command line.

@@ -532,10 +532,7 @@ fn remove_stale_sockets(directory: &Path) {
     for entry in entries.flatten() {
         let name = entry.file_name();
         let owner = name.to_str().and_then(|name| name.split_once('-')?.0.parse::<i32>().ok());
-        let gone = owner.and_then(rustix::process::Pid::from_raw).is_some_and(|owner| {
-            rustix::process::test_kill_process(owner) == Err(rustix::io::Errno::SRCH)
-        });
-        if gone {
+        if owner.is_some_and(raptor_sys::process::is_gone) {
             let _ = fs::remove_file(entry.path());
         }
     }

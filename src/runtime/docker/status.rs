@@ -9,8 +9,7 @@ use raptor_model::gateway::EVERY_PORT;
 use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
-use rustix::io::Errno;
-use rustix::process::{Pid, test_kill_process};
+use raptor_sys::process;
 use serde::{Deserialize, Deserializer};
 
 use crate::docker::time::parse_time;
@@ -176,8 +175,7 @@ impl Container {
     /// Returns whether the container's main process still exists. The kernel knows of an exit before the engine
     /// does.
     pub(super) fn has_process(&self) -> bool {
-        let pid = i32::try_from(self.state.pid).ok().and_then(Pid::from_raw);
-        pid.is_none_or(|pid| test_kill_process(pid) != Err(Errno::SRCH))
+        !i32::try_from(self.state.pid).is_ok_and(process::is_gone)
     }
 
     pub(super) fn readiness(&self) -> Readiness {
