@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use raptor_sys::files::sha256;
 use raptor_sys::task::spawn_blocking;
-use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
+use crate::config::artefact_directory::digest_of;
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{self, CommandOutput, FileContent, Input, Upload, Uploaded};
 use crate::ssh::session::{MarkedOutput, stream_error};
@@ -44,10 +44,6 @@ struct OpenedSource {
     length: u64,
     /// The SHA-256 in hexadecimal.
     sha256: String,
-}
-
-fn sha256_of_bytes(bytes: &[u8]) -> String {
-    data_encoding::HEXLOWER.encode(&Sha256::digest(bytes))
 }
 
 pub(crate) fn sha256_of_file(path: &Path) -> io::Result<String> {
@@ -185,7 +181,7 @@ fn report_progress(upload: &Upload, sent: u64) {
 async fn open(source: &FileContent, known: Option<String>) -> Result<OpenedSource, SshCause> {
     match source {
         FileContent::Bytes(bytes) => {
-            let sha256 = known.unwrap_or_else(|| sha256_of_bytes(bytes));
+            let sha256 = known.unwrap_or_else(|| digest_of(bytes));
             Ok(OpenedSource {
                 content: UploadSource::Memory(bytes.clone()),
                 length: bytes.len() as u64,

@@ -119,10 +119,7 @@ impl Sandbox {
             let run = self.raptor(["members", "-o", "json"]).run();
             let members: Vec<Value> =
                 serde_json::from_str(&run.stdout).map_err(|_| format!("{run:?}"))?;
-            // The status may arrive a moment before the addresses.
-            let is_known =
-                |member: &&Value| member["status"] == "alive" && member["endpoints"][0].is_string();
-            let known = members.iter().filter(is_known).count();
+            let known = count_alive_with_address(&members);
             if known == count && members.len() == count {
                 Ok(members)
             } else {
@@ -223,9 +220,7 @@ impl Sandbox {
         wait_until(CONVERGENCE_LIMIT, &format!("{count} alive by the word of {name}"), || {
             let run = self.raptor_at(name, ["members", "-o", "json"]).run();
             let members: Vec<Value> = serde_json::from_str(&run.stdout).unwrap_or_default();
-            let is_known =
-                |member: &&Value| member["status"] == "alive" && member["endpoints"][0].is_string();
-            let known = members.iter().filter(is_known).count();
+            let known = count_alive_with_address(&members);
             if known == count { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
@@ -295,4 +290,11 @@ fn sandbox_kills_detached_processes() {
     });
     drop(sandbox);
     assert!(!found.is_running(), "{found} outlived its sandbox");
+}
+
+/// Counts the members that are alive and have a known address. The status may arrive a moment before the addresses.
+fn count_alive_with_address(members: &[Value]) -> usize {
+    let is_known =
+        |member: &&Value| member["status"] == "alive" && member["endpoints"][0].is_string();
+    members.iter().filter(is_known).count()
 }
