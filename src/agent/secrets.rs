@@ -335,13 +335,13 @@ const SCRIPT: &str = r#"
 set -eu
 umask 077
 home=
-while IFS=: read -r name _ _ _ _ folder _; do
-  if [ "$name" = "$1" ]; then home=$folder; break; fi
+while IFS=: read -r name _ _ _ _ directory _; do
+  if [ "$name" = "$1" ]; then home=$directory; break; fi
 done </etc/passwd
-[ -n "$home" ] && [ -d "$home" ] || { echo "$1 has no home folder"; exit 1; }
+[ -n "$home" ] && [ -d "$home" ] || { echo "$1 has no home directory"; exit 1; }
 owner=$(stat -c %u:%g "$home")
-folder=$home/.ssh file=$home/.ssh/authorized_keys mark=${2##* }
-[ -d "$folder" ] || { mkdir "$folder"; chown "$owner" "$folder"; }
+directory=$home/.ssh file=$home/.ssh/authorized_keys mark=${2##* }
+[ -d "$directory" ] || { mkdir "$directory"; chown "$owner" "$directory"; }
 revoked=${3:-"no key is revoked"}
 if [ -f "$file" ] && grep -qxF -e "$2" "$file" && [ "$(grep -c -e " $mark\$" "$file")" = 1 ] &&
   ! grep -qF -e "$revoked" "$file"; then

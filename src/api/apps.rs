@@ -770,13 +770,13 @@ pub enum VolumeDriver {
     /// The Docker engine, which manages the volumes of containers.
     Docker,
     /// raptor itself, which keeps the volume of a process task in a plain directory.
-    Folder,
+    Directory,
 }
 
 impl VolumeDriver {
     /// Returns the driver that manages `volume`.
     pub fn of(volume: &AppVolume) -> Self {
-        if volume.is_docker_volume { Self::Docker } else { Self::Folder }
+        if volume.is_docker_volume { Self::Docker } else { Self::Directory }
     }
 }
 

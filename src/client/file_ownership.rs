@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn chown_hint_names_the_first_folder_not_owned_by_the_user() {
+    fn chown_hint_names_the_first_directory_not_owned_by_the_user() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("contexts.json");
         let inner = directory.path().join("state/raptor");
@@ -152,7 +152,7 @@ mod tests {
         let system = directory.path().join("system");
         fs::create_dir(&ann).unwrap();
         fs::write(&system, "").unwrap();
-        assert!(HomeOwner::of(&ann).is_none(), "root's own folder");
+        assert!(HomeOwner::of(&ann).is_none(), "root's own directory");
         chown(&ann, Some(1234), Some(1234)).unwrap();
 
         let home = ann.join("state/raptor");

@@ -107,7 +107,7 @@ pub(crate) fn undeleted_volumes(
     let mut volumes = Vec::new();
     for deletion in pending_deletions(apps, app) {
         let driver =
-            if deletion.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
+            if deletion.is_container { VolumeDriver::Docker } else { VolumeDriver::Directory };
         let member = members.iter().find(|member| member.id == deletion.node);
         let node = member.map(|member| member.name.clone());
 

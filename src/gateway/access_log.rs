@@ -165,7 +165,7 @@ impl AccessLog {
             let log = Arc::clone(&self);
             let _ = spawn_blocking(move || {
                 if let Err(error) = log.write(batch) {
-                    tracing::warn!(folder = %log.directory.display(), %error, "the access log is dropping lines");
+                    tracing::warn!(directory = %log.directory.display(), %error, "the access log is dropping lines");
                 }
             })
             .await;
@@ -184,7 +184,7 @@ impl AccessLog {
 
         let directory = self.directory.ancestors().nth(2).unwrap_or(&self.directory).to_owned();
         let name = self.directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Step::AppendAccessLog { folder: directory, name, lines }.run_blocking().map(drop)
+        Step::AppendAccessLog { directory, name, lines }.run_blocking().map(drop)
     }
 }
 

@@ -35,7 +35,7 @@ use crate::{access_log, container_dns, container_network, listener, peer};
 const GATEWAY_UID: u32 = 65_529;
 
 /// The environment variable that tells the helper the gateway's directory.
-const DIRECTORY_VARIABLE: &str = "RAPTOR_GATEWAY_FOLDER";
+const DIRECTORY_VARIABLE: &str = "RAPTOR_GATEWAY_DIRECTORY";
 
 /// The socket that is connected to the helper's standard input. Unset if there is no helper.
 static HELPER: OnceLock<UnixStream> = OnceLock::new();
@@ -44,7 +44,7 @@ static HELPER: OnceLock<UnixStream> = OnceLock::new();
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Step {
     /// Checks whether the directory exists. The response's text is empty if it does not.
-    FindFolder(PathBuf),
+    FindDirectory(PathBuf),
     /// Writes this JSON text to the table file in the directory.
     WriteTable(PathBuf, String),
     /// Deletes the control socket in the directory.
@@ -52,7 +52,7 @@ pub(crate) enum Step {
     /// Truncates the gateway's log, and deletes old access logs.
     LimitLogs(PathBuf),
     AppendAccessLog {
-        folder: PathBuf,
+        directory: PathBuf,
         name: String,
         lines: String,
     },
@@ -134,11 +134,11 @@ impl Step {
         let is_named =
             |path: &Path, name: &str| path.file_name().is_some_and(|actual| actual == name);
         match self {
-            Self::FindFolder(directory)
+            Self::FindDirectory(directory)
             | Self::WriteTable(directory, _)
             | Self::RemoveSocket(directory)
             | Self::LimitLogs(directory) => directory == own,
-            Self::AppendAccessLog { folder: directory, name, .. } => {
+            Self::AppendAccessLog { directory, name, .. } => {
                 directory == own && is_named(Path::new(name), name)
             }
             Self::JoinNetwork(network)
@@ -164,7 +164,7 @@ impl Step {
             sockets: Vec::new(),
         };
         match self {
-            Self::FindFolder(directory) => {
+            Self::FindDirectory(directory) => {
                 let found = if directory.exists() { Some("found".to_owned()) } else { None };
                 return Ok(text(found));
             }
@@ -174,7 +174,7 @@ impl Step {
             }
             Self::RemoveSocket(directory) => fs::remove_file(directory.join(SOCKET_NAME))?,
             Self::LimitLogs(directory) => access_log::limit_logs(&directory),
-            Self::AppendAccessLog { folder: directory, name, lines } => {
+            Self::AppendAccessLog { directory, name, lines } => {
                 access_log::append(&directory, &name, &lines)?;
             }
             Self::JoinNetwork(network) => {
@@ -243,7 +243,7 @@ pub(crate) fn give_up_root(directory: &Path) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// Fails if `RAPTOR_GATEWAY_FOLDER` is not set, or if standard input is not a socket on which requests can be
+/// Fails if `RAPTOR_GATEWAY_DIRECTORY` is not set, or if standard input is not a socket on which requests can be
 /// received.
 pub fn serve_helper() -> io::Result<()> {
     let directory = std::env::var_os(DIRECTORY_VARIABLE).ok_or(io::ErrorKind::InvalidInput)?;
@@ -295,7 +295,7 @@ mod tests {
             Step::OpenStream { agent: directory.join(name), node: key(1).node_id() }
         };
         let log = |name: &str| Step::AppendAccessLog {
-            folder: own.clone(),
+            directory: own.clone(),
             name: name.to_owned(),
             lines: String::new(),
         };

@@ -128,7 +128,7 @@ pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result
         gateway.follow(predecessor).await;
     }
     drop(start_lock);
-    tracing::info!(folder = %directory.display(), "the gateway is running");
+    tracing::info!(directory = %directory.display(), "the gateway is running");
 
     let has_successor = tokio::select! {
         has_successor = wait_until_unneeded(&gateway, directory) => has_successor,
@@ -165,7 +165,7 @@ async fn wait_until_unneeded(gateway: &Gateway, directory: &Path) -> bool {
             continue;
         }
 
-        match Step::FindFolder(directory.to_owned()).run().await {
+        match Step::FindDirectory(directory.to_owned()).run().await {
             // raptor was uninstalled from this host.
             Ok(found) if found.text.is_empty() => return false,
             Err(error) if error.kind() == ErrorKind::BrokenPipe => return true,

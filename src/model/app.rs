@@ -484,7 +484,7 @@ pub struct Takeover {
     /// The name of the Compose project.
     pub project: String,
     /// The project directory on that member. The directory still belongs to the user.
-    pub folder: String,
+    pub directory: String,
 }
 
 /// The apps by name. Successive states of the document share the records that have not changed.

@@ -69,7 +69,7 @@ pub struct Entry {
 #[serde(rename_all = "snake_case")]
 pub enum Content {
     /// A directory.
-    Folder,
+    Directory,
     /// A symbolic link with this target.
     Link(String),
     /// A regular file.
@@ -89,7 +89,7 @@ impl Entry {
 
     /// Returns whether the entry is a directory.
     pub fn is_directory(&self) -> bool {
-        self.content == Content::Folder
+        self.content == Content::Directory
     }
 
     /// Returns the SHA-256 and the size of a regular file, or `None` for a directory or a link.
@@ -263,10 +263,10 @@ mod tests {
     }
 
     #[test]
-    fn manifest_that_leads_out_of_its_folder_is_refused() {
+    fn manifest_that_leads_out_of_its_directory_is_refused() {
         let parse = |path: &str| {
             let link = ("files/link", Content::Link("/etc".to_owned()));
-            let written = tree(&[link, (path, Content::Folder)]);
+            let written = tree(&[link, (path, Content::Directory)]);
             Manifest::parse(
                 &serde_json::to_vec(&Manifest { written, ..Manifest::default() }).unwrap(),
             )
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn digest_counts_only_its_subtree_and_no_times() {
-        let mut entries = tree(&["a", "a.b", "a/b", "ab"].map(|path| (path, Content::Folder)));
+        let mut entries = tree(&["a", "a.b", "a/b", "ab"].map(|path| (path, Content::Directory)));
         let paths: Vec<&str> = subtree(&entries, "a").map(|(path, _)| path.as_str()).collect();
         assert_eq!(paths, ["a", "a/b"]);
         let before = subtree_digest(&entries, "a");
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_above_the_project_folder_have_folders_of_their_own() {
+    fn paths_above_the_project_directory_have_directories_of_their_own() {
         let locations = [".", "./a/b", "..", "../../a"].map(location);
         assert_eq!(locations, ["files", "files/a/b", "parent1", "parent2/a"]);
         assert!(!is_plain(&location("./a/../../b")));

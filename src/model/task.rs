@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_could_leave_a_folder_is_no_task_id() {
+    fn text_that_could_leave_a_directory_is_no_task_id() {
         let long = format!("{}.web.1.1", "a".repeat(101));
         for text in
             ["", "a.b.1", "../x.b.1.1", "a.../b.1.1", "a.b.01.1", "a.b.1.+1", "a b.c.1.1", &long]

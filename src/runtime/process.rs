@@ -176,7 +176,7 @@ impl Shared {
                 continue;
             } else if let Err(error) = self.start_supervisor(directory).await {
                 let directory = directory.path().display();
-                tracing::warn!(%error, folder = %directory, "cannot supervise a task; trying again");
+                tracing::warn!(%error, directory = %directory, "cannot supervise a task; trying again");
             }
             if directory.state().is_final() {
                 return;
@@ -350,7 +350,7 @@ impl TaskRuntime for ProcessRuntime {
         let directory = self.directory(id);
         spawn(async move {
             if let Err(error) = send_lines(&directory, query, &sender).await {
-                tracing::debug!(%error, folder = %directory.path().display(), "cannot read a log");
+                tracing::debug!(%error, directory = %directory.path().display(), "cannot read a log");
             }
         });
         receiver

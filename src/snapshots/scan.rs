@@ -187,12 +187,12 @@ impl Directory {
 impl ScannedVolume {
     /// Lists all files of a volume. They all start as [`State::Changed`].
     pub(crate) fn open(source: &SourceVolume, scratch: &Path) -> Result<Self, SnapshotError> {
-        let root = VolumeRoot::new(&source.folder)?;
+        let root = VolumeRoot::new(&source.directory)?;
         let mut volume = Self {
             name: source.name.clone(),
             trusts_times: times_mapped_writes(&root.handle),
             root,
-            shadow: ShadowLocations::new(scratch, &source.name, &source.folder).open()?,
+            shadow: ShadowLocations::new(scratch, &source.name, &source.directory).open()?,
             tree: Directory {
                 entries: vec![Entry::new(source.name.as_ref())],
                 ..Directory::default()

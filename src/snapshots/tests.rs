@@ -122,7 +122,7 @@ impl Fixture {
         SnapshotRequest {
             sources: vec![SourceVolume {
                 name: "db".into(),
-                folder: self.volume.clone(),
+                directory: self.volume.clone(),
                 size_max: None,
             }],
             scratch: self.root.path().join("scratch"),
@@ -414,12 +414,12 @@ fn volume_that_is_deleted_meanwhile_gets_no_empty_snapshot() {
 }
 
 #[test]
-fn folder_that_has_become_a_link_is_not_followed() {
+fn directory_that_has_become_a_link_is_not_followed() {
     let fixture = Fixture::new();
-    symlink("/etc", fixture.volume.join("folder")).unwrap();
+    symlink("/etc", fixture.volume.join("directory")).unwrap();
     let request = fixture.request();
     let volume = ScannedVolume::open(&request.sources[0], &request.scratch).unwrap();
-    assert!(volume.root.open(Path::new("db/folder/passwd")).is_err());
+    assert!(volume.root.open(Path::new("db/directory/passwd")).is_err());
     assert_eq!(volume.count(|_| true), 2);
 }
 
@@ -503,7 +503,7 @@ impl ReadSource for Forged {
 }
 
 #[test]
-fn forged_snapshot_writes_nothing_outside_its_folder() {
+fn forged_snapshot_writes_nothing_outside_its_directory() {
     let fixture = Fixture::new();
     let node = |name: &str, kind| Node::new_node(name.as_ref(), kind, Metadata::default());
     let link = ("up", node("up", NodeType::from_link(Path::new(".."))));

@@ -39,7 +39,7 @@ pub struct SourceVolume {
     /// The volume's name, which becomes its top-level directory in the snapshot.
     pub name: String,
     /// The local directory that holds the volume's data.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The size in bytes, not counting holes, above which the volume is left out. `None` means no limit.
     pub size_max: Option<u64>,
 }
@@ -110,7 +110,7 @@ pub fn take_snapshot(
     let taken = take_what_can_be_copied(repository, request, writers);
 
     for source in &request.sources {
-        ShadowLocations::new(&request.scratch, &source.name, &source.folder)
+        ShadowLocations::new(&request.scratch, &source.name, &source.directory)
             .remove_older(SHADOW_TIME);
     }
     remove_older(&request.scratch.join("cache"), CACHE_TIME);
@@ -143,7 +143,7 @@ fn take_what_can_be_copied(
 
         let source = sources.remove(index);
         if matches!(error, SnapshotError::NoRoom(_)) {
-            ShadowLocations::new(&request.scratch, &source.name, &source.folder)
+            ShadowLocations::new(&request.scratch, &source.name, &source.directory)
                 .remove_older(Duration::ZERO);
         }
         let reason = match error {

@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn created_files_and_folders_are_accessible_only_to_their_owner() {
+    fn created_files_and_directories_are_accessible_only_to_their_owner() {
         let directory = tempfile::tempdir().unwrap();
         let inner = directory.path().join("a/b");
         create_directory(&inner).unwrap();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_root_writes_get_the_owner_of_their_folder() {
+    fn files_that_root_writes_get_the_owner_of_their_directory() {
         let directory = tempfile::tempdir().unwrap();
         let owner = |path: &Path| fs::metadata(path).unwrap().uid();
         let own = owner(directory.path());

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folder_is_in_memory_and_comes_back_empty_after_a_boot() {
+    fn directory_is_in_memory_and_comes_back_empty_after_a_boot() {
         let home = tempfile::tempdir().unwrap();
         let link = home.path().join("memory");
         for _ in 0..2 {

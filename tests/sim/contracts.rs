@@ -200,7 +200,7 @@ async fn check_copier(
         let request = SnapshotRequest {
             sources: vec![SourceVolume {
                 name: "data".to_owned(),
-                folder: path("volume"),
+                directory: path("volume"),
                 size_max: None,
             }],
             consistency: Consistency::Stopped,
@@ -219,13 +219,13 @@ async fn check_copier(
             base: None,
             snapshot: id.to_owned(),
             volume: "data".to_owned(),
-            folder: path("restored"),
+            directory: path("restored"),
             privileges: Privileges::Keep,
         }))
         .await
     };
 
-    run(CopierJob::Create(CreateJob { password: password(), folder: path("store") }))
+    run(CopierJob::Create(CreateJob { password: password(), directory: path("store") }))
         .await
         .unwrap();
     fs::write(path("volume").join(DATA_FILE), "1").unwrap();
@@ -242,7 +242,7 @@ async fn check_copier(
     let kept = [first.id.clone()].into();
     run(CopierJob::Prune(PruneJob {
         password: password(),
-        folder: path("store"),
+        directory: path("store"),
         kept,
         has_room: true,
     }))

@@ -53,14 +53,14 @@ pub struct UnpackJob {
     pub password: String,
     /// The directory for the repository's cache, which is locked during the job.
     pub scratch: PathBuf,
-    /// The id of the snapshot that `folder` already contains, if any.
+    /// The id of the snapshot that `directory` already contains, if any.
     pub base: Option<String>,
     /// The id of the snapshot to unpack.
     pub snapshot: String,
     /// The name of the volume within the snapshot.
     pub volume: String,
     /// The directory into which the volume is unpacked.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// Whether the unpacked files keep their privileges. They are dropped for an untrusted snapshot.
     pub privileges: Privileges,
 }
@@ -78,7 +78,7 @@ pub struct CreateJob {
     /// The password with which the new repository is encrypted.
     pub password: String,
     /// The directory in which the repository is created.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
 }
 
 /// Copies the `kept` snapshots to a repository with a new key.
@@ -87,13 +87,13 @@ pub struct RekeyJob {
     /// The password of the existing repository.
     pub password: String,
     /// The directory of the existing repository.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The ids of the snapshots to copy.
     pub kept: BTreeSet<String>,
     /// The password with which the new repository is encrypted.
     pub new_password: String,
     /// The directory of the new repository.
-    pub new_folder: PathBuf,
+    pub new_directory: PathBuf,
 }
 
 /// Removes everything from a repository that the `kept` snapshots do not need.
@@ -102,7 +102,7 @@ pub struct PruneJob {
     /// The password with which the repository is encrypted.
     pub password: String,
     /// The directory of the repository.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The ids of the snapshots to keep.
     pub kept: BTreeSet<String>,
     /// Whether the disk has enough free space to repack a large part of the repository.
@@ -115,7 +115,7 @@ pub struct CheckJob {
     /// The password with which the repository is encrypted.
     pub password: String,
     /// The directory of the repository.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The ids of the snapshots to check.
     pub kept: BTreeSet<String>,
 }

@@ -193,7 +193,7 @@ impl DataGuard {
         spec: &TaskSpec,
     ) -> Result<(), DataError> {
         for (driver, _, name) in volumes(spec) {
-            if driver == VolumeDriver::Folder {
+            if driver == VolumeDriver::Directory {
                 // The process runtime would create the directory only when it starts the process.
                 create_directory(&self.volumes.join(&name))?;
             }
@@ -215,7 +215,7 @@ impl DataGuard {
     pub(crate) fn key(&self, driver: VolumeDriver, name: &str) -> String {
         match driver {
             VolumeDriver::Docker => name.to_owned(),
-            VolumeDriver::Folder => self.volumes.join(name).display().to_string(),
+            VolumeDriver::Directory => self.volumes.join(name).display().to_string(),
         }
     }
 
@@ -319,7 +319,7 @@ impl DataGuard {
         driver: VolumeDriver,
         name: &str,
     ) -> Result<Option<String>, DataError> {
-        if driver == VolumeDriver::Folder {
+        if driver == VolumeDriver::Directory {
             let directory = self.volumes.join(name);
             if !exists(&directory).await {
                 return Ok(None);
@@ -333,8 +333,8 @@ impl DataGuard {
 
 fn other_driver(driver: VolumeDriver) -> VolumeDriver {
     match driver {
-        VolumeDriver::Docker => VolumeDriver::Folder,
-        VolumeDriver::Folder => VolumeDriver::Docker,
+        VolumeDriver::Docker => VolumeDriver::Directory,
+        VolumeDriver::Directory => VolumeDriver::Docker,
     }
 }
 
@@ -362,12 +362,12 @@ pub(crate) fn docker_volume_identity(labels: &Labels) -> String {
 /// volume that holds the project directory is empty.
 pub(crate) fn volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
     let is_process = spec.service.runtime == Runtime::Process;
-    let driver = if is_process { VolumeDriver::Folder } else { VolumeDriver::Docker };
+    let driver = if is_process { VolumeDriver::Directory } else { VolumeDriver::Docker };
 
     let mut volumes = Vec::new();
     for mount in &spec.service.mounts {
         if let MountSource::Project { is_written: true, .. } = mount.source {
-            volumes.push((VolumeDriver::Folder, String::new(), project_volume(spec.id.app())));
+            volumes.push((VolumeDriver::Directory, String::new(), project_volume(spec.id.app())));
         } else if let Some(key) = mount.volume() {
             let declared_name = spec.volumes.get(key).and_then(|declared| declared.name.clone());
             let name = declared_name.unwrap_or_else(|| format!("{}_{key}", spec.id.app()));
@@ -515,12 +515,12 @@ mod tests {
         let is_replaced =
             |driver| guard.is_replaced(driver, "shop_db", &directory_identity(&volume));
         start(&guard, &record, &source, "").await.unwrap();
-        assert!(!is_replaced(VolumeDriver::Folder));
+        assert!(!is_replaced(VolumeDriver::Directory));
         assert!(is_replaced(VolumeDriver::Docker));
 
         fs::rename(&volume, home.path().join("old")).unwrap();
         fs::create_dir(&volume).unwrap();
-        assert!(is_replaced(VolumeDriver::Folder));
+        assert!(is_replaced(VolumeDriver::Directory));
         let error = start(&guard, &record, &source, "").await.unwrap_err();
         assert!(error.contains("was replaced"), "{error}");
 

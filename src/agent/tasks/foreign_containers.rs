@@ -114,7 +114,7 @@ impl ForeignContainer {
 
     /// Returns whether this container runs a service of the Compose project that `takeover` replaces.
     pub(crate) fn is_of(&self, takeover: &Takeover) -> bool {
-        self.is_service && self.project == takeover.project && self.directory == takeover.folder
+        self.is_service && self.project == takeover.project && self.directory == takeover.directory
     }
 }
 

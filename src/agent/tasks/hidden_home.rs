@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn home_is_covered_below_each_mount_of_a_folder_above_it() {
+    fn home_is_covered_below_each_mount_of_a_directory_above_it() {
         let root = tempfile::tempdir().unwrap();
         let real = root.path().join("real");
         let link = root.path().join("link");

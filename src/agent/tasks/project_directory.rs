@@ -386,7 +386,7 @@ impl ProjectDirectories {
         let app_path = directory.path();
         let mut found = fs::read_dir(&app_path).into_iter().flatten().flatten();
         let has_unused = found.any(|copy| !is_kept(&copy, &kept));
-        RemoveCopies { folder: app_path, kept }.run_with_rights(has_unused).await
+        RemoveCopies { directory: app_path, kept }.run_with_rights(has_unused).await
     }
 }
 
@@ -632,7 +632,7 @@ impl FileJob for ApplyProject {
 /// Removes the copies of project files that are not in `kept`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RemoveCopies {
-    folder: PathBuf,
+    directory: PathBuf,
     kept: BTreeSet<String>,
 }
 
@@ -642,7 +642,7 @@ impl FileJob for RemoveCopies {
     type Output = ();
 
     fn perform(self) -> anyhow::Result<Self::Output> {
-        Ok(remove_copies(&self.folder, &self.kept)?)
+        Ok(remove_copies(&self.directory, &self.kept)?)
     }
 }
 

@@ -175,7 +175,7 @@ impl<'m> Merge<'m> {
             return Ok(());
         }
         match &new.content {
-            Content::Folder => fs::create_dir(staged)?,
+            Content::Directory => fs::create_dir(staged)?,
             Content::Link(target) => symlink(target, staged)?,
             Content::File { sha256, size } => {
                 let missing = || io::Error::other("its content is not on this member");
@@ -332,7 +332,7 @@ fn decide(old: Option<&Entry>, new: &Entry, found: Option<&EntryHandle>) -> io::
     let is_as_applied = match found {
         Some(found) if found.has_content(&new.content)? => return Ok(Step::Keep),
         // A directory that no deploy has created was created for a mount. It is replaced only if it is empty.
-        Some(found) => found.has_content(old.map_or(&Content::Folder, |old| &old.content))?,
+        Some(found) => found.has_content(old.map_or(&Content::Directory, |old| &old.content))?,
         // A crash may have happened between the two steps in which a directory and a file replace each other.
         None => old.is_none_or(|old| old.is_directory() != new.is_directory()),
     };
@@ -391,7 +391,7 @@ impl EntryHandle {
 
     fn is_kind_of(&self, content: &Content) -> bool {
         match content {
-            Content::Folder => self.metadata.is_dir(),
+            Content::Directory => self.metadata.is_dir(),
             Content::Link(_) => self.metadata.is_symlink(),
             Content::File { .. } => self.metadata.is_file(),
         }
@@ -400,7 +400,7 @@ impl EntryHandle {
     fn has_content(&self, content: &Content) -> io::Result<bool> {
         Ok(self.is_kind_of(content)
             && match content {
-                Content::Folder => true,
+                Content::Directory => true,
                 Content::Link(target) => {
                     readlinkat(&self.file, "", Vec::new())?.as_bytes() == target.as_bytes()
                 }

@@ -338,7 +338,7 @@ async fn protect_directory(directory: PathBuf, service: &ServiceSpec) -> Result<
         mount.mode > 0o777 || owners.into_iter().flatten().any(|id| id != 0)
     });
     let service = Box::new(service.clone());
-    Ok(GiveSecrets { folder: directory, service }.run_with_rights(needs_rights).await?)
+    Ok(GiveSecrets { directory, service }.run_with_rights(needs_rights).await?)
 }
 
 fn set_secret_permissions(directory: &Path, service: &ServiceSpec) -> Result<(), FileError> {
@@ -383,7 +383,7 @@ fn ensure_plain(path: &Path) -> io::Result<()> {
 /// Sets the owners and modes of a task's secret files, as its service specifies them.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GiveSecrets {
-    folder: PathBuf,
+    directory: PathBuf,
     service: Box<ServiceSpec>,
 }
 
@@ -392,6 +392,6 @@ impl FileJob for GiveSecrets {
     type Output = ();
 
     fn perform(self) -> anyhow::Result<Self::Output> {
-        Ok(set_secret_permissions(&self.folder, &self.service)?)
+        Ok(set_secret_permissions(&self.directory, &self.service)?)
     }
 }

@@ -18,7 +18,7 @@ use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 /// The directory that holds a member's releases of raptor, and selects the current release.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Library {
-    folder: PathBuf,
+    directory: PathBuf,
     /// Whether this is the system-wide directory that `raptor slave` created, from which the init system starts
     /// the agent.
     pub(crate) is_installed: bool,
@@ -37,25 +37,25 @@ impl Library {
         match installed
             .filter(|directory| fs::canonicalize(directory).is_ok_and(|real| own.starts_with(real)))
         {
-            Some(directory) => Self { folder: directory, is_installed: true },
-            None => Self { folder: home.agent_directory().join("program"), is_installed: false },
+            Some(directory) => Self { directory, is_installed: true },
+            None => Self { directory: home.agent_directory().join("program"), is_installed: false },
         }
     }
 
     /// Returns the real path of the selected binary, or `None` if no release is selected.
     pub(crate) fn current(&self) -> Option<PathBuf> {
-        fs::canonicalize(self.folder.join("current/raptor")).ok()
+        fs::canonicalize(self.directory.join("current/raptor")).ok()
     }
 
     pub(crate) fn binary_path(&self, release: &str) -> PathBuf {
-        self.folder.join("releases").join(release).join("raptor")
+        self.directory.join("releases").join(release).join("raptor")
     }
 
     /// Copies `file` into the library as `release`, and verifies its SHA-256 in case the disk has damaged it.
     ///
     /// All releases except the current and the running one are deleted first, to save space on a small disk.
     pub(crate) fn add(&self, release: &str, file: &Path, sha256: &str) -> Result<(), FileError> {
-        let releases = self.folder.join("releases");
+        let releases = self.directory.join("releases");
         let current = self.current();
         for old in fs::read_dir(&releases).into_iter().flatten().flatten().map(|entry| entry.path())
         {
@@ -73,7 +73,7 @@ impl Library {
         let copy = || {
             fs::create_dir_all(&directory)?;
             // The agent's umask would keep other users from running the `raptor` command.
-            for path in [&self.folder, &releases, &directory] {
+            for path in [&self.directory, &releases, &directory] {
                 fs::set_permissions(path, Permissions::from_mode(0o755))?;
                 give_to_owner(path);
             }
@@ -96,14 +96,14 @@ impl Library {
 
     /// Atomically points the symlink `current` to `release`.
     pub(crate) fn select(&self, release: &str) -> Result<(), FileError> {
-        let link = self.folder.join("current");
-        let staging = self.folder.join("current.new");
+        let link = self.directory.join("current");
+        let staging = self.directory.join("current.new");
         let _ = fs::remove_file(&staging);
         let replaced = fs::metadata(self.binary_path(release))
             .and_then(|_| symlink(Path::new("releases").join(release), &staging))
             .and_then(|()| fs::rename(&staging, &link));
         replaced.map_err(FileError::new("replace", &link))?;
-        sync_directory(&self.folder)
+        sync_directory(&self.directory)
     }
 }
 

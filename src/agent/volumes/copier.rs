@@ -206,7 +206,7 @@ impl CopyJob for UnpackJob {
         let repository =
             SnapshotRepository::new(Agent, &self.password, Some(&self.scratch.join("cache")));
         let base = self.base.as_deref();
-        repository.unpack_over(base, &self.snapshot, &self.volume, &self.folder, self.privileges)
+        repository.unpack_over(base, &self.snapshot, &self.volume, &self.directory, self.privileges)
     }
 }
 
@@ -226,7 +226,7 @@ impl CopyJob for CreateJob {
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Create;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        SnapshotRepository::new(LocalRepository(self.folder), &self.password, None).create()
+        SnapshotRepository::new(LocalRepository(self.directory), &self.password, None).create()
     }
 }
 
@@ -237,9 +237,9 @@ impl CopyJob for RekeyJob {
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
         let _lock =
-            wait_for_directory(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
-        let source = LocalRepository(self.folder);
-        let target = LocalRepository(self.new_folder);
+            wait_for_directory(&self.directory).map_err(|error| snapshot_unavailable(&error))?;
+        let source = LocalRepository(self.directory);
+        let target = LocalRepository(self.new_directory);
         source.copy_with_new_key(&self.password, &self.kept, target, &self.new_password)
     }
 }
@@ -250,8 +250,8 @@ impl CopyJob for PruneJob {
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
         let _lock =
-            wait_for_directory(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
-        LocalRepository(self.folder).prune(&self.password, &self.kept, self.has_room)
+            wait_for_directory(&self.directory).map_err(|error| snapshot_unavailable(&error))?;
+        LocalRepository(self.directory).prune(&self.password, &self.kept, self.has_room)
     }
 }
 
@@ -262,8 +262,8 @@ impl CopyJob for CheckJob {
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
         let _lock =
-            wait_for_directory(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
-        LocalRepository(self.folder).check(&self.password, &self.kept)
+            wait_for_directory(&self.directory).map_err(|error| snapshot_unavailable(&error))?;
+        LocalRepository(self.directory).check(&self.password, &self.kept)
     }
 }
 

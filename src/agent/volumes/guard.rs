@@ -76,7 +76,7 @@ pub(super) async fn find_writers(
         listed => listed.map_err(|error| unavailable(&error))?.unwrap_or_default(),
     };
     let writes = |mount: &Mount| {
-        let is_inside = sources.iter().any(|source| mount.source.starts_with(&source.folder));
+        let is_inside = sources.iter().any(|source| mount.source.starts_with(&source.directory));
         mount.is_written
             && (is_inside || (mount.source.as_os_str().is_empty() && is_source(&mount.name)))
     };

@@ -101,7 +101,7 @@ impl OwnVolumes {
         {
             reports.push(VolumeReport {
                 error: Some(format!("cannot read {}: {error}", self.directory.display())),
-                ..VolumeReport::named("", VolumeDriver::Folder)
+                ..VolumeReport::named("", VolumeDriver::Directory)
             });
         }
         let mut identities = BTreeMap::new();
@@ -110,11 +110,11 @@ impl OwnVolumes {
             let identity = directory_identity(&entry.path());
             let mounted =
                 used.iter().find(|volume| volume.name == name && volume.node == Some(self.me));
-            let lacks_data = self.guard.is_replaced(VolumeDriver::Folder, &name, &identity)
+            let lacks_data = self.guard.is_replaced(VolumeDriver::Directory, &name, &identity)
                 || has_lost_path(entry.path(), mounted).await;
-            identities.insert(self.guard.key(VolumeDriver::Folder, &name), identity);
+            identities.insert(self.guard.key(VolumeDriver::Directory, &name), identity);
 
-            let named = VolumeReport::named(&name, VolumeDriver::Folder);
+            let named = VolumeReport::named(&name, VolumeDriver::Directory);
             reports.push(VolumeReport {
                 path: entry.path().display().to_string(),
                 lacks_data,
@@ -192,7 +192,7 @@ impl OwnVolumes {
     pub(crate) async fn create(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         check_name(name)?;
         let uses = self.uses(driver, name);
-        if driver == VolumeDriver::Folder {
+        if driver == VolumeDriver::Directory {
             create_directory(&self.directory.join(name))
                 .map_err(|error| AgentError::Unavailable(chain(&error)))?;
         } else if self.find(driver, name).await?.is_none() {
@@ -269,7 +269,8 @@ impl OwnVolumes {
         }
 
         match driver {
-            VolumeDriver::Folder => match RemoveDirectory(self.directory.join(name)).run().await {
+            VolumeDriver::Directory => match RemoveDirectory(self.directory.join(name)).run().await
+            {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(AgentError::NotFound(format!("there is no volume {name}"))),
                 Err(error) => Err(volumes::unavailable(&error)),
@@ -409,7 +410,7 @@ impl OwnVolumes {
         driver: VolumeDriver,
         name: &str,
     ) -> Result<Option<Content>, AgentError> {
-        if driver == VolumeDriver::Folder {
+        if driver == VolumeDriver::Directory {
             let directory = self.directory.join(name);
             let identity = directory_identity(&directory);
             return Ok(directory.exists().then_some(Content::Directory(directory, identity)));
@@ -434,7 +435,7 @@ impl OwnVolumes {
     pub(crate) fn are_open_to_tasks(&self, driver: VolumeDriver) -> bool {
         // The mask of an ACL appears as the group's permissions.
         let is_closed = fs::metadata(&self.directory).is_ok_and(|found| found.mode() & 0o011 == 0);
-        driver == VolumeDriver::Folder && !is_closed
+        driver == VolumeDriver::Directory && !is_closed
     }
 
     async fn docker(&self, arguments: &[&str]) -> Result<String, AgentError> {
@@ -600,14 +601,14 @@ mod tests {
             vault: Arc::new(Vault::new(Vec::new())),
         };
         for word in ["old", "new"] {
-            own.create(VolumeDriver::Folder, "next").await.unwrap();
+            own.create(VolumeDriver::Directory, "next").await.unwrap();
             fs::write(directory.join("next/word"), word).unwrap();
-            assert!(own.swap(VolumeDriver::Folder, "db", "next").await.unwrap());
+            assert!(own.swap(VolumeDriver::Directory, "db", "next").await.unwrap());
             assert_eq!(fs::read_to_string(directory.join("db/word")).unwrap(), word);
         }
         assert_eq!(fs::read_to_string(directory.join("next/word")).unwrap(), "old");
         assert!(!directory.join(restore_marker("db")).exists());
-        assert!(own.swap(VolumeDriver::Folder, "db", "none").await.is_err());
+        assert!(own.swap(VolumeDriver::Directory, "db", "none").await.is_err());
     }
 
     #[test]

@@ -149,7 +149,7 @@ impl<'a> SnapshotPlan<'a> {
                 }
                 Some(directory) => {
                     let size_max = self.size_max(volume);
-                    sources.push(SourceVolume { name: name.clone(), folder: directory, size_max });
+                    sources.push(SourceVolume { name: name.clone(), directory, size_max });
                     continue;
                 }
             };
@@ -182,7 +182,7 @@ impl<'a> SnapshotPlan<'a> {
 
     /// Fails if a written path has vanished since [`Self::sources`], because the new snapshot may lack it.
     async fn check_paths_remain(&self, sources: &[SourceVolume]) -> Result<(), AgentError> {
-        for SourceVolume { name, folder: directory, .. } in sources {
+        for SourceVolume { name, directory, .. } in sources {
             let volume = self.volumes.iter().find(|volume| volume.name == *name);
             if self.kind.is_of_live_data() && has_lost_path(directory.clone(), volume).await {
                 let reason = LeftOut::PathMissing;

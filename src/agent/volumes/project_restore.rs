@@ -65,7 +65,7 @@ pub(super) async fn join_parts(
         prune(own, &source, selection.clone()).await?;
 
         first.keys.extend(selection.taken.iter().cloned());
-        own.replace(VolumeDriver::Folder, &destination, &source, Some(selection)).await?;
+        own.replace(VolumeDriver::Directory, &destination, &source, Some(selection)).await?;
     }
     Ok(RestoreSnapshots { volumes, ..request.clone() })
 }
@@ -76,7 +76,7 @@ async fn prune(
     name: &str,
     selection: PathSelection,
 ) -> Result<Pruned, AgentError> {
-    let root = own.directory_of(VolumeDriver::Folder, name).await?;
+    let root = own.directory_of(VolumeDriver::Directory, name).await?;
     PruneProject { root, selection }.run().await.map_err(|error| unavailable(&error))
 }
 
@@ -94,8 +94,8 @@ pub(super) async fn select_paths(
 
     let name = &volume.name;
     let is_restore = request.mode == RestoreMode::Replace;
-    let is_intact = own.find(VolumeDriver::Folder, name).await?.is_some()
-        && own.find(VolumeDriver::Folder, &restore_marker(name)).await?.is_none();
+    let is_intact = own.find(VolumeDriver::Directory, name).await?.is_some()
+        && own.find(VolumeDriver::Directory, &restore_marker(name)).await?.is_none();
 
     let mut selection = requested_paths(own, request, volume);
     let mut expected = volume.keys.clone();
@@ -146,7 +146,7 @@ pub(super) async fn select_paths(
 /// Returns this member's paths in the directory `name` that only global services or earlier revisions write.
 fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<String> {
     let Some(record) = own.apps.get(app) else { return BTreeSet::new() };
-    let uses = own.uses(VolumeDriver::Folder, name);
+    let uses = own.uses(VolumeDriver::Directory, name);
 
     let mut paths = paths_on(record, own.me);
     paths.retain(|path| uses.iter().all(|used| !used.ownership_keys.contains(path)));
@@ -166,7 +166,7 @@ fn requested_paths(
         kept.extend(paths_on(record, own.me));
 
         // Paths that only earlier revisions write come along, because the author may never return.
-        let uses = own.uses(VolumeDriver::Folder, &volume.name);
+        let uses = own.uses(VolumeDriver::Directory, &volume.name);
         for path in paths_on(record, volume.store.owner) {
             let is_used = record.ownership.global_volumes.contains_key(&path)
                 || uses.iter().any(|used| used.ownership_keys.contains(&path));

@@ -253,7 +253,7 @@ pub(super) async fn unpack(
         let name = volume.name.clone();
         let is_container = volume.is_container;
         let Some((repository, holder, snapshot)) = volume.copy.clone() else {
-            let driver = if is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
+            let driver = if is_container { VolumeDriver::Docker } else { VolumeDriver::Directory };
             agent
                 .api
                 .call_member(plan.owner, &CreateVolume(VolumeRequest { name, driver, node: None }))

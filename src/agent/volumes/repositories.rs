@@ -372,7 +372,7 @@ impl Repositories {
         let now = wall_clock();
         let notice = notice.map(|text| Notice::new(now, text));
         let catalog = Catalog { pruned_at: now, checked_at: now, notice, ..Catalog::default() };
-        let job = CreateJob { password: password.clone(), folder: new.join("repository") };
+        let job = CreateJob { password: password.clone(), directory: new.join("repository") };
 
         blocking(move || {
             // An agent that died may have left a partial directory.
@@ -588,7 +588,7 @@ impl Repositories {
         };
         let kept = self.change(repository, begin).await?;
         let directory = self.path(repository, "repository");
-        let job = CheckJob { password: self.password(repository).await?, folder: directory, kept };
+        let job = CheckJob { password: self.password(repository).await?, directory, kept };
         let damaged =
             self.run_job(agent, repository, job).await.map_err(|error| unavailable(&error))?;
 
@@ -723,7 +723,7 @@ impl Repositories {
 
         let password = self.password(repository).await?;
         let kept = catalog.ids();
-        let job = PruneJob { password, folder: directory, kept, has_room: !is_short_of_room };
+        let job = PruneJob { password, directory, kept, has_room: !is_short_of_room };
         let pruned =
             self.run_job(agent, repository, job).await.map_err(|error| unavailable(&error));
         self.change(repository, |after| {

@@ -81,7 +81,7 @@ impl Staged {
 }
 
 fn driver(volume: &VolumeRestore) -> VolumeDriver {
-    if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder }
+    if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Directory }
 }
 
 /// Returns the name of the temporary volume into which the snapshot for `volume` is unpacked.
@@ -370,7 +370,7 @@ async fn shared_volumes(
                 own.find(VolumeDriver::Docker, &name).await?
         {
             if request.mode == RestoreMode::TakeOver {
-                let source = SourceVolume { name: name.clone(), folder: directory, size_max: None };
+                let source = SourceVolume { name: name.clone(), directory, size_max: None };
                 check_unwritten(agent, &[source]).await?;
                 own.create(VolumeDriver::Docker, &name).await?;
             }
@@ -413,7 +413,7 @@ async fn unpack(
         base: base.map(|id| new_ids.get(&id).cloned().unwrap_or(id)),
         snapshot: new_ids.get(&volume.snapshot).unwrap_or(&volume.snapshot).clone(),
         volume: volume.source.clone(),
-        folder: directory,
+        directory,
         privileges: if is_trusted { Privileges::Keep } else { Privileges::Drop },
     };
 

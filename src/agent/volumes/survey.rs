@@ -122,9 +122,9 @@ pub(crate) async fn take_inventory(
 
     let guard = &agent.data_guard;
     for (name, kind) in &survey.data {
-        if *kind == DataKind::FolderVolume && inventory.found.contains_key(name) {
+        if *kind == DataKind::DirectoryVolume && inventory.found.contains_key(name) {
             let identity = directory_identity(&agent.home.volumes_directory().join(name));
-            if guard.is_replaced(VolumeDriver::Folder, name, &identity) {
+            if guard.is_replaced(VolumeDriver::Directory, name, &identity) {
                 inventory.replaced_volumes.insert(name.clone());
             }
         }
@@ -193,7 +193,7 @@ async fn find_paths(
         let path = match kind {
             DataKind::DockerVolume => continue,
             DataKind::HostPath => PathBuf::from(key),
-            DataKind::FolderVolume => volumes.join(key),
+            DataKind::DirectoryVolume => volumes.join(key),
             DataKind::ProjectPath => project.join(location(key)),
         };
         paths.insert(key.clone(), path.display().to_string());
@@ -299,7 +299,7 @@ async fn find_projects(
     let mut directories: BTreeSet<String> =
         foreign.iter().map(|container| container.directory.clone()).collect();
     if let Some(takeover) = earlier {
-        directories.insert(takeover.folder.clone());
+        directories.insert(takeover.directory.clone());
     }
     let ids = run_for_each_path(ID_SCRIPT, directories).await?;
     let boot = boot_id();
@@ -307,11 +307,12 @@ async fn find_projects(
     let project = |name: &str, directory: &str| {
         let id = ids.get(directory).filter(|id| !id.is_empty());
         let is_earlier = earlier
-            .is_some_and(|takeover| takeover.project == name && takeover.folder == directory);
+            .is_some_and(|takeover| takeover.project == name && takeover.directory == directory);
         let project = ComposeProject {
             name: name.to_owned(),
-            folder: directory.to_owned(),
-            is_same_folder: id.is_some_and(|id| survey.folder_id == Some(format!("{boot}:{id}"))),
+            directory: directory.to_owned(),
+            is_same_directory: id
+                .is_some_and(|id| survey.directory_id == Some(format!("{boot}:{id}"))),
             // A user who has deleted the project directory starts afresh.
             was_taken_over: is_earlier && id.is_some(),
             ..ComposeProject::default()
@@ -321,7 +322,7 @@ async fn find_projects(
 
     let mut projects = BTreeMap::new();
     if let Some(takeover) = earlier {
-        let (key, remembered) = project(&takeover.project, &takeover.folder);
+        let (key, remembered) = project(&takeover.project, &takeover.directory);
         if remembered.was_taken_over {
             projects.insert(key, remembered);
         }
@@ -329,7 +330,7 @@ async fn find_projects(
 
     foreign.retain(|container| {
         let (_, candidate) = project(&container.project, &container.directory);
-        candidate.name == survey.app || candidate.is_same_folder || candidate.was_taken_over
+        candidate.name == survey.app || candidate.is_same_directory || candidate.was_taken_over
     });
     let files: BTreeSet<String> = foreign.iter().map(|container| container.file.clone()).collect();
     let digests = run_for_each_path(DIGEST_SCRIPT, files).await?;
@@ -374,7 +375,7 @@ mod tests {
             (path("with a\nbreak"), DataKind::HostPath, Some(Found::Data)),
             (path("file"), DataKind::HostPath, Some(Found::Data)),
             ("/dev/null".to_owned(), DataKind::HostPath, Some(Found::Data)),
-            ("empty".to_owned(), DataKind::FolderVolume, Some(Found::Empty)),
+            ("empty".to_owned(), DataKind::DirectoryVolume, Some(Found::Empty)),
             (".".to_owned(), DataKind::ProjectPath, Some(Found::Data)),
             ("./a".to_owned(), DataKind::ProjectPath, Some(Found::Data)),
             ("./up".to_owned(), DataKind::ProjectPath, None),

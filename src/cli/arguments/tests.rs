@@ -106,7 +106,7 @@ const VALID_COMMAND_LINES: &[&str] = &[
     "service rm shop",
     "image push shop/web:1",
     "service certificates --renew shop.example.org",
-    "volume create media --driver folder",
+    "volume create media --driver directory",
     "volume backup shop_db nas",
     "volume restore shop_db --at latest --from nas",
     "volume recover --from nas",

@@ -473,13 +473,13 @@ pub enum TaskCommand {
 #[derive(Debug, Args)]
 pub struct SuperviseArguments {
     /// Directory of the task
-    pub folder: PathBuf,
+    pub directory: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub struct ExecArguments {
     /// Directory of the task
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// Command to run, and its arguments
     #[arg(last = true, required = true)]
     pub argv: Vec<String>,
@@ -488,13 +488,13 @@ pub struct ExecArguments {
 /// Runs a helper process. Helpers need neither a home directory nor the configuration.
 pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CommandError> {
     match command {
-        TaskCommand::Supervise(SuperviseArguments { folder: directory }) => {
+        TaskCommand::Supervise(SuperviseArguments { directory }) => {
             clone3_fallback::enable()
                 .and_then(|()| process::supervise(directory))
                 .map_err(|error| CommandError::file("supervise the task in", directory, &error))?;
             Ok(ExitStatus::DONE)
         }
-        TaskCommand::Exec(ExecArguments { folder: directory, argv }) => {
+        TaskCommand::Exec(ExecArguments { directory, argv }) => {
             let error = process::exec(directory, argv);
             Err(CommandError::user(format!("cannot start {}: {error}", argv[0]))
                 .with_exit_status(ExitStatus::of_program(CANNOT_START)))

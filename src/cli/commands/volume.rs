@@ -140,9 +140,9 @@ pub enum VolumeCommand {
     /// If the volume's member is gone, choose another member with `--node`, and the services that use the volume move
     /// there. If that member still has old files of the volume, the services use those files.
     #[command(after_long_help = "Examples:
-  raptor volume create media                    Create a Docker volume
-  raptor volume create media --driver folder    Create a volume for services run as processes
-  raptor volume create shop_db --node web-2     Replace a lost volume that has no copy")]
+  raptor volume create media                       Create a Docker volume
+  raptor volume create media --driver directory    Create a volume for services run as processes
+  raptor volume create shop_db --node web-2        Replace a lost volume that has no copy")]
     Create(CreateArguments),
     /// Delete a volume and its data
     ///
@@ -250,14 +250,15 @@ pub enum DriverArgument {
     /// A Docker volume, for services that run as containers
     Docker,
     /// A plain directory, for services that run as processes
-    Folder,
+    #[value(alias = "folder")]
+    Directory,
 }
 
 impl From<DriverArgument> for VolumeDriver {
     fn from(driver: DriverArgument) -> Self {
         match driver {
             DriverArgument::Docker => Self::Docker,
-            DriverArgument::Folder => Self::Folder,
+            DriverArgument::Directory => Self::Directory,
         }
     }
 }
@@ -415,7 +416,7 @@ fn table(volumes: &[VolumeRow]) -> String {
     for VolumeRow { volume, copy, unused } in volumes {
         let driver = match volume.driver {
             VolumeDriver::Docker => "docker",
-            VolumeDriver::Folder => "folder",
+            VolumeDriver::Directory => "directory",
         };
         let node = volume.node.as_ref().map(ToString::to_string).unwrap_or_default();
         let size = volume.size_bytes.map(bytes).unwrap_or_default();
@@ -463,7 +464,7 @@ mod tests {
             node: Some(node.parse().unwrap()),
             apps: vec!["shop".to_owned()],
             error: error.map(str::to_owned),
-            ..VolumeReport::named("shop.project", VolumeDriver::Folder)
+            ..VolumeReport::named("shop.project", VolumeDriver::Directory)
         };
         let copies = [copy("m1", Some("it is missing")), copy("m2", None)];
         assert_eq!(

@@ -122,7 +122,7 @@ impl Scan {
         let failed = |error: io::Error| unreadable(path, &error);
         let metadata = path.symlink_metadata().map_err(failed)?;
         let content = if metadata.is_dir() {
-            Content::Folder
+            Content::Directory
         } else if metadata.is_symlink() {
             Content::Link(utf8_name(&fs::read_link(path).map_err(failed)?, path)?.to_owned())
         } else if !metadata.is_file() {

@@ -94,7 +94,7 @@ async fn survey_members(
 ) -> Result<Vec<MemberInventory>, CommandError> {
     let file = reading.files.first().and_then(|path| File::open(path).ok());
     let survey = Survey {
-        folder_id: file_id(Path::new(&reading.directory)),
+        directory_id: file_id(Path::new(&reading.directory)),
         file_digest: file.and_then(|file| sha256(file).ok()),
         ..Survey::new(spec, record)
     };
@@ -124,7 +124,7 @@ fn is_takeover_directory(
     let host = member
         .and_then(|member| member.inventory.as_ref())
         .map(|inventory| inventory.computer.clone());
-    host == file_id(Path::new("/")) && file_id(Path::new(&takeover.folder)) == file_id(directory)
+    host == file_id(Path::new("/")) && file_id(Path::new(&takeover.directory)) == file_id(directory)
 }
 
 /// Waits until `node` has undone a failed takeover. Returns `false` after a timeout or an interrupt.

@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn module_argument_is_recognised_as_a_folder_or_git_repository() {
+    fn module_argument_is_recognised_as_a_directory_or_git_repository() {
         let directory = tempfile::tempdir().unwrap();
         let home = Home::new(directory.path());
         let own = home.modules_directory().join("provisioning/web");

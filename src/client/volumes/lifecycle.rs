@@ -90,7 +90,7 @@ pub async fn remove(
                 confirm(session, &question).await?;
                 write_forgetting(session, &connection.client, &name, changes).await?;
                 let change = VolumeChange::Forgotten(name);
-                Ok(VolumeChanged { change, driver: VolumeDriver::Folder, node })
+                Ok(VolumeChanged { change, driver: VolumeDriver::Directory, node })
             }));
         }
     }
@@ -140,7 +140,7 @@ pub async fn forget(
         connection.client.write(&WriteRequest { note: action, changes: vec![change] }).await?;
         Ok(VolumeChanged {
             change: VolumeChange::Forgotten(path),
-            driver: VolumeDriver::Folder,
+            driver: VolumeDriver::Directory,
             node: Some(node),
         })
     }))

@@ -44,7 +44,7 @@ pub(super) fn accept(text: &str) -> Reading {
 impl ProjectFiles for Project {
     fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
         if self.0.keys().any(|file| relative_to(path, file).is_some()) {
-            return Err(std::io::Error::other("it is a folder").into());
+            return Err(std::io::Error::other("it is a directory").into());
         }
         Ok(self.0.get(path).cloned())
     }

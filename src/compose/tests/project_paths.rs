@@ -28,14 +28,14 @@ fn reader_shares_the_path_that_another_service_writes() {
 }
 
 #[test]
-fn paths_of_an_included_file_begin_at_its_folder() {
+fn paths_of_an_included_file_begin_at_its_directory() {
     let inner = "services: {db: {image: x, volumes: ['./data:/d', '..:/all:ro']}}";
     let files = [("compose.yaml", "include: [db/compose.yaml]"), ("db/compose.yaml", inner)];
     assert_eq!(paths(&Project::new(&files).read(), "db"), [("./db/data", true), (".", true)]);
 }
 
 #[test]
-fn absolute_path_is_the_machine_s_also_within_the_project_folder() {
+fn absolute_path_is_the_machine_s_also_within_the_project_directory() {
     let reading = accept("services: {a: {image: x, volumes: ['/project/data:/d', '~/x:/x']}}");
     let sources: Vec<_> =
         reading.app.services["a"].mounts.iter().map(|mount| mount.source.clone()).collect();

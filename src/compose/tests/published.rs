@@ -34,7 +34,7 @@ fn findings_about_the_whole_app_name_its_compose_file() {
 }
 
 #[test]
-fn app_is_called_as_its_folder() {
+fn app_is_called_as_its_directory() {
     for (directory, name) in [
         ("My App", "myapp"),
         ("app.v2", "appv2"),
@@ -50,7 +50,7 @@ fn app_is_called_as_its_folder() {
 }
 
 #[test]
-fn files_are_found_in_folders_above_and_by_variables() {
+fn files_are_found_in_directories_above_and_by_variables() {
     let compose = "services: {a: {image: 'x:${TAG}', volumes: ['./b:/b']}}";
     let project = Project::new(&[
         ("compose.yaml", compose),

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_connection_gets_a_session_and_the_socket_folder_is_deleted() {
+    async fn each_connection_gets_a_session_and_the_socket_directory_is_deleted() {
         let parent = tempfile::tempdir().unwrap();
         let listener = SshTunnel::listen(parent.path(), Box::new(Echo)).unwrap();
         let directory = listener.socket.parent().unwrap().to_owned();

@@ -167,7 +167,7 @@ pub(crate) fn parse(output: &[u8]) -> Result<HostFacts, ProbeError> {
         read_only: non_empty("read_only"),
         has_library: word("library_there") == "1",
         has_home: word("home_there") == "1",
-        has_agent_directory: word("agent_folder_there") == "1",
+        has_agent_directory: word("agent_directory_there") == "1",
         has_command: word("command_there") == "1",
         has_service: word("service_there") == "1",
         release: non_empty("release").filter(|release| !release.contains(['/', '\0'])),

@@ -42,12 +42,12 @@ mounted() (
   case ,$found, in *,"$1",*) ;; *) exit 1 ;; esac
 )
 mounted noexec "$library" && say noexec 1
-for folder in "$library" "$home" "${command%/*}" "${log%/*}"; do
-  mounted ro "$folder" && { say read_only "$folder"; break; }
+for directory in "$library" "$home" "${command%/*}" "${log%/*}"; do
+  mounted ro "$directory" && { say read_only "$directory"; break; }
 done
 [ -d "$library" ] && say library_there 1
 as_root test -e "$home" && say home_there 1
-as_root test -e "$home/agent" && say agent_folder_there 1
+as_root test -e "$home/agent" && say agent_directory_there 1
 if [ -e "$command" ] || [ -L "$command" ]; then say command_there 1; fi
 say release "$(basename "$(readlink "$library/current" 2>/dev/null)")"
 say service_there "$(for file in $service_files; do [ -e "$file" ] && echo 1 && break; done)"

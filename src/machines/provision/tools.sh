@@ -42,17 +42,17 @@ package_manager() {
 # download_program NAME URL SHA256: installs the file, or NAME from a .zip, in /usr/local/bin.
 download_program() (
   [ -n "$3" ] || { echo "the variable url also needs sha256" >&2; exit 1; }
-  folder=$(mktemp -d)
-  trap 'rm -rf "$folder"' EXIT
-  curl --fail --silent --show-error --location --retry 3 --output "$folder/$1" "$2"
-  echo "$3  $folder/$1" | sha256sum -c - >/dev/null || { echo "the SHA-256 of $2 is not $3" >&2; exit 1; }
+  directory=$(mktemp -d)
+  trap 'rm -rf "$directory"' EXIT
+  curl --fail --silent --show-error --location --retry 3 --output "$directory/$1" "$2"
+  echo "$3  $directory/$1" | sha256sum -c - >/dev/null || { echo "the SHA-256 of $2 is not $3" >&2; exit 1; }
   case $2 in
     *.zip)
       has unzip || packages_add "$(package_manager)" unzip
-      mv "$folder/$1" "$folder/$1.zip"
-      unzip -q -o "$folder/$1.zip" "$1" -d "$folder" ;;
+      mv "$directory/$1" "$directory/$1.zip"
+      unzip -q -o "$directory/$1.zip" "$1" -d "$directory" ;;
   esac
-  install -m 0755 "$folder/$1" "$RAPTOR_ROOT/usr/local/bin/$1"
+  install -m 0755 "$directory/$1" "$RAPTOR_ROOT/usr/local/bin/$1"
 )
 # file_there SOURCE PATH MODE OWNER: true if PATH equals the module's SOURCE; OWNER may be empty.
 file_there() {
@@ -87,8 +87,8 @@ init_system() {
   else echo none; fi
 }
 runit_services() {
-  for folder in /var/service /etc/service /etc/runit/runsvdir/default; do
-    if [ -d "$folder" ]; then echo "$folder"; return; fi
+  for directory in /var/service /etc/service /etc/runit/runsvdir/default; do
+    if [ -d "$directory" ]; then echo "$directory"; return; fi
   done
   echo /etc/service
 }

@@ -545,7 +545,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_socket_path_is_short_and_its_folder_private() {
+    fn control_socket_path_is_short_and_its_directory_private() {
         let long = PathBuf::from("/tmp").join("x".repeat(60));
         assert!(control_directory(Some(long)).as_os_str().len() <= DIRECTORY_LENGTH_MAX);
         let directory = tempfile::tempdir().unwrap();
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn control_folder_gets_another_name_if_its_own_is_taken() {
+    fn control_directory_gets_another_name_if_its_own_is_taken() {
         let shared = tempfile::tempdir().unwrap();
         let shared = shared.path();
         let user = rustix::process::geteuid().as_raw();
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn other_users_cannot_take_the_control_folder_of_root() {
+    fn other_users_cannot_take_the_control_directory_of_root() {
         let is_root = rustix::process::geteuid().is_root();
         assert_eq!(
             control_directory(None).starts_with("/run"),
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn control_folder_that_is_shared_or_a_symlink_is_rejected() {
+    fn control_directory_that_is_shared_or_a_symlink_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let open = directory.path().join("open");
         fs::create_dir(&open).unwrap();

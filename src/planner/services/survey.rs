@@ -35,7 +35,7 @@ pub struct Survey {
     /// Whether the members must inspect the volumes and containers of their Docker engines.
     pub asks_engines: bool,
     /// The identity of the deploy's project directory, made of the boot id, the device and the inode.
-    pub folder_id: Option<String>,
+    pub directory_id: Option<String>,
     /// The SHA-256 hash of the deploy's first Compose file.
     pub file_digest: Option<String>,
 }
@@ -47,7 +47,7 @@ pub enum DataKind {
     /// A named volume of a container, which the Docker engine keeps.
     DockerVolume,
     /// A named volume of a process, which is a directory that raptor manages.
-    FolderVolume,
+    DirectoryVolume,
     /// An absolute path on the member.
     HostPath,
     /// A path in the project directory that a service writes.
@@ -56,7 +56,7 @@ pub enum DataKind {
 
 impl DataKind {
     fn is_volume(self) -> bool {
-        matches!(self, Self::DockerVolume | Self::FolderVolume)
+        matches!(self, Self::DockerVolume | Self::DirectoryVolume)
     }
 }
 
@@ -138,9 +138,9 @@ pub struct ComposeProject {
     /// The name of the project in Compose.
     pub name: String,
     /// The project directory on the member.
-    pub folder: String,
-    /// Whether `folder` is the very directory from which the user deploys. See [`Survey::folder_id`].
-    pub is_same_folder: bool,
+    pub directory: String,
+    /// Whether `directory` is the very directory from which the user deploys. See [`Survey::directory_id`].
+    pub is_same_directory: bool,
     /// Whether the project's Compose file has the same content as the deploy's. See [`Survey::file_digest`].
     pub has_same_file: bool,
     /// Whether an earlier deploy of this app has taken over the project.
@@ -197,7 +197,7 @@ impl Container {
 impl Survey {
     /// Creates the survey for a deploy of `spec`.
     ///
-    /// The caller adds `folder_id` and `file_digest`, by which members recognise a Compose project to take over.
+    /// The caller adds `directory_id` and `file_digest`, by which members recognise a Compose project to take over.
     pub fn new(spec: &AppSpec, record: &AppRecord) -> Self {
         let mut data_uses = data_uses(spec, record);
         data_uses.retain(|_, data_use| data_use.is_new || data_use.kind == DataKind::HostPath);
@@ -482,7 +482,7 @@ fn data_of(spec: &AppSpec, service: &ServiceSpec, mount: &Mount) -> Option<(Stri
         MountSource::Project { .. } if mount.read_only => return None,
         MountSource::Project { .. } => DataKind::ProjectPath,
         _ if is_container(service) => DataKind::DockerVolume,
-        _ => DataKind::FolderVolume,
+        _ => DataKind::DirectoryVolume,
     };
     Some((mounted_data(spec, mount)?.key(), kind))
 }

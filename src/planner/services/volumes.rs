@@ -271,7 +271,7 @@ pub fn occupying_app<'a>(
 pub fn driver_change_error(name: &str, wants_docker: bool) -> String {
     let name = hint_argument(name);
     let users = if wants_docker { "processes" } else { "containers" };
-    let driver = if wants_docker { "docker" } else { "folder" };
+    let driver = if wants_docker { "docker" } else { "directory" };
     format!(
         "the volume {name} was created for {users}, and would be empty in the other runtime: mount \
          a volume with `name: NEW` instead. To keep the data, first stop the service, and run \

@@ -172,7 +172,7 @@ impl TaskDirectory {
             if (name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVED_PREFIX))
                 && let Err(error) = remove_tree(&entry.path())
             {
-                tracing::warn!(%error, folder = %entry.path().display(), "cannot delete the files of a removed task");
+                tracing::warn!(%error, directory = %entry.path().display(), "cannot delete the files of a removed task");
             }
         }
         Ok(())
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_outside_the_working_folder_is_refused() {
+    fn mount_outside_the_working_directory_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let mut spec = spec("shop.db.1.1", &["true"]);
         for target in ["/data", "../data", "a/../../b", ""] {

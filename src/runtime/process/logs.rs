@@ -144,7 +144,7 @@ pub fn read_log(directory: PathBuf, query: LogQuery) -> mpsc::Receiver<LogLine> 
     let (sender, receiver) = mpsc::channel(LOG_QUEUE);
     spawn(async move {
         if let Err(error) = send_until(&directory, query, &sender, || false).await {
-            tracing::debug!(%error, folder = %directory.display(), "cannot read a log");
+            tracing::debug!(%error, directory = %directory.display(), "cannot read a log");
         }
     });
     receiver

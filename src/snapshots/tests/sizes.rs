@@ -17,11 +17,7 @@ impl Fixture {
         let directory = self.root.path().join("media");
         fs::create_dir_all(&directory).unwrap();
         let mut request = self.request();
-        request.sources.push(SourceVolume {
-            name: "media".into(),
-            folder: directory,
-            size_max: None,
-        });
+        request.sources.push(SourceVolume { name: "media".into(), directory, size_max: None });
         request.space = Some(RepositorySpace { free_bytes, headroom_bytes: 0 });
         request.may_leave_out = true;
         request
@@ -97,7 +93,7 @@ fn large_file_fits_if_its_changes_do() {
 fn volume_that_cannot_be_read_does_not_stop_the_other() {
     let fixture = Fixture::new();
     let mut request = fixture.request_with_media(u64::MAX);
-    request.sources[1].folder = fixture.write("no-directory", "");
+    request.sources[1].directory = fixture.write("no-directory", "");
 
     let taken = fixture.take_request(&request).unwrap();
     assert!(matches!(taken.left_out["media"], LeftOut::Failed { .. }));

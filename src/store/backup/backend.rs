@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_address_names_a_folder_or_one_backup_in_it() {
+    fn backup_address_names_a_directory_or_one_backup_in_it() {
         for (path, directory, file) in [
             ("/a/b", "/a/b", None),
             ("/a/b/", "/a/b/", None),
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn link_in_a_folder_of_volumes_is_not_followed() {
+    async fn link_in_a_directory_of_volumes_is_not_followed() {
         let target = tempfile::tempdir().unwrap();
         let other = tempfile::tempdir().unwrap();
         let backend = DirectoryBackend::new(target.path().to_owned());

@@ -468,7 +468,7 @@ mod tests {
         let name = "default-20261121T180000.123Z.raptor";
         for text in [
             format!("{{\"archives\": [{{\"name\": \"{name}\", \"clus"),
-            format!("<Key>folder/{name}</Key><Key>folder/other.txt</Key>"),
+            format!("<Key>directory/{name}</Key><Key>directory/other.txt</Key>"),
             format!("<a href=\"{name}\">{name}</a>"),
             format!("-rw-r--r-- 1 me me 7 Nov 21 18:00 {name}\r\n"),
         ] {

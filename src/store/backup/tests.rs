@@ -298,7 +298,7 @@ async fn backups_can_be_stored_on_a_plain_http_server() {
 }
 
 #[tokio::test]
-async fn backups_can_be_stored_over_webdav_which_creates_folders() {
+async fn backups_can_be_stored_over_webdav_which_creates_directories() {
     let address = "webdav://HOST/dav/place";
     writes_keeps_and_finds(Kind::WebDav, address, "t0ken", "/dav/place/").await;
 }

@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn socket_in_a_deep_folder_is_reached_through_a_link_that_leaves_no_trace() {
+    fn socket_in_a_deep_directory_is_reached_through_a_link_that_leaves_no_trace() {
         let directory = tempfile::tempdir().unwrap();
         let deep = directory.path().join("a".repeat(120));
         std::fs::create_dir(&deep).unwrap();

@@ -52,7 +52,7 @@ fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
         let found = volume(sandbox, old).unwrap();
         if found["size_bytes"] == 6 { Ok(found) } else { Err(found.to_string()) }
     });
-    assert_eq!((&found["apps"][0], &found["driver"]), (&"shop".into(), &"folder".into()));
+    assert_eq!((&found["apps"][0], &found["driver"]), (&"shop".into(), &"directory".into()));
 
     let backup = ["volume", "backup", "shop_data"];
     sandbox.raptor(backup).run().status(1).stderr_contains("no backup target stores volumes");
@@ -150,7 +150,7 @@ fn volumes_go_with_their_app_if_asked() {
     shop.write("compose.yaml", COMPOSE);
     shop.deploy(&[]).success();
     let sandbox = &shop.sandbox;
-    let create = ["volume", "create", "other", "--driver", "folder", "-o", "json"];
+    let create = ["volume", "create", "other", "--driver", "directory", "-o", "json"];
     assert_eq!(sandbox.raptor(create).success().stdout_json()["created"], "other");
     let refused = sandbox.raptor(["volume", "rm", "shop_data", "--yes"]).run().status(1);
     refused.stderr_contains("the volume shop_data is used by shop");

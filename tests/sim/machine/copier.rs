@@ -44,7 +44,7 @@ impl Copier<'_> {
     pub async fn run(mut self, job: CopierJob) -> Result<Value, SnapshotError> {
         let result = match job {
             CopierJob::Take(TakeJob { request, .. }) => json!(self.take(request).await?),
-            CopierJob::Unpack(UnpackJob { snapshot, volume, folder: directory, .. }) => {
+            CopierJob::Unpack(UnpackJob { snapshot, volume, directory, .. }) => {
                 let bytes = self
                     .call(CopierRequest::Read(FileKind::Snapshot, snapshot), Bytes::new())
                     .await?;
@@ -56,10 +56,10 @@ impl Copier<'_> {
                 fs::write(directory.join(DATA_FILE), text).map_err(failed)?;
                 json!([])
             }
-            CopierJob::Create(CreateJob { folder: directory, .. }) => {
+            CopierJob::Create(CreateJob { directory, .. }) => {
                 json!(fs::create_dir_all(directory).map_err(failed)?)
             }
-            CopierJob::Prune(PruneJob { folder: directory, kept, .. }) => {
+            CopierJob::Prune(PruneJob { directory, kept, .. }) => {
                 let repository = LocalRepository(directory);
                 for (id, _) in repository.list(FileKind::Snapshot).map_err(failed)? {
                     if !kept.contains(&id) {
@@ -91,10 +91,10 @@ impl Copier<'_> {
         let read_at = Instant::now();
         let mut volumes = BTreeMap::new();
         for source in request.sources {
-            if !source.folder.exists() {
+            if !source.directory.exists() {
                 return Err(SnapshotError::Deleted(source.name));
             }
-            volumes.insert(source.name, read_volume(&source.folder));
+            volumes.insert(source.name, read_volume(&source.directory));
         }
         if pauses {
             self.call(CopierRequest::Resumed, Bytes::new()).await?;

@@ -30,7 +30,7 @@ impl Member {
         let own = self.home.path().metadata().unwrap();
         for (path, text) in files {
             let content = if *text == "/" {
-                Content::Folder
+                Content::Directory
             } else if let Some(target) = text.strip_prefix('@') {
                 Content::Link(target.to_owned())
             } else {
@@ -86,7 +86,7 @@ impl Member {
 }
 
 #[test]
-fn copy_has_empty_folders_links_modes_and_times() {
+fn copy_has_empty_directories_links_modes_and_times() {
     let member = Member::new();
     let files = [("", "/"), ("empty", "/"), ("file", "text"), ("link", "@/nowhere")];
     let mut manifest = member.manifest(COPY_ROOT, &files);
@@ -214,7 +214,7 @@ fn link_of_a_container_is_neither_followed_nor_mounted() {
 }
 
 #[test]
-fn folder_that_was_made_for_a_missing_file_gives_way_to_it() {
+fn directory_that_was_made_for_a_missing_file_gives_way_to_it() {
     let mut member = Member::new();
     member.start("shop", "./data/app.conf", &Manifest::default()).unwrap();
     assert_eq!(member.path("app.conf").metadata().unwrap().mode() & 0o777, 0o755);
@@ -247,7 +247,7 @@ fn path_whose_first_merge_has_failed_is_not_lost() {
 }
 
 #[test]
-fn forged_state_of_a_project_folder_reaches_nothing_outside_it() {
+fn forged_state_of_a_project_directory_reaches_nothing_outside_it() {
     let mut member = Member::new();
     member.deploy(&[("file", "known")]);
     let canary = member.home.path().join("canary");
@@ -267,7 +267,7 @@ fn forged_state_of_a_project_folder_reaches_nothing_outside_it() {
 }
 
 #[test]
-fn state_of_a_project_folder_is_read_only_from_a_regular_file() {
+fn state_of_a_project_directory_is_read_only_from_a_regular_file() {
     let mut member = Member::new();
     member.deploy(&[("file", "text")]);
     let state = member.root().join(STATE_FILE);

@@ -141,10 +141,10 @@ impl Repositories {
         let password = new_password(agent)?;
         let job = RekeyJob {
             password: self.password(repository).await?,
-            folder: self.path(repository, "repository"),
+            directory: self.path(repository, "repository"),
             kept: self.catalog(repository).await?.ids(),
             new_password: password.clone(),
-            new_folder: staging.join("repository"),
+            new_directory: staging.join("repository"),
         };
         let new_ids = self.run_job(agent, repository, job).await?;
 

@@ -46,7 +46,7 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn target_is_an_existing_folder_or_a_new_name() {
+fn target_is_an_existing_directory_or_a_new_name() {
     let from = tempfile::tempdir().unwrap();
     let to = tempfile::tempdir().unwrap();
     fs::write(from.path().join("a"), "text").unwrap();

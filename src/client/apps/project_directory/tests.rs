@@ -158,7 +158,7 @@ fn service_that_is_not_deployed_keeps_its_files() {
 }
 
 #[test]
-fn mounted_link_must_stay_in_the_project_folder() {
+fn mounted_link_must_stay_in_the_project_directory() {
     let mut project = TestProject::new(&["releases/2/www/a"]);
     symlink("releases/2", project.path("current")).unwrap();
     symlink("/etc", project.path("out")).unwrap();
@@ -246,7 +246,7 @@ fn file_that_cannot_be_copied_as_it_is_stops_the_deploy() {
 }
 
 #[test]
-fn service_that_is_not_deployed_follows_a_written_file_but_no_folder() {
+fn service_that_is_not_deployed_follows_a_written_file_but_no_directory() {
     for (mounts, follows) in [("'./conf/c:/c'", true), ("'./conf:/c'", false)] {
         let mut project = TestProject::new(&["conf/c"]);
         project.deploy(mounts);

@@ -158,7 +158,7 @@ async fn unrelated_process_with_a_reused_id_is_not_killed() {
 }
 
 #[tokio::test]
-async fn symlinks_and_unrelated_folders_are_not_listed_as_machines() {
+async fn symlinks_and_unrelated_directories_are_not_listed_as_machines() {
     let fixture = fixture();
     let machine = fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
     let outside = tempfile::tempdir().unwrap();

@@ -260,7 +260,7 @@ fn search_path(
     directories
 }
 
-/// Returns the path of the plug-in `name` in the first of `folders` that contains it.
+/// Returns the path of the plug-in `name` in the first of `directories` that contains it.
 pub(super) fn find(name: &str, directories: &[PathBuf]) -> Result<PathBuf, PluginCause> {
     let file = format!("{PREFIX}{name}");
     let mut candidates = directories.iter().map(|directory| directory.join(&file));
@@ -269,7 +269,7 @@ pub(super) fn find(name: &str, directories: &[PathBuf]) -> Result<PathBuf, Plugi
     candidates.find(|candidate| candidate.is_file()).ok_or_else(missing)
 }
 
-/// Returns all plug-ins in `folders`, sorted by name. If a name occurs twice, the earlier directory wins.
+/// Returns all plug-ins in `directories`, sorted by name. If a name occurs twice, the earlier directory wins.
 pub fn find_all(directories: &[PathBuf]) -> Vec<FoundPlugin> {
     let mut found: Vec<FoundPlugin> = Vec::new();
     for directory in directories {
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn plugin_is_searched_in_the_configured_folder_then_home_then_path() {
+    fn plugin_is_searched_in_the_configured_directory_then_home_then_path() {
         let root = tempfile::tempdir().unwrap();
         let [given, home_plugins, path] =
             ["given", "own", "path"].map(|name| root.path().join(name));

@@ -69,11 +69,11 @@ impl Project {
                     found.push(Self { record, directory });
                 }
                 Ok(_) => {
-                    tracing::warn!(folder = ?directory, "skipped: its machine.json names another machine");
+                    tracing::warn!(directory = ?directory, "skipped: its machine.json names another machine");
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound && !directory.exists() => {}
                 Err(error) => {
-                    tracing::warn!(folder = ?directory, %error, "skipped: no machine.json");
+                    tracing::warn!(directory = ?directory, %error, "skipped: no machine.json");
                 }
             }
         }

@@ -15,17 +15,17 @@ use crate::ssh::local::LocalHost;
 /// A script that imitates sudo: `-n` fails if a password is needed, and `-S` reads one line byte by byte. It
 /// records every command line.
 const SUDO: &str = r#"#!/bin/bash
-echo "$@" >>"$FOLDER/calls"
+echo "$@" >>"$DIRECTORY/calls"
 quiet=; stdin=
 while :; do case $1 in -n) quiet=1; shift;; -S) stdin=1; shift;; -k) shift;;
     -p) shift 2;; *) break;; esac; done
-if test -e "$FOLDER/terminal" && ! ( : </dev/tty ) 2>/dev/null; then
+if test -e "$DIRECTORY/terminal" && ! ( : </dev/tty ) 2>/dev/null; then
     echo "sudo: sorry, you must have a tty to run sudo" >&2; exit 1
 fi
-test -e "$FOLDER/needs" || exec env AS_ROOT=1 "$@"
+test -e "$DIRECTORY/needs" || exec env AS_ROOT=1 "$@"
 test -z "$quiet" || { echo "sudo: a password is required" >&2; exit 1; }
 IFS= read -r typed
-test "$typed" = "$(cat "$FOLDER/needs")" || { echo "Sorry, try again." >&2; exit 1; }
+test "$typed" = "$(cat "$DIRECTORY/needs")" || { echo "Sorry, try again." >&2; exit 1; }
 exec env AS_ROOT=1 "$@"
 "#;
 
@@ -44,7 +44,7 @@ fn host(needs: Option<&str>, given: Option<&str>) -> (TempDir, LocalHost) {
     let path = format!("{}:{}", directory.path().display(), std::env::var("PATH").unwrap());
     let mut host = LocalHost::new("here", directory.path())
         .with_variable("PATH", path)
-        .with_variable("FOLDER", directory.path().display().to_string());
+        .with_variable("DIRECTORY", directory.path().display().to_string());
     if let Some(password) = given {
         let password = SudoPassword::new(Zeroizing::new(password.to_owned())).unwrap();
         host = host.with_sudo(SudoAuth::with_password(password));

@@ -90,7 +90,7 @@ async fn upload_to_a_full_disk_fails_and_leaves_no_file() {
 }
 
 #[tokio::test]
-async fn upload_fails_when_its_folder_cannot_be_created() {
+async fn upload_fails_when_its_directory_cannot_be_created() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("file"), "").unwrap();
     let host = LocalHost::new("here", directory.path());

@@ -348,7 +348,7 @@ impl<'a> DataLocator<'a> {
     fn create_command(&self, node: &str) -> String {
         let name = data_name(&self.situation.spec.name, self.key);
         let driver =
-            if self.data_use.kind == DataKind::DockerVolume { "" } else { " --driver folder" };
+            if self.data_use.kind == DataKind::DockerVolume { "" } else { " --driver directory" };
         format!("`raptor volume create {name} --node {node}{driver}`")
     }
 

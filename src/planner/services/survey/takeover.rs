@@ -53,7 +53,7 @@ impl FoundProject {
     fn new(project: &ComposeProject, member: &MemberInventory) -> Self {
         Self {
             name: project.name.clone(),
-            directory: project.folder.clone(),
+            directory: project.directory.clone(),
             member: member.name.clone(),
         }
     }
@@ -86,8 +86,8 @@ pub fn find_takeover(
         let projects = member.projects().iter().filter(|project| is_this_app(spec, project));
         found.extend(projects.map(|project| (member, project)));
     }
-    if found.iter().any(|(_, project)| project.is_same_folder) {
-        found.retain(|(_, project)| project.is_same_folder);
+    if found.iter().any(|(_, project)| project.is_same_directory) {
+        found.retain(|(_, project)| project.is_same_directory);
     }
 
     // Among the members on one host, only the member that has stopped the containers knows their earlier state.
@@ -113,7 +113,7 @@ pub fn find_takeover(
     Ok(Some(Takeover {
         node: member.node,
         project: project.name.clone(),
-        folder: project.folder.clone(),
+        directory: project.directory.clone(),
     }))
 }
 
@@ -142,12 +142,11 @@ fn check_takeover_on_worker(
 }
 
 fn is_same_project(one: &ComposeProject, other: &ComposeProject) -> bool {
-    one.name == other.name && one.folder == other.folder
+    one.name == other.name && one.directory == other.directory
 }
 
 fn is_this_app(spec: &AppSpec, project: &ComposeProject) -> bool {
-    let ComposeProject { is_same_folder: is_same_directory, has_same_file, was_taken_over, .. } =
-        *project;
+    let ComposeProject { is_same_directory, has_same_file, was_taken_over, .. } = *project;
     if project.name != spec.name {
         // One directory may hold the Compose files of several apps.
         return was_taken_over || (is_same_directory && has_same_file);
@@ -200,7 +199,7 @@ pub fn use_in_place(
     let containers = spec.services.values().filter(|service| is_container(service));
     for mount in containers.flat_map(|service| &service.mounts).filter(|mount| !mount.read_only) {
         match &mount.source {
-            MountSource::Project { path, .. } => written.push(join(&takeover.folder, path)),
+            MountSource::Project { path, .. } => written.push(join(&takeover.directory, path)),
             MountSource::HostPath { path } => written.push(path.clone()),
             _ => {}
         }
@@ -215,7 +214,7 @@ pub fn use_in_place(
         if !digest.is_empty() {
             continue;
         }
-        let absolute = join(&takeover.folder, path);
+        let absolute = join(&takeover.directory, path);
         if !exists_locally(path) || written.iter().any(|other| paths_overlap(other, &absolute)) {
             in_place.insert(absolute.clone());
             mount.source = MountSource::HostPath { path: absolute };
@@ -230,7 +229,7 @@ pub(super) fn plan<'a>(
     takeover: &Takeover,
     plan: &mut DataPlan,
 ) -> Option<&'a ComposeProject> {
-    let Takeover { node, project: name, folder: directory } = takeover;
+    let Takeover { node, project: name, directory } = takeover;
     let member = situation.members.iter().find(|member| member.node == *node);
     let Some(member) = member.filter(|member| member.engine() != EngineState::Unknown) else {
         let place = member.map_or("a member that has left", |member| member.name.as_str());
@@ -256,7 +255,7 @@ pub(super) fn plan<'a>(
     let project = member
         .projects()
         .iter()
-        .find(|project| project.name == *name && project.folder == *directory)?;
+        .find(|project| project.name == *name && project.directory == *directory)?;
     if let Some(ports) = &project.ports {
         check_port_bindings(situation.spec, ports, plan);
     }
@@ -354,7 +353,7 @@ pub(super) fn check_namesakes(
             }
             let other = format!(
                 "the Compose project {app} in {} on {} is not taken over",
-                project.folder,
+                project.directory,
                 names(&sharers)
             );
             match project.containers.iter().flat_map(|container| &container.mounts).find(collides) {

@@ -114,7 +114,7 @@ impl Case {
         inventory.writers.push(db.clone());
         inventory.projects.push(ComposeProject {
             name: name.to_owned(),
-            folder: "/srv/shop".to_owned(),
+            directory: "/srv/shop".to_owned(),
             containers: vec![db],
             ..ComposeProject::default()
         });
@@ -287,7 +287,7 @@ fn sockets_devices_and_nocreate_paths_are_never_created() {
 }
 
 #[test]
-fn absolute_path_in_the_project_folder_gets_a_warning() {
+fn absolute_path_in_the_project_directory_gets_a_warning() {
     assert_has(
         &Case::new(&["/home/me/shop/data:/d"]).plan().warnings,
         "use `./data` to upload your files",
@@ -323,7 +323,7 @@ fn external_volume_that_no_member_has_is_rejected() {
 #[test]
 fn takeover_needs_more_than_the_name() {
     let changes: [fn(&mut ComposeProject); 4] = [
-        |project| project.is_same_folder = true,
+        |project| project.is_same_directory = true,
         |project| project.has_same_file = true,
         |project| project.was_taken_over = true,
         |project| "postgres:15".clone_into(&mut project.containers[0].image),
@@ -346,7 +346,7 @@ fn takeover_needs_more_than_the_name() {
 }
 
 #[test]
-fn written_and_missing_paths_stay_in_the_folder_of_compose() {
+fn written_and_missing_paths_stay_in_the_directory_of_compose() {
     let mounts = ["../data:/d", "../data/a:/a:ro", "./certs:/c:ro", "./site:/s:ro"];
     let mut case = Case::new(&mounts);
     case.compose("shop", &["/srv/data:/d"]).has_same_file = true;
@@ -367,7 +367,7 @@ fn project_of_another_name_keeps_its_named_and_anonymous_volumes() {
     let mut case = Case::new(&["db:/db"]);
     let anonymous = "a".repeat(64);
     let project = case.compose("prod", &["prod_db:/db", format!("{anonymous}:/var/x").as_str()]);
-    project.is_same_folder = true;
+    project.is_same_directory = true;
     project.containers[0].number = 2;
     assert_eq!(case.plan().takeover, None);
     case.on(2).projects[0].has_same_file = true;
@@ -380,7 +380,7 @@ fn project_of_another_name_keeps_its_named_and_anonymous_volumes() {
 #[test]
 fn takeover_that_would_hide_data_or_drop_a_service_is_refused() {
     let mut case = Case::new(&["db:/db"]);
-    case.compose("shop", &["/mnt/db:/db"]).is_same_folder = true;
+    case.compose("shop", &["/mnt/db:/db"]).is_same_directory = true;
     case.assert_refused("shop-db-1 on m2 writes /mnt/db at /db, where db would get shop_db");
     "tools".clone_into(&mut case.on(2).projects[0].containers[0].service);
     case.assert_refused("this deploy does not start tools");
@@ -401,7 +401,7 @@ fn project_on_two_computers_needs_a_choice() {
 #[test]
 fn service_without_replicas_takes_no_running_container_over() {
     let mut case = Case::new(&["db:/db"]);
-    case.compose("shop", &["shop_db:/db"]).is_same_folder = true;
+    case.compose("shop", &["shop_db:/db"]).is_same_directory = true;
     case.db().replicas = Replicas::Count(0);
     case.assert_refused("this deploy does not start db");
 }
@@ -450,9 +450,9 @@ fn reader_is_bound_to_the_written_paths_and_not_to_its_own() {
 }
 
 #[test]
-fn deployed_copy_is_not_replaced_by_the_folder_of_compose() {
+fn deployed_copy_is_not_replaced_by_the_directory_of_compose() {
     let mut case = Case::new(&["./certs:/c:ro"]);
-    case.compose("shop", &[]).is_same_folder = true;
+    case.compose("shop", &[]).is_same_directory = true;
     let path = "./certs".to_owned();
     let digest = "ab".to_owned();
     case.db().mounts[0].source = MountSource::Project { path, digest, is_written: false };
@@ -470,7 +470,7 @@ fn files_of_a_process_are_no_data() {
 #[test]
 fn plan_reaches_the_record_of_a_dry_run() {
     let mut case = Case::new(&["db:/db", "/srv/media:/m:ro"]).has(2, "/srv/media", DATA);
-    case.compose("shop", &["shop_db:/db"]).is_same_folder = true;
+    case.compose("shop", &["shop_db:/db"]).is_same_directory = true;
     let sent: DataPlan = serde_json::from_value(serde_json::json!(case.plan())).unwrap();
     sent.add_to(&mut case.record);
     assert_eq!(case.record.pending_takeover().unwrap().node, node(2));
@@ -657,7 +657,7 @@ fn volume_stays_with_the_runtime_that_it_was_created_for() {
     let container = Case::new(&[]).db().runtime.clone();
     for (old, new, remedy) in [
         (Runtime::Process, container.clone(), "--as NEW --driver docker"),
-        (container, Runtime::Process, "--as NEW --driver folder"),
+        (container, Runtime::Process, "--as NEW --driver directory"),
     ] {
         let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA);
         case.db().runtime = old;

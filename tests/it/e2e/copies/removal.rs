@@ -236,7 +236,7 @@ fn rule_removes_another_machine_than_the_one_with_an_unused_volume() {
     sandbox.spawn(2);
     sandbox.raptor(["spawn", "--name", "newest"]).success();
     sandbox
-        .raptor(["volume", "create", "notes", "--driver", "folder", "--node", "newest"])
+        .raptor(["volume", "create", "notes", "--driver", "directory", "--node", "newest"])
         .success();
     let file = sandbox.machine("newest").join("volumes/notes/file");
     fs::write(&file, "text").unwrap();
@@ -268,7 +268,10 @@ fn rule_keeps_a_machine_that_the_other_side_of_a_partition_has_created_and_given
     sandbox.wait_for_status("local-2", "local-1", "failed");
     sandbox.raptor_at("local-2", ["spawn", "--name", "new"]).limit(LIMIT).success();
     sandbox
-        .raptor_at("local-2", ["volume", "create", "notes", "--driver", "folder", "--node", "new"])
+        .raptor_at(
+            "local-2",
+            ["volume", "create", "notes", "--driver", "directory", "--node", "new"],
+        )
         .success();
     signal("local-2", Signal::STOP);
     signal("new", Signal::STOP);

@@ -303,7 +303,7 @@ fn directories(paths: &[&str]) -> BTreeSet<HostResource> {
 }
 
 #[test]
-fn folder_inside_recorded_data_is_on_its_member() {
+fn directory_inside_recorded_data_is_on_its_member() {
     for (path, is_inside) in [("./data/db", true), (".", true), ("./database", false)] {
         let mut view = view(&[("db", ServiceTarget { binds: directories(&[path]), ..target(1) })]);
         view.home = Some(node(1));
