@@ -219,7 +219,7 @@ impl Upgrader {
         if !upgrade.concerns(me) {
             return Err(SkipReason::UpToDate { build: me.build.clone() });
         }
-        let binary = upgrade.programs.get(&me.architecture);
+        let binary = upgrade.binaries.get(&me.architecture);
         binary.ok_or_else(|| SkipReason::NoBinary { architecture: me.architecture.clone() })
     }
 

@@ -65,7 +65,7 @@ pub struct UpgradePlan {
     version: String,
     is_downgrade: bool,
     /// The binaries to install, by architecture.
-    programs: BTreeMap<String, BinaryFile>,
+    binaries: BTreeMap<String, BinaryFile>,
     /// The groups of members that upgrade together, in order.
     batches: Vec<Vec<Name>>,
     /// The reason why a member is in no batch, by the member's name.
@@ -94,7 +94,7 @@ impl UpgradePlan {
         Self {
             version: upgrade.version.clone(),
             is_downgrade: upgrade.is_downgrade,
-            programs: upgrade.programs.clone(),
+            binaries: upgrade.binaries.clone(),
             batches,
             others,
         }
@@ -111,7 +111,7 @@ impl UpgradePlan {
     /// Describes the plan for the user: a title, followed by the binaries, the batches and the members left out.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![self.title()];
-        for (architecture, file) in &self.programs {
+        for (architecture, file) in &self.binaries {
             lines.push(format!("  {architecture}: SHA-256 {}", file.sha256));
         }
         for (index, batch) in self.batches.iter().enumerate() {
@@ -213,9 +213,9 @@ pub async fn plan_upgrade(
         confirm_plan(session, &plan, &source, &view).await?;
         progress.hide(false);
         if source != BinarySource::LastUpgrade {
-            let programs: Vec<_> =
-                upgrade.programs.values().map(|file| Setting::binary(&file.sha256)).collect();
-            trust::remember(session, &programs);
+            let binaries: Vec<_> =
+                upgrade.binaries.values().map(|file| Setting::binary(&file.sha256)).collect();
+            trust::remember(session, &binaries);
         }
 
         tokio::select! {
@@ -303,7 +303,7 @@ fn new_upgrade(
     Ok(Upgrade {
         id: HEXLOWER.encode(&id),
         version: target.version.clone(),
-        programs: target.programs.clone(),
+        binaries: target.binaries.clone(),
         batches,
         later,
         is_downgrade: view
@@ -351,10 +351,10 @@ async fn confirm_plan(
 
 /// Uploads the binaries that the members do not have yet.
 async fn upload(client: &ApiClient, target: TargetBinaries) -> Result<(), CommandError> {
-    for (digest, program) in target.uploads {
+    for (digest, binary) in target.uploads {
         announced(
             "the upload of the binary",
-            client.upload(&PutBlob::new(BlobKind::Artefact, digest), program.bytes),
+            client.upload(&PutBlob::new(BlobKind::Artefact, digest), binary.bytes),
         )
         .await?;
     }

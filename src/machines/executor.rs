@@ -9,6 +9,7 @@
 
 pub mod batch;
 pub(crate) mod batching_client;
+mod binaries;
 pub mod create;
 pub mod destroy;
 pub(crate) mod existing_host;
@@ -17,7 +18,6 @@ pub(crate) mod image;
 pub mod login_keys;
 pub mod machine_records;
 pub(crate) mod pending_cluster;
-mod programs;
 mod provisioning_files;
 pub(crate) mod ssh_ready;
 mod ssh_tunnel;
@@ -62,10 +62,10 @@ use crate::recovery_key;
 use crate::ssh::{HostError, SecretFile, SshTarget, SudoAuth};
 
 pub use batch::{BatchReport, MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
+pub use binaries::Confirm;
 pub(crate) use destroy::evict_member;
 pub use destroy::{DestroyContext, DestroyResult, UninstallError, destroy_instance, may_have_data};
 pub use pending_cluster::PendingCluster;
-pub use programs::Confirm;
 pub use ssh_tunnel::{SessionError, SshTunnel, TunnelError};
 pub use wait_until_alive::{AgentLocation, OpenAgentError, open_agent};
 

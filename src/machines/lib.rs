@@ -21,10 +21,11 @@
 //!
 //! The remaining modules support these steps:
 //!
-//! - [`program`] inspects raptor binaries, and [`release`] downloads the binary for another architecture.
+//! - [`binary`] inspects raptor binaries, and [`release`] downloads the binary for another architecture.
 //! - [`cluster_key`] and [`recovery_key`] manage the cluster's SSH key and its recovery key.
 //! - [`machine_facts`] describes the local machine, and [`data_notes`] records which data it holds.
 
+pub mod binary;
 pub mod cluster_key;
 pub mod compute;
 pub mod config;
@@ -35,7 +36,6 @@ pub mod initialise;
 pub mod machine_facts;
 pub mod machine_file;
 pub mod needs;
-pub mod program;
 pub mod provision;
 pub mod recovery_key;
 pub mod release;

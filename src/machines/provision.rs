@@ -66,10 +66,10 @@ pub struct ProvisionSpec {
 
 impl ProvisionSpec {
     /// Replaces the binary with one that is known to fit the machine, and drops the architecture check.
-    pub(crate) fn with_binary(mut self, program: RaptorBinary) -> Self {
+    pub(crate) fn with_binary(mut self, binary: RaptorBinary) -> Self {
         self.requirements.architecture = None;
         if let Some(join) = &mut self.join {
-            join.binary = program;
+            join.binary = binary;
         }
         self
     }

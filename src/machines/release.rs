@@ -12,10 +12,10 @@ use raptor_sys::task::spawn_blocking;
 use reqwest::redirect::Policy;
 use tokio::process::Command;
 
+use crate::binary::Binary;
 use crate::config::ARTEFACT_BYTES_MAX;
 use crate::config::artefact_directory::digest_of;
 use crate::config::schema::ReleaseConfig;
-use crate::program::Program;
 
 const LIST_BYTES_MAX: u64 = 64 * 1024;
 const REDIRECTS_MAX: usize = 5;
@@ -62,7 +62,7 @@ impl Release {
         architecture: &str,
         progress: &dyn Progress,
         machine: &str,
-    ) -> Result<Program> {
+    ) -> Result<Binary> {
         let Self { version, url, .. } = self;
         progress.stage(machine, &format!("downloading raptor {version} for {architecture}"));
         let list = self.download("SHA256SUMS", LIST_BYTES_MAX, |_, _| {}).await?;
@@ -90,10 +90,10 @@ impl Release {
         );
 
         let wanted = architecture.to_owned();
-        let read = spawn_blocking(move || Program::read(archive, Some(&wanted))).await?;
-        let program = read.with_context(|| format!("{url}/{name}"))?;
-        ensure!(program.version == *version, "{url}/{name} contains raptor {}", program.version);
-        Ok(program)
+        let read = spawn_blocking(move || Binary::read(archive, Some(&wanted))).await?;
+        let binary = read.with_context(|| format!("{url}/{name}"))?;
+        ensure!(binary.version == *version, "{url}/{name} contains raptor {}", binary.version);
+        Ok(binary)
     }
 
     /// Downloads the release's file `name`. Calls `report` with the bytes received so far, and the total if it
@@ -172,7 +172,7 @@ mod tests {
     use raptor_model::NoProgress;
 
     use super::*;
-    use crate::program::tests::{AARCH64, ARMV7, archive, program};
+    use crate::binary::tests::{AARCH64, ARMV7, archive, binary};
 
     const ARCHIVE: &str = "raptor-aarch64-linux.tar.gz";
 
@@ -220,7 +220,7 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs the OpenSSH client: run by ./runtests.sh"]
-    async fn only_the_signed_program_of_this_version_and_architecture_is_accepted() {
+    async fn only_the_signed_binary_of_this_version_and_architecture_is_accepted() {
         let temporary = tempfile::tempdir().unwrap();
         let directory = temporary.path();
         for key in ["key", "other"] {
@@ -229,12 +229,12 @@ mod tests {
         let public_key = fs::read_to_string(directory.join("key.pub")).unwrap();
         let config = ReleaseConfig { url: serve(directory).await, public_key };
         let release = Release::of("2.0.0", &config).unwrap();
-        let good = program(AARCH64, "2.0.0");
+        let good = binary(AARCH64, "2.0.0");
         for (content, version, key, expected) in [
             (&good, "2.0.0", "other", "is not signed with the release's key"),
             (&good, "1.0.0", "key", "is not the release of raptor 2.0.0"),
-            (&program(AARCH64, "1.0.0"), "2.0.0", "key", "contains raptor 1.0.0"),
-            (&program(ARMV7, "2.0.0"), "2.0.0", "key", "it is for armv7, not for aarch64"),
+            (&binary(AARCH64, "1.0.0"), "2.0.0", "key", "contains raptor 1.0.0"),
+            (&binary(ARMV7, "2.0.0"), "2.0.0", "key", "it is for armv7, not for aarch64"),
         ] {
             publish(directory, content, version, key);
             assert_rejected(&release, "aarch64", expected).await;

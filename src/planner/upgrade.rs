@@ -31,7 +31,7 @@ pub struct Upgrade {
     /// The version of raptor that all members must run.
     pub version: String,
     /// The binary to install, by CPU architecture.
-    pub programs: BTreeMap<String, BinaryFile>,
+    pub binaries: BTreeMap<String, BinaryFile>,
     /// The groups of members that upgrade together, in order.
     pub batches: Vec<Vec<NodeId>>,
     /// The members that existed at the start but are in no batch. They follow the last batch, one at a time.

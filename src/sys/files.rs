@@ -304,9 +304,9 @@ pub fn build_id() -> &'static str {
 ///
 /// # Errors
 ///
-/// Fails if `program` is not a readable symbolic link.
-pub fn installed_binary(program: &Path) -> io::Result<PathBuf> {
-    let path = std::fs::read_link(program)?;
+/// Fails if `binary` is not a readable symbolic link.
+pub fn installed_binary(binary: &Path) -> io::Result<PathBuf> {
+    let path = std::fs::read_link(binary)?;
     let text = path.to_string_lossy();
     Ok(text.strip_suffix(" (deleted)").map_or_else(|| path.clone(), PathBuf::from))
 }

@@ -2,6 +2,7 @@
 //! networks that the test creates and removes.
 #![allow(dead_code, reason = "not every test build uses all of the harness")]
 
+pub mod binaries;
 pub mod browser;
 pub mod container;
 pub mod docker;
@@ -15,7 +16,6 @@ pub mod namespace;
 pub mod nat_topology;
 pub mod overlay;
 pub mod process;
-pub mod programs;
 pub mod run;
 pub mod sandbox;
 pub mod service;

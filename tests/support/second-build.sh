@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the next release as it could be, and prints the path of its program: another version, another
+# Builds the next release as it could be, and prints the path of its binary: another version, another
 # protocol, and additions to the facts, the API, the gateway's table, a file and the document.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -18,7 +18,7 @@ change Cargo.toml '0,/^version = ".*"/s//version = "90.0.0"/'
 change src/model/version.rs 's/^\(pub const PROTOCOL: u32 = \)\([0-9]*\)/\1\2 + 1/'
 change src/model/version.rs \
     's/ADDITIONS: .* = &\[/&Addition { protocol: PROTOCOL, section: "config", word: "flux" },/'
-change src/machines/program.rs 's/\(<raptor-protocols>[0-9]*-\)[0-9]*/\199/'
+change src/machines/binary.rs 's/\(<raptor-protocols>[0-9]*-\)[0-9]*/\199/'
 change src/agent/node/fleet.rs 's/facts.insert(INSTANCE/facts.insert("flux".to_owned(), json!([1])); &/'
 for type in MemberReport:apps AppReport:apps AgentStatus:types; do
     # serde writes the tag as one more key, and ignores it when it reads.

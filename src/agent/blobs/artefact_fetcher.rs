@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use raptor_api::blobs::BlobKind;
 use raptor_api::error::chain;
+use raptor_machines::binary;
 use raptor_machines::config::{ARTEFACTS_MAX, Artefact};
-use raptor_machines::program;
 use raptor_planner::upgrade::BinaryFile;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
@@ -43,8 +43,8 @@ fn required_artefacts(view: &ClusterView) -> Option<BTreeMap<String, Artefact>> 
         if is_worker { BTreeMap::new() } else { document.artefacts.as_deref()?.clone() };
 
     let Some(upgrade) = &document.upgrade else { return Some(required) };
-    for (architecture, BinaryFile { sha256, bytes }) in &upgrade.programs {
-        if !is_worker || program::own_architecture().as_ref() == Some(architecture) {
+    for (architecture, BinaryFile { sha256, bytes }) in &upgrade.binaries {
+        if !is_worker || binary::own_architecture().as_ref() == Some(architecture) {
             let artefact =
                 Artefact { sha256: sha256.clone(), bytes: *bytes, ..Artefact::default() };
             // The id makes a second attempt wake the fetcher. The first attempt may have found a damaged file.

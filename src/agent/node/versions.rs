@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_machines::program;
+use raptor_machines::binary;
 use raptor_model::display::printable_prefix;
 use raptor_model::version::{ADDITIONS, PROTOCOL_MIN};
 use raptor_model::{Facts, FieldChange, Moment, NodeId, Role, Status, is_mass_failure};
@@ -60,7 +60,7 @@ impl Core {
                 status: status.unwrap_or(Status::Booting),
                 build: facts.map(|facts| sanitize(&facts.build)).unwrap_or_default(),
                 architecture: facts
-                    .map(|facts| sanitize(program::architecture(&facts.arch)))
+                    .map(|facts| sanitize(binary::architecture(&facts.arch)))
                     .unwrap_or_default(),
                 protocol: facts.map_or(0, |facts| facts.protocol),
                 takes_upgrades: facts.is_none_or(|facts| accept_of(facts).takes_upgrades()),

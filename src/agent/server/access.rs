@@ -187,9 +187,9 @@ pub(super) async fn may_download(agent: &AgentContext, kind: BlobKind, digest: &
 
     match kind {
         BlobKind::Artefact => {
-            let mut programs =
-                document.upgrade.iter().flat_map(|upgrade| upgrade.programs.values());
-            programs.any(|program| program.sha256 == digest)
+            let mut binaries =
+                document.upgrade.iter().flat_map(|upgrade| upgrade.binaries.values());
+            binaries.any(|binary| binary.sha256 == digest)
         }
         BlobKind::ProjectFile => {
             if grant.manifests.contains(digest) {

@@ -71,7 +71,7 @@ pub fn exec_upgraded_binary(home: &Home) {
         && !is_trial()
     {
         let error = execute(&binary);
-        tracing::warn!(%error, program = %binary.display(), "the upgraded binary does not start");
+        tracing::warn!(%error, binary = %binary.display(), "the upgraded binary does not start");
     }
 }
 
@@ -80,7 +80,7 @@ pub fn exec_upgraded_binary(home: &Home) {
 pub fn restart(home: &Home) -> io::Error {
     if let Some(binary) = Library::of(home).current() {
         let error = execute(&binary);
-        tracing::warn!(%error, program = %binary.display(), "the current binary does not start");
+        tracing::warn!(%error, binary = %binary.display(), "the current binary does not start");
     }
     execute(Path::new(OWN_BINARY))
 }

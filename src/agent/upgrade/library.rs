@@ -38,7 +38,7 @@ impl Library {
             .filter(|directory| fs::canonicalize(directory).is_ok_and(|real| own.starts_with(real)))
         {
             Some(directory) => Self { directory, is_installed: true },
-            None => Self { directory: home.agent_directory().join("program"), is_installed: false },
+            None => Self { directory: home.agent_directory().join("binary"), is_installed: false },
         }
     }
 
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_sound_program_is_added_and_the_current_one_always_stays() {
+    fn only_a_sound_binary_is_added_and_the_current_one_always_stays() {
         let directory = tempfile::tempdir().unwrap();
         let library = Library::of(&Home::new(directory.path()));
         let file = directory.path().join("file");

@@ -550,7 +550,7 @@ async fn dial(
         // Use only the reason, because the caller already names the endpoint.
         Err(ClientError::Unreachable { why, .. }) if tunnel.is_none() => Err(why.into()),
         Err(error) => Err(match tunnel.and_then(|tunnel| tunnel.failure()) {
-            Some(failure) if failure.is_program_missing => FailureCause::not_installed(endpoint),
+            Some(failure) if failure.is_binary_missing => FailureCause::not_installed(endpoint),
             Some(failure) => FailureCause {
                 needs_sudo_password: failure.needs_sudo_password,
                 ..failure.why.into()

@@ -1,4 +1,4 @@
-# Prints what `raptor doctor` judges, in sections. It changes nothing. The caller sets `home` and `program`.
+# Prints what `raptor doctor` judges, in sections. It changes nothing. The caller sets `home` and `binary`.
 exec 2>&1
 section() { printf '\n=== %s\n' "$1"; }
 has() { command -v "$1" >/dev/null 2>&1; }
@@ -14,7 +14,7 @@ section process
 pid=$(cat "$home/agent/agent.lock" 2>/dev/null)
 ! cat "/proc/$pid/cmdline" 2>/dev/null | tr '\0' ' ' | grep -q 'agent run' || echo "$pid"
 section status
-status=$(within 8 "$program" --home "$home" agent status -o json 2>/dev/null)
+status=$(within 8 "$binary" --home "$home" agent status -o json 2>/dev/null)
 printf '%s\n' "$status"
 section last_line; (agent_log 20) 2>/dev/null | grep -i '^error\| ERROR \|panicked' | tail -n 1
 section disk; within 3 df -Pk "$home"

@@ -40,7 +40,7 @@ const OWNED: [&str; 20] = [
     "config-baselines",
     "nesting",
     "founding",
-    "programs",
+    "binaries",
     "services",
     "ssh",
     "contexts.json",
@@ -344,8 +344,8 @@ mod tests {
         let layout = InstallPaths::below(root.path().display().to_string());
         let home = PathBuf::from(layout.home());
         let log = PathBuf::from(layout.log());
-        let program = PathBuf::from(layout.release("1"));
-        for path in [&log, &program, &home.join("steps/a"), &home.join("known_hosts.lock")] {
+        let binary = PathBuf::from(layout.release("1"));
+        for path in [&log, &binary, &home.join("steps/a"), &home.join("known_hosts.lock")] {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "").unwrap();
         }
@@ -354,11 +354,11 @@ mod tests {
 
         let other = tempfile::tempdir().unwrap();
         clean(other.path(), false, &layout).await;
-        assert!(program.exists(), "the command removed another home's program");
+        assert!(binary.exists(), "the command removed another home's binary");
         dry_run(&home, &layout);
-        assert!(program.exists());
+        assert!(binary.exists());
         clean(&home, false, &layout).await;
-        assert!(!home.exists() && !log.exists() && !program.exists());
+        assert!(!home.exists() && !log.exists() && !binary.exists());
         assert!(Path::new(&layout.command()).symlink_metadata().is_err());
     }
 

@@ -30,15 +30,15 @@ use crate::session::Session;
 /// How long an agent may take to run `true`.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Shell code that sets `home` and `program` unless the caller has set them. If an agent started the script, its
+/// Shell code that sets `home` and `binary` unless the caller has set them. If an agent started the script, its
 /// open lock file reveals its home directory.
 const FIND_HOME: &str = r#"PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 export LC_ALL=C
 if [ -z "$home" ]; then
   home=$(ls -l /proc/$PPID/fd 2>/dev/null | sed -n 's|.* -> \(.*\)/agent/agent\.lock$|\1|p' | head -n 1)
-  program=/proc/$PPID/exe
+  binary=/proc/$PPID/exe
 fi
-[ -n "$home" ] || { home=$installed_home; program=$installed_program; }
+[ -n "$home" ] || { home=$installed_home; binary=$installed_binary; }
 "#;
 
 /// Shell code that defines the function `agent_log COUNT [-f]`, which prints the last lines of the agent's log.
@@ -232,17 +232,14 @@ impl Target {
         let opening = async {
             if let Endpoint::Unix(socket) = endpoint {
                 let home = socket.ancestors().nth(2).unwrap_or(Path::new("/"));
-                let binary = std::env::current_exe().map_err(|error| error.to_string())?;
+                let path = std::env::current_exe().map_err(|error| error.to_string())?;
                 let home = quote(&home.to_string_lossy());
-                let program = quote(&binary.to_string_lossy());
+                let binary = quote(&path.to_string_lossy());
                 let transport = Transport::Host {
                     host: Arc::new(LocalHost::new(&self.name, "/")),
                     sudo: false,
                 };
-                return Ok(Shell {
-                    transport,
-                    variables: format!("home={home} program={program}"),
-                });
+                return Ok(Shell { transport, variables: format!("home={home} binary={binary}") });
             }
 
             // A running agent can do the same without a password.
@@ -306,7 +303,7 @@ enum Transport {
 impl Shell {
     /// Runs `script` as the agent's user, and copies its standard output to `output`.
     ///
-    /// The script can use `$home`, `$program` and the function `agent_log`. Its file descriptor 3 reaches end of
+    /// The script can use `$home`, `$binary` and the function `agent_log`. Its file descriptor 3 reaches end of
     /// file when the caller has gone.
     ///
     /// # Errors
@@ -319,7 +316,7 @@ impl Shell {
     ) -> Result<(), FailureCause> {
         let paths = InstallPaths::default();
         let text = format!(
-            "{{\n{} installed_home={} installed_program={}\n{FIND_HOME}{AGENT_LOG}{script}\nexit\n}} \
+            "{{\n{} installed_home={} installed_binary={}\n{FIND_HOME}{AGENT_LOG}{script}\nexit\n}} \
              3<&0 </dev/null\n",
             self.variables,
             paths.home(),

@@ -7,9 +7,9 @@ use raptor_api::WriteRequest;
 use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
 use raptor_api::fields::settings;
 use raptor_api::transport::file_body;
+use raptor_machines::binary::{self, Binary};
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactDirectory, Home};
-use raptor_machines::program::{self, Program};
 use raptor_model::{BUILD, FieldChange, Name, SecretRecord};
 use raptor_store::document::{RECOVERY, SECRETS};
 use raptor_store::secrets::{AgeIdentity, age};
@@ -136,7 +136,7 @@ pub fn add(
             .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
 
     let mut version = None;
-    if target.is_some() || (seal.is_none() && program::is_raptor(&bytes)) {
+    if target.is_some() || (seal.is_none() && binary::is_raptor(&bytes)) {
         let binary = read_binary(&file, bytes, target.as_deref())?;
         if binary.version != BUILD {
             session.note(&format!(
@@ -151,7 +151,7 @@ pub fn add(
 
     let name = match (name, &target) {
         (Some(name), _) => name,
-        (None, Some(target)) => program::artefact_name(target),
+        (None, Some(target)) => binary::artefact_name(target),
         (None, None) if is_standard_input(&file) => {
             return Err(CommandError::usage("standard input has no name: add --name NAME"));
         }
@@ -205,8 +205,8 @@ pub fn add(
 
 /// Parses the content of `file` as a raptor binary or release archive, for the architecture `target` if
 /// given.
-fn read_binary(file: &Path, bytes: Vec<u8>, target: Option<&str>) -> Result<Program, CommandError> {
-    Program::read(bytes, target).map_err(|error| {
+fn read_binary(file: &Path, bytes: Vec<u8>, target: Option<&str>) -> Result<Binary, CommandError> {
+    Binary::read(bytes, target).map_err(|error| {
         CommandError::user(format!("{}: {error}", file.display())).with_hint(
             "add raptor-ARCHITECTURE-linux.tar.gz from a release, or build raptor with `cargo build \
              --release --target TARGET`, which produces a static binary unless RUSTFLAGS is set",

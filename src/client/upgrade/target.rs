@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::{ApiClient, ClientError};
+use raptor_machines::binary::{Binary, own_architecture};
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Config};
-use raptor_machines::program::{Program, own_architecture};
 use raptor_machines::release::Release;
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::is_valid_name;
@@ -84,9 +84,9 @@ impl BinarySource {
 pub struct TargetBinaries {
     pub version: String,
     /// The digest and size of each binary, by architecture.
-    pub programs: BTreeMap<String, BinaryFile>,
+    pub binaries: BTreeMap<String, BinaryFile>,
     /// The binaries that the members do not have yet, by their SHA-256 digest.
-    pub uploads: BTreeMap<String, Program>,
+    pub uploads: BTreeMap<String, Binary>,
 }
 
 /// The context for finding a binary for each architecture in the cluster.
@@ -107,10 +107,10 @@ impl BinarySearch<'_> {
             (BinarySource::Release(version), _) => {
                 TargetBinaries { version: version.clone(), ..TargetBinaries::default() }
             }
-            (BinarySource::LastUpgrade, Some(Upgrade { version, programs, .. })) => {
+            (BinarySource::LastUpgrade, Some(Upgrade { version, binaries, .. })) => {
                 TargetBinaries {
                     version: version.clone(),
-                    programs: programs.clone(),
+                    binaries: binaries.clone(),
                     ..TargetBinaries::default()
                 }
             }
@@ -128,9 +128,9 @@ impl BinarySearch<'_> {
             needed.entry(&member.architecture).or_default().push(member);
         }
         for (architecture, members) in needed {
-            if !target.programs.contains_key(architecture) {
+            if !target.binaries.contains_key(architecture) {
                 match self.find_for_architecture(source, &target.version, architecture).await {
-                    Ok(program) => target.add(program),
+                    Ok(binary) => target.add(binary),
                     // A worker could invent an architecture. Without a binary, it reports that it is skipped.
                     Err(_) if members.iter().all(|member| member.role.is_worker()) => {}
                     Err(error) => {
@@ -145,8 +145,8 @@ impl BinarySearch<'_> {
             }
         }
 
-        for program in target.uploads.values() {
-            check_protocols(program, self.view)?;
+        for binary in target.uploads.values() {
+            check_protocols(binary, self.view)?;
         }
         Ok(target)
     }
@@ -157,7 +157,7 @@ impl BinarySearch<'_> {
         source: &BinarySource,
         version: &str,
         architecture: &str,
-    ) -> Result<Program, MissingBinary> {
+    ) -> Result<Binary, MissingBinary> {
         // The architecture becomes a part of a URL.
         if !is_valid_name(architecture) {
             return Err(MissingBinary::InvalidArchitecture);
@@ -179,7 +179,7 @@ impl BinarySearch<'_> {
             if digest_of(&bytes) != *sha256 {
                 return Err(MissingBinary::DamagedCopy);
             }
-            return Program::read(bytes, Some(architecture)).map_err(MissingBinary::Unusable);
+            return Binary::read(bytes, Some(architecture)).map_err(MissingBinary::Unusable);
         }
 
         let release = Release::of(version, &self.config.release).ok_or(MissingBinary::NoRelease)?;
@@ -212,12 +212,12 @@ enum MissingBinary {
 }
 
 impl TargetBinaries {
-    fn add(&mut self, program: Program) {
-        let sha256 = digest_of(&program.bytes);
-        let bytes = program.bytes.len() as u64;
-        self.programs
-            .insert(program.architecture.to_owned(), BinaryFile { sha256: sha256.clone(), bytes });
-        self.uploads.insert(sha256, program);
+    fn add(&mut self, binary: Binary) {
+        let sha256 = digest_of(&binary.bytes);
+        let bytes = binary.bytes.len() as u64;
+        self.binaries
+            .insert(binary.architecture.to_owned(), BinaryFile { sha256: sha256.clone(), bytes });
+        self.uploads.insert(sha256, binary);
     }
 }
 
@@ -247,18 +247,18 @@ fn read_files(session: &Session, files: &[PathBuf]) -> Result<TargetBinaries, Co
         let rejected = |reason: String| {
             CommandError::user(format!("cannot upgrade to {}: {reason}", file.display()))
         };
-        let program = Program::read(bytes, None).map_err(|error| rejected(format!("{error:#}")))?;
-        if !target.programs.is_empty() && program.version != target.version {
+        let binary = Binary::read(bytes, None).map_err(|error| rejected(format!("{error:#}")))?;
+        if !target.binaries.is_empty() && binary.version != target.version {
             return Err(rejected(format!(
                 "it is raptor {}, but another file is raptor {}",
-                program.version, target.version
+                binary.version, target.version
             )));
         }
-        target.version.clone_from(&program.version);
-        if target.programs.contains_key(program.architecture) {
-            return Err(rejected(format!("another file is for {} too", program.architecture)));
+        target.version.clone_from(&binary.version);
+        if target.binaries.contains_key(binary.architecture) {
+            return Err(rejected(format!("another file is for {} too", binary.architecture)));
         }
-        target.add(program);
+        target.add(binary);
     }
     Ok(target)
 }
@@ -267,9 +267,9 @@ fn read_files(session: &Session, files: &[PathBuf]) -> Result<TargetBinaries, Co
 /// written.
 ///
 /// Workers are ignored, because a worker could claim any protocol to prevent the upgrade.
-fn check_protocols(program: &Program, view: &UpgradeView) -> Result<(), CommandError> {
-    let version = &program.version;
-    let protocols = program.protocols().ok_or_else(|| {
+fn check_protocols(binary: &Binary, view: &UpgradeView) -> Result<(), CommandError> {
+    let version = &binary.version;
+    let protocols = binary.protocols().ok_or_else(|| {
         CommandError::user(format!(
             "this build of raptor {version} is too old for `raptor upgrade`"
         ))
@@ -317,9 +317,9 @@ mod tests {
         UpgradeView { upgrade: None, members: vec![member] }
     }
 
-    fn program(protocols: &str) -> Program {
+    fn binary(protocols: &str) -> Binary {
         let bytes = format!("<raptor-protocols>{protocols}</raptor-protocols>").into_bytes();
-        Program { bytes, architecture: "x86_64", version: "9.0.0".to_owned() }
+        Binary { bytes, architecture: "x86_64", version: "9.0.0".to_owned() }
     }
 
     #[test]
@@ -344,9 +344,9 @@ mod tests {
     }
 
     #[test]
-    fn program_must_speak_the_protocol_of_the_oldest_member() {
+    fn binary_must_speak_the_protocol_of_the_oldest_member() {
         let refusal = |protocols, of_member| {
-            let checked = check_protocols(&program(protocols), &view("1.0.0", "x86_64", of_member));
+            let checked = check_protocols(&binary(protocols), &view("1.0.0", "x86_64", of_member));
             checked.err().map(|error| error.message().to_owned()).unwrap_or_default()
         };
         assert_eq!([refusal("2-3", 2), refusal("2-3", 3)], ["", ""]);
@@ -387,6 +387,6 @@ mod tests {
             progress: &NoProgress,
         };
         assert!(search.find(&BinarySource::Files(Vec::new())).await.is_ok());
-        assert!(check_protocols(&program("2-3"), &view).is_ok());
+        assert!(check_protocols(&binary("2-3"), &view).is_ok());
     }
 }

@@ -92,8 +92,8 @@ impl Home {
     }
 
     /// Returns the directory that caches binaries downloaded from raptor's releases.
-    pub(crate) fn programs_directory(&self) -> PathBuf {
-        self.root.join("programs")
+    pub(crate) fn binaries_directory(&self) -> PathBuf {
+        self.root.join("binaries")
     }
 
     /// Returns the directory for image layers that are being transferred between members.

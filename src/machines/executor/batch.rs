@@ -22,9 +22,9 @@ use tokio::task::JoinSet;
 
 use crate::compute::Driver;
 use crate::executor::batching_client::with_batching;
+use crate::executor::binaries::BinaryFinder;
 use crate::executor::machine_records::joined_changes;
 use crate::executor::pending_cluster::PendingCluster;
-use crate::executor::programs::BinaryFinder;
 use crate::executor::{self, MachineExecutor, WithHint, failed_requests};
 use crate::provision::Rollback;
 use crate::recovery_key;

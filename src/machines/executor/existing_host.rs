@@ -20,6 +20,7 @@ use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
+use crate::binary::own_architecture;
 use crate::compute::pool::has_pool_key;
 use crate::executor::batch::{BatchContext, JoinMode, MachineSource, MachineToAdd, write};
 use crate::executor::create::{RollbackState, admit, admit_request};
@@ -28,7 +29,6 @@ use crate::executor::machine_records::{check_member, check_proof, copied_member_
 use crate::executor::ssh_ready::{log_in, wait_until_booted};
 use crate::executor::wait_until_alive::{open_agent, wait_until_alive, wait_until_unreachable};
 use crate::executor::{self, AgentLocation, WithHint as _, evict_member};
-use crate::program::own_architecture;
 use crate::provision::{
     AgentSpec, InitResponse, Leftover, ProvisionError, ProvisionRun, ProvisionSpec, RaptorBinary,
     Requirements,
@@ -139,11 +139,11 @@ impl BatchContext {
     ) -> Result<ProvisionSpec> {
         let Some(architecture) = error.other_architecture() else { return Err(error.into()) };
         let client = self.gate.client();
-        let program = self
+        let binary = self
             .binaries
             .find(&self.executor, client.as_ref(), &error.machine, architecture)
             .await?;
-        Ok(spec.clone().with_binary(program))
+        Ok(spec.clone().with_binary(binary))
     }
 
     /// Returns what to check and install on the machine of `job`.
@@ -156,7 +156,7 @@ impl BatchContext {
         let provision = &self.executor.config().provision;
         // A binary that is not for Linux fits no machine. The probe then fails, and reports the architecture
         // that is needed.
-        let (architecture, program) = match own_architecture() {
+        let (architecture, binary) = match own_architecture() {
             Some(own) if job.join => (own, self.executor.own_binary()?),
             _ => (std::env::consts::OS.to_owned(), RaptorBinary::default()),
         };
@@ -180,7 +180,7 @@ impl BatchContext {
         let join = if job.join {
             let mut init = self.init(job, target).await;
             init.insert("challenge".to_owned(), json!(challenge));
-            Some(AgentSpec { binary: program, init, health_timeout: HEALTH_TIMEOUT })
+            Some(AgentSpec { binary, init, health_timeout: HEALTH_TIMEOUT })
         } else {
             None
         };

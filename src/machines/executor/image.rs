@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::compute::Driver;
 use crate::config::Home;
+use crate::executor::binaries::BinaryFinder;
 use crate::executor::destroy::{DestroyResult, destroy_instance};
-use crate::executor::programs::BinaryFinder;
 use crate::executor::ssh_ready::{LoginRetry, log_in};
 use crate::executor::{Interrupted, MachineExecutor, WithHint};
 use crate::needs::rights_for;
@@ -121,8 +121,8 @@ impl MachineExecutor {
 
         // After a failure the machine is destroyed, so there is no need to roll back.
         let mut run = ProvisionRun::begin(host.as_ref(), &provision_spec, progress).await?;
-        let programs = BinaryFinder::default();
-        let program = programs.find(self, client, name, run.architecture()).await?;
+        let binaries = BinaryFinder::default();
+        let binary = binaries.find(self, client, name, run.architecture()).await?;
         if let Err(mut error) = run.install(None).await {
             // The log is destroyed with the machine.
             error.log_path = None;
@@ -130,7 +130,7 @@ impl MachineExecutor {
         }
 
         progress.stage(name, "copying raptor");
-        self.upload_binary(host.as_ref(), program).await?;
+        self.upload_binary(host.as_ref(), binary).await?;
 
         progress.stage(name, "removing its identity");
         let output = host.script(Script::new("blank", REMOVE_IDENTITY_SCRIPT)).await;
@@ -175,13 +175,13 @@ impl MachineExecutor {
 
     /// Uploads the raptor binary to its release directory, so that adding a machine from the image needs no
     /// upload.
-    async fn upload_binary(&self, host: &dyn Host, program: RaptorBinary) -> Result<()> {
-        let release = release_name(&program.version, &program.sha256);
+    async fn upload_binary(&self, host: &dyn Host, binary: RaptorBinary) -> Result<()> {
+        let release = release_name(&binary.version, &binary.sha256);
         let upload = Upload {
-            source: FileContent::File(program.path),
+            source: FileContent::File(binary.path),
             destination: InstallPaths::default().release(&release),
             mode: 0o755,
-            sha256: Some(program.sha256),
+            sha256: Some(binary.sha256),
             sudo: false,
             observer: None,
             permission: None,

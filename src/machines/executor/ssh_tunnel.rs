@@ -59,7 +59,7 @@ pub struct SessionError {
     /// The cause, followed by advice for the user. The caller adds the machine's name.
     pub why: String,
     /// Whether the machine's shell could not find the raptor binary.
-    pub is_program_missing: bool,
+    pub is_binary_missing: bool,
     /// Whether sudo needs a password, or has rejected the given one.
     pub needs_sudo_password: bool,
     /// Whether every other session would fail too.
@@ -73,7 +73,7 @@ impl SessionError {
         Self {
             why: if hint.is_empty() { why } else { format!("{why}; {hint}") },
             // POSIX shells exit with status 127 for a command that does not exist.
-            is_program_missing: matches!(cause, SshCause::Ended { status: 127, .. }),
+            is_binary_missing: matches!(cause, SshCause::Ended { status: 127, .. }),
             needs_sudo_password: cause.needs_sudo_password(),
             is_permanent: cause.is_permanent(),
         }
@@ -289,7 +289,7 @@ mod tests {
         stream.set_read_timeout(None).unwrap();
         assert_eq!(io::Read::read(&mut stream, &mut [0]).unwrap(), 0);
         let failure = tunnel.failure().unwrap();
-        assert!(failure.is_program_missing && failure.is_permanent, "{failure:?}");
+        assert!(failure.is_binary_missing && failure.is_permanent, "{failure:?}");
     }
 
     /// A fake agent that responds to HTTP requests with an empty list. The first responses wait until all

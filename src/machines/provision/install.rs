@@ -54,7 +54,7 @@ pub(crate) fn activate_release(release: &str) -> String {
 
 /// Shell code that links the `raptor` command to the active release, unless the user has put a file there.
 pub(super) const LINK_COMMAND: &str = "if [ -L \"$command\" ] || [ ! -e \"$command\" ]; then\n\
-                                       must link \"$program\" \"$command\"\nfi";
+                                       must link \"$binary\" \"$command\"\nfi";
 
 /// Shell code that defines the function `flush`, which writes cached changes to disk.
 pub(super) const FLUSH: &str = include_str!("flush.sh");
@@ -70,7 +70,7 @@ pub(crate) fn remove_other_releases(keep: &[&str]) -> String {
 }
 
 /// A shell command that succeeds if the agent responds.
-pub(super) const AGENT_RESPONDS: &str = "\"$program\" --home \"$home\" agent status -o json \
+pub(super) const AGENT_RESPONDS: &str = "\"$binary\" --home \"$home\" agent status -o json \
                                   >\"$work/status\" 2>\"$work/out\" </dev/null 8>&-";
 
 /// Shell code that puts the snapshots on Docker's disk if that disk is much larger and there are no snapshots
@@ -84,7 +84,7 @@ pub(super) const STARTUP_ERROR_KEY: &str = "fault";
 pub(super) struct AgentSetup<'a> {
     pub(super) layout: &'a InstallPaths,
     pub(super) service: &'a Service,
-    pub(super) program: &'a RaptorBinary,
+    pub(super) binary: &'a RaptorBinary,
     pub(super) facts: &'a HostFacts,
     /// Whether to take the machine even if it belongs to another cluster.
     pub(super) force: bool,
@@ -92,7 +92,7 @@ pub(super) struct AgentSetup<'a> {
 
 impl AgentSetup<'_> {
     fn release(&self) -> String {
-        release_name(&self.program.version, &self.program.sha256)
+        release_name(&self.binary.version, &self.binary.sha256)
     }
 
     /// Adds the commands that activate the release and run `raptor agent init` with the input `init`. The
@@ -103,7 +103,7 @@ impl AgentSetup<'_> {
 
         let init = quote(&init.to_string());
         let command = format!(
-            "printf %s {init} | \"$program\" --home \"$home\" agent init \
+            "printf %s {init} | \"$binary\" --home \"$home\" agent init \
              >\"$work/init\" 2>\"$work/out\" 8>&-"
         );
         if self.force {
@@ -134,7 +134,7 @@ impl AgentSetup<'_> {
         let force = if self.force { " --force" } else { "" };
         builder.add("title 'agent adopt'");
         builder.add(&self.stopping_agent_if_needed(&format!(
-            "printf %s {bootstrap} | \"$program\" --home \"$home\" agent adopt{force} \
+            "printf %s {bootstrap} | \"$binary\" --home \"$home\" agent adopt{force} \
              >\"$work/out\" 2>&1 8>&-"
         )));
 
@@ -378,7 +378,7 @@ pub(crate) fn rollback_actions(
         let text = if is_replaced {
             format!("changed=yes; {}", service.start.replace("must ", ""))
         } else {
-            let responds = "\"$program\" --home \"$home\" agent status >/dev/null 2>&1 </dev/null";
+            let responds = "\"$binary\" --home \"$home\" agent status >/dev/null 2>&1 </dev/null";
             format!("{responds} || {}", service.revive)
         };
         let next_description_path = next_description_path(layout);
@@ -400,7 +400,7 @@ const HOME_ENTRIES: [&str; 9] = [
     "gateway",
     "health",
     "images",
-    "programs",
+    "binaries",
     "services",
     "steps",
     "provision.lock",
@@ -448,7 +448,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
          {functions}{FLUSH}\
          {{\n\
          {services}\
-         {program} --home {home} agent protect --end\n\
+         {binary} --home {home} agent protect --end\n\
          clean_engine {label}\n\
          remove_secrets\n\
          remove_pinned_mounts\n\
@@ -469,7 +469,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
         root = quote(layout.root()),
         functions = include_str!("uninstall.sh"),
         services = remove_all_services(layout),
-        program = quote(&layout.binary()),
+        binary = quote(&layout.binary()),
         label = quote(&format!("label={HOME_LABEL}={}", layout.home())),
         command = quote(&layout.command()),
         library = quote(&layout.library()),

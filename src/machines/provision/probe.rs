@@ -11,7 +11,7 @@ use raptor_model::version::is_newer;
 use raptor_model::{BUILD, ClusterId, Genesis, Timestamp};
 use serde_json::Value;
 
-use crate::program;
+use crate::binary;
 use crate::provision::service::{InitSystem, all_service_files};
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
@@ -107,7 +107,7 @@ pub struct ProbeError {
 pub(crate) fn probe_script(layout: &InstallPaths) -> String {
     let services: Vec<String> = all_service_files(layout);
     format!(
-        "log={}\nlibrary={}\nhome={}\ncommand={}\nprogram={}\nservice_files={}\n{}",
+        "log={}\nlibrary={}\nhome={}\ncommand={}\nbinary={}\nservice_files={}\n{}",
         quote(&layout.log()),
         quote(&layout.library()),
         quote(&layout.home()),
@@ -410,7 +410,7 @@ pub(crate) fn check(
     // Check this last. The caller fixes it by fetching another binary, which is pointless for a machine that
     // is rejected anyway.
     if let Some(own) = &needed.architecture
-        && own != program::architecture(&facts.architecture)
+        && own != binary::architecture(&facts.architecture)
         && problems.iter().all(HostProblem::is_warning)
     {
         let found = facts.architecture.clone();
@@ -423,7 +423,7 @@ pub(crate) fn check(
 /// What the ELF header of a binary says about the machines that can run it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ElfHeader {
-    /// The architecture as [`program::architecture`] names it, or `None` if it is unknown.
+    /// The architecture as [`binary::architecture`] names it, or `None` if it is unknown.
     pub architecture: Option<&'static str>,
     /// Whether the binary needs shared libraries.
     pub is_dynamic: bool,
@@ -483,7 +483,7 @@ mod tests {
     fn elf_header_gives_the_architecture_and_other_files_are_rejected() {
         let own = std::fs::read("/proc/self/exe").unwrap();
         let read = elf_header(&own).unwrap();
-        assert_eq!(read.architecture, Some(program::architecture(std::env::consts::ARCH)));
+        assert_eq!(read.architecture, Some(binary::architecture(std::env::consts::ARCH)));
         let mut other = own;
         other[18..20].copy_from_slice(&183u16.to_le_bytes());
         assert_eq!(elf_header(&other).unwrap().architecture, Some("aarch64"));
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn program_with_an_interpreter_is_recognised_as_dynamic() {
+    fn binary_with_an_interpreter_is_recognised_as_dynamic() {
         let shell = std::fs::read("/bin/sh").unwrap();
         assert!(elf_header(&shell).is_none_or(|header| header.is_dynamic));
     }

@@ -51,10 +51,10 @@ as_root test -e "$home/agent" && say agent_directory_there 1
 if [ -e "$command" ] || [ -L "$command" ]; then say command_there 1; fi
 say release "$(basename "$(readlink "$library/current" 2>/dev/null)")"
 say service_there "$(for file in $service_files; do [ -e "$file" ] && echo 1 && break; done)"
-if [ -f "$program" ]; then
-  say sha256 "$(sha256sum <"$program" 2>/dev/null | cut -c 1-64)"
+if [ -f "$binary" ]; then
+  say sha256 "$(sha256sum <"$binary" 2>/dev/null | cut -c 1-64)"
   limit=; has timeout && limit='timeout 5'
-  say agent "$(as_root $limit "$program" --home "$home" agent status -o json 2>/dev/null)"
+  say agent "$(as_root $limit "$binary" --home "$home" agent status -o json 2>/dev/null)"
 fi
 say membership "$(as_root cat "$home/agent/agent.json" 2>/dev/null)"
 say end 1

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use raptor_model::BUILD;
 use raptor_sys::files::{OWN_BINARY, sha256};
 
-use crate::program::{architecture, own_architecture};
+use crate::binary::{architecture, own_architecture};
 use crate::provision::ProvisionCause;
 use crate::provision::install::{LINK_COMMAND, activate_release, release_name};
 use crate::provision::probe::{self, HostFacts};

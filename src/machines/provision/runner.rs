@@ -180,23 +180,23 @@ impl<'a> ProvisionRun<'a> {
     ///
     /// Fails if the transfer fails, for example because the machine's disk is full.
     pub async fn upload(&mut self) -> Result<(), ProvisionError> {
-        let Some(AgentSpec { binary: program, .. }) = &self.spec.join else { return Ok(()) };
-        if self.upload_result.is_none() && self.is_installed(program) {
+        let Some(AgentSpec { binary, .. }) = &self.spec.join else { return Ok(()) };
+        if self.upload_result.is_none() && self.is_installed(binary) {
             return Ok(());
         }
 
-        self.checkpoint.release = Some(release_name(&program.version, &program.sha256));
+        self.checkpoint.release = Some(release_name(&binary.version, &binary.sha256));
         let uploaded = if let Some(upload_result) = self.upload_result.take() {
             upload_result
         } else {
             self.progress.stage(self.host.name(), "copying raptor");
-            let upload = binary_upload(self.spec, program, self.sudo);
+            let upload = binary_upload(self.spec, binary, self.sudo);
             self.host.upload(upload.with_progress(&self.progress, self.host.name())).await
         };
         let uploaded = uploaded.map_err(|error| self.failure("copying raptor", error))?;
         self.uploaded = !uploaded.skipped;
         // A binary from the cluster's artefacts is a different build, which may well be optimised.
-        if self.uploaded && cfg!(debug_assertions) && program.path == Path::new(OWN_BINARY) {
+        if self.uploaded && cfg!(debug_assertions) && binary.path == Path::new(OWN_BINARY) {
             self.progress.warn(
                 "this is a development build of raptor, which is slow; for real machines, install the \
                  optimised one with `cargo install --path .`",
@@ -405,10 +405,10 @@ impl<'a> ProvisionRun<'a> {
         })
     }
 
-    /// Returns whether `program` is already the machine's active release.
-    fn is_installed(&self, program: &RaptorBinary) -> bool {
-        let release = release_name(&program.version, &program.sha256);
-        self.facts.sha256.as_ref() == Some(&program.sha256)
+    /// Returns whether `binary` is already the machine's active release.
+    fn is_installed(&self, binary: &RaptorBinary) -> bool {
+        let release = release_name(&binary.version, &binary.sha256);
+        self.facts.sha256.as_ref() == Some(&binary.sha256)
             && self.facts.release.as_ref() == Some(&release)
     }
 
@@ -416,7 +416,7 @@ impl<'a> ProvisionRun<'a> {
         AgentSetup {
             layout: &self.spec.layout,
             service: &self.service,
-            program: &join.binary,
+            binary: &join.binary,
             facts: &self.facts,
             force: self.spec.requirements.force,
         }
@@ -550,13 +550,13 @@ impl<'a> SpeculativeUpload<'a> {
     }
 }
 
-/// Returns the upload of `program` to the directory of its release.
-pub(super) fn binary_upload(spec: &ProvisionSpec, program: &RaptorBinary, sudo: bool) -> Upload {
+/// Returns the upload of `binary` to the directory of its release.
+pub(super) fn binary_upload(spec: &ProvisionSpec, binary: &RaptorBinary, sudo: bool) -> Upload {
     Upload {
-        source: FileContent::File(program.path.clone()),
-        destination: spec.layout.release(&release_name(&program.version, &program.sha256)),
+        source: FileContent::File(binary.path.clone()),
+        destination: spec.layout.release(&release_name(&binary.version, &binary.sha256)),
         mode: 0o755,
-        sha256: Some(program.sha256.clone()),
+        sha256: Some(binary.sha256.clone()),
         sudo,
         observer: None,
         permission: None,

@@ -44,7 +44,7 @@ pub(crate) struct ScriptBuilder {
 impl ScriptBuilder {
     pub fn new(layout: &InstallPaths) -> Self {
         let text = format!(
-            "root={}\nlibrary={}\nhome={}\ncommand={}\nprogram={}\nlog={}\n{}",
+            "root={}\nlibrary={}\nhome={}\ncommand={}\nbinary={}\nlog={}\n{}",
             quote(layout.root()),
             quote(&layout.library()),
             quote(&layout.home()),
@@ -271,7 +271,7 @@ pub(crate) fn parse(stdout: &[u8]) -> ScriptReport {
 /// Builds a script that tries each undo action and reports which ones worked.
 pub(crate) fn undo_script(layout: &InstallPaths, actions: &[UndoAction]) -> String {
     let mut text = format!(
-        "root={}; library={}; home={}; command={}; program={}\nPATH=$PATH:/usr/sbin:/sbin\n\
+        "root={}; library={}; home={}; command={}; binary={}\nPATH=$PATH:/usr/sbin:/sbin\n\
          export RAPTOR_ROOT=\"$root\" RAPTOR_STATE=\"$home/steps\"\n\
          RAPTOR_TOOLS=$(mktemp) && export RAPTOR_TOOLS && trap 'rm -f \"$RAPTOR_TOOLS\"' EXIT\n\
          printf %s {} >\"$RAPTOR_TOOLS\"\n",
@@ -287,7 +287,7 @@ pub(crate) fn undo_script(layout: &InstallPaths, actions: &[UndoAction]) -> Stri
         // Writing to a string cannot fail.
         let _written = writeln!(
             text,
-            "export library home command program\n\
+            "export library home command binary\n\
              sh -eu -c {action} >/dev/null 2>&1 </dev/null && printf '@raptor applying {index}\\n'"
         );
     }

@@ -200,7 +200,7 @@ fn protection_unit(layout: &InstallPaths) -> ServiceFile {
          \n\
          [Service]\n\
          Type=oneshot\n\
-         ExecStart={program} --home {home} agent protect\n\
+         ExecStart={binary} --home {home} agent protect\n\
          TimeoutStartSec=10\n\
          NoNewPrivileges=yes\n\
          CapabilityBoundingSet=CAP_NET_ADMIN\n\
@@ -209,7 +209,7 @@ fn protection_unit(layout: &InstallPaths) -> ServiceFile {
          WantedBy=sysinit.target\n",
         library = layout.library(),
         home = layout.home(),
-        program = layout.binary(),
+        binary = layout.binary(),
     );
     let path = layout.path("/etc/systemd/system/raptor-protect.service");
     ServiceFile { path, mode: 0o644, text }
@@ -305,7 +305,7 @@ fn runit(layout: &InstallPaths) -> Service {
 /// supervisor, and a cron entry that runs the script at boot.
 fn supervised(layout: &InstallPaths) -> Service {
     let boot = format!("{}/boot", layout.library());
-    let program = quote(&layout.binary());
+    let binary = quote(&layout.binary());
     let home = quote(&layout.home());
     let log = quote(&format!("{}/agent/agent.log", layout.home()));
     let boot_d = quote(&format!("{boot}.d"));
@@ -321,7 +321,7 @@ fn supervised(layout: &InstallPaths) -> Service {
          \tset --\n\
          \ttrap '' HUP\n\
          fi\n\
-         \"$@\" {program} --home {home} agent supervise </dev/null >>\"$log\" 2>&1 &\n\
+         \"$@\" {binary} --home {home} agent supervise </dev/null >>\"$log\" 2>&1 &\n\
          # Programs that modules keep running.\n\
          for kept in {boot_d}/*; do [ ! -x \"$kept\" ] || \"$kept\"; done\n"
     );
@@ -332,7 +332,7 @@ fn supervised(layout: &InstallPaths) -> Service {
         text: format!("@reboot root {}\n", quote(&boot)),
     });
     let paths: Vec<String> = files.iter().map(|file| quote(&file.path)).collect();
-    let stop = "\"$program\" --home \"$home\" agent stop >/dev/null 2>&1 </dev/null 8>&-";
+    let stop = "\"$binary\" --home \"$home\" agent stop >/dev/null 2>&1 </dev/null 8>&-";
     let revive = format!("{} >/dev/null 2>&1 </dev/null 8>&-", quote(&boot));
     Service {
         prepare: String::new(),
@@ -341,7 +341,7 @@ fn supervised(layout: &InstallPaths) -> Service {
         start: format!("{stop}\n{revive}"),
         stop: stop.to_owned(),
         revive,
-        remove: format!("{program} --home {home} agent stop || true; rm -f {}", paths.join(" ")),
+        remove: format!("{binary} --home {home} agent stop || true; rm -f {}", paths.join(" ")),
         files,
     }
 }

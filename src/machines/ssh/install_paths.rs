@@ -29,9 +29,9 @@ impl InstallPaths {
     /// Returns the command that runs `raptor agent VERB` with the installed binary and the machine's home
     /// directory.
     pub fn agent_command(&self, verb: &str, needs_sudo: bool) -> Command {
-        let program = self.binary();
+        let binary = self.binary();
         let home = self.home();
-        let mut command = Command::new([program.as_str(), "--home", home.as_str(), "agent", verb]);
+        let mut command = Command::new([binary.as_str(), "--home", home.as_str(), "agent", verb]);
         command.sudo = needs_sudo;
         command
     }

@@ -62,7 +62,7 @@ fn first_full_member_of_each_architecture_goes_alone() {
 }
 
 #[test]
-fn member_that_is_away_is_passed_over_unless_it_was_switching_or_nobody_has_tried_the_program() {
+fn member_that_is_away_is_passed_over_unless_it_was_switching_or_nobody_has_tried_the_binary() {
     let mut view = started((0..3).map(member).collect(), None);
     view.members[0].status = Status::Failed;
     assert_eq!(predecessor_name(&view, 1), Some("m0"));
@@ -125,7 +125,7 @@ fn failure_stops_only_the_upgrade_in_which_it_happened() {
 }
 
 #[test]
-fn newer_program_is_replaced_only_with_consent_and_a_newcomer_only_if_it_is_older() {
+fn newer_binary_is_replaced_only_with_consent_and_a_newcomer_only_if_it_is_older() {
     let mut upgrade = started(vec![member(0)], None).upgrade.unwrap();
     let with = |number, build: &str| UpgradeMember { build: build.to_owned(), ..member(number) };
     assert!(upgrade.concerns(&with(0, "2.0.0")) && !upgrade.concerns(&with(0, "3.0.0")));

@@ -67,7 +67,7 @@ impl FakeMachine {
 
     pub(super) fn spec(&self) -> ProvisionSpec {
         let path = self.tools.path().join("raptor");
-        let program = RaptorBinary {
+        let binary = RaptorBinary {
             sha256: sha256_of_file(&path).unwrap(),
             version: "0.1.0".to_owned(),
             path,
@@ -79,7 +79,7 @@ impl FakeMachine {
             is_root: true,
             is_new: false,
             modules: vec![ModuleInput { name: "test".to_owned(), ..ModuleInput::default() }],
-            join: Some(AgentSpec { binary: program, init, health_timeout: HEALTH_TIMEOUT_DEFAULT }),
+            join: Some(AgentSpec { binary, init, health_timeout: HEALTH_TIMEOUT_DEFAULT }),
         }
     }
 
@@ -106,7 +106,7 @@ impl FakeMachine {
 
 pub(super) fn requirements() -> Requirements {
     Requirements {
-        architecture: Some(crate::program::architecture(std::env::consts::ARCH).to_owned()),
+        architecture: Some(crate::binary::architecture(std::env::consts::ARCH).to_owned()),
         free_bytes: 1,
         now: Timestamp::from(SystemTime::now()),
         clock_skew_max: Duration::from_secs(60),

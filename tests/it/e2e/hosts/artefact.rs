@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use raptor_machines::program::artefact_name;
+use raptor_machines::binary::artefact_name;
 use raptor_model::BUILD;
 use serde_json::json;
 
@@ -92,7 +92,7 @@ fn machine_of_another_architecture_gets_the_program_of_the_release_or_an_artefac
 
     // The archive as an artefact, on a computer that has neither the release nor a copy of the program.
     configure(sandbox, &json!({}));
-    fs::remove_dir_all(sandbox.home().join("programs")).unwrap();
+    fs::remove_dir_all(sandbox.home().join("binaries")).unwrap();
     sandbox.raptor(["artefact", "rm", artefact_name(ARCH).as_str()]).success();
     sandbox.raptor(["artefact", "add"]).arg(&archive).success();
     assert_eq!(shared_program(sandbox), digest);

@@ -1,8 +1,8 @@
 //! `raptor upgrade` of installed members: one under systemd, and a worker under raptor's own supervisor.
 
 use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, WORK_LIMIT, wait_for_agreement};
+use crate::support::binaries::NextBinary;
 use crate::support::container::Container;
-use crate::support::programs::NextProgram;
 use crate::support::wait::wait_until;
 
 const APP: &str = "services:
@@ -32,7 +32,7 @@ print "ended\n";
 "#;
 
 /// The SHA-256 of the command, and of the processes of the agent.
-fn programs(host: &Container) -> String {
+fn binaries(host: &Container) -> String {
     host.sh(
         "for pid in $(pgrep -f 'agent (ru[n]|supervis[e])'); do set -- \"$@\" /proc/$pid/exe; done
         sha256sum /usr/local/bin/raptor \"$@\" | cut -d' ' -f1 | sort -u",
@@ -54,23 +54,23 @@ fn installed_members_are_upgraded_without_losing_a_connection_between_them() {
     }
     near.sh("raptor deploy --yes /app/compose.yaml");
     let task = || far.sh("pgrep -o -f 'perl ech[o]'");
-    let (before, old) = (task(), programs(&near));
+    let (before, old) = (task(), binaries(&near));
     near.sh("systemd-run --quiet --property=StandardOutput=file:/client.log perl /app/client.pl");
-    let upgrade = |program: &NextProgram| {
-        site.sandbox.raptor(["upgrade", "--yes", "--to"]).arg(&program.path).limit(WORK_LIMIT).run()
+    let upgrade = |binary: &NextBinary| {
+        site.sandbox.raptor(["upgrade", "--yes", "--to"]).arg(&binary.path).limit(WORK_LIMIT).run()
     };
 
     // systemd would not restart an agent after this status.
-    let broken = NextProgram::broken(site.sandbox.path(), "return 78;");
+    let broken = NextBinary::broken(site.sandbox.path(), "return 78;");
     upgrade(&broken).status(1).stderr_contains("has stopped at near: it rolled back");
-    assert_eq!(programs(&near), old);
+    assert_eq!(binaries(&near), old);
 
     wait_for_agreement(&[&near, &far], 2);
-    let next = NextProgram::healthy(site.sandbox.path());
+    let next = NextBinary::healthy(site.sandbox.path());
     assert_eq!(upgrade(&next).success().stdout.matches("upgraded").count(), 2);
     assert_eq!(upgrade(&next).success().stdout.matches("unchanged").count(), 2);
     for host in [&near, &far] {
-        assert_eq!(programs(host).trim(), next.sha256, "on {}", host.name);
+        assert_eq!(binaries(host).trim(), next.sha256, "on {}", host.name);
         assert_eq!(host.sh("ls /usr/local/lib/raptor/releases | wc -l").trim(), "2");
         host.sh("setpriv --reuid 77 --regid 77 --clear-groups raptor version");
     }

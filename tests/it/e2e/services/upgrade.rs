@@ -7,14 +7,14 @@ use serde_json::Value;
 
 use crate::e2e::services::{LIMIT, Shop};
 use crate::e2e::text;
+use crate::support::binaries::NextBinary;
 use crate::support::load::get;
-use crate::support::programs::NextProgram;
 use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
-fn upgrade(sandbox: &Sandbox, program: &NextProgram) -> Invocation {
-    sandbox.raptor(["upgrade", "--yes", "--to"]).arg(&program.path).limit(LIMIT * 4)
+fn upgrade(sandbox: &Sandbox, binary: &NextBinary) -> Invocation {
+    sandbox.raptor(["upgrade", "--yes", "--to"]).arg(&binary.path).limit(LIMIT * 4)
 }
 
 fn warnings(sandbox: &Sandbox) -> String {
@@ -28,15 +28,13 @@ fn wait_for_warning(sandbox: &Sandbox, part: &str, is_there: bool) {
     });
 }
 
-fn runs(sandbox: &Sandbox, name: &str, program: &NextProgram) -> bool {
-    ["supervise", "run"]
-        .iter()
-        .all(|verb| program.is_run_by(sandbox.agent(name, verb).unwrap().pid))
+fn runs(sandbox: &Sandbox, name: &str, binary: &NextBinary) -> bool {
+    ["supervise", "run"].iter().all(|verb| binary.is_run_by(sandbox.agent(name, verb).unwrap().pid))
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn member_goes_back_by_itself_from_a_program_that_crashes_ends_or_hangs() {
+fn member_goes_back_by_itself_from_a_binary_that_crashes_ends_or_hangs() {
     let shop = Shop::new(2);
     let sandbox = &shop.sandbox;
     shop.write_web("one", 1, "    x-machines: [local-1]\n");
@@ -47,7 +45,7 @@ fn member_goes_back_by_itself_from_a_program_that_crashes_ends_or_hangs() {
         ("return 0;", "the new binary exited (exit status: 0)"),
         ("pause();", "not healthy within 10 s: it is not responding"),
     ] {
-        let broken = NextProgram::broken(sandbox.path(), statements);
+        let broken = NextBinary::broken(sandbox.path(), statements);
         let unconfirmed = sandbox.raptor(["upgrade", "--to"]).arg(&broken.path).run();
         unconfirmed.status(1).stderr_contains(&broken.sha256).stderr_contains("add --yes");
         let run = upgrade(sandbox, &broken).args(["--timeout", "10s"]).run().status(1);
@@ -79,7 +77,7 @@ fn member_goes_back_by_itself_from_a_program_that_crashes_ends_or_hangs() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_away() {
     let shop = Shop::new(4);
-    let (sandbox, next) = (&shop.sandbox, NextProgram::healthy(shop.sandbox.path()));
+    let (sandbox, next) = (&shop.sandbox, NextBinary::healthy(shop.sandbox.path()));
     // It is read when the upgrade arrives.
     let own_file = sandbox.machine("local-4").join("mutable_config.json");
     fs::write(&own_file, r#"{"accept": {"upgrades": false}}"#).unwrap();
@@ -110,7 +108,7 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     let result = resumed.finish(LIMIT).status(3).stdout_json();
     let results: Vec<&Value> =
         result["members"].as_array().unwrap().iter().map(|it| &it["result"]).collect();
-    // The first got the program from the interrupted command, and on a busy computer so may the second.
+    // The first got the binary from the interrupted command, and on a busy computer so may the second.
     assert!(results[1] == "upgraded" || results[1] == "unchanged", "{result}");
     assert_eq!([results[0], results[2], results[3]], ["unchanged", "away", "skipped"], "{result}");
     assert_eq!(
@@ -127,7 +125,7 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     );
     wait_for_warning(sandbox, "not done on local-3: unreachable", true);
 
-    // Both are started with the old program.
+    // Both are started with the old binary.
     sandbox.kill_machine("local-2");
     sandbox.raptor(["agent", "start"]).success();
     assert!(runs(sandbox, "local-2", &next));

@@ -1,4 +1,4 @@
-//! Programs to upgrade to.
+//! Binaries to upgrade to.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,13 +6,13 @@ use std::process::Command;
 
 use raptor_machines::config::artefact_directory::digest_of;
 
-pub struct NextProgram {
+pub struct NextBinary {
     pub path: PathBuf,
     pub sha256: String,
 }
 
-impl NextProgram {
-    /// The program that `RAPTOR_TEST_NEXT` names: `just two-builds` sets it. Otherwise this build with
+impl NextBinary {
+    /// The binary that `RAPTOR_TEST_NEXT` names: `just two-builds` sets it. Otherwise this build with
     /// another byte in the padding of its header, which changes its SHA-256 and its build id.
     pub fn healthy(directory: &Path) -> Self {
         let other = std::env::var_os("RAPTOR_TEST_NEXT");
@@ -24,7 +24,7 @@ impl NextProgram {
         Self { path, sha256: digest_of(&bytes) }
     }
 
-    /// A program that calls itself raptor 99.0.0, and only runs these statements of C.
+    /// A binary that calls itself raptor 99.0.0, and only runs these statements of C.
     pub fn broken(directory: &Path, statements: &str) -> Self {
         let (source, path) = (directory.join("broken.c"), directory.join("raptor-broken"));
         let text = format!(

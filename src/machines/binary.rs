@@ -58,7 +58,7 @@ pub fn artefact_name(architecture: &str) -> Name {
 }
 
 /// A statically linked raptor binary for Linux.
-pub struct Program {
+pub struct Binary {
     /// The content of the binary, unpacked if it came in an archive.
     pub bytes: Vec<u8>,
     /// The architecture, as [`architecture`] names it.
@@ -67,7 +67,7 @@ pub struct Program {
     pub version: String,
 }
 
-impl Program {
+impl Binary {
     /// Inspects the content of a raptor binary, or of a release archive that contains one.
     ///
     /// # Errors
@@ -100,11 +100,11 @@ impl Program {
     }
 }
 
-/// Returns whether `file` is a raptor binary or a release archive, including one that [`Program::read`]
+/// Returns whether `file` is a raptor binary or a release archive, including one that [`Binary::read`]
 /// rejects.
 pub fn is_raptor(file: &[u8]) -> bool {
-    let is_program = file.starts_with(ELF_MAGIC) || is_mach_o(file);
-    if is_program { version_in(file).is_some() } else { extract_binary(file).is_some() }
+    let is_binary = file.starts_with(ELF_MAGIC) || is_mach_o(file);
+    if is_binary { version_in(file).is_some() } else { extract_binary(file).is_some() }
 }
 
 fn is_mach_o(file: &[u8]) -> bool {
@@ -125,17 +125,17 @@ fn extract_binary(file: &[u8]) -> Option<Vec<u8>> {
     if bytes.len() as u64 == entry.size() { Some(bytes) } else { None }
 }
 
-fn version_in(program: &[u8]) -> Option<String> {
-    find_marked_text(program, VERSION_MARKER)
+fn version_in(binary: &[u8]) -> Option<String> {
+    find_marked_text(binary, VERSION_MARKER)
 }
 
-/// Searches `program` for the opening tag of `marker`, and returns the text between that tag and the closing
+/// Searches `binary` for the opening tag of `marker`, and returns the text between that tag and the closing
 /// tag.
-fn find_marked_text(mut program: &[u8], marker: &str) -> Option<String> {
+fn find_marked_text(mut binary: &[u8], marker: &str) -> Option<String> {
     // `black_box` keeps the optimiser from dropping parts of the marker, which must stay whole in this binary.
     let tag = std::hint::black_box(marker).get(1..)?.split_inclusive('>').next()?;
-    while program.skip_until(b'<').ok()? > 0 {
-        let Some(rest) = program.strip_prefix(tag.as_bytes()) else { continue };
+    while binary.skip_until(b'<').ok()? > 0 {
+        let Some(rest) = binary.strip_prefix(tag.as_bytes()) else { continue };
         let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || b".-+".contains(byte);
         let (version, end) =
             rest.split_at(rest.iter().take(VERSION_LENGTH_MAX).take_while(is_part).count());
@@ -158,7 +158,7 @@ pub(crate) mod tests {
     pub(crate) const ARMV7: u8 = 40;
 
     /// Returns a minimal binary: an ELF header without segments, followed by the version marker.
-    pub(crate) fn program(machine: u8, version: &str) -> Vec<u8> {
+    pub(crate) fn binary(machine: u8, version: &str) -> Vec<u8> {
         let mut bytes = b"\x7fELF\x02\x01".to_vec();
         bytes.resize(64, 0);
         bytes[18] = machine;
@@ -176,25 +176,25 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn program_and_its_archive_tell_architecture_and_version() {
-        let bare = program(AARCH64, "7.0.1-rc.2");
+    fn binary_and_its_archive_tell_architecture_and_version() {
+        let bare = binary(AARCH64, "7.0.1-rc.2");
         for file in [archive("raptor-aarch64-linux/raptor", &bare), bare.clone()] {
             assert!(is_raptor(&file));
             for wanted in [None, Some("arm64"), Some("aarch64-unknown-linux-gnu")] {
-                let read = Program::read(file.clone(), wanted).unwrap();
+                let read = Binary::read(file.clone(), wanted).unwrap();
                 assert_eq!((read.architecture, read.version.as_str()), ("aarch64", "7.0.1-rc.2"));
                 assert_eq!(read.bytes, bare);
             }
         }
         for wanted in ["armhf", "armv7l", "armv8l", "armv7-unknown-linux-gnueabihf"] {
-            assert!(Program::read(program(ARMV7, "1"), Some(wanted)).is_ok(), "{wanted}");
+            assert!(Binary::read(binary(ARMV7, "1"), Some(wanted)).is_ok(), "{wanted}");
         }
     }
 
     #[test]
     fn files_that_machines_cannot_run_are_refused_with_the_reason() {
         let for_mac = [MACH_O_MAGICS[0], VERSION_MARKER.as_bytes()].concat();
-        let mut dynamic = program(AARCH64, "1");
+        let mut dynamic = binary(AARCH64, "1");
         // One segment, which names the dynamic linker.
         dynamic[32] = 40;
         dynamic[54] = 4;
@@ -204,24 +204,24 @@ pub(crate) mod tests {
             (archive("raptor-aarch64-macos/raptor", &for_mac), "arm64", true, "a macOS binary"),
             (for_mac, "arm64", true, "a macOS binary"),
             (dynamic, "arm64", true, "not static"),
-            (program(AARCH64, "1"), "amd64", true, "for aarch64, not for x86_64"),
-            (program(AARCH64, "1"), "aarch64-apple-darwin", true, "not for aarch64-apple"),
-            (program(ARMV7, "1"), "armv6l", true, "not for armv6l"),
-            (program(AARCH64, "../1"), "arm64", false, "not raptor"),
+            (binary(AARCH64, "1"), "amd64", true, "for aarch64, not for x86_64"),
+            (binary(AARCH64, "1"), "aarch64-apple-darwin", true, "not for aarch64-apple"),
+            (binary(ARMV7, "1"), "armv6l", true, "not for armv6l"),
+            (binary(AARCH64, "../1"), "arm64", false, "not raptor"),
             (format!("#!/bin/sh\n# {VERSION_MARKER}\n").into_bytes(), "arm64", false, "neither"),
             (archive("photos/raptor", b"bird"), "arm64", false, "neither"),
         ] {
             assert_eq!(is_raptor(&file), is_recognised, "{reason}");
-            let error = Program::read(file, Some(wanted)).err().unwrap().to_string();
+            let error = Binary::read(file, Some(wanted)).err().unwrap().to_string();
             assert!(error.contains(reason), "{error}");
         }
     }
 
     #[test]
-    fn built_program_contains_its_version_and_protocols() {
+    fn built_binary_contains_its_version_and_protocols() {
         let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         assert_eq!(version_in(&own).as_deref(), Some(BUILD));
-        let own = Program { bytes: own, architecture: ARCH, version: BUILD.to_owned() };
+        let own = Binary { bytes: own, architecture: ARCH, version: BUILD.to_owned() };
         assert_eq!(own.protocols(), Some(PROTOCOL_MIN..=PROTOCOL));
     }
 }

@@ -18,12 +18,12 @@ use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
+use crate::binary::{self, own_architecture};
 use crate::config::artefact_directory::digest_of;
 use crate::config::trust::{self, Setting};
 use crate::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactDirectory, Home};
 use crate::executor::batch::write;
 use crate::executor::{MachineExecutor, WithHint};
-use crate::program::{self, own_architecture};
 use crate::provision::RaptorBinary;
 use crate::release::Release;
 
@@ -91,7 +91,7 @@ impl BinaryFinder {
         uname_machine: &str,
     ) -> Result<RaptorBinary> {
         // Escape the text, because it comes from the machine and is printed.
-        let architecture = program::architecture(uname_machine).escape_default().to_string();
+        let architecture = binary::architecture(uname_machine).escape_default().to_string();
         if own_architecture().as_ref() == Some(&architecture) {
             return executor.own_binary();
         }
@@ -120,19 +120,19 @@ impl BinaryFinder {
     /// Uploads the binaries that only this host has to the cluster, as artefacts.
     pub(super) async fn share(&self, home: &Home, client: &ApiClient) -> Result<()> {
         for (architecture, found) in &self.0.lock().await.found {
-            let Ok(FoundBinary { binary: program, is_shared: false }) = found else { continue };
-            let content = tokio::fs::read(&program.path).await.context("read the binary")?;
+            let Ok(FoundBinary { binary, is_shared: false }) = found else { continue };
+            let content = tokio::fs::read(&binary.path).await.context("read the binary")?;
             let artefact = Artefact {
-                sha256: program.sha256.clone(),
+                sha256: binary.sha256.clone(),
                 bytes: content.len() as u64,
                 target: Some(architecture.clone()),
-                version: Some(program.version.clone()),
+                version: Some(binary.version.clone()),
                 sealed_with: None,
             };
 
-            let request = PutBlob::new(BlobKind::Artefact, program.sha256.clone());
+            let request = PutBlob::new(BlobKind::Artefact, binary.sha256.clone());
             client.upload(&request, content).await.context("upload the binary")?;
-            let name = program::artefact_name(architecture);
+            let name = binary::artefact_name(architecture);
             let setting = Setting::new(&["artefacts", name.as_str()], json!(artefact));
             trust::remember(home, [setting.digest()])?;
             let change = fields::setting(&setting.path).set(&setting.value);
@@ -186,7 +186,7 @@ impl MachineExecutor {
     fn upgrade_binary_sha256(&self, document: &Value, architecture: &str) -> Option<String> {
         let mut upgrade =
             Upgrade::latest(&document[UPGRADES]).filter(|upgrade| upgrade.version == BUILD)?;
-        let sha256 = upgrade.programs.remove(architecture)?.sha256;
+        let sha256 = upgrade.binaries.remove(architecture)?.sha256;
         let is_trusted = self.settings().member.is_some()
             || trust::trusted(self.home()).contains(&Setting::binary(&sha256).digest());
         if is_trusted { Some(sha256) } else { None }
@@ -212,7 +212,7 @@ impl MachineExecutor {
         // The file name includes the signing key, because a download that one key verified is not trusted
         // under another.
         let signer = digest_of(release.public_key.as_bytes());
-        let directory = self.home().programs_directory();
+        let directory = self.home().binaries_directory();
         let path = directory.join(format!("raptor-{BUILD}-{architecture}-{signer:.12}"));
 
         let mut fetched = None;
@@ -231,9 +231,9 @@ impl MachineExecutor {
         }
 
         spawn_blocking(move || {
-            if let Some(program) = fetched {
+            if let Some(binary) = fetched {
                 create_directory(&directory)?;
-                write_atomic(&path, &program.bytes)?;
+                write_atomic(&path, &binary.bytes)?;
             }
             let sha256 = digest_of(&read_bounded(&path, ARTEFACT_BYTES_MAX)?);
             anyhow::Ok(RaptorBinary { path, sha256, version: release.version })
@@ -311,7 +311,7 @@ mod tests {
     async fn artefact_of_another_version_is_never_installed() {
         let directory = tempfile::tempdir().unwrap();
         let home = Home::new(directory.path());
-        let sha256 = ArtefactDirectory::new(&home).insert(b"program").unwrap();
+        let sha256 = ArtefactDirectory::new(&home).insert(b"binary").unwrap();
         for (version, is_used) in [(Some(BUILD), true), (Some("0.0.1"), false), (None, false)] {
             let target = Some(OTHER.to_owned());
             let version = version.map(str::to_owned);
@@ -337,19 +337,19 @@ mod tests {
             ReleaseConfig { url: "http://127.0.0.1:0".to_owned(), public_key: "k".to_owned() };
         let config = Config { release, ..Config::default() };
         let executor = executor(&Home::new(directory.path()), config, Some(confirm));
-        let programs = BinaryFinder::default();
+        let binaries = BinaryFinder::default();
         for machine in ["one", "two"] {
-            let error = programs.find(&executor, None, machine, OTHER).await.unwrap_err();
+            let error = binaries.find(&executor, None, machine, OTHER).await.unwrap_err();
             assert_eq!(error_cause(&error), "you declined to download it");
             assert_eq!(error_hint(&error), Some(build_hint(OTHER)));
         }
-        let error = programs.find(&executor, None, "zero", "armv6l").await.unwrap_err();
+        let error = binaries.find(&executor, None, "zero", "armv6l").await.unwrap_err();
         assert!(error_hint(&error).unwrap().contains("needs ARMv7"));
         assert_eq!(questions.load(Ordering::Relaxed), 1);
     }
 
     #[test]
-    fn commands_that_build_the_program_are_complete() {
+    fn commands_that_build_the_binary_are_complete() {
         let hint = build_hint("armv7");
         let commands: Vec<&str> = hint.lines().skip(1).map(str::trim).collect();
         let expected = [
