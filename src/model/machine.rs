@@ -261,7 +261,7 @@ pub struct Lifecycle {
         deserialize_with = "none_if_incomplete",
         skip_serializing_if = "Option::is_none"
     )]
-    pub lease: Option<CreationClaim>,
+    pub claim: Option<CreationClaim>,
     /// The host or cloud account that owns the machine. Only members that use the same host or account can list it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver_scope: Option<String>,
@@ -332,8 +332,8 @@ impl Lifecycle {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreationClaim {
     /// The member that is creating the machine.
-    pub holder: NodeId,
-    /// When the claim began, by the clock of `holder`. This time distinguishes one claim from the next.
+    pub claimant: NodeId,
+    /// When the claim began, by the clock of `claimant`. This time distinguishes one claim from the next.
     pub at: Timestamp,
     /// The number of earlier claims for this machine.
     #[serde(default)]
@@ -384,9 +384,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_removed_lease_counts_as_removed() {
-        let lease = json!({"at": "2026-11-21T07:30:46.442Z"});
-        let lifecycle = json!({"rule": "web", "lease": lease, "removal": {"failed": true}});
+    fn half_removed_claim_counts_as_removed() {
+        let claim = json!({"at": "2026-11-21T07:30:46.442Z"});
+        let lifecycle = json!({"rule": "web", "claim": claim, "removal": {"failed": true}});
         let expected = Lifecycle { rule: Some("web".to_owned()), ..Lifecycle::default() };
         assert_eq!(serde_json::from_value::<Lifecycle>(lifecycle).unwrap(), expected);
     }

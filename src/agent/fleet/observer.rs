@@ -190,7 +190,7 @@ impl FleetObserver {
                 &mut self.claims,
                 now,
                 &inputs.machines,
-                |lifecycle| lifecycle.lease.as_ref(),
+                |lifecycle| lifecycle.claim.as_ref(),
             ),
             mark_known_for: track_unchanged(&mut self.marks, now, &inputs.machines, |lifecycle| {
                 lifecycle.removal.as_ref()

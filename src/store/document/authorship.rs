@@ -20,7 +20,7 @@ const ROUTINE: [&str; 9] = [
     "apps * job_triggers|recorded_runs|observed_jobs|accepted|reaccepted|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
     "members * endpoints|ipv4|former_ipv4",
-    "machines * lease|driver_scope|answered_at|renewed_at|warned_at|guests",
+    "machines * claim|driver_scope|answered_at|renewed_at|warned_at|guests",
     "certificates|backups|retired|revoked_ssh_keys",
     "cluster|version",
 ];

@@ -123,8 +123,8 @@ async fn write_requests(
     let mut changes = Vec::new();
     for mut job in machine_jobs(plan, &MachineRecords::new(), now) {
         let lifecycle = &mut job.record.lifecycle;
-        lifecycle.lease =
-            Some(CreationClaim { holder: creators[&job.request_id], at: now, attempt: 0 });
+        lifecycle.claim =
+            Some(CreationClaim { claimant: creators[&job.request_id], at: now, attempt: 0 });
         lifecycle.driver_scope = Some(POOL.to_owned());
 
         changes.push(fields::machine(job.request_id).set(&job.record));
@@ -184,7 +184,7 @@ async fn wait_for_join(
             if let Some(mark) = record.lifecycle.pending_removal() {
                 return Ok(Some(mark.reason.clone()));
             }
-            if record.node.is_some() && record.lifecycle.lease.is_none() {
+            if record.node.is_some() && record.lifecycle.claim.is_none() {
                 return Ok(None);
             }
         }

@@ -64,7 +64,7 @@ impl DocumentEdit {
             lifecycle: Lifecycle {
                 rule: Some(request.rule.clone()),
                 stand_in: request.stand_in,
-                lease: Some(CreationClaim { holder: request.holder, at: now, attempt: 0 }),
+                claim: Some(CreationClaim { claimant: request.claimant, at: now, attempt: 0 }),
                 driver_scope: Some(request.scope.clone()),
                 expires_at: request.expires_at,
                 ..Lifecycle::default()
@@ -98,7 +98,7 @@ impl ChangeSet {
         let now = view.now;
         Some(match action {
             FleetAction::RenewLease { request_id, name } => {
-                let claim = view.machines.get(request_id)?.lifecycle.lease.as_ref()?;
+                let claim = view.machines.get(request_id)?.lifecycle.claim.as_ref()?;
                 write_claim(
                     *request_id,
                     &CreationClaim { at: now, ..claim.clone() },
@@ -106,7 +106,7 @@ impl ChangeSet {
                 )
             }
             FleetAction::AcquireLease { request_id, name, attempt } => {
-                let claim = CreationClaim { holder: view.me, at: now, attempt: *attempt };
+                let claim = CreationClaim { claimant: view.me, at: now, attempt: *attempt };
                 write_claim(*request_id, &claim, format!("take over the creation of {name}"))
             }
             FleetAction::ReleaseLease { request_id, name } => Self::release(*request_id, name),
@@ -143,7 +143,7 @@ impl ChangeSet {
 
     /// Returns the change that releases the claim on a machine that has been created.
     pub(super) fn release(request_id: RequestId, name: &Name) -> Self {
-        let edit = DocumentEdit::machine(request_id, &["lease"], None);
+        let edit = DocumentEdit::machine(request_id, &["claim"], None);
         Self::single(format!("machine {name} is created"), edit)
     }
 
@@ -198,7 +198,7 @@ impl ChangeSet {
 }
 
 fn write_claim(request_id: RequestId, claim: &CreationClaim, note: String) -> ChangeSet {
-    ChangeSet::single(note, DocumentEdit::machine(request_id, &["lease"], Some(json!(claim))))
+    ChangeSet::single(note, DocumentEdit::machine(request_id, &["claim"], Some(json!(claim))))
 }
 
 /// Returns the change that adds a record for an orphan: a machine that a driver lists and the document lacks. This
@@ -222,7 +222,7 @@ fn adopt(
         access: None,
         node: None,
         lifecycle: Lifecycle {
-            lease: Some(CreationClaim { holder: view.me, at: view.now, attempt: 0 }),
+            claim: Some(CreationClaim { claimant: view.me, at: view.now, attempt: 0 }),
             driver_scope: Some(scope),
             ..Lifecycle::default()
         },

@@ -30,7 +30,7 @@ pub(super) fn plan_claims(builder: &mut PlanBuilder<'_>) {
     let surplus = surplus(builder);
     for machine in builder.inventory.clone() {
         let Some((request_id, record)) = machine.managed_record() else { continue };
-        match (&record.lifecycle.lease, machine.phase) {
+        match (&record.lifecycle.claim, machine.phase) {
             (Some(claim), MachinePhase::Alive) => {
                 release_claim(builder, &machine, request_id, claim);
             }
@@ -90,7 +90,7 @@ fn is_unstarted(builder: &PlanBuilder<'_>, machine: &MachineState<'_>) -> bool {
     let view = builder.view;
     let record = machine.record;
     let claimant =
-        record.and_then(|record| record.lifecycle.lease.as_ref()).map(|claim| claim.holder);
+        record.and_then(|record| record.lifecycle.claim.as_ref()).map(|claim| claim.claimant);
     let is_busy = machine.request_id.is_some_and(|request_id| view.busy.contains(&request_id));
     claimant == Some(view.me) && machine.node.is_none() && !is_busy
 }
@@ -114,11 +114,11 @@ fn release_claim(
     claim: &CreationClaim,
 ) {
     let view = builder.view;
-    let claimant = view.members.get(&claim.holder).filter(|claimant| claimant.can_act());
+    let claimant = view.members.get(&claim.claimant).filter(|claimant| claimant.can_act());
     // A creator that is still working on the machine releases the claim itself.
     let by = match claimant {
-        Some(_) if claim.holder == view.me && view.busy.contains(&request_id) => return,
-        Some(_) => Some(claim.holder),
+        Some(_) if claim.claimant == view.me && view.busy.contains(&request_id) => return,
+        Some(_) => Some(claim.claimant),
         None => builder.chosen(&request_id.to_string(), None),
     };
     let action = FleetAction::ReleaseLease { request_id, name: machine.name.clone() };
@@ -143,7 +143,7 @@ fn plan_claimed(
     // Members that plan at the same time choose the same pool host, and only one of them can acquire that host.
     let may_be_surplus = rule.is_some() && claim.attempt == 0 && record.compute_type != POOL;
 
-    if claim.holder == view.me {
+    if claim.claimant == view.me {
         if view.busy.contains(&request_id) {
             if known_for * 2 >= claim_timeout {
                 builder.push(
@@ -170,8 +170,8 @@ fn plan_claimed(
         return;
     }
 
-    let claimant = view.members.get(&claim.holder);
-    let claimant_name = view.name_of(claim.holder);
+    let claimant = view.members.get(&claim.claimant);
+    let claimant_name = view.name_of(claim.claimant);
     let claimant_problem = match claimant.map(|claimant| claimant.status) {
         Some(Status::Alive | Status::Booting) if known_for < claim_timeout => {
             let message = format!("{name} is being created by {claimant_name}");
@@ -192,7 +192,7 @@ fn plan_claimed(
     let attempt = claim.attempt + 1;
     let subject = format!("{request_id} {attempt}");
     let scope = record.lifecycle.driver_scope.as_deref();
-    let next = builder.chosen_driver(&subject, &record.compute_type, scope, Some(claim.holder));
+    let next = builder.chosen_driver(&subject, &record.compute_type, scope, Some(claim.claimant));
     match next {
         Some(by) if attempt < ATTEMPTS_MAX => {
             let reason = format!("{claimant_name} {claimant_problem}");
@@ -259,7 +259,7 @@ pub(super) fn surplus(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
         let Some(record) = machine.record else { continue };
         if machine.phase == MachinePhase::Creating
             && record.lifecycle.rule.is_some()
-            && record.lifecycle.lease.is_some()
+            && record.lifecycle.claim.is_some()
             && let Some(request_id) = machine.request_id
         {
             surplus.insert(request_id);

@@ -514,8 +514,8 @@ impl MachineOperation {
     ) -> Option<FleetStep> {
         if matches!(self.stage, OperationStage::Creating | OperationStage::Joining) {
             let record = view.machines.get(&request_id);
-            let claim = record.and_then(|record| record.lifecycle.lease.as_ref());
-            if claim.is_some_and(|claim| claim.holder != view.me) {
+            let claim = record.and_then(|record| record.lifecycle.claim.as_ref());
+            if claim.is_some_and(|claim| claim.claimant != view.me) {
                 // Another member has claimed the machine.
                 return None;
             }
@@ -645,7 +645,7 @@ fn disk_check(view: &FleetView, request_id: RequestId) -> Option<DiskCheck> {
 /// of the machine.
 fn is_unknown_to_unreachable_members(view: &FleetView, record: &MachineRecord) -> bool {
     let lifecycle = &record.lifecycle;
-    let is_first_attempt = lifecycle.lease.as_ref().is_some_and(|claim| claim.attempt == 0);
+    let is_first_attempt = lifecycle.claim.as_ref().is_some_and(|claim| claim.attempt == 0);
     if !is_first_attempt || lifecycle.rule.is_none() || lifecycle.may_have_unknown_data {
         return false;
     }

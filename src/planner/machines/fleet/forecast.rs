@@ -194,7 +194,7 @@ pub fn machines_without(view: FleetView, dead: &BTreeSet<NodeId>) -> MachineFore
             server_type: request.server_type.clone(),
             stand_in: request.stand_in,
             spare_host: request.spare_host.clone(),
-            by: view.name_of(request.holder),
+            by: view.name_of(request.claimant),
         });
     }
 

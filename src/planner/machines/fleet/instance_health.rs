@@ -96,7 +96,7 @@ fn is_overdue(
     record: &MachineRecord,
 ) -> bool {
     let limit = Duration::from_millis(builder.view.limits.replace_after_ms);
-    record.lifecycle.lease.is_none()
+    record.lifecycle.claim.is_none()
         && machine.member.is_some_and(|member| member.status_for >= limit)
 }
 

@@ -138,7 +138,7 @@ pub struct MachineRequest {
     #[serde(rename = "for_rule")]
     pub rule: String,
     /// The member that claims the request and creates the machine.
-    pub holder: NodeId,
+    pub claimant: NodeId,
     /// The driver scope, such as a cloud account or a Docker engine, in which the machine is created.
     pub scope: String,
     /// When the machine is destroyed. `None` if its lifetime is unlimited.

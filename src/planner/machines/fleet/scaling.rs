@@ -219,7 +219,7 @@ fn request_from(
             labels: rule.labels(),
             role: rule.role,
             rule: name.to_owned(),
-            holder: slot.creator,
+            claimant: slot.creator,
             scope: slot.scope.to_owned(),
             expires_at: rule.machine_expiry(view.now),
             stand_in: source.is_stand_in,

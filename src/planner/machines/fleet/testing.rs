@@ -135,8 +135,8 @@ impl FleetScenario {
         let record = self.view.machines.get_mut(&request_id(number)).unwrap();
         record.node = None;
         record.lifecycle.rule = Some("default".to_owned());
-        record.lifecycle.lease =
-            Some(CreationClaim { holder: node(claimant), at: NOW, attempt: 0 });
+        record.lifecycle.claim =
+            Some(CreationClaim { claimant: node(claimant), at: NOW, attempt: 0 });
         self.view.claim_known_for.insert(request_id(number), known_for);
         self
     }

@@ -216,7 +216,7 @@ fn next_compute_type_is_used_after_repeated_failures() {
 }
 
 #[test]
-fn another_member_takes_over_creation_when_the_lease_holder_fails() {
+fn another_member_takes_over_creation_when_the_claimant_fails() {
     let base = || FleetScenario::of(3).rule("default", 4, None);
     let by_me = base().request(7, 1, SECOND);
     assert_eq!(by_me.lines(), ["create local-7 (rule default: it is assigned to this member)"]);
@@ -249,9 +249,9 @@ fn lease_is_renewed_during_creation_and_released_at_the_end() {
         ["continue creating local-7 (rule default: it is still being created)"]
     );
     let mut scenario = FleetScenario::of(3).rule("default", 3, None).request(7, 1, SECOND);
-    let claim = scenario.record(7).lifecycle.lease.take();
+    let claim = scenario.record(7).lifecycle.claim.take();
     scenario.view.machines.remove(&request_id(7));
-    scenario.record(3).lifecycle.lease = claim;
+    scenario.record(3).lifecycle.claim = claim;
     assert_eq!(scenario.lines(), ["note that local-3 is created (it is a running member)"]);
 }
 
@@ -364,7 +364,7 @@ fn fleet_plan_respects_manual_changes() {
     // A machine created by hand counts; one abandoned long ago is removed.
     let by_hand = |seconds| {
         let mut scenario = FleetScenario::of(3).rule("default", 4, None).request(7, 1, LONG);
-        scenario.record(7).lifecycle.lease = None;
+        scenario.record(7).lifecycle.claim = None;
         scenario.record(7).created_at = ago(seconds);
         scenario.record(7).lifecycle.rule = None;
         scenario

@@ -433,7 +433,7 @@ fn is_left_over(view: &FleetView, node: NodeId, member: &SeenMember) -> bool {
 
 /// Returns whether the command that requested the machine has not renewed its request in time.
 fn is_late(view: &FleetView, record: &MachineRecord) -> bool {
-    let is_of_command = record.lifecycle.lease.is_none() && record.node.is_none();
+    let is_of_command = record.lifecycle.claim.is_none() && record.node.is_none();
     let heard_at = record.lifecycle.renewed_at.unwrap_or(record.created_at);
     is_of_command && view.since(heard_at) >= COMMAND_COUNTS_FOR
 }
@@ -452,7 +452,7 @@ fn recorded_phase(
         return MachinePhase::Unmanaged;
     }
 
-    let is_claimed = record.lifecycle.lease.is_some();
+    let is_claimed = record.lifecycle.claim.is_some();
     let boot_timeout = Duration::from_millis(view.limits.node_startup_timeout_ms);
     match member {
         Some(member) => member_phase(view, member, Some(record), mass_failure),
@@ -472,7 +472,7 @@ fn member_phase(
     record: Option<&MachineRecord>,
     mass_failure: bool,
 ) -> MachinePhase {
-    let is_claimed = record.is_some_and(|record| record.lifecycle.lease.is_some());
+    let is_claimed = record.is_some_and(|record| record.lifecycle.claim.is_some());
     let is_stopped = record.is_some_and(|record| record.lifecycle.stopped_at.is_some());
     if !is_claimed
         && !is_stopped

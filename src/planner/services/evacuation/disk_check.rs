@@ -107,7 +107,7 @@ pub(super) fn needs_disk_check(
     machines: &MachineRecords,
 ) -> bool {
     let status = machine.node.and_then(|node| statuses.get(&node));
-    let has_joined = machine.node.is_some() && machine.lifecycle.lease.is_none();
+    let has_joined = machine.node.is_some() && machine.lifecycle.claim.is_none();
     match status {
         Some(Status::Alive) => false,
         Some(status) if has_joined || *status != Status::Booting => true,
@@ -116,7 +116,7 @@ pub(super) fn needs_disk_check(
         _ => {
             // Nothing is known about a machine that was found without a record.
             let lifecycle = &machine.lifecycle;
-            let is_adopted = lifecycle.lease.is_some() && lifecycle.rule.is_none();
+            let is_adopted = lifecycle.claim.is_some() && lifecycle.rule.is_none();
 
             // Otherwise, only a member that is or was missing here can have completed its creation.
             let mut others = statuses.iter().filter(|(node, _)| Some(**node) != machine.node);
@@ -134,7 +134,7 @@ pub fn may_run_unseen(node: NodeId, status: Status, machines: &MachineRecords) -
         // After a restart of the asking agent, this status also covers old members that it has not seen since.
         Status::Booting => !machines
             .values()
-            .any(|machine| machine.node == Some(node) && machine.lifecycle.lease.is_some()),
+            .any(|machine| machine.node == Some(node) && machine.lifecycle.claim.is_some()),
         Status::Suspect | Status::Failed | Status::Left => true,
     }
 }
@@ -159,11 +159,11 @@ impl UnreachableMember {
         if machine.node == Some(self.node) {
             return true;
         }
-        let Some(lease) = &machine.lifecycle.lease else { return machine.node.is_none() };
+        let Some(claim) = &machine.lifecycle.claim else { return machine.node.is_none() };
 
         // A member learns of a machine from its request, or adopts it after the driver has listed it for a while.
         let age = now.since(machine.created_at);
-        let knows_request = lease.holder == self.node || self.unreachable_for <= age;
+        let knows_request = claim.claimant == self.node || self.unreachable_for <= age;
         knows_request || age >= Duration::from_millis(limits.adopt_after_ms)
     }
 }

@@ -32,7 +32,7 @@ impl Contact<'_> {
         // A machine that a rule is still creating has not been lost.
         for machine in self.machines.values() {
             if let Some(node) = machine.node
-                && machine.lifecycle.lease.is_some()
+                && machine.lifecycle.claim.is_some()
             {
                 unreachable.remove(&node);
             }

@@ -487,7 +487,7 @@ fn disk_needs_a_check_unless_its_member_could_report_its_data() {
     assert!(check(requested(), None, Status::Booting));
     assert!(check(serde_json::json!({"may_have_unknown_data": true}), None, Status::Alive));
 
-    let lease = serde_json::json!({"holder": node(OWNER), "at": Timestamp::default()});
-    assert!(check(serde_json::json!({"lease": lease}), None, Status::Alive));
-    assert!(!check(serde_json::json!({"lease": lease, "rule": "default"}), None, Status::Alive));
+    let claim = serde_json::json!({"claimant": node(OWNER), "at": Timestamp::default()});
+    assert!(check(serde_json::json!({"claim": claim}), None, Status::Alive));
+    assert!(!check(serde_json::json!({"claim": claim, "rule": "default"}), None, Status::Alive));
 }

@@ -81,7 +81,7 @@ fn machine_requests_are_written_in_one_batch_before_creation() {
             assert_eq!(edits.edits.len(), 3);
             let record: MachineRecord =
                 serde_json::from_value(edits.edits[0].value.clone().unwrap()).unwrap();
-            assert!(record.lifecycle.lease.is_some() && record.lifecycle.driver_scope.is_some());
+            assert!(record.lifecycle.claim.is_some() && record.lifecycle.driver_scope.is_some());
             written += 1;
         }
         assert!(
@@ -229,7 +229,7 @@ fn machine_removed_by_a_user_during_its_creation_is_destroyed() {
 fn creation_stops_when_another_member_holds_the_lease() {
     let mut harness = with_claimed_request();
     assert_eq!(harness.done(), "create");
-    harness.scenario.record(7).lifecycle.lease.as_mut().unwrap().holder = node(2);
+    harness.scenario.record(7).lifecycle.claim.as_mut().unwrap().claimant = node(2);
     assert!(harness.operations().is_empty());
     assert!(harness.executor.busy().is_empty());
 }
@@ -321,7 +321,7 @@ fn machine_that_a_missing_member_may_have_completed_is_checked_before_it_is_give
     let mut scenario = with_claimed_request().scenario.status(2, Status::Failed, 999);
     assert_eq!(removal_steps(&scenario, 7, &has_data), ["check the disk"]);
 
-    scenario.record(7).lifecycle.lease.as_mut().unwrap().attempt = 1;
+    scenario.record(7).lifecycle.claim.as_mut().unwrap().attempt = 1;
     assert_eq!(removal_steps(&scenario, 7, &has_data), ["check the disk"]);
     assert_eq!(removal_steps(&scenario.status(2, Status::Alive, 999), 7, &has_data)[0], "destroy");
 }

@@ -15,7 +15,7 @@ fn adopting_a_machine_does_not_overwrite_fields_set_by_others() {
     let edits = ChangeSet::for_action(&adopt, "nobody knows it", &scenario.view).unwrap().edits;
     let [edit] = &edits[..] else { panic!("one record: {edits:?}") };
     let record = edit.value.as_ref().and_then(Value::as_object).unwrap();
-    assert!(record.contains_key("lease"), "{record:?}");
+    assert!(record.contains_key("claim"), "{record:?}");
     for unknown in ["node", "machine", "access"] {
         assert!(!record.contains_key(unknown), "{unknown} is another's to say: {record:?}");
     }

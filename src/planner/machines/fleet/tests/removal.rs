@@ -227,8 +227,8 @@ fn no_plan_removes_a_machine_with_data() {
             scenario.retire(4, "surplus", false);
         }
         if holds(3) {
-            let claim = raptor_model::CreationClaim { holder: node(9), at: NOW, attempt: 9 };
-            scenario.record(4).lifecycle.lease = Some(claim);
+            let claim = raptor_model::CreationClaim { claimant: node(9), at: NOW, attempt: 9 };
+            scenario.record(4).lifecycle.claim = Some(claim);
         }
         if holds(4) {
             scenario.view.listings.get_mut("local").unwrap().machines.remove(&request_id(4));

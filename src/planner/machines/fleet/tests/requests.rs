@@ -92,7 +92,7 @@ fn rule_waits_for_a_slow_command_only_while_it_renews_its_request() {
     for (renewed_at, coming) in [(Some(ago(15)), 1), (Some(ago(45)), 0), (None, 0)] {
         let mut scenario = FleetScenario::of(3).rule("default", 4, Some(4)).request(7, 1, SECOND);
         let record = scenario.record(7);
-        record.lifecycle.lease = None;
+        record.lifecycle.claim = None;
         record.lifecycle.rule = None;
         record.created_at = ago(90);
         record.lifecycle.renewed_at = renewed_at;
