@@ -51,7 +51,7 @@ use crate::scheduler::member_link::MemberLink;
 use crate::secrets::Vault;
 use crate::tasks::data_guard::DataGuard;
 use crate::tasks::handle::TasksHandle;
-use crate::volumes::failover::{grantor, holder};
+use crate::volumes::failover::{grantor, lease_holder};
 use crate::volumes::repositories::Repositories;
 
 /// The most scheduled snapshots that a member takes at the same time. A copier usually needs under 100 MB of memory.
@@ -84,7 +84,7 @@ pub(crate) struct VolumeState {
     home: Home,
     pub(crate) repositories: Repositories,
     pub(crate) granted: grantor::GrantedLeases,
-    holders: holder::Holders,
+    holders: lease_holder::LeaseHolders,
     /// One lock per app name, which allows one snapshot or restore of the app at a time. Moves and backups also take
     /// locks here, under names of their own.
     work: NamedLocks,
@@ -105,7 +105,7 @@ impl VolumeState {
             home: home.clone(),
             repositories: Repositories::new(home.snapshots_directory()),
             granted: grantor::GrantedLeases::new(home),
-            holders: holder::Holders::default(),
+            holders: lease_holder::LeaseHolders::default(),
             work: NamedLocks::default(),
             restored: watch::Sender::default(),
             staged: Mutex::default(),

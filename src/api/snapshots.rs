@@ -204,8 +204,8 @@ pub enum RestoreMode {
     Create,
     /// Restores volumes for their next owner. Fails if another recovery has made the member the owner in the
     /// meantime.
-    TakeOver,
-    /// Only unpacks the files in advance, so that the `TakeOver` that completes a move has little to write. A
+    BecomeOwner,
+    /// Only unpacks the files in advance, so that the `BecomeOwner` that completes a move has little to write. A
     /// request without volumes removes the unpacked files.
     Stage,
 }

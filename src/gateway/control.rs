@@ -90,7 +90,7 @@ async fn serve_connection(gateway: &Gateway, stream: UnixStream) -> io::Result<(
             let Some(server) = gateway.peer_server(owner) else { return Ok(()) };
             return server.serve_stream(stream, *worker).await;
         }
-        if request == GatewayRequest::TakeOver {
+        if request == GatewayRequest::StartHandover {
             hand_over(gateway, &mut stream).await?;
             is_successor = true;
             continue;
@@ -112,7 +112,7 @@ async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayResponse 
         },
         GatewayRequest::Status => GatewayResponse::Status(gateway.status().await),
         GatewayRequest::Peer { .. }
-        | GatewayRequest::TakeOver
+        | GatewayRequest::StartHandover
         | GatewayRequest::Sockets
         | GatewayRequest::Leave => {
             GatewayResponse::Refused { why: "no handover is in progress".to_owned() }
@@ -186,7 +186,7 @@ impl Inherited {
             other => return Err(unexpected(&other)),
         }
 
-        let (handed, tls) = match connection.ask(&GatewayRequest::TakeOver).await? {
+        let (handed, tls) = match connection.ask(&GatewayRequest::StartHandover).await? {
             GatewayResponse::HandOver { sockets, tls } => (sockets, tls),
             other => return Err(unexpected(&other)),
         };

@@ -338,7 +338,7 @@ pub enum GatewayRequest {
         worker: Option<NodeId>,
     },
     /// Starts a handover: a newer gateway asks for the list of listening sockets.
-    TakeOver,
+    StartHandover,
     /// Continues a handover: asks for the file descriptors of the sockets, each sent with one byte. No JSON
     /// response follows.
     Sockets,
@@ -359,7 +359,7 @@ pub enum GatewayResponse {
     },
     /// The response to [`GatewayRequest::Status`].
     Status(GatewayStatus),
-    /// The response to [`GatewayRequest::TakeOver`].
+    /// The response to [`GatewayRequest::StartHandover`].
     HandOver {
         /// The sockets that [`GatewayRequest::Sockets`] will transfer, in this order.
         sockets: Vec<HandedSocket>,

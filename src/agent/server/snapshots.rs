@@ -19,7 +19,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::server::files::detached;
 use crate::server::routes::Routes;
-use crate::volumes::failover::holder::suspend_for_removal;
+use crate::volumes::failover::lease_holder::suspend_for_removal;
 use crate::volumes::moves::move_data;
 use crate::volumes::offsite::{self, download};
 use crate::volumes::owner::take_now;

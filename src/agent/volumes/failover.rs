@@ -1,12 +1,12 @@
 //! Automatic failover of volumes (decision 42).
 //!
-//! The owner of a volume keeps renewing a lease (`holder`), and a [`fence`] kills its tasks if the lease expires. The
-//! owner's standby and witness are the grantors (`grantor`). They renew the lease, or give the data to the standby
-//! once the owner is unreachable.
+//! The owner of a volume keeps renewing a lease (`lease_holder`), and a [`fence`] kills its tasks if the lease
+//! expires. The owner's standby and witness are the grantors (`grantor`). They renew the lease, or give the data to the
+//! standby once the owner is unreachable.
 
 pub mod fence;
 pub(crate) mod grantor;
-pub(crate) mod holder;
+pub(crate) mod lease_holder;
 
 use crate::volumes::VolumeContext;
 
@@ -14,7 +14,7 @@ use crate::volumes::VolumeContext;
 pub(super) async fn run(agent: &VolumeContext) {
     let driver = &agent.driver;
     tokio::join!(
-        driver.run(holder::LeaseKeepers::new(agent)),
+        driver.run(lease_holder::LeaseKeepers::new(agent)),
         driver.run(grantor::OwnerWatchers::new(agent))
     );
 }

@@ -34,7 +34,7 @@ use crate::tasks::known_task::{KnownTask, OwnTasks};
 use crate::tasks::project_directory::written_paths;
 use crate::tasks::runner::STOP_FIRST_REQUEST_TIMEOUT;
 use crate::volumes::VolumeContext;
-use crate::volumes::failover::holder::suspend;
+use crate::volumes::failover::lease_holder::suspend;
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::local::OwnVolumes;
 use crate::volumes::owner::{SnapshotPlan, computer, standbys};
@@ -303,7 +303,7 @@ impl Transfer<'_> {
         let limit = HANDOVER_TIMEOUT + 3 * last_round;
         let rest = async {
             let volumes = self.send(Consistency::Stopped).await?;
-            self.unpack(RestoreMode::TakeOver, volumes).await
+            self.unpack(RestoreMode::BecomeOwner, volumes).await
         };
         let late = format!("the last changes did not arrive in {} s", limit.as_secs());
         tokio::select! {

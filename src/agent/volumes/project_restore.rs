@@ -170,7 +170,7 @@ fn requested_paths(
         for path in paths_on(record, volume.store.owner) {
             let is_used = record.ownership.global_volumes.contains_key(&path)
                 || uses.iter().any(|used| used.ownership_keys.contains(&path));
-            if request.mode == RestoreMode::TakeOver && !is_used && !kept.contains(&path) {
+            if request.mode == RestoreMode::BecomeOwner && !is_used && !kept.contains(&path) {
                 taken.insert(path);
             }
         }

@@ -278,7 +278,7 @@ pub(super) async fn unpack(
     }
 
     let is_in_place = plan.owner == plan.previous_owner;
-    let mode = if is_in_place { RestoreMode::Replace } else { RestoreMode::TakeOver };
+    let mode = if is_in_place { RestoreMode::Replace } else { RestoreMode::BecomeOwner };
     let request = RestoreSnapshots { node: plan.owner, app: plan.app.clone(), volumes, mode, from };
     agent.api.call_member(plan.owner, &request).await
 }

@@ -146,7 +146,8 @@ pub(crate) async fn restore(
     TaskId::new(app, "a", 1, 1)
         .map_err(|_| AgentError::Invalid(format!("{app:?} is not an app")))?;
 
-    let ends_move = request.mode == RestoreMode::TakeOver && lock(&copies.staged).contains_key(app);
+    let ends_move =
+        request.mode == RestoreMode::BecomeOwner && lock(&copies.staged).contains_key(app);
     let limit = if ends_move { HANDOVER_LOCK_TIMEOUT } else { Duration::MAX };
     let _app_lock = timeout(limit, copies.lock_app(app)).await.map_err(|_| {
         AgentError::Unavailable(format!("it is busy with another move or snapshot of {app}"))
@@ -322,7 +323,7 @@ async fn check_request(
     for volume in &request.volumes {
         let name = &volume.name;
         check_name(&staged(volume))?;
-        if matches!(request.mode, RestoreMode::TakeOver | RestoreMode::Stage)
+        if matches!(request.mode, RestoreMode::BecomeOwner | RestoreMode::Stage)
             && let Some(other) = occupying_app(&all_apps, &request.app, name, own.me)
         {
             return Err(AgentError::Conflict(format!(
@@ -342,7 +343,7 @@ async fn check_request(
                 "is on another member"
             }
             RestoreMode::Create if own.find(driver(volume), name).await?.is_some() => "exists",
-            RestoreMode::TakeOver | RestoreMode::Stage if volume.keys.iter().any(is_own) => {
+            RestoreMode::BecomeOwner | RestoreMode::Stage if volume.keys.iter().any(is_own) => {
                 "has been recovered"
             }
             _ => continue,
@@ -364,12 +365,12 @@ async fn shared_volumes(
         request.volumes.iter().filter(|volume| volume.is_container && volume.computer.is_some())
     {
         let name = volume.name.clone();
-        if matches!(request.mode, RestoreMode::TakeOver | RestoreMode::Stage)
+        if matches!(request.mode, RestoreMode::BecomeOwner | RestoreMode::Stage)
             && volume.computer == computer()
             && let Some(Content::Directory(directory, _)) =
                 own.find(VolumeDriver::Docker, &name).await?
         {
-            if request.mode == RestoreMode::TakeOver {
+            if request.mode == RestoreMode::BecomeOwner {
                 let source = SourceVolume { name: name.clone(), directory, size_max: None };
                 check_unwritten(agent, &[source]).await?;
                 own.create(VolumeDriver::Docker, &name).await?;
@@ -485,7 +486,7 @@ async fn replace(
 
     for (volume, selection) in request.volumes.iter().zip(selections) {
         // A recovery leaves a volume alone that another app uses here.
-        let is_shared = request.mode == RestoreMode::TakeOver && !uses_of(volume).is_empty();
+        let is_shared = request.mode == RestoreMode::BecomeOwner && !uses_of(volume).is_empty();
         if !is_shared || volume.keys.iter().all(|key| key.starts_with('.')) {
             let mut new = staged(volume);
             if let Some(reason) = unsaved.get(&volume.name) {

@@ -21,7 +21,7 @@ const NEVER: Moment = Moment::at(Duration::from_millis(u64::MAX));
 
 /// The state of a lease that the volume's owner keeps on its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct HolderRecord {
+pub struct LeaseHolderRecord {
     /// The serial number of the owner's latest lease.
     pub serial: u64,
     /// The terms of the latest lease, or `None` if that lease has been released or abandoned.
@@ -31,7 +31,7 @@ pub struct HolderRecord {
 /// The owner's side of the lease protocol, which determines until when its tasks may run.
 #[derive(Debug, Clone, Default)]
 pub struct LeaseHolder {
-    record: HolderRecord,
+    record: LeaseHolderRecord,
     expiry: Moment,
     /// Whether a grantor has revoked the lease. The owner then asks for a release, so that it can begin a new lease
     /// which both grantors renew.
@@ -42,12 +42,12 @@ impl LeaseHolder {
     /// Restores a holder from its stored record.
     ///
     /// `expiry` is the time that an earlier agent has given to the fence since the machine booted, if any.
-    pub fn new(record: HolderRecord, expiry: Option<Moment>) -> Self {
+    pub fn new(record: LeaseHolderRecord, expiry: Option<Moment>) -> Self {
         Self { record, expiry: expiry.unwrap_or_default(), is_revoked: false }
     }
 
     /// Returns the state that must be stored on disk.
-    pub fn record(&self) -> HolderRecord {
+    pub fn record(&self) -> LeaseHolderRecord {
         self.record
     }
 
@@ -60,20 +60,20 @@ impl LeaseHolder {
     ///
     /// The record must be on disk before the call to [`Self::begin`]. `serial_min` is the lowest serial number to
     /// use, which matters if an earlier record was lost.
-    pub fn propose(&self, terms: LeaseTerms, serial_min: u64) -> Option<HolderRecord> {
+    pub fn propose(&self, terms: LeaseTerms, serial_min: u64) -> Option<LeaseHolderRecord> {
         if self.record.terms.is_some() {
             return None;
         }
 
         let serial = self.record.serial.saturating_add(1).max(serial_min);
-        Some(HolderRecord { serial, terms: Some(terms) })
+        Some(LeaseHolderRecord { serial, terms: Some(terms) })
     }
 
     /// Begins the lease that [`Self::propose`] has returned.
     ///
     /// The lease is valid without a response, because no grantor has begun to wait for its expiry. The fence must
     /// know the new expiry before the first request is sent.
-    pub fn begin(&mut self, record: HolderRecord, now: Moment) {
+    pub fn begin(&mut self, record: LeaseHolderRecord, now: Moment) {
         *self = Self::new(record, record.terms.map(|terms| now + terms.duration()));
     }
 

@@ -136,7 +136,7 @@ async fn member_that_is_being_removed_takes_over_no_volume() {
         node,
         app: "shop".to_owned(),
         volumes: Vec::new(),
-        mode: RestoreMode::TakeOver,
+        mode: RestoreMode::BecomeOwner,
         from: None,
     };
     let error = client.call(&handover).await.unwrap_err();

@@ -165,7 +165,7 @@ async fn worker_cannot_claim_to_share_a_volume_or_to_keep_a_snapshot() {
         "snapshot": "", "source": "db",
     });
     let restore =
-        json!({"node": node, "app": "shop", "volumes": [volume], "mode": RestoreMode::TakeOver});
+        json!({"node": node, "app": "shop", "volumes": [volume], "mode": RestoreMode::BecomeOwner});
     let lie = json!({"saved_as": ["s1"], "warnings": [], "shared": ["db"]});
     let restored = ask(parse::<RestoreSnapshots>(&restore).unwrap(), lie).await;
     assert!(restored.saved_as.len() == 1 && restored.shared.is_empty(), "{restored:?}");

@@ -80,7 +80,7 @@ struct World {
     messages: Vec<Envelope>,
     wanted: Option<LeaseTerms>,
     holder: LeaseHolder,
-    disk: HolderRecord,
+    disk: LeaseHolderRecord,
     /// The expiry time in the file that the fence reads, or `None` after a reboot.
     fence: Option<Moment>,
     is_writing: bool,
@@ -105,7 +105,7 @@ impl World {
             messages: Vec::new(),
             wanted: None,
             holder: LeaseHolder::default(),
-            disk: HolderRecord::default(),
+            disk: LeaseHolderRecord::default(),
             fence: None,
             is_writing: false,
             has_failed_over: false,

@@ -17,7 +17,7 @@ use raptor_model::{AppRecord, AppRecords, Moment, NodeId, TaskPhase};
 use raptor_planner::services::copies::{
     lease_terms, lost_volumes, may_fail_over, needs_lease, shared_volume_obstacle, tenure,
 };
-use raptor_planner::services::lease::{HolderRecord, LeaseHolder};
+use raptor_planner::services::lease::{LeaseHolder, LeaseHolderRecord};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::lease_file::{self, uptime};
@@ -52,10 +52,10 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The lease state of each app, keyed by app name.
 #[derive(Default)]
-pub(crate) struct Holders(Mutex<BTreeMap<String, Arc<SharedHolder>>>);
+pub(crate) struct LeaseHolders(Mutex<BTreeMap<String, Arc<SharedLeaseHolder>>>);
 
 /// The lease state that an app's [`Keeper`] shares with a move or a removal of the app.
-struct SharedHolder {
+struct SharedLeaseHolder {
     holder: tokio::sync::Mutex<LeaseHolder>,
     /// The number of [`Suspension`]s.
     suspensions: AtomicUsize,
@@ -64,7 +64,7 @@ struct SharedHolder {
     changed: Notify,
 }
 
-impl SharedHolder {
+impl SharedLeaseHolder {
     fn is_suspended(&self) -> bool {
         self.suspensions.load(Ordering::SeqCst) > 0
             || lock(&self.removal_deadline).is_some_and(|deadline| Instant::now() < deadline)
@@ -73,10 +73,10 @@ impl SharedHolder {
 
 /// A guard that suspends failover. While it exists, the app's lease is released and no new lease begins.
 #[must_use]
-pub(crate) struct Suspension(Arc<SharedHolder>);
+pub(crate) struct Suspension(Arc<SharedLeaseHolder>);
 
 impl Suspension {
-    fn begin(shared: &Arc<SharedHolder>) -> Self {
+    fn begin(shared: &Arc<SharedLeaseHolder>) -> Self {
         shared.suspensions.fetch_add(1, Ordering::SeqCst);
         shared.changed.notify_one();
         Self(Arc::clone(shared))
@@ -93,25 +93,25 @@ fn record_path(agent: &VolumeContext, app: &str) -> PathBuf {
     agent.copies.scratch(app).join("lease.json")
 }
 
-/// Reads the [`HolderRecord`] of `app` from disk.
-fn read_record(agent: &VolumeContext, app: &str) -> HolderRecord {
+/// Reads the [`LeaseHolderRecord`] of `app` from disk.
+fn read_record(agent: &VolumeContext, app: &str) -> LeaseHolderRecord {
     let read =
         fs::read(record_path(agent, app)).and_then(|json| Ok(serde_json::from_slice(&json)?));
     match read {
         Ok(record) => record,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => HolderRecord::default(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => LeaseHolderRecord::default(),
         // This member may have had a lease. No grantor renews the substitute record, so an operator must decide.
         Err(_) => {
             let apps = agent.cluster.apps();
             let terms =
                 apps.get(app).and_then(|record| lease_terms((app, record), agent.cluster.me()));
-            HolderRecord { serial: 0, terms }
+            LeaseHolderRecord { serial: 0, terms }
         }
     }
 }
 
 /// Returns the lease state of `app`, and loads it from disk if nothing is using it yet.
-fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedHolder> {
+fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedLeaseHolder> {
     let load = || {
         let record = read_record(agent, app);
         let file = lease_file::open(&lease_path(
@@ -120,7 +120,7 @@ fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedHolder> {
             app,
         ));
         let holder = LeaseHolder::new(record, file.as_ref().map(lease_file::expiry));
-        Arc::new(SharedHolder {
+        Arc::new(SharedLeaseHolder {
             holder: holder.into(),
             suspensions: AtomicUsize::new(0),
             removal_deadline: Mutex::default(),
@@ -255,9 +255,9 @@ struct Keeper {
     app: String,
     /// The path of the lease file, which the fence watches.
     path: PathBuf,
-    shared: Arc<SharedHolder>,
+    shared: Arc<SharedLeaseHolder>,
     /// The record that is on disk, or `None` before the first reconciliation.
-    stored: Option<HolderRecord>,
+    stored: Option<LeaseHolderRecord>,
     store_error: Option<String>,
     last_request: Option<(Lease, LeaseAction)>,
     next_request_at: Instant,
