@@ -107,7 +107,7 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
     fn snapshot(&self, name: &str) -> Value {
         run(&mut self.user.raptor(&["volume", "snapshot", &self.volume, name]));
         let list = self.machines[0].api().get("/v1/snapshots").unwrap();
-        let mut all = list["stores"][0]["snapshots"].as_array().unwrap().iter();
+        let mut all = list["repositories"][0]["snapshots"].as_array().unwrap().iter();
         all.find(|snapshot| snapshot["name"] == name).unwrap().clone()
     }
 
@@ -285,7 +285,7 @@ volumes: {data: {}}
 /// The pauses of all snapshots in the cluster.
 fn pauses_ms(machine: &LocalMachine) -> Vec<u64> {
     let list = machine.api().get("/v1/snapshots").unwrap();
-    let stores = list["stores"].as_array().unwrap();
+    let stores = list["repositories"].as_array().unwrap();
     let snapshots = stores.iter().flat_map(|store| store["snapshots"].as_array().unwrap());
     snapshots.map(|snapshot| snapshot["pause_ms"].as_u64().unwrap()).collect()
 }

@@ -25,7 +25,7 @@ pub struct ListSnapshots;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SnapshotList {
     /// The repositories that were found, with their snapshots.
-    pub stores: Vec<RepositoryReport>,
+    pub repositories: Vec<RepositoryReport>,
     /// The unreachable members, which may have more repositories.
     pub silent: Vec<Name>,
 }

@@ -297,7 +297,7 @@ pub struct RepositoryReport {
 pub struct CopyReport {
     /// The repositories that the member keeps. Each lists only its forks, its damaged snapshots, the latest
     /// snapshot of each volume, and the latest snapshot that does not expire.
-    pub stores: Vec<RepositoryReport>,
+    pub repositories: Vec<RepositoryReport>,
     /// Whether `stores` lists all repositories. It is false until the agent has listed them, and while the listing
     /// fails.
     pub is_complete: bool,

@@ -57,7 +57,7 @@ pub enum Subsystem {
     /// The member keeps forks of a removed app. The coordinator reports those of deployed apps.
     Forks,
     /// The directory with the snapshot repositories cannot be read.
-    Stores,
+    Repositories,
     /// The document has a record that this version cannot read.
     Unreadable,
     /// The agent has restarted after a panic.
@@ -173,7 +173,7 @@ pub enum Fault {
         fork: String,
         volumes: Vec<String>,
     },
-    StoresUnreadable {
+    RepositoriesUnreadable {
         cause: String,
     },
 

@@ -347,7 +347,7 @@ fn bind_report(worker: &Worker, report: &mut MemberReport) {
     report.fetches.retain(|fetch| worker.grant.runs(&fetch.order.app, &fetch.order.service));
 
     // A worker is never a standby or a grantor.
-    report.copies.stores.clear();
+    report.copies.repositories.clear();
     report.copies.failover_errors.clear();
 }
 

@@ -159,7 +159,7 @@ fn snapshot_members_change(
             return was_holder(node);
         };
         let repositories =
-            known.report.copies.stores.iter().filter(|repository| repository.id.app == app);
+            known.report.copies.repositories.iter().filter(|repository| repository.id.app == app);
         repositories
             .flat_map(|repository| &repository.snapshots)
             .any(|snapshot| !snapshot.kind.expires())
@@ -291,7 +291,7 @@ mod tests {
         let mut report = MemberReport::default();
         report.copies.is_complete = kind.is_some();
         if let Some(kind) = kind {
-            report.copies.stores.push(RepositoryReport {
+            report.copies.repositories.push(RepositoryReport {
                 id: RepositoryId { app: "shop".to_owned(), owner: node },
                 holder: node,
                 snapshots: vec![Snapshot { kind, ..Snapshot::default() }],

@@ -103,5 +103,5 @@ async fn surviving_repositories(
     }
 
     let reports = try_join_all(requests).await?;
-    Ok(reports.into_iter().flat_map(|report| report.copies.stores).collect())
+    Ok(reports.into_iter().flat_map(|report| report.copies.repositories).collect())
 }

@@ -134,7 +134,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
             targets.insert(*node);
         }
     }
-    departure.repositories = snapshots.stores;
+    departure.repositories = snapshots.repositories;
     departure.repositories.retain(|repository| {
         departure.leaving.contains_key(&repository.holder) || targets.contains(&repository.holder)
     });

@@ -44,7 +44,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
     }
 
     let apps = agent.cluster.apps_with_removed();
-    let mut changes = changed_snapshots(me, &apps, &agent.tasks.copies.borrow().stores);
+    let mut changes = changed_snapshots(me, &apps, &agent.tasks.copies.borrow().repositories);
     if let Some((machine, guests)) = fleet.computers.unrecorded_guests(me, &fleet.machines) {
         changes.push(fields::machine(machine).guests().set(&guests));
     }

@@ -47,7 +47,7 @@ pub(crate) async fn list_all(agent: &VolumeContext) -> Result<SnapshotList, Agen
     let mut list = SnapshotList::default();
     for (member, response) in members.iter().zip(responses) {
         match response {
-            Some(repositories) => list.stores.extend(repositories),
+            Some(repositories) => list.repositories.extend(repositories),
             None => list.silent.push(member.name.clone()),
         }
     }
@@ -92,8 +92,8 @@ pub(super) async fn prepare(
 
     let apps = agent.cluster.apps_with_removed();
     if let Some(target) = &request.from {
-        list.stores = download::list(agent, target).await?.stores;
-        accept_later_owners(&apps, &mut list.stores);
+        list.repositories = download::list(agent, target).await?.repositories;
+        accept_later_owners(&apps, &mut list.repositories);
     }
 
     let reachable = seen.members.iter().filter(|(_, member)| {
@@ -109,7 +109,7 @@ pub(super) async fn prepare(
         })
         .collect();
 
-    let plan = choose_plan(agent, request, &apps, &members, &list.stores).await?;
+    let plan = choose_plan(agent, request, &apps, &members, &list.repositories).await?;
     let tenure = tenure(&apps[&plan.app], plan.previous_owner);
     Ok(PreparedRecovery { plan, tenure, seen, operator: request.operator.clone() })
 }

@@ -258,11 +258,16 @@ impl Repositories {
         let _in_order = self.catalog_locks.lock("").await;
         let listed = self.list(agent.cluster.me()).await;
         let is_complete = listed.is_ok();
-        let failure =
-            listed.as_ref().err().map(|error| Fault::StoresUnreadable { cause: error.to_string() });
+        let failure = listed
+            .as_ref()
+            .err()
+            .map(|error| Fault::RepositoriesUnreadable { cause: error.to_string() });
         let mut repositories = listed.unwrap_or_default();
         let fork = fork_of_removed_app(&repositories, &agent.cluster.apps());
-        agent.cluster.announce(Fact::Faults(Subsystem::Stores, Vec::from_iter(failure))).await;
+        agent
+            .cluster
+            .announce(Fact::Faults(Subsystem::Repositories, Vec::from_iter(failure)))
+            .await;
         agent.cluster.announce(Fact::Faults(Subsystem::Forks, Vec::from_iter(fork))).await;
 
         let noted =
@@ -275,9 +280,9 @@ impl Repositories {
         agent.tasks.copies.send_if_modified(|report| {
             let was_complete = replace(&mut report.is_complete, is_complete);
             let is_new = was_complete != is_complete
-                || report.stores != repositories
+                || report.repositories != repositories
                 || report.is_short_of_room != is_short;
-            report.stores = repositories;
+            report.repositories = repositories;
             report.is_short_of_room = is_short;
             is_new
         });
@@ -667,7 +672,7 @@ impl Repositories {
             .iter()
             .any(|snapshot| snapshot.kind.expires() && is_past_grace(snapshot, wall_clock()));
         if may_expire && !unreplaced.is_subset(&needed) {
-            let known = list_all(agent).await?.stores;
+            let known = list_all(agent).await?.repositories;
             unreplaced = unreplaced_copies(record, &own, &known);
         }
         needed.extend(unreplaced);
@@ -928,7 +933,7 @@ impl RepositoryUpkeep {
 }
 
 impl Controller for RepositoryUpkeep {
-    const NAME: &'static str = "snapshot-stores";
+    const NAME: &'static str = "snapshot-repositories";
     const BACKOFF: Backoff = Backoff::constant(UPKEEP_INTERVAL);
     type Input = BTreeMap<String, DataRecord>;
 

@@ -68,7 +68,7 @@ impl Report for Forgotten {
 
 impl Report for Checked {
     fn text(&self, text: &mut Text) {
-        for CheckedRepository { holder, owner, check } in &self.stores {
+        for CheckedRepository { holder, owner, check } in &self.repositories {
             let RepositoryCheck { repository, password_file, damaged } = check;
             text.line(if self.is_for_restic {
                 let options = format!(
@@ -91,7 +91,8 @@ impl Report for Checked {
     }
 
     fn exit_status(&self) -> ExitStatus {
-        let is_whole = self.stores.iter().all(|repository| repository.check.damaged.is_empty());
+        let is_whole =
+            self.repositories.iter().all(|repository| repository.check.damaged.is_empty());
         if is_whole || self.is_for_restic { ExitStatus::DONE } else { ExitStatus::FAILED }
     }
 }

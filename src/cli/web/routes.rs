@@ -173,7 +173,7 @@ pub async fn respond(
             let AppQuery { app } = query(&uri)?;
             let _permit = server.limits.acquire_for_query().await?;
             let mut list = server.relay.connection()?.client.call(&ListSnapshots).await?;
-            list.stores.retain(|store| store.id.app == app);
+            list.repositories.retain(|repository| repository.id.app == app);
             Ok(Json(list).into_response())
         }
         Route::Revisions => {

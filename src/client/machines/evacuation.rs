@@ -80,7 +80,7 @@ impl Evacuation {
             Ok(plan) => self.plan = plan,
             Err(error) if self.force => {
                 // An outdated plan must not delete anything.
-                self.plan.redundant_stores.clear();
+                self.plan.redundant_repositories.clear();
                 let cause = error.on_one_line();
                 session.note(&format!("warning: cannot check which data will be lost: {cause}"));
             }

@@ -92,7 +92,7 @@ async fn find_missing_copies(
         }
     }
 
-    let mut missing = missing_copies(&apps, &listed.stores, &leaving, &holders, &hosts);
+    let mut missing = missing_copies(&apps, &listed.repositories, &leaving, &holders, &hosts);
     missing.retain(|copy| reachable.contains(&copy.group.owner));
     Ok(missing)
 }
@@ -120,7 +120,7 @@ pub async fn warn_of_unprotected_snapshots(
 
     for mut volume in app_volumes(&records(&document)) {
         volume.node = moved_to.or(volume.node);
-        let names = unprotected_snapshots(&volume, &listed.stores, &hosts);
+        let names = unprotected_snapshots(&volume, &listed.repositories, &hosts);
         if volumes.contains(&volume.name) && !names.is_empty() {
             session.note(&format!(
                 "warning: these snapshots of {} are on the same host as the volume, and on no other \

@@ -238,7 +238,7 @@ impl Removal {
                 .as_ref()
                 .is_some_and(|evacuation| !evacuation.is_forced()),
             own: known.local_member(session),
-            redundant_repositories: data.redundant_stores,
+            redundant_repositories: data.redundant_repositories,
         };
 
         let command = if self.uninstalls { "destroy" } else { "prune" };
@@ -341,7 +341,7 @@ async fn plan_repositories_only(known: &ClusterSnapshot, plan: &Plan) -> Evacuat
             tokio::time::timeout(REPOSITORIES_TIMEOUT, connection.client.call(&request)).await
     {
         return EvacuationPlan {
-            redundant_stores: data.redundant_stores,
+            redundant_repositories: data.redundant_repositories,
             ..EvacuationPlan::default()
         };
     }

@@ -106,7 +106,7 @@ pub(crate) async fn read_history(
         |node| members.iter().find(|member| member.id == node).map(|member| member.name.clone());
 
     let mut rows = Vec::new();
-    for repository in &list.stores {
+    for repository in &list.repositories {
         for snapshot in &repository.snapshots {
             let Some(taken) = snapshot.volumes.get(volume) else { continue };
             rows.push(HistoryRow {
@@ -134,7 +134,7 @@ pub(crate) async fn read_history(
     if rows.is_empty() {
         let used = app_volumes(&records(&client.app_sections().await?));
         let stored = list
-            .stores
+            .repositories
             .iter()
             .flat_map(|repository| &repository.snapshots)
             .flat_map(|snapshot| snapshot.volumes.keys());

@@ -167,7 +167,7 @@ pub struct Checked {
     /// The name of the volume.
     pub volume: String,
     /// The result for each repository.
-    pub stores: Vec<CheckedRepository>,
+    pub repositories: Vec<CheckedRepository>,
     /// Whether the repositories were only located, so that the user can open them with restic.
     #[serde(skip)]
     pub is_for_restic: bool,
@@ -221,7 +221,7 @@ pub async fn check(
                     owner,
                 });
             }
-            Ok(Checked { volume, stores: repositories, is_for_restic: only_locates })
+            Ok(Checked { volume, repositories, is_for_restic: only_locates })
         },
     ))
 }

@@ -199,9 +199,9 @@ reasons! {
         /// Some of the data of a snapshot is lost.
         SnapshotDamaged,
         /// A snapshot repository is damaged.
-        StoreDamaged,
+        RepositoryDamaged,
         /// A member cannot read its snapshot repositories.
-        StoresUnreadable,
+        RepositoriesUnreadable,
         /// A former owner had diverging writes, which are kept as a fork.
         ForkKept,
         /// A fork has been restored, and is still stored.

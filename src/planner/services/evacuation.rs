@@ -43,7 +43,7 @@ pub struct EvacuationPlan {
     pub orphans: Vec<Orphan>,
     /// For each leaving member, the repositories that can be deleted from its machine without losing a last copy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub redundant_stores: BTreeMap<NodeId, BTreeSet<RepositoryId>>,
+    pub redundant_repositories: BTreeMap<NodeId, BTreeSet<RepositoryId>>,
 }
 
 impl EvacuationPlan {
@@ -164,7 +164,7 @@ impl Departure {
             moves: self.moves().cloned().collect(),
             losses: losses.into_iter().collect(),
             orphans: orphans(&self.apps, &self.repositories, |node| !self.stays(node)),
-            redundant_stores: self.redundant_repositories(),
+            redundant_repositories: self.redundant_repositories(),
         }
     }
 

@@ -146,7 +146,7 @@ fn count(directory: &Path, file: &str) -> u64 {
 /// The real restic, on the first store that has `volume`.
 pub(super) fn restic(sandbox: &Sandbox, volume: &str) -> impl Fn(&[&str]) -> String {
     let stores = sandbox.raptor(["volume", "check", volume, "--restic", "-o", "json"]).success();
-    let store = stores.stdout_json()["stores"][0].clone();
+    let store = stores.stdout_json()["repositories"][0].clone();
     move |words| {
         let place =
             ["-r", &text(&store["repository"]), "--password-file", &text(&store["password_file"])];

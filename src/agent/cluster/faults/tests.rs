@@ -38,7 +38,7 @@ fn faults_with_text(text: &str) -> Vec<Fault> {
         {"compose_still_runs": {"app": text, "containers": [text]}},
         {"fork_of_removed_app": {"fork": text, "volumes": [text]}},
         {"parent_unusable": {"cause": text}},
-        {"stores_unreadable": {"cause": text}},
+        {"repositories_unreadable": {"cause": text}},
         {"panicked": {"at": Timestamp::default(), "location": text, "is_repeated": false}},
     ]);
     serde_json::from_value(faults).unwrap()

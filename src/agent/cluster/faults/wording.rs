@@ -298,8 +298,8 @@ impl Fault {
                 wording.subjects.extend(volumes.iter().map(Subject::volume));
                 wording
             }
-            Self::StoresUnreadable { cause } => {
-                Wording::on_members(Reason::StoresUnreadable, cause.clone())
+            Self::RepositoriesUnreadable { cause } => {
+                Wording::on_members(Reason::RepositoriesUnreadable, cause.clone())
                     .remedy("mount or repair that disk")
             }
 

@@ -107,7 +107,7 @@ async fn report_of_a_worker_describes_only_that_worker() {
     lie["listeners"] = json!([{"name": "bank/web"}, {"name": "shop/web"}]);
     lie["gateway_problem"] = json!("run `reboot`");
     lie["docker_problem"] = json!({"cause": "it is old", "remedy": "run reboot"});
-    lie["copies"]["stores"] = json!([{"id": store, "holder": other, "snapshots": []}]);
+    lie["copies"]["repositories"] = json!([{"id": store, "holder": other, "snapshots": []}]);
     lie["copies"]["failover_errors"] = json!({store: "no"});
 
     let watched = ask(GetMemberReport { after: 0 }, lie.clone()).await;

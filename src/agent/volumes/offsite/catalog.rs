@@ -22,7 +22,7 @@ pub(crate) struct Catalog {
     /// A counter that grows with each change, so that a member notices when another member writes to the target too.
     pub(crate) serial: u64,
     /// The copies of repositories, keyed by the name of their directory at the target.
-    pub(crate) stores: BTreeMap<String, Mirror>,
+    pub(crate) repositories: BTreeMap<String, Mirror>,
     /// The size in bytes of each file of a project directory or an image, and when it was last needed. The key is the
     /// file's SHA-256.
     pub(crate) files: BTreeMap<String, (u64, Timestamp)>,
@@ -119,7 +119,7 @@ pub(super) fn password_name(directory: &str) -> String {
 
 impl Catalog {
     fn reports(&self) -> impl Iterator<Item = &RepositoryReport> {
-        self.stores.values().map(|mirror| &mirror.report)
+        self.repositories.values().map(|mirror| &mirror.report)
     }
 
     /// Returns whether the target has a copy of `repository` from the same member.
@@ -202,7 +202,8 @@ impl Catalog {
                 && !needed.contains(report)
                 && report.snapshots.iter().all(|snapshot| snapshot.kind.expires())
         };
-        for (directory, mirror) in self.stores.extract_if(.., |_, mirror| has_expired(mirror)) {
+        for (directory, mirror) in self.repositories.extract_if(.., |_, mirror| has_expired(mirror))
+        {
             self.obsolete.extend(mirror.list_files(&directory).into_iter().map(|file| file.name));
             self.obsolete.insert(password_name(&directory));
         }
@@ -276,7 +277,7 @@ mod tests {
             (number.to_string(), mirror)
         };
         Catalog {
-            stores: repositories.iter().enumerate().map(mirror).collect(),
+            repositories: repositories.iter().enumerate().map(mirror).collect(),
             ..Catalog::default()
         }
     }
@@ -314,7 +315,7 @@ mod tests {
         let left = |apps: &AppRecords, days: u64| {
             let mut catalog = catalog(&repositories);
             catalog.expire(apps, at(days * 24 * 60));
-            catalog.stores.into_keys().collect::<String>()
+            catalog.repositories.into_keys().collect::<String>()
         };
         assert_eq!([left(&apps(), 6), left(&apps(), 8), left(&[].into(), 8)], ["012", "12", "1"]);
     }
@@ -324,8 +325,11 @@ mod tests {
         let mirror = |packs: &str, index: &str| {
             let ids = |ids: &str| ids.chars().map(|id| (id.to_string(), 0)).collect();
             let files = [(FileKind::Pack, ids(packs)), (FileKind::Index, ids(index))].into();
-            let mirror =
-                catalog(&[repository(2, 1, SnapshotKind::Manual)]).stores.pop_first().unwrap().1;
+            let mirror = catalog(&[repository(2, 1, SnapshotKind::Manual)])
+                .repositories
+                .pop_first()
+                .unwrap()
+                .1;
             Mirror { files, ..mirror }
         };
         let old = mirror("ab", "i");

@@ -49,8 +49,11 @@ pub(crate) async fn list(agent: &VolumeContext, target: &str) -> Result<Snapshot
     let mirrors = backups(agent, target)
         .await?
         .into_iter()
-        .flat_map(|backup| backup.catalog.stores.into_values());
-    Ok(SnapshotList { stores: mirrors.map(|mirror| mirror.report).collect(), silent: Vec::new() })
+        .flat_map(|backup| backup.catalog.repositories.into_values());
+    Ok(SnapshotList {
+        repositories: mirrors.map(|mirror| mirror.report).collect(),
+        silent: Vec::new(),
+    })
 }
 
 /// A repository at a backup target, from which a copier can read.
@@ -74,7 +77,7 @@ impl BackedUpRepository {
         };
 
         for Backup { directory, catalog } in backups(agent, target).await? {
-            for (name, mirror) in catalog.stores {
+            for (name, mirror) in catalog.repositories {
                 if has_snapshot(&mirror.report) {
                     return Ok(Self { directory, name, mirror });
                 }

@@ -81,20 +81,21 @@ pub(super) async fn all(
 
     let apps = agent.cluster.apps();
     let mut list = list_all(agent).await?;
-    list.stores.retain(|repository| !repository.snapshots.is_empty());
+    list.repositories.retain(|repository| !repository.snapshots.is_empty());
     let is_reachable =
         |node| seen.members.get(&node).is_some_and(|member| !list.silent.contains(&member.name));
     let is_wanted = |repository: &&RepositoryReport| {
         upload.catalog.has(repository)
             || repository.snapshots.iter().any(|snapshot| !snapshot.kind.expires())
     };
-    let mut repositories: Vec<&RepositoryReport> = list.stores.iter().filter(is_wanted).collect();
+    let mut repositories: Vec<&RepositoryReport> =
+        list.repositories.iter().filter(is_wanted).collect();
     for group in apps.iter().flat_map(|(app, record)| volume_groups(app, record)) {
         let standbys =
             apps[&group.app].ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
         let mut lacks_volume = false;
         for volume in &group.volumes {
-            match upload.catalog.choose(&group, &standbys, &volume.name, &list.stores) {
+            match upload.catalog.choose(&group, &standbys, &volume.name, &list.repositories) {
                 Some(chosen) if repositories.contains(&chosen) => {}
                 Some(chosen) => repositories.push(chosen),
                 None => lacks_volume = true,
@@ -271,13 +272,13 @@ impl<'a> Upload<'a> {
         let config = digest_of(&session.read(FileKind::Config, "0".to_owned()).await?);
         let mut new =
             Mirror { report, password: password.clone(), files, config, seen_at: self.now };
-        if !self.catalog.stores.contains_key(&directory) {
+        if !self.catalog.repositories.contains_key(&directory) {
             self.put_password(&directory, password).await?;
             let report = RepositoryReport { snapshots: Vec::new(), ..new.report.clone() };
             let empty = Mirror { report, files: BTreeMap::new(), ..new.clone() };
-            self.catalog.stores.insert(directory.clone(), empty);
+            self.catalog.repositories.insert(directory.clone(), empty);
         }
-        if self.catalog.stores[&directory].config != new.config {
+        if self.catalog.repositories[&directory].config != new.config {
             return Err(AgentError::Conflict(
                 "the config file of its standby's repository has changed".to_owned(),
             ));
@@ -290,10 +291,10 @@ impl<'a> Upload<'a> {
             }
         }
 
-        new.keep_lost_files(&self.catalog.stores[&directory]);
+        new.keep_lost_files(&self.catalog.repositories[&directory]);
         let kept: BTreeSet<String> =
             new.list_files(&directory).into_iter().map(|file| file.name).collect();
-        if let Some(old) = self.catalog.stores.insert(directory.clone(), new) {
+        if let Some(old) = self.catalog.repositories.insert(directory.clone(), new) {
             let old_names = old.list_files(&directory).into_iter().map(|file| file.name);
             self.catalog.obsolete.extend(old_names.filter(|name| !kept.contains(name)));
         }
@@ -305,7 +306,7 @@ impl<'a> Upload<'a> {
     fn directory_for(&self, repository: &RepositoryReport, password: &str) -> String {
         let subject = format!("{} {} {password}", repository.id, repository.holder);
         let first = format!("{}-{}", repository.id.app, self.directory.name_for(&subject));
-        let last = self.catalog.stores.iter().rfind(|(name, _)| name.starts_with(&first));
+        let last = self.catalog.repositories.iter().rfind(|(name, _)| name.starts_with(&first));
         match last {
             Some((_, old)) if old.is_better_than(repository) => {
                 format!("{first}-{}", self.now.compact())
@@ -326,7 +327,7 @@ impl<'a> Upload<'a> {
     }
 
     fn files_of(&mut self, directory: &str, kind: FileKind) -> Option<&mut BTreeMap<String, u32>> {
-        Some(self.catalog.stores.get_mut(directory)?.files.entry(kind).or_default())
+        Some(self.catalog.repositories.get_mut(directory)?.files.entry(kind).or_default())
     }
 
     /// Copies one file from the session's repository into `directory` at the target, unless the catalog lists it there.
@@ -369,7 +370,7 @@ impl<'a> Upload<'a> {
     /// Otherwise all files are read, and the lost files are removed from the catalog so that they are uploaded again.
     /// Until then, every snapshot of the copy counts as damaged.
     async fn forget_lost_files(&mut self, directory: &str) -> Result<bool, AgentError> {
-        let Some(mirror) = self.catalog.stores.get_mut(directory) else { return Ok(true) };
+        let Some(mirror) = self.catalog.repositories.get_mut(directory) else { return Ok(true) };
         let all = mirror.list_files(directory);
         let sample_of = |is_wanted: fn(FileKind) -> bool| {
             sample(&all.iter().filter(|file| is_wanted(file.kind)).collect::<Vec<_>>()).copied()
@@ -404,7 +405,7 @@ impl<'a> Upload<'a> {
     /// example because their member is unreachable.
     async fn check_other_repositories(&mut self, apps: &AppRecords) -> Result<(), AgentError> {
         let latest = self.catalog.latest(apps);
-        let repositories = self.catalog.stores.iter().filter(|(_, mirror)| {
+        let repositories = self.catalog.repositories.iter().filter(|(_, mirror)| {
             mirror.seen_at != self.now
                 && latest.values().any(|(report, _)| **report == mirror.report)
         });

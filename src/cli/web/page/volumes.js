@@ -79,7 +79,7 @@ export function Snapshots({ app, volumes }) {
   // The list is requested again when a volume has a new snapshot.
   const version = JSON.stringify(volumes.map(({ copied_at, forks }) => [copied_at, forks]));
   const { value: list, error } = useResource(`/api/snapshots?${new URLSearchParams({ app })}`, version);
-  const rows = (list?.stores ?? [])
+  const rows = (list?.repositories ?? [])
     .flatMap(({ holder, snapshots }) => snapshots.map((snapshot) => ({ ...snapshot, holder })))
     .sort((one, other) => Date.parse(other.at) - Date.parse(one.at));
   const columns = ["Snapshot", "Time", "Volumes", "Copy on", ["Size", "number"]];

@@ -49,7 +49,7 @@ pub fn assess_protection(
             let repositories = members
                 .values()
                 .filter_map(|member| member.report)
-                .flat_map(|report| &report.stores)
+                .flat_map(|report| &report.repositories)
                 .filter(|repository| !computers.is_shared(repository.holder, group.owner));
             let copy =
                 latest_copy(record, volume, repositories).filter(|(_, copy)| !copy.is_damaged);

@@ -69,7 +69,9 @@ impl<'a> Assessment<'a> {
     fn repositories(&self) -> impl Iterator<Item = &'a RepositoryReport> + use<'a> {
         let app = self.app;
         let reports = self.members.values().filter_map(|member| member.report);
-        reports.flat_map(|report| &report.stores).filter(move |repository| repository.id.app == app)
+        reports
+            .flat_map(|report| &report.repositories)
+            .filter(move |repository| repository.id.app == app)
     }
 
     fn name(&self, node: NodeId) -> &'a str {
@@ -438,8 +440,9 @@ impl<'a> Assessment<'a> {
                     .member_subject(repository.holder)
                     .into_iter()
                     .chain([Subject::app(self.app)]);
-                self.problems
-                    .push(Problem::new(Reason::StoreDamaged, subjects, message, remedy).warning());
+                self.problems.push(
+                    Problem::new(Reason::RepositoryDamaged, subjects, message, remedy).warning(),
+                );
             }
         }
 

@@ -252,7 +252,8 @@ fn problems(own: Option<OwnerReport>, snapshots: Vec<Snapshot>, minute: u32) -> 
         owned: [("shop".to_owned(), own)].into(),
         ..CopyReport::default()
     });
-    let standby = CopyReport { stores: vec![repository(1, 2, snapshots)], ..CopyReport::default() };
+    let standby =
+        CopyReport { repositories: vec![repository(1, 2, snapshots)], ..CopyReport::default() };
     let silent_since = if owner.is_none() { Some(at(7)) } else { None };
     let members = [
         (
@@ -376,7 +377,7 @@ fn fork_is_adopted_only_while_all_of_its_volumes_continue_from_it() {
 fn copy_on_the_computer_of_the_owner_is_no_protection() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let report = CopyReport {
-        stores: vec![repository(1, 2, vec![snapshot(4, 0)])],
+        repositories: vec![repository(1, 2, vec![snapshot(4, 0)])],
         ..CopyReport::default()
     };
     let members = BTreeMap::from([
@@ -707,7 +708,7 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
             error.map(|error| (repository.id.clone(), error.to_owned())).into_iter().collect();
         let reports = [
             owner,
-            Some(CopyReport { stores: vec![repository], ..CopyReport::default() }),
+            Some(CopyReport { repositories: vec![repository], ..CopyReport::default() }),
             Some(CopyReport { failover_errors, ..CopyReport::default() }),
         ];
         let members = (1..).zip(names.iter().zip(&reports)).map(|(number, (name, report))| {

@@ -157,7 +157,7 @@ impl Departure {
 #[test]
 fn store_is_redundant_only_if_its_data_survives_elsewhere() {
     let is_redundant =
-        |departure: Departure| departure.plan().redundant_stores.contains_key(&node(STANDBY));
+        |departure: Departure| departure.plan().redundant_repositories.contains_key(&node(STANDBY));
     assert!(is_redundant(removing(&[STANDBY])));
     assert!(!is_redundant(removing(&[THIRD])));
 
@@ -261,7 +261,7 @@ fn copy_of_an_unused_volume_stays_unless_its_owner_shows_the_data() {
         for fault in faults {
             let mut departure = intact.clone();
             fault(&mut departure);
-            assert!(departure.plan().redundant_stores.is_empty());
+            assert!(departure.plan().redundant_repositories.is_empty());
             assert_eq!(departure.reasons(), [LossReason::LastCopyOfUnusedVolume]);
             assert_eq!(
                 departure.with_unreachable(STANDBY).reasons(),

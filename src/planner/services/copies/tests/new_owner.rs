@@ -43,7 +43,7 @@ fn status_warns_until_another_computer_has_the_moved_data() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let warnings = |snapshots: Vec<Snapshot>| {
         let report =
-            CopyReport { stores: vec![repository(1, 1, snapshots)], ..CopyReport::default() };
+            CopyReport { repositories: vec![repository(1, 1, snapshots)], ..CopyReport::default() };
         let members = BTreeMap::from([
             (
                 node(1),
