@@ -663,7 +663,7 @@ pub struct SurveyMember(pub Survey);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RenewPresence {
     /// A random id that identifies the caller's entry.
-    pub lease: String,
+    pub entry_id: String,
     /// The entry to add or renew. `None` removes the entry, or only reads the list if there is no entry.
     pub presence: Option<Presence>,
 }

@@ -46,7 +46,7 @@ impl PresenceTable {
     /// Renews the entry that `request` names, or removes it if the request has no presence. Returns all operators
     /// who are present afterwards.
     pub fn renew(&mut self, request: RenewPresence, now: Instant) -> Vec<Presence> {
-        let RenewPresence { lease: entry_id, presence } = request;
+        let RenewPresence { entry_id, presence } = request;
         self.0.retain(|id, entry| *id != entry_id && entry.expires_at > now);
 
         if let Some(mut presence) = presence
@@ -140,7 +140,7 @@ impl Follower {
             }
             _ => None,
         };
-        let request = RenewPresence { lease: self.entry_id.clone(), presence };
+        let request = RenewPresence { entry_id: self.entry_id.clone(), presence };
         let response = timeout(RENEW_TIMEOUT, self.agent.api().call(keeper, &request)).await;
         let Ok(Ok(mut people)) = response else {
             // A keeper that restarts has forgotten its list.
@@ -163,7 +163,7 @@ impl Drop for Follower {
     fn drop(&mut self) {
         if let (Some(keeper), Some(_), Ok(runtime)) = (self.keeper, &self.me, Handle::try_current())
         {
-            let request = RenewPresence { lease: self.entry_id.clone(), presence: None };
+            let request = RenewPresence { entry_id: self.entry_id.clone(), presence: None };
             let agent = self.agent.clone();
             runtime.spawn(async move {
                 timeout(RENEW_TIMEOUT, agent.api().call(keeper, &request)).await
@@ -180,7 +180,7 @@ mod tests {
         let operator = operator.to_owned();
         let member = member.parse().unwrap();
         let presence = Some(Presence { operator, activity: "chat".to_owned(), member });
-        RenewPresence { lease: entry_id.to_owned(), presence }
+        RenewPresence { entry_id: entry_id.to_owned(), presence }
     }
 
     fn operators(people: &[Presence]) -> Vec<&str> {
@@ -188,14 +188,14 @@ mod tests {
     }
 
     #[test]
-    fn a_person_is_present_until_the_lease_is_ended_or_runs_out() {
+    fn a_person_is_present_until_the_entry_is_ended_or_runs_out() {
         let mut table = PresenceTable::default();
         let start = Instant::now();
         table.renew(request("1", "ann", "web-1"), start);
         table.renew(request("2", "cy", "web-1"), start);
         let people = table.renew(request("3", "bob", "web-2"), start + ENTRY_LIFETIME / 2);
         assert_eq!(operators(&people), ["ann", "bob", "cy"]);
-        let end = RenewPresence { lease: "2".to_owned(), presence: None };
+        let end = RenewPresence { entry_id: "2".to_owned(), presence: None };
         assert_eq!(operators(&table.renew(end, start + ENTRY_LIFETIME / 2)), ["ann", "bob"]);
         assert_eq!(
             operators(&table.renew(request("3", "bob", "web-2"), start + ENTRY_LIFETIME)),

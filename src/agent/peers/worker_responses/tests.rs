@@ -66,7 +66,7 @@ fn request_that_is_not_listed_is_never_sent_to_a_worker() {
         RawRequest::new(&GetBlob::new(BlobKind::Artefact, String::new())),
         RawRequest::new(&GetMesh { node: None }),
         RawRequest::new(&OpenPort { node: "a".to_owned(), port: 22 }),
-        RawRequest::new(&RenewPresence { lease: String::new(), presence: None }),
+        RawRequest::new(&RenewPresence { entry_id: String::new(), presence: None }),
         RawRequest::new(&ExportImage { image: "web".to_owned(), layers: Vec::new() }),
     ] {
         let refusal = ResponseFilter::new(worker(), &request.unwrap()).err();
