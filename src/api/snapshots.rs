@@ -1,7 +1,6 @@
 //! The requests that snapshot, restore, move and back up volumes, and those that manage leases for failover.
 //!
-//! An agent forwards a request that has a `node` field to that member. In the names of these types, a "store" is a
-//! restic repository with the snapshots that one owner takes of one app.
+//! An agent forwards a request that has a `node` field to that member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -139,7 +138,7 @@ pub struct ForgetSnapshot {
     /// The member that has the repository.
     pub node: NodeId,
     /// The repository that contains the snapshot.
-    pub store: RepositoryId,
+    pub repository: RepositoryId,
     /// The id of the snapshot to delete.
     pub id: String,
 }
@@ -150,7 +149,7 @@ pub struct CheckRepository {
     /// The member that has the repository.
     pub node: NodeId,
     /// The repository to verify.
-    pub store: RepositoryId,
+    pub repository: RepositoryId,
     /// Whether to only return the repository's location, without verifying it.
     #[serde(default)]
     pub only_locates: bool,
@@ -218,7 +217,7 @@ pub struct VolumeRestore {
     /// True for a Docker volume, and false for a plain directory.
     pub is_container: bool,
     /// The repository that contains the snapshot.
-    pub store: RepositoryId,
+    pub repository: RepositoryId,
     /// The member that has the repository.
     pub holder: NodeId,
     /// The id of the snapshot to restore.
@@ -283,7 +282,7 @@ pub struct Recovery {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RequestLease {
     /// Identifies the app and the owner to which the lease applies.
-    pub store: RepositoryId,
+    pub repository: RepositoryId,
     /// The lease that the request is about.
     pub lease: Lease,
     /// What the grantor should do with the lease.
@@ -294,7 +293,7 @@ pub struct RequestLease {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SuspendFailover {
     /// Identifies the app and the owner to which the lease applies.
-    pub store: RepositoryId,
+    pub repository: RepositoryId,
     /// The member that releases the lease. If it is the owner, it also requests no new lease for a minute.
     pub node: NodeId,
 }
@@ -304,7 +303,7 @@ pub struct SuspendFailover {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RevokeLease {
     /// Identifies the app and the owner to which the lease applies.
-    pub store: RepositoryId,
+    pub repository: RepositoryId,
     /// The lease to revoke.
     pub lease: Lease,
     /// The time since the witness last granted the lease.
@@ -412,7 +411,7 @@ pub struct Moved {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenRepository {
     /// The repository to open.
-    pub store: RepositoryId,
+    pub repository: RepositoryId,
     /// Whether to create the repository if it does not exist.
     pub may_create: bool,
 }

@@ -270,7 +270,8 @@ pub fn restore_changes(
 
         for kept in KeptVolume::find(apps, &volume.name) {
             let KeptVolume { history, key, .. } = kept;
-            let origin = snapshot_origin(history.app, history.record, key, &volume.store, snapshot);
+            let origin =
+                snapshot_origin(history.app, history.record, key, &volume.repository, snapshot);
             // The snapshot lacks the paths of a project directory that other members have.
             let is_restored = volume.keys.is_empty() || volume.keys.contains(key);
             if is_restored && origin != DataOrigin::Unrelated {

@@ -34,7 +34,7 @@ impl DataMarker {
 impl fmt::Display for DataMarker {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Copies(store) => write!(formatter, "copies.{store}"),
+            Self::Copies(repository) => write!(formatter, "copies.{repository}"),
             Self::KeptSnapshots => formatter.write_str("snapshots"),
             Self::Guest(machine) => write!(formatter, "guest.{machine}"),
             Self::AppData(name) => formatter.write_str(name),

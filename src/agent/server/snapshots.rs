@@ -65,13 +65,13 @@ pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
-            agent.copies.repositories.forget(&agent, &request.store, &request.id).await
+            agent.copies.repositories.forget(&agent, &request.repository, &request.id).await
         })
         .json(|agent, request: CheckRepository| async move {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
-            let CheckRepository { store: repository, only_locates, .. } = request;
+            let CheckRepository { repository, only_locates, .. } = request;
             detached(async move {
                 agent.copies.repositories.check_now(&agent, &repository, only_locates).await
             })
@@ -139,10 +139,10 @@ fn lease_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
-            if request.store.owner == agent.cluster.me() {
-                return suspend_for_removal(&agent, &request.store.app).await;
+            if request.repository.owner == agent.cluster.me() {
+                return suspend_for_removal(&agent, &request.repository.app).await;
             }
-            detached(async move { agent.copies.granted.release(&agent, &request.store).await })
+            detached(async move { agent.copies.granted.release(&agent, &request.repository).await })
                 .await
         })
 }

@@ -252,7 +252,7 @@ impl Transfer<'_> {
         let restore = |volume: &AppVolume| VolumeRestore {
             name: volume.name.clone(),
             is_container: volume.is_docker_volume,
-            store: self.repository.clone(),
+            repository: self.repository.clone(),
             holder: self.session.holder,
             snapshot: snapshot.id.clone(),
             source: volume.name.clone(),

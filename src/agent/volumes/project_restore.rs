@@ -99,7 +99,7 @@ pub(super) async fn select_paths(
 
     let mut selection = requested_paths(own, request, volume);
     let mut expected = volume.keys.clone();
-    if is_restore && !is_intact && volume.store.owner == own.me {
+    if is_restore && !is_intact && volume.repository.owner == own.me {
         // No recovery names these paths, but they were lost with the directory.
         for path in stationary_paths(own, &request.app, name) {
             selection.kept.remove(&path);
@@ -167,7 +167,7 @@ fn requested_paths(
 
         // Paths that only earlier revisions write come along, because the author may never return.
         let uses = own.uses(VolumeDriver::Directory, &volume.name);
-        for path in paths_on(record, volume.store.owner) {
+        for path in paths_on(record, volume.repository.owner) {
             let is_used = record.ownership.global_volumes.contains_key(&path)
                 || uses.iter().any(|used| used.ownership_keys.contains(&path));
             if request.mode == RestoreMode::BecomeOwner && !is_used && !kept.contains(&path) {

@@ -267,7 +267,7 @@ pub(super) async fn unpack(
         volumes.push(VolumeRestore {
             name,
             is_container,
-            store: repository,
+            repository,
             holder,
             snapshot,
             source,

@@ -294,7 +294,7 @@ impl Repositories {
     pub(crate) async fn open(
         &self,
         agent: &VolumeContext,
-        OpenRepository { store: repository, may_create }: OpenRepository,
+        OpenRepository { repository, may_create }: OpenRepository,
     ) -> Result<RepositorySession, AgentError> {
         worker_access::check_open(agent, &repository, may_create)?;
         let _no_upkeep = self.upkeep_locks.lock(&repository.to_string()).await;

@@ -73,7 +73,7 @@ impl Staged {
         let earlier = self.volumes.iter().find(|earlier| {
             staged(earlier) == staged(volume)
                 && earlier.is_container == volume.is_container
-                && earlier.store == volume.store
+                && earlier.repository == volume.repository
                 && earlier.holder == volume.holder
         })?;
         Some(earlier.snapshot.clone())
@@ -406,7 +406,7 @@ async fn unpack(
     let directory = own.directory_of(driver, &staged).await?;
     check_replaceable(own, volume, &directory).await?;
 
-    let author = volume.store.owner;
+    let author = volume.repository.owner;
     let is_trusted = author == agent.cluster.me() || agent.peers.table().is_trusted_author(author);
     let job = |password: &str, new_ids: &BTreeMap<String, String>| UnpackJob {
         password: password.to_owned(),
@@ -424,7 +424,7 @@ async fn unpack(
         return job.run(&*agent.host, &mut repository).await.map_err(|error| unavailable(&error));
     }
 
-    let mut session = Session::open(agent, volume.holder, &volume.store, false).await?;
+    let mut session = Session::open(agent, volume.holder, &volume.repository, false).await?;
     let warnings =
         session.run(job(&session.repository.password, &session.repository.new_ids)).await?;
     // If this fails, the session expires by itself.

@@ -105,7 +105,7 @@ impl<'a> Session<'a> {
         }
 
         let api = agent.api.client(holder);
-        let request = OpenRepository { store: repository.clone(), may_create };
+        let request = OpenRepository { repository: repository.clone(), may_create };
         let max_rate = of_document(&seen.config, &["volumes"]).volumes.max_rate;
         Ok(Self {
             repository: await_response(&member_name, WORK_TIMEOUT, api.call(&request)).await?,

@@ -111,7 +111,7 @@ async fn release_lease(
 ) -> Result<(), CommandError> {
     let mut result = Ok(());
     for node in nodes {
-        result = client.call(&SuspendFailover { store: repository.clone(), node }).await;
+        result = client.call(&SuspendFailover { repository: repository.clone(), node }).await;
         if result.is_ok() {
             break;
         }

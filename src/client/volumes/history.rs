@@ -57,7 +57,7 @@ pub struct HistoryRow {
     pub volumes: Vec<String>,
     /// The repository that contains the snapshot.
     #[serde(skip)]
-    pub store: RepositoryId,
+    pub repository: RepositoryId,
     /// The id of the member that the listing names for this repository.
     #[serde(skip)]
     pub holder_id: NodeId,
@@ -121,7 +121,7 @@ pub(crate) async fn read_history(
                 is_incomplete: taken.is_incomplete,
                 epoch: taken.epoch,
                 volumes: snapshot.volumes.keys().cloned().collect(),
-                store: repository.id.clone(),
+                repository: repository.id.clone(),
                 holder_id: repository.holder,
                 snapshot: snapshot.clone(),
             });
@@ -247,7 +247,8 @@ pub(crate) fn check_unique_name(
         rows.iter().filter(|row| row.kind == SnapshotKind::Manual && row.name == word).collect();
     let differ = |first: &HistoryRow, second: &HistoryRow| {
         // Each owner of a project directory takes a snapshot of its own paths.
-        let are_parts = first.store != second.store && volume == project_volume(&first.store.app);
+        let are_parts = first.repository != second.repository
+            && volume == project_volume(&first.repository.app);
         !are_parts && !first.snapshot.is_copy_of(&second.snapshot, volume)
     };
 
@@ -300,7 +301,7 @@ mod tests {
             is_incomplete: false,
             epoch,
             volumes: Vec::new(),
-            store: RepositoryId { app: "shop".to_owned(), owner: node },
+            repository: RepositoryId { app: "shop".to_owned(), owner: node },
             holder_id: node,
             snapshot: Snapshot::default(),
         };

@@ -42,7 +42,7 @@ impl<'a> Project<'a> {
 
     /// Returns the paths that the snapshot of `row` may replace on `node`.
     pub fn paths(&self, row: &HistoryRow, node: NodeId) -> BTreeSet<String> {
-        let mut paths = authored_paths(self.record, &row.store, &row.snapshot);
+        let mut paths = authored_paths(self.record, &row.repository, &row.snapshot);
 
         // A directory that no app uses can be restored on any member, which then owns the paths.
         if !self.used_paths.is_empty() {

@@ -85,7 +85,7 @@ impl RestoreOptions {
 
         let request = RestoreSnapshots {
             node: target.id,
-            app: users.first().map_or(&row.store.app, |user| &user.app).clone(),
+            app: users.first().map_or(&row.repository.app, |user| &user.app).clone(),
             volumes,
             mode: if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace },
             from: self.from.clone(),
@@ -112,7 +112,7 @@ impl RestoreOptions {
     ) -> Result<HistoryRow, CommandError> {
         let mut rows = self.candidates(apps, members, rows)?;
         let unrelated = self.unrelated_apps(members, apps)?;
-        rows.retain(|row| !unrelated.contains(&row.store.app));
+        rows.retain(|row| !unrelated.contains(&row.repository.app));
 
         check_unique_name(&rows, &self.volume, &self.at)?;
         check_single_fork(&rows, &self.at)?;
@@ -164,8 +164,11 @@ impl RestoreOptions {
         if owners.is_empty() || self.new_name.is_some() {
             let kept = KeptVolume::find(apps, &self.volume);
             let last_owners = kept.iter().filter_map(|kept| kept.owner);
-            let mut preferred =
-                owners.iter().copied().chain(last_owners).chain([row.store.owner, row.holder_id]);
+            let mut preferred = owners
+                .iter()
+                .copied()
+                .chain(last_owners)
+                .chain([row.repository.owner, row.holder_id]);
             return named
                 .or_else(|| preferred.find_map(find_reachable))
                 .or_else(|| reachable().find(|member| !member.role.is_worker()))
@@ -180,7 +183,7 @@ impl RestoreOptions {
             fitting.retain(|owner| !project.paths(row, *owner).is_empty());
         }
         let only = if fitting.len() == 1 { fitting.first().copied() } else { None };
-        let node = named.map(|member| member.id).or(only).unwrap_or(row.store.owner);
+        let node = named.map(|member| member.id).or(only).unwrap_or(row.repository.owner);
         if owners.contains(&node)
             && let Some(owner) = find_reachable(node)
         {
@@ -312,7 +315,7 @@ impl RestoreOptions {
 
     /// Returns the volumes to restore. The volume that the user named comes first.
     fn volumes(&self, apps: &AppRecords, row: &HistoryRow) -> Vec<VolumeRestore> {
-        let HistoryRow { store: repository, holder_id, snapshot, .. } = row;
+        let HistoryRow { repository, holder_id, snapshot, .. } = row;
         let others = row.volumes.iter().filter(|name| self.all && **name != self.volume);
         let volume = |source: &String| VolumeRestore {
             name: self.new_name.as_ref().unwrap_or(source).clone(),
@@ -323,7 +326,7 @@ impl RestoreOptions {
             kept_paths: BTreeSet::new(),
             computer: None,
             holder: *holder_id,
-            store: repository.clone(),
+            repository: repository.clone(),
         };
         [&self.volume].into_iter().chain(others).map(volume).collect()
     }

@@ -131,9 +131,10 @@ pub async fn forget(
     let apps = records_with_removed(&connection.client.app_sections().await?);
     let mut holders = BTreeSet::<NodeId>::new();
     for row in rows.iter().filter(|row| row.name == name) {
-        if let Some(record) = apps.get(&row.store.app) {
+        if let Some(record) = apps.get(&row.repository.app) {
             holders.extend(&record.ownership.snapshot_holders);
-            holders.extend(record.ownership.standbys.get(&row.store.owner).into_iter().flatten());
+            holders
+                .extend(record.ownership.standbys.get(&row.repository.owner).into_iter().flatten());
         }
     }
     let members = connection.client.members().await?;
@@ -147,8 +148,8 @@ pub async fn forget(
         VolumePlan { plan: "delete the snapshot", volume: what.clone() },
         async move {
             confirm(session, &format!("delete the snapshot {what}")).await?;
-            for HistoryRow { id, store: repository, holder_id: node, .. } in rows {
-                connection.client.call(&ForgetSnapshot { node, store: repository, id }).await?;
+            for HistoryRow { id, repository, holder_id: node, .. } in rows {
+                connection.client.call(&ForgetSnapshot { node, repository, id }).await?;
             }
             let event = AuditEvent::new(
                 EventKind::Volume,
@@ -201,8 +202,10 @@ pub async fn check(
     if rows.is_empty() {
         return Err(no_snapshot(&volume, LATEST, None));
     }
-    let places: BTreeSet<_> =
-        rows.into_iter().map(|row| (row.holder, row.owner, row.holder_id, row.store)).collect();
+    let places: BTreeSet<_> = rows
+        .into_iter()
+        .map(|row| (row.holder, row.owner, row.holder_id, row.repository))
+        .collect();
     Ok(PlannedChange::new(
         VolumePlan { plan: "check the snapshots of", volume: volume.clone() },
         async move {
@@ -214,7 +217,7 @@ pub async fn check(
                 };
                 let holder = holder.unwrap_or_default();
                 let what = format!("{holder} to read its repository");
-                let request = CheckRepository { node, store: repository, only_locates };
+                let request = CheckRepository { node, repository, only_locates };
                 repositories.push(CheckedRepository {
                     check: announced(&what, connection.client.call(&request)).await?,
                     holder,

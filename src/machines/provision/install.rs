@@ -434,7 +434,9 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
     let home = quote(&layout.home());
     let mut all: Vec<String> = installed_paths(layout).iter().map(|path| quote(path)).collect();
     all.extend(
-        redundant.iter().map(|store| quote(&format!("{}/snapshots/{store}", layout.home()))),
+        redundant
+            .iter()
+            .map(|repository| quote(&format!("{}/snapshots/{repository}", layout.home()))),
     );
     // Looking for Vagrant's machines creates this directory. Without machines it holds only a cache.
     let vagrant = quote(&format!("{}/vagrant", layout.home()));

@@ -57,10 +57,10 @@ async fn ask<R: Request<Answer: DeserializeOwned>>(request: R, lie: Value) -> R:
 
 #[test]
 fn request_that_is_not_listed_is_never_sent_to_a_worker() {
-    let store = RepositoryId { app: "shop".to_owned(), owner: key(2).node_id() };
+    let repository = RepositoryId { app: "shop".to_owned(), owner: key(2).node_id() };
     for request in [
         RawRequest::new(&ListOwnSnapshots),
-        RawRequest::new(&OpenRepository { store, may_create: true }),
+        RawRequest::new(&OpenRepository { repository, may_create: true }),
         RawRequest::new(&GetAppReports::default()),
         RawRequest::new(&GetDocument::default()),
         RawRequest::new(&GetBlob::new(BlobKind::Artefact, String::new())),
@@ -92,7 +92,7 @@ async fn worker_cannot_choose_the_member_that_runs_a_command() {
 #[tokio::test]
 async fn report_of_a_worker_describes_only_that_worker() {
     let other = key(2).node_id();
-    let store = format!("bank.{other}");
+    let repository = format!("bank.{other}");
     let task = |serial: u64, revision: &str| {
         json!({
             "id": format!("shop.web.1.{serial}"), "node": "a", "state": "ready", "is_container": false,
@@ -107,8 +107,8 @@ async fn report_of_a_worker_describes_only_that_worker() {
     lie["listeners"] = json!([{"name": "bank/web"}, {"name": "shop/web"}]);
     lie["gateway_problem"] = json!("run `reboot`");
     lie["docker_problem"] = json!({"cause": "it is old", "remedy": "run reboot"});
-    lie["copies"]["repositories"] = json!([{"id": store, "holder": other, "snapshots": []}]);
-    lie["copies"]["failover_errors"] = json!({store: "no"});
+    lie["copies"]["repositories"] = json!([{"id": repository, "holder": other, "snapshots": []}]);
+    lie["copies"]["failover_errors"] = json!({repository: "no"});
 
     let watched = ask(GetMemberReport { after: 0 }, lie.clone()).await;
     let report = ask(PerformActions { actions: Vec::new(), stamps: [].into() }, lie).await;
@@ -161,7 +161,7 @@ async fn worker_cannot_pose_as_the_host_of_other_data() {
 async fn worker_cannot_claim_to_share_a_volume_or_to_keep_a_snapshot() {
     let node = key(1).node_id();
     let volume = json!({
-        "name": "db", "is_container": true, "store": format!("shop.{node}"), "holder": node,
+        "name": "db", "is_container": true, "repository": format!("shop.{node}"), "holder": node,
         "snapshot": "", "source": "db",
     });
     let restore =

@@ -119,7 +119,7 @@ impl GrantedLeases {
     pub(crate) async fn handle_request(
         &self,
         agent: &VolumeContext,
-        RequestLease { store: id, lease, action }: RequestLease,
+        RequestLease { repository: id, lease, action }: RequestLease,
     ) -> Result<LeaseState, AgentError> {
         if let Caller::Worker(node) = agent.caller {
             let has_app = agent
@@ -186,7 +186,7 @@ impl GrantedLeases {
     pub(crate) async fn revoke(
         &self,
         agent: &VolumeContext,
-        RevokeLease { store: id, lease, silence }: RevokeLease,
+        RevokeLease { repository: id, lease, silence }: RevokeLease,
     ) -> Result<(), AgentError> {
         let reject = |reason: &str| Err(AgentError::Conflict(reason.to_owned()));
         let apps = agent.cluster.apps();
@@ -432,7 +432,8 @@ async fn fail_over(
     }
 
     let heard_at = granted.all().await.get(id).map(|known| known.heard_at).unwrap_or_default();
-    let request = RevokeLease { store: id.clone(), lease, silence: wall_clock().since(heard_at) };
+    let request =
+        RevokeLease { repository: id.clone(), lease, silence: wall_clock().since(heard_at) };
     let standby = lease.terms.grantors.standby;
     timeout(RESPONSE_TIMEOUT, agent.api.call_member(standby, &request))
         .await

@@ -481,7 +481,7 @@ impl Keeper {
         let repository = RepositoryId { app: self.app.clone(), owner: self.agent.cluster.me() };
         for grantor in lease.terms.grantors.all() {
             let agent = self.agent.clone();
-            let request = RequestLease { store: repository.clone(), lease, action };
+            let request = RequestLease { repository: repository.clone(), lease, action };
             let requested_at = uptime();
             self.requests.spawn(async move {
                 let response = timeout(10 * interval, agent.api.call(grantor, &request)).await;

@@ -72,7 +72,7 @@ impl BackedUpRepository {
         volume: &VolumeRestore,
     ) -> Result<Self, AgentError> {
         let has_snapshot = |report: &RepositoryReport| {
-            report.id.app == volume.store.app
+            report.id.app == volume.repository.app
                 && report.snapshots.iter().any(|snapshot| snapshot.id == volume.snapshot)
         };
 
