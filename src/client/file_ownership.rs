@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn chown_hint_names_the_first_folder_not_owned_by_the_user() {
+    fn chown_hint_names_the_first_directory_not_owned_by_the_user() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("contexts.json");
         let inner = directory.path().join("state/raptor");
@@ -135,7 +135,7 @@ mod tests {
             // The nearest directory that belongs to this user decides.
             chown(&inner, Some(77), None).unwrap();
             let hint = chown_hint(&inner.join("contexts.json")).unwrap();
-            assert!(hint.contains("/state` gives"), "{hint}");
+            assert!(hint.contains("/state` to make"), "{hint}");
         }
     }
 

@@ -2,6 +2,7 @@
 //! `e2e::hosts::compose` runs them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
@@ -11,8 +12,8 @@ use crate::source;
 
 const BEHAVIOURS_MIN: usize = 120;
 
-const TABLE_BEGIN: &str = "<!-- begin: made of tests/compose/differences.toml -->\n";
-const TABLE_END: &str = "<!-- end -->\n";
+const LIST_BEGIN: &str = "<!-- begin: generated from tests/compose/differences.toml -->\n";
+const LIST_END: &str = "<!-- end -->\n";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -22,7 +23,8 @@ pub struct Difference {
     raptor: String,
     /// Words that raptor must print in the behaviour's case.
     warning: Option<String>,
-    reason: Option<String>,
+    /// The sentences that explain the difference in the documentation.
+    description: String,
 }
 
 pub struct Case {
@@ -95,13 +97,6 @@ impl Difference {
         let missing = self.warning.as_deref().filter(|words| !printed.contains(*words))?;
         Some(format!("raptor did not print {missing:?}"))
     }
-
-    fn row(&self) -> String {
-        let Self { behaviour, compose, raptor, warning, reason } = self;
-        let note = reason.clone().or_else(|| Some(format!("raptor says: {}.", warning.as_ref()?)));
-        let note = note.unwrap_or_else(|| panic!("{behaviour}: neither a warning nor a reason"));
-        format!("| {behaviour} | {compose} | {raptor} | {note} |\n")
-    }
 }
 
 #[test]
@@ -136,16 +131,19 @@ fn listed_differences_have_the_recorded_answers() {
 
 #[test]
 fn documented_differences_are_the_listed_ones() {
-    let rows: String = differences().iter().map(Difference::row).collect();
-    let table = format!("| behaviour | Compose | raptor | note |\n|---|---|---|---|\n{rows}");
+    let mut list = String::new();
+    for difference in differences() {
+        writeln!(list, "- {}", difference.description).unwrap();
+    }
+
     let path = source::root().join("docs/reference/compose.md");
     let page = fs::read_to_string(&path).unwrap();
-    let (before, rest) = page.split_once(TABLE_BEGIN).unwrap();
-    let (documented, after) = rest.split_once(TABLE_END).unwrap();
+    let (before, rest) = page.split_once(LIST_BEGIN).unwrap();
+    let (documented, after) = rest.split_once(LIST_END).unwrap();
     if std::env::var("INSTA_UPDATE").is_ok_and(|value| value == "always") {
-        fs::write(&path, [before, TABLE_BEGIN, &table, TABLE_END, after].concat()).unwrap();
+        fs::write(&path, [before, LIST_BEGIN, &list, LIST_END, after].concat()).unwrap();
     } else {
-        assert_eq!(documented, table, "INSTA_UPDATE=always rewrites the table");
+        assert_eq!(documented, list, "INSTA_UPDATE=always rewrites the list");
     }
 }
 
@@ -157,7 +155,7 @@ fn only_listed_differences_with_their_warnings_pass() {
         compose: "1".to_owned(),
         raptor: "2".to_owned(),
         warning: Some("is ignored".to_owned()),
-        reason: None,
+        description: "The value differs.".to_owned(),
     }];
     let warning = "warning: it is ignored";
     assert_eq!(case.faults("same: 1\nother: 2\n", warning, &listed), Vec::<String>::new());

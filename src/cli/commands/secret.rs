@@ -22,12 +22,12 @@ use crate::cli::terminal;
 
 /// Manage secrets, such as passwords, API tokens and keys
 ///
-/// Secrets are stored in the cluster's replicated document. Each secret is encrypted for the members that you select,
-/// and for the recovery key. raptor reads the value from standard input or a prompt, so that it never appears on a
-/// command line.
+/// raptor stores secrets in the cluster, encrypted for the members that you select and for the recovery key. It reads
+/// the value from standard input or a prompt, so that the value never appears on a command line.
 ///
-/// To give a compute type its API token, put the secret's name in the type's `token_secret` setting. To read a secret
-/// from a script on a member, run `raptor secret get NAME` as root.
+/// To use a secret in a Compose file, set an environment variable to `secret://NAME`, or declare the secret with
+/// `external: true`. To use a secret as the API token of a cloud, put its name in the setting
+/// `compute_types.TYPE.token_secret`. A script on a member can run `raptor secret get NAME` as root.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor secret set hetzner < token.txt           Store a secret from a file
