@@ -65,7 +65,8 @@ cross-linux target:
     packaging/cross.sh {{target}} build --locked
     RAPTOR_DOCUMENT_HISTORIES=50 packaging/cross.sh {{target}} test --locked -p raptor-mesh -p raptor-store -- \
         --skip tests::scale:: --skip key_renewals_during_a_day
-    tests/support/mixed-cluster.sh "${CARGO_TARGET_DIR:-target}/{{target}}/debug/raptor"
+    cargo build --locked
+    tests/support/mixed-cluster.sh "${CARGO_TARGET_DIR:-target}"/{"$(rustc --print host-tuple)",{{target}}}/debug/raptor
 
 # measurements, each beside its floor: `just bench` runs all, `just bench startup` one
 bench name="":

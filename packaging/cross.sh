@@ -3,9 +3,12 @@
 #
 #   packaging/cross.sh TARGET COMMAND [ARGUMENTS...]
 #   packaging/cross.sh aarch64-unknown-linux-gnu test -p raptor-mesh
+#   packaging/cross.sh TARGET --check-tools    only checks that the compilers for the target are installed
 #
-#   aarch64-unknown-linux-gnu, armv7-unknown-linux-gnueabihf   with Debian's compiler; runs under qemu-user
-#   aarch64-apple-darwin                                       with zig; proves that it links, and no more
+# The targets are:
+#
+#   aarch64-unknown-linux-gnu, armv7-unknown-linux-gnueabihf   use Debian's cross compilers, and run under qemu-user
+#   aarch64-apple-darwin                                       uses zig, and only proves that the binary links
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -25,7 +28,7 @@ linux() {
     export "CC_$name=$1-gcc" "${cargo_key}_LINKER=$1-gcc" "${cargo_key}_RUNNER=$3"
 }
 
-# Cargo builds again when a tool's path changes, so the tools stay in the target folder.
+# Cargo builds again when a tool's path changes, so the tools stay in the target directory.
 macos() {
     need zig "see https://ziglang.org/download/"
     local tools framework
@@ -64,7 +67,7 @@ case $target in
     aarch64-unknown-linux-gnu) linux aarch64-linux-gnu arm64 qemu-aarch64 ;;
     armv7-unknown-linux-gnueabihf)
         linux arm-linux-gnueabihf armhf qemu-arm
-        # Rust's own lld links the debug program in seconds. GNU ld had not finished after five minutes.
+        # Rust's own lld links the debug binary in seconds. GNU ld had not finished after five minutes.
         lld=$(rustc --print target-libdir)/../bin/gcc-ld
         export "${cargo_key}_RUSTFLAGS=-Clink-arg=-B$lld -Clink-arg=-fuse-ld=lld"
         ;;
@@ -73,4 +76,7 @@ case $target in
 esac
 [ -d "$(rustc --print target-libdir --target "$target")" ] ||
     fail "Rust has no standard library for $target: rustup target add $target"
+if [ "$command" = --check-tools ]; then
+    exit
+fi
 exec cargo "$command" --target "$target" "$@"
