@@ -31,8 +31,8 @@ rm -f "$previous"
 [ ! -e "$current" ] || cp -p "$current" "$previous"
 cp "$wanted" "$current.new"
 mv -f "$current.new" "$current"
-: >"$replaced"
 cp "$wanted" "$last_installed"
+: >"$replaced"
 
 # Containers keep running: the engine reloads some settings at once, and the others at its next start.
 if [ -d /run/systemd/system ]; then

@@ -15,6 +15,7 @@
 mod cloud;
 mod compose;
 mod dependencies;
+mod docker_module;
 mod docs;
 mod e2e;
 mod firewall_guard;
