@@ -63,7 +63,7 @@ impl AgentError {
     /// Returns a suggestion for what the user can do next, if there is one.
     pub fn hint(&self) -> Option<&'static str> {
         match self {
-            Self::NotFound(_) => Some("`raptor members` lists all members"),
+            Self::NotFound(_) => Some("run `raptor members` to list the members"),
             Self::Unavailable(_) | Self::Stopping => {
                 Some("run `raptor status` to see the problems")
             }

@@ -165,7 +165,7 @@ const SYNONYMS: [(&str, &str); 43] = [
 ];
 
 /// Command names from other tools that have no direct equivalent, each with an explanation to show instead.
-const TIPS: [(&str, &str); 15] = [
+const TIPS: [(&str, &str); 17] = [
     ("build", "`raptor deploy` builds the images of a Compose file, and sends them to the members"),
     (
         "compose",
@@ -174,12 +174,20 @@ const TIPS: [(&str, &str); 15] = [
     ("config", "the equivalent of `docker compose config` is `raptor service config`"),
     ("delete", REMOVAL_TIP),
     (
+        "describe",
+        "use `raptor service inspect APP/SERVICE` for a service, or `raptor doctor NODE` for a member",
+    ),
+    (
         "docker",
         "leave out `docker`: `raptor ps`, `raptor logs` and `raptor run` work on the whole cluster",
     ),
     (
         "down",
         "use `raptor service rm APP` instead of `compose down`: it removes the app and keeps its volumes",
+    ),
+    (
+        "get",
+        "use `raptor services`, `raptor members` or `raptor volume ls` to list what the cluster has",
     ),
     ("kill", "use `raptor service stop APP/SERVICE` to stop a service"),
     (
@@ -310,6 +318,10 @@ pub(crate) fn improve_suggestions(error: &mut clap::Error, command: &Command, wo
         return replace_tips(error, &tip);
     }
 
+    if error.kind() == ErrorKind::UnknownArgument && !takes_command_line(words) {
+        remove_escape_tip(error);
+    }
+
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return;
     };
@@ -335,6 +347,22 @@ pub(crate) fn improve_suggestions(error: &mut clap::Error, command: &Command, wo
     }
 }
 
+/// Returns whether `words` may call a command that runs another program, whose options can follow `--`.
+fn takes_command_line(words: &[OsString]) -> bool {
+    words.iter().any(|word| word == "exec" || word == "run" || word == "ssh")
+}
+
+/// Removes clap's advice to write `--` before an unknown option, which would turn that option into a name or a path.
+fn remove_escape_tip(error: &mut clap::Error) {
+    let Some(ContextValue::StyledStrs(mut tips)) = error.remove(ContextKind::Suggested) else {
+        return;
+    };
+    tips.retain(|tip| !tip.to_string().contains("as a value"));
+    if !tips.is_empty() {
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
+    }
+}
+
 fn replace_tips(error: &mut clap::Error, tip: &str) {
     error.remove(ContextKind::SuggestedSubcommand);
     error.remove(ContextKind::SuggestedArg);
@@ -347,6 +375,7 @@ fn docker_habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Opti
     let lacks = |subcommand: &str| error.kind() == ErrorKind::InvalidSubcommand && has(subcommand);
     let is_extra_word = error.kind() == ErrorKind::UnknownArgument
         && matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(word)) if !word.starts_with('-'));
+    let is_about = |wanted: &str| matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(word)) if word == wanted);
 
     let tip = match name {
         "run" if is_extra_word && has("-v") => {
@@ -355,6 +384,14 @@ fn docker_habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Opti
         "run" if is_extra_word => "write the command after `--`: `raptor run IMAGE -- COMMAND`",
         "secret" if is_extra_word && has("set") => {
             "`raptor secret set NAME` reads the value from standard input, which keeps it out of your shell's history"
+        }
+        "scale" | "service" if has("scale") && (is_extra_word || is_about("--replicas")) => {
+            "use `raptor service scale APP/SERVICE=N` for replicas, or `raptor scale N` for machines"
+        }
+        "notify"
+            if has("add") && error.kind() == ErrorKind::ValueValidation && is_about("<NAME>") =>
+        {
+            "the name comes before the URL: `raptor notify add NAME URL`"
         }
         "volume" if lacks("inspect") => {
             "use `raptor volume ls -o json` or `raptor volume history VOLUME` to inspect a volume"
@@ -590,6 +627,11 @@ mod tests {
             ("spawn 3", "--count 3"),
             ("spawn -n 3", "--count N"),
             ("destroy", "the whole cluster"),
+            ("get pods", "`raptor services`"),
+            ("service scale shop/web 3", "APP/SERVICE=N"),
+            ("scale shop/web --replicas=3", "APP/SERVICE=N"),
+            ("notify add https://ntfy.example/topic phone", "NAME URL"),
+            ("logs --bogus", "--help"),
         ] {
             let text = message(&format!("raptor {words}"));
             assert!(text.contains(tip) && !text.contains("as a value"), "{text}");

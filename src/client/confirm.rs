@@ -19,9 +19,9 @@ pub async fn confirm(session: &Session, question: &str) -> Result<(), CommandErr
     }
     if !session.ui.can_confirm() {
         return Err(CommandError::user(format!(
-            "{question}: this needs confirmation, but there is no terminal"
+            "there is no terminal on which to ask \"{question}?\""
         ))
-        .with_hint("add --yes, or set RAPTOR_YES=1"));
+        .with_hint("to confirm, add --yes or set RAPTOR_YES=1"));
     }
     session.ui.confirm(question, DefaultChoice::No).await
 }

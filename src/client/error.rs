@@ -427,7 +427,7 @@ mod tests {
         ] {
             assert_eq!(refused(code).kind(), kind, "{code}");
         }
-        let text = "error: no member web-9\n  hint: `raptor members` lists all members\n";
+        let text = "error: no member web-9\n  hint: run `raptor members` to list the members\n";
         assert_eq!(refused("not_found").render(false), text);
     }
 

@@ -15,6 +15,9 @@ use crate::{ProjectFiles, Request};
 pub(super) use raptor_model::manifest::join;
 
 const FILES_MAX: usize = 200;
+
+/// The advice for a file that does not exist.
+const CHECK_PATH: &str = "Check the file's name, extension and directory";
 /// The advice shown when `include` or `extends` refers to a remote file.
 const REMOTE_FILE_ADVICE: &str = "Copy it to this computer, and write its path";
 const EXTENDS_MAX: usize = 32;
@@ -94,7 +97,7 @@ impl<'r> Loader<'r> {
                 Ok(Some(text)) => text,
                 Ok(None) if !required => continue,
                 Ok(None) => {
-                    self.diagnostics.reject(location, "there is no such file", "");
+                    self.diagnostics.reject(location, "there is no such file", CHECK_PATH);
                     continue;
                 }
                 Err(error) => {
@@ -187,7 +190,7 @@ impl<'r> Loader<'r> {
         let text = match self.files.read(path) {
             Ok(Some(text)) => text,
             Ok(None) => {
-                self.diagnostics.reject(location, "there is no such file", "");
+                self.diagnostics.reject(location, "there is no such file", CHECK_PATH);
                 return None;
             }
             Err(error) => {
@@ -201,7 +204,7 @@ impl<'r> Loader<'r> {
                 self.diagnostics.reject(
                     Location { line: error.line, ..location },
                     error.reason,
-                    "",
+                    error.advice,
                 );
                 return None;
             }
@@ -254,7 +257,10 @@ impl<'r> Loader<'r> {
                 for name in unset {
                     if self.unset.insert(name.clone()) {
                         let reason = format!("the variable {name} is not set, so it is empty");
-                        self.diagnostics.warn(location, reason, "Set it in `.env`");
+                        let advice = format!(
+                            "Set it in `.env`, or write `$${name}` to pass `${name}` to the service unchanged"
+                        );
+                        self.diagnostics.warn(location, reason, &advice);
                     }
                 }
             }

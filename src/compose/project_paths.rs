@@ -41,7 +41,11 @@ pub(super) fn source(reader: &Reader<'_>, path: &str, is_written: bool) -> Mount
 /// Records an error if nothing exists at `path`. Read errors are ignored, because `path` may be a directory.
 pub(super) fn require(reader: &mut Reader<'_>, path: &str, written: &str, location: Location) {
     if matches!(reader.files.read(path), Ok(None)) {
-        reader.diagnostics.reject(location, format!("the file {written} does not exist"), "");
+        reader.diagnostics.reject(
+            location,
+            format!("the file {written} does not exist"),
+            "Create it, or correct the path",
+        );
     }
 }
 

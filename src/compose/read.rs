@@ -222,6 +222,7 @@ impl Reader<'_> {
     /// missing.
     fn check_dependencies(&mut self, nodes: &Map, inactive: &BTreeSet<&str>) {
         let names: BTreeSet<String> = self.reading.app.services.keys().cloned().collect();
+        let known: Vec<&str> = names.iter().map(String::as_str).collect();
         let location = |name: &str| {
             let node = nodes.get(name);
             let node = node.and_then(|node| node.get("depends_on").or(Some(node)));
@@ -230,13 +231,17 @@ impl Reader<'_> {
         for (name, service) in &mut self.reading.app.services {
             service.depends_on.retain(|other, dependency| {
                 if !names.contains(other) && dependency.required {
-                    let (reason, advice) = if inactive.contains(other.as_str()) {
+                    if inactive.contains(other.as_str()) {
                         let reason = format!("{name} needs {other}, whose profile is not active");
-                        (reason, CHOOSE_PROFILE)
+                        self.diagnostics.reject(location(name), reason, CHOOSE_PROFILE);
                     } else {
-                        (format!("{name} needs {other}, which does not exist"), "")
-                    };
-                    self.diagnostics.reject(location(name), reason, advice);
+                        let reason = format!("{name} needs {other}, which does not exist");
+                        let advice = match fields::similar(other, &known) {
+                            Some(meant) => format!("Did you mean `{meant}`?"),
+                            None => "Add that service, or remove the dependency".to_owned(),
+                        };
+                        self.diagnostics.reject(location(name), reason, &advice);
+                    }
                 }
                 names.contains(other)
             });

@@ -116,13 +116,15 @@ pub(super) struct YamlError {
     /// The column of the error, counted in characters from 0.
     column: usize,
     pub reason: String,
+    /// What the user should do about the error. It is empty if `reason` already says that.
+    pub advice: &'static str,
 }
 
 /// Parses all YAML documents in `text`. `source` is the file's index, which is stored in each node's location.
 pub(super) fn parse(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
     if text.len() > TEXT_SIZE_MAX {
         let reason = "the file is larger than 4 MiB".to_owned();
-        return Err(YamlError { line: 0, column: 0, reason });
+        return Err(YamlError { line: 0, column: 0, reason, advice: "" });
     }
     let mut result = parse_strictly(text, source);
     let mut indented = text.to_owned();
@@ -187,6 +189,7 @@ fn parse_strictly(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
             line: line(error.marker().line()),
             column: error.marker().col(),
             reason: format!("not valid YAML: {}", error.info()),
+            advice: "Check the indentation (spaces, not tabs), quotes and colons on this line and the one before",
         })?;
         builder.add(event, span)?;
     }
@@ -441,7 +444,7 @@ fn merge_tag(tag: Option<&Tag>) -> Option<MergeTag> {
 }
 
 fn fail<T>(location: Location, reason: &str) -> Result<T, YamlError> {
-    Err(YamlError { line: location.line, column: 0, reason: reason.to_owned() })
+    Err(YamlError { line: location.line, column: 0, reason: reason.to_owned(), advice: "" })
 }
 
 /// Interprets an unquoted scalar as null, a boolean, a number, a timestamp or a string, as Compose does.

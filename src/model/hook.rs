@@ -22,9 +22,9 @@ pub enum HookEvent {
     AfterAssimilate,
     /// The set of responding members has changed. Runs on every member.
     ClusterChange,
-    /// All tasks of an app's new revision are ready. Runs on the member of the app.
+    /// All tasks of an app's new revision are ready. Runs on the coordinator.
     Deployed,
-    /// A new revision did not become ready. Runs on the member of the app.
+    /// A new revision did not become ready. Runs on the coordinator.
     DeployFailed,
     /// A task has exited many times without becoming ready. Runs on the task's member.
     TaskFailing,

@@ -163,8 +163,9 @@ fn describe_engine_problem(cause: &DockerError, compute_type: &str) -> (&'static
                  restart its agent (`raptor agent stop`, `raptor agent start`)";
             return ("is not allowed to use Docker", remedy.to_owned());
         }
-        (DockerError::EngineUnreachable { .. }, _) => {
-            return ("has a Docker engine that is not responding", "start it there".to_owned());
+        (DockerError::EngineUnreachable { message }, _) => {
+            let remedy = format!("install or start Docker there, or check DOCKER_HOST ({message})");
+            return ("cannot connect to Docker", remedy);
         }
         (DockerError::Unsupported(reason), _) => {
             return ("has an engine that raptor cannot use", reason.remedy().to_owned());
@@ -1088,7 +1089,8 @@ impl Images {
         let Some(me) = members.iter().find(|member| member.id == self.shared.me) else {
             return unavailable(cause);
         };
-        let others = if members.len() > 1 { ", and no other member could do it" } else { "" };
+        let others =
+            if members.len() > 1 { ", and no other member could take the image" } else { "" };
         let (problem, remedy) = describe_engine_problem(cause, &me.compute_type);
         AgentError::Conflict(format!("{} {problem}{others}; {remedy}", me.name))
     }

@@ -23,7 +23,7 @@ pub struct PublishedPorts {
     limited: Vec<LimitedPort>,
 }
 
-/// A port that only some members publish, because limited has `x-machines` or `mode: host`.
+/// A port that only some members publish, because the port has `x-machines` or `mode: host`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LimitedPort {
     port: Port,

@@ -59,7 +59,9 @@ impl MemberApi {
     {
         match timeout(limit, self.call(node, request)).await {
             Ok(response) => response,
-            Err(_) => Err(AgentError::Unavailable(format!("{} is unreachable", node.short()))),
+            Err(_) => {
+                Err(AgentError::Unavailable(format!("{} did not respond in time", node.short())))
+            }
         }
     }
 

@@ -254,7 +254,8 @@ fn parse<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
     serde_json::from_slice(value.to_string().as_bytes())
 }
 
-/// Marks every string as coming from a worker and caps every duration. Working on JSON also covers future fields.
+/// Flattens and shortens every string, marks any advice in it as a worker's, and caps every duration. Working on JSON
+/// also covers future fields.
 fn sanitize(value: &mut Value) {
     match value {
         Value::String(text) => *text = mark_worker_text(text),

@@ -514,7 +514,7 @@ impl KnownTask {
             _ if self.failures() > 0 && self.last_exit.is_some() => {
                 self.last_exit.as_ref().map(describe_exit).unwrap_or_default()
             }
-            TaskPhase::Starting => "starts".to_owned(),
+            TaskPhase::Starting => "starting".to_owned(),
             TaskPhase::Running if status.health == Health::Unhealthy => {
                 "its health check fails".to_owned()
             }
@@ -536,7 +536,7 @@ impl KnownTask {
             HealthTest::Default | HealthTest::Disabled if !ports.is_empty() => {
                 format!("port {ports} does not accept connections")
             }
-            _ if self.unready_for < FIRST_CHECK_TIME => "starts".to_owned(),
+            _ if self.unready_for < FIRST_CHECK_TIME => "starting".to_owned(),
             _ => "its health check has not passed yet".to_owned(),
         }
     }
@@ -787,7 +787,7 @@ pub(crate) mod tests {
         let mut task = new_task(Moment::START);
         let unready = TaskStatus { health: Health::Starting, ..status(0, TaskPhase::Running) };
         task.observe(Moment::START, unready.clone(), Duration::ZERO);
-        assert_eq!(task.problem(), "starts");
+        assert_eq!(task.problem(), "starting");
         task.observe(Moment::at(FIRST_CHECK_TIME), unready, Duration::ZERO);
         assert_eq!(task.problem(), "its health check has not passed yet");
     }

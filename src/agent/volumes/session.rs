@@ -85,7 +85,8 @@ async fn await_response<T>(
         Ok(Err(ClientError::Rejected(error))) => {
             Err(AgentError::Unavailable(format!("{name}: {error}")))
         }
-        Ok(Err(_)) | Err(_) => Err(AgentError::Unavailable(format!("{name} is unreachable"))),
+        Ok(Err(_)) => Err(AgentError::Unavailable(format!("{name} is unreachable"))),
+        Err(_) => Err(AgentError::Unavailable(format!("{name} did not respond in time"))),
     }
 }
 

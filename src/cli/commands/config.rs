@@ -147,7 +147,7 @@ pub enum ConfigCommand {
         #[command(flatten)]
         note: NoteArguments,
     },
-    /// Allow commands on this host to use settings that were written elsewhere
+    /// Allow this computer to use settings that another user or machine wrote
     ///
     /// Hooks, compute types, modules, SSH options and backup targets can run code on this host, or use your files and
     /// credentials. Before a command uses such a setting, it shows the setting and asks for your consent.
@@ -205,7 +205,7 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
             match path.find(&read(globals, &layer).await?) {
                 Some(value) => Ok(AlwaysJson(value.clone()).into()),
                 None => Err(CommandError::user(format!("nothing is set at {path}"))
-                    .with_hint("run `raptor config get` to see all values")),
+                    .with_hint("check the spelling, or run `raptor config get` to see all values")),
             }
         }
         ConfigCommand::Set { path, value, note } => {

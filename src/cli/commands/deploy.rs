@@ -114,8 +114,8 @@ fn summary(plan: &DeployPlan) -> String {
 
     let differing = changes.iter().filter(|change| change.change != ChangeKind::Keep).count();
     let count = changes.len();
-    let what = if count == 1 { "service changes" } else { "services change" };
-    let mut text = format!("{app} {revision}: {differing} of {count} {what}\n");
+    let what = if count == 1 { "service" } else { "services" };
+    let mut text = format!("{app} {revision}: {differing} of {count} {what} will change\n");
 
     let width = changes.iter().map(|change| change.service.len()).max().unwrap_or_default();
     for ServiceChange { service, change, details, replicas } in changes {

@@ -144,7 +144,8 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
 ///
 /// raptor first moves the volumes to the remaining members. If any data would be lost, the command lists that data and
 /// stops, unless you pass `--force`. You also need `--force` for an unreachable virtual machine or cloud server that
-/// still exists, because raptor cannot check its disk for data.
+/// still exists, because raptor cannot check its disk for data. `--all` makes no such checks, and deletes all data on
+/// the machines that raptor created.
 ///
 /// A machine that you added with `raptor slave` is not deleted. Instead, raptor uninstalls itself over SSH. If SSH
 /// does not work, run `raptor clean` on that machine. The machine keeps the software that modules installed. It also
@@ -164,7 +165,7 @@ pub struct DestroyArguments {
     #[arg(long)]
     pub all: bool,
 
-    /// Give up data that cannot be moved, and forget machines that cannot be destroyed (they may still cost money)
+    /// Continue even if data would be lost, or if a machine cannot be destroyed (it may then still cost money)
     #[arg(long)]
     pub force: bool,
 }

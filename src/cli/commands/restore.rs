@@ -62,8 +62,9 @@ pub struct RestoreArguments {
 
     /// Restore even if the old cluster still exists, and lose the changes made since the backup.
     ///
-    /// If a member is reachable, raptor replaces the running cluster's replicated document with the one from the
-    /// backup. Otherwise raptor creates a new cluster, and leaves the old machines untouched.
+    /// If this computer knows the cluster and can reach a member, raptor overwrites the running cluster's configuration
+    /// with the backup, and removes the apps that the backup does not contain. Otherwise raptor creates a new cluster,
+    /// and leaves the old machines untouched.
     #[arg(long)]
     pub force: bool,
 
@@ -73,7 +74,8 @@ pub struct RestoreArguments {
 
     /// Test the backup by restoring it into a separate cluster named `CLUSTER-drill`.
     ///
-    /// Rules, hooks and scheduled backups are turned off in that cluster, and no volumes are recovered.
+    /// Rules, hooks and scheduled backups are turned off in that cluster, and no volumes are recovered. The apps do
+    /// start, with their real secrets, so they may send e-mail or write to external systems.
     #[arg(long, conflicts_with = "force")]
     pub drill: bool,
 }

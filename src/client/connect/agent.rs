@@ -99,7 +99,8 @@ impl Connection {
         let members = self.client.members().await?;
         let found = member_overview::find(&members, name_or_id).cloned();
         found.map_err(|error| {
-            CommandError::user(error.to_string()).with_hint("`raptor members` lists all members")
+            CommandError::user(error.to_string())
+                .with_hint("run `raptor members` to list the members")
         })
     }
 
@@ -770,8 +771,8 @@ impl From<ConnectError> for CommandError {
             }
             ConnectError::NoCluster(None) => Self::user("there is no cluster yet")
                 .with_hint(
-                    "run `raptor spawn` to create a cluster, `raptor join TICKET` to join one, or `raptor \
-                     --connect USER@HOST members` to connect to an existing cluster",
+                    "run `raptor slave USER@HOST` or `raptor spawn` to create a cluster, `raptor join TICKET` to \
+                     join one, or `raptor --connect USER@HOST members` to connect to an existing cluster",
                 ),
             ConnectError::NoCluster(Some(name)) => {
                 Self::user(format!("no cluster named {name} is known here")).with_hint(format!(

@@ -81,7 +81,7 @@ pub fn show(session: &Session, name: Option<Name>) -> Result<ShownContext, Comma
     let mut contexts = list(session)?;
     let Some(name) = name.or_else(|| session.cluster.clone()).or(contexts.current) else {
         return Err(CommandError::user("there is no cluster yet")
-            .with_hint("run `raptor spawn` to create one"));
+            .with_hint("run `raptor slave USER@HOST` or `raptor spawn` to create one"));
     };
 
     let context = contexts.contexts.remove(&name).ok_or_else(|| unknown_cluster(&name))?;

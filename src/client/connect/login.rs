@@ -27,7 +27,8 @@ pub fn find_member<'m>(members: &'m [Member], name: &str) -> Result<&'m Member, 
         return Ok(member);
     }
 
-    let error = CommandError::unknown("member", name, known, "`raptor members` lists all members");
+    let error =
+        CommandError::unknown("member", name, known, "run `raptor members` to list the members");
     // An address only leads to a hint, because members in different networks may have the same address.
     let address = name.parse::<std::net::IpAddr>().ok();
     let has_address =

@@ -28,7 +28,7 @@ pub fn warn(session: &Session) {
     let accept = loaded.config.accept;
     if accept.commands || accept.hooks || accept.tasks {
         session.remark(&format!(
-            "full members on other machines can run commands on this computer and read your files; to \
+            "note: full members on other machines can run commands on this computer and read your files; to \
              prevent that, add machines with `--role worker`, or restrict `accept` in {}",
             session.mutable_config().display()
         ));

@@ -99,7 +99,8 @@ impl Removal {
             }
             Err(error) => ClusterSnapshot::from_drivers(session).await?.ok_or(error)?,
         };
-        let hint = "`raptor members` lists all members; `raptor service rm APP` removes an app";
+        let hint =
+            "run `raptor members` to list the members, or `raptor service rm APP` to remove an app";
         let plan = remove::plan_destroy(request, &known.state)
             .map_err(|error| user(&error).with_hint(hint))?;
         remove::check_full_member_stays(&plan, &known.state).map_err(|error| user(&error))?;
@@ -386,7 +387,7 @@ async fn read_cluster(
 
 fn prune_hint(error: &remove::PruneError) -> String {
     let remove::PruneError::MayBeCutOff { missed, .. } = error else {
-        return "`raptor members` lists all members".to_owned();
+        return "run `raptor members` to list the members".to_owned();
     };
     let names: Vec<&str> = missed.iter().map(Name::as_str).collect();
     format!(

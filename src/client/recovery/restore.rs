@@ -492,6 +492,7 @@ fn drill_next_steps(session: &Session) -> String {
     let command = drill_command(session);
     format!(
         "this is a drill: its rules are paused, its hooks, notifications and scheduled backups are off\n\
+         its apps start with their real secrets, and can reach external systems\n\
          `{command} status` shows its status\n`{}` removes it",
         drill_removal_command(session)
     )

@@ -136,7 +136,12 @@ fn find_member(
     }
 
     let known = all.values().map(|member| member.name.as_str());
-    Err(CommandError::unknown("member", name_or_id, known, "`raptor members` lists all members"))
+    Err(CommandError::unknown(
+        "member",
+        name_or_id,
+        known,
+        "run `raptor members` to list the members",
+    ))
 }
 
 /// Reads the document, and which member wrote each part of it.

@@ -80,12 +80,24 @@ services:
             "compose.yaml:5: the file gone.env does not exist. Create it, or write `{path: ..., required: false}`",
             "compose.yaml:8: unknown `restart: sometimes`. Use `no`, `on-failure`, `always` or \
              `unless-stopped`",
-            "compose.yaml:9: db needs cache, which does not exist",
+            "compose.yaml:9: db needs cache, which does not exist. Add that service, or remove the dependency",
             "compose.yaml:10: the volume data is not declared. Add it below `volumes:` at the top level",
             "compose.yaml:11: `volumes_from: container:x` is not a service of this app. Name the same \
              volumes in both services",
         ]
     );
+}
+
+#[test]
+fn typing_mistakes_get_advice() {
+    let misspelt = refusals("services: {db: {image: x}, web: {image: x, depends_on: [dbb]}}");
+    assert!(misspelt[0].ends_with("Did you mean `db`?"), "{misspelt:?}");
+
+    let tabs = refusals("services:\n\tweb:\n");
+    assert!(tabs[0].contains("spaces, not tabs"), "{tabs:?}");
+
+    let warnings = read_text("services: {web: {image: x, command: serve $PORT}}").warnings;
+    assert!(warnings[0].to_string().contains("write `$$PORT`"), "{warnings:?}");
 }
 
 #[test]
@@ -188,7 +200,8 @@ services:
     assert_eq!(
         warnings,
         [
-            "compose.yaml:3: the variable VERSION is not set, so it is empty. Set it in `.env`",
+            "compose.yaml:3: the variable VERSION is not set, so it is empty. Set it in `.env`, or write \
+             `$$VERSION` to pass `$VERSION` to the service unchanged",
             "compose.yaml:4: no proxy reads the labels `traefik.*` here. Use this instead: x-ports: \
              [\"a.org:PORT/https\"]",
             "compose.yaml:6: `network_mode: host`: the service opens its ports directly on the host",

@@ -29,7 +29,7 @@ impl fmt::Display for LayerSource {
         match self {
             Self::File(path) => write!(formatter, "{}", path.display()),
             Self::Bundled(name) => write!(formatter, "bundled module {name}"),
-            Self::Document => formatter.write_str("document"),
+            Self::Document => formatter.write_str("cluster settings"),
             Self::Merged => formatter.write_str("configuration"),
         }
     }

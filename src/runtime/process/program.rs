@@ -116,6 +116,26 @@ pub(super) fn command(
     Ok(command)
 }
 
+/// Replaces `error` with a clearer one if the program of `command` is in no directory of its `PATH`.
+///
+/// `execvp` reports "Permission denied" in that case if the task's user may not search one of the directories.
+fn explain_spawn_error(command: &std::process::Command, error: io::Error) -> io::Error {
+    let program = command.get_program();
+    let path = command.get_envs().find(|(name, _)| *name == "PATH").and_then(|(_, value)| value);
+    let Some(path) = path else { return error };
+
+    let has_directory = program.as_encoded_bytes().contains(&b'/');
+    if has_directory
+        || std::env::split_paths(path).any(|directory| directory.join(program).exists())
+    {
+        return error;
+    }
+    io::Error::new(
+        io::ErrorKind::NotFound,
+        "it is not in PATH (correct `command`, or install the program on the member)",
+    )
+}
+
 impl MainProcess {
     pub(super) fn start(
         directory: &TaskDirectory,
@@ -141,7 +161,8 @@ impl MainProcess {
         )?);
         command.stdin(Stdio::null());
         command.stdout(output(directory, "stdout")?).stderr(output(directory, "stderr")?);
-        let child = run_as(user.as_ref(), || command.process_group(0).spawn())?;
+        let child = run_as(user.as_ref(), || command.process_group(0).spawn())
+            .map_err(|error| explain_spawn_error(command.as_std(), error))?;
         let pid = child.id().and_then(|id| i32::try_from(id).ok()).unwrap_or_default();
         let start_ticks = ProcessStat::read(pid).map_or(0, |process| process.start_ticks);
         Ok(Self { record: ProcessIdentity { pid, start_ticks }, child: Some(child) })
@@ -298,6 +319,19 @@ mod tests {
 
     use super::*;
     use crate::fixtures::spec;
+
+    #[test]
+    fn program_that_is_not_in_path_is_reported_as_missing() {
+        let explain = |program| {
+            let mut command = std::process::Command::new(program);
+            command.env("PATH", "/usr/bin:/bin");
+            explain_spawn_error(&command, io::ErrorKind::PermissionDenied.into()).kind()
+        };
+
+        assert_eq!(explain("no-such-program"), io::ErrorKind::NotFound);
+        assert_eq!(explain("sh"), io::ErrorKind::PermissionDenied);
+        assert_eq!(explain("./server"), io::ErrorKind::PermissionDenied);
+    }
 
     #[test]
     fn free_ports_replace_their_variables_everywhere() {

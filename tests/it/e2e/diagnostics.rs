@@ -96,7 +96,7 @@ fn ping_prints_a_summary_and_fails_without_answers() {
         assert_eq!(run.stdout, "", "{words:?}");
     };
     let unknown = "error: no member \"lokal-2\"; did you mean \"local-2\"?\n  \
-                   hint: `raptor members` lists all members\n";
+                   hint: run `raptor members` to list the members\n";
     refused(&["ping", "lokal-2"], 1, unknown);
     refused(&["trace", "lokal-2"], 1, unknown);
     refused(

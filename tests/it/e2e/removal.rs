@@ -31,10 +31,8 @@ fn destroy_all_removes_every_machine_and_file() {
     let unasked = sandbox.raptor(["destroy", "--all"]).run().status(1);
     unasked
         .stderr_contains("destroy local-1 on local (destroy requested)\n")
-        .stderr_contains(
-            "error: run these 6 steps: this needs confirmation, but there is no terminal\n",
-        )
-        .stderr_contains("  hint: add --yes, or set RAPTOR_YES=1\n");
+        .stderr_contains("error: there is no terminal on which to ask \"run these 6 steps?\"\n")
+        .stderr_contains("  hint: to confirm, add --yes or set RAPTOR_YES=1\n");
     assert_eq!(names(&sandbox).len(), 3);
 
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
@@ -114,13 +112,13 @@ fn evicted_member_stops_its_agent_and_keeps_its_machine() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
     sandbox.raptor(["evict", "local-3"]).run().status(1).stderr_contains(
-        "error: evict local-3 from default: this needs confirmation, but there is no terminal\n",
+        "error: there is no terminal on which to ask \"evict local-3 from default?\"\n",
     );
     sandbox.raptor(["evict", "local-3", "--yes"]).success();
     sandbox.wait_for_alive(2);
     // The machine stays visible until it is destroyed.
     sandbox.raptor(["status"]).run().stdout_contains(
-        "warning: local-3 was evicted, but its machine still exists (local)\n   hint: `raptor destroy local-3`",
+        "warning: local-3 was evicted, but its machine still exists (local)\n   hint: run `raptor destroy local-3`",
     );
     let home = sandbox.machine("local-3");
     wait_until(Duration::from_secs(10), "its agent's end", || {

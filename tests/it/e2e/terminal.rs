@@ -51,7 +51,7 @@ fn ssh_command_opens_a_shell_on_a_member_without_sshd() {
     let error = sandbox.raptor(["ssh", "locla-2"]).run().status(1);
     assert_eq!(
         error.stderr,
-        "error: no member \"locla-2\"; did you mean \"local-2\"?\n  hint: `raptor members` lists all members\n"
+        "error: no member \"locla-2\"; did you mean \"local-2\"?\n  hint: run `raptor members` to list the members\n"
     );
 }
 

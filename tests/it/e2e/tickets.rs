@@ -64,7 +64,7 @@ fn ticket_admits_only_one_machine_by_default() {
     // A used ticket disappears from the list, and another machine cannot use it.
     assert!(ids(&sandbox).is_empty());
     let late = join(&sandbox, &newcomer(&sandbox, "b"), &secret).run().status(1);
-    late.stderr_contains("error: cluster default refused: the ticket is used up\n  hint: get a new ticket: run `raptor ticket create` on a member\n");
+    late.stderr_contains("error: cluster default rejected the join request: the ticket is used up\n  hint: get a new ticket: run `raptor ticket create` on a member\n");
 
     // Joining again on the same machine does not create a second member.
     let again = join(&sandbox, &home, &secret).success();
@@ -111,10 +111,9 @@ fn ticket_with_several_uses_works_until_it_is_revoked() {
     assert_eq!(ids(&sandbox), std::slice::from_ref(&id));
     sandbox.raptor(["ticket", "revoke", &id]).success();
     assert!(ids(&sandbox).is_empty());
-    join(&sandbox, &newcomer(&sandbox, "c"), &secret)
-        .run()
-        .status(1)
-        .stderr_contains("error: cluster default refused: the ticket was revoked\n");
+    join(&sandbox, &newcomer(&sandbox, "c"), &secret).run().status(1).stderr_contains(
+        "error: cluster default rejected the join request: the ticket was revoked\n",
+    );
     for (word, why) in
         [(id.as_str(), "the ticket was revoked"), ("nope", "there is no ticket \"nope\"")]
     {

@@ -436,7 +436,7 @@ async fn fail_over(
     let standby = lease.terms.grantors.standby;
     timeout(RESPONSE_TIMEOUT, agent.api.call_member(standby, &request))
         .await
-        .map_err(|_| reject("its standby is unreachable"))??;
+        .map_err(|_| reject("its standby did not respond in time"))??;
     if !granted.change(id, |record, silence| record.revoked(lease, silence)).await? {
         return Err(reject("its owner has renewed the lease"));
     }

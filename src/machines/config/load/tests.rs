@@ -125,10 +125,10 @@ fn invalid_value_in_the_document_is_ignored_and_reported_with_its_path() {
     let load_document = |document: Value| load(&Home::new(directory.path()), None, Some(&document));
     load_document(json!({"user": {"anything": {"at": ["all"]}}})).unwrap();
     for (document, expected) in [
-        (json!({"mesh": {"rings": 0}}), "document: mesh.rings: expected 1 to 8, found 0"),
+        (json!({"mesh": {"rings": 0}}), "cluster settings: mesh.rings: expected 1 to 8, found 0"),
         (
             json!({"default_compute_type": "locl"}),
-            "document: default_compute_type: there is no compute type \"locl\"; did you mean",
+            "cluster settings: default_compute_type: there is no compute type \"locl\"; did you mean",
         ),
     ] {
         let loaded = load_document(document).unwrap();
@@ -140,7 +140,7 @@ fn invalid_value_in_the_document_is_ignored_and_reported_with_its_path() {
         );
     }
     let misspelt = load_document(json!({"mehs": {}})).unwrap().warnings[0].to_string();
-    let expected = "document: mehs: unknown key; did you mean \"mesh\"? (known: ";
+    let expected = "cluster settings: mehs: unknown key; did you mean \"mesh\"? (known: ";
     assert!(misspelt.starts_with(expected), "{misspelt}");
 }
 
