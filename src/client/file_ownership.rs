@@ -135,7 +135,7 @@ mod tests {
             // The nearest directory that belongs to this user decides.
             chown(&inner, Some(77), None).unwrap();
             let hint = chown_hint(&inner.join("contexts.json")).unwrap();
-            assert!(hint.contains("/state` gives"), "{hint}");
+            assert!(hint.contains("/state` to make"), "{hint}");
         }
     }
 
