@@ -112,9 +112,9 @@ async fn view(agent: &RingContext) -> Result<Ring, AgentError> {
     Ok(Ring::new(members.collect()))
 }
 
-async fn call<R>(agent: &RingContext, node: NodeId, request: &R) -> Result<R::Answer, AgentError>
+async fn call<R>(agent: &RingContext, node: NodeId, request: &R) -> Result<R::Response, AgentError>
 where
-    R: Request<Answer: DeserializeOwned>,
+    R: Request<Response: DeserializeOwned>,
 {
     let timed_out = |_| Err(AgentError::Unavailable("it did not respond in time".to_owned()));
     timeout(HOP_TIMEOUT, agent.api.call(node, request)).await.unwrap_or_else(timed_out)

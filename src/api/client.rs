@@ -87,9 +87,9 @@ impl ApiClient {
     /// # Errors
     ///
     /// Fails if the agent is unreachable, times out or rejects the request, or if the response cannot be parsed.
-    pub async fn call<R>(&self, request: &R) -> Result<R::Answer, ClientError>
+    pub async fn call<R>(&self, request: &R) -> Result<R::Response, ClientError>
     where
-        R: Request<Answer: DeserializeOwned>,
+        R: Request<Response: DeserializeOwned>,
     {
         let request = RawRequest::new(request)?;
         let path = request.path.clone();
@@ -106,7 +106,7 @@ impl ApiClient {
     /// Fails if the agent is unreachable or rejects the request. [`JsonLines::next`] reports later failures.
     pub async fn lines<R, T>(&self, request: &R) -> Result<JsonLines<T>, ClientError>
     where
-        R: Request<Answer = JsonLines<T>>,
+        R: Request<Response = JsonLines<T>>,
         T: DeserializeOwned,
     {
         let response = self.send(RawRequest::new(request)?).await?;
@@ -121,7 +121,7 @@ impl ApiClient {
     /// Fails if the agent is unreachable or rejects the request, or if the connection breaks during the upgrade.
     pub async fn upgrade<R>(&self, request: &R) -> Result<UpgradedStream, ClientError>
     where
-        R: Request<Answer = UpgradedStream>,
+        R: Request<Response = UpgradedStream>,
     {
         let mut request = RawRequest::new(request)?;
         request.upgrade = Some(R::PROTOCOL);
@@ -139,7 +139,7 @@ impl ApiClient {
     /// Fails if the agent is unreachable or rejects the request, or if the connection breaks during the download.
     pub async fn download<R>(&self, request: &R) -> Result<Vec<u8>, ClientError>
     where
-        R: Request<Answer = Bytes>,
+        R: Request<Response = Bytes>,
     {
         Ok(self.read(RawRequest::new(request)?).await?.into())
     }
@@ -151,7 +151,7 @@ impl ApiClient {
     /// Fails if the agent is unreachable or rejects the file, or if the connection breaks during the upload.
     pub async fn upload<R>(&self, request: &R, file: impl Into<Body>) -> Result<(), ClientError>
     where
-        R: Request<Answer = ()>,
+        R: Request<Response = ()>,
     {
         let mut request = RawRequest::new(request)?;
         request.body = file.into();

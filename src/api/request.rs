@@ -63,7 +63,7 @@ use crate::{
 /// A request to an agent's API. The implementing type determines the route and the type of the response.
 pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The type of the response: a JSON value, [`JsonLines`], an [`UpgradedStream`], or the [`Bytes`] of a file.
-    type Answer;
+    type Response;
     /// The HTTP method of the route.
     const METHOD: Method;
     /// Whether the fields are sent in the query string instead of a JSON body.
@@ -109,7 +109,7 @@ macro_rules! routes {
         pub static ROUTES: &[Route] = &[$(Route { method: Method::$method, path: $path }),*];
 
         $(impl Request for $request {
-            type Answer = $answer;
+            type Response = $answer;
             const METHOD: Method = Method::$method;
             const USES_QUERY: bool = matches!(stringify!($method).as_bytes(), b"GET" | b"PUT");
             const PATH: &'static str = $path;

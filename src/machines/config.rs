@@ -34,7 +34,7 @@ pub use schema::{
 /// configuration leave them out.
 pub const TUNING_TIMERS: [&str; 9] = [
     "fleet.adopt_after_ms",
-    "fleet.lease_ms",
+    "fleet.claim_ms",
     "fleet.removal_delay_ms",
     "fleet.stabilization_window_ms",
     "fleet.ttl_warning_ms",

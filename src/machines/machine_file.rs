@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 /// The format version of `agent.json`. raptor rejects a home with any other version, so a change that would misread
 /// an existing document must increase this number too.
-pub(crate) const MACHINE_FILE_VERSION: u32 = 2;
+pub(crate) const MACHINE_FILE_VERSION: u32 = 3;
 
 /// The properties of a machine that are chosen when it is created or added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -183,7 +183,7 @@ pub struct FleetLimits {
     /// this time, and is withdrawn if the machine is needed after all.
     pub removal_delay_ms: u64,
     /// Milliseconds after which another member takes over the creation of a machine if its creator is unreachable.
-    pub lease_ms: u64,
+    pub claim_ms: u64,
     /// Milliseconds after which a dead machine is destroyed.
     pub destroy_stopped_after_ms: u64,
     /// Milliseconds that a machine created by a command may take to become a member.
@@ -206,7 +206,7 @@ impl Default for FleetLimits {
             replace_stopped_after_ms: 600_000,
             stabilization_window_ms: 10_000,
             removal_delay_ms: 2_000,
-            lease_ms: 60_000,
+            claim_ms: 60_000,
             destroy_stopped_after_ms: 60_000,
             node_startup_timeout_ms: 600_000,
             adopt_after_ms: 600_000,

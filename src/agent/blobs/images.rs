@@ -1070,7 +1070,7 @@ impl Images {
     /// Sends `request` to each other member until one succeeds. `cause` is why this member has no Docker engine.
     async fn ask_others<T: DeserializeOwned>(
         &self,
-        request: &impl Request<Answer = T>,
+        request: &impl Request<Response = T>,
         cause: DockerError,
     ) -> Result<T, AgentError> {
         for member in self.source_members().await {

@@ -36,9 +36,9 @@ impl MemberApi {
     }
 
     /// Sends a request to the agent of `node`. There is no timeout, so the caller must set one.
-    pub async fn call<R>(&self, node: NodeId, request: &R) -> Result<R::Answer, AgentError>
+    pub async fn call<R>(&self, node: NodeId, request: &R) -> Result<R::Response, AgentError>
     where
-        R: Request<Answer: DeserializeOwned>,
+        R: Request<Response: DeserializeOwned>,
     {
         Ok(self.client(node).call(request).await?)
     }
@@ -53,9 +53,9 @@ impl MemberApi {
         limit: Duration,
         node: NodeId,
         request: &R,
-    ) -> Result<R::Answer, AgentError>
+    ) -> Result<R::Response, AgentError>
     where
-        R: Request<Answer: DeserializeOwned>,
+        R: Request<Response: DeserializeOwned>,
     {
         match timeout(limit, self.call(node, request)).await {
             Ok(response) => response,
@@ -70,9 +70,9 @@ impl MemberApi {
         &self,
         node: NodeId,
         request: &R,
-    ) -> Result<R::Answer, AgentError>
+    ) -> Result<R::Response, AgentError>
     where
-        R: Request<Answer: DeserializeOwned>,
+        R: Request<Response: DeserializeOwned>,
     {
         let member = self.cluster.find_member(node.to_string()).await?;
         if !matches!(member.status, Status::Alive | Status::Suspect) {

@@ -219,7 +219,7 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
 
 /// If `request` is an `R`, returns the rule for a response that contains no names and no messages. The caller
 /// spells out the response's type, so that a change of that type does not compile without a review.
-fn verbatim<R: Request<Answer = T>, T: DeserializeOwned + 'static>(
+fn verbatim<R: Request<Response = T>, T: DeserializeOwned + 'static>(
     request: &RawRequest,
 ) -> Option<Rule> {
     if !request.is::<R>() {
@@ -230,9 +230,9 @@ fn verbatim<R: Request<Answer = T>, T: DeserializeOwned + 'static>(
 
 /// If `request` is an `R`, returns the rule that sanitizes its response, and then lets `bind` remove what the
 /// worker may not claim.
-fn bound<R: Request<Answer: Serialize + DeserializeOwned>>(
+fn bound<R: Request<Response: Serialize + DeserializeOwned>>(
     request: &RawRequest,
-    bind: impl Fn(&Worker, &mut R::Answer) + Send + Sync + 'static,
+    bind: impl Fn(&Worker, &mut R::Response) + Send + Sync + 'static,
 ) -> Option<Rule> {
     if !request.is::<R>() {
         return None;
@@ -240,10 +240,10 @@ fn bound<R: Request<Answer: Serialize + DeserializeOwned>>(
 
     Some(Box::new(move |worker, value| {
         // serde also reads a struct from an array. Encoding it again gives the form that `sanitize` knows.
-        let mut value = serde_json::to_value(parse::<R::Answer>(&value)?)?;
+        let mut value = serde_json::to_value(parse::<R::Response>(&value)?)?;
         sanitize(&mut value);
 
-        let mut response: R::Answer = parse(&value)?;
+        let mut response: R::Response = parse(&value)?;
         bind(worker, &mut response);
         serde_json::to_value(response).map(Some)
     }))

@@ -346,9 +346,9 @@ impl Routes {
     }
 
     /// Adds a route whose requests `command` turns into commands for the event loop.
-    pub(crate) fn command<R>(self, command: fn(R, ReplySender<R::Answer>) -> Command) -> Self
+    pub(crate) fn command<R>(self, command: fn(R, ReplySender<R::Response>) -> Command) -> Self
     where
-        R: Request<Answer: Serialize + Send>,
+        R: Request<Response: Serialize + Send>,
     {
         self.json(move |agent, request: R| async move {
             agent.handle().ask(|reply| command(request, reply)).await
@@ -368,8 +368,8 @@ impl<C: Send + 'static> Routes<C> {
         handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
     ) -> Self
     where
-        R: Request<Answer: Serialize>,
-        F: Future<Output = Result<R::Answer, AgentError>> + Send + 'static,
+        R: Request<Response: Serialize>,
+        F: Future<Output = Result<R::Response, AgentError>> + Send + 'static,
     {
         self.raw(move |agent, request: R, _| async move {
             let response = handler(agent, request).await?;
@@ -383,7 +383,7 @@ impl<C: Send + 'static> Routes<C> {
         handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
     ) -> Self
     where
-        R: Request<Answer = JsonLines<T>>,
+        R: Request<Response = JsonLines<T>>,
         T: Serialize,
         S: Stream<Item = T> + Send + 'static,
         F: Future<Output = Result<S, AgentError>> + Send + 'static,
@@ -405,7 +405,7 @@ impl<C: Send + 'static> Routes<C> {
         handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
     ) -> Self
     where
-        R: Request<Answer = UpgradedStream>,
+        R: Request<Response = UpgradedStream>,
         F: Future<Output = Result<UpgradedStream, AgentError>> + Send + 'static,
     {
         self.raw(move |agent, request: R, http| async move {

@@ -90,11 +90,11 @@ async fn history(
 /// # Errors
 ///
 /// Fails if the member is unreachable, rejects the request, or takes longer than [`RESPONSE_TIMEOUT`].
-pub(super) async fn call_in_time<R: Request<Answer: DeserializeOwned>>(
+pub(super) async fn call_in_time<R: Request<Response: DeserializeOwned>>(
     agent: &AgentContext,
     member: &Member,
     request: &R,
-) -> Result<R::Answer, AgentError> {
+) -> Result<R::Response, AgentError> {
     match timeout(RESPONSE_TIMEOUT, agent.api().call_member(member.id, request)).await {
         Ok(response) => response,
         Err(_) => Err(AgentError::Unavailable(format!("{} did not respond in time", member.name))),

@@ -475,7 +475,7 @@ impl Validator {
             ("replace_stopped_after_ms", fleet.replace_stopped_after_ms, 0),
             ("stabilization_window_ms", fleet.stabilization_window_ms, 1_000),
             ("removal_delay_ms", fleet.removal_delay_ms, 1_000),
-            ("lease_ms", fleet.lease_ms, 1_000),
+            ("claim_ms", fleet.claim_ms, 1_000),
             ("destroy_stopped_after_ms", fleet.destroy_stopped_after_ms, 1_000),
             ("node_startup_timeout_ms", fleet.node_startup_timeout_ms, 1_000),
             ("adopt_after_ms", fleet.adopt_after_ms, 1_000),

@@ -20,7 +20,7 @@ use crate::backup::ArchiveError;
 use crate::secrets::{AgeIdentity, AgeRecipient, BackupMacKey, PROOF_SIZE, SealError, age};
 
 const MAGIC: &[u8; 8] = b"raptBKUP";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 const HEADER_SIZE_MAX: usize = 64 * 1024;
 const HASH_SIZE: usize = 32;
 
@@ -238,7 +238,7 @@ mod tests {
         let older = Archive::open(&bytes, &identity).unwrap_err();
         assert_eq!(older, ArchiveError::Version(2));
         assert!(
-            older.to_string().starts_with("it has format version 2; this build reads version 3")
+            older.to_string().starts_with("it has format version 2; this build reads version 4")
         );
         for nonsense in [b"".as_slice(), b"raptBKUP", b"PK\x03\x04", &[0xff; 100]] {
             assert_eq!(Archive::open(nonsense, &identity), Err(ArchiveError::NotAnArchive));

@@ -15,9 +15,9 @@ use crate::support::wait::wait_until;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn call<R>(sandbox: &Sandbox, member: &str, request: &R) -> Result<R::Answer, String>
+fn call<R>(sandbox: &Sandbox, member: &str, request: &R) -> Result<R::Response, String>
 where
-    R: Request<Answer: DeserializeOwned>,
+    R: Request<Response: DeserializeOwned>,
 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let socket = sandbox.machine(member).join("agent/agent.sock");

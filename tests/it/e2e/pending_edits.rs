@@ -70,6 +70,6 @@ fn changing_command_offers_the_edits_only_on_a_terminal_and_without_yes() {
     on_terminal("config set user.a 2 --yes").stdout_contains("pending edits");
     assert!(in_cluster(&sandbox)["fleet"].is_null());
 
-    on_terminal("config set fleet.lease_ms 2m").stdout_contains("fleet.max: (not set) -> 7");
-    assert_eq!(in_cluster(&sandbox)["fleet"], json!({"max": 7, "lease_ms": 120_000}));
+    on_terminal("config set fleet.claim_ms 2m").stdout_contains("fleet.max: (not set) -> 7");
+    assert_eq!(in_cluster(&sandbox)["fleet"], json!({"max": 7, "claim_ms": 120_000}));
 }

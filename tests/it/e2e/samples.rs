@@ -63,8 +63,8 @@ fn check<T: Serialize + DeserializeOwned>(path: &Path) {
     assert_contains(&json!(value), &sample, &place);
 }
 
-fn check_answer<R: Request<Answer: Serialize + DeserializeOwned>>(release: &Path) {
-    check::<R::Answer>(
+fn check_answer<R: Request<Response: Serialize + DeserializeOwned>>(release: &Path) {
+    check::<R::Response>(
         &release.join(format!("api/{}.json", R::PATH["/v1/".len()..].replace('/', "-"))),
     );
 }
@@ -113,8 +113,8 @@ fn agent_starts_from_the_files_of_all_releases_and_would_keep_their_tasks() {
 
         let file = sandbox.home().join("agent/agent.json");
         let own = fs::read_to_string(&file).unwrap();
-        for (version, writer) in [(1, "an older"), (99, "a newer")] {
-            let foreign = own.replace("\"version\": 2,", &format!("\"version\": {version},"));
+        for (version, writer) in [(2, "an older"), (99, "a newer")] {
+            let foreign = own.replace("\"version\": 3,", &format!("\"version\": {version},"));
             fs::write(&file, &foreign).unwrap();
             sandbox
                 .raptor(["agent", "run"])

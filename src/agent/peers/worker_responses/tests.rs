@@ -51,7 +51,7 @@ fn liar(status: StatusCode, body: String) -> ApiClient {
     ApiClient::with_transport(Arc::new(Liar { status, body }))
 }
 
-async fn ask<R: Request<Answer: DeserializeOwned>>(request: R, lie: Value) -> R::Answer {
+async fn ask<R: Request<Response: DeserializeOwned>>(request: R, lie: Value) -> R::Response {
     liar(StatusCode::OK, lie.to_string()).call(&request).await.unwrap()
 }
 

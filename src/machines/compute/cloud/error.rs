@@ -135,7 +135,7 @@ pub enum CloudCause {
 impl CloudCause {
     /// Returns whether the request may have succeeded despite this error.
     pub(super) fn is_uncertain(&self) -> bool {
-        matches!(self, Self::Unanswered { .. } | Self::Broken { .. } | Self::Answer { .. })
+        matches!(self, Self::Unanswered { .. } | Self::Broken { .. } | Self::Response { .. })
     }
 
     /// Returns advice for the user on how to fix the problem.
@@ -188,7 +188,7 @@ impl CloudCause {
                 "check that region, size, image, network and firewall exist at the provider"
                     .to_owned()
             }
-            Self::Answer { .. } => "check whether there is a newer version of raptor".to_owned(),
+            Self::Response { .. } => "check whether there is a newer version of raptor".to_owned(),
         }
     }
 }

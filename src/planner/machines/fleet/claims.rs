@@ -70,7 +70,7 @@ fn plan_unclaimed(
         return builder.wait(None, BlockReason::HeldByPerson, message);
     };
 
-    let claim_timeout = Duration::from_millis(builder.view.limits.lease_ms);
+    let claim_timeout = Duration::from_millis(builder.view.limits.claim_ms);
     let scope = record.lifecycle.driver_scope.as_deref();
     let by =
         builder.chosen_driver(&request_id.to_string(), &record.compute_type, scope, machine.node);
@@ -139,7 +139,7 @@ fn plan_claimed(
     let name = machine.name.clone();
     let rule = record.lifecycle.rule.as_deref();
     let known_for = view.claim_known_for.get(&request_id).copied().unwrap_or_default();
-    let claim_timeout = Duration::from_millis(view.limits.lease_ms);
+    let claim_timeout = Duration::from_millis(view.limits.claim_ms);
     // Members that plan at the same time choose the same pool host, and only one of them can acquire that host.
     let may_be_surplus = rule.is_some() && claim.attempt == 0 && record.compute_type != POOL;
 
