@@ -85,17 +85,17 @@ impl Route {
         }
     }
 
-    /// Creates the route. The request fails with `EEXIST` if the route exists.
+    /// Returns the request that creates the route. The request fails with `EEXIST` if the route exists.
     pub fn create(&self) -> Request {
         Request::from_message(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &self.message())
     }
 
-    /// Creates the route, or replaces the route with the same destination and metric.
+    /// Returns the request that creates the route, or replaces the route with the same destination and metric.
     pub fn replace(&self) -> Request {
         Request::from_message(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE, &self.message())
     }
 
-    /// Deletes the route. The request fails with `ESRCH` if the route does not exist.
+    /// Returns the request that deletes the route. The request fails with `ESRCH` if the route does not exist.
     pub fn delete(&self) -> Request {
         Request::from_message(RTM_DELROUTE, 0, &self.message())
     }
@@ -223,12 +223,14 @@ impl RoutingRule {
         }
     }
 
-    /// Creates the rule. The request fails with `EEXIST` if the rule exists.
+    /// Returns the request that creates the rule. The request fails with `EEXIST` if the rule exists.
     pub fn create(&self) -> Request {
         Request::from_message(RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, &self.message())
     }
 
-    /// Deletes the first matching rule. Fields that are `None`, and a prefix of length 0, match any value.
+    /// Returns the request that deletes the first matching rule.
+    ///
+    /// Fields that are `None`, and a prefix of length 0, match any value.
     /// The request fails with `ENOENT` if no rule matches.
     pub fn delete(&self) -> Request {
         Request::from_message(RTM_DELRULE, 0, &self.message())

@@ -111,7 +111,7 @@ pub enum Command {
         reply: ReplySender<SyncRequest>,
     },
     /// Responds to the request that another member built with [`Command::Compare`].
-    Answer {
+    HandlePeerRequest {
         request: Bytes,
         /// The updates that the other member lacks, and the list of updates that this member wants.
         reply: ReplySender<SyncResponse>,

@@ -169,7 +169,7 @@ impl Core {
             Command::Compare { summary, reply } => {
                 send_reply(reply, document.request(&summary).map_err(invalid));
             }
-            Command::Answer { request, reply } => {
+            Command::HandlePeerRequest { request, reply } => {
                 send_reply(reply, document.respond_to_sync(&request).map_err(invalid));
             }
             Command::Wanted { wanted, reply } => {

@@ -268,7 +268,8 @@ impl PeerServer {
             return Ok(());
         }
         let request = with_timeout(BODY_TIMEOUT, read(receive, BODY_SIZE_MAX)).await?;
-        let response = self.handle.ask(|reply| Command::Answer { request, reply }).await?;
+        let response =
+            self.handle.ask(|reply| Command::HandlePeerRequest { request, reply }).await?;
         write(send, &response.wanted).await?;
         send_batches(send, &response.batches).await?;
         self.apply(node, read_batches(receive).await?).await?;

@@ -114,7 +114,7 @@ pub(super) fn addresses<'t>(texts: impl IntoIterator<Item = &'t str>) -> Vec<IpA
 
 /// Creates the error for a response to `request` that lacks the field `what`.
 pub(super) fn missing_field_error(request: &str, what: &str) -> CloudCause {
-    CloudCause::Answer { request: request.to_owned(), why: format!("it has no {what}") }
+    CloudCause::InvalidResponse { request: request.to_owned(), why: format!("it has no {what}") }
 }
 
 /// Rounds `number` to the nearest integer from 0 to 10^15.

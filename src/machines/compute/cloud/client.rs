@@ -167,7 +167,7 @@ impl ApiClient {
         if response.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&response).map_err(|error| CloudCause::Answer {
+        serde_json::from_slice(&response).map_err(|error| CloudCause::InvalidResponse {
             request: request.title(),
             why: error.to_string(),
         })
@@ -210,7 +210,7 @@ impl ApiClient {
             let next = (paging.next)(&response, number);
             let Some(Value::Array(listed)) = response.get_mut(paging.items).map(Value::take) else {
                 let why = format!("it has no list {:?}", paging.items);
-                return Err(CloudCause::Answer { request: title, why });
+                return Err(CloudCause::InvalidResponse { request: title, why });
             };
             items.extend(listed);
             match next {

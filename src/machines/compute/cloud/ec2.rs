@@ -126,7 +126,7 @@ impl Ec2 {
             builder.header("authorization", authorization)
         };
         let response = self.client.send(is_repeatable, action, &build).await?;
-        String::from_utf8(response).map_err(|error| CloudCause::Answer {
+        String::from_utf8(response).map_err(|error| CloudCause::InvalidResponse {
             request: action.to_owned(),
             why: error.to_string(),
         })
@@ -374,8 +374,10 @@ fn encode_form(parameters: &QueryParameters) -> String {
 }
 
 fn parse_xml<'t>(action: &str, text: &'t str) -> Result<Document<'t>, CloudCause> {
-    Document::parse(text)
-        .map_err(|error| CloudCause::Answer { request: action.to_owned(), why: error.to_string() })
+    Document::parse(text).map_err(|error| CloudCause::InvalidResponse {
+        request: action.to_owned(),
+        why: error.to_string(),
+    })
 }
 
 /// Returns the first XML element called `name` below `node`, at any depth.

@@ -123,7 +123,7 @@ pub enum CloudCause {
     Absent { request: String, message: String },
     /// The response does not match the provider's documentation.
     #[error("cannot read the response to {request}: {why}")]
-    Answer { request: String, why: String },
+    InvalidResponse { request: String, why: String },
     /// The machine has disappeared or cannot be completed, although the provider reported no error.
     #[error("the machine {what}")]
     Lost {
@@ -135,7 +135,7 @@ pub enum CloudCause {
 impl CloudCause {
     /// Returns whether the request may have succeeded despite this error.
     pub(super) fn is_uncertain(&self) -> bool {
-        matches!(self, Self::Unanswered { .. } | Self::Broken { .. } | Self::Response { .. })
+        matches!(self, Self::Unanswered { .. } | Self::Broken { .. } | Self::InvalidResponse { .. })
     }
 
     /// Returns advice for the user on how to fix the problem.
@@ -188,7 +188,9 @@ impl CloudCause {
                 "check that region, size, image, network and firewall exist at the provider"
                     .to_owned()
             }
-            Self::Response { .. } => "check whether there is a newer version of raptor".to_owned(),
+            Self::InvalidResponse { .. } => {
+                "check whether there is a newer version of raptor".to_owned()
+            }
         }
     }
 }
