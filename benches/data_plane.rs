@@ -84,7 +84,7 @@ fn link(from: &DataPlane, to: &DataPlane, numbers: (u16, u16)) {
         datagram_max: 1_452,
         traffic: Arc::default(),
     };
-    from.set_link(to.own(), Some(outbound), [Arc::new(receiver)]);
+    from.set_link(to.own_address(), Some(outbound), [Arc::new(receiver)]);
 }
 
 /// Machines 1, 2 and 3 in a row.
@@ -97,7 +97,7 @@ fn row(suite: Suite) -> [DataPlane; 3] {
     link(two, three, (2, 3));
     link(three, two, (3, 2));
     for (plane, other) in [(one, 3), (two, 1), (three, 1)] {
-        let via = if other == 1 && plane.own() == address(2) { 1 } else { 2 };
+        let via = if other == 1 && plane.own_address() == address(2) { 1 } else { 2 };
         let others = (4..MEMBERS).map(|number| (address(number), address(via)));
         plane.set_routes(others.chain([(address(other), address(via)), (address(3), address(3))]));
         for number in (4..MEMBERS).chain([other]) {
@@ -138,7 +138,7 @@ fn run(
             }
         };
         timed(Stage::Seal, &mut || {
-            let sender = planes[0].sender(now, address(3)).unwrap();
+            let sender = planes[0].encryptor_for(now, address(3)).unwrap();
             for datagram in &mut *datagrams {
                 sender.seal(PayloadType::Ip, datagram).unwrap();
             }
@@ -164,7 +164,7 @@ fn run(
 
 /// The cipher alone.
 fn floor(suite: Suite, length: usize) -> Duration {
-    let key = suite.key(&[7; 32], b"floor").unwrap();
+    let key = suite.derive_key(&[7; 32], b"floor").unwrap();
     let mut bytes = vec![0u8; length + 1];
     let start = Instant::now();
     for counter in 0..(ROUNDS * BATCH) as u64 {

@@ -7,7 +7,9 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use raptor_model::{FieldChange, Genesis, SecretKey, Timestamp};
-use raptor_store::document::{Batch, BatchReceiver, Document, DocumentStore, OpenedStore, frames};
+use raptor_store::document::{
+    Batch, BatchReceiver, Document, DocumentStore, OpenedStore, encode_batch_frames,
+};
 use serde_json::{Value, json};
 
 /// A child that opens the store in this folder and prints its memory.
@@ -151,12 +153,12 @@ fn exchange(
     server: &Document,
     keep: impl FnOnce(&mut Document, Vec<Batch>) -> Result<(), Failure>,
 ) -> Result<usize, Failure> {
-    let offer = client.offer(now());
-    let summary = server.summarise(&offer, now(), 1)?;
-    let request = client.request(&summary)?;
+    let offer = client.build_sync_offer(now());
+    let summary = server.build_sync_summary(&offer, now(), 1)?;
+    let request = client.build_sync_request(&summary)?;
     let answer = server.respond_to_sync(&request.message)?;
     let mut incoming = BatchReceiver::default();
-    for frame in frames(&answer.batches) {
+    for frame in encode_batch_frames(&answer.batches) {
         incoming.add(&frame)?;
     }
     let received = client.receive(incoming.into_batches(), now());
@@ -209,7 +211,7 @@ fn machines() -> Result<(), Failure> {
 fn one_difference() -> Result<(), Failure> {
     let (key, mut server) = entries(100_000)?;
     let mut client = Document::new(genesis()?, key.node_id());
-    let received = client.receive(server.batches().cloned().collect(), now());
+    let received = client.receive(server.saved_batches().cloned().collect(), now());
     client.commit(&received.batches);
     let change = set("config.entry5", "new")?;
     let batch = server.write(&key, now(), "", &[change])?.ok_or("no batch")?;

@@ -17,7 +17,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use raptor_gateway::client::GatewayClient;
-use raptor_model::gateway::GatewayPart;
+use raptor_model::gateway::RoutingTablePart;
 use serde_json::json;
 use support::process::Memory;
 use support::{RAPTOR, run, until, verdict};
@@ -149,14 +149,14 @@ fn raptor(directory: &Path, task: SocketAddr) -> Proxy {
         .args(["agent", "gateway"])
         .spawn()
         .unwrap();
-    let part: GatewayPart = serde_json::from_value(json!({"cluster": "bench", "listeners": [{
+    let part: RoutingTablePart = serde_json::from_value(json!({"cluster": "bench", "listeners": [{
         "name": "task", "address": "127.0.0.1", "protocol": "http", "routes": [{
             "service": "task", "backends": [{"task": "1", "address": task}]}]}]}))
     .unwrap();
     let client = GatewayClient::new(&home.join("gateway"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     until(LIMIT, "gateway", || runtime.block_on(client.status()).is_ok());
-    let reports = runtime.block_on(client.put("bench", &part)).unwrap();
+    let reports = runtime.block_on(client.put_part("bench", &part)).unwrap();
     Proxy::new("raptor", reports[0].address.unwrap(), Some(process))
 }
 

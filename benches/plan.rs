@@ -17,10 +17,10 @@ use raptor_model::{
 };
 use raptor_planner::computers::Computers;
 use raptor_planner::machines::fleet::reconcile;
-use raptor_planner::machines::fleet::sources::{Capacity, SourceSettings};
+use raptor_planner::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 use raptor_planner::machines::{FleetView, SeenMember};
 use raptor_planner::services::plan::{MemberView, MemberViews, ProgramState};
-use raptor_planner::services::{AppView, ServiceTarget, Step, TaskState, TaskView, Traffic};
+use raptor_planner::services::{AppView, DrainState, ServiceTarget, Step, TaskState, TaskView};
 
 const MACHINES: u32 = 10_000;
 const ROUNDS: usize = 11;
@@ -80,7 +80,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
             server_type: record.server_type.clone(),
             labels: record.labels.clone(),
             driver_scopes: Some(BTreeMap::from([("cloud".to_owned(), "cloud".to_owned())])),
-            capacity: Capacity::default(),
+            capacity: MachineHostingCapacity::default(),
             is_restarting: false,
         };
         machines.insert(RequestId::from_bytes(bytes), record);
@@ -173,7 +173,7 @@ fn running(mut app: AppView, members: &MemberViews) -> AppView {
             slot,
             fingerprint: "1".into(),
             state: TaskState::Ready { lasted: Duration::from_secs(60) },
-            traffic: Traffic::Open,
+            traffic: DrainState::Open,
             restarts: 0,
             holds: BTreeSet::new(),
             problem: String::new(),

@@ -69,7 +69,7 @@ fn measure_parts(keys: &[SecretKey], cluster: ClusterId) {
     let sign = |states: &mut LinkStateDb, index: usize, links: &BTreeMap<_, _>, number: u64| {
         let made = Advertisement::sign(&keys[index], cluster, number, links);
         let (mut opened, bytes) = (None, made.bytes);
-        let spent = time(|| opened = Advertisement::open(&bytes, ids[index], cluster));
+        let spent = time(|| opened = Advertisement::verify_and_decode(&bytes, ids[index], cluster));
         states.insert(opened.unwrap());
         spent
     };

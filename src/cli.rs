@@ -44,7 +44,7 @@ pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     // plain parser has failed or found `--help`.
     let parsed = command(is_empty)
         .try_get_matches_from(&words)
-        .or_else(|_| help::lay_out(command(is_empty)).try_get_matches_from(&words));
+        .or_else(|_| help::apply_help_layout(command(is_empty)).try_get_matches_from(&words));
     let parsed = parsed.and_then(|matches| {
         let options = repeated_options(&matches);
         Ok((Arguments::from_arg_matches(&matches)?, options))
@@ -53,7 +53,7 @@ pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(error) if error.kind() == ErrorKind::MissingSubcommand => {
             let text = format!("error: a command is missing\n\n{}", help(&words));
-            let _ = std::io::stderr().write_all(Colour::of_stderr().labels(&text).as_bytes());
+            let _ = std::io::stderr().write_all(Colour::of_stderr().paint_labels(&text).as_bytes());
             return ExitStatus::USAGE.into();
         }
         Err(mut error) => {
@@ -70,7 +70,7 @@ pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     let as_json = arguments.global.format().is_json();
     let status = match commands::run(arguments) {
         Ok(status) => status,
-        Err(error) => report_error(&error.with_options(&options), as_json),
+        Err(error) => report_error(&error.with_options_in_hint(&options), as_json),
     };
     status.into()
 }
@@ -125,7 +125,7 @@ fn usage_error(error: &clap::Error) -> CommandError {
 
 /// Renders the short help of the command that `words` names.
 fn help(words: &[OsString]) -> String {
-    let mut command = help::lay_out(Arguments::command());
+    let mut command = help::apply_help_layout(Arguments::command());
     command.build();
     for word in words.iter().skip(1).filter_map(|word| word.to_str()) {
         if let Some(inner) = command.find_subcommand(word).cloned() {
@@ -151,7 +151,8 @@ fn repeated_options(matches: &clap::ArgMatches) -> String {
 
 /// Prints `error` to standard error, and returns its exit status.
 fn report_error(error: &CommandError, as_json: bool) -> ExitStatus {
-    let text = Colour::of_stderr().labels(&output::clean(&error.render(as_json)));
+    let text =
+        Colour::of_stderr().paint_labels(&output::escape_unsafe_characters(&error.render(as_json)));
     // If standard error is closed, nobody can read the error.
     let _ = std::io::stderr().write_all(text.as_bytes());
     error.exit_status()
@@ -224,7 +225,7 @@ mod tests {
             assert_eq!(repeated_options(&matches), expected, "{words}");
         }
         let error = CommandError::user("x").with_local_hint("`raptor agent start` starts it");
-        let text = error.with_options("--home /a ").render(false);
+        let text = error.with_options_in_hint("--home /a ").render(false);
         assert!(text.contains("`raptor --home /a agent start`"), "{text}");
     }
 

@@ -9,7 +9,7 @@ use raptor_mesh::gossip::{Gossip, GossipSettings};
 use raptor_model::{FleetLimits, Moment, NodeId, Role, ScalingRule, Status, Timestamp};
 use raptor_planner::computers::Computers;
 use raptor_planner::machines::fleet::reconcile;
-use raptor_planner::machines::fleet::sources::{Capacity, SourceSettings};
+use raptor_planner::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 use raptor_planner::machines::{FleetView, SeenMember};
 
 use crate::MEMBERS;
@@ -99,7 +99,7 @@ impl World {
                 server_type: "headless".to_owned(),
                 labels: BTreeMap::new(),
                 driver_scopes: Some(BTreeMap::from([("cloud".to_owned(), "cloud".to_owned())])),
-                capacity: Capacity::default(),
+                capacity: MachineHostingCapacity::default(),
                 is_restarting: false,
             };
             (node, seen)

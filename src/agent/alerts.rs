@@ -81,7 +81,7 @@ impl Controller for AlertController {
     }
 
     async fn reconcile(&mut self, config: &Self::Input) -> ReconcileResult {
-        if self.notifier.sender().await? == Some(self.notifier.cluster.me()) {
+        if self.notifier.sending_member().await? == Some(self.notifier.cluster.me()) {
             self.check_problems(config).await?;
             self.notifier
                 .forget_failures_unless(|target| config.targets.contains_key(target))
@@ -139,8 +139,8 @@ impl AlertController {
     async fn observe(&self) -> Result<ObservedProblems, AgentError> {
         let Notifier { cluster, api, .. } = &self.notifier;
         let (fleet, apps) = tokio::join!(
-            api.call_within(STATE_TIMEOUT, cluster.me(), &GetFleetPlan),
-            api.call_within(STATE_TIMEOUT, cluster.me(), &ListApps),
+            api.call_with_timeout(STATE_TIMEOUT, cluster.me(), &GetFleetPlan),
+            api.call_with_timeout(STATE_TIMEOUT, cluster.me(), &ListApps),
         );
         let agent = cluster.agent_status().await?;
         let deploying = apps.iter().flatten().filter(|app| app.state == AppState::Deploying);

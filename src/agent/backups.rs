@@ -11,20 +11,21 @@ use std::path::Path;
 
 use data_encoding::BASE64;
 use raptor_api::{AgentStatus, fields};
-use raptor_machines::cluster_key::CLUSTER_KEY;
+use raptor_machines::cluster_key::CLUSTER_SSH_KEY_SECRET;
 use raptor_machines::config::module::installed_files;
 use raptor_machines::config::{ConfigError, Home};
 use raptor_machines::recovery_key::{self, RecoveryKeyError};
 use raptor_model::secret::STOLEN_REASON;
 use raptor_model::{
-    BUILD, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp,
+    FieldChange, FieldPath, Name, NodeId, RELEASE_VERSION, SecretExposure, SecretRecord, Timestamp,
 };
 use raptor_store::backup::{
     AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
 };
 use raptor_store::document::{
-    ANCESTORS, BACKUPS, CONFIG, MACHINES, MEMBERS, RESTORING, RETIRED, SECRETS, THROWAWAY, TICKETS,
-    UPGRADES, VOLUMES,
+    ANCESTOR_CLUSTERS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION,
+    RESTORING_SECTION, SECRETS_SECTION, THROWAWAY_FLAG_SECTION, TICKETS_SECTION,
+    TOMBSTONES_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 use raptor_store::secrets::{
     AgeIdentity, AgeRecipient, BackupMacKey, Decryptor, SealError, seal_key,
@@ -65,7 +66,7 @@ pub enum BackupError {
 /// # Errors
 ///
 /// Fails if the cluster has no valid recovery key, if the modules cannot be read, or if encryption fails.
-pub fn create(
+pub fn create_encrypted_archive(
     document: &Value,
     status: &AgentStatus,
     home: &Home,
@@ -80,8 +81,8 @@ pub fn create(
         cluster: status.cluster.clone(),
         cluster_id: status.cluster_id,
         created_at: wall_clock(),
-        build: BUILD.to_owned(),
-        ancestors: ancestors(document),
+        build: RELEASE_VERSION.to_owned(),
+        ancestors: ancestor_clusters(document),
         rest: Map::new(),
     };
     let modules = installed_files(home)?;
@@ -95,14 +96,17 @@ pub fn create(
     };
 
     let archive = Archive { head: head.clone(), content };
-    let bytes = archive.seal(&recipients, proof, &zeroize::Zeroizing::new(clock::random()?))?;
+    let bytes =
+        archive.seal(&recipients, proof, &zeroize::Zeroizing::new(clock::random_bytes()?))?;
     Ok((head, bytes))
 }
 
 /// Returns the earlier clusters from whose backups this cluster was restored. Skips invalid entries.
-pub fn ancestors(document: &Value) -> AncestorClusters {
+pub fn ancestor_clusters(document: &Value) -> AncestorClusters {
     let mut ancestors = AncestorClusters::new();
-    for (id, value) in document.get(ANCESTORS).and_then(Value::as_object).into_iter().flatten() {
+    for (id, value) in
+        document.get(ANCESTOR_CLUSTERS_SECTION).and_then(Value::as_object).into_iter().flatten()
+    {
         if let Ok(id) = id.parse()
             && let Ok(value) = serde_json::from_value(value.clone())
         {
@@ -113,13 +117,16 @@ pub fn ancestors(document: &Value) -> AncestorClusters {
 }
 
 /// Returns the changes that make the members retry their failed backups at once.
-pub fn retry_failed(document: &Value) -> Vec<FieldChange> {
+pub fn backup_retry_changes(document: &Value) -> Vec<FieldChange> {
     let mut changes = Vec::new();
-    for target in document[CONFIG]["backup"]["targets"].as_object().into_iter().flat_map(Map::keys)
+    for target in
+        document[CONFIG_SECTION]["backup"]["targets"].as_object().into_iter().flat_map(Map::keys)
     {
         // Without a readable record, the backup is due anyway.
-        let Ok(record) = LastBackup::deserialize(&document[BACKUPS][target]) else { continue };
-        changes.extend(record.retry_now(target));
+        let Ok(record) = LastBackup::deserialize(&document[BACKUPS_SECTION][target]) else {
+            continue;
+        };
+        changes.extend(record.retry_change(target));
     }
     changes
 }
@@ -135,13 +142,13 @@ pub struct UnfinishedRestore {
 
 impl UnfinishedRestore {
     /// Reads the marker from `document`. Returns `None` if the marker is missing or invalid.
-    pub fn of(document: &Value) -> Option<Self> {
-        serde_json::from_value(document.get(RESTORING)?.clone()).ok()
+    pub fn from_document(document: &Value) -> Option<Self> {
+        serde_json::from_value(document.get(RESTORING_SECTION)?.clone()).ok()
     }
 
     /// Returns the change that stores this marker in the document.
     pub fn to_change(&self) -> FieldChange {
-        fields::restoring().set(&json!(self))
+        fields::restore_in_progress().set(&json!(self))
     }
 }
 
@@ -182,8 +189,19 @@ const BATCH_SIZE_MAX: usize = 512 * 1024;
 /// The top-level keys of the document that a restore does not copy, because they describe the old cluster itself or
 /// are restored separately.
 const UNCOPIED_KEYS: [&str; 13] = [
-    "version", "cluster", MEMBERS, MACHINES, TICKETS, RETIRED, BACKUPS, ANCESTORS, SECRETS, CONFIG,
-    THROWAWAY, UPGRADES, RESTORING,
+    "version",
+    "cluster",
+    MEMBERS_SECTION,
+    MACHINES_SECTION,
+    TICKETS_SECTION,
+    TOMBSTONES_SECTION,
+    BACKUPS_SECTION,
+    ANCESTOR_CLUSTERS_SECTION,
+    SECRETS_SECTION,
+    CONFIG_SECTION,
+    THROWAWAY_FLAG_SECTION,
+    UPGRADES_SECTION,
+    RESTORING_SECTION,
 ];
 
 /// An error from re-encrypting a secret of a backup for the restored cluster.
@@ -236,21 +254,23 @@ pub fn restore_changes(
     let mut set = |path: FieldPath, value: Value| changes.push(FieldChange::Set { path, value });
     let section = |key: &str| document.get(key).and_then(Value::as_object).into_iter().flatten();
     if let Some(ancestors) = &target.ancestors {
-        set(FieldPath::root().join(ANCESTORS), json!(ancestors));
+        set(FieldPath::root().join(ANCESTOR_CLUSTERS_SECTION), json!(ancestors));
     }
 
     // The new cluster has its own SSH key.
-    for (name, value) in section(SECRETS).filter(|(name, _)| *name != CLUSTER_KEY) {
+    for (name, value) in
+        section(SECRETS_SECTION).filter(|(name, _)| *name != CLUSTER_SSH_KEY_SECRET)
+    {
         match restore_secret(document, value, key, target, now) {
-            Ok(record) => set(FieldPath::root().join(SECRETS).join(name), json!(record)),
+            Ok(record) => set(FieldPath::root().join(SECRETS_SECTION).join(name), json!(record)),
             Err(SecretRestoreError::Random(error)) => return Err(error.into()),
             Err(SecretRestoreError::Seal(_)) => lost.push(name.clone()),
         }
     }
 
     // Volumes are restored before the apps, which would otherwise start on new volumes.
-    for (app, data) in section(VOLUMES) {
-        let path = FieldPath::root().join(VOLUMES).join(app);
+    for (app, data) in section(VOLUME_HISTORIES_SECTION) {
+        let path = FieldPath::root().join(VOLUME_HISTORIES_SECTION).join(app);
         if target.ancestors.is_some() {
             set(path, data.clone());
             continue;
@@ -266,13 +286,13 @@ pub fn restore_changes(
     }
 
     for (key, value) in document.as_object().into_iter().flatten() {
-        if !UNCOPIED_KEYS.contains(&key.as_str()) && key != VOLUMES {
+        if !UNCOPIED_KEYS.contains(&key.as_str()) && key != VOLUME_HISTORIES_SECTION {
             set(FieldPath::root().join(key), value.clone());
         }
     }
 
-    changes.push(FieldChange::Unset { path: FieldPath::root().join(CONFIG) });
-    changes.extend(configuration_changes(document.get(CONFIG)));
+    changes.push(FieldChange::Unset { path: FieldPath::root().join(CONFIG_SECTION) });
+    changes.extend(configuration_changes(document.get(CONFIG_SECTION)));
     Ok(RestoreChanges { batches: split_into_batches(changes), lost })
 }
 
@@ -284,7 +304,7 @@ pub fn initial_configuration_changes(layer: &Value) -> Vec<Vec<FieldChange>> {
 /// Splits the configuration into separate changes, because its modules are too large for one write.
 /// The rules come last, because members act on them immediately.
 fn configuration_changes(config: Option<&Value>) -> Vec<FieldChange> {
-    let root = FieldPath::root().join(CONFIG);
+    let root = FieldPath::root().join(CONFIG_SECTION);
     let set = |path: FieldPath, value: &Value| FieldChange::Set { path, value: value.clone() };
 
     let mut changes = Vec::new();
@@ -318,11 +338,11 @@ fn restore_secret(
     let mut record = record.map_err(|_| SealError::NotSealed)?;
     let current = record.current().map(|(id, value)| (id.to_owned(), value.clone()));
     let (id, mut current) = current.ok_or(SealError::NotSealed)?;
-    let value_key = Decryptor::Recovery(key.clone()).value_key(&current)?;
-    let seed = Zeroizing::new(clock::random()?);
+    let value_key = Decryptor::Recovery(key.clone()).decrypt_value_key(&current)?;
+    let seed = Zeroizing::new(clock::random_bytes()?);
 
     for recipient in current.keys.keys().filter(|recipient| !target.members.contains(recipient)) {
-        let name = document[MEMBERS][recipient.to_string()]["name"].as_str();
+        let name = document[MEMBERS_SECTION][recipient.to_string()]["name"].as_str();
         let name =
             name.map_or_else(|| Name::from_hostname(&recipient.short()), Name::from_hostname);
         let exposure = SecretExposure {
@@ -334,7 +354,7 @@ fn restore_secret(
         current.exposed.insert(*recipient, exposure);
     }
     for (recipient, exposure) in &mut current.exposed {
-        if document[MEMBERS][recipient.to_string()]["stolen"] == true {
+        if document[MEMBERS_SECTION][recipient.to_string()]["stolen"] == true {
             STOLEN_REASON.clone_into(&mut exposure.reason);
         }
     }
@@ -435,7 +455,7 @@ mod tests {
                 raptor_store::secrets::seal(text, recipients, &[key.recipient()], now, &[3; 32]);
             json!({"values": {"a": value.unwrap()}})
         };
-        let secrets = json!({"token": sealed("t"), CLUSTER_KEY: sealed("k")});
+        let secrets = json!({"token": sealed("t"), CLUSTER_SSH_KEY_SECRET: sealed("k")});
         let thief = json!({node(2).to_string(): {"name": "laptop", "stolen": true}});
         let document = json!({"secrets": secrets, "members": thief});
         let rotate = |target: &RestoreTarget| {
@@ -447,12 +467,19 @@ mod tests {
                 panic!("{written:?}")
             };
             assert_eq!(path.to_string(), "secrets.token");
-            assert!(!written.iter().any(|change| super::tests::path(change).contains(CLUSTER_KEY)));
+            assert!(
+                !written
+                    .iter()
+                    .any(|change| super::tests::path(change).contains(CLUSTER_SSH_KEY_SECRET))
+            );
             let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
             let mut records = [("token".parse().unwrap(), record.into())].into();
             raptor_model::secret::mark_stolen(&mut records, &BTreeMap::new());
             let record = records.into_values().next().unwrap();
-            (record.to_rotate().into_keys().collect::<Vec<_>>(), record.stolen_by.clone())
+            (
+                record.current_value_exposures().into_keys().collect::<Vec<_>>(),
+                record.stolen_by.clone(),
+            )
         };
         let living =
             RestoreTarget { writer: node(1), members: [node(1), node(2)].into(), ancestors: None };

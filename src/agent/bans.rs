@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::bans::BanFault;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_machines::initialise::{self, HomeError};
 use raptor_mesh::interfaces;
@@ -111,7 +111,7 @@ pub(crate) struct Bans {
 
 /// The revisions of the ban list that earlier enforcement rounds have already handled.
 #[derive(Default)]
-struct Progress {
+struct EnforcementProgress {
     /// The revision that was last saved to the file.
     saved: Option<u64>,
     /// The revision for which the SSH logins were last read, and the time of that read.
@@ -122,7 +122,9 @@ impl Bans {
     pub(crate) fn new(home: &Home, me: NodeId) -> Self {
         let (list, faults) = match load(home) {
             Ok(list) => (list, Vec::new()),
-            Err(error) => (BanList::default(), vec![BanFault::ListLost { cause: chain(&error) }]),
+            Err(error) => {
+                (BanList::default(), vec![BanFault::ListLost { cause: format_error_chain(&error) }])
+            }
         };
         Self {
             home: home.clone(),
@@ -140,20 +142,20 @@ impl Bans {
     }
 
     /// Removes the packet filter permanently, which unblocks all addresses on this machine.
-    pub(crate) fn retire(&self) {
+    pub(crate) fn remove_filter_permanently(&self) {
         lock(&self.filter).take();
         remove_rules(&self.home);
     }
 
     /// Updates the packet filter and the file to match the ban list. Returns the faults that occurred.
-    fn apply(&self, view: &BanView, progress: &mut Progress) -> Vec<BanFault> {
+    fn apply(&self, view: &BanView, progress: &mut EnforcementProgress) -> Vec<BanFault> {
         let mut filter = lock(&self.filter);
         let Some(filter) = filter.as_mut() else { return Vec::new() };
 
         let mut list = self.list();
         let now = wall_clock();
         list.expire(now);
-        let wanted = list.enforced(&view.own, now);
+        let wanted = list.addresses_to_block(&view.own, now);
         let revision = list.revision();
         let is_in_use = list.is_in_use();
         let is_full = list.entries().len() >= ENTRIES_MAX;
@@ -167,7 +169,9 @@ impl Bans {
         if let Some(entries) = unsaved {
             match save(&self.home, view.cluster, entries) {
                 Ok(()) => progress.saved = Some(revision),
-                Err(error) => problems.push(BanFault::NotSaved { cause: chain(&error) }),
+                Err(error) => {
+                    problems.push(BanFault::NotSaved { cause: format_error_chain(&error) })
+                }
             }
         }
         if let Some(fault) = update_filter(filter, view, wanted, now) {
@@ -189,7 +193,7 @@ impl Bans {
 pub(crate) async fn run(agent: BanContext, driver: ControllerDriver) {
     let enforcer = BanEnforcer {
         agent: &agent,
-        progress: Progress::default(),
+        progress: EnforcementProgress::default(),
         load_problem: lock(&agent.bans.faults).first().cloned(),
         // Even without a ban, a file means that the last agent may have left rules.
         is_active: file_path(&agent.bans.home).exists(),
@@ -200,7 +204,7 @@ pub(crate) async fn run(agent: BanContext, driver: ControllerDriver) {
 /// The controller that updates the packet filter and the file to match the ban list.
 struct BanEnforcer<'a> {
     agent: &'a BanContext,
-    progress: Progress,
+    progress: EnforcementProgress,
     /// The error from loading the stored list. It is reported until the list is in use again.
     load_problem: Option<BanFault>,
     /// Whether the list is in use, or there may be rules to remove.
@@ -217,7 +221,7 @@ impl BanEnforcer<'_> {
 
         lock(&bans.faults).clone_from(&faults);
         let faults = faults.into_iter().map(Fault::Bans).collect();
-        self.agent.cluster.announce(Fact::Faults(Subsystem::Bans, faults)).await;
+        self.agent.cluster.announce_fact(Fact::Faults(Subsystem::Bans, faults)).await;
 
         self.is_active = bans.list().is_in_use();
         bans.has_unsent.notify_one();
@@ -268,14 +272,14 @@ impl Controller for BanEnforcer<'_> {
 /// Runs one enforcement round: refreshes the SSH logins if they are stale, then applies the ban list.
 async fn run_round(
     agent: &BanContext,
-    progress: &mut Progress,
+    progress: &mut EnforcementProgress,
 ) -> Result<Vec<BanFault>, AgentError> {
     let bans = Arc::clone(&agent.bans);
     let revision = bans.list().revision();
     let is_fresh = |(read, at): (u64, Instant)| read == revision && at.elapsed() < LOGINS_INTERVAL;
     let mut login_fault = None;
     if !progress.logins_read.is_some_and(is_fresh) {
-        login_fault = logins::refresh(&bans).await;
+        login_fault = logins::refresh_logins(&bans).await;
         progress.logins_read =
             if login_fault.is_none() { Some((revision, Instant::now())) } else { None };
     }
@@ -301,7 +305,8 @@ async fn view(agent: &BanContext) -> Result<BanView, AgentError> {
 
 fn add_networks(view: &mut BanView) -> Result<(), AgentError> {
     let networks = interfaces::own_networks();
-    view.own.networks = networks.map_err(|error| AgentError::Unavailable(chain(&error)))?;
+    view.own.networks =
+        networks.map_err(|error| AgentError::Unavailable(format_error_chain(&error)))?;
     Ok(())
 }
 
@@ -318,7 +323,7 @@ fn update_filter(
         return is_needed.then_some(BanFault::SharesComputer);
     }
 
-    let error = filter.set(wanted, view.mesh_port, now).err()?;
+    let error = filter.set_blocked_addresses(wanted, view.mesh_port, now).err()?;
     if is_needed {
         return Some(not_enforced(&error));
     }
@@ -363,7 +368,7 @@ fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
 ///
 /// The caller must ensure that the member's agent does not install the rules again.
 pub fn remove_rules(home: &Home) {
-    let Ok((key, file)) = initialise::load(home) else { return };
+    let Ok((key, file)) = initialise::load_key_and_machine_file(home) else { return };
     let filter = BanFilter::new(key.node_id().address());
     if !file.description.is_local()
         && let Err(error) = filter.remove()
@@ -397,7 +402,7 @@ fn load(home: &Home) -> Result<BanList, LoadError> {
     let text = read_bounded(&path, FILE_SIZE_MAX)?;
     let invalid = |source| LoadError::Invalid { path, source };
     let file: BanFile = serde_json::from_slice(&text).map_err(invalid)?;
-    let genesis = initialise::load(home)?.1.genesis;
+    let genesis = initialise::load_key_and_machine_file(home)?.1.genesis;
     // The machine may have moved to another cluster.
     if genesis.is_some_and(|genesis| genesis.cluster_id() == file.cluster) {
         let now = wall_clock();

@@ -16,7 +16,7 @@ pub(crate) mod view;
 use std::sync::Arc;
 
 use raptor_api::{AgentError, AgentStatus, WriteRequest};
-use raptor_model::{AppRecords, ClusterId, Genesis, Member, Name, NodeId, Stamp};
+use raptor_model::{AppRecords, ClusterId, Genesis, Member, Name, NodeId, SchedulingStamp};
 use serde_json::Value;
 
 use crate::cluster::document::DocumentView;
@@ -93,7 +93,7 @@ impl Cluster {
 
     /// Returns which members are reachable now, and for how long. This is not part of the view, because it changes
     /// with time alone: a copy would be wrong after a pause of the agent.
-    pub(crate) async fn observe(&self) -> Result<FleetObservation, AgentError> {
+    pub(crate) async fn observe_fleet(&self) -> Result<FleetObservation, AgentError> {
         self.event_loop.ask(Command::Fleet).await
     }
 
@@ -133,8 +133,8 @@ impl Cluster {
     pub(crate) async fn write_if_current(
         &self,
         request: WriteRequest,
-        expected: Stamp,
-    ) -> Result<Option<Stamp>, AgentError> {
+        expected: SchedulingStamp,
+    ) -> Result<Option<SchedulingStamp>, AgentError> {
         self.event_loop.ask(|reply| Command::WriteIfCurrent { request, expected, reply }).await
     }
 
@@ -148,12 +148,12 @@ impl Cluster {
     }
 
     /// Publishes a fact about this member to all members. An agent that is stopping drops the fact.
-    pub(crate) async fn announce(&self, fact: Fact) {
+    pub(crate) async fn announce_fact(&self, fact: Fact) {
         let _ = self.event_loop.ask(|reply| Command::SetFact(fact, reply)).await;
     }
 }
 
 /// Returns the error for a request that arrives before this member has received the document.
-pub(crate) fn not_synced() -> AgentError {
+pub(crate) fn not_synced_error() -> AgentError {
     AgentError::Unavailable("this machine has not received the cluster's document yet".to_owned())
 }

@@ -42,8 +42,8 @@ use crate::daemon::apps::AppController;
 use crate::fleet::{FleetContext, FleetController, FleetRequests};
 use crate::hooks::{HookQueue, HookRunner};
 use crate::host::{Host, Socket};
-use crate::ingress::certificates::delivery::{self, Delivery};
-use crate::ingress::certificates::orders::Orders;
+use crate::ingress::certificates::delivery::{self, CertificateDelivery};
+use crate::ingress::certificates::orders::CertificateOrderController;
 use crate::journal::hooks::EventHooks;
 use crate::monitors::disks::DiskMonitor;
 use crate::monitors::modules::ModuleMonitor;
@@ -58,7 +58,7 @@ use crate::node::storage::{self, Storage};
 use crate::node::{Core, CoreParts, StopReason};
 use crate::peers::client::PeerClient;
 use crate::peers::table::PeerTable;
-use crate::process::supervisor::Ending;
+use crate::process::supervisor::ExitAction;
 use crate::ring::TickWatcher;
 use crate::server::context::AgentContext;
 use crate::server::peer_streams::PeerServer;
@@ -170,7 +170,7 @@ pub async fn start(
     home: Home,
     settings: AgentSettings,
 ) -> Result<StartedAgent, AgentFailure> {
-    let (key, mut file) = initialise::load(&home)?;
+    let (key, mut file) = initialise::load_key_and_machine_file(&home)?;
     let LockedHome { lock, is_original, genesis } =
         lock_home(&*host, &home, &mut file, key.node_id()).await?;
     let OpenedStore { store, document, notes } = open_document(&home, &genesis, &key)?;
@@ -184,7 +184,7 @@ pub async fn start(
     let peer_table = Arc::new(PeerTable::default());
     let (channel, driver) = packet_channel(key.node_id(), CHANNEL_CAPACITY);
     let stream_settings =
-        StreamSettings { seed: Some(clock::random()?), ..StreamSettings::default() };
+        StreamSettings { seed: Some(clock::random_bytes()?), ..StreamSettings::default() };
     let trust = Arc::clone(&peer_table) as _;
     let streams = network_thread
         .enter(|| StreamEndpoint::with_settings(&key, trust, channel, stream_settings))?;
@@ -193,10 +193,10 @@ pub async fn start(
     let (inbox, reports) = mpsc::channel(INBOX_CAPACITY);
     let PortMapper { moved, mapping, reports: mapped } = map_port(settings.maps_port, &*socket);
     let cluster_id = genesis.cluster_id();
-    let random = clock::random()?;
+    let random = clock::random_bytes()?;
     let seed = random_number()?;
     let mesh = Mesh::new(key.clone(), cluster_id, settings.mesh, random, clock.now(), started_at)
-        .with_entropy(|| clock::random().ok());
+        .with_entropy(|| clock::random_bytes().ok());
     let interface = open_interface(&settings.interface, &file, &mesh, &mut *socket, clock);
     let is_external = settings.network.is_some();
     let (names, name_handle) =
@@ -264,7 +264,7 @@ pub async fn start(
 }
 
 fn random_number() -> Result<u64, AgentFailure> {
-    Ok(u64::from_le_bytes(clock::random()?))
+    Ok(u64::from_le_bytes(clock::random_bytes()?))
 }
 
 /// The result of [`lock_home`].
@@ -291,7 +291,7 @@ async fn lock_home(
     }
 
     initialise::apply_next_description(home, file);
-    let is_original = initialise::is_original(home, file);
+    let is_original = initialise::is_on_original_hardware(home, file);
     Ok(LockedHome { lock, is_original, genesis: cluster_of(file)? })
 }
 
@@ -302,10 +302,10 @@ async fn retire(
     cluster: ClusterId,
     me: NodeId,
 ) -> Result<(), AgentFailure> {
-    delivery::retire(home, me).await;
+    delivery::remove_from_gateway(home, me).await;
     retire_tasks(host, home, cluster, me).await?;
     // This comes last, because a fence kills nothing once its lease file is gone.
-    raptor_sys::memory_directory::remove(&home.memory_link());
+    raptor_sys::memory_directory::remove(&home.secrets_directory_link());
     Ok(())
 }
 
@@ -322,7 +322,7 @@ fn cluster_of(file: &MachineFile) -> Result<Genesis, AgentFailure> {
 
 /// Starts the controllers that every agent runs. Dropping the set stops them.
 fn spawn_controllers(agent: &AgentContext, hooks: HookQueue) -> JoinSet<()> {
-    let driver = agent.driver();
+    let driver = agent.controller_driver();
     let home = agent.home();
     let cluster = agent.cluster();
     let images = agent.images();
@@ -336,19 +336,28 @@ fn spawn_controllers(agent: &AgentContext, hooks: HookQueue) -> JoinSet<()> {
 
     let mut tasks = JoinSet::from_iter([
         AppController::new(agent.clone(), hooks).run().boxed(),
-        upgrade::run(agent.upgrade(), home.clone(), driver.clone()).boxed(),
+        upgrade::run(agent.upgrade_context(), home.clone(), driver.clone()).boxed(),
         driver.run(artefacts),
         driver.run(project_files),
         driver.run(event_hooks),
-        driver.run(TickWatcher::new(agent.ring())),
+        driver.run(TickWatcher::new(agent.ring_context())),
         driver.run(ImageCleaner::new(images.clone())),
         driver.run(DiskMonitor::new(cluster.clone(), images.clone(), home.root().to_owned())),
         driver.run(ModuleMonitor::new(cluster.clone(), home.health_directory())),
-        driver.run(Orders::new(home, cluster.clone(), Arc::clone(agent.vault()))),
-        driver.run(Delivery::new(home, cluster, Arc::clone(agent.vault()), https_problems)),
+        driver.run(CertificateOrderController::new(
+            home,
+            cluster.clone(),
+            Arc::clone(agent.vault()),
+        )),
+        driver.run(CertificateDelivery::new(
+            home,
+            cluster,
+            Arc::clone(agent.vault()),
+            https_problems,
+        )),
     ]);
     if agent.host().has_firewall() {
-        tasks.spawn(bans::run(agent.bans(), driver.clone()).boxed());
+        tasks.spawn(bans::run(agent.ban_context(), driver.clone()).boxed());
     }
     if agent.host().has_usage_counters() {
         tasks.spawn(driver.run(UsageRecorder::new(agent.usage().clone())));
@@ -380,7 +389,7 @@ fn spawn_fleet_controllers(
     };
     let alerts = AlertController::new(agent.notifier(), agent.journal().clone());
 
-    let driver = agent.driver();
+    let driver = agent.controller_driver();
     JoinSet::from_iter([driver.run(fleet), driver.run(backups), driver.run(alerts)])
 }
 
@@ -423,7 +432,10 @@ impl StartedAgent {
     /// If `controls_fleet` is set, the agent also creates machines, writes backups and sends notifications.
     /// Returns the lock of the home directory, which keeps other agents from starting until it is dropped, and
     /// the reason for stopping.
-    pub async fn run(mut self, controls_fleet: bool) -> (FileLock, Result<Ending, AgentFailure>) {
+    pub async fn run(
+        mut self,
+        controls_fleet: bool,
+    ) -> (FileLock, Result<ExitAction, AgentFailure>) {
         let cluster = self.context.cluster().id();
         let me = self.core.me();
 
@@ -432,7 +444,7 @@ impl StartedAgent {
         let (hooks, hook_events) = HookQueue::new();
         let hook_runner = HookRunner::new(&self.home, self.context.cluster());
         let mut background = spawn_controllers(&self.context, hooks.clone());
-        background.spawn(hook_runner.serve(hook_events).boxed());
+        background.spawn(hook_runner.run_queued(hook_events).boxed());
         background.spawn(self.peers.serve(self.streams.clone()).boxed());
         let fleet = if controls_fleet {
             Some(spawn_fleet_controllers(&self.context, self.queue, hooks))
@@ -448,13 +460,13 @@ impl StartedAgent {
         let is_evicted = matches!(reason, Ok(StopReason::Evicted));
         // Record an eviction before the slow steps, so that a reboot cannot bring the tasks back.
         let mut ended = reason.map_err(AgentFailure::System).and_then(|reason| match reason {
-            StopReason::Asked => Ok(Ending::Stop),
-            StopReason::Restart => Ok(Ending::Restart),
+            StopReason::Asked => Ok(ExitAction::Stop),
+            StopReason::Restart => Ok(ExitAction::Restart),
             StopReason::Evicted | StopReason::Copied => Err(record_exclusion(&self.home, reason)),
         });
 
         if let Some(mapping) = self.mapping {
-            mapping.end().await;
+            mapping.stop().await;
         }
         // A peer may never confirm that the stream is closed.
         let _ = timeout(CLOSE_TIMEOUT, self.streams.close()).await;
@@ -463,7 +475,7 @@ impl StartedAgent {
         background.abort_all();
         if is_evicted {
             if self.context.host().has_firewall() {
-                self.context.bans().bans.retire();
+                self.context.ban_context().bans.remove_filter_permanently();
             }
             ended = retire(self.context.host(), &self.home, cluster, me).await.and(ended);
         }
@@ -478,7 +490,7 @@ impl StartedAgent {
 
 /// Records why the machine is out of the cluster, so that its agent does not start again.
 fn record_exclusion(home: &Home, reason: StopReason) -> AgentFailure {
-    let saved = initialise::load(home).and_then(|(_, mut file)| {
+    let saved = initialise::load_key_and_machine_file(home).and_then(|(_, mut file)| {
         file.evicted |= reason == StopReason::Evicted;
         file.copied |= reason == StopReason::Copied;
         initialise::save_machine_file(home, &file)?;
@@ -524,7 +536,7 @@ fn bind(
 ) -> Result<Box<dyn Socket>, AgentFailure> {
     let mut wanted = file.description.listen;
     if let Some(network) = network {
-        let address = interfaces::address_in(network).map_err(AgentFailure::System)?;
+        let address = interfaces::own_address_in_network(network).map_err(AgentFailure::System)?;
         let address = address.ok_or_else(|| AgentFailure::NoNetwork(network.to_owned()))?;
         wanted = Some(SocketAddr::new(address, wanted.map_or(0, |listen| listen.port())));
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use raptor_api::{AgentError, ApiClient};
 use raptor_machines::config::{Home, LoadedConfig, load};
-use raptor_machines::executor::create::sibling_home;
+use raptor_machines::executor::create::home_for_new_machines;
 use raptor_machines::executor::{ExecutorContext, ExecutorSettings, MachineExecutor};
 use raptor_machines::infrastructure::Infrastructure;
 use raptor_machines::ssh::SudoAuth;
@@ -138,7 +138,7 @@ impl Controller for FleetController {
         if self.runner.is_none() {
             return self.context.faults.borrow().first().map(ToString::to_string);
         }
-        self.step_events.failing(self.clock.now()).map(|fault| fault.to_string())
+        self.step_events.repeated_failure_fault(self.clock.now()).map(|fault| fault.to_string())
     }
 }
 
@@ -173,8 +173,8 @@ impl FleetController {
         let plan = reconcile(&view);
         self.spare_hosts.update(&view, self.runner.as_ref(), &self.context.cluster);
         self.step_events.forget_obsolete(&view, &plan);
-        let failing = Vec::from_iter(self.step_events.failing(now));
-        self.context.cluster.announce(Fact::Faults(Subsystem::Fleet, failing)).await;
+        let failing = Vec::from_iter(self.step_events.repeated_failure_fault(now));
+        self.context.cluster.announce_fact(Fact::Faults(Subsystem::Fleet, failing)).await;
 
         if view.has_nothing_to_manage() {
             return if self.membership.has_pending_change() {
@@ -188,14 +188,14 @@ impl FleetController {
         }
 
         if let Some(runner) = &self.runner {
-            let is_local = sibling_home(&self.context.home) != self.context.home;
+            let is_local = home_for_new_machines(&self.context.home) != self.context.home;
             if plan.waits.iter().any(|wait| wait.why == BlockReason::NoDriver) {
                 self.fingerprints.check_soon(now);
             }
             self.fingerprints.poll(now, &self.context.cluster, runner, is_local);
             for order in self.executor.advance(now, &view, &plan) {
                 tracing::info!(step = ?order.step, "fleet: step started");
-                self.step_events.started(order.id, &order.step, &view);
+                self.step_events.record_start(order.id, &order.step, &view);
                 let runner = runner.clone();
                 let reports = self.reports.clone();
                 spawn(async move {
@@ -206,34 +206,38 @@ impl FleetController {
         }
 
         let is_calm = plan.is_idle() && !self.membership.has_pending_change();
-        if is_calm && self.executor.busy().is_empty() { CALM_INTERVAL } else { BUSY_INTERVAL }
+        if is_calm && self.executor.machines_in_progress().is_empty() {
+            CALM_INTERVAL
+        } else {
+            BUSY_INTERVAL
+        }
     }
 
     async fn observe(&mut self, now: Moment) -> Result<FleetView, AgentError> {
-        let inputs = self.context.cluster.observe().await?;
+        let inputs = self.context.cluster.observe_fleet().await?;
         let me = inputs.me;
         let event = self.membership.observe(now, me, &inputs.members);
         self.observer.set_config_layer(&inputs.config);
         if self.observer.take_config_changed() || self.runner.is_none() {
             self.runner = self.build_runner(me);
-            self.fingerprints.restart(now);
+            self.fingerprints.restart_check(now);
         }
         if let (Some(event), Some(runner)) = (event, &self.runner) {
             runner.queue_hooks(event, None);
         }
-        Ok(self.observer.view(now, wall_clock(), inputs, self.executor.busy()))
+        Ok(self.observer.view(now, wall_clock(), inputs, self.executor.machines_in_progress()))
     }
 
     /// Loads the configuration and builds a step runner from it. Returns `None` if the configuration is invalid.
     fn build_runner(&mut self, me: NodeId) -> Option<StepRunner> {
-        let shared_home = sibling_home(&self.context.home);
+        let shared_home = home_for_new_machines(&self.context.home);
         let loaded = load::load(&shared_home, None, Some(self.observer.config_layer()));
         let LoadedConfig { modules, mut config, warnings, .. } = match loaded {
             Ok(loaded) => loaded,
             Err(error) => {
                 // Only a local file can cause this error. The next round reads the file again.
                 let name = self.context.cluster.own_name();
-                let problem = Fault::LocalFileInvalid.describe(&[name], Role::Full);
+                let problem = Fault::LocalFileInvalid.to_problem(&[name], Role::Full);
                 if *self.context.faults.borrow() != [problem.clone()] {
                     // The error may quote a secret from that file, so it stays out of the journal and of notifications.
                     tracing::warn!(%error, "a configuration file is invalid");
@@ -287,7 +291,7 @@ impl FleetController {
         if let StepOutcome::Failed(why) = &result.outcome {
             tracing::warn!(%why, "fleet: step failed");
         }
-        let event = self.step_events.finished(now, id, &result.outcome, result.was_needless);
+        let event = self.step_events.record_outcome(now, id, &result.outcome, result.was_needless);
         if let Some(event) = event {
             self.journal.record_event(event);
         }
@@ -297,7 +301,7 @@ impl FleetController {
         if let Some(request_id) = result.destroyed {
             self.observer.mark_destroyed(request_id);
         }
-        self.executor.finished(now, id, &result.outcome);
+        self.executor.record_outcome(now, id, &result.outcome);
     }
 }
 

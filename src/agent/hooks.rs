@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use raptor_api::AgentError;
 use raptor_machines::config::{Home, load};
-use raptor_machines::executor::create::sibling_home;
+use raptor_machines::executor::create::home_for_new_machines;
 use raptor_model::{HookEvent, Hooks};
 use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};
@@ -38,7 +38,7 @@ impl HookRunner {
     ///
     /// Fails if the machine's configuration file is invalid.
     pub(crate) async fn load(&self) -> Result<Hooks, AgentError> {
-        let home = sibling_home(&self.home);
+        let home = home_for_new_machines(&self.home);
         let layer = Arc::clone(&self.cluster.document().config);
         let loading = spawn_blocking(move || load::load(&home, None, Some(&layer)));
 
@@ -58,7 +58,7 @@ impl HookRunner {
     }
 
     /// Runs the hooks of the queued events, until all clones of their [`HookQueue`] are dropped.
-    pub(crate) async fn serve(self, mut events: mpsc::Receiver<QueuedEvent>) {
+    pub(crate) async fn run_queued(self, mut events: mpsc::Receiver<QueuedEvent>) {
         while let Some(QueuedEvent { event, mut details }) = events.recv().await {
             if event.is_fleet_event() {
                 // These are the members when the hook runs, not when its event was queued.
@@ -79,7 +79,7 @@ pub(crate) struct QueuedEvent {
     details: Value,
 }
 
-/// The queue of events whose hooks [`HookRunner::serve`] runs. Sending never waits: a fleet event is dropped if the
+/// The queue of events whose hooks [`HookRunner::run_queued`] runs. Sending never waits: a fleet event is dropped if the
 /// queue is full, and an app event is dropped if the queue is half full.
 #[derive(Clone)]
 pub(crate) struct HookQueue(mpsc::Sender<QueuedEvent>);
@@ -91,7 +91,7 @@ impl HookQueue {
     }
 
     /// Queues an event. [`HookRunner::run`] describes `details`.
-    pub(crate) fn notify(&self, event: HookEvent, details: Value) {
+    pub(crate) fn enqueue(&self, event: HookEvent, details: Value) {
         // Hundreds of tasks may fail at once. They must leave space for fleet events.
         let has_space = event.is_fleet_event() || self.0.capacity() > QUEUE_CAPACITY / 2;
 
@@ -109,9 +109,9 @@ mod tests {
     fn failing_tasks_leave_room_for_events_of_the_fleet() {
         let (queue, mut events) = HookQueue::new();
         for _ in 0..QUEUE_CAPACITY {
-            queue.notify(HookEvent::TaskFailing, json!({}));
+            queue.enqueue(HookEvent::TaskFailing, json!({}));
         }
-        queue.notify(HookEvent::AfterSlave, json!({}));
+        queue.enqueue(HookEvent::AfterSlave, json!({}));
 
         let last = std::iter::from_fn(|| events.try_recv().ok()).last().unwrap();
         assert_eq!(last.event, HookEvent::AfterSlave);

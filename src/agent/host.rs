@@ -26,7 +26,7 @@ use raptor_mesh::interfaces::{InterfacesError, LocalEndpoints};
 use raptor_mesh::socket::data_socket::DataSocket;
 use raptor_mesh::socket::{SocketCounters, SocketError};
 use raptor_model::{ClusterId, NodeId, TaskSpec};
-use raptor_planner::services::survey::Found;
+use raptor_planner::services::survey::FoundContents;
 use raptor_runtime::{TaskError, TaskRuntime};
 use raptor_snapshots::SnapshotError;
 use serde_json::Value;
@@ -52,7 +52,7 @@ pub trait Host: Send + Sync {
     /// # Errors
     ///
     /// Fails if the operating system rejects a signal handler or a timer.
-    fn subscribe(&self) -> io::Result<Subscription>;
+    fn subscribe(&self) -> io::Result<HostSubscription>;
 
     /// Returns whether the machine has a packet filter and a login history. Without them, the agent neither enforces
     /// bans nor writes firewall rules.
@@ -106,7 +106,7 @@ pub trait Host: Send + Sync {
     async fn inspect_paths(
         &self,
         paths: BTreeSet<String>,
-    ) -> Result<BTreeMap<String, Found>, AgentError>;
+    ) -> Result<BTreeMap<String, FoundContents>, AgentError>;
 
     /// Runs `job` in a copier, the child process that works on volume snapshots. `handler` serves the copier's
     /// requests. Dropping the future terminates the copier.
@@ -136,7 +136,7 @@ pub trait Host: Send + Sync {
 }
 
 /// A subscription to the signals and changes of a machine.
-pub struct Subscription {
+pub struct HostSubscription {
     /// The events, in the order in which they occur.
     pub events: BoxStream<'static, HostEvent>,
     /// Whether the machine reports address changes. If not, [`HostEvent::AddressesChanged`] never arrives, and the

@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _, unfold};
-use raptor_api::error::chain;
-use raptor_api::metrics::count;
+use raptor_api::error::format_error_chain;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::request::ListEvents;
 use raptor_api::{AgentError, MetricFamily, MetricKind};
 use raptor_machines::config::Home;
@@ -21,7 +21,7 @@ use raptor_model::{
     ClusterId, EVENT_SIZE_MAX, Event, EventKind, Name, NewEvent, NodeId, Problem, Reason, Role,
     SecretKey, Subject, Timestamp,
 };
-use raptor_store::journal::{EventError, JournalStore, Selection, SeriesId, SignedEvent};
+use raptor_store::journal::{EventError, JournalFilter, JournalStore, SeriesId, SignedEvent};
 use raptor_sys::clock::random_id;
 use raptor_sys::files::FileError;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -44,7 +44,7 @@ const TEXT_SIZE_MAX: usize = EVENT_SIZE_MAX / 4;
 
 /// A summary of the journal that can be read without accessing the disk.
 #[derive(Debug, Default)]
-struct JournalState {
+struct JournalSummary {
     digest: u64,
     count: usize,
     size: usize,
@@ -68,11 +68,11 @@ struct SharedJournal {
     /// The journal's file, which is opened on first use.
     store: Arc<tokio::sync::Mutex<Option<JournalStore>>>,
     /// The journal's summary. Receivers are woken only when the set of events changes.
-    state: watch::Sender<JournalState>,
+    state: watch::Sender<JournalSummary>,
     user_events: Notify,
     backlog: Arc<Semaphore>,
-    /// The number of rejected events, indexed by [`EventError::reason`].
-    refused: [AtomicU64; EventError::REASONS.len()],
+    /// The number of rejected events, indexed by [`EventError::label_index`].
+    refused: [AtomicU64; EventError::LABELS.len()],
     /// The events that wait to be pushed to each neighbour. An entry exists while a push task is running.
     outboxes: Mutex<BTreeMap<NodeId, Outbox>>,
     /// The queue of members to pull events from. The pull from the first member is in progress.
@@ -109,7 +109,7 @@ impl JournalHandle {
         match self.own_member(&view)? {
             JournalMember { is_evicted: true, .. } => return Err(AgentError::stopping()),
             JournalMember { role: Role::Worker, .. } => {
-                return Err(self.refuse(EventError::Unauthorized));
+                return Err(self.reject_event(EventError::Unauthorized));
             }
             JournalMember { .. } => {}
         }
@@ -130,14 +130,16 @@ impl JournalHandle {
         content: &NewEvent,
         copied: &mpsc::Sender<()>,
     ) -> Result<Event, StoreFailure> {
-        let series = SeriesId::new(self.me(), content.kind).map_err(|error| self.refuse(error))?;
-        let header = store.journal().header(series, view.now, view.last_admission());
+        let series =
+            SeriesId::new(self.me(), content.kind).map_err(|error| self.reject_event(error))?;
+        let header =
+            store.journal().next_event_header(series, view.now, view.last_admission_time());
         let event = SignedEvent::sign(&self.0.key, self.0.cluster, &header, content);
-        let event = event.map_err(|error| self.refuse(error))?;
+        let event = event.map_err(|error| self.reject_event(error))?;
 
         let known = store.journal().find(&content.id);
         if let Some(known) = store.read(known.as_slice())?.pop() {
-            return Ok(view.event(known));
+            return Ok(view.to_api_event(known));
         }
         if !store.journal().has_space_for(&event) {
             let reason = "this member has sent as many user events in the last day as the journal can \
@@ -147,11 +149,17 @@ impl JournalHandle {
 
         let added = self.add(store, vec![event.clone()])?;
         self.push_to_neighbours(view, &added, None, Some(copied));
-        Ok(view.event(event))
+        Ok(view.to_api_event(event))
     }
 
     /// Records something that the agent did on its own initiative. See [`Self::record_event`].
-    pub fn record(&self, kind: EventKind, subject: &str, text: String, error: Option<String>) {
+    pub fn record_agent_action(
+        &self,
+        kind: EventKind,
+        subject: &str,
+        text: String,
+        error: Option<String>,
+    ) {
         self.record_event(NewEvent {
             error,
             ..NewEvent::new(String::new(), kind, subject.to_owned(), text)
@@ -173,7 +181,7 @@ impl JournalHandle {
 
     pub async fn list(&self, request: ListEvents) -> Result<Vec<Event>, AgentError> {
         let ListEvents { kind, since, limit } = request;
-        Ok(self.select(Selection { kind, since, limit, after_arrivals: 0 }).await?.0)
+        Ok(self.select(JournalFilter { kind, since, limit, after_arrivals: 0 }).await?.0)
     }
 
     /// Returns a stream of events. Its first item holds the newest `latest` events and may be empty. Later items hold
@@ -189,7 +197,7 @@ impl JournalHandle {
 
                 let limit = if is_first { Some(latest) } else { None };
                 let after_arrivals = arrivals.unwrap_or(0);
-                let selection = Selection { limit, after_arrivals, ..Selection::default() };
+                let selection = JournalFilter { limit, after_arrivals, ..JournalFilter::default() };
                 let (events, count) = match this.select(selection).await {
                     Ok(selected) => selected,
                     Err(AgentError::Stopping) => return None,
@@ -206,16 +214,16 @@ impl JournalHandle {
     }
 
     /// Returns the events that match `selection`, and the total number of events that have arrived so far.
-    async fn select(&self, selection: Selection) -> Result<(Vec<Event>, u32), AgentError> {
+    async fn select(&self, selection: JournalFilter) -> Result<(Vec<Event>, u32), AgentError> {
         let now = self.view().await?.now;
         let reading = self.with_store(move |_, store| {
             let keys = store.journal().select(&selection, now);
-            Ok((store.read(&keys)?, store.journal().arrivals()))
+            Ok((store.read(&keys)?, store.journal().arrival_count()))
         });
         let (events, arrivals) = reading.await?;
         // The earlier view may lack the author of an event that has just arrived.
         let view = self.view().await?;
-        Ok((events.into_iter().map(|event| view.event(event)).collect(), arrivals))
+        Ok((events.into_iter().map(|event| view.to_api_event(event)).collect(), arrivals))
     }
 
     /// Drops events older than `cutoff`, and checks whether a failed disk works again. Most calls do nothing.
@@ -229,7 +237,7 @@ impl JournalHandle {
             let maintaining = this.with_store(move |this, store| {
                 store.expire(cutoff)?;
                 if has_failed {
-                    store.probe()?;
+                    store.check_writable()?;
                     this.update(|state| state.disk_problem = None);
                 }
                 this.update(|state| state.cutoff = Some(cutoff));
@@ -274,13 +282,17 @@ impl JournalHandle {
 
     pub(crate) fn metrics(&self) -> [MetricFamily; 3] {
         let gauge = |name, help, value: usize| {
-            MetricFamily::new(name, MetricKind::Gauge, help).with(&[], count(value as u64))
+            MetricFamily::new(name, MetricKind::Gauge, help)
+                .with_sample(&[], count_to_sample_value(value as u64))
         };
         let help = "Events of clients and of other members that were rejected.";
         let mut refused =
             MetricFamily::new("raptor_events_refused_total", MetricKind::Counter, help);
-        for (reason, events) in EventError::REASONS.into_iter().zip(&self.0.refused) {
-            refused = refused.with(&[("reason", reason)], count(events.load(Ordering::Relaxed)));
+        for (reason, events) in EventError::LABELS.into_iter().zip(&self.0.refused) {
+            refused = refused.with_sample(
+                &[("reason", reason)],
+                count_to_sample_value(events.load(Ordering::Relaxed)),
+            );
         }
         let state = self.0.state.borrow();
         [
@@ -295,7 +307,7 @@ impl JournalHandle {
     }
 
     fn own_member<'v>(&self, view: &'v JournalView) -> Result<&'v JournalMember, AgentError> {
-        view.members.get(self.me().as_bytes()).ok_or_else(crate::cluster::not_synced)
+        view.members.get(self.me().as_bytes()).ok_or_else(crate::cluster::not_synced_error)
     }
 
     async fn view(&self) -> Result<JournalView, AgentError> {
@@ -303,8 +315,8 @@ impl JournalHandle {
     }
 
     /// Counts a rejected event in the metrics, and returns the error for its sender.
-    pub(crate) fn refuse(&self, error: EventError) -> AgentError {
-        self.0.refused[error.reason()].fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn reject_event(&self, error: EventError) -> AgentError {
+        self.0.refused[error.label_index()].fetch_add(1, Ordering::Relaxed);
         match error {
             EventError::Unauthorized => AgentError::Forbidden(error.to_string()),
             _ => AgentError::Invalid(error.to_string()),
@@ -323,7 +335,7 @@ impl JournalHandle {
         Ok(added)
     }
 
-    fn update(&self, change: impl FnOnce(&mut JournalState)) {
+    fn update(&self, change: impl FnOnce(&mut JournalSummary)) {
         self.0.state.send_if_modified(|state| {
             let digest = state.digest;
             change(state);
@@ -359,8 +371,11 @@ impl JournalHandle {
             this.work_on(&mut slot, work).map_err(|failure| match failure {
                 StoreFailure::Refused(error) => error,
                 StoreFailure::Disk(error) => {
-                    this.update(|state| state.disk_problem = Some(chain(&error)));
-                    AgentError::Unavailable(format!("the member's journal: {}", chain(&error)))
+                    this.update(|state| state.disk_problem = Some(format_error_chain(&error)));
+                    AgentError::Unavailable(format!(
+                        "the member's journal: {}",
+                        format_error_chain(&error)
+                    ))
                 }
             })
         });

@@ -41,7 +41,7 @@ use raptor_mesh::{
     EchoToken, JoinRequestId, LocalEndpoints, Mesh, PacketChannelDriver, StreamEndpoint,
 };
 use raptor_model::{Genesis, Moment, Name, NodeId, Problem, SecretKey, Timestamp};
-use raptor_planner::machines::{Capacity, UnknownRecipients};
+use raptor_planner::machines::{MachineHostingCapacity, UnknownRecipients};
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::store::RepairNote;
 use raptor_store::document::{Document, Records};
@@ -62,7 +62,7 @@ use crate::monitors::panics::LastPanic;
 use crate::net::dns::DnsHandle;
 use crate::net::interface::{Interface, ProtectedIpv4};
 use crate::net::link_policy::LinkPolicy;
-use crate::node::contacts::Contacts;
+use crate::node::contacts::LostContacts;
 use crate::node::document::{PendingWrite, UnsentUpdates};
 use crate::node::endpoints::EndpointTracker;
 use crate::node::initial_sync::InitialSync;
@@ -182,7 +182,7 @@ pub(crate) struct Core {
     last_panic: Option<LastPanic>,
     /// The members that existed before this agent started.
     known_before: BTreeSet<NodeId>,
-    contacts: Contacts,
+    contacts: LostContacts,
     /// The evicted members that are still contacted, each with the end of its grace period.
     recently_evicted: BTreeMap<NodeId, Moment>,
     /// The recipients of secrets that have no member record in the document.
@@ -216,7 +216,7 @@ pub(crate) struct Core {
     authorized: Option<String>,
     /// The scope of each compute type whose driver works on this machine, or `None` before the first check.
     drives: Option<BTreeMap<String, String>>,
-    capacity: Capacity,
+    capacity: MachineHostingCapacity,
     /// The members that are restarting for an upgrade. They count as suspect, although gossip has declared them dead.
     awaited_restarts: BTreeSet<NodeId>,
     upgrade_progress: UpgradeProgress,
@@ -295,7 +295,7 @@ impl Core {
             is_after_crash: parts.home.socket_file().exists(),
             last_panic: LastPanic::read(&parts.home),
             known_before: parts.remembered.keys().copied().collect(),
-            contacts: Contacts::default(),
+            contacts: LostContacts::default(),
             recently_evicted: BTreeMap::new(),
             unknown_recipients: UnknownRecipients::default(),
             introduced: BTreeMap::new(),
@@ -324,7 +324,7 @@ impl Core {
         };
 
         // The API may read the view before the event loop runs.
-        core.update_staged();
+        core.update_staged_document();
         core.commit_view(Arc::clone(&core.staged));
         core
     }
@@ -334,7 +334,7 @@ impl Core {
     }
 
     /// Returns why the event loop must exit, or `None` if it should keep running.
-    pub fn stopping(&self) -> Option<StopReason> {
+    pub fn stop_reason(&self) -> Option<StopReason> {
         self.stopping
     }
 
@@ -362,7 +362,7 @@ impl Core {
     }
 
     /// Returns a receiver that is signalled when the set of published ports changes.
-    pub fn published_ports(&self) -> watch::Receiver<PublishedPorts> {
+    pub fn watch_published_ports(&self) -> watch::Receiver<PublishedPorts> {
         self.parts.features.tasks.published_ports.subscribe()
     }
 
@@ -387,7 +387,7 @@ impl Core {
             self.export_at,
             self.remember_at,
             self.endpoint_tracker.scan_at,
-            self.leave_check(),
+            self.next_leave_check_at(),
             Some(self.sync_at),
         ]
         .into_iter()
@@ -447,20 +447,20 @@ impl Core {
             self.sync_with_random_member();
             self.retry_storage();
             self.maintain_journal();
-            self.redate();
+            self.correct_future_timestamps();
             self.check_interface();
             self.publish_problems();
             self.poll_addresses();
-            self.report_clock();
+            self.update_mesh_clock();
         }
-        if self.leave_check().is_some_and(|due| due <= now) {
-            self.check_leave();
+        if self.next_leave_check_at().is_some_and(|due| due <= now) {
+            self.finish_leave_if_ready();
         }
         self.drain_outputs();
     }
 
     /// Schedules a rebuild of the list of members. Many changes cause one rebuild.
-    pub fn refresh_soon(&mut self) {
+    pub fn refresh_members_soon(&mut self) {
         self.refresh_by(self.now() + self.refresh_delay);
     }
 
@@ -479,18 +479,18 @@ impl Core {
         if count == 0 { 0 } else { high % count }
     }
 
-    pub fn handle_inbox(&mut self, message: CoreEvent) {
+    pub fn handle_core_event(&mut self, message: CoreEvent) {
         match message {
-            CoreEvent::Pushed(node, ahead) => self.pushed(node, ahead),
-            CoreEvent::Notified(node, result) => self.notified(node, result),
-            CoreEvent::Synced(node, synced) => self.synced(node, synced),
-            CoreEvent::Exchanged(node) => self.exchanged(node),
+            CoreEvent::Pushed(node, ahead) => self.handle_push_finished(node, ahead),
+            CoreEvent::Notified(node, result) => self.handle_notify_finished(node, result),
+            CoreEvent::Synced(node, synced) => self.handle_sync_finished(node, synced),
+            CoreEvent::Exchanged(node) => self.handle_exchange_finished(node),
             CoreEvent::NotAuthorized => self.authorized = None,
             CoreEvent::JoinDecided(join_request, response) => {
                 self.answer_join_request(join_request, &response);
             }
         }
-        self.check_leave();
+        self.finish_leave_if_ready();
     }
 
     fn own_name(&self) -> Name {

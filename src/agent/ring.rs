@@ -9,15 +9,16 @@ use std::time::Duration;
 
 use data_encoding::BASE64;
 use futures_util::{Stream, StreamExt as _, stream};
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::ring::{
-    EVERY_MS_DEFAULT, EVERY_MS_RANGE, NextLap, NextLapResponse, OfferToken, PassToken,
+    LAP_INTERVAL_MS_DEFAULT, LAP_INTERVAL_MS_RANGE, NextLap, NextLapResponse, OfferToken, PassToken,
 };
 use raptor_api::{AgentError, Lap, MetricFamily, MetricKind, Request, WatchRing};
 use raptor_machines::config::Home;
-use raptor_machines::executor::create::sibling_home;
+use raptor_machines::executor::create::home_for_new_machines;
 use raptor_mesh::token_ring::{
-    HOP_TIMEOUT, Handover, MonitorStep, Ring, RingMember, Station, Tick, TokenChallenge, TokenError,
+    HOP_TIMEOUT, HeldToken, MonitorStep, Ring, RingMember, Tick, TokenChallenge, TokenError,
+    TokenRingNode,
 };
 use raptor_model::{HookEvent, Hooks, Moment, NodeId, Role, SecretKey, Status};
 use raptor_sys::clock::{self, Clock, wall_clock};
@@ -51,7 +52,7 @@ pub struct RingContext {
 
 /// This member's state in the token ring.
 pub struct RingState {
-    station: Mutex<Station>,
+    station: Mutex<TokenRingNode>,
     /// Notified when a token has come back to this member.
     returned: Notify,
     clock: Clock,
@@ -69,9 +70,10 @@ struct TickHooks {
 impl RingState {
     pub fn new(key: &SecretKey, home: &Home) -> Self {
         // The run number only has to differ from earlier runs. It need not be secret.
-        let run = clock::random().map_or_else(|_| wall_clock().as_millis(), u64::from_le_bytes);
+        let run =
+            clock::random_bytes().map_or_else(|_| wall_clock().as_millis(), u64::from_le_bytes);
         Self {
-            station: Mutex::new(Station::new(key.clone(), run)),
+            station: Mutex::new(TokenRingNode::new(key.clone(), run)),
             returned: Notify::new(),
             clock: Clock::start(),
             home: home.clone(),
@@ -89,13 +91,13 @@ impl RingState {
         let family = |name, help| MetricFamily::new(name, MetricKind::Counter, help);
         [
             family("raptor_ring_ticks_total", "Laps in which the ring's token has arrived.")
-                .with(&[], count(counts.ticks)),
+                .with_sample(&[], count_to_sample_value(counts.ticks)),
             family("raptor_ring_dropped_ticks_total", "Ticks whose hook did not run.")
-                .with(&[], count(counts.ticks_dropped)),
+                .with_sample(&[], count_to_sample_value(counts.ticks_dropped)),
             family("raptor_ring_dropped_tokens_total", "Tokens that were rejected.")
-                .with(&[("reason", "forged")], count(counts.forged))
-                .with(&[("reason", "replayed")], count(counts.replayed))
-                .with(&[("reason", "duplicate")], count(counts.duplicate)),
+                .with_sample(&[("reason", "forged")], count_to_sample_value(counts.forged))
+                .with_sample(&[("reason", "replayed")], count_to_sample_value(counts.replayed))
+                .with_sample(&[("reason", "duplicate")], count_to_sample_value(counts.duplicate)),
         ]
     }
 }
@@ -103,7 +105,7 @@ impl RingState {
 /// Returns the current ring of full members. Workers are excluded, because they may neither call other members nor
 /// cause commands to run there.
 async fn view(agent: &RingContext) -> Result<Ring, AgentError> {
-    let members = agent.cluster.observe().await?.members;
+    let members = agent.cluster.observe_fleet().await?.members;
     let full = members.into_iter().filter(|(_, seen)| seen.role == Role::Full);
     let members = full.map(|(id, seen)| {
         let is_alive = matches!(seen.status, Status::Alive | Status::Suspect);
@@ -120,21 +122,21 @@ where
     timeout(HOP_TIMEOUT, agent.api.call(node, request)).await.unwrap_or_else(timed_out)
 }
 
-/// Converts the requested interval between laps to a duration. Fails if it is outside [`EVERY_MS_RANGE`].
+/// Converts the requested interval between laps to a duration. Fails if it is outside [`LAP_INTERVAL_MS_RANGE`].
 fn lap_interval(every_ms: u64) -> Result<Duration, AgentError> {
-    if !EVERY_MS_RANGE.contains(&every_ms) {
-        let (least, most) = EVERY_MS_RANGE.into_inner();
+    if !LAP_INTERVAL_MS_RANGE.contains(&every_ms) {
+        let (least, most) = LAP_INTERVAL_MS_RANGE.into_inner();
         return Err(AgentError::Invalid(format!("every_ms must be between {least} and {most}")));
     }
     Ok(Duration::from_millis(every_ms))
 }
 
 /// Returns a stream of the token's completed laps. Fails if the interval is invalid or this member is not in the ring.
-pub async fn watch(
+pub async fn watch_laps(
     agent: RingContext,
     request: WatchRing,
 ) -> Result<impl Stream<Item = Lap> + Send + 'static, AgentError> {
-    let every_ms = request.every_ms.unwrap_or(EVERY_MS_DEFAULT);
+    let every_ms = request.every_ms.unwrap_or(LAP_INTERVAL_MS_DEFAULT);
     lap_interval(every_ms)?;
     if view(&agent).await?.member(agent.cluster.me()).is_none() {
         let message = "this member is not in the ring: it is a worker, or has not finished joining";
@@ -142,7 +144,7 @@ pub async fn watch(
     }
 
     // The first lap is requested with the shortest interval, so that the watcher does not have to wait for it.
-    let first = (agent, None, *EVERY_MS_RANGE.start());
+    let first = (agent, None, *LAP_INTERVAL_MS_RANGE.start());
     let laps = stream::unfold(first, move |(agent, mut last, wait_ms)| async move {
         loop {
             let ring = view(&agent).await.ok()?;
@@ -186,7 +188,7 @@ impl Controller for TickWatcher {
         let Some(ring) = ring_to_watch(&self.agent).await? else {
             return Ok(Requeue::After(RELOAD_INTERVAL));
         };
-        request_next_lap(&self.agent, &ring, EVERY_MS_DEFAULT, &mut self.last_lap).await;
+        request_next_lap(&self.agent, &ring, LAP_INTERVAL_MS_DEFAULT, &mut self.last_lap).await;
         Ok(Requeue::After(Duration::ZERO))
     }
 }
@@ -214,7 +216,8 @@ async fn ring_to_watch(agent: &RingContext) -> anyhow::Result<Option<Ring>> {
 async fn has_own_tick_hook(agent: &RingContext) -> anyhow::Result<bool> {
     // This spares an idle agent from loading the whole configuration every few seconds.
     let file =
-        raptor_sys::async_fs::read_to_string(sibling_home(&agent.ring.home).config_file()).await;
+        raptor_sys::async_fs::read_to_string(home_for_new_machines(&agent.ring.home).config_file())
+            .await;
     if !file.is_ok_and(|text| text.contains("\"tick\"")) {
         return Ok(false);
     }
@@ -251,7 +254,7 @@ pub async fn next_lap(agent: RingContext, request: NextLap) -> Result<NextLapRes
     loop {
         let returned = state.returned.notified();
         let now = state.clock.now();
-        let step = lock(&state.station).watch(now, wall_clock(), &ring, seen, every);
+        let step = lock(&state.station).handle_watch_request(now, wall_clock(), &ring, seen, every);
         match step {
             MonitorStep::Respond(lap) => {
                 return Ok(NextLapResponse { seen: lap.lap, lap: Some(lap) });
@@ -269,7 +272,7 @@ pub async fn next_lap(agent: RingContext, request: NextLap) -> Result<NextLapRes
     }
 }
 
-async fn start_lap(agent: RingContext, ring: Ring, handover: Handover) {
+async fn start_lap(agent: RingContext, ring: Ring, handover: HeldToken) {
     // The watcher may have failed to reach the real monitor, which other members still follow.
     for earlier in ring.living().take_while(|node| *node != agent.cluster.me()) {
         if call(&agent, earlier, &OfferToken).await.is_ok() {
@@ -280,7 +283,7 @@ async fn start_lap(agent: RingContext, ring: Ring, handover: Handover) {
 }
 
 /// Passes the token to the next member that accepts it, and skips unreachable members.
-async fn forward_token(agent: RingContext, mut handover: Handover) {
+async fn forward_token(agent: RingContext, mut handover: HeldToken) {
     let state = &agent.ring;
     while let Some(node) = handover.next_member() {
         let passing = async {
@@ -296,7 +299,7 @@ async fn forward_token(agent: RingContext, mut handover: Handover) {
 }
 
 /// Accepts the token from another member, forwards it, and runs the `tick` hooks.
-pub async fn receive(agent: RingContext, request: PassToken) -> Result<(), AgentError> {
+pub async fn receive_token(agent: RingContext, request: PassToken) -> Result<(), AgentError> {
     let state = &agent.ring;
     let ring = view(&agent).await?;
 

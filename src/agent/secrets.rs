@@ -16,7 +16,7 @@ use raptor_api::request::StoredSecrets;
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
-use raptor_model::secret::{SecretAccessError, refusal};
+use raptor_model::secret::{SecretAccessError, access_denial_reason};
 use raptor_model::{
     AppSpec, FieldChange, Name, NodeId, SecretExposure, SecretOwner, SecretRecord, SecretRecords,
     Selector, Timestamp,
@@ -24,7 +24,7 @@ use raptor_model::{
 use raptor_planner::machines::Rewrap;
 pub use raptor_store::secrets::SecretReadError;
 use raptor_store::secrets::{
-    AgeRecipient, AppKey, Decryptor, PROOF_SECRET, SealError, seal, seal_key,
+    AgeRecipient, AppKey, BACKUP_MAC_KEY_SECRET, Decryptor, SealError, seal, seal_key,
 };
 use raptor_sys::clock;
 use serde_json::Value;
@@ -77,22 +77,22 @@ impl Vault {
     /// # Errors
     ///
     /// Fails if the secret does not exist, if none of the vault's keys is a recipient, or if the value is damaged.
-    pub fn open(&self, name: &str) -> Result<Zeroizing<String>, SecretReadError> {
-        self.open_in(&self.records(), name)
+    pub fn decrypt(&self, name: &str) -> Result<Zeroizing<String>, SecretReadError> {
+        self.decrypt_from_records(&self.records(), name)
     }
 
-    /// Returns a snapshot of the encrypted secrets, which [`Self::open_in`] can decrypt.
+    /// Returns a snapshot of the encrypted secrets, which [`Self::decrypt_from_records`] can decrypt.
     pub fn records(&self) -> Arc<SecretRecords> {
         Arc::clone(&self.records.borrow())
     }
 
-    /// Decrypts the secret `name` from a snapshot of the records. Use this instead of [`Self::open`] to read a value
+    /// Decrypts the secret `name` from a snapshot of the records. Use this instead of [`Self::decrypt`] to read a value
     /// together with its record, because the event loop may replace the vault's records between two reads.
     ///
     /// # Errors
     ///
     /// Fails if the secret does not exist, or if this member cannot decrypt it.
-    pub fn open_in(
+    pub fn decrypt_from_records(
         &self,
         records: &SecretRecords,
         name: &str,
@@ -115,26 +115,26 @@ impl Vault {
     /// # Errors
     ///
     /// Fails if `app` may not have the secret, or if this member cannot decrypt it.
-    pub(crate) fn open_for(
+    pub(crate) fn decrypt_for_app(
         &self,
         app: &str,
         name: &str,
     ) -> Result<Zeroizing<String>, AppSecretError> {
         let records = self.records();
-        if let Some(reason) = refusal(&records, name, app) {
+        if let Some(reason) = access_denial_reason(&records, name, app) {
             return Err(AppSecretError::Refused(reason));
         }
-        self.open_in(&records, name)
+        self.decrypt_from_records(&records, name)
             .map_err(|error| AppSecretError::Unreadable { name: name.to_owned(), error })
     }
 
     /// Returns `app` with the sealed (encrypted) values of `service` decrypted. If this member cannot decrypt them,
     /// `app` is returned unchanged.
-    pub(crate) fn open_service(&self, app: &Arc<AppSpec>, service: &str) -> Arc<AppSpec> {
+    pub(crate) fn decrypt_service(&self, app: &Arc<AppSpec>, service: &str) -> Arc<AppSpec> {
         let secret = app.services.get(service).and_then(|spec| spec.sealed.as_ref());
         let mut app = Arc::clone(app);
         if let Some(secret) = secret
-            && let Ok(text) = self.open_for(&app.name, secret)
+            && let Ok(text) = self.decrypt_for_app(&app.name, secret)
         {
             Arc::make_mut(&mut app).unseal(service, &text);
         }
@@ -143,8 +143,10 @@ impl Vault {
 
     /// Returns `app` with the sealed values of all services decrypted. This includes the options of volumes, which
     /// are sealed with the services that use them.
-    pub(crate) fn open_all_services(&self, app: &Arc<AppSpec>) -> Arc<AppSpec> {
-        app.services.keys().fold(Arc::clone(app), |app, service| self.open_service(&app, service))
+    pub(crate) fn decrypt_all_services(&self, app: &Arc<AppSpec>) -> Arc<AppSpec> {
+        app.services
+            .keys()
+            .fold(Arc::clone(app), |app, service| self.decrypt_service(&app, service))
     }
 
     /// Returns the key and the decrypted secrets of `app`, with which a deploy finds out which values have changed.
@@ -161,17 +163,17 @@ impl Vault {
 
         let mut changes = self.subscribe();
         let arrival = async {
-            while names().iter().any(|name| self.is_awaited(app, name))
+            while names().iter().any(|name| self.is_key_pending(app, name))
                 && changes.changed().await.is_ok()
             {}
         };
         // Without the old values, the deploy replaces tasks that it could keep.
         let _ = tokio::time::timeout(KEY_ARRIVAL_TIMEOUT, arrival).await;
 
-        let value = |name: String| self.open(&name).ok().map(|text| (name, text.to_string()));
-        let key = match self.open(PROOF_SECRET) {
+        let value = |name: String| self.decrypt(&name).ok().map(|text| (name, text.to_string()));
+        let key = match self.decrypt(BACKUP_MAC_KEY_SECRET) {
             Ok(secret) => AppKey::new(secret.as_bytes(), app),
-            Err(_) => AppKey::new(&clock::random::<32>()?, app),
+            Err(_) => AppKey::new(&clock::random_bytes::<32>()?, app),
         };
         let values = names().into_iter().filter_map(value).collect();
         Ok(StoredSecrets { key: key.to_text().to_string(), values })
@@ -180,12 +182,12 @@ impl Vault {
     /// Returns whether the secret `name` is meant for all members, but its key has not reached this member yet.
     ///
     /// A secret that `app` may not use is not awaited, because a worker never gets its key.
-    pub(crate) fn is_awaited(&self, app: &str, name: &str) -> bool {
+    pub(crate) fn is_key_pending(&self, app: &str, name: &str) -> bool {
         let records = self.records();
         let is_for_all = records.get(name).is_some_and(|record| record.select.is_empty());
         is_for_all
-            && refusal(&records, name, app).is_none()
-            && self.open_in(&records, name) == Err(SecretReadError::NotForUs)
+            && access_denial_reason(&records, name, app).is_none()
+            && self.decrypt_from_records(&records, name) == Err(SecretReadError::NotForUs)
     }
 
     /// Returns the id of a secret's current value, or `None` if the secret does not exist.
@@ -197,7 +199,7 @@ impl Vault {
     /// Returns a function with which compute drivers look up and decrypt secrets in this vault.
     pub fn secret_lookup(self: &Arc<Self>) -> SecretLookup {
         let vault = Arc::clone(self);
-        Arc::new(move |name| Ok(vault.open(name)?))
+        Arc::new(move |name| Ok(vault.decrypt(name)?))
     }
 }
 
@@ -212,7 +214,7 @@ pub(crate) fn store_managed_secret_changes(
     now: Timestamp,
 ) -> Result<Vec<FieldChange>, ClusterKeyError> {
     let recovery = recovery_key::recipients(document).unwrap_or_default();
-    let seed = zeroize::Zeroizing::new(clock::random()?);
+    let seed = zeroize::Zeroizing::new(clock::random_bytes()?);
     let mut value = seal(text, full_members(document), &recovery, now, &seed)?;
     value.public = Some(public);
 
@@ -286,17 +288,19 @@ pub(crate) fn rewrap_changes(
 
 /// Returns the secrets that could not be encrypted for a new recovery key, because neither `decryptors` nor a
 /// `running` member can decrypt them.
-pub fn unreadable<'s>(
+pub fn undecryptable_secrets<'s>(
     secrets: &'s SecretRecords,
     decryptors: &[Decryptor],
     running: &BTreeSet<NodeId>,
 ) -> Vec<&'s Name> {
     let is_lost = |(name, record): &(&Name, &Arc<SecretRecord>)| {
         // The signing key of backups is derived from the recovery key.
-        name.as_str() != PROOF_SECRET
+        name.as_str() != BACKUP_MAC_KEY_SECRET
             && record.current().is_some_and(|(_, value)| {
                 !value.keys.keys().any(|node| running.contains(node))
-                    && !decryptors.iter().any(|decryptor| decryptor.value_key(value).is_ok())
+                    && !decryptors
+                        .iter()
+                        .any(|decryptor| decryptor.decrypt_value_key(value).is_ok())
             })
     };
     secrets.iter().filter(is_lost).map(|(name, _)| name).collect()
@@ -307,17 +311,18 @@ pub fn unreadable<'s>(
 /// # Errors
 ///
 /// Fails if the operating system provides no randomness, or if a key cannot be encrypted for `to`.
-pub fn for_recovery_key(
+pub fn recovery_key_changes(
     secrets: &SecretRecords,
     decryptors: &[Decryptor],
     to: AgeRecipient,
 ) -> Result<Vec<FieldChange>, Box<dyn std::error::Error + Send + Sync>> {
     let mut changes = Vec::new();
-    for (name, record) in secrets.iter().filter(|(name, _)| name.as_str() != PROOF_SECRET) {
+    for (name, record) in secrets.iter().filter(|(name, _)| name.as_str() != BACKUP_MAC_KEY_SECRET)
+    {
         let Some((id, value)) = record.current() else { continue };
-        let key = decryptors.iter().find_map(|decryptor| decryptor.value_key(value).ok());
+        let key = decryptors.iter().find_map(|decryptor| decryptor.decrypt_value_key(value).ok());
         let Some(key) = key else { continue };
-        let seed = Zeroizing::new(clock::random::<32>()?);
+        let seed = Zeroizing::new(clock::random_bytes::<32>()?);
         let recovery = fields::secret(name.as_str()).values().entry(id).recovery();
         changes.push(recovery.entry(&to.to_string()).set(&seal_key(&key, to, &seed)?));
     }
@@ -369,13 +374,14 @@ pub(crate) enum AuthorizeError {
 
 /// Adds `line` to the `authorized_keys` of `user`, and replaces an earlier line that ends with the same word.
 /// The keys in `revoked`, which has one Base64 key per line, are removed.
-pub(crate) async fn keep_authorized(
+pub(crate) async fn update_authorized_keys(
     user: &str,
     line: &str,
     revoked: &str,
 ) -> Result<(), AuthorizeError> {
     let argv = ["sh", "-c", SCRIPT, "sh", user, line, revoked].map(str::to_owned);
-    let output = program::output(&argv, Stdio::null(), SCRIPT_TIMEOUT, OUTPUT_LENGTH_MAX).await;
+    let output =
+        program::run_and_capture(&argv, Stdio::null(), SCRIPT_TIMEOUT, OUTPUT_LENGTH_MAX).await;
     let output = output.map_err(|cause| AuthorizeError::NotRun { cause })?;
     match output.status {
         0 => Ok(()),
@@ -387,7 +393,7 @@ pub(crate) async fn keep_authorized(
 mod tests {
     use raptor_model::identity::testing::key;
     use raptor_model::{SecretRecord, Timestamp};
-    use raptor_planner::machines::EVICTED;
+    use raptor_planner::machines::REASON_EVICTED;
     use raptor_store::document::Document;
     use raptor_store::document::testing::{admission, genesis, set, sync, write};
     use raptor_store::secrets::{AgeIdentity, Decryptor, seal};
@@ -408,16 +414,16 @@ mod tests {
         };
         let name = |text: &str| text.parse().unwrap();
         let vault = Arc::new(Vault::new(vec![Decryptor::member(&key(1))]));
-        assert_eq!(vault.open("mine"), Err(SecretReadError::Unknown));
+        assert_eq!(vault.decrypt("mine"), Err(SecretReadError::Unknown));
         let mut broken = record(1);
         let value = broken.values.get_mut("a").unwrap();
         value.sealed = value.sealed.replacen(|character| character != 'A', "A", 200);
         let records =
             [(name("mine"), record(1)), (name("theirs"), record(2)), (name("broken"), broken)];
         vault.replace(Arc::new(records.map(|(name, record)| (name, Arc::new(record))).into()));
-        assert_eq!(vault.open("mine").unwrap().as_str(), "new");
-        assert_eq!(vault.open("theirs"), Err(SecretReadError::NotForUs));
-        assert!(matches!(vault.open("broken"), Err(SecretReadError::Broken(_))));
+        assert_eq!(vault.decrypt("mine").unwrap().as_str(), "new");
+        assert_eq!(vault.decrypt("theirs"), Err(SecretReadError::NotForUs));
+        assert!(matches!(vault.decrypt("broken"), Err(SecretReadError::Broken(_))));
         assert_eq!(
             (vault.secret_lookup())("theirs").unwrap_err().to_string(),
             "this machine has no key to decrypt it"
@@ -438,7 +444,7 @@ mod tests {
             let values = [("a".to_owned(), value.clone())].into();
             let record = SecretRecord { owner: owner.clone(), values, ..SecretRecord::default() };
             vault.replace(Arc::new([("token".parse().unwrap(), Arc::new(record))].into()));
-            assert_eq!(vault.is_awaited("shop", "token"), is_awaited, "{owner:?}");
+            assert_eq!(vault.is_key_pending("shop", "token"), is_awaited, "{owner:?}");
         }
     }
 
@@ -493,7 +499,7 @@ mod tests {
             value: value.to_owned(),
             add: Vec::new(),
             add_recovery: Vec::new(),
-            remove: [(node, ("m".parse().unwrap(), EVICTED))].into(),
+            remove: [(node, ("m".parse().unwrap(), REASON_EVICTED))].into(),
             remove_recovery: Vec::new(),
             forget: Vec::new(),
         };
@@ -563,7 +569,7 @@ mod tests {
             let record = &secrets["token"];
             let (id, value) = record.current().unwrap();
             assert_eq!((id, value.keys.len()), ("new", 0));
-            let listed = record.to_rotate();
+            let listed = record.current_value_exposures();
             assert_eq!(listed.get(&gone).map(|known| known.value.as_str()), Some("new"), "{noise}");
         }
     }
@@ -584,7 +590,7 @@ mod tests {
         .into();
         let running = [member.node_id()].into();
         let lost = |decryptors: &[Decryptor], running: &BTreeSet<NodeId>| {
-            let lost = unreadable(&secrets, decryptors, running);
+            let lost = undecryptable_secrets(&secrets, decryptors, running);
             lost.into_iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(lost(&[], &running), ["unheld"]);
@@ -592,7 +598,7 @@ mod tests {
         let decryptors = [Decryptor::Recovery(old)];
         assert_eq!(lost(&decryptors, &BTreeSet::new()), [""; 0]);
 
-        let changes = for_recovery_key(&secrets, &decryptors, new.recipient()).unwrap();
+        let changes = recovery_key_changes(&secrets, &decryptors, new.recipient()).unwrap();
         assert_eq!(changes.len(), 2);
         let FieldChange::Set { path, value } = &changes[1] else { panic!("{changes:?}") };
         assert_eq!(

@@ -14,14 +14,14 @@ use std::fs::File;
 use std::io;
 use std::time::Duration;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{AgentError, ApiClient, WriteRequest, fields};
 use raptor_gateway::client::GatewayClient;
 use raptor_machines::config::{ArtefactDirectory, Home, load};
-use raptor_machines::executor::create::sibling_home;
+use raptor_machines::executor::create::home_for_new_machines;
 use raptor_machines::provision::install::release_name;
 use raptor_planner::upgrade::{
-    BinaryFile, REFUSED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress,
+    BinaryFile, REASON_UPGRADES_DISABLED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress,
 };
 use raptor_sys::files::{FileError, OWN_BINARY, sha256};
 use raptor_sys::task::spawn_blocking;
@@ -39,7 +39,7 @@ use crate::ingress::gateway::{is_outdated, start_gateway};
 use crate::process::file_job::{FileJob, FileJobError};
 use crate::process::supervisor;
 use crate::tasks::handle::TasksHandle;
-use crate::upgrade::library::{AddRelease, Library};
+use crate::upgrade::library::{AddRelease, ReleaseLibrary};
 use crate::upgrade::state::{Trial, UpgradeState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,7 +53,7 @@ pub const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
 /// The reason why this member skips an upgrade.
 #[derive(Debug, thiserror::Error)]
 enum SkipReason {
-    #[error("{REFUSED}")]
+    #[error("{REASON_UPGRADES_DISABLED}")]
     Refused,
     #[error("it has raptor {build} already")]
     UpToDate { build: String },
@@ -134,7 +134,7 @@ impl Upgrader {
     async fn finish_trial(&mut self) -> Result<(), AgentError> {
         if let Some(trial) = self.state.trial.clone() {
             self.report(UpgradePhase::Checking, "").await?;
-            if supervisor::is_trial() {
+            if supervisor::is_upgrade_trial() {
                 self.wait_until_healthy(trial).await?;
                 return self.restart().await;
             }
@@ -181,7 +181,9 @@ impl Upgrader {
         if binary.sha256 == self.own_sha256().await {
             let outcome = match self.replace_gateway(upgrade.timeout_ms).await {
                 Ok(()) => UpgradeState::unchanged(&upgrade.id),
-                Err(failure) => UpgradeState::ended(&upgrade.id, Some(chain(&failure))),
+                Err(failure) => {
+                    UpgradeState::finished(&upgrade.id, Some(format_error_chain(&failure)))
+                }
             };
             self.finish_with(outcome).await?;
             return Ok(true);
@@ -195,7 +197,7 @@ impl Upgrader {
         if self.agent.artefacts.find(&binary.sha256).is_none() {
             let error = self.agent.download_errors.borrow().get(&binary.sha256).cloned();
             self.report(UpgradePhase::Downloading, &error.unwrap_or_default()).await?;
-        } else if !observation.is_settled || observation.view.predecessor(me.id).is_some() {
+        } else if !observation.is_settled || observation.view.member_to_wait_for(me.id).is_some() {
             self.report(UpgradePhase::Waiting, "").await?;
         } else if let Err(failure) = self.prepare_trial(upgrade, binary, &observation).await {
             self.finish(Some(failure)).await?;
@@ -212,11 +214,12 @@ impl Upgrader {
         me: &UpgradeMember,
     ) -> Result<&'u BinaryFile, SkipReason> {
         // Read the files again, because the machine's owner may have disallowed upgrades since the agent started.
-        let accept = load::accept(&self.home).and(load::accept(&sibling_home(&self.home)));
-        if !accept.and(self.agent.tasks.accept).takes_upgrades() {
+        let accept = load::read_accept_section(&self.home)
+            .intersection(load::read_accept_section(&home_for_new_machines(&self.home)));
+        if !accept.intersection(self.agent.tasks.accept).takes_upgrades() {
             return Err(SkipReason::Refused);
         }
-        if !upgrade.concerns(me) {
+        if !upgrade.applies_to(me) {
             return Err(SkipReason::UpToDate { build: me.build.clone() });
         }
         let binary = upgrade.binaries.get(&me.architecture);
@@ -235,7 +238,7 @@ impl Upgrader {
         binary: &BinaryFile,
         observation: &UpgradeObservation,
     ) -> Result<(), UpgradeError> {
-        let library = Library::of(&self.home);
+        let library = ReleaseLibrary::of(&self.home);
         let sha256 = binary.sha256.clone();
         let release = release_name(&upgrade.version, &sha256);
         let file = self.agent.artefacts.directory().join(&sha256);
@@ -310,8 +313,11 @@ impl Upgrader {
     }
 
     async fn restart(&mut self) -> Result<(), AgentError> {
-        let phase =
-            if supervisor::is_trial() { UpgradePhase::Checking } else { UpgradePhase::Restarting };
+        let phase = if supervisor::is_upgrade_trial() {
+            UpgradePhase::Checking
+        } else {
+            UpgradePhase::Restarting
+        };
         self.report(phase, "").await?;
         self.agent.cluster.event_loop().ask(Command::Restart).await?;
         std::future::pending().await
@@ -319,14 +325,17 @@ impl Upgrader {
 
     /// Saves and reports the outcome, so that this upgrade never replaces a binary that an operator installs later.
     async fn finish(&mut self, failure: Option<UpgradeError>) -> Result<(), AgentError> {
-        let failure = failure.map(|error| chain(&error));
-        self.finish_with(UpgradeState::ended(&self.state.progress.upgrade, failure)).await
+        let failure = failure.map(|error| format_error_chain(&error));
+        self.finish_with(UpgradeState::finished(&self.state.progress.upgrade, failure)).await
     }
 
     async fn finish_with(&mut self, outcome: UpgradeState) -> Result<(), AgentError> {
         self.state = outcome;
         if let Err(error) = self.state.save(&self.home) {
-            tracing::warn!(error = chain(&error), "the outcome of the upgrade is not on disk");
+            tracing::warn!(
+                error = format_error_chain(&error),
+                "the outcome of the upgrade is not on disk"
+            );
         }
         let UpgradeProgress { phase, reason, .. } = self.state.progress.clone();
         tracing::info!(?phase, reason, "the upgrade has ended here");

@@ -20,7 +20,7 @@ use raptor_runtime::ContainerSummary;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn_blocking;
-use raptor_sys::usage::{KernelFiles, process_groups};
+use raptor_sys::usage::{UsageReader, process_group_counters};
 use tokio::time::sleep;
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
@@ -112,13 +112,13 @@ fn read_kernel(
     processes: BTreeMap<TaskId, i32>,
     totals: &mut ProcessTotals,
 ) -> CounterSample {
-    let files = KernelFiles::open();
-    let machine = files.machine();
+    let files = UsageReader::open();
+    let machine = files.machine_counters();
     let mut tasks = BTreeMap::new();
 
     for container in containers {
         let Some(pid) = container.pid else { continue };
-        let mut counters = files.container(&container.id, pid);
+        let mut counters = files.container_counters(&container.id, pid);
         if !container.has_own_network {
             counters.network = None;
         }
@@ -127,7 +127,7 @@ fn read_kernel(
 
     let groups: Vec<i32> = processes.values().copied().collect();
     totals.retain(&groups);
-    for ((id, group), sums) in processes.into_iter().zip(process_groups(&groups)) {
+    for ((id, group), sums) in processes.into_iter().zip(process_group_counters(&groups)) {
         let counters = totals.update(group, sums);
         tasks.insert(id, TaskCounters { pid: group.unsigned_abs(), counters });
     }

@@ -92,7 +92,7 @@ pub(crate) struct VolumeState {
     /// scheduled snapshot is then cancelled and scheduled again.
     restored: watch::Sender<String>,
     /// The snapshots that have been unpacked for a move to this member, keyed by app name.
-    staged: Mutex<BTreeMap<String, restore::Staged>>,
+    staged: Mutex<BTreeMap<String, restore::StagedSnapshots>>,
     /// Enforces [`SCHEDULED_COPIERS_MAX`].
     copiers: Semaphore,
     /// The earliest time at which `volumes.max_rate` allows the next byte to be sent.
@@ -148,7 +148,7 @@ pub(crate) async fn run(agent: &VolumeContext) {
 }
 
 fn unavailable(error: &dyn std::error::Error) -> AgentError {
-    AgentError::Unavailable(raptor_api::error::chain(error))
+    AgentError::Unavailable(raptor_api::error::format_error_chain(error))
 }
 
 /// Writes `value` to `path` as JSON, and creates the parent directory if needed. The write is atomic, so a crash
@@ -157,7 +157,7 @@ async fn write_json(
     path: PathBuf,
     value: impl Serialize + Send + 'static,
 ) -> Result<(), AgentError> {
-    blocking(move || {
+    run_blocking_io(move || {
         let json = serde_json::to_vec(&value)?;
         if let Some(directory) = path.parent() {
             create_directory(directory).map_err(std::io::Error::other)?;
@@ -169,7 +169,7 @@ async fn write_json(
 
 /// Runs blocking I/O on another thread. A missing file becomes [`AgentError::NotFound`], and any other failure
 /// becomes [`AgentError::Unavailable`].
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, AgentError> {
     match spawn_blocking(work).await.map_err(|error| unavailable(&error))? {

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::exposure::PortConsent;
 use raptor_model::lease::Grantors;
 use raptor_model::{
-    Acceptance, AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure,
-    DataOwnership, Deploy, FieldChange, HostPathRecord, JobTrigger, NodeId, RecordedRun,
-    RecordedRuns, Revision, StoredSpec, Takeover, Timestamp, UnnamedVolume,
+    AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure, DataOwnership,
+    DeployRecord, FieldChange, HostPathRecord, JobTrigger, NodeId, RecordedRun, RecordedRuns,
+    Revision, RevisionAcceptance, StoredSpec, Takeover, Timestamp, UnnamedVolume,
 };
-use raptor_store::document::APPS;
+use raptor_store::document::APPS_SECTION;
 use serde_json::json;
 
 use crate::fields::{Field, section};
@@ -34,8 +34,8 @@ impl Field<HostPathRecord> {
 }
 
 /// Returns the field that contains the whole record of `app`.
-pub(crate) fn record_of(app: &str) -> Field<AppRecord> {
-    section::<AppRecords>(APPS).child(app)
+pub(crate) fn app_record(app: &str) -> Field<AppRecord> {
+    section::<AppRecords>(APPS_SECTION).child(app)
 }
 
 /// Defines a method that returns the [`Field`] for each listed name. The compiler checks each name and type against
@@ -45,7 +45,7 @@ macro_rules! fields {
         #[doc = concat!("Returns the document field that stores [`", stringify!($part), "::", stringify!($name), "`].")]
         pub fn $name(self) -> Field<$type> {
             const _: fn($part) -> Option<$type> = |part| part.$name.into();
-            record_of(self.0).child(stringify!($name))
+            app_record(self.0).child(stringify!($name))
         }
     )*};
 }
@@ -60,7 +60,7 @@ impl IntentFields<'_> {
         node: NodeId,
         created_at: Timestamp,
         revisions: BTreeMap<Revision, StoredSpec>,
-        deploys: BTreeMap<Attempt, Deploy>,
+        deploys: BTreeMap<Attempt, DeployRecord>,
         scale: BTreeMap<String, u32>,
         stopped: BTreeMap<String, bool>,
         restarts: BTreeMap<String, String>,
@@ -79,7 +79,7 @@ pub struct ObservedFields<'a>(pub &'a str);
 impl ObservedFields<'_> {
     fields!(AppObservations {
         accepted: BTreeMap<Timestamp, Revision>,
-        reaccepted: Acceptance,
+        reaccepted: RevisionAcceptance,
         failed: BTreeMap<Attempt, AttemptFailure>,
         nodes: BTreeMap<String, BTreeSet<NodeId>>,
         slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
@@ -123,6 +123,6 @@ mod tests {
             FieldChange::Unset { path: "apps.shop.scale.gone".parse().unwrap() },
             FieldChange::Set { path: "apps.shop.scale.web".parse().unwrap(), value: json!(3) },
         ];
-        assert_eq!(IntentFields("shop").scale().update(&old, &new), expected);
+        assert_eq!(IntentFields("shop").scale().diff_changes(&old, &new), expected);
     }
 }

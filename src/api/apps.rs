@@ -6,16 +6,16 @@ use std::time::Duration;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::gateway::{ListenerError, ListenerReport};
 use raptor_model::service::PortProtocol;
-use raptor_model::snapshot::{CopyReport, CopyStatus};
+use raptor_model::snapshot::{MemberReplicationReport, VolumeProtectionStatus};
 use raptor_model::{
-    Attempt, Failure, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Reason, Revision,
-    ServiceSpec, Severity, Stamp, Subject, TaskId, Timestamp, UnnamedVolume,
+    Attempt, ErrorWithAdvice, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Reason,
+    Revision, SchedulingStamp, ServiceSpec, Severity, Subject, TaskId, Timestamp, UnnamedVolume,
 };
 use raptor_planner::services::evacuation::{FoundVolume, VolumeListing};
 use raptor_planner::services::plan::{FetchState, ProgramState};
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::AppVolume;
-use raptor_planner::services::{TaskState, Traffic};
+use raptor_planner::services::{DrainState, TaskState};
 use serde::{Deserialize, Serialize};
 
 use crate::one_off::CommandOptions;
@@ -53,7 +53,7 @@ pub struct AppStatus {
     pub services: Vec<ServiceReport>,
     /// The replication status of those volumes that are copied to other members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub volumes: Vec<CopyStatus>,
+    pub volumes: Vec<VolumeProtectionStatus>,
     /// The app's problems that cannot be derived from `services`. [`crate::problems`] builds the complete list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
@@ -127,7 +127,7 @@ pub struct AppReport {
     /// The last log lines of the task that caused the last attempt to fail.
     pub log: Vec<String>,
     /// The replication status of those volumes that are copied to other members.
-    pub volumes: Vec<CopyStatus>,
+    pub volumes: Vec<VolumeProtectionStatus>,
     /// The app's problems that cannot be derived from `services`.
     pub problems: Vec<Problem>,
 }
@@ -224,7 +224,7 @@ pub struct ServiceReport {
 
 impl ServiceReport {
     /// Returns the desired number of tasks, or `None` if the coordinator has not responded.
-    pub fn replicas(&self) -> Option<u32> {
+    pub fn desired_replicas(&self) -> Option<u32> {
         self.counts.map(|counts| counts.replicas)
     }
 
@@ -241,7 +241,7 @@ impl ServiceReport {
     /// Counts the ready replicas of all revisions. [`TaskCounts::ready`] leaves out the tasks that are being replaced.
     pub fn serving_count(&self) -> usize {
         let is_serving =
-            |task: &&TaskReport| task.state == ReportedState::Ready && !task.id.is_one_off();
+            |task: &&TaskReport| task.state == TaskStateSummary::Ready && !task.id.is_one_off();
         self.tasks.iter().filter(is_serving).count()
     }
 }
@@ -353,7 +353,7 @@ pub struct TaskReport {
     /// The name of the member that runs the task, if it is known.
     pub node: Option<Name>,
     /// The task's readiness and lifecycle state.
-    pub state: ReportedState,
+    pub state: TaskStateSummary,
     /// True for a container, false for a process.
     pub is_container: bool,
     /// The app's revision for which the task was started.
@@ -401,10 +401,10 @@ pub struct UnpublishedPort {
     pub awaits_old_task: bool,
 }
 
-/// A one-word summary of a task's [`TaskState`] and [`Traffic`], for users.
+/// A one-word summary of a task's [`TaskState`] and [`DrainState`], for users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ReportedState {
+pub enum TaskStateSummary {
     /// The task has not been ready yet.
     Starting,
     /// The task accepts requests.
@@ -421,13 +421,15 @@ pub enum ReportedState {
     Unknown,
 }
 
-impl ReportedState {
+impl TaskStateSummary {
     /// Summarises the lifecycle state of a task and whether it receives requests.
-    pub fn of(state: TaskState, traffic: Traffic) -> Self {
+    pub fn of(state: TaskState, traffic: DrainState) -> Self {
         match (state, traffic) {
             (TaskState::Stopping, _) => Self::Stopping,
             (TaskState::Ended { .. }, _) => Self::Ended,
-            (_, Traffic::DrainPending | Traffic::Draining | Traffic::Drained) => Self::Draining,
+            (_, DrainState::DrainPending | DrainState::Draining | DrainState::Drained) => {
+                Self::Draining
+            }
             (TaskState::Ready { .. }, _) => Self::Ready,
             (TaskState::Unready { was_ready: true, .. }, _) => Self::Unhealthy,
             (TaskState::Starting | TaskState::Held | TaskState::Unready { .. }, _) => {
@@ -511,9 +513,9 @@ pub struct MemberReport {
     /// The member's network addresses, from which it has decided who can reach its published ports.
     pub network: MemberNetwork,
     /// The state of the volume snapshots that this member takes or stores.
-    pub copies: CopyReport,
+    pub copies: MemberReplicationReport,
     /// Identifies the state of the member's document at the time of the report.
-    pub stamp: Stamp,
+    pub stamp: SchedulingStamp,
 }
 
 /// Why a runtime, such as Docker, cannot list its tasks.
@@ -526,15 +528,15 @@ pub enum RuntimeProblem {
     /// The runtime is missing, or has returned this error.
     #[error("{0}")]
     #[serde(untagged)]
-    Failed(Failure),
+    Failed(ErrorWithAdvice),
 }
 
 impl RuntimeProblem {
     /// Returns the cluster problem which says that the Docker engine on `member` fails in this way.
-    pub fn of_engine(&self, member: &Name) -> Problem {
+    pub fn to_engine_problem(&self, member: &Name) -> Problem {
         let (cause, remedy) = match self {
             Self::Hangs => ("it hangs", "restart it there"),
-            Self::Failed(Failure { cause, remedy }) => {
+            Self::Failed(ErrorWithAdvice { cause, remedy }) => {
                 (cause.as_str(), remedy.as_deref().unwrap_or("restart it"))
             }
         };
@@ -564,7 +566,7 @@ pub struct MemberTask {
     #[serde(default)]
     pub age: Duration,
     /// Whether the gateways send requests to the task.
-    pub traffic: Traffic,
+    pub traffic: DrainState,
     /// How many times the task's process has been restarted since the task last stayed ready.
     pub failures: u32,
     /// Whether the task is known to listen on a port.
@@ -727,7 +729,7 @@ pub struct VolumeReport {
 
 impl VolumeReport {
     /// Converts the reports of one member into the input of a removal plan.
-    pub fn listing<'a>(reports: impl IntoIterator<Item = &'a Self>) -> VolumeListing {
+    pub fn to_removal_listing<'a>(reports: impl IntoIterator<Item = &'a Self>) -> VolumeListing {
         let mut listing = VolumeListing { is_complete: true, ..VolumeListing::default() };
         for report in reports {
             if report.name.is_empty() {
@@ -809,7 +811,7 @@ pub struct CertificateStatus {
 
 impl CertificateStatus {
     /// The value of `issuer` for a certificate that the user supplies in the Compose file.
-    pub const OWN: &str = "own";
+    pub const USER_SUPPLIED_ISSUER: &str = "own";
 
     /// Describes the certificate problem that visitors see or will see. Returns `None` if there is no problem.
     pub fn problem(&self) -> Option<String> {

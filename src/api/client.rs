@@ -11,8 +11,8 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper_util::rt::TokioIo;
 use raptor_model::{MachineRecords, Member, NodeId};
-use raptor_store::document::{APPS, MACHINES, VOLUMES};
-use raptor_sys::wait::announced;
+use raptor_store::document::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
+use raptor_sys::wait::announce_if_slow;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -25,10 +25,10 @@ use crate::{
     Request, Transport, WriteRequest,
 };
 
-/// The timeout for a command that [`ApiClient::run`] runs, in milliseconds.
+/// The timeout for a command that [`ApiClient::run_on_member`] runs, in milliseconds.
 const RUN_TIMEOUT_MS: u64 = 10_000;
 
-/// The delay before [`ApiClient::wait_until`] retries a failed request.
+/// The delay before [`ApiClient::watch_apps_until`] retries a failed request.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The two-way byte stream that an HTTP connection becomes after a protocol upgrade.
@@ -93,7 +93,7 @@ impl ApiClient {
     {
         let request = RawRequest::new(request)?;
         let path = request.path.clone();
-        let bytes = self.read(request).await?;
+        let bytes = self.send_and_read_body(request).await?;
         let json: &[u8] = if bytes.is_empty() { b"null" } else { &bytes };
         serde_json::from_slice(json)
             .map_err(|error| ClientError::Malformed { request: path, why: error.to_string() })
@@ -104,7 +104,7 @@ impl ApiClient {
     /// # Errors
     ///
     /// Fails if the agent is unreachable or rejects the request. [`JsonLines::next`] reports later failures.
-    pub async fn lines<R, T>(&self, request: &R) -> Result<JsonLines<T>, ClientError>
+    pub async fn stream_json_lines<R, T>(&self, request: &R) -> Result<JsonLines<T>, ClientError>
     where
         R: Request<Response = JsonLines<T>>,
         T: DeserializeOwned,
@@ -128,7 +128,7 @@ impl ApiClient {
         let path = request.path.clone();
         match hyper::upgrade::on(self.send(request).await?).await {
             Ok(stream) => Ok(Box::new(TokioIo::new(stream))),
-            Err(error) => Err(ClientError::broken_off(&path, &error)),
+            Err(error) => Err(ClientError::disconnected(&path, &error)),
         }
     }
 
@@ -141,7 +141,7 @@ impl ApiClient {
     where
         R: Request<Response = Bytes>,
     {
-        Ok(self.read(RawRequest::new(request)?).await?.into())
+        Ok(self.send_and_read_body(RawRequest::new(request)?).await?.into())
     }
 
     /// Sends a request with `file` as its body. `file` is either bytes or a [`crate::transport::file_body`].
@@ -155,7 +155,7 @@ impl ApiClient {
     {
         let mut request = RawRequest::new(request)?;
         request.body = file.into();
-        self.read(request).await.map(drop)
+        self.send_and_read_body(request).await.map(drop)
     }
 
     /// Sends an encoded request, and returns the response without reading its body.
@@ -198,13 +198,13 @@ impl ApiClient {
     /// # Errors
     ///
     /// Fails like [`Self::send`], or if the connection breaks before the body is complete.
-    pub async fn read(&self, request: RawRequest) -> Result<Bytes, ClientError> {
+    pub async fn send_and_read_body(&self, request: RawRequest) -> Result<Bytes, ClientError> {
         let path = request.path.clone();
         let what =
             format!("the cluster to respond ({})", path.split('/').nth(2).unwrap_or_default());
-        match announced(&what, self.send(request)).await?.into_body().collect().await {
+        match announce_if_slow(&what, self.send(request)).await?.into_body().collect().await {
             Ok(body) => Ok(body.to_bytes()),
-            Err(error) => Err(ClientError::broken_off(&path, &error)),
+            Err(error) => Err(ClientError::disconnected(&path, &error)),
         }
     }
 }
@@ -253,7 +253,7 @@ impl ApiClient {
     ///
     /// Fails if the agent is unreachable or rejects the request.
     pub async fn app_sections(&self) -> Result<Value, ClientError> {
-        self.sections(&[APPS, VOLUMES]).await
+        self.sections(&[APPS_SECTION, VOLUME_HISTORIES_SECTION]).await
     }
 
     /// Returns the value of one field of the document, or `None` if the value is missing or has another type.
@@ -275,7 +275,7 @@ impl ApiClient {
     ///
     /// Fails if the agent is unreachable or rejects the request.
     pub async fn machines(&self) -> Result<MachineRecords, ClientError> {
-        Ok(fields::machines().entries(&self.sections(&[MACHINES]).await?))
+        Ok(fields::machines().entries(&self.sections(&[MACHINES_SECTION]).await?))
     }
 
     /// Returns the status of every app.
@@ -293,7 +293,7 @@ impl ApiClient {
     ///
     /// Fails if the change is too large, or if the agent rejects it or does not respond. If the response is lost,
     /// the change may still have been written.
-    pub async fn write(&self, request: &WriteRequest) -> Result<(), ClientError> {
+    pub async fn write_document(&self, request: &WriteRequest) -> Result<(), ClientError> {
         self.call(request).await
     }
 
@@ -314,11 +314,11 @@ impl ApiClient {
     /// Fails if the agent is unreachable, if the member is unknown, or if the member has data and the request is
     /// not forced.
     pub async fn send_eviction(&self, request: Evict) -> Result<(), ClientError> {
-        match self.read(RawRequest::new(&request)?).await {
+        match self.send_and_read_body(RawRequest::new(&request)?).await {
             // An SSH connection may break under load. Repeating is safe: if the member is gone, the first
             // request evicted it.
             Err(ClientError::Disconnected { .. }) => {
-                match self.read(RawRequest::new(&request)?).await {
+                match self.send_and_read_body(RawRequest::new(&request)?).await {
                     Ok(_) | Err(ClientError::Rejected(AgentError::NotFound(_))) => Ok(()),
                     Err(error) => Err(error),
                 }
@@ -333,11 +333,15 @@ impl ApiClient {
     /// # Errors
     ///
     /// Fails if this client's agent is unreachable or rejects the request, or if the response breaks off.
-    pub async fn run(&self, node: NodeId, argv: Vec<String>) -> Result<Option<i32>, ClientError> {
+    pub async fn run_on_member(
+        &self,
+        node: NodeId,
+        argv: Vec<String>,
+    ) -> Result<Option<i32>, ClientError> {
         // An empty selector would select all members.
         let Ok(on) = node.to_string().parse() else { return Ok(None) };
         let request = ExecRequest { on, argv, timeout_ms: RUN_TIMEOUT_MS, input: String::new() };
-        let mut events = self.lines(&request).await?;
+        let mut events = self.stream_json_lines(&request).await?;
 
         while let Some(event) = events.next().await? {
             if let ExecEvent::Finished { exit_status, .. } = event {
@@ -349,14 +353,14 @@ impl ApiClient {
 
     /// Watches the status of `app`, or of all apps, until `check` returns a value.
     ///
-    /// `check` is called at once, after each change, and every [`crate::request::WATCH_TIME`] without a change. It
+    /// `check` is called at once, after each change, and every [`crate::request::LONG_POLL_DURATION`] without a change. It
     /// may miss states that last only briefly. There is no overall timeout, and the future can be dropped at any
     /// point.
     ///
     /// # Errors
     ///
     /// Fails on a permanent error, or if temporary errors, such as a restart of the agent, last for `outage_max`.
-    pub async fn wait_until<T>(
+    pub async fn watch_apps_until<T>(
         &self,
         app: Option<&str>,
         outage_max: Duration,

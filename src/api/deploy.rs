@@ -7,18 +7,18 @@ use std::time::Duration;
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
 use raptor_model::{
-    Acceptance, AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldChange, MachineRecords, Name,
-    NodeId, Revision, StoredSpec, Timestamp,
+    AppRecord, AppRecords, AppSpec, Attempt, DeployRecord, FieldChange, MachineRecords, Name,
+    NodeId, Revision, RevisionAcceptance, StoredSpec, Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{data_name, outlives_app};
-use raptor_store::document::{APPS, VOLUMES};
+use raptor_store::document::{APPS_SECTION, VOLUME_HISTORIES_SECTION};
 use raptor_store::secrets::AppKey;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields, record_of};
-use crate::volume_history::HistoryWriter;
+use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields, app_record};
+use crate::volume_history::HistoryChangeBuilder;
 use crate::{AppState, AppStatus, UnpublishedPort, VolumeReport, fields};
 
 /// The number of revisions that are kept for a rollback.
@@ -31,21 +31,21 @@ pub const SECRET_ID_SIZE: usize = 8;
 const SECRET_STEM_LENGTH_MAX: usize = 46;
 
 /// Returns the records of the deployed apps in `document`.
-pub fn records(document: &Value) -> AppRecords {
-    let mut apps = records_with_removed(document);
+pub fn deployed_app_records(document: &Value) -> AppRecords {
+    let mut apps = all_app_records(document);
     apps.retain(|_, record| !record.is_removed());
     apps
 }
 
 /// Returns the records of the deployed apps in `document`, and those of [removed](AppRecord::is_removed) apps,
 /// which still have the histories of their volumes.
-pub fn records_with_removed(document: &Value) -> AppRecords {
+pub fn all_app_records(document: &Value) -> AppRecords {
     let objects_in = |section: &str| {
         let entries = document.get(section).and_then(Value::as_object).into_iter().flatten();
         let objects = entries.filter(|(_, value)| value.is_object());
         objects.map(|(name, value)| (name.clone(), value.to_string()))
     };
-    AppRecord::read_all(objects_in(APPS), objects_in(VOLUMES))
+    AppRecord::read_all(objects_in(APPS_SECTION), objects_in(VOLUME_HISTORIES_SECTION))
 }
 
 /// Returns the name for a new attempt to deploy `revision`: the revision itself, or `REVISION.N` if earlier
@@ -58,7 +58,7 @@ pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt 
 }
 
 /// Returns `STEM-ID`, the name of a secret that a deploy stores. A long `stem` is truncated.
-pub fn secret_name(stem: &str, id: &str) -> Name {
+pub fn secret_name_with_id(stem: &str, id: &str) -> Name {
     let stem: String = stem.replace('.', "-").chars().take(SECRET_STEM_LENGTH_MAX).collect();
     Name::from_hostname(&format!("{stem}-{id}"))
 }
@@ -77,7 +77,7 @@ pub fn compose_secret_name(
     // An unchanged value keeps its name even if the key has changed, so that its tasks keep running.
     for (known_name, known_value) in stored {
         let Some((_, id)) = known_name.rsplit_once('-') else { continue };
-        let name = secret_name(stem, id);
+        let name = secret_name_with_id(stem, id);
         if name.as_str() == *known_name && *known_value == value {
             return name;
         }
@@ -86,8 +86,10 @@ pub fn compose_secret_name(
     // `secret rotate` may have put another value under the name, and a rollback needs that value.
     let mut key = key.derive("compose secret");
     loop {
-        let id = key.derive(secret_name(stem, "").as_str()).id::<SECRET_ID_SIZE>(value.as_bytes());
-        let name = secret_name(stem, &id);
+        let id = key
+            .derive(secret_name_with_id(stem, "").as_str())
+            .keyed_hash::<SECRET_ID_SIZE>(value.as_bytes());
+        let name = secret_name_with_id(stem, &id);
         if !stored.contains_key(name.as_str()) {
             return name;
         }
@@ -104,11 +106,11 @@ pub fn desired_attempt_changes(
     record: Option<&AppRecord>,
     attempt: &Attempt,
     json: &str,
-    deploy: &Deploy,
+    deploy: &DeployRecord,
     now: Timestamp,
 ) -> Vec<FieldChange> {
     let replaces = deploy.replaces.clone().filter(|old| old != attempt.revision());
-    let deploy = Deploy { replaces, ..deploy.clone() };
+    let deploy = DeployRecord { replaces, ..deploy.clone() };
     let mut changes = vec![
         IntentFields(app)
             .revisions()
@@ -142,14 +144,14 @@ pub fn deploy_changes(
     record: Option<&AppRecord>,
     spec: &AppSpec,
     node: NodeId,
-    deploy: &Deploy,
+    deploy: &DeployRecord,
 ) -> (Attempt, Vec<FieldChange>) {
     let app = spec.name.as_str();
     let revision = spec.revision();
     let attempt = attempt_name(record, &revision);
     let mut discarded_scale = record.map(AppRecord::scale_of_last_good).unwrap_or_default();
     discarded_scale.retain(|service, _| resets_scale(spec, service));
-    let deploy = Deploy { discarded_scale, ..deploy.clone() };
+    let deploy = DeployRecord { discarded_scale, ..deploy.clone() };
 
     let mut changes = desired_attempt_changes(
         app,
@@ -205,7 +207,7 @@ pub fn repeated_deploy_changes(
 ///
 /// The entry's key is the time of the deploy command. An isolated member that accepts an old deploy late therefore
 /// does not displace newer deploys.
-pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> FieldChange {
+pub fn acceptance_change(app: &str, record: &AppRecord, revision: &Revision) -> FieldChange {
     let asked_at = record
         .intent
         .deploys
@@ -226,7 +228,8 @@ fn reaccept(
     if record.observed.last_good.as_ref() != Some(revision) {
         return None;
     }
-    let acceptance = Acceptance { at: acceptance_time(record, now), revision: revision.clone() };
+    let acceptance =
+        RevisionAcceptance { at: acceptance_time(record, now), revision: revision.clone() };
     Some(ObservedFields(app).reaccepted().set(&acceptance))
 }
 
@@ -260,7 +263,7 @@ fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange>
 /// Write them just before the deploy. The command that wins a merge is then later than every deletion, so its
 /// revision exists. They need a write of their own, because the document keeps a write for as long as one of its
 /// deletions has an effect, which is forever.
-pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<FieldChange> {
+pub fn revision_pruning_changes(app: &str, record: &AppRecord, new: &Revision) -> Vec<FieldChange> {
     let mut kept: BTreeSet<&Revision> = record.current_revisions().collect();
     kept.extend(record.observed.previous_good.iter().chain([new]));
 
@@ -297,15 +300,15 @@ pub fn removal_changes(
     now: Timestamp,
 ) -> Vec<FieldChange> {
     let Some(record) = apps.get(app) else { return Vec::new() };
-    let history = HistoryWriter { app, record };
-    let mut changes = vec![record_of(app).unset(), history.set_removed_at(now)];
-    changes.extend(history.keep_snapshots());
+    let history = HistoryChangeBuilder { app, record };
+    let mut changes = vec![app_record(app).unset(), history.set_removed_at(now)];
+    changes.extend(history.preserve_snapshot_holders());
 
     for key in record.ownership.volumes.keys() {
         let mut reports = volumes.iter().filter(|report| report.name == data_name(app, key));
         let is_empty = reports.all(|report| report.is_missing || report.is_empty);
         if !outlives_app(apps, app, key, is_empty) {
-            changes.extend(history.end(key));
+            changes.extend(history.end_ownership(key));
         }
     }
     changes
@@ -315,7 +318,7 @@ pub fn removal_changes(
 /// destroys the machine.
 ///
 /// Returns `None` if the member has no machine record. Rules never destroy such a member.
-pub fn leave_data(
+pub fn leftover_data_change(
     machines: &MachineRecords,
     node: NodeId,
     name: &str,
@@ -336,7 +339,7 @@ pub fn running_spec(record: &AppRecord) -> Option<&AppSpec> {
 /// # Errors
 ///
 /// Returns the first name in `only` that is not a service of `new`.
-pub fn choose_services<'n>(
+pub fn merge_selected_services<'n>(
     old: Option<&AppSpec>,
     new: &AppSpec,
     only: &'n [String],
@@ -360,8 +363,8 @@ pub fn choose_services<'n>(
 }
 
 /// Returns the changes that record in the app's record where a survey has found its data.
-pub fn data_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<FieldChange> {
-    let history = HistoryWriter { app, record };
+pub fn data_location_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<FieldChange> {
+    let history = HistoryChangeBuilder { app, record };
     let mut changes = Vec::new();
     for (key, node) in &plan.volumes {
         changes.extend(history.set_owner(key, *node));
@@ -378,7 +381,7 @@ pub fn data_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<Field
         for (old_name, old_volume) in &record.ownership.unnamed_volumes {
             if old_name != name && old_volume == volume {
                 changes.push(OwnershipFields(app).unnamed_volumes().entry(old_name).unset());
-                changes.extend(history.end(old_name));
+                changes.extend(history.end_ownership(old_name));
             }
         }
         changes.push(OwnershipFields(app).unnamed_volumes().entry(name).set(volume));
@@ -517,10 +520,10 @@ mod tests {
             let services = ["web", "db"].map(|name| (name.to_owned(), service.clone()));
             AppSpec { services: services.into(), ..AppSpec::default() }
         };
-        let chosen = choose_services(Some(&app(1)), &app(2), &["web".to_owned()]).unwrap();
+        let chosen = merge_selected_services(Some(&app(1)), &app(2), &["web".to_owned()]).unwrap();
         assert_eq!(chosen.services["web"].replicas, Replicas::Count(2));
         assert_eq!(chosen.services["db"].replicas, Replicas::Count(1));
-        assert_eq!(choose_services(None, &app(2), &["wbe".to_owned()]).err(), Some("wbe"));
+        assert_eq!(merge_selected_services(None, &app(2), &["wbe".to_owned()]).err(), Some("wbe"));
     }
 
     #[test]
@@ -534,12 +537,12 @@ mod tests {
             ..AppRecord::default()
         };
         let plan = |is_new| DataPlan { host_paths: path(is_new), ..DataPlan::default() };
-        assert_eq!(data_changes("shop", &record, &plan(true)), []);
+        assert_eq!(data_location_changes("shop", &record, &plan(true)), []);
         let cleared = OwnershipFields("shop")
             .host_paths()
             .entry("/srv/a.b")
             .set_all(&HostPathRecord::default());
-        assert_eq!(data_changes("shop", &record, &plan(false)), [cleared]);
+        assert_eq!(data_location_changes("shop", &record, &plan(false)), [cleared]);
     }
 
     #[test]
@@ -621,7 +624,7 @@ mod tests {
             ..AppRecord::default()
         };
         let unset = |spec: &AppSpec| {
-            let deploy = Deploy::new(String::new(), raptor_model::Timestamp::default(), None);
+            let deploy = DeployRecord::new(String::new(), raptor_model::Timestamp::default(), None);
             let (_, changes) = deploy_changes(Some(&record), spec, node, &deploy);
             changes.contains(&IntentFields("shop").scale().entry("web").unset())
         };

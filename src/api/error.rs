@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use raptor_model::NodeId;
-use raptor_model::root_cause::innermost;
+use raptor_model::root_cause::innermost_message;
 use raptor_store::document::BATCH_SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -170,8 +170,8 @@ pub enum ClientError {
 
 impl ClientError {
     /// Creates a [`Self::Disconnected`] for the URL path `request`, with the innermost cause of `error`.
-    pub fn broken_off(request: &str, error: &dyn std::error::Error) -> Self {
-        Self::Disconnected { request: request.to_owned(), why: innermost(error) }
+    pub fn disconnected(request: &str, error: &dyn std::error::Error) -> Self {
+        Self::Disconnected { request: request.to_owned(), why: innermost_message(error) }
     }
 
     /// Returns whether the agent is unreachable or shutting down.
@@ -253,7 +253,7 @@ impl From<ClientError> for AgentError {
 }
 
 /// Formats an error and all its causes on one line, as `error: cause: cause`.
-pub fn chain(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

@@ -14,12 +14,14 @@ use raptor_model::{
     MachineRecord, MachineRecords, Name, NodeId, RemovalMark, RequestId, Role, SecretExposure,
     SecretOwner, SecretRecord, Selector, Timestamp, Tombstones,
 };
-use raptor_planner::computers::GUESTS;
-use raptor_planner::services::volumes::MODULE_DATA;
+use raptor_planner::computers::GUESTS_KEY;
+use raptor_planner::services::volumes::MODULE_DATA_KEY;
 use raptor_planner::upgrade::Upgrade;
 use raptor_store::document::{
-    BACKUPS, CERTIFICATES, CONFIG, DRAINED, MACHINES, MEMBERS, MemberRecord, RECOVERY, RESTORING,
-    RETIRED, REVOKED_SSH_KEYS, SECRETS, SSH_KEYS, THROWAWAY, TICKETS, TicketRecord, UPGRADES,
+    BACKUPS_SECTION, CERTIFICATES_SECTION, CONFIG_SECTION, DRAINED_MEMBERS_SECTION,
+    MACHINES_SECTION, MEMBERS_SECTION, MemberRecord, RECOVERY_KEYS_SECTION, RESTORING_SECTION,
+    REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION, THROWAWAY_FLAG_SECTION,
+    TICKETS_SECTION, TOMBSTONES_SECTION, TicketRecord, UPGRADES_SECTION,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,12 +30,12 @@ use serde_json::{Value, json};
 use crate::member_overview::REVOKED_AT;
 
 /// The document's top-level key for the cluster's identity.
-pub const CLUSTER: &str = "cluster";
+pub const CLUSTER_SECTION: &str = "cluster";
 
 /// The document's top-level key for the public recovery key of which the operator has confirmed a saved copy.
 ///
 /// The confirmation is not in the key's own record, because a late write there would bring a replaced key back.
-pub const RECOVERY_SAVED: &str = "recovery_saved";
+pub const RECOVERY_SAVED_SECTION: &str = "recovery_saved";
 
 /// A typed path into the cluster's document. The value at the path has the type `T`.
 #[derive(Debug)]
@@ -66,7 +68,7 @@ impl<T> Field<T> {
 
     /// Returns the value in `document` without checking its type.
     pub fn json<'d>(&self, document: &'d Value) -> Option<&'d Value> {
-        self.path.find(document)
+        self.path.value_in(document)
     }
 
     /// Returns whether `document` has a value of any type at this field.
@@ -119,7 +121,7 @@ impl<K, V> Field<BTreeMap<K, V>> {
     }
 
     /// Returns the changes that turn `old` into `new`, without touching the entries that are equal.
-    pub fn update(&self, old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<FieldChange>
+    pub fn diff_changes(&self, old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<FieldChange>
     where
         K: Ord + ToString,
         V: PartialEq + Serialize,
@@ -161,12 +163,12 @@ macro_rules! keys {
 
 /// Returns the field that stores the cluster's id.
 pub fn cluster_id() -> Field<ClusterId> {
-    section::<Value>(CLUSTER).child("id")
+    section::<Value>(CLUSTER_SECTION).child("id")
 }
 
 /// Returns the field with the records of all members, including evicted members.
 pub fn members() -> Field<BTreeMap<NodeId, MemberRecord>> {
-    section(MEMBERS)
+    section(MEMBERS_SECTION)
 }
 
 /// Returns the field with the record of the member `node`.
@@ -188,7 +190,7 @@ impl Field<MemberRecord> {
 
 /// Returns the field that marks `node` as drained. It exists while that member's tasks must move to other members.
 pub fn drain(node: NodeId) -> Field<Drain> {
-    section::<Value>(DRAINED).child(&node.to_string())
+    section::<Value>(DRAINED_MEMBERS_SECTION).child(&node.to_string())
 }
 
 /// The record of who drained a member, and when.
@@ -202,7 +204,7 @@ pub struct Drain {
 
 /// Returns the field with the record of the join ticket `id`.
 pub fn ticket(id: &str) -> Field<TicketRecord> {
-    section::<Value>(TICKETS).child(id)
+    section::<Value>(TICKETS_SECTION).child(id)
 }
 
 impl Field<TicketRecord> {
@@ -218,7 +220,7 @@ impl Field<TicketRecord> {
 
 /// Returns the field with the records of all machines, by the id of their machine request.
 pub fn machines() -> Field<MachineRecords> {
-    section(MACHINES)
+    section(MACHINES_SECTION)
 }
 
 /// Returns the field with the record of the machine that was requested as `request_id`.
@@ -243,12 +245,12 @@ impl Field<MachineRecord> {
 
     /// Returns the field that lists the members which run inside this machine.
     pub fn guests(&self) -> Field<BTreeSet<NodeId>> {
-        self.child(GUESTS)
+        self.child(GUESTS_KEY)
     }
 
     /// Returns the field that names a module, such as `swarm`, which has data on this machine.
-    pub fn module_data(&self) -> Field<String> {
-        self.child(MODULE_DATA)
+    pub fn module_with_data(&self) -> Field<String> {
+        self.child(MODULE_DATA_KEY)
     }
 
     /// Returns the field with the machine's public SSH host keys.
@@ -259,22 +261,22 @@ impl Field<MachineRecord> {
 
 /// Returns the field with the tombstones of destroyed machines.
 pub fn tombstones() -> Field<Tombstones> {
-    section(RETIRED)
+    section(TOMBSTONES_SECTION)
 }
 
 /// Returns the field with the public SSH key that new machines accept from `owner`, as a line of `authorized_keys`.
 pub fn ssh_key(owner: &str) -> Field<String> {
-    section::<Value>(SSH_KEYS).child(owner)
+    section::<Value>(SSH_KEYS_SECTION).child(owner)
 }
 
 /// Returns the field with a revoked public SSH key, which machines must reject.
 pub fn revoked_ssh_key(digest: &str) -> Field<String> {
-    section::<Value>(REVOKED_SSH_KEYS).child(digest)
+    section::<Value>(REVOKED_SSH_KEYS_SECTION).child(digest)
 }
 
 /// Returns the field with the records of all secrets, by name.
 pub fn secrets() -> Field<BTreeMap<Name, SecretRecord>> {
-    section(SECRETS)
+    section(SECRETS_SECTION)
 }
 
 /// Returns the field with the record of the secret `name`.
@@ -304,7 +306,7 @@ impl Field<EncryptedValue> {
 
 /// Returns the field with the cluster's recovery keys, by public key.
 pub fn recovery_keys() -> Field<BTreeMap<String, RecoveryKeyRecord>> {
-    section(RECOVERY)
+    section(RECOVERY_KEYS_SECTION)
 }
 
 /// The document's record of one recovery key.
@@ -315,28 +317,28 @@ pub struct RecoveryKeyRecord {
 }
 
 /// Returns the field with the public recovery key of which the operator has confirmed a saved copy.
-pub fn recovery_saved() -> Field<String> {
-    section(RECOVERY_SAVED)
+pub fn saved_recovery_key() -> Field<String> {
+    section(RECOVERY_SAVED_SECTION)
 }
 
 /// Returns the flag that allows the recovery key to be deleted when the cluster is destroyed.
-pub fn throwaway() -> Field<bool> {
-    section(THROWAWAY)
+pub fn throwaway_cluster_flag() -> Field<bool> {
+    section(THROWAWAY_FLAG_SECTION)
 }
 
 /// Returns the field with the result of the last backup to `target`. The agent's crate defines the value's type.
-pub fn backup(target: &str) -> Field<Value> {
-    section::<Value>(BACKUPS).child(target)
+pub fn last_backup(target: &str) -> Field<Value> {
+    section::<Value>(BACKUPS_SECTION).child(target)
 }
 
 /// Returns the field that exists until `raptor restore` has finished. The agent's crate defines the value's type.
-pub fn restoring() -> Field<Value> {
-    section(RESTORING)
+pub fn restore_in_progress() -> Field<Value> {
+    section(RESTORING_SECTION)
 }
 
 /// Returns the field with the record of the TLS certificate for the host name `host`.
 pub fn certificate(host: &str) -> Field<CertificateRecord> {
-    section::<Value>(CERTIFICATES).child(host)
+    section::<Value>(CERTIFICATES_SECTION).child(host)
 }
 
 impl Field<CertificateRecord> {
@@ -348,7 +350,7 @@ impl Field<CertificateRecord> {
 
 /// Returns the field with the records of the upgrades of raptor's own binary.
 pub fn upgrades() -> Field<BTreeMap<String, Upgrade>> {
-    section(UPGRADES)
+    section(UPGRADES_SECTION)
 }
 
 impl Field<Upgrade> {
@@ -362,7 +364,10 @@ impl Field<Upgrade> {
 /// Settings are not typed here, because a layer contains only some keys of each setting. [`settings`] has the paths
 /// that raptor itself writes.
 pub fn setting(path: &FieldPath) -> Field<Value> {
-    Field { path: path.under(&FieldPath::root().join(CONFIG)), value_type: PhantomData }
+    Field {
+        path: path.prefixed_with(&FieldPath::root().join(CONFIG_SECTION)),
+        value_type: PhantomData,
+    }
 }
 
 /// Converts a change of a setting into the change of the document's configuration layer.
@@ -373,7 +378,7 @@ pub fn config_change(change: &FieldChange) -> FieldChange {
 /// The paths of the settings that raptor itself writes, relative to a configuration layer.
 pub mod settings {
     use raptor_model::FieldPath;
-    use raptor_model::pool::POOL;
+    use raptor_model::pool::POOL_COMPUTE_TYPE;
 
     /// Returns the path of all fleet rules.
     pub fn rules() -> FieldPath {
@@ -422,7 +427,7 @@ pub mod settings {
 
     /// Returns the path of the pool's list of spare hosts.
     pub fn spare_hosts() -> FieldPath {
-        compute_type(POOL).join("hosts")
+        compute_type(POOL_COMPUTE_TYPE).join("hosts")
     }
 }
 

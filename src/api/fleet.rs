@@ -18,7 +18,7 @@ pub struct PlanWithout {
 
 /// The response to [`PlanWithout`]: how the cluster would react to the loss of some members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Forecast {
+pub struct FailureForecast {
     /// The members assumed to be down: the requested members, those that run inside them, and those that are
     /// already down.
     pub without: BTreeSet<Name>,

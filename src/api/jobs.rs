@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use raptor_model::{AppRecord, AppSpec, Attempt, FieldChange, JobTrigger, Revision, Timestamp};
-use raptor_planner::services::desired::{is_pre_start, job_kind, with_jobs};
+use raptor_planner::services::desired::{is_pre_start, job_kind, with_pre_start_jobs};
 use raptor_planner::services::plan::JobKind;
 
 use crate::app_fields::IntentFields;
 
 /// The services that a user has selected for a deploy.
 #[derive(Debug, Clone, Copy)]
-pub struct Selection<'a> {
+pub struct ServiceSelection<'a> {
     /// The services that the user has named. An empty list selects all services.
     pub only: &'a [String],
     /// The services that have a profile in the Compose file.
@@ -25,7 +25,7 @@ pub fn due_jobs(
     record: Option<&AppRecord>,
     spec: &AppSpec,
     attempt: &Attempt,
-    Selection { only, behind_profile }: Selection<'_>,
+    ServiceSelection { only, behind_profile }: ServiceSelection<'_>,
 ) -> BTreeSet<String> {
     let empty = AppRecord::default();
     let record = record.unwrap_or(&empty);
@@ -36,8 +36,8 @@ pub fn due_jobs(
         .last_good
         .as_ref()
         .and_then(|revision| record.spec(revision))
-        .map(with_jobs);
-    let spec = with_jobs(spec);
+        .map(with_pre_start_jobs);
+    let spec = with_pre_start_jobs(spec);
     let is_awaited_by_selection = |name: &String| {
         let mut services = spec.services.iter();
         services.any(|(other, service)| {
@@ -68,7 +68,12 @@ pub fn due_jobs(
 }
 
 /// Returns the changes that request one run of `job`. The job runs even if a user has stopped its previous run.
-pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [FieldChange; 2] {
+pub fn trigger_changes(
+    app: &str,
+    job: &str,
+    revision: &Revision,
+    at: Timestamp,
+) -> [FieldChange; 2] {
     let trigger =
         JobTrigger { at, revision: revision.clone(), is_scheduled: false, follows_miss: false };
     [
@@ -80,7 +85,7 @@ pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [Fie
 /// Returns the changes that keep a rollback from starting any job.
 ///
 /// A scheduled trigger is kept, because it expires by itself and is the only record of a missed run.
-pub fn cancel_triggers(app: &str, record: &AppRecord) -> Vec<FieldChange> {
+pub fn trigger_cancellation_changes(app: &str, record: &AppRecord) -> Vec<FieldChange> {
     let requested = record.intent.job_triggers.iter().filter(|(_, trigger)| !trigger.is_scheduled);
     requested.map(|(job, _)| IntentFields(app).job_triggers().entry(job).unset()).collect()
 }
@@ -139,7 +144,8 @@ mod tests {
         let behind_profile = &["reset".to_owned()].into();
         let only: Vec<String> = only.iter().map(|name| (*name).to_owned()).collect();
         let attempt = Attempt::new(&spec.revision(), 1);
-        let jobs = due_jobs(record, &spec, &attempt, Selection { only: &only, behind_profile });
+        let jobs =
+            due_jobs(record, &spec, &attempt, ServiceSelection { only: &only, behind_profile });
         jobs.into_iter().collect::<Vec<_>>().join(" ")
     }
 
@@ -173,6 +179,6 @@ mod tests {
         }
 
         let cancelled = IntentFields("shop").job_triggers().entry("migrate").unset();
-        assert_eq!(cancel_triggers("shop", &record), [cancelled]);
+        assert_eq!(trigger_cancellation_changes("shop", &record), [cancelled]);
     }
 }

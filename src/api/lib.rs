@@ -47,8 +47,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub use apps::{
     ANY_ADDRESS, AppReport, AppReports, AppState, AppStatus, BlockedPort, CertificateStatus,
     CommandRequest, FetchOrder, FetchReport, JobReport, LogRecord, LogsRequest, MemberReport,
-    MemberTask, PlanRequest, ReportedState, RuntimeProblem, ServiceKind, ServiceReport, TaskAction,
-    TaskCommand, TaskCounts, TaskReport, UnpublishedPort, VolumeDriver, VolumeReport,
+    MemberTask, PlanRequest, RuntimeProblem, ServiceKind, ServiceReport, TaskAction, TaskCommand,
+    TaskCounts, TaskReport, TaskStateSummary, UnpublishedPort, VolumeDriver, VolumeReport,
     VolumeRequest,
 };
 pub use client::{ApiClient, UpgradedStream};
@@ -58,7 +58,7 @@ pub use images::{
     AppImage, CopyImage, ExportImage, FindImages, FindLayers, ImageContent, ImageLayer,
     ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, PrefetchImage,
 };
-pub use mesh_view::{LinkView, MemberDetails, MeshView, MeshViewInput, RouteView, ViewTime};
+pub use mesh_view::{ClockReadings, LinkView, MemberDetails, MeshView, MeshViewInput, RouteView};
 pub use metrics::{MetricFamily, MetricKind};
 pub use request::Request;
 pub use ring::{Hop, Lap, WatchRing};
@@ -70,7 +70,7 @@ pub use types::{
     IssuedTicket, LinkStatus, MemberCount, ModuleHealth, SshInfo, TICKET_USES_MAX, TerminalRequest,
     TicketRequest, TicketRow, WriteRequest,
 };
-pub use watch::{GraphLink, MeshGraph, Presence, Update, WatchRequest};
+pub use watch::{GraphLink, MeshGraph, Presence, WatchRequest, WatchUpdate};
 
 /// A two-way byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}

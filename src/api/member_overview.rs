@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raptor_model::display::{printable_prefix, spoken_list};
+use raptor_model::display::{join_with_and, printable_prefix};
 use raptor_model::{
     Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Problem, Reason,
     Role, Selectable, Status, Subject, Timestamp,
@@ -46,7 +46,7 @@ pub struct ObservedMember<'a> {
 
 /// Combines what is recorded and what is observed about the member `id` into one row of the member list. `dc` is
 /// the name of the data centre.
-pub fn member(
+pub fn build_member_row(
     id: NodeId,
     dc: &Name,
     admitted: &AdmittedMember,
@@ -98,7 +98,7 @@ pub fn member(
 ///
 /// Fails with [`AgentError::Conflict`] if several members match. Fails with [`AgentError::NotFound`] if none
 /// matches; the message then suggests a similar name.
-pub fn find<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentError> {
+pub fn find_member<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentError> {
     if let Some(member) = members.iter().find(|member| member.name.as_str() == word) {
         return Ok(member);
     }
@@ -130,7 +130,7 @@ pub fn find<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentEr
 pub(crate) const REVOKED_AT: &str = "revoked_at";
 
 /// Returns why a join ticket cannot be used at `now`, or `None` if the ticket is valid.
-pub fn ticket_fault(ticket: &TicketRecord, now: Timestamp) -> Option<String> {
+pub fn ticket_rejection_reason(ticket: &TicketRecord, now: Timestamp) -> Option<String> {
     if ticket.rest.contains_key(REVOKED_AT) {
         return Some("the ticket was revoked".to_owned());
     }
@@ -186,7 +186,7 @@ pub fn member_problems(missing: &[MissingMember], now: Timestamp) -> Vec<Problem
                 let message = format!("{name} failed, and has been replaced");
                 let remedy = removal_advice(&[entry]);
                 problems.push(
-                    Problem::new(Reason::MemberReplaced, subjects, message, remedy).warning(),
+                    Problem::new(Reason::MemberReplaced, subjects, message, remedy).into_warning(),
                 );
             }
             Reason::MemberNotSeen => problems.push(Problem::with_command(
@@ -229,8 +229,8 @@ fn outage_problem(mut unreachable: Vec<&MissingMember>, now: Timestamp) -> Optio
 /// Describes members that were lost in the same way and at about the same time.
 fn outage_clause(group: &[&MissingMember], now: Timestamp) -> Option<String> {
     let last = group.last()?;
-    let names = spoken_list(&sorted_names(group), NAMES_MAX);
-    let time = last.member.last_seen_at.map(|time| time.minute_of_day(now));
+    let names = join_with_and(&sorted_names(group), NAMES_MAX);
+    let time = last.member.last_seen_at.map(|time| time.format_hour_and_minute(now));
     let verb = |singular, plural| if group.len() == 1 { singular } else { plural };
 
     Some(match (last.reason(), time) {
@@ -260,7 +260,7 @@ pub(crate) fn restart_advice(names: &[&str]) -> String {
     format!(
         "bring {} back: start the machine, or run `raptor agent start` on it (`raptor doctor` finds the \
          cause, such as a hung agent or blocked UDP)",
-        spoken_list(names, NAMES_MAX)
+        join_with_and(names, NAMES_MAX)
     )
 }
 
@@ -283,7 +283,7 @@ fn removal_advice(members: &[&MissingMember]) -> String {
 
 /// Returns a warning for each machine that still exists although its member was evicted. Such a machine may cost
 /// money.
-pub fn evicted_machines<'a>(
+pub fn evicted_machine_warnings<'a>(
     machines: &'a MachineRecords,
     evicted: &'a BTreeMap<NodeId, MemberRecord>,
 ) -> impl Iterator<Item = Problem> + 'a {
@@ -298,7 +298,8 @@ pub fn evicted_machines<'a>(
         let remedy = format!(
             "run `raptor destroy {name}` to remove it, with `--force` if data is left there"
         );
-        Problem::new(Reason::MachineEvicted, [Subject::member(name)], message, remedy).warning()
+        Problem::new(Reason::MachineEvicted, [Subject::member(name)], message, remedy)
+            .into_warning()
     })
 }
 
@@ -365,14 +366,14 @@ pub fn free_name(wanted: &Name, taken: &dyn Fn(&Name) -> bool) -> Name {
 /// Returns a message which explains that a member is called `name` because `wanted` was taken. Returns `None` if
 /// the member was not renamed for that reason.
 pub fn rename_notice(wanted: &Name, name: &Name) -> Option<String> {
-    if wanted == name || !is_name_of(name, wanted) {
+    if wanted == name || !is_same_or_numbered_name(name, wanted) {
         return None;
     }
     Some(format!("its name is {name}, because {wanted} is another member"))
 }
 
 /// Returns whether `name` is `wanted`, or a numbered variant of `wanted` that [`free_name`] could return.
-pub fn is_name_of(name: &Name, wanted: &Name) -> bool {
+pub fn is_same_or_numbered_name(name: &Name, wanted: &Name) -> bool {
     let numbered = name.as_str().rsplit_once('-').and_then(|(_, number)| number.parse().ok());
     name == wanted
         || numbered.is_some_and(|number| numbered_name(wanted, number) == Some(name.clone()))
@@ -402,7 +403,7 @@ mod tests {
                     endpoints: Vec::new(),
                     added_at: Timestamp::default(),
                 };
-                member(
+                build_member_row(
                     key(number).node_id(),
                     &dc,
                     &admitted,
@@ -422,12 +423,12 @@ mod tests {
             members[0].id.to_string()[..20].to_owned(),
             members[0].address.to_string(),
         ] {
-            assert_eq!(find(&members, &word).unwrap().name.as_str(), "web-1", "{word}");
+            assert_eq!(find_member(&members, &word).unwrap().name.as_str(), "web-1", "{word}");
         }
-        let error = find(&members, "wbe-1").unwrap_err();
+        let error = find_member(&members, "wbe-1").unwrap_err();
         assert!(error.to_string().contains("did you mean"), "{error}");
-        assert_eq!(find(&members, "xyz").unwrap_err().to_string(), "no member \"xyz\"");
-        assert!(find(&members, "").is_err());
+        assert_eq!(find_member(&members, "xyz").unwrap_err().to_string(), "no member \"xyz\"");
+        assert!(find_member(&members, "").is_err());
     }
 
     #[test]
@@ -532,7 +533,7 @@ mod tests {
                 restarting_for,
                 ..ObservedMember::default()
             };
-            let member = member(node, &dc, &admitted, &observed, &BTreeMap::new());
+            let member = build_member_row(node, &dc, &admitted, &observed, &BTreeMap::new());
             (member.status, member.restarting_for_ms)
         };
         let since = Some(Duration::from_secs(5));

@@ -116,7 +116,7 @@ pub struct MemberDetails {
 
 /// The current time on both the monotonic clock and the wall clock, for converting between them.
 #[derive(Debug, Clone, Copy)]
-pub struct ViewTime {
+pub struct ClockReadings {
     /// The current time on the monotonic clock.
     pub now: Moment,
     /// The current time on the wall clock.
@@ -136,7 +136,7 @@ pub struct MeshViewInput<'a> {
     /// The only neighbour of this member, if its link mode is `leaf`.
     pub parent: Option<NodeId>,
     /// The time at which the view is built.
-    pub clocks: ViewTime,
+    pub clocks: ClockReadings,
 }
 
 impl MeshView {
@@ -177,7 +177,7 @@ fn name(id: NodeId, members: &BTreeMap<NodeId, MemberDetails>) -> Name {
 fn link_view(
     link: &LinkReport,
     members: &BTreeMap<NodeId, MemberDetails>,
-    clocks: ViewTime,
+    clocks: ClockReadings,
 ) -> LinkView {
     let age = clocks.now.since(link.since);
     let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
@@ -334,7 +334,7 @@ mod tests {
             });
         let now = Moment::at(Duration::from_secs(10));
         let wall = Timestamp::from_millis(1_000_000);
-        let clocks = ViewTime { now, wall };
+        let clocks = ClockReadings { now, wall };
         let view = MeshView::new(&MeshViewInput {
             report: &report,
             members: &members.collect(),

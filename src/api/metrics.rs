@@ -50,7 +50,7 @@ impl MetricFamily {
     }
 
     /// Adds a sample. `labels` are pairs of name and value.
-    pub fn with(mut self, labels: &[(&str, &str)], value: f64) -> Self {
+    pub fn with_sample(mut self, labels: &[(&str, &str)], value: f64) -> Self {
         let labels =
             labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         self.samples.push(MetricSample { labels, value });
@@ -60,7 +60,7 @@ impl MetricFamily {
 
 /// Converts a count to a sample's value. The conversion is exact up to 2^53.
 #[allow(clippy::cast_precision_loss)] // The format's numbers are floating-point.
-pub fn count(value: u64) -> f64 {
+pub fn count_to_sample_value(value: u64) -> f64 {
     value as f64
 }
 
@@ -100,15 +100,16 @@ mod tests {
     #[test]
     fn metrics_are_rendered_in_the_prometheus_format() {
         let families = [
-            MetricFamily::new("raptor_links", MetricKind::Gauge, "Working links.").with(&[], 2.0),
+            MetricFamily::new("raptor_links", MetricKind::Gauge, "Working links.")
+                .with_sample(&[], 2.0),
             MetricFamily::new("raptor_empty", MetricKind::Gauge, "Nothing."),
             MetricFamily::new(
                 "raptor_sent_bytes_total",
                 MetricKind::Counter,
                 "Bytes\nsent \\ all.",
             )
-            .with(&[("peer", "a"), ("way", "x\"y\\z\n")], count(1 << 40))
-            .with(&[("peer", "b")], 0.25),
+            .with_sample(&[("peer", "a"), ("way", "x\"y\\z\n")], count_to_sample_value(1 << 40))
+            .with_sample(&[("peer", "b")], 0.25),
         ];
         assert_eq!(
             render(&families),

@@ -13,7 +13,7 @@ use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
 use crate::problems::causes::{Dependencies, group_by_cause};
 use crate::problems::jobs::{has_failed_the_deploy, job_problem};
 use crate::{
-    AgentStatus, AppState, AppStatus, ReportedState, ServiceReport, TaskCounts, TaskReport,
+    AgentStatus, AppState, AppStatus, ServiceReport, TaskCounts, TaskReport, TaskStateSummary,
     UnpublishedPort,
 };
 
@@ -64,12 +64,12 @@ fn dependencies(apps: &[AppStatus]) -> Dependencies {
 }
 
 /// Returns the problem that a client reports when its agent is unreachable. `why` is the connection's error.
-pub fn lost_agent(why: &str) -> Problem {
+pub fn unreachable_agent_problem(why: &str) -> Problem {
     unknown(Reason::AgentUnreachable, None, "the cluster", why)
 }
 
 /// Returns the problem of a reachable member that does not report its tasks.
-pub fn unreported_tasks(member: &Name) -> Problem {
+pub fn unreported_tasks_problem(member: &Name) -> Problem {
     let what = format!("the tasks on {member}");
     unknown(Reason::TasksUnknown, Some(Subject::member(member)), &what, "it does not report them")
 }
@@ -98,7 +98,7 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
         let mut not_met =
             problem(Reason::RuleNotMet, Some(rule_subject(&rule.rule)), rule.to_string(), remedy);
         not_met.subjects.extend(rule.unreachable.iter().map(Subject::member));
-        problems.push(not_met.warning_if(rule.alive >= rule.min));
+        problems.push(not_met.into_warning_if(rule.alive >= rule.min));
     }
 
     // The problem of an unmet rule already covers what that rule waits for. Without rules, no user expects the
@@ -110,7 +110,7 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
             let subjects = [rule_subject(&rule.rule)];
             problems.push(
                 Problem::new(Reason::RuleCannotReplace, subjects, message, REPLACEMENT_REMEDY)
-                    .warning(),
+                    .into_warning(),
             );
         }
     }
@@ -132,7 +132,7 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
         if wait.why == BlockReason::HasData || (should_report_waits && !is_planned) {
             let rule = wait.rule.as_ref().map(rule_subject);
             let waits = problem(Reason::FleetWaits, rule, wait.message.clone(), fleet_remedy(wait));
-            problems.push(waits.warning());
+            problems.push(waits.into_warning());
         }
     }
     problems
@@ -191,7 +191,7 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
         }
         AppState::RollingBack | AppState::RolledBack => {
             let message = format!("the last deploy of {name} failed: {why}");
-            let mut warning = deploy(Reason::RolledBack, message).warning();
+            let mut warning = deploy(Reason::RolledBack, message).into_warning();
 
             // This warning replaces the problem of the failed job. Naming the job as a subject keeps an earlier
             // failure of that job from being reported as resolved.
@@ -222,12 +222,13 @@ fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
     problems.extend(service.unpublished.iter().map(|port| port_problem(&subject, port)));
 
     for closed in service.open.iter().filter(|ports| ports.awaits_consent) {
-        let message = format!("{name}: {} is closed to the internet", closed.place());
+        let message = format!("{name}: {} is closed to the internet", closed.describe_exposure());
         let ports = closed.ports.iter().map(|port| Subject::new(SubjectKind::Port, port));
         let members = closed.members.iter().map(Subject::member);
         let subjects = ports.chain(members).chain([subject.clone()]);
         problems.push(
-            Problem::new(Reason::PortAwaitsConsent, subjects, message, CONSENT_REMEDY).warning(),
+            Problem::new(Reason::PortAwaitsConsent, subjects, message, CONSENT_REMEDY)
+                .into_warning(),
         );
     }
     if service.is_uneven {
@@ -235,7 +236,8 @@ fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
             "{name}: several replicas run on the same member or host, although another is available"
         );
         let remedy = "raptor rebalances them when the cluster is stable";
-        problems.push(Problem::new(Reason::ReplicasUneven, [subject], message, remedy).warning());
+        problems
+            .push(Problem::new(Reason::ReplicasUneven, [subject], message, remedy).into_warning());
     }
     problems
 }
@@ -282,8 +284,8 @@ fn task_problem(subject: &Subject, service: &ServiceReport) -> Option<Problem> {
     let subjects = task.node.iter().map(Subject::member).chain([subject.clone()]);
     let reason = if task.is_unstoppable { Reason::TaskNotStopped } else { Reason::TaskRestarts };
     let Remedy { text, command } = task_remedy(name, task);
-    let problem = Problem::new(reason, subjects, message, text).offering(&command);
-    Some(problem.warning_if(severity == Severity::Warning))
+    let problem = Problem::new(reason, subjects, message, text).with_suggested_command(&command);
+    Some(problem.into_warning_if(severity == Severity::Warning))
 }
 
 /// What the user should do about a problem.
@@ -315,7 +317,7 @@ fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
         return Remedy { text, command };
     }
 
-    if task.state == ReportedState::Ended {
+    if task.state == TaskStateSummary::Ended {
         let command = format!("service restart {service}");
         let text = format!(
             "run `raptor {command}` to start it again (`raptor logs {service}` shows why it exited)"
@@ -324,7 +326,7 @@ fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
     }
 
     let command = format!("logs {service}");
-    if task.state == ReportedState::Starting && task.restarts == 0 {
+    if task.state == TaskStateSummary::Starting && task.restarts == 0 {
         let text = format!(
             "wait if it starts slowly; otherwise correct the cause that `raptor {command}` shows"
         );
@@ -364,7 +366,7 @@ fn readiness_problem(
         (Reason::TooFewReady, format!("{name} has {ready} of {replicas} tasks ready: {why}"))
     };
 
-    let unready = tasks.iter().filter(|task| task.state != ReportedState::Ready);
+    let unready = tasks.iter().filter(|task| task.state != TaskStateSummary::Ready);
     let Remedy { text, command } = match unready.clone().find(|task| !task.id.is_one_off()) {
         Some(task) if service.engine_problems.is_empty() => task_remedy(name, task),
         _ => {
@@ -385,8 +387,8 @@ fn readiness_problem(
             .extend(service.engine_problems.iter().flat_map(|problem| problem.subjects.clone()));
     }
 
-    let problem = Problem::new(reason, subjects, message, text).offering(&command);
-    Some(problem.warning_if(is_harmless))
+    let problem = Problem::new(reason, subjects, message, text).with_suggested_command(&command);
+    Some(problem.into_warning_if(is_harmless))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use hyper::Method;
 use raptor_model::lease::LeaseState;
 use raptor_model::snapshot::RepositoryReport;
-use raptor_model::{Event, EventKind, Member, Name, NewEvent, NodeId, Stamp, Timestamp};
+use raptor_model::{Event, EventKind, Member, Name, NewEvent, NodeId, SchedulingStamp, Timestamp};
 use raptor_planner::computers::Computers;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
@@ -31,7 +31,7 @@ use crate::bans::{
 use crate::blobs::{GetBlob, PutBlob};
 use crate::controllers::ControllerStatus;
 use crate::fleet::{
-    ChangePoolKey, DestroyMachine, Forecast, PlanWithout, SpareReports, VisitSpareHosts,
+    ChangePoolKey, DestroyMachine, FailureForecast, PlanWithout, SpareReports, VisitSpareHosts,
 };
 use crate::notify::{CallTarget, DeliveryResult, TestTarget};
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
@@ -41,10 +41,11 @@ use crate::ring::{
 use crate::snapshots::{
     BackUpVolumes, CheckRepository, CloseRepository, DrainMember, FetchAppFiles, ForgetSnapshot,
     GetDataRefusal, GetEngineId, GetHosts, GetRepositoryFile, ListBackedUpSnapshots,
-    ListOwnSnapshots, ListRepositoryFiles, ListSnapshots, MoveData, Moved, OpenRepository,
-    PlanEvacuation, PlanMoves, PutRepositoryFile, RecoverVolume, Recovery, RefuseData,
-    RepositoryCheck, RepositorySession, RequestLease, RestoreSnapshots, RestoreVolumes, Restored,
-    RevokeLease, SnapshotList, SnapshotReceipt, SuspendFailover, TakeSnapshot, VolumesBackedUp,
+    ListOwnSnapshots, ListRepositoryFiles, ListSnapshots, MoveData, OpenRepository, PlanEvacuation,
+    PlanMoves, PutRepositoryFile, RecoverVolume, RefuseData, RepositoryCheck, RepositorySession,
+    RequestLease, RestoreSnapshots, RestoreVolumes, RevokeLease, SnapshotList, SnapshotReceipt,
+    SuspendFailover, TakeSnapshot, VolumeBackupResult, VolumeMoveResult, VolumeRecoveryResult,
+    VolumeRestoreResult,
 };
 use crate::usage::{
     ClusterUsage, GetOwnUsage, GetOwnUsageHistory, GetUsage, GetUsageHistory, OwnUsage,
@@ -57,7 +58,8 @@ use crate::{
     ImageReport, IssuedTicket, JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest,
     MemberReport, MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage,
     Presence, SshInfo, TaskAction, TaskCommand, TaskReport, TerminalRequest, TicketRequest,
-    TicketRow, Update, UpgradedStream, VolumeReport, VolumeRequest, WatchRequest, WriteRequest,
+    TicketRow, UpgradedStream, VolumeReport, VolumeRequest, WatchRequest, WatchUpdate,
+    WriteRequest,
 };
 
 /// A request to an agent's API. The implementing type determines the route and the type of the response.
@@ -86,9 +88,9 @@ const SLOW: Option<Duration> = Some(Duration::from_secs(60));
 const UNLIMITED: Option<Duration> = None;
 
 /// How long an agent delays its response to the long poll [`WatchApps`] while nothing changes.
-pub const WATCH_TIME: Duration = Duration::from_secs(10);
+pub const LONG_POLL_DURATION: Duration = Duration::from_secs(10);
 
-/// The timeout for [`WatchApps`]: [`WATCH_TIME`] plus the time that the agent may wait for a new coordinator.
+/// The timeout for [`WatchApps`]: [`LONG_POLL_DURATION`] plus the time that the agent may wait for a new coordinator.
 const WATCH: Option<Duration> = Some(Duration::from_secs(30));
 
 /// The method and the path template of a [`Request`].
@@ -138,13 +140,13 @@ routes! {
     POST   "/v1/tickets"                      TicketRequest => IssuedTicket, SLOW;
     DELETE "/v1/tickets/{id}"                 RevokeTicket => (), SLOW;
     GET    "/v1/plan"                         GetFleetPlan => FleetPlan, QUICK;
-    POST   "/v1/plan/without"                 PlanWithout => Forecast, SLOW;
+    POST   "/v1/plan/without"                 PlanWithout => FailureForecast, SLOW;
     POST   "/v1/pool/key"                     ChangePoolKey => String, SLOW;
     POST   "/v1/pool/visits"                  VisitSpareHosts => SpareReports, UNLIMITED;
     POST   "/v1/machines/destroy"             DestroyMachine => (), UNLIMITED;
 
     GET    "/v1/upgrade"                      GetUpgrade => UpgradeView, QUICK;
-    GET    "/v1/watch"                        WatchRequest => JsonLines<Update>, UNLIMITED;
+    GET    "/v1/watch"                        WatchRequest => JsonLines<WatchUpdate>, UNLIMITED;
     POST   "/v1/notify/{target}/test"         TestTarget => DeliveryResult, SLOW;
     POST   "/v1/notify/{target}/call"         CallTarget => DeliveryResult, SLOW;
     GET    "/v1/events"                       ListEvents => Vec<Event>, QUICK;
@@ -174,7 +176,7 @@ routes! {
     DELETE "/v1/bans"                         RemoveBans => BanChange, SLOW;
 
     GET    "/v1/apps"                         ListApps => Vec<AppStatus>, QUICK;
-    GET    "/v1/apps/watch"                   WatchApps => Versioned<Vec<AppStatus>>, WATCH;
+    GET    "/v1/apps/watch"                   WatchApps => VersionedApps<Vec<AppStatus>>, WATCH;
     POST   "/v1/apps/{app}/plan"              PlanRequest => Vec<Step>, SLOW;
     GET    "/v1/apps/{app}/secrets"           GetAppSecrets => StoredSecrets, SLOW;
     POST   "/v1/apps/{app}/command"           CommandRequest => TaskCommand, SLOW;
@@ -185,10 +187,10 @@ routes! {
     GET    "/v1/volumes"                      ListVolumes => Vec<VolumeReport>, SLOW;
     POST   "/v1/volumes"                      CreateVolume => (), SLOW;
     DELETE "/v1/volumes"                      RemoveVolume => (), SLOW;
-    POST   "/v1/volumes/backup"               BackUpVolumes => VolumesBackedUp, UNLIMITED;
+    POST   "/v1/volumes/backup"               BackUpVolumes => VolumeBackupResult, UNLIMITED;
     GET    "/v1/volumes/backup"               ListBackedUpSnapshots => SnapshotList, UNLIMITED;
     POST   "/v1/volumes/backup/fetch"         FetchAppFiles => Vec<String>, UNLIMITED;
-    POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
+    POST   "/v1/volumes/recover"              RecoverVolume => VolumeRecoveryResult, UNLIMITED;
     GET    "/v1/computers"                    GetHosts => Computers, SLOW;
     GET    "/v1/computers/engine"             GetEngineId => Option<String>, QUICK;
     POST   "/v1/evacuations/plan"             PlanEvacuation => EvacuationPlan, SLOW;
@@ -197,14 +199,14 @@ routes! {
     GET    "/v1/tasks"                        PollTasks => Vec<PolledMember>, SLOW;
     POST   "/v1/leases/suspend"               SuspendFailover => (), SLOW;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
-    POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
-    POST   "/v1/moves/drain"                  DrainMember => Vec<Result<Moved, AgentError>>, UNLIMITED;
+    POST   "/v1/moves"                        MoveData => VolumeMoveResult, UNLIMITED;
+    POST   "/v1/moves/drain"                  DrainMember => Vec<Result<VolumeMoveResult, AgentError>>, UNLIMITED;
     GET    "/v1/snapshots"                    ListSnapshots => SnapshotList, SLOW;
     POST   "/v1/snapshots"                    TakeSnapshot => SnapshotReceipt, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;
     POST   "/v1/snapshots/check"              CheckRepository => RepositoryCheck, UNLIMITED;
-    POST   "/v1/volumes/restore"              RestoreVolumes => Restored, UNLIMITED;
-    POST   "/v1/snapshots/restore"            RestoreSnapshots => Restored, UNLIMITED;
+    POST   "/v1/volumes/restore"              RestoreVolumes => VolumeRestoreResult, UNLIMITED;
+    POST   "/v1/snapshots/restore"            RestoreSnapshots => VolumeRestoreResult, UNLIMITED;
 
     GET    "/v1/images"                       ListImages => Vec<AppImage>, QUICK;
     POST   "/v1/images/find"                  FindImages => Vec<ImageReport>, SLOW;
@@ -219,7 +221,7 @@ routes! {
     POST   "/v1/exec/own"                     RunCommand => JsonLines<CommandEvent>, UNLIMITED;
     GET    "/v1/terminals/own"                OpenOwnTerminal => UpgradedStream, UNLIMITED, "raptor-terminal";
     GET    "/v1/ports/own/{port}"             OpenOwnPort => UpgradedStream, UNLIMITED;
-    GET    "/v1/apps/reports"                 GetAppReports => Versioned<AppReports>, QUICK;
+    GET    "/v1/apps/reports"                 GetAppReports => VersionedApps<AppReports>, QUICK;
     GET    "/v1/apps/member"                  GetMemberReport => MemberReport, SLOW;
     POST   "/v1/apps/member"                  PerformActions => MemberReport, SLOW;
     GET    "/v1/apps/member/log"              GetLastLines => Vec<String>, QUICK;
@@ -546,7 +548,7 @@ pub struct OpenRelay {
 pub struct ListApps;
 
 /// A long poll for the status of apps. The agent responds as soon as the status differs from the version `after`,
-/// or after [`WATCH_TIME`]. See [`crate::ApiClient::wait_until`].
+/// or after [`LONG_POLL_DURATION`]. See [`crate::ApiClient::watch_apps_until`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct WatchApps {
     /// Limits the response to this app. Changes of other apps then cause no traffic.
@@ -557,7 +559,7 @@ pub struct WatchApps {
 
 /// The state of all apps, with a version that a long poll can wait on.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Versioned<T> {
+pub struct VersionedApps<T> {
     /// A hash of `apps`. Unlike a counter, a hash stays valid on another member, after a restart of the agent, and
     /// after a change of coordinator.
     pub version: String,
@@ -565,7 +567,7 @@ pub struct Versioned<T> {
     pub apps: T,
 }
 
-impl<T: Serialize> Versioned<T> {
+impl<T: Serialize> VersionedApps<T> {
     /// Wraps `apps`, and computes the version as a hash of their JSON.
     pub fn new(apps: T) -> Self {
         let mut hasher = DefaultHasher::new();
@@ -635,7 +637,7 @@ pub struct PerformActions {
     pub actions: Vec<TaskAction>,
     /// The states of the document that the coordinator has taken into account. A member with another stamp may have
     /// newer writes, so it ignores all actions except fetches, which change no task.
-    pub stamps: BTreeSet<Stamp>,
+    pub stamps: BTreeSet<SchedulingStamp>,
 }
 
 /// Requests the last log lines of a task on the receiving member.

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 pub use raptor_mesh::token_ring::{Hop, Lap, TokenChallenge};
 
 /// The default interval between two laps of the token, in milliseconds.
-pub const EVERY_MS_DEFAULT: u64 = 1_000;
+pub const LAP_INTERVAL_MS_DEFAULT: u64 = 1_000;
 /// The allowed intervals between two laps of the token, in milliseconds.
-pub const EVERY_MS_RANGE: RangeInclusive<u64> = 100..=3_600_000;
+pub const LAP_INTERVAL_MS_RANGE: RangeInclusive<u64> = 100..=3_600_000;
 
 /// Requests a stream of the token's laps around the ring (`GET /v1/ring`). The token only circulates while such a
 /// stream is open.

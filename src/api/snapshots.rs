@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use raptor_model::lease::{Lease, LeaseAction};
 use raptor_model::snapshot::{
-    DataName, LeftOut, RepositoryId, RepositoryReport, RepositorySpace, Snapshot, SnapshotKind,
+    DataName, OmissionReason, RepositoryId, RepositoryReport, RepositorySpace, Snapshot,
+    SnapshotKind,
 };
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
@@ -73,7 +74,7 @@ pub struct SnapshotReceipt {
     /// The members that have stored the snapshot.
     pub holders: Vec<NodeId>,
     /// The volumes that the snapshot does not include, by name, with the reason for each.
-    pub left_out: BTreeMap<DataName, LeftOut>,
+    pub left_out: BTreeMap<DataName, OmissionReason>,
 }
 
 /// Asks which members share a host.
@@ -162,7 +163,7 @@ pub struct RepositoryCheck {
     pub repository: String,
     /// The path of the file with the repository's password, on the same member.
     pub password_file: String,
-    /// The snapshots that have lost data, as [`Snapshot::label`] names them.
+    /// The snapshots that have lost data, as [`Snapshot::name_or_short_id`] names them.
     pub damaged: Vec<String>,
 }
 
@@ -238,7 +239,7 @@ pub struct VolumeRestore {
 
 /// The result of restoring snapshots into volumes.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Restored {
+pub struct VolumeRestoreResult {
     /// The snapshots that have the replaced files. Only a move or a recovery can create more than one.
     pub saved_as: Vec<DataName>,
     /// Messages for the user about problems that did not stop the restore.
@@ -269,13 +270,13 @@ pub struct RecoverVolume {
 
 /// The response to [`RecoverVolume`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Recovery {
+pub struct VolumeRecoveryResult {
     /// Which snapshots the recovery uses, and which member becomes the owner.
     #[serde(flatten)]
     pub plan: RecoveryPlan,
     /// The result of restoring those snapshots.
     #[serde(flatten)]
-    pub restored: Restored,
+    pub restored: VolumeRestoreResult,
 }
 
 /// A volume owner's request to one of its grantors about the lease that allows the owner to run its tasks.
@@ -319,7 +320,7 @@ pub struct BackUpVolumes {
 
 /// The response to [`BackUpVolumes`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct VolumesBackedUp {
+pub struct VolumeBackupResult {
     /// The number of bytes that were uploaded.
     pub sent_bytes: u64,
     /// The point in time of each volume's data at the backup target, by volume name.
@@ -394,7 +395,7 @@ pub struct DrainMember {
 
 /// The result of moving volumes to another member.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Moved {
+pub struct VolumeMoveResult {
     /// The number of bytes that were transferred.
     pub sent_bytes: u64,
     /// The milliseconds from stopping the tasks until the target member was allowed to start them.
@@ -403,7 +404,7 @@ pub struct Moved {
     pub removed: BTreeSet<String>,
     /// The result of restoring the volumes on the target member.
     #[serde(flatten)]
-    pub restored: Restored,
+    pub restored: VolumeRestoreResult,
 }
 
 /// Opens a session on a snapshot repository of the receiving member. Nothing is deleted from the repository while a

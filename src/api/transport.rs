@@ -13,7 +13,7 @@ use http_body_util::BodyExt as _;
 use hyper::Method;
 use hyper::header::{CONNECTION, HOST, UPGRADE};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use raptor_model::root_cause::innermost;
+use raptor_model::root_cause::innermost_message;
 use raptor_sys::files::SocketPath;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -240,7 +240,7 @@ impl SocketTransport {
             .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build()
-            .map_err(|error| unreachable(innermost(&error)))?;
+            .map_err(|error| unreachable(innermost_message(&error)))?;
         Ok(Self { http, socket: socket.to_owned(), tunnel_delay, _held: (path, tunnel) })
     }
 }
@@ -260,12 +260,12 @@ impl Transport for SocketTransport {
             Ok(response) => Ok(response.into()),
             Err(error) if error.is_connect() => Err(ClientError::Unreachable {
                 socket: self.socket.clone(),
-                why: innermost(&error),
+                why: innermost_message(&error),
             }),
             Err(error) if error.is_timeout() => {
                 Err(ClientError::TimedOut { socket: self.socket.clone(), request: path })
             }
-            Err(error) => Err(ClientError::broken_off(&path, &error)),
+            Err(error) => Err(ClientError::disconnected(&path, &error)),
         }
     }
 }
@@ -376,7 +376,7 @@ impl<T: DeserializeOwned> JsonLines<T> {
                     return Err(malformed(self.request, "the last line is incomplete".to_owned()));
                 }
                 None => return Ok(None),
-                Some(Err(error)) => return Err(ClientError::broken_off(self.request, &error)),
+                Some(Err(error)) => return Err(ClientError::disconnected(self.request, &error)),
             }
         }
     }

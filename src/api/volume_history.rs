@@ -13,8 +13,8 @@ use raptor_model::{
 use raptor_planner::services::copies::snapshot_origin;
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::survey::DataPlan;
-use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is_exclusive};
-use raptor_store::document::VOLUMES;
+use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is_exclusivity_key};
+use raptor_store::document::VOLUME_HISTORIES_SECTION;
 use serde_json::{Value, json};
 
 use crate::app_fields::OwnershipFields;
@@ -24,14 +24,14 @@ use crate::{deploy, fields};
 /// Builds the changes of the volume histories of one app, which may have been removed. Every `key` is a
 /// key of [`raptor_model::DataOwnership::volumes`].
 #[derive(Debug, Clone, Copy)]
-pub struct HistoryWriter<'a> {
+pub struct HistoryChangeBuilder<'a> {
     /// The app's name.
     pub app: &'a str,
     /// The app's current record in the document.
     pub record: &'a AppRecord,
 }
 
-impl HistoryWriter<'_> {
+impl HistoryChangeBuilder<'_> {
     /// Returns the change that makes `owner` the owner of the volume `key`, starting with whatever files it has.
     /// Returns `None` if it is already the owner.
     pub fn set_owner(self, key: &str, owner: NodeId) -> Option<FieldChange> {
@@ -46,8 +46,8 @@ impl HistoryWriter<'_> {
     ///
     /// If the volume's history has ended, `origin` is replaced by [`DataOrigin::Recreated`].
     pub fn add_generation(self, key: &str, owner: NodeId, mut origin: DataOrigin) -> FieldChange {
-        if self.record.generation(key).is_some_and(Generation::is_end) {
-            origin = DataOrigin::Recreated { parent: self.current_id(key) };
+        if self.record.volume_generation(key).is_some_and(Generation::is_end) {
+            origin = DataOrigin::Recreated { parent: self.current_generation_id(key) };
         }
 
         let mut epoch = self.next_epoch(key, owner);
@@ -71,23 +71,30 @@ impl HistoryWriter<'_> {
 
     /// Returns the id of the volume's current generation, for use as the parent in a [`DataOrigin`]. The id is
     /// empty if the volume has no history.
-    pub fn current_id(self, key: &str) -> String {
-        self.record.generation(key).map(Generation::id).unwrap_or_default()
+    pub fn current_generation_id(self, key: &str) -> String {
+        self.record.volume_generation(key).map(Generation::id).unwrap_or_default()
     }
 
     /// Returns the change that records the result of checking the files of an old `generation` for writes that the
     /// current generation lacks.
-    pub fn set_check(self, key: &str, generation: &Generation, check: &ForkCheck) -> FieldChange {
+    pub fn set_fork_check(
+        self,
+        key: &str,
+        generation: &Generation,
+        check: &ForkCheck,
+    ) -> FieldChange {
         self.set(&["histories", key, "checks", &generation.id()], json!(check))
     }
 
     /// Returns the change that records whether the volume `key` has been restored from a fork. Returns `None` if
     /// `snapshot` is not a fork and no fork is recorded.
-    pub(crate) fn set_restored(self, key: &str, snapshot: &Snapshot) -> Option<FieldChange> {
+    pub(crate) fn set_restored_fork(self, key: &str, snapshot: &Snapshot) -> Option<FieldChange> {
         let path = self.path(&["restored_forks", key]);
         if snapshot.kind == SnapshotKind::Fork {
-            let fork =
-                RestoredFork { name: snapshot.name.clone(), generation: self.current_id(key) };
+            let fork = RestoredFork {
+                name: snapshot.name.clone(),
+                generation: self.current_generation_id(key),
+            };
             return Some(FieldChange::Set { path, value: json!(fork) });
         }
 
@@ -113,7 +120,7 @@ impl HistoryWriter<'_> {
 
     /// Returns the changes that preserve which members store snapshots of an app whose record is about to be
     /// removed.
-    pub(crate) fn keep_snapshots(self) -> Vec<FieldChange> {
+    pub(crate) fn preserve_snapshot_holders(self) -> Vec<FieldChange> {
         let mut holders = BTreeMap::<NodeId, KeptSnapshots>::new();
         for holder in &self.record.ownership.snapshot_holders {
             holders.entry(*holder).or_default().has_named = true;
@@ -131,17 +138,19 @@ impl HistoryWriter<'_> {
     }
 
     /// Returns the changes that end the history of the volume `key`, so that the volume has no owner.
-    pub(crate) fn end(self, key: &str) -> Vec<FieldChange> {
+    pub(crate) fn end_ownership(self, key: &str) -> Vec<FieldChange> {
         let Some(history) = self.record.ownership.data.histories.get(key) else {
             return Vec::new();
         };
         let Some(owner) = history.owner() else { return Vec::new() };
-        let origin = DataOrigin::Ended { parent: self.current_id(key) };
+        let origin = DataOrigin::Ended { parent: self.current_generation_id(key) };
         let mut changes = vec![self.add_generation(key, owner, origin)];
 
         // An app that is deployed and removed again and again must not fill the document.
         if history.generations.values().all(|generation| generation.owner == owner) {
-            for id in history.generations.keys().filter(|id| **id != self.current_id(key)) {
+            for id in
+                history.generations.keys().filter(|id| **id != self.current_generation_id(key))
+            {
                 let path = self.path(&["histories", key, "generations", id]);
                 changes.push(FieldChange::Unset { path });
             }
@@ -157,7 +166,7 @@ impl HistoryWriter<'_> {
         let latest: Vec<&Generation> = histories.filter_map(VolumeHistory::current).collect();
 
         // A new path gets the same epoch as the paths that its owner already has.
-        let own_epoch = self.record.generation(key).map(|generation| generation.epoch);
+        let own_epoch = self.record.volume_generation(key).map(|generation| generation.epoch);
         let siblings = latest.iter().filter(|other| other.owner == owner && !other.is_end());
         if let Some(epoch) = siblings.map(|other| other.epoch).max()
             && !self.record.ownership.volumes.contains_key(key)
@@ -170,7 +179,7 @@ impl HistoryWriter<'_> {
     }
 
     fn path(self, keys: &[&str]) -> FieldPath {
-        let root = FieldPath::root().join(VOLUMES).join(self.app);
+        let root = FieldPath::root().join(VOLUME_HISTORIES_SECTION).join(self.app);
         keys.iter().fold(root, |path, key| path.join(*key))
     }
 
@@ -187,10 +196,10 @@ pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<Fi
     let mut changes = Vec::new();
     for (key, node) in plan.volumes.iter().filter(|(key, _)| !key.starts_with(['.', '/'])) {
         for (other, record) in apps.iter().filter(|(other, _)| *other != app) {
-            let is_used = is_exclusive(record, key)
+            let is_used = is_exclusivity_key(record, key)
                 || used.iter().any(|volume| volume.app == *other && volume.name == *key);
             if record.ownership.volumes.get(key) == Some(node) && !is_used {
-                changes.extend(HistoryWriter { app: other, record }.end(key));
+                changes.extend(HistoryChangeBuilder { app: other, record }.end_ownership(key));
             }
         }
     }
@@ -200,7 +209,7 @@ pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<Fi
 /// A volume that still has a history although no deployed app uses it, for example after `raptor service rm`.
 pub struct KeptVolume<'a> {
     /// The writer for the histories of the app that the volume belonged to.
-    pub history: HistoryWriter<'a>,
+    pub history: HistoryChangeBuilder<'a>,
     /// The volume's key in [`raptor_model::DataOwnership::volumes`].
     pub key: &'a str,
     /// The member that owns the volume, or `None` if the volume was deleted.
@@ -219,7 +228,7 @@ impl<'a> KeptVolume<'a> {
                 record.ownership.data.histories.keys().filter(|key| data_name(app, key) == name)
             {
                 let owner = record.ownership.volumes.get(key).copied();
-                found.push(Self { history: HistoryWriter { app, record }, key, owner });
+                found.push(Self { history: HistoryChangeBuilder { app, record }, key, owner });
             }
         }
 
@@ -253,7 +262,12 @@ pub fn restore_changes(
     for volume in &restore.volumes {
         if restore.mode == RestoreMode::Create {
             // A removal must know of the new volume even while its member is unreachable.
-            changes.extend(deploy::leave_data(machines, restore.node, &volume.name, &restore.app));
+            changes.extend(deploy::leftover_data_change(
+                machines,
+                restore.node,
+                &volume.name,
+                &restore.app,
+            ));
         }
         if restore.mode != RestoreMode::Replace {
             continue;
@@ -263,7 +277,9 @@ pub fn restore_changes(
             for (key, owner) in &record.ownership.volumes {
                 let is_selected = volume.keys.is_empty() || volume.keys.contains(key);
                 if is_selected && *owner == restore.node && data_name(app, key) == volume.name {
-                    changes.extend(HistoryWriter { app, record }.set_restored(key, snapshot));
+                    changes.extend(
+                        HistoryChangeBuilder { app, record }.set_restored_fork(key, snapshot),
+                    );
                 }
             }
         }
@@ -295,7 +311,11 @@ pub struct DeletedVolume<'a> {
 
 impl DeletedVolume<'_> {
     /// Returns the changes that remove the deleted volume from the document. `apps` includes the removed apps.
-    pub fn changes(self, apps: &AppRecords, machines: &MachineRecords) -> Vec<FieldChange> {
+    pub fn document_changes(
+        self,
+        apps: &AppRecords,
+        machines: &MachineRecords,
+    ) -> Vec<FieldChange> {
         let Self { name, node, had_files } = self;
         let mut changes = Vec::new();
 
@@ -311,7 +331,7 @@ impl DeletedVolume<'_> {
         }
 
         for (app, record) in apps {
-            let writer = HistoryWriter { app, record };
+            let writer = HistoryChangeBuilder { app, record };
             for leftover in leftovers(app, record) {
                 if leftover.name == name && leftover.generation.owner == node {
                     let check = ForkCheck {
@@ -320,24 +340,24 @@ impl DeletedVolume<'_> {
                         is_partial: false,
                         fork_holder: None,
                     };
-                    changes.push(writer.set_check(leftover.key, leftover.generation, &check));
+                    changes.push(writer.set_fork_check(leftover.key, leftover.generation, &check));
                 }
             }
 
             for (key, history) in &record.ownership.data.histories {
                 if data_name(app, key) == name
-                    && let Some(generation) = history.last_on(node)
-                    && let Some(check) = history.check(generation)
+                    && let Some(generation) = history.last_generation_owned_by(node)
+                    && let Some(check) = history.valid_fork_check(generation)
                     && (check.is_partial || check.fork_holder.is_some())
                 {
                     let check = ForkCheck { is_partial: false, fork_holder: None, ..check.clone() };
-                    changes.push(writer.set_check(key, generation, &check));
+                    changes.push(writer.set_fork_check(key, generation, &check));
                 }
             }
 
             for (key, owner) in &record.ownership.volumes {
                 if *owner == node && data_name(app, key) == name {
-                    changes.extend(writer.end(key));
+                    changes.extend(writer.end_ownership(key));
                     changes.push(OwnershipFields(app).unnamed_volumes().entry(key).unset());
                 }
             }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AgentStatus, AppStatus};
 
-/// The longest time for which a watch stream sends nothing. The agent then sends an [`Update::Heartbeat`].
+/// The longest time for which a watch stream sends nothing. The agent then sends an [`WatchUpdate::Heartbeat`].
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Subscribes to updates of the cluster's state (`GET /v1/watch`). Each selected topic is sent at once, and again
@@ -40,7 +40,7 @@ pub struct WatchRequest {
 /// kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", content = "data", rename_all = "snake_case")]
-pub enum Update {
+pub enum WatchUpdate {
     /// The current list of all members.
     Members(Vec<Member>),
     /// The current status of all apps.

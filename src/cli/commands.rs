@@ -8,7 +8,7 @@ use raptor_client::configuration;
 use raptor_client::connect::ci_job;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::file_ownership::HomeOwner;
-use raptor_client::interrupt::{Interrupt, InterruptSender, interrupt};
+use raptor_client::interrupt::{Interrupt, InterruptSender, interrupt_channel};
 use raptor_client::machines::expiry;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::keys;
@@ -20,13 +20,13 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::cli::arguments::{Arguments, Command};
 use crate::cli::commands::agent::AgentCommand;
 use crate::cli::commands::compute::ComputeCommand;
-use crate::cli::commands::config::pending::{Reminder, remind};
+use crate::cli::commands::config::pending::{PendingEditsPolicy, warn_or_apply_edits};
 use crate::cli::commands::module::ModuleCommand;
 use crate::cli::commands::net::NetCommand;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::progress::{announce_waits, silence_waits};
-use crate::cli::output::{CleanStderr, Style, print_message, print_report};
+use crate::cli::output::{EscapingStderr, Style, print_report, print_stderr_line};
 use crate::cli::terminal::sudo;
 use crate::cli::{clone3_fallback, platform};
 
@@ -76,49 +76,51 @@ pub(crate) mod upgrade;
 pub(crate) mod volume;
 
 /// Returns the handler of `command`, together with the setup that the handler needs.
-fn entry(command: Command) -> Entry {
+fn entry(command: Command) -> DispatchEntry {
     match command {
-        Command::Spawn(arguments) => Entry::interruptible(arguments, spawn::run),
-        Command::Slave(arguments) => Entry::interruptible(arguments, slave::run),
-        Command::Join(arguments) => Entry::interruptible(arguments, join::run).local(),
-        Command::Members(arguments) => Entry::new(arguments, status::members),
-        Command::Ssh(arguments) => Entry::new(arguments, ssh::run),
-        Command::Exec(arguments) => Entry::new(arguments, exec::run),
-        Command::Cp(arguments) => Entry::new(arguments, cp::run),
-        Command::Scale(arguments) => Entry::new(arguments, rule::scale),
-        Command::Drain(arguments) => Entry::interruptible(arguments, drain::run),
-        Command::Evict(arguments) => Entry::new(arguments, remove::evict),
-        Command::Destroy(arguments) => Entry::interruptible(arguments, remove::destroy),
-        Command::Prune(arguments) => Entry::interruptible(arguments, remove::prune),
-        Command::Clean(arguments) => Entry::blocking(arguments, clean::run).local().unchecked(),
+        Command::Spawn(arguments) => DispatchEntry::interruptible(arguments, spawn::run),
+        Command::Slave(arguments) => DispatchEntry::interruptible(arguments, slave::run),
+        Command::Join(arguments) => DispatchEntry::interruptible(arguments, join::run).local(),
+        Command::Members(arguments) => DispatchEntry::new(arguments, status::members),
+        Command::Ssh(arguments) => DispatchEntry::new(arguments, ssh::run),
+        Command::Exec(arguments) => DispatchEntry::new(arguments, exec::run),
+        Command::Cp(arguments) => DispatchEntry::new(arguments, cp::run),
+        Command::Scale(arguments) => DispatchEntry::new(arguments, rule::scale),
+        Command::Drain(arguments) => DispatchEntry::interruptible(arguments, drain::run),
+        Command::Evict(arguments) => DispatchEntry::new(arguments, remove::evict),
+        Command::Destroy(arguments) => DispatchEntry::interruptible(arguments, remove::destroy),
+        Command::Prune(arguments) => DispatchEntry::interruptible(arguments, remove::prune),
+        Command::Clean(arguments) => {
+            DispatchEntry::blocking(arguments, clean::run).local().unchecked()
+        }
 
-        Command::Deploy(arguments) => Entry::interruptible(arguments, deploy::run),
-        Command::Run(arguments) => Entry::interruptible(arguments, deploy::run_image),
-        Command::Services(arguments) => Entry::new(arguments, services::services),
-        Command::Logs(arguments) => Entry::new(arguments, services::logs),
-        Command::Service(command) => Entry {
+        Command::Deploy(arguments) => DispatchEntry::interruptible(arguments, deploy::run),
+        Command::Run(arguments) => DispatchEntry::interruptible(arguments, deploy::run_image),
+        Command::Services(arguments) => DispatchEntry::new(arguments, services::services),
+        Command::Logs(arguments) => DispatchEntry::new(arguments, services::logs),
+        Command::Service(command) => DispatchEntry {
             handles_interrupt: command.waits_for_cluster(),
-            ..Entry::interruptible(command, service::run)
+            ..DispatchEntry::interruptible(command, service::run)
         },
-        Command::Volume(command) => Entry {
+        Command::Volume(command) => DispatchEntry {
             handles_interrupt: command.waits_for_cluster(),
-            ..Entry::interruptible(command, volume::run)
+            ..DispatchEntry::interruptible(command, volume::run)
         },
-        Command::Image(command) => Entry::new(command, image::run),
+        Command::Image(command) => DispatchEntry::new(command, image::run),
 
-        Command::Status(arguments) => Entry::new(arguments, status::status),
-        Command::Top(arguments) => Entry::new(arguments, top::run),
-        Command::Plan(arguments) => Entry::new(arguments, status::plan),
-        Command::Doctor(arguments) => Entry::new(arguments, doctor::run).unchecked(),
-        Command::Ui(arguments) => Entry::blocking(arguments, ui::run),
-        Command::Events(arguments) => Entry::new(arguments, events::run),
-        Command::Chat(arguments) => Entry::new(arguments, chat::run),
-        Command::Config(command) => Entry::new(command, config::run).unchecked(),
-        Command::Secret(command) => Entry::new(command, secret::run),
-        Command::Backup(arguments) => Entry::new(arguments, backup::run),
-        Command::Restore(arguments) => Entry::interruptible(arguments, restore::run),
+        Command::Status(arguments) => DispatchEntry::new(arguments, status::status),
+        Command::Top(arguments) => DispatchEntry::new(arguments, top::run),
+        Command::Plan(arguments) => DispatchEntry::new(arguments, status::plan),
+        Command::Doctor(arguments) => DispatchEntry::new(arguments, doctor::run).unchecked(),
+        Command::Ui(arguments) => DispatchEntry::blocking(arguments, ui::run),
+        Command::Events(arguments) => DispatchEntry::new(arguments, events::run),
+        Command::Chat(arguments) => DispatchEntry::new(arguments, chat::run),
+        Command::Config(command) => DispatchEntry::new(command, config::run).unchecked(),
+        Command::Secret(command) => DispatchEntry::new(command, secret::run),
+        Command::Backup(arguments) => DispatchEntry::new(arguments, backup::run),
+        Command::Restore(arguments) => DispatchEntry::interruptible(arguments, restore::run),
 
-        Command::Upgrade(arguments) => Entry::interruptible(arguments, upgrade::run),
+        Command::Upgrade(arguments) => DispatchEntry::interruptible(arguments, upgrade::run),
         Command::Net(command) => net_entry(command),
         Command::Mesh(arguments) => net_entry(NetCommand::Links(arguments)),
         Command::Ping(arguments) => net_entry(NetCommand::Ping(arguments)),
@@ -127,36 +129,40 @@ fn entry(command: Command) -> Entry {
         Command::Proxy(arguments) => net_entry(NetCommand::Proxy(arguments)),
         Command::Relay(arguments) => net_entry(NetCommand::Relay(arguments)),
 
-        Command::Rule(command) => Entry::new(command, rule::run),
-        Command::Pool(command) => Entry::new(command, pool::run),
-        Command::Notify(command) => Entry::new(command, notify::run),
-        Command::Ticket(command) => Entry::new(command, ticket::run),
-        Command::Context(command) => Entry::blocking(command, context::run).unchecked(),
+        Command::Rule(command) => DispatchEntry::new(command, rule::run),
+        Command::Pool(command) => DispatchEntry::new(command, pool::run),
+        Command::Notify(command) => DispatchEntry::new(command, notify::run),
+        Command::Ticket(command) => DispatchEntry::new(command, ticket::run),
+        Command::Context(command) => DispatchEntry::blocking(command, context::run).unchecked(),
         Command::Module(ModuleCommand::Hook(arguments)) | Command::Hook(arguments) => {
-            Entry::new(arguments, module::hook)
+            DispatchEntry::new(arguments, module::run_hook)
         }
         Command::Module(ModuleCommand::Store(command)) => {
-            Entry::new(command, module::run).unchecked()
+            DispatchEntry::new(command, module::run).unchecked()
         }
-        Command::Install(short) => Entry::new(short.into(), module::run).unchecked(),
-        Command::Compute(command) => Entry {
+        Command::Install(short) => DispatchEntry::new(short.into(), module::run).unchecked(),
+        Command::Compute(command) => DispatchEntry {
             handles_interrupt: matches!(command, ComputeCommand::Image(_)),
             checks_configuration: !matches!(command, ComputeCommand::Conformance(_)),
-            ..Entry::interruptible(command, compute::run)
+            ..DispatchEntry::interruptible(command, compute::run)
         },
-        Command::Artefact(command) => Entry::new(command, artefact::run),
+        Command::Artefact(command) => DispatchEntry::new(command, artefact::run),
         Command::Agent(command) => agent_entry(command),
         Command::Start(arguments) => agent_entry(AgentCommand::Start(arguments)),
-        Command::Completion(arguments) => Entry::stateless(move |_| about::completion(&arguments)),
-        Command::Version(_) => {
-            Entry::stateless(|style| print_report(&about::Version::own(), style))
+        Command::Completion(arguments) => {
+            DispatchEntry::stateless(move |_| about::print_completion_script(&arguments))
         }
-        Command::ConnectStream(arguments) => Entry::new(arguments, ssh::connect_stream).unchecked(),
+        Command::Version(_) => {
+            DispatchEntry::stateless(|style| print_report(&about::Version::own(), style))
+        }
+        Command::ConnectStream(arguments) => {
+            DispatchEntry::new(arguments, ssh::connect_stream).unchecked()
+        }
     }
 }
 
 /// Returns how `command` reminds the user of edits to `mutable_config.json` that have not been applied.
-fn reminder(command: &Command) -> Reminder {
+fn reminder(command: &Command) -> PendingEditsPolicy {
     use config::ConfigCommand as Config;
     use secret::SecretCommand as Secret;
 
@@ -173,12 +179,12 @@ fn reminder(command: &Command) -> Reminder {
         | Command::Rule(rule::RuleCommand::Add(_) | rule::RuleCommand::Rm { .. })
         | Command::Pool(pool::PoolCommand::Add(_) | pool::PoolCommand::Rm { .. })
         | Command::Config(Config::Set { .. } | Config::Unset { .. } | Config::Edit(_)) => {
-            Reminder::Offer
+            PendingEditsPolicy::Offer
         }
-        Command::Destroy(arguments) if !arguments.all => Reminder::Offer,
-        Command::Evict(arguments) if !arguments.stolen => Reminder::Offer,
-        Command::Service(command) if command.waits_for_cluster() => Reminder::Offer,
-        Command::Volume(command) if command.waits_for_cluster() => Reminder::Offer,
+        Command::Destroy(arguments) if !arguments.all => PendingEditsPolicy::Offer,
+        Command::Evict(arguments) if !arguments.stolen => PendingEditsPolicy::Offer,
+        Command::Service(command) if command.waits_for_cluster() => PendingEditsPolicy::Offer,
+        Command::Volume(command) if command.waits_for_cluster() => PendingEditsPolicy::Offer,
 
         // These commands need no running cluster, or their output is read by another process.
         Command::Agent(_)
@@ -191,46 +197,50 @@ fn reminder(command: &Command) -> Reminder {
         | Command::Ssh(_)
         | Command::ConnectStream(_)
         | Command::Config(Config::Apply { .. } | Config::Check { .. } | Config::Schema) => {
-            Reminder::Silent
+            PendingEditsPolicy::Silent
         }
-        _ => Reminder::Warn,
+        _ => PendingEditsPolicy::Warn,
     }
 }
 
-fn net_entry(command: NetCommand) -> Entry {
+fn net_entry(command: NetCommand) -> DispatchEntry {
     match command {
-        NetCommand::Links(arguments) => Entry::new(arguments, net::links),
-        NetCommand::Ping(arguments) => Entry::interruptible(arguments, net::ping),
-        NetCommand::Trace(arguments) => Entry::new(arguments, net::trace),
-        NetCommand::Ring(arguments) => Entry::interruptible(arguments, ring::run),
+        NetCommand::Links(arguments) => DispatchEntry::new(arguments, net::links),
+        NetCommand::Ping(arguments) => DispatchEntry::interruptible(arguments, net::ping),
+        NetCommand::Trace(arguments) => DispatchEntry::new(arguments, net::trace),
+        NetCommand::Ring(arguments) => DispatchEntry::interruptible(arguments, ring::run),
         NetCommand::Simulate(arguments) => {
-            Entry::stateless(|style| simulate::run(arguments, style))
+            DispatchEntry::stateless(|style| simulate::run(arguments, style))
         }
-        NetCommand::Forward(arguments) => Entry::new(arguments, ports::forward),
-        NetCommand::Proxy(arguments) => Entry::new(arguments, ports::proxy),
-        NetCommand::Connect(arguments) => Entry::new(arguments, module_client::run),
-        NetCommand::Ban(command) => Entry::new(command, ban::run),
-        NetCommand::Relay(arguments) => Entry::blocking(arguments, net::relay),
+        NetCommand::Forward(arguments) => DispatchEntry::new(arguments, ports::forward),
+        NetCommand::Proxy(arguments) => DispatchEntry::new(arguments, ports::proxy),
+        NetCommand::Connect(arguments) => DispatchEntry::new(arguments, module_client::run),
+        NetCommand::Ban(command) => DispatchEntry::new(command, ban::run),
+        NetCommand::Relay(arguments) => DispatchEntry::blocking(arguments, net::relay),
     }
 }
 
-fn agent_entry(command: AgentCommand) -> Entry {
+fn agent_entry(command: AgentCommand) -> DispatchEntry {
     match command {
-        AgentCommand::Start(arguments) => Entry::blocking(arguments, start::run).unchecked(),
-        AgentCommand::Logs(arguments) => Entry::new(arguments, agent_logs::run).unchecked(),
-        AgentCommand::Task(command) => Entry::stateless(move |_| agent::run_task(&command)),
-        command => Entry {
+        AgentCommand::Start(arguments) => {
+            DispatchEntry::blocking(arguments, start::run).unchecked()
+        }
+        AgentCommand::Logs(arguments) => DispatchEntry::new(arguments, agent_logs::run).unchecked(),
+        AgentCommand::Task(command) => {
+            DispatchEntry::stateless(move |_| agent::run_helper_process(&command))
+        }
+        command => DispatchEntry {
             handles_interrupt: true,
             is_local: command.is_local(),
             is_daemon: command.is_daemon(),
-            ..Entry::new(command, agent::run).unchecked()
+            ..DispatchEntry::new(command, agent::run).unchecked()
         },
     }
 }
 
 /// An entry in the dispatch table: a command's handler, and the setup that the handler needs.
 #[allow(clippy::struct_excessive_bools)] // The flags are independent.
-struct Entry {
+struct DispatchEntry {
     handler: Handler,
     /// Whether the handler deals with the first Ctrl-C itself, by rolling back or reporting what is half done.
     handles_interrupt: bool,
@@ -252,7 +262,7 @@ enum Handler {
 type AsyncHandler =
     Box<dyn for<'a> FnOnce(&'a GlobalOptions, Interrupt) -> LocalBoxFuture<'a, CommandResult<'a>>>;
 
-impl Entry {
+impl DispatchEntry {
     fn with_handler(handler: Handler) -> Self {
         Self {
             handler,
@@ -308,7 +318,11 @@ impl Entry {
 
 /// Sets up the process for the parsed command, runs the command, and prints its result.
 pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CommandError> {
-    platform::check(raptor_model::Platform::OWN, &command, global.connect.is_some())?;
+    platform::check_command_supported(
+        raptor_model::Platform::CURRENT,
+        &command,
+        global.connect.is_some(),
+    )?;
 
     // The agent's controllers and its API share one thread. The agent's event loop starts a second thread.
     let mut builder = match &command {
@@ -352,19 +366,19 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
         announce_waits(globals.style());
     }
     if entry.checks_configuration {
-        configuration::load(&globals, None)?;
+        configuration::load_merged_json(&globals, None)?;
     }
 
     if asks_sudo_password {
-        globals.session.sudo = sudo::ask_for_all()?;
+        globals.session.sudo = sudo::ask_shared_password()?;
     } else if !entry.is_daemon {
         globals.session.sudo = sudo::ask_when_needed();
     }
     if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
-        keys::ask_at_terminal(|file| {
+        keys::allow_passphrase_prompts(|file| {
             silence_waits();
             let file = file.display();
-            print_message(&format!(
+            print_stderr_line(&format!(
                 "the key {file} is encrypted: type its passphrase when ssh-keygen asks for the old passphrase"
             ));
         });
@@ -375,7 +389,7 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
         .enable_all()
         .build()
         .map_err(|error| CommandError::bug(format!("cannot start the runtime: {error}")))?;
-    let (sender, interrupt) = interrupt();
+    let (sender, interrupt) = interrupt_channel();
     let reports_interrupt = entry.handles_interrupt && is_about_cluster;
     let result = runtime.block_on(async {
         tokio::select! {
@@ -389,10 +403,10 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
     // Do not wait for a pending read of the terminal.
     runtime.shutdown_background();
     if is_about_cluster && !globals.dry_run {
-        expiry::resume(&globals);
+        expiry::restart_killed_watchers(&globals);
     }
     if let Some(ownership) = ownership {
-        ownership.restore();
+        ownership.restore_ownership();
     }
     if sudo::was_interrupted() {
         return Err(CommandError::interrupted());
@@ -405,11 +419,11 @@ pub async fn run_embedded(
     globals: &GlobalOptions,
     command: Command,
 ) -> Result<ExitStatus, CommandError> {
-    let (_sender, interrupt) = interrupt();
+    let (_sender, interrupt) = interrupt_channel();
     match entry(command).handler {
         Handler::Stateless(run) => run(globals.style()),
         Handler::Async(handler) => {
-            perform(handler, globals, Reminder::Silent, interrupt, false).await
+            perform(handler, globals, PendingEditsPolicy::Silent, interrupt, false).await
         }
     }
 }
@@ -418,7 +432,7 @@ pub async fn run_embedded(
 fn use_ci_job_cluster(globals: &mut GlobalOptions) {
     if globals.cluster.is_none()
         && globals.connect.is_none()
-        && let Some(name) = ci_job::cluster(|name| std::env::var(name).ok())
+        && let Some(name) = ci_job::job_cluster_name(|name| std::env::var(name).ok())
         && !Home::new(&globals.home).machine_file().exists()
     {
         globals.remark(&format!(
@@ -435,18 +449,18 @@ fn use_ci_job_cluster(globals: &mut GlobalOptions) {
 async fn perform(
     handler: AsyncHandler,
     globals: &GlobalOptions,
-    reminder: Reminder,
+    reminder: PendingEditsPolicy,
     mut interrupt: Interrupt,
     reports_interrupt: bool,
 ) -> Result<ExitStatus, CommandError> {
     tokio::select! {
         biased;
-        result = Box::pin(remind(globals, reminder)) => result?,
+        result = Box::pin(warn_or_apply_edits(globals, reminder)) => result?,
         () = interrupt.raised() => return Err(CommandError::interrupted()),
     }
 
     let signals = if reports_interrupt { signal(SignalKind::interrupt()).ok() } else { None };
-    let status = handler(globals, interrupt).await?.finish(globals).await?;
+    let status = handler(globals, interrupt).await?.perform_and_print(globals).await?;
     if status == ExitStatus::DONE
         && let Some(mut signals) = signals
         && tokio::time::timeout(Duration::from_millis(1), signals.recv()).await.is_ok()
@@ -486,7 +500,7 @@ fn start_logging(globals: &GlobalOptions, is_daemon: bool) {
     };
     let chosen = std::env::var("RAPTOR_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
     let filter = chosen.or_else(|| level.parse().ok()).unwrap_or_default();
-    let lines = tracing_subscriber::fmt::layer().with_writer(|| CleanStderr).with_ansi(false);
+    let lines = tracing_subscriber::fmt::layer().with_writer(|| EscapingStderr).with_ansi(false);
     // This fails if the process already has a logger, as in tests. The first logger then stays.
     let _ = tracing_subscriber::registry().with(lines).with(filter).try_init();
 }

@@ -11,13 +11,13 @@ use raptor_machines::infrastructure::Infrastructure;
 
 use crate::cli::arguments::Arguments;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::capture::{EMBEDDING, Embedding};
+use crate::cli::output::capture::{EMBEDDING, EmbeddedIo};
 use crate::cli::{commands, usage_error};
 
 pub use crate::cli::output::capture::Output;
 
 /// The stand-ins for the real system that an embedded command uses.
-pub struct CommandHost {
+pub struct EmbeddedEnvironment {
     /// The transport that receives every request that would go to an agent's Unix socket.
     pub agent: Arc<dyn Transport>,
     /// The drivers and hosts through which the command creates and reaches machines.
@@ -32,9 +32,9 @@ pub struct CommandHost {
 /// # Errors
 ///
 /// Fails if `words` is not a valid command line.
-pub fn command(
+pub fn parse_and_run(
     words: Vec<String>,
-    host: CommandHost,
+    host: EmbeddedEnvironment,
 ) -> Result<impl Future<Output = Output>, CommandError> {
     let arguments = Arguments::try_parse_from(words).map_err(|error| usage_error(&error))?;
 
@@ -52,5 +52,5 @@ pub fn command(
         }
         output
     };
-    Ok(EMBEDDING.scope(Embedding { input: host.input, output: RefCell::default() }, command))
+    Ok(EMBEDDING.scope(EmbeddedIo { input: host.input, output: RefCell::default() }, command))
 }

@@ -38,7 +38,7 @@ impl GlobalOptions {
         let format = global.format();
         let home = match global.home {
             Some(home) => std::path::absolute(&home)
-                .map_err(|error| CommandError::file("find", &home, &error))?,
+                .map_err(|error| CommandError::file_operation("find", &home, &error))?,
             None => default_home_of_current_user().ok_or_else(|| {
                 CommandError::user(
                     "cannot find a home directory: neither XDG_STATE_HOME nor HOME is set",

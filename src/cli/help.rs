@@ -56,7 +56,7 @@ const COMPARISON: &str = "Which command do I need?
 /// Applies raptor's help layout to `root`: colours, grouped commands, and global options only at the top level.
 ///
 /// Man pages and completion scripts are generated without this layout, so that they include every option.
-pub fn lay_out(root: Command) -> Command {
+pub fn apply_help_layout(root: Command) -> Command {
     let style = AnsiColor::Green.on_default().bold();
     let literal = AnsiColor::Cyan.on_default().bold();
     let root = root.styles(Styles::styled().header(style).usage(style).literal(literal));
@@ -475,7 +475,7 @@ mod tests {
     use crate::cli::arguments::Arguments;
 
     fn help(words: &str) -> String {
-        let parsed = lay_out(Arguments::command()).try_get_matches_from(words.split(' '));
+        let parsed = apply_help_layout(Arguments::command()).try_get_matches_from(words.split(' '));
         parsed.unwrap_err().render().to_string()
     }
 
@@ -515,7 +515,7 @@ mod tests {
 
     #[test]
     fn global_options_are_listed_only_at_the_top() {
-        lay_out(Arguments::command()).debug_assert();
+        apply_help_layout(Arguments::command()).debug_assert();
         let top = help("raptor --help");
         assert!(top.contains("\nMachines:\n  spawn ") && top.contains("--ask-sudo-pass"), "{top}");
         for words in ["raptor members --help", "raptor net ping -h", "raptor help agent start"] {
@@ -560,7 +560,9 @@ mod tests {
     fn hidden_global_options_work_at_every_level() {
         for words in ["-y net links", "net -y links", "net links -y", "members -y"] {
             let words = ["raptor"].into_iter().chain(words.split(' '));
-            assert!(lay_out(Arguments::command()).get_matches_from(words).get_flag("yes"));
+            assert!(
+                apply_help_layout(Arguments::command()).get_matches_from(words).get_flag("yes")
+            );
         }
     }
 

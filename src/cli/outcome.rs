@@ -54,11 +54,11 @@ impl<'a> Outcome<'a> {
         plan: impl Report + 'static,
         perform: impl Future<Output = CommandResult<'a>> + 'a,
     ) -> Self {
-        Self::change_with(async { Ok(plan.into()) }, perform)
+        Self::change_with_lazy_plan(async { Ok(plan.into()) }, perform)
     }
 
     /// Like [`Self::change`], but computes the plan lazily. Use this if only the plan needs certain requests.
-    pub fn change_with(
+    pub fn change_with_lazy_plan(
         plan: impl Future<Output = CommandResult<'a>> + 'a,
         perform: impl Future<Output = CommandResult<'a>> + 'a,
     ) -> Self {
@@ -66,7 +66,10 @@ impl<'a> Outcome<'a> {
     }
 
     /// Performs the change unless this is a dry run, and prints the result.
-    pub async fn finish(mut self, globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
+    pub async fn perform_and_print(
+        mut self,
+        globals: &GlobalOptions,
+    ) -> Result<ExitStatus, CommandError> {
         loop {
             self = match self {
                 Self::Done(report) => return print_report(report.as_ref(), globals.style()),
@@ -92,8 +95,8 @@ mod tests {
             let words = ["raptor", "--home", "/h", option, "members"];
             let globals = GlobalOptions::new(Arguments::parse_from(words).global).unwrap();
             let perform = async { Ok(Outcome::Ended(ExitStatus::PARTIAL)) };
-            let outcome = Outcome::change_with(async { Ok(Outcome::ENDED) }, perform);
-            assert_eq!(outcome.finish(&globals).await, Ok(expected));
+            let outcome = Outcome::change_with_lazy_plan(async { Ok(Outcome::ENDED) }, perform);
+            assert_eq!(outcome.perform_and_print(&globals).await, Ok(expected));
         }
     }
 }

@@ -19,7 +19,7 @@ use std::io::{self, Write};
 
 use clap::ValueEnum;
 use raptor_api::WriteRequest;
-use raptor_client::display::is_unsafe;
+use raptor_client::display::is_unsafe_to_print;
 use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use serde::Serialize;
 
@@ -63,10 +63,10 @@ pub trait Report: Serialize {
     const HAS_JSON: bool = true;
 
     /// Adds the human-readable form of the report to `text`.
-    fn text(&self, text: &mut Text);
+    fn text(&self, text: &mut ReportText);
 
     /// Adds the messages that follow the report on standard error, in every output format.
-    fn remarks(&self, _text: &mut Text) {}
+    fn remarks(&self, _text: &mut ReportText) {}
 
     fn exit_status(&self) -> ExitStatus {
         ExitStatus::DONE
@@ -75,12 +75,12 @@ pub trait Report: Serialize {
 
 /// An object-safe form of [`Report`].
 pub trait AnyReport {
-    fn render(&self, style: Style) -> (Text, ExitStatus);
+    fn render(&self, style: Style) -> (ReportText, ExitStatus);
 }
 
 impl<R: Report> AnyReport for R {
-    fn render(&self, style: Style) -> (Text, ExitStatus) {
-        let mut text = Text { style, parts: Vec::new() };
+    fn render(&self, style: Style) -> (ReportText, ExitStatus) {
+        let mut text = ReportText { style, parts: Vec::new() };
         if !style.format.is_json() {
             self.text(&mut text);
         } else if R::HAS_JSON {
@@ -101,33 +101,33 @@ impl<R: Report> AnyReport for R {
 pub struct AlwaysJson<T>(pub T);
 
 impl<T: Serialize> Report for AlwaysJson<T> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.json(&self.0);
     }
 }
 
 /// The plan of a command that only writes to the document.
 impl Report for WriteRequest {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(&self.note);
     }
 }
 
 /// The rendered output of a report: an ordered list of pieces for standard output and standard error.
 #[derive(Debug)]
-pub struct Text {
+pub struct ReportText {
     style: Style,
-    parts: Vec<Part>,
+    parts: Vec<TextPart>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Part {
+enum TextPart {
     Stdout(String),
     StderrLine(String),
     Failure(CommandError),
 }
 
-impl Text {
+impl ReportText {
     pub fn is_wide(&self) -> bool {
         self.style.format == OutputFormat::Wide
     }
@@ -138,12 +138,12 @@ impl Text {
 
     /// Adds `text` to standard output, without appending a line break.
     pub fn push(&mut self, text: impl Into<String>) {
-        self.parts.push(Part::Stdout(text.into()));
+        self.parts.push(TextPart::Stdout(text.into()));
     }
 
     /// Like [`Self::push`], but colours a label such as `problem:`, or a mark such as `+`, at the start of each line.
     pub fn push_labelled(&mut self, text: &str) {
-        self.push(Colour::of_stdout().labels(text));
+        self.push(Colour::of_stdout().paint_labels(text));
     }
 
     /// Adds a line to standard output.
@@ -152,20 +152,20 @@ impl Text {
     }
 
     /// Adds a line to standard error.
-    pub fn message(&mut self, line: impl Into<String>) {
-        self.parts.push(Part::StderrLine(line.into()));
+    pub fn stderr_line(&mut self, line: impl Into<String>) {
+        self.parts.push(TextPart::StderrLine(line.into()));
     }
 
     /// Adds a line to standard error, unless `-q` was given.
     pub fn note(&mut self, line: impl Into<String>) {
         if !self.style.quiet {
-            self.message(line);
+            self.stderr_line(line);
         }
     }
 
     /// Makes printing stop here and fail with `error`. Use this for a failure that the JSON form reports as data.
     pub fn fail(&mut self, error: CommandError) {
-        self.parts.push(Part::Failure(error));
+        self.parts.push(TextPart::Failure(error));
     }
 
     pub fn json(&mut self, value: &impl Serialize) {
@@ -186,9 +186,9 @@ impl Text {
     fn print(self) -> Result<(), CommandError> {
         for part in self.parts {
             match part {
-                Part::Stdout(text) => print(&text)?,
-                Part::StderrLine(line) => print_message(&line),
-                Part::Failure(error) => return Err(error),
+                TextPart::Stdout(text) => print(&text)?,
+                TextPart::StderrLine(line) => print_stderr_line(&line),
+                TextPart::Failure(error) => return Err(error),
             }
         }
         Ok(())
@@ -207,7 +207,7 @@ pub fn print_report(report: &dyn AnyReport, style: Style) -> Result<ExitStatus, 
 }
 
 /// Prints one item of a stream, as text or as a single line of JSON.
-pub fn print_line(item: &impl Report, style: Style) -> Result<(), CommandError> {
+pub fn print_stream_item(item: &impl Report, style: Style) -> Result<(), CommandError> {
     if style.format.is_json() {
         let json = serde_json::to_string(item).map_err(|error| serialisation_error(&error))?;
         return print(&(json + "\n"));
@@ -216,11 +216,15 @@ pub fn print_line(item: &impl Report, style: Style) -> Result<(), CommandError> 
 }
 
 /// Writes a line to standard error. Ignores errors, because nobody could read them.
-pub fn print_message(text: &str) {
-    if capture::write(|output| output.stderr.extend([text, "\n"])) {
+pub fn print_stderr_line(text: &str) {
+    if capture::write_if_embedded(|output| output.stderr.extend([text, "\n"])) {
         return;
     }
-    let _ = writeln!(io::stderr(), "{}", Colour::of_stderr().labels(&clean(text)));
+    let _ = writeln!(
+        io::stderr(),
+        "{}",
+        Colour::of_stderr().paint_labels(&escape_unsafe_characters(text))
+    );
 }
 
 /// Ignores a closed-pipe error in `printed`. Use this where the exit status matters more than the output.
@@ -230,12 +234,12 @@ pub fn ignore_closed_pipe(printed: Result<(), CommandError>) -> Result<(), Comma
 
 /// Writes to standard output, and escapes all control sequences except raptor's own colours.
 pub fn print(text: &str) -> Result<(), CommandError> {
-    print_raw(&escape(text, &Colour::of_stdout().sequences()))
+    print_raw(&escape(text, &Colour::of_stdout().escape_sequences()))
 }
 
 /// Writes to standard output without escaping. Use this only for raptor's own terminal control, or for a piped secret.
 pub fn print_raw(text: &str) -> Result<(), CommandError> {
-    if capture::write(|output| output.stdout.push_str(text)) {
+    if capture::write_if_embedded(|output| output.stdout.push_str(text)) {
         return Ok(());
     }
     let mut output = io::stdout().lock();
@@ -247,16 +251,16 @@ pub fn print_raw(text: &str) -> Result<(), CommandError> {
 /// Replaces control characters and other unsafe characters with escapes such as `\u001b`. JSON keeps its meaning.
 ///
 /// Everything that raptor prints is escaped like this, because any text may quote an untrusted member.
-pub fn clean(text: &str) -> String {
+pub fn escape_unsafe_characters(text: &str) -> String {
     escape(text, &[])
 }
 
-/// Like [`clean`], but keeps the escape sequences in `allowed`.
+/// Like [`escape_unsafe_characters`], but keeps the escape sequences in `allowed`.
 fn escape(text: &str, allowed: &[String]) -> String {
     let mut cleaned = String::with_capacity(text.len());
     for (index, character) in text.char_indices() {
         let begins = |sequence: &str| text[index..].starts_with(sequence);
-        if is_unsafe(character)
+        if is_unsafe_to_print(character)
             && !begins("\r\n")
             && !allowed.iter().any(|sequence| begins(sequence))
         {
@@ -268,13 +272,14 @@ fn escape(text: &str, allowed: &[String]) -> String {
     cleaned
 }
 
-/// A writer for logs and prompts that passes its text through [`clean`] to standard error. Each write must contain
+/// A writer for logs and prompts that passes its text through [`escape_unsafe_characters`] to standard error. Each write must contain
 /// whole UTF-8 characters.
-pub struct CleanStderr;
+pub struct EscapingStderr;
 
-impl Write for CleanStderr {
+impl Write for EscapingStderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        io::stderr().write_all(clean(&String::from_utf8_lossy(bytes)).as_bytes())?;
+        io::stderr()
+            .write_all(escape_unsafe_characters(&String::from_utf8_lossy(bytes)).as_bytes())?;
         Ok(bytes.len())
     }
 
@@ -296,11 +301,14 @@ mod tests {
     #[test]
     fn printed_text_has_no_escapes_but_own_colours() {
         let foreign = "a\x1b]0;x\x07\u{9b}2J\rb\u{202e}\té\r\n";
-        assert_eq!(clean(foreign), "a\\u001b]0;x\\u0007\\u009b2J\\u000db\\u202e\té\r\n");
-        let json = clean(&serde_json::to_string(foreign).unwrap());
+        assert_eq!(
+            escape_unsafe_characters(foreign),
+            "a\\u001b]0;x\\u0007\\u009b2J\\u000db\\u202e\té\r\n"
+        );
+        let json = escape_unsafe_characters(&serde_json::to_string(foreign).unwrap());
         assert_eq!(serde_json::from_str::<String>(&json).unwrap(), foreign);
-        let own = Colour(true).labels("error: a\nhint: b");
-        let allowed = Colour(true).sequences();
+        let own = Colour(true).paint_labels("error: a\nhint: b");
+        let allowed = Colour(true).escape_sequences();
         assert_eq!(escape(&format!("{own}\x1b[8m"), &allowed), format!("{own}\\u001b[8m"));
     }
 
@@ -321,13 +329,13 @@ mod tests {
     impl Report for Partial {
         const SORTS_KEYS: bool = true;
 
-        fn text(&self, text: &mut Text) {
+        fn text(&self, text: &mut ReportText) {
             text.line("out");
             text.note("note");
         }
 
-        fn remarks(&self, text: &mut Text) {
-            text.message("remark");
+        fn remarks(&self, text: &mut ReportText) {
+            text.stderr_line("remark");
         }
 
         fn exit_status(&self) -> ExitStatus {
@@ -337,8 +345,8 @@ mod tests {
 
     #[test]
     fn format_chooses_the_output_but_not_remarks_or_exit_status() {
-        let out = |text: &str| Part::Stdout(text.to_owned());
-        let err = |text: &str| Part::StderrLine(text.to_owned());
+        let out = |text: &str| TextPart::Stdout(text.to_owned());
+        let err = |text: &str| TextPart::StderrLine(text.to_owned());
         for (format, quiet, expected) in [
             (OutputFormat::Table, false, vec![out("out\n"), err("note"), err("remark")]),
             (OutputFormat::Table, true, vec![out("out\n"), err("remark")]),

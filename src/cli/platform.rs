@@ -4,12 +4,16 @@ use raptor_client::error::CommandError;
 use raptor_model::Platform;
 
 use crate::cli::arguments::Command;
-use crate::cli::commands::agent::{AgentCommand, TaskCommand};
+use crate::cli::commands::agent::{AgentCommand, HelperProcessCommand};
 
 /// Fails if `command` needs an agent on this host and `platform` cannot run an agent.
 ///
 /// `has_connect` says whether the user passed `--connect`, which directs some commands to another agent.
-pub fn check(platform: Platform, command: &Command, has_connect: bool) -> Result<(), CommandError> {
+pub fn check_command_supported(
+    platform: Platform,
+    command: &Command,
+    has_connect: bool,
+) -> Result<(), CommandError> {
     let needs_own_agent = match command {
         Command::Agent(
             AgentCommand::Start(_)
@@ -20,7 +24,7 @@ pub fn check(platform: Platform, command: &Command, has_connect: bool) -> Result
         Command::Agent(AgentCommand::Status | AgentCommand::Stop(_)) => !has_connect,
         // `raptor cp` runs `send` and `receive` on this host, too.
         Command::Agent(AgentCommand::Task(task)) => {
-            !matches!(task, TaskCommand::Send { .. } | TaskCommand::Receive(_))
+            !matches!(task, HelperProcessCommand::Send { .. } | HelperProcessCommand::Receive(_))
         }
         Command::Agent(_) | Command::Join(_) => true,
         _ => false,
@@ -61,7 +65,9 @@ mod tests {
         ] {
             let words = ["raptor"].into_iter().chain(line.split(' '));
             let Arguments { global, command } = Arguments::try_parse_from(words).unwrap();
-            let on = |platform| check(platform, &command, global.connect.is_some()).is_ok();
+            let on = |platform| {
+                check_command_supported(platform, &command, global.connect.is_some()).is_ok()
+            };
             assert_eq!((on(Platform::MacOs), on(Platform::Linux)), (runs, true), "{line}");
         }
     }

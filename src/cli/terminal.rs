@@ -36,7 +36,7 @@ const CTRL_U: u8 = 0x15;
 const DELETE: u8 = 0x7f;
 
 /// Prompts for a non-empty secret without echoing it. Without a terminal, reads one line from standard input.
-pub fn ask(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
+pub fn ask_secret_line(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
     if !std::io::stdin().is_terminal() {
         return read(&mut std::io::stdin().lock());
     }
@@ -48,7 +48,7 @@ pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
     let mut stdin = std::io::stdin().lock();
     let mut stderr = std::io::stderr();
     // Hide the input before the prompt appears, because the user may type at once.
-    let hidden = TerminalModeGuard::hidden()?;
+    let hidden = TerminalModeGuard::without_echo()?;
     stderr.write_all(prompt.as_bytes())?;
     stderr.flush()?;
     let secret = read_keys(&mut stdin);
@@ -59,12 +59,12 @@ pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
 
 /// Reads a secret text. On a terminal, prompts for one hidden line. Otherwise reads all of standard input, up to
 /// `size_max` bytes, and removes the final line break.
-pub fn ask_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CommandError> {
+pub fn ask_secret_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CommandError> {
     if let Some(input) = capture::input() {
         return read_text(&mut input.as_bytes(), size_max);
     }
     if std::io::stdin().is_terminal() {
-        return ask(prompt);
+        return ask_secret_line(prompt);
     }
     read_text(&mut std::io::stdin().lock(), size_max)
 }
@@ -139,7 +139,7 @@ impl TerminalModeGuard {
     }
 
     /// Turns off echo, line buffering and signal keys, for reading passwords.
-    pub fn hidden() -> io::Result<Self> {
+    pub fn without_echo() -> io::Result<Self> {
         let modes = LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG;
         Self::change(|termios| termios.local_modes.remove(modes))
     }
@@ -168,7 +168,7 @@ pub fn is_interactive() -> bool {
 /// Runs `argv` on `node` through its agent, attached to this process's standard streams, and returns its exit status.
 ///
 /// If `interactive` is `false`, the request asks for 0 rows, which gives the command pipes instead of a terminal.
-pub async fn run(
+pub async fn run_attached_on_member(
     client: &ApiClient,
     node: &str,
     argv: Vec<String>,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use raptor_agent::net::tcp_forward::copy_bidirectional;
 use raptor_api::ClientError;
-use raptor_client::error::{CommandError, with_causes};
+use raptor_client::error::{CommandError, format_distinct_causes};
 use raptor_sys::task::spawn;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::print_message;
+use crate::cli::output::print_stderr_line;
 
 /// The maximum number of concurrent connections to one port. Further connections wait.
 const CONNECTIONS_MAX: usize = 512;
@@ -68,7 +68,10 @@ impl LocalListener {
                     });
                 }
                 Err(error) => {
-                    print_message(&format!("{}: cannot accept a connection: {error}", self.local));
+                    print_stderr_line(&format!(
+                        "{}: cannot accept a connection: {error}",
+                        self.local
+                    ));
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -100,7 +103,7 @@ pub async fn copy_both_ways(local: TcpStream, remote: impl AsyncRead + AsyncWrit
 /// Prints `error`, and makes the connection close with a TCP reset, so that the client sees a failure.
 pub fn reset_connection(local: &TcpStream, error: &ClientError) {
     let _ = local.set_zero_linger();
-    print_message(&with_causes(error));
+    print_stderr_line(&format_distinct_causes(error));
 }
 
 /// A local address and port, written `[LOCAL:]PORT`. The default address is loopback.
@@ -355,12 +358,12 @@ async fn reject_request<S>(
 where
     S: AsyncWrite + Unpin,
 {
-    socks_reply(stream, reply).await?;
+    send_socks_reply(stream, reply).await?;
     Err(SocksError::Unsupported)
 }
 
 /// Sends the reply to a SOCKS5 request. After [`SocksReply::Done`], the stream carries the connection's data.
-pub async fn socks_reply(
+pub async fn send_socks_reply(
     stream: &mut (impl AsyncWrite + Unpin),
     reply: SocksReply,
 ) -> io::Result<()> {

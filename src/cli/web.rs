@@ -27,17 +27,17 @@ use tokio::net::TcpListener;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::web::guard::Guard;
-use crate::cli::web::login::Links;
+use crate::cli::web::login::UnusedLoginLinks;
 use crate::cli::web::relay::Relay;
-use crate::cli::web::routes::Limits;
+use crate::cli::web::routes::ConcurrencyLimits;
 
 /// The state that all connections to the web UI share.
 pub struct Server {
     globals: GlobalOptions,
     guard: Guard,
-    links: Mutex<Links>,
+    links: Mutex<UnusedLoginLinks>,
     relay: Relay,
-    limits: Limits,
+    limits: ConcurrencyLimits,
 }
 
 impl Server {
@@ -51,12 +51,12 @@ impl Server {
             guard: Guard { port, token: new_secret()?, is_read_only },
             links: Mutex::default(),
             relay: Relay::new(globals, is_read_only),
-            limits: Limits::default(),
+            limits: ConcurrencyLimits::default(),
         })
     }
 
     /// Creates a one-time login link. The secret is in the URL's fragment, which a browser never sends in a request.
-    pub fn new_link(&self) -> Result<String, CommandError> {
+    pub fn create_login_link(&self) -> Result<String, CommandError> {
         let secret = new_secret()?;
         let link = format!("http://127.0.0.1:{}/#{secret}", self.guard.port);
         lock(&self.links).add(secret, wall_clock());
@@ -67,14 +67,14 @@ impl Server {
     pub async fn run(self: &Arc<Self>, listener: TcpListener) -> Infallible {
         tokio::select! {
             never = listener::serve(listener, Arc::clone(self)) => never,
-            never = self.relay.follow(&self.globals) => never,
-            never = self.relay.follow_laps() => never,
+            never = self.relay.connect_and_publish(&self.globals) => never,
+            never = self.relay.follow_ring_laps() => never,
         }
     }
 }
 
 fn new_secret() -> Result<String, CommandError> {
-    let random =
-        clock::random::<20>().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let random = clock::random_bytes::<20>()
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     Ok(BASE32_NOPAD.encode(&random).to_ascii_lowercase())
 }

@@ -30,7 +30,7 @@ pub(crate) mod waiting;
 use std::str::FromStr;
 
 use raptor_api::{AppStatus, ServiceReport};
-use raptor_model::BUILD;
+use raptor_model::RELEASE_VERSION;
 use serde_json::Value;
 
 use crate::connect::agent::Connection;
@@ -38,17 +38,18 @@ use crate::error::CommandError;
 
 /// Fails if an app whose name passes `is_selected` was written by a newer version of raptor. This version would
 /// mistake the secrets and volumes of the revisions that it cannot read for unused ones.
-pub(crate) fn check_readable(
+pub(crate) fn reject_newer_app_records(
     document: &Value,
     is_selected: impl Fn(&str) -> bool,
 ) -> Result<(), CommandError> {
-    let mut apps =
-        raptor_api::deploy::records(document).into_iter().filter(|(name, _)| is_selected(name));
+    let mut apps = raptor_api::deploy::deployed_app_records(document)
+        .into_iter()
+        .filter(|(name, _)| is_selected(name));
     match apps.find(|(_, app)| {
         app.unreadable.is_some() || app.all_specs().count() < app.intent.revisions.len()
     }) {
         Some((name, _)) => Err(CommandError::user(format!(
-            "raptor {BUILD} cannot read the whole definition of the app {name}, so nothing was changed"
+            "raptor {RELEASE_VERSION} cannot read the whole definition of the app {name}, so nothing was changed"
         ))
         .with_hint("a newer version of raptor deployed the app; install the version that `raptor members` shows")),
         None => Ok(()),
@@ -74,12 +75,12 @@ pub async fn list_apps(connection: &Connection) -> Result<Vec<AppStatus>, Comman
 /// # Errors
 ///
 /// Fails with an "unknown app" error if it does not.
-pub fn check_app(apps: &[AppStatus], name: &str) -> Result<(), CommandError> {
+pub fn check_app_exists(apps: &[AppStatus], name: &str) -> Result<(), CommandError> {
     if apps.iter().any(|app| app.app == name) {
         return Ok(());
     }
     let known = apps.iter().map(|app| app.app.as_str());
-    Err(CommandError::unknown("app", name, known, "run `raptor services` to list the apps"))
+    Err(CommandError::unknown_name("app", name, known, "run `raptor services` to list the apps"))
 }
 
 /// Checks that the tasks of `app` are known, so that a command does not mistake unknown tasks for missing tasks.
@@ -170,7 +171,7 @@ impl ServiceSelector {
             let service = app.services.iter().find(|service| service.service == *name);
             let known = app.services.iter().map(|service| service.service.as_str());
             let hint = "run `raptor services` to list the services";
-            let unknown = || CommandError::unknown("service", name, known, hint);
+            let unknown = || CommandError::unknown_name("service", name, known, hint);
             return service.map(|service| (app, Some(service))).ok_or_else(unknown);
         }
 
@@ -192,7 +193,7 @@ impl ServiceSelector {
             _ => {
                 let known = apps.iter().map(|app| app.app.as_str());
                 let hint = "run `raptor services` to list the apps";
-                Err(CommandError::unknown("app", &self.first, known, hint))
+                Err(CommandError::unknown_name("app", &self.first, known, hint))
             }
         }
     }

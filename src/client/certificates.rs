@@ -1,6 +1,6 @@
 //! Reads the cluster's root certificate, and renews the certificates of services.
 
-use raptor_agent::ingress::certificates::ROOT_SECRET;
+use raptor_agent::ingress::certificates::ROOT_CA_SECRET;
 use raptor_api::{ApiClient, CertificateStatus, WriteRequest, fields};
 use raptor_sys::clock::wall_clock;
 
@@ -11,8 +11,8 @@ use crate::error::CommandError;
 /// # Errors
 ///
 /// Fails if the cluster has no authority of its own.
-pub async fn root(client: &ApiClient) -> Result<String, CommandError> {
-    let record = client.field(&fields::secret(ROOT_SECRET)).await?;
+pub async fn root_certificate_pem(client: &ApiClient) -> Result<String, CommandError> {
+    let record = client.field(&fields::secret(ROOT_CA_SECRET)).await?;
     let root = record.as_ref().and_then(|record| record.current()?.1.public.as_deref());
     let root = root.ok_or_else(|| {
         let error = CommandError::user("the cluster has no certificate authority of its own");
@@ -29,7 +29,7 @@ pub async fn root(client: &ApiClient) -> Result<String, CommandError> {
 /// # Errors
 ///
 /// Fails if `host` is not among `certificates`, or if the user has supplied its certificate.
-pub fn renewal(
+pub fn renewal_write(
     certificates: &[CertificateStatus],
     host: &str,
 ) -> Result<WriteRequest, CommandError> {
@@ -42,7 +42,9 @@ pub fn renewal(
         let error = CommandError::user(format!("no service is published as https://{host}"));
         return Err(error.with_hint(hint));
     }
-    if certificates.iter().any(|known| known.host == host && known.issuer == CertificateStatus::OWN)
+    if certificates
+        .iter()
+        .any(|known| known.host == host && known.issuer == CertificateStatus::USER_SUPPLIED_ISSUER)
     {
         let error = CommandError::user(format!(
             "you supplied the certificate of {host}, so raptor cannot renew it"

@@ -11,20 +11,20 @@ use std::sync::Arc;
 use raptor_machines::compute::pool::spare_hosts;
 use raptor_machines::compute::{Driver, SecretLookup};
 use raptor_machines::config::load::{self, merge};
-use raptor_machines::config::trust::without;
-use raptor_machines::config::usable::{new_problems, of_document};
+use raptor_machines::config::trust::without_settings;
+use raptor_machines::config::usable::{config_from_sections, new_problems};
 use raptor_machines::config::{
     Config, ConfigError, Home, LayerName, LoadedConfig, Problem, schema,
 };
 use raptor_machines::executor::driver_settings;
-use raptor_store::document::CONFIG;
+use raptor_store::document::CONFIG_SECTION;
 use serde_json::{Map, Value, json};
 
 use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;
 
 /// The key under which the replicated document stores the cluster's configuration.
-pub(crate) const DOCUMENT_KEY: &str = CONFIG;
+pub(crate) const DOCUMENT_KEY: &str = CONFIG_SECTION;
 
 /// JSON pointers to the settings that only a machine's own file may set.
 const PER_MACHINE_KEYS: [&str; 3] = ["/accept", "/mesh/link_mode", "/mesh/parent"];
@@ -50,7 +50,7 @@ pub fn load_trusted(
         return load_with_untrusted(session, document);
     };
 
-    let layer = without(layer, &trust::untrusted(session, layer)?);
+    let layer = without_settings(layer, &trust::untrusted_settings(session, layer)?);
     load_with_untrusted(session, Some(&json!({ DOCUMENT_KEY: layer })))
 }
 
@@ -72,7 +72,7 @@ pub fn load_with_untrusted(
 
     // The members read these two sections only from the document.
     if let Some(document) = document {
-        let followed = of_document(&document[DOCUMENT_KEY], &["rules", "fleet"]);
+        let followed = config_from_sections(&document[DOCUMENT_KEY], &["rules", "fleet"]);
         loaded.config.rules = followed.rules;
         loaded.config.fleet = followed.fleet;
     }
@@ -84,11 +84,14 @@ pub fn load_with_untrusted(
 /// # Errors
 ///
 /// Fails if a local configuration file is unreadable or invalid.
-pub fn load(session: &Session, document: Option<&Value>) -> Result<Value, CommandError> {
+pub fn load_merged_json(
+    session: &Session,
+    document: Option<&Value>,
+) -> Result<Value, CommandError> {
     to_json(&load_with_untrusted(session, document)?)
 }
 
-/// Like [`load`], but ignores the user's configuration file on this host.
+/// Like [`load_merged_json`], but ignores the user's configuration file on this host.
 fn load_without_file(session: &Session, document: &Value) -> Result<Value, CommandError> {
     let loaded = load::load_without_file(&Home::new(&session.home), document.get(DOCUMENT_KEY));
     to_json(&loaded.map_err(|error| to_command_error(&error))?)
@@ -107,17 +110,17 @@ fn to_json(loaded: &LoadedConfig) -> Result<Value, CommandError> {
 /// # Errors
 ///
 /// Fails if a local configuration file is unreadable or invalid.
-pub fn layer(
+pub fn read_layer(
     session: &Session,
     name: LayerName,
     document: Option<&Value>,
 ) -> Result<Value, CommandError> {
-    let value = load_with_untrusted(session, document)?.layers.value_raw(name);
+    let value = load_with_untrusted(session, document)?.layers.raw_of_kind(name);
     Ok(if value.is_null() { Value::Object(Map::new()) } else { value })
 }
 
 /// Returns the text of the user's configuration file, or an empty string if there is no such file.
-pub(crate) fn file_text(session: &Session) -> Result<String, CommandError> {
+pub(crate) fn read_user_file(session: &Session) -> Result<String, CommandError> {
     let layers = load_trusted(session, None)?.layers.0;
     let file = layers.into_iter().find(|layer| layer.name == LayerName::File);
     Ok(file.and_then(|layer| layer.text).unwrap_or_default())
@@ -126,7 +129,7 @@ pub(crate) fn file_text(session: &Session) -> Result<String, CommandError> {
 /// Checks whether the document `after` may replace the document `before`, which has the problems `known`.
 ///
 /// Only new problems are errors, so that a broken document can be repaired step by step.
-pub(crate) fn check_document(
+pub(crate) fn check_document_change(
     session: &Session,
     before: &Value,
     known: &[Problem],
@@ -139,7 +142,7 @@ pub(crate) fn check_document(
 
     if new.get("release").is_some_and(|release| Some(release) != old.get("release")) {
         let message = "`release` determines which binaries this computer trusts, so it cannot be set for the whole cluster";
-        let hint = format!("set it in {}", session.mutable_config().display());
+        let hint = format!("set it in {}", session.mutable_config_path().display());
         return Err(CommandError::user(message).with_hint(hint));
     }
 
@@ -185,7 +188,10 @@ pub(crate) fn check_document(
 /// # Errors
 ///
 /// Fails if a local configuration file is unreadable or invalid.
-pub(crate) fn problems(session: &Session, document: &Value) -> Result<Vec<Problem>, CommandError> {
+pub(crate) fn validation_problems(
+    session: &Session,
+    document: &Value,
+) -> Result<Vec<Problem>, CommandError> {
     Ok(load_with_untrusted(session, Some(document))?.warnings)
 }
 
@@ -201,7 +207,7 @@ pub(crate) fn layer_without_invalid_values(
     let mut layer = document.get(DOCUMENT_KEY).cloned().unwrap_or_default();
     let mut found_problems = Vec::new();
     for _ in 0..MAX_ROUNDS {
-        let found = problems(session, &json!({ DOCUMENT_KEY: layer }))?;
+        let found = validation_problems(session, &json!({ DOCUMENT_KEY: layer }))?;
         let before = layer.clone();
         for change in found.iter().filter_map(|problem| problem.mend.as_ref()) {
             // An earlier change may have removed the value already.
@@ -219,7 +225,7 @@ pub(crate) fn layer_without_invalid_values(
 pub(crate) fn check_file(session: &Session, path: &Path) -> Result<Value, CommandError> {
     let home = Home::new(&session.home);
     let loaded = load::check_file(&home, path).map_err(|error| to_command_error(&error))?;
-    Ok(loaded.layers.value_raw(LayerName::File))
+    Ok(loaded.layers.raw_of_kind(LayerName::File))
 }
 
 /// Reads a file to merge into the configuration. It is validated later, as a part of the result.
@@ -246,7 +252,7 @@ pub(crate) fn open_driver(
 
 /// Converts a configuration error into a command error with a suitable hint.
 fn to_command_error(error: &ConfigError) -> CommandError {
-    let command_error = CommandError::caused(ErrorKind::Config, error);
+    let command_error = CommandError::from_error_chain(ErrorKind::Config, error);
     match error {
         // The schema does not help if the file cannot be read.
         ConfigError::File(_) => {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raptor_machines::executor::Confirm;
+use raptor_machines::executor::ConfirmCallback;
 
 use crate::error::{CommandError, ErrorKind, ExitStatus};
 use crate::session::Session;
@@ -56,13 +56,13 @@ pub(crate) async fn confirm_unless_no(
 
 /// Returns a callback with which the executor can ask for confirmation while it works. Returns `None` if
 /// there is no terminal.
-pub(crate) fn callback(session: &Session) -> Option<Confirm> {
+pub(crate) fn confirmation_callback(session: &Session) -> Option<ConfirmCallback> {
     if !session.ui.is_interactive() {
         return None;
     }
 
     let session = session.clone();
-    let confirm: Confirm = Arc::new(move |question: String| {
+    let confirm: ConfirmCallback = Arc::new(move |question: String| {
         let session = session.clone();
         Box::pin(async move { confirm_unless_no(&session, &question).await.is_ok() })
     });

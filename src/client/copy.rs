@@ -9,9 +9,9 @@ use std::process::Stdio;
 use futures_util::stream;
 use raptor_api::one_off::CommandOptions;
 use raptor_api::request::OpenTerminal;
-use raptor_api::{ApiClient, CommandRequest, ReportedState, TerminalRequest};
+use raptor_api::{ApiClient, CommandRequest, TaskStateSummary, TerminalRequest};
 use raptor_model::{EventKind, Progress};
-use raptor_sys::files::{OWN_BINARY, OWN_HOME};
+use raptor_sys::files::{OWN_BINARY, OWN_HOME_PLACEHOLDER};
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
@@ -20,9 +20,9 @@ use tokio::process::Command;
 use crate::apps::{ServiceSelector, check_tasks_known};
 use crate::change::PlannedChange;
 use crate::connect::agent;
-use crate::connect::login::{check_user, find_member, split_user};
-use crate::display::{bytes, printable};
-use crate::error::{CommandError, ErrorKind, ExitStatus, OTHER_VERSION};
+use crate::connect::login::{check_agent_runs_as, find_member, split_user};
+use crate::display::{format_bytes, printable};
+use crate::error::{CommandError, ErrorKind, ExitStatus, VERSION_MISMATCH_HINT};
 use crate::journal::AuditedCommand;
 use crate::remote_program;
 use crate::session::Session;
@@ -74,7 +74,7 @@ pub struct CopyReport {
 
 impl CopyReport {
     /// Returns the exit status of the command, which depends on how many sources failed.
-    pub fn status(&self) -> ExitStatus {
+    pub fn exit_status(&self) -> ExitStatus {
         let failed = self.copies.iter().filter(|row| row.error.is_some());
         ExitStatus::of_failures(failed.count(), self.copies.len())
     }
@@ -86,7 +86,7 @@ impl CopyReport {
 ///
 /// Fails if all paths are local, or if a member or task does not exist. The change fails if the only source cannot be
 /// copied. With several sources, the change records each failure in its row and continues.
-pub async fn copy(
+pub async fn plan_copies(
     session: &Session,
     request: CopyRequest,
 ) -> Result<PlannedChange<'_, CopyReport, CopyReport>, CommandError> {
@@ -96,11 +96,11 @@ pub async fn copy(
     }
 
     let client = agent::open(session).await?.client;
-    let target = Side::find(session, &client, &request.target).await?;
+    let target = CopyLocation::find(session, &client, &request.target).await?;
     let mut sources = Vec::new();
     let mut plan = CopyReport { copies: Vec::new() };
     for path in &request.sources {
-        let source = Side::find(session, &client, path).await?;
+        let source = CopyLocation::find(session, &client, path).await?;
         plan.copies.push(CopyRow {
             source: source.shown(),
             target: target.shown(),
@@ -124,7 +124,7 @@ pub async fn copy(
                     }
                 }
             }
-            Ok(result.status())
+            Ok(result.exit_status())
         };
         audit(&sources, &target).run(session, &client, Box::pin(work)).await?;
 
@@ -136,7 +136,7 @@ pub async fn copy(
 }
 
 /// Describes the copy for the journal.
-fn audit(sources: &[Side], target: &Side) -> AuditedCommand {
+fn audit(sources: &[CopyLocation], target: &CopyLocation) -> AuditedCommand {
     let mut places: Vec<&str> =
         sources.iter().chain([target]).map(|side| side.place.as_str()).collect();
     places.retain(|place| !place.is_empty());
@@ -163,7 +163,7 @@ fn name_in_target(path: &str) -> &str {
 
 /// The source or the target of a copy.
 #[derive(Debug, Default)]
-struct Side {
+struct CopyLocation {
     /// The name of the member or task, for messages. Empty for this host.
     place: String,
     path: String,
@@ -178,7 +178,7 @@ struct Side {
     home: Option<String>,
 }
 
-impl Side {
+impl CopyLocation {
     /// Resolves an argument of `raptor cp` to this host, a member or a task.
     async fn find(session: &Session, client: &ApiClient, text: &str) -> Result<Self, CommandError> {
         let Some((place, path)) = split_remote(text) else {
@@ -195,7 +195,7 @@ impl Side {
                 return task.map_err(|error| if place.contains('/') { error } else { unknown });
             }
         };
-        check_user(client, &member, user).await?;
+        check_agent_runs_as(client, &member, user).await?;
 
         let path = match path {
             "~" => "~/".to_owned(),
@@ -204,7 +204,7 @@ impl Side {
         };
         let program = vec![OWN_BINARY.to_owned()];
         let node = Some(member.clone());
-        let home = Some(OWN_HOME.to_owned());
+        let home = Some(OWN_HOME_PLACEHOLDER.to_owned());
         Ok(Self { place: member, path, node, program, container: None, home })
     }
 
@@ -236,7 +236,7 @@ impl Side {
         let name = format!("{}/{}", app.app, service.service);
         let mut tasks: Vec<_> = service.tasks.iter().collect();
         tasks.retain(|task| slot.is_none_or(|slot| task.id.slot() == slot));
-        tasks.sort_by_key(|task| (task.state != ReportedState::Ready, task.id.slot()));
+        tasks.sort_by_key(|task| (task.state != TaskStateSummary::Ready, task.id.slot()));
         let task = tasks.first().ok_or_else(|| {
             CommandError::user(format!("there is no task {place}"))
                 .with_hint(format!("run `raptor service tasks {name}` to list the tasks"))
@@ -341,7 +341,7 @@ impl Side {
         match status {
             0 => Ok(()),
             2 => Err(CommandError::remote(format!("{place} cannot copy: {reason}"))
-                .with_hint(OTHER_VERSION)),
+                .with_hint(VERSION_MISMATCH_HINT)),
             // `docker cp` mounts the pins again, and reports a deleted file only in its message.
             _ if self.container.is_some() && reason.contains(PINS_DIRECTORY) => {
                 Err(CommandError::user(format!(
@@ -409,8 +409,8 @@ async fn relay(
 /// Copies one source to the target, and reports the progress.
 async fn copy_one(
     client: &ApiClient,
-    source: &Side,
-    target: &Side,
+    source: &CopyLocation,
+    target: &CopyLocation,
     request: &CopyRequest,
     progress: &dyn Progress,
 ) -> Result<CopyTotals, CommandError> {
@@ -446,7 +446,7 @@ async fn copy_one(
 
     let files =
         if copied.files == 1 { String::new() } else { format!(" in {} files", copied.files) };
-    progress.done(&label, &format!("copied {}{files}", bytes(copied.bytes)));
+    progress.done(&label, &format!("copied {}{files}", format_bytes(copied.bytes)));
     Ok(copied)
 }
 

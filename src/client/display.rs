@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Formats a number of bytes with a binary unit, such as `512 B` or `1.5 GiB`.
-pub fn bytes(bytes: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] =
         [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     match UNITS.iter().find(|(_, size)| bytes >= *size) {
@@ -32,7 +32,7 @@ pub fn format_duration(duration: Duration) -> String {
 }
 
 /// Returns whether `character` could control a terminal or reorder its text. Newlines and tabs are safe.
-pub fn is_unsafe(character: char) -> bool {
+pub fn is_unsafe_to_print(character: char) -> bool {
     // The ranges are the line separators and the bidirectional controls (Unicode Standard Annex 9).
     (character.is_control() && !matches!(character, '\n' | '\t'))
         || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
@@ -42,7 +42,7 @@ pub fn is_unsafe(character: char) -> bool {
 pub fn printable(text: &str) -> String {
     let shown = |character: char| match character {
         '\n' | '\t' => ' ',
-        character if is_unsafe(character) => '\u{fffd}',
+        character if is_unsafe_to_print(character) => '\u{fffd}',
         character => character,
     };
     text.trim_end().replace('\r', "").chars().map(shown).collect()

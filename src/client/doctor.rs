@@ -20,15 +20,15 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
 use crate::configuration;
-use crate::doctor::diagnosis::{Cluster, Machine};
+use crate::doctor::diagnosis::{ClusterEvidence, MachineEvidence};
 use crate::error::CommandError;
-use crate::machines::machine_shell::{Shell, Target, Targets, choose};
+use crate::machines::machine_shell::{Shell, Target, Targets, find_target_index};
 use crate::network::port_check::PortCheck;
 use crate::session::Session;
 use crate::status::ClusterStatus;
 
 /// The maximum number of machines that are examined at the same time.
-pub const CONCURRENT: usize = 32;
+pub const CONCURRENT_MACHINES_MAX: usize = 32;
 
 /// The timeout for a script on a machine. It exceeds the sum of the timeouts inside the survey script.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -53,9 +53,9 @@ const LOGS: [(&str, &str); 2] =
 
 /// The key in the document's `backups` section that records the last `raptor backup`. The other keys are the
 /// names of backup targets.
-pub(crate) const MANUAL_BACKUP: &str = "by hand";
+pub(crate) const MANUAL_BACKUP_KEY: &str = "by hand";
 
-pub use raptor_api::fields::RECOVERY_SAVED;
+pub use raptor_api::fields::RECOVERY_SAVED_SECTION;
 
 /// Collects the evidence from all machines. With `with_logs`, also collects their logs for a bundle.
 ///
@@ -65,16 +65,16 @@ pub use raptor_api::fields::RECOVERY_SAVED;
 /// # Errors
 ///
 /// Fails unless `node` matches exactly one machine.
-pub async fn examine(
+pub async fn collect_evidence(
     session: &Session,
     targets: &Targets,
     node: Option<&str>,
     with_logs: bool,
-) -> Result<Cluster, CommandError> {
+) -> Result<ClusterEvidence, CommandError> {
     if let Some(name) = node
         && targets.connection.is_ok()
     {
-        choose(&targets.all.iter().collect::<Vec<_>>(), name)?;
+        find_target_index(&targets.all.iter().collect::<Vec<_>>(), name)?;
     }
 
     let examinations = targets
@@ -85,8 +85,10 @@ pub async fn examine(
         let connection = targets.connection.as_ref().ok()?;
         Some(ClusterStatus::read(&connection.client, connection.status.clone()).await.agent)
     };
-    let (mut machines, status): (Vec<Machine>, _) =
-        tokio::join!(stream::iter(examinations).buffered(CONCURRENT).collect(), status);
+    let (mut machines, status): (Vec<MachineEvidence>, _) = tokio::join!(
+        stream::iter(examinations).buffered(CONCURRENT_MACHINES_MAX).collect(),
+        status
+    );
 
     // Two stored addresses may lead to the same machine.
     let mut seen = BTreeSet::new();
@@ -95,24 +97,24 @@ pub async fn examine(
     check_ports(targets, &mut machines).await;
 
     let all: Vec<&Target> = machines.iter().map(|machine| &machine.target).collect();
-    let only = node.map(|name| choose(&all, name).map(|index| all[index].name.clone()));
+    let only = node.map(|name| find_target_index(&all, name).map(|index| all[index].name.clone()));
     let config = configuration::load_with_untrusted(session, targets.document.as_ref());
     let key_file =
-        status.as_ref().map(|status| Home::new(&session.home).recovery_file(status.cluster_id));
-    Ok(Cluster {
+        status.as_ref().map(|status| Home::new(&session.home).recovery_key_file(status.cluster_id));
+    Ok(ClusterEvidence {
         only: only.transpose()?,
         machines,
         status,
         document: targets.document.clone(),
         config: config.map(|loaded| loaded.config),
         key_file: key_file.filter(|path| path.exists()),
-        raptor: session.command(),
+        raptor: session.command_prefix(),
         now: wall_clock(),
     })
 }
 
 /// Checks whether this host can reach each machine's published ports, and stores the result in the machine.
-async fn check_ports(targets: &Targets, machines: &mut [Machine]) {
+async fn check_ports(targets: &Targets, machines: &mut [MachineEvidence]) {
     // Other checks report an agent that does not respond.
     let Some(client) = targets.client() else { return };
     let Ok(Ok(apps)) = timeout(APPS_TIMEOUT, client.apps()).await else { return };
@@ -123,7 +125,7 @@ async fn check_ports(targets: &Targets, machines: &mut [Machine]) {
     }
 }
 
-async fn check_ports_of(machine: &mut Machine, services: &[ServiceReport]) {
+async fn check_ports_of(machine: &mut MachineEvidence, services: &[ServiceReport]) {
     let has_login = matches!(machine.login, Some(Ok(())));
     let endpoint = if has_login { machine.target.endpoint.as_ref() } else { None };
     machine.ports = PortCheck::run(&machine.target.name, endpoint, services).await;
@@ -135,12 +137,12 @@ async fn examine_machine(
     targets: &Targets,
     target: &Target,
     with_logs: bool,
-) -> Machine {
-    let mut machine = Machine { target: target.clone(), ..Machine::default() };
+) -> MachineEvidence {
+    let mut machine = MachineEvidence { target: target.clone(), ..MachineEvidence::default() };
     // Logins that are bound to fail would only fill the machine's log.
-    let should_log_in = targets.has_logins || target.is_here() || !target.is_alive();
+    let should_log_in = targets.has_logins || target.is_on_this_host() || !target.is_alive();
     let direct = if should_log_in { target.open_direct_shell(session).await } else { None };
-    if !target.is_here() {
+    if !target.is_on_this_host() {
         machine.login = direct.as_ref().map(|opened| match opened {
             // The login itself works, and a command that needs the password asks for it.
             Err(cause) if cause.needs_sudo_password && target.is_alive() => Ok(()),
@@ -156,12 +158,12 @@ async fn examine_machine(
     match shell {
         Ok(shell) => {
             let started = wall_clock();
-            let (text, failure) = output(&shell, SURVEY_SCRIPT).await;
-            machine.set_survey(&text, started, wall_clock());
+            let (text, failure) = run_script(&shell, SURVEY_SCRIPT).await;
+            machine.parse_survey(&text, started, wall_clock());
             machine.failure = failure;
             if with_logs {
                 for (file, script) in LOGS {
-                    let (log, failure) = output(&shell, script).await;
+                    let (log, failure) = run_script(&shell, script).await;
                     machine.logs.insert(file, log + &failure.unwrap_or_default());
                 }
             }
@@ -172,7 +174,7 @@ async fn examine_machine(
     if machine.is_unreachable() {
         machine.login_command = target.login_command(session);
     }
-    if let Some(name) = machine.section("machine").and_then(name_in_machine_file)
+    if let Some(name) = machine.survey_section("machine").and_then(name_in_machine_file)
         && target.member.is_none()
     {
         machine.target.name = name.to_string();
@@ -188,7 +190,7 @@ async fn examine_machine(
 }
 
 /// Runs `script`, and returns its output together with an error message if it did not finish.
-pub async fn output(shell: &Shell, script: &str) -> (String, Option<String>) {
+pub async fn run_script(shell: &Shell, script: &str) -> (String, Option<String>) {
     let (writer, reader) = tokio::io::duplex(64 * 1024);
     let mut bytes = Vec::new();
     let reading = async { reader.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await };
@@ -201,8 +203,8 @@ pub async fn output(shell: &Shell, script: &str) -> (String, Option<String>) {
 }
 
 /// Reads the machine's name from its own `agent.json`. Returns `None` if that file cannot be read.
-pub async fn stored_name(shell: &Shell) -> Option<String> {
-    name_in_machine_file(&output(shell, r#"cat "$home/agent/agent.json""#).await.0)
+pub async fn read_machine_name(shell: &Shell) -> Option<String> {
+    name_in_machine_file(&run_script(shell, r#"cat "$home/agent/agent.json""#).await.0)
         .map(|name| name.to_string())
 }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::process::ExitCode;
 
 use raptor_api::{AgentError, ClientError};
-use raptor_machines::config::error::nearest;
+use raptor_machines::config::error::most_similar_name;
 use raptor_machines::executor;
 use raptor_machines::provision::ProvisionError;
 use serde_json::json;
@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::file_ownership::chown_hint;
 
 /// The hint for a response from an agent that cannot be parsed.
-pub(crate) const OTHER_VERSION: &str =
+pub(crate) const VERSION_MISMATCH_HINT: &str =
     "the agent may run a different version: compare `raptor version` with `raptor members`";
 
 /// The category of an error, which tells who can act on it.
@@ -79,13 +79,13 @@ impl CommandError {
 
     /// Creates the error "there is no `what` `name`". Its hint suggests the most similar of the `known` names, or
     /// is `hint` if none is similar.
-    pub fn unknown<'a>(
+    pub fn unknown_name<'a>(
         what: &str,
         name: &str,
         known: impl IntoIterator<Item = &'a str>,
         hint: &str,
     ) -> Self {
-        let hint = match nearest(name, known) {
+        let hint = match most_similar_name(name, known) {
             Some(nearest) => format!("did you mean {nearest:?}?"),
             None => hint.to_owned(),
         };
@@ -119,13 +119,13 @@ impl CommandError {
     }
 
     /// Creates an error whose message is `error` followed by its causes.
-    pub fn caused(kind: ErrorKind, error: &dyn Error) -> Self {
-        let converted = Self::new(kind, with_causes(error), ExitStatus::FAILED);
+    pub fn from_error_chain(kind: ErrorKind, error: &dyn Error) -> Self {
+        let converted = Self::new(kind, format_distinct_causes(error), ExitStatus::FAILED);
         if kind == ErrorKind::Bug { Self::bug(converted.message) } else { converted }
     }
 
     /// Creates the error "cannot `what` `path`" for a failed file operation, with a hint for common causes.
-    pub fn file(what: &str, path: &std::path::Path, error: &io::Error) -> Self {
+    pub fn file_operation(what: &str, path: &std::path::Path, error: &io::Error) -> Self {
         let failure = Self::user(format!("cannot {what} {}: {error}", path.display()));
         match error.kind() {
             io::ErrorKind::NotFound => failure.with_hint("check the path"),
@@ -147,7 +147,11 @@ impl CommandError {
     }
 
     /// Replaces the path of the temporary copy `draft` in the message with the path of the `original` file.
-    pub(crate) fn naming(mut self, original: &std::path::Path, draft: &std::path::Path) -> Self {
+    pub(crate) fn with_original_path(
+        mut self,
+        original: &std::path::Path,
+        draft: &std::path::Path,
+    ) -> Self {
         self.message = self.message.replace(&*draft.to_string_lossy(), &original.to_string_lossy());
         self
     }
@@ -165,7 +169,7 @@ impl CommandError {
     }
 
     /// Inserts the `options` of this invocation into the commands of a local hint, so that they work when copied.
-    pub fn with_options(mut self, options: &str) -> Self {
+    pub fn with_options_in_hint(mut self, options: &str) -> Self {
         if self.is_local_hint
             && let Some(hint) = &mut self.hint
         {
@@ -251,7 +255,7 @@ impl fmt::Display for CommandError {
 impl Error for CommandError {}
 
 /// Formats an error and its causes on one line. A cause that the text already contains is left out.
-pub fn with_causes(error: &dyn Error) -> String {
+pub fn format_distinct_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -277,19 +281,19 @@ impl From<ClientError> for CommandError {
                     AgentError::Unavailable(_) | AgentError::Stopping => ErrorKind::Remote,
                     AgentError::Bug(_) => ErrorKind::Bug,
                 };
-                let converted = Self::caused(kind, &error);
+                let converted = Self::from_error_chain(kind, &error);
                 match agent_error.hint() {
                     Some(hint) => converted.with_hint(hint),
                     None => converted,
                 }
             }
-            ClientError::TooLarge { .. } => Self::caused(ErrorKind::User, &error).with_hint(
+            ClientError::TooLarge { .. } => Self::from_error_chain(ErrorKind::User, &error).with_hint(
                 "make several smaller changes, or store large files with `raptor artefact add`",
             ),
-            ClientError::Unreachable { .. } => Self::caused(ErrorKind::Remote, &error)
+            ClientError::Unreachable { .. } => Self::from_error_chain(ErrorKind::Remote, &error)
                 .with_local_hint("run `raptor agent start` to start any stopped agents"),
-            ClientError::MemberUnreachable { .. } => Self::caused(ErrorKind::Remote, &error),
-            ClientError::TimedOut { .. } | ClientError::Disconnected { .. } => Self::caused(
+            ClientError::MemberUnreachable { .. } => Self::from_error_chain(ErrorKind::Remote, &error),
+            ClientError::TimedOut { .. } | ClientError::Disconnected { .. } => Self::from_error_chain(
                 ErrorKind::Remote,
                 &error,
             )
@@ -298,7 +302,7 @@ impl From<ClientError> for CommandError {
                      home directory",
             ),
             ClientError::Malformed { .. } => {
-                Self::caused(ErrorKind::Remote, &error).with_hint(OTHER_VERSION)
+                Self::from_error_chain(ErrorKind::Remote, &error).with_hint(VERSION_MISMATCH_HINT)
             }
         }
     }
@@ -324,7 +328,7 @@ impl From<ProvisionError> for CommandError {
     }
 }
 
-/// Converts an error of standard input or output. For files, use [`CommandError::file`].
+/// Converts an error of standard input or output. For files, use [`CommandError::file_operation`].
 impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
@@ -393,12 +397,12 @@ pub(crate) fn check_known<'k>(
         return Ok(());
     }
     let hint = format!("choose one of {}", known.join(", "));
-    Err(CommandError::unknown(noun, name, known, &hint))
+    Err(CommandError::unknown_name(noun, name, known, &hint))
 }
 
 /// Converts `error` and its causes into an error of kind [`ErrorKind::User`].
-pub(crate) fn user(error: &dyn std::error::Error) -> CommandError {
-    CommandError::caused(ErrorKind::User, error)
+pub(crate) fn to_user_error(error: &dyn std::error::Error) -> CommandError {
+    CommandError::from_error_chain(ErrorKind::User, error)
 }
 
 #[cfg(test)]
@@ -453,7 +457,7 @@ mod tests {
         #[error("cannot start web-1")]
         struct Outer(#[source] io::Error);
         let error = Outer(io::Error::other("no space left"));
-        assert_eq!(with_causes(&error), "cannot start web-1: no space left");
+        assert_eq!(format_distinct_causes(&error), "cannot start web-1: no space left");
 
         let error = ClientError::Unreachable { socket: PathBuf::from("/x"), why: "gone".into() };
         let error = CommandError::from(error);

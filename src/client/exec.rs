@@ -1,12 +1,12 @@
 //! Decides on which members `raptor exec` runs a command.
 
-use raptor_api::deploy::records;
-use raptor_machines::config::error::nearest;
+use raptor_api::deploy::deployed_app_records;
+use raptor_machines::config::error::most_similar_name;
 use raptor_model::Selector;
 
 use crate::apps::current::is_deployed;
 use crate::connect::agent::Connection;
-use crate::connect::login::{check_user, find_member, split_user};
+use crate::connect::login::{check_agent_runs_as, find_member, split_user};
 use crate::error::CommandError;
 
 /// Returns whether the first of `words` names members, as opposed to being the command.
@@ -58,7 +58,7 @@ fn starts_with_member(
         }
         return Ok(true);
     }
-    match nearest(first, members.iter().copied()) {
+    match most_similar_name(first, members.iter().copied()) {
         Some(name) if next.is_some_and(|next| !next.starts_with('-')) => {
             unclear("is not a member", format!("the closest match is {name}"))
         }
@@ -71,14 +71,14 @@ fn starts_with_member(
 /// # Errors
 ///
 /// Fails if the first word could be a mistyped member or a service, or if `on` names members too.
-pub async fn resolve(
+pub async fn split_targets_and_command(
     connection: &Connection,
     on: Option<Selector>,
     words: Vec<String>,
 ) -> Result<(Selector, Vec<String>), CommandError> {
     let client = &connection.client;
     let members = client.members().await?;
-    let apps = records(&client.app_sections().await?);
+    let apps = deployed_app_records(&client.app_sections().await?);
     let mut names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     // A member's id counts as a name.
     if let Some(first) = words.first()
@@ -103,7 +103,7 @@ pub async fn resolve(
     let mut chosen = Vec::new();
     for (user, name) in first.split(',').map(split_user) {
         let name = find_member(&members, name)?.name.as_str();
-        check_user(client, name, user).await?;
+        check_agent_runs_as(client, name, user).await?;
         chosen.push(name);
     }
     let on = chosen

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_sys::os::{O_PATH, fchown};
 use rustix::fs::{Dir, Mode, OFlags, Stat};
 use rustix::process::{Gid, Uid};
@@ -50,7 +50,7 @@ impl HomeOwner {
     }
 
     /// Changes the owner of the files that root has created in the home directory to this user.
-    pub fn restore(&self) {
+    pub fn restore_ownership(&self) {
         self.chown_recursively(&self.directory, &self.name, MAX_DEPTH, &mut 0);
     }
 
@@ -97,7 +97,7 @@ pub(crate) fn chown_hint(path: &Path) -> Option<String> {
     // If the user owns the file, the problem is its permissions, not its owner.
     fs::symlink_metadata(&first).ok().filter(|metadata| metadata.uid() != user.as_raw())?;
     let target = if first == path { own } else { first.as_path() };
-    let target = hint_argument(target.display());
+    let target = quote_for_hint(target.display());
     let user = user.as_raw();
     let group = rustix::process::getegid().as_raw();
     Some(format!("run `sudo chown -R {user}:{group} {target}` to make yourself the owner again"))
@@ -163,7 +163,7 @@ mod tests {
         lchown(home.join("bob"), Some(77), None).unwrap();
         fs::hard_link(&system, home.join("hard")).unwrap();
         symlink(&system, home.join("soft")).unwrap();
-        ownership.restore();
+        ownership.restore_ownership();
         for path in ["state", "state/raptor/agent", "state/raptor/agent/log", "state/raptor/soft"] {
             assert_eq!(owner(&ann.join(path)), 1234, "{path}");
         }
@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(owner(directory.path()), 0);
 
         fs::write(home.join("contexts.json"), "").unwrap();
-        HomeOwner::of(&home).unwrap().restore();
+        HomeOwner::of(&home).unwrap().restore_ownership();
         assert_eq!(owner(&home.join("contexts.json")), 1234);
     }
 }

@@ -33,14 +33,15 @@ impl InputFile {
         }
 
         let parent = std::env::temp_dir();
-        let directory = private_directory(&parent)
-            .map_err(|error| CommandError::file("create a directory in", &parent, &error))?;
+        let directory = create_private_temp_dir(&parent).map_err(|error| {
+            CommandError::file_operation("create a directory in", &parent, &error)
+        })?;
         let path = directory.path().join("standard-input");
         // Copy one byte more than the limit, so that the reader notices input that is too long.
         let mut input = session.ui.piped_input().take(ARTEFACT_BYTES_MAX + 1);
-        File::create(&path)
-            .and_then(|mut file| std::io::copy(&mut input, &mut file))
-            .map_err(|error| CommandError::file("copy standard input to", &path, &error))?;
+        File::create(&path).and_then(|mut file| std::io::copy(&mut input, &mut file)).map_err(
+            |error| CommandError::file_operation("copy standard input to", &path, &error),
+        )?;
         Ok(Self { path, _directory: Some(directory) })
     }
 
@@ -60,6 +61,6 @@ pub(crate) fn is_standard_input(path: &Path) -> bool {
 /// # Errors
 ///
 /// Fails if `parent` does not exist or is not writable.
-pub fn private_directory(parent: &Path) -> io::Result<TempDir> {
+pub fn create_private_temp_dir(parent: &Path) -> io::Result<TempDir> {
     Builder::new().prefix("raptor-").permissions(Permissions::from_mode(0o700)).tempdir_in(parent)
 }

@@ -11,7 +11,7 @@ pub struct Interrupt(watch::Receiver<bool>);
 pub struct InterruptSender(watch::Sender<bool>);
 
 /// Creates a cancellation signal that is not raised yet, and the handle that raises it.
-pub fn interrupt() -> (InterruptSender, Interrupt) {
+pub fn interrupt_channel() -> (InterruptSender, Interrupt) {
     let (sender, receiver) = watch::channel(false);
     (InterruptSender(sender), Interrupt(receiver))
 }
@@ -50,7 +50,7 @@ mod tests {
 
     #[tokio::test]
     async fn interrupt_reaches_all_receivers() {
-        let (sender, first) = interrupt();
+        let (sender, first) = interrupt_channel();
         let mut second = first.clone();
         assert!(!first.is_raised());
         sender.raise();

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use raptor_api::{ApiClient, ClientError, WatchRequest, WriteRequest};
 use raptor_model::{EVENT_SIZE_MAX, Event, EventKind, FieldChange, Name, NewEvent};
-use raptor_store::document::SECRETS;
+use raptor_store::document::SECRETS_SECTION;
 use raptor_sys::clock;
 use tokio::time::{sleep, timeout};
 
@@ -45,7 +45,7 @@ const MAX_CONCURRENT_WRITES: usize = 4;
 const PRESENCE_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the name of the current user for the journal, as `USER@HOST`.
-pub fn operator() -> String {
+pub fn operator_name() -> String {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
     let user = user.unwrap_or_else(|_| "somebody".to_owned());
     let host = rustix::system::uname();
@@ -70,9 +70,10 @@ pub fn new_event(kind: EventKind, subject: &str, text: &str) -> Result<NewEvent,
             CommandError::user(message).with_hint("use `raptor artefact add` to share files")
         );
     }
-    let id = clock::random_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let id = clock::random_id()
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     let event = NewEvent::new(id, kind, subject.to_owned(), text.to_owned());
-    Ok(NewEvent { operator: Some(operator()), ..event })
+    Ok(NewEvent { operator: Some(operator_name()), ..event })
 }
 
 /// Creates a note from the current user to the cluster's other users.
@@ -100,7 +101,7 @@ pub async fn send(
 ) -> Result<Event, CommandError> {
     match connection.client.call(event).await {
         Err(error) if error.is_agent_gone() => {
-            let other = agent::prefer_another(session, connection).await.ok_or(error)?;
+            let other = agent::switch_to_other_member(session, connection).await.ok_or(error)?;
             Ok(other.client.call(event).await?)
         }
         written => Ok(written?),
@@ -172,13 +173,13 @@ pub async fn record(session: &Session, client: &ApiClient, events: Vec<AuditEven
 
 /// Writes `request` to the document, and records `event` in the journal. Each secret that the request sets or
 /// removes gets an event too.
-pub(crate) async fn write_document(
+pub(crate) async fn write_document_audited(
     session: &Session,
     client: &ApiClient,
     request: &WriteRequest,
     event: Option<AuditEvent>,
 ) -> Result<(), ClientError> {
-    client.write(request).await?;
+    client.write_document(request).await?;
     let events = request.changes.iter().filter_map(secret_change).chain(event).collect();
     record(session, client, events).await;
     Ok(())
@@ -192,7 +193,7 @@ fn secret_change(change: &FieldChange) -> Option<AuditEvent> {
         FieldChange::SetExact { .. } => return None,
     };
     let name: Name = match path.keys() {
-        [section, name] if section == SECRETS => name.parse().ok()?,
+        [section, name] if section == SECRETS_SECTION => name.parse().ok()?,
         _ => return None,
     };
     Some(AuditEvent::new(EventKind::Secret, name.as_str(), &format!("{verb} secret {name}")))
@@ -264,13 +265,13 @@ impl AuditedCommand {
     async fn while_present<T>(&self, client: &ApiClient, work: impl Future<Output = T>) -> T {
         let command = if self.kind == EventKind::Ssh { "ssh" } else { "exec" };
         let request = WatchRequest {
-            operator: Some(operator()),
+            operator: Some(operator_name()),
             activity: Some(format!("{command} {}", self.place)),
             ..WatchRequest::default()
         };
         let presence = async {
             sleep(PRESENCE_DELAY).await;
-            if let Ok(mut updates) = client.lines(&request).await {
+            if let Ok(mut updates) = client.stream_json_lines(&request).await {
                 while let Ok(Some(_)) = updates.next().await {}
             }
             std::future::pending().await

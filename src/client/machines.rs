@@ -54,7 +54,7 @@ pub type MachineChange<'a> = PlannedChange<'a, Plan, RunReport>;
 
 /// Wraps `plan` in a change that calls `perform` with the same plan that `--dry-run` prints. An empty plan is not
 /// performed.
-pub fn change<'a>(
+pub fn change_from_plan<'a>(
     session: &'a Session,
     plan: Plan,
     perform: impl AsyncFnOnce(Plan) -> Result<RunReport, CommandError> + 'a,
@@ -111,13 +111,13 @@ pub struct TextPlan {
 }
 
 /// Returns the default executor settings, which a command may override with its options.
-pub fn settings(session: &Session, known: &ClusterSnapshot) -> ExecutorSettings {
+pub fn default_executor_settings(session: &Session, known: &ClusterSnapshot) -> ExecutorSettings {
     ExecutorSettings {
         max_parallel: usize::from(known.config.spawn.concurrent),
         identity_file: None,
         sudo: session.sudo.clone(),
         force: false,
-        confirm: confirm::callback(session),
+        confirm: confirm::confirmation_callback(session),
         member: None,
     }
 }
@@ -127,7 +127,7 @@ pub fn settings(session: &Session, known: &ClusterSnapshot) -> ExecutorSettings 
 /// # Errors
 ///
 /// Fails if the cluster's secrets cannot be opened.
-pub fn executor(
+pub fn create_executor(
     session: &Session,
     known: &ClusterSnapshot,
     settings: ExecutorSettings,

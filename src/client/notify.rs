@@ -7,13 +7,15 @@ use raptor_api::fields::{self, settings};
 use raptor_api::notify::{DeliveryResult, TestTarget};
 use raptor_api::request::ListEvents;
 use raptor_api::{ApiClient, WriteRequest};
-use raptor_machines::config::usable::of_document;
+use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{NotifyConfig, NotifyTarget};
 use raptor_model::notification::NotifyFormat;
 use raptor_model::{
     EventKind, FieldChange, Name, Reason, SecretOwner, SecretRecord, SubjectKind, Timestamp,
 };
-use raptor_store::document::{APPS, CONFIG, RECOVERY, SECRETS};
+use raptor_store::document::{
+    APPS_SECTION, CONFIG_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION,
+};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::http::parse_url;
 use serde::Serialize;
@@ -82,8 +84,11 @@ impl Targets {
     ///
     /// Fails if the member does not respond.
     pub async fn read(connection: Connection) -> Result<Self, CommandError> {
-        let document = connection.client.sections(&[APPS, CONFIG, RECOVERY, SECRETS]).await?;
-        let config = of_document(&document[CONFIG], &["notify"]).notify;
+        let document = connection
+            .client
+            .sections(&[APPS_SECTION, CONFIG_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION])
+            .await?;
+        let config = config_from_sections(&document[CONFIG_SECTION], &["notify"]).notify;
         Ok(Self { connection, document, config })
     }
 
@@ -102,7 +107,9 @@ impl Targets {
             let last_receipt = receipts.iter().rfind(|receipt| receipt.content.subject == *name);
             let failure = self.connection.status.details.iter().find(|problem| {
                 problem.reason == Reason::NotificationFails
-                    && problem.names_of(SubjectKind::NotifyTarget).any(|failing| failing == name)
+                    && problem
+                        .subject_names(SubjectKind::NotifyTarget)
+                        .any(|failing| failing == name)
             });
 
             rows.push(TargetRow {
@@ -126,7 +133,7 @@ impl Targets {
     /// # Errors
     ///
     /// Fails if `url` is not an HTTP URL, or if another secret has the name that the URL needs.
-    pub async fn add<'a>(
+    pub async fn plan_add<'a>(
         self,
         session: &'a Session,
         name: &Name,
@@ -180,7 +187,7 @@ impl Targets {
     /// # Errors
     ///
     /// Fails if there is no such target.
-    pub fn remove<'a>(
+    pub fn plan_remove<'a>(
         self,
         session: &'a Session,
         name: &Name,
@@ -205,7 +212,7 @@ impl Targets {
     /// # Errors
     ///
     /// Fails if `duration` is longer than 30 days.
-    pub fn mute(
+    pub fn plan_mute(
         self,
         session: &Session,
         duration: Duration,
@@ -217,7 +224,7 @@ impl Targets {
 
         let now = wall_clock();
         let mut until = now.after(duration);
-        let mut note = format!("mute notifications until {}", until.minute_of_day(now));
+        let mut note = format!("mute notifications until {}", until.format_hour_and_minute(now));
         if duration.is_zero() {
             // The time stays in the configuration, so that what happened during the mute is not sent afterwards.
             until = self.config.muted_until.unwrap_or_default().min(now);
@@ -233,7 +240,7 @@ impl Targets {
     /// # Errors
     ///
     /// Fails if there is no such target, or none at all. A failed delivery is part of the result.
-    pub fn test<'a>(
+    pub fn plan_test<'a>(
         self,
         name: Option<&Name>,
     ) -> Result<PlannedChange<'a, NotifyChange, Vec<TestResult>>, CommandError> {
@@ -263,7 +270,7 @@ impl Targets {
 
     fn unknown(&self, name: &Name) -> CommandError {
         let known = self.config.targets.keys().map(String::as_str);
-        CommandError::unknown(
+        CommandError::unknown_name(
             "notification target",
             name.as_str(),
             known,
@@ -282,7 +289,7 @@ impl Targets {
         PlannedChange::new(change.clone(), async move {
             warn_if_cut_off(session, &self.connection);
             let event = AuditEvent::config_change(&note);
-            self.connection.client.write(&WriteRequest { note, changes }).await?;
+            self.connection.client.write_document(&WriteRequest { note, changes }).await?;
             journal::record(session, &self.connection.client, vec![event]).await;
             Ok(change)
         })

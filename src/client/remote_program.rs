@@ -9,7 +9,7 @@ use raptor_api::{
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::error::{CommandError, OTHER_VERSION};
+use crate::error::{CommandError, VERSION_MISMATCH_HINT};
 
 const BUFFER_SIZE: usize = 16 * 1024;
 
@@ -27,7 +27,7 @@ pub struct WindowSize {
 /// # Errors
 ///
 /// Fails if the member is unreachable, or if the session is interrupted before the process exits.
-pub async fn run_with(
+pub async fn run_without_terminal(
     client: &ApiClient,
     node: &str,
     argv: Vec<String>,
@@ -79,7 +79,7 @@ async fn receive(
     loop {
         while let Some(frame) = decoder.next_frame::<ServerFrame>().map_err(|error| {
             CommandError::remote(format!("{node}: the agent sent invalid data: {error}"))
-                .with_hint(OTHER_VERSION)
+                .with_hint(VERSION_MISMATCH_HINT)
         })? {
             match frame {
                 ServerFrame::Data(data) => output.write_all(&data).await?,

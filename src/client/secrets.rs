@@ -7,7 +7,7 @@ pub mod values;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raptor_agent::secrets::{Vault, for_recovery_key};
+use raptor_agent::secrets::{Vault, recovery_key_changes};
 use raptor_api::fields::{self, RecoveryKeyRecord};
 use raptor_api::{AgentStatus, WriteRequest, deploy};
 use raptor_machines::compute::SecretLookup;
@@ -19,8 +19,8 @@ use raptor_model::{
     SecretOwner, SecretRecord, SecretRecords, Selector, Subject, SubjectKind,
 };
 use raptor_planner::machines::RecipientCandidate;
-use raptor_store::document::CONFIG;
-use raptor_store::secrets::{AgeRecipient, Decryptor, PROOF_SECRET, seal};
+use raptor_store::document::CONFIG_SECTION;
+use raptor_store::secrets::{AgeRecipient, BACKUP_MAC_KEY_SECRET, Decryptor, seal};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::Value;
 
@@ -39,17 +39,20 @@ pub(crate) async fn encrypted_change(
     record: SecretRecord,
     text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CommandError>,
 ) -> Result<FieldChange, CommandError> {
-    Ok(change(name, &with_value(session, connection, document, name, record, text).await?))
+    Ok(store_record_change(
+        name,
+        &with_encrypted_value(session, connection, document, name, record, text).await?,
+    ))
 }
 
 /// Returns the change that stores `record` as the secret `name`.
-pub(crate) fn change(name: &Name, record: &SecretRecord) -> FieldChange {
+pub(crate) fn store_record_change(name: &Name, record: &SecretRecord) -> FieldChange {
     fields::secret(name.as_str()).set(record)
 }
 
 /// Returns `record` with the encrypted result of `text` as its only value. `text` is only called if some
 /// member or recovery key could decrypt the value.
-pub(crate) async fn with_value(
+pub(crate) async fn with_encrypted_value(
     session: &Session,
     connection: &Connection,
     document: &Value,
@@ -59,7 +62,7 @@ pub(crate) async fn with_value(
 ) -> Result<SecretRecord, CommandError> {
     let members = connection.client.members().await?;
     let recipient_members = member_recipients(&members, name, &record.select);
-    let recovery = recipients(document)?;
+    let recovery = public_recovery_keys(document)?;
     if recipient_members.is_empty() && recovery.is_empty() {
         return Err(CommandError::user(
             "no member could read the secret, and there is no recovery key",
@@ -74,10 +77,10 @@ pub(crate) async fn with_value(
     }
 
     let text = text()?;
-    let random_error = |error| CommandError::caused(ErrorKind::User, &error);
-    let seed = zeroize::Zeroizing::new(clock::random::<32>().map_err(random_error)?);
+    let random_error = |error| CommandError::from_error_chain(ErrorKind::User, &error);
+    let seed = zeroize::Zeroizing::new(clock::random_bytes::<32>().map_err(random_error)?);
     let value = seal(&text, recipient_members, &recovery, wall_clock(), &seed)
-        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     let id = clock::random_id().map_err(random_error)?;
     record.values = [(id, value)].into();
     Ok(record)
@@ -102,9 +105,9 @@ fn member_recipients(members: &[Member], name: &Name, select: &Selector) -> Vec<
 /// # Errors
 ///
 /// Fails if one of these keys is malformed.
-pub(crate) fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CommandError> {
+pub(crate) fn public_recovery_keys(document: &Value) -> Result<Vec<AgeRecipient>, CommandError> {
     recovery_key::recipients(document).map_err(|error| {
-        CommandError::caused(ErrorKind::User, &error)
+        CommandError::from_error_chain(ErrorKind::User, &error)
             .with_hint("run `raptor secret recovery --new` to create a new key")
     })
 }
@@ -112,8 +115,8 @@ pub(crate) fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CommandE
 /// Returns a warning for each recovery key of the cluster that differs from the key in the home directory.
 ///
 /// Returns no warnings if there is no key to compare with, as in the home directory of a member.
-pub fn foreign_recovery_keys(session: &Session, status: &AgentStatus) -> Vec<Problem> {
-    let path = Home::new(&session.home).recovery_file(status.cluster_id);
+pub fn foreign_key_warnings(session: &Session, status: &AgentStatus) -> Vec<Problem> {
+    let path = Home::new(&session.home).recovery_key_file(status.cluster_id);
     let Ok(Some(own)) = recovery_key::load(&path) else { return Vec::new() };
     let own = own.recipient().to_string();
 
@@ -130,7 +133,7 @@ pub fn foreign_key_warning(key: &str) -> Problem {
     let remedy = "run `raptor config log --all` to see who added it, or `raptor secret recovery --new` to replace \
          it";
     let subjects = [Subject::new(SubjectKind::RecoveryKey, key)];
-    Problem::new(Reason::ForeignRecoveryKey, subjects, message, remedy).warning()
+    Problem::new(Reason::ForeignRecoveryKey, subjects, message, remedy).into_warning()
 }
 
 /// The suffixes of the keys of settings whose value is the name of a secret.
@@ -138,17 +141,18 @@ const SECRET_KEY_SUFFIXES: [&str; 2] = ["secret", "sealed_with"];
 
 /// Returns descriptions of the apps, and the paths of the settings, that need the secret `name`.
 pub(crate) fn users_of(document: &Value, name: &Name) -> Vec<String> {
-    let apps =
-        deploy::records(document).into_iter().filter(|(_, record)| app_needs_secret(record, name));
+    let apps = deploy::deployed_app_records(document)
+        .into_iter()
+        .filter(|(_, record)| app_needs_secret(record, name));
     let mut users: Vec<String> = apps.map(|(app, _)| format!("the app {app}")).collect();
-    if let Some(config) = document.get(CONFIG) {
+    if let Some(config) = document.get(CONFIG_SECTION) {
         find_references(config, &FieldPath::root(), name, &mut users);
     }
     users
 }
 
 /// Returns the secrets that deploys of `app` have stored, and that nothing else needs.
-pub(crate) fn only_of_app(document: &Value, app: &str) -> Vec<Name> {
+pub(crate) fn secrets_exclusive_to_app(document: &Value, app: &str) -> Vec<Name> {
     let owner = SecretOwner::App(app.to_owned());
     let user = format!("the app {app}");
 
@@ -191,14 +195,14 @@ fn find_references(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec
 ///
 /// If no key in the home directory can decrypt the secret, returns the error that `unreadable` builds from
 /// the reason.
-pub(crate) async fn read(
+pub(crate) async fn decrypt_and_audit(
     session: &Session,
     connection: &Connection,
     document: &Value,
     name: &str,
     unreadable: impl FnOnce(&str) -> CommandError,
 ) -> Result<zeroize::Zeroizing<String>, CommandError> {
-    let value = open(session, document, connection.status.cluster_id)?(name);
+    let value = decryptor(session, document, connection.status.cluster_id)?(name);
     if !session.dry_run {
         let reason = value.as_ref().err().map(ToString::to_string);
         record_read(session, connection, name, reason.as_deref()).await;
@@ -223,16 +227,17 @@ pub(crate) async fn record_read(
 /// # Errors
 ///
 /// Fails if one of these key files exists but cannot be read.
-pub(crate) fn open(
+pub(crate) fn decryptor(
     session: &Session,
     document: &Value,
     cluster: ClusterId,
 ) -> Result<SecretLookup, CommandError> {
     let home = Home::new(&session.home);
-    let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    let failed =
+        |error: &dyn std::error::Error| CommandError::from_error_chain(ErrorKind::User, error);
     let member = identity_file::load(&home.identity_file()).map_err(|error| failed(&error))?;
     let recovery =
-        recovery_key::load(&home.recovery_file(cluster)).map_err(|error| failed(&error))?;
+        recovery_key::load(&home.recovery_key_file(cluster)).map_err(|error| failed(&error))?;
     let member = member.as_ref().map(Decryptor::member);
     let decryptors = member.into_iter().chain(recovery.map(Decryptor::Recovery));
     let vault = Arc::new(Vault::new(decryptors.collect()));
@@ -243,7 +248,7 @@ pub(crate) fn open(
 /// Returns whether a deploy has created the secret, to store the values of a service or the key of an app's
 /// files.
 pub(crate) fn belongs_to_revision(document: &Value, name: &Name) -> bool {
-    deploy::records(document).values().flat_map(|app| app.all_specs()).any(|spec| {
+    deploy::deployed_app_records(document).values().flat_map(|app| app.all_specs()).any(|spec| {
         let sealed = spec.services.values().filter_map(|service| service.sealed.as_ref());
         sealed.chain(&spec.files_key).any(|known| known == name.as_str())
     })
@@ -262,9 +267,9 @@ pub(crate) async fn replace_recovery_key(
     document: &Value,
 ) -> Result<String, CommandError> {
     let home = Home::new(&session.home);
-    let path = home.recovery_file(connection.status.cluster_id);
-    let decryptors = openers(&home)?;
-    let failed = |error| CommandError::caused(ErrorKind::User, &error);
+    let path = home.recovery_key_file(connection.status.cluster_id);
+    let decryptors = load_decryption_keys(&home)?;
+    let failed = |error| CommandError::from_error_chain(ErrorKind::User, &error);
     let status = &connection.status;
     let recipient =
         recovery_key::create(&home, status.cluster_id, &status.cluster).map_err(failed)?;
@@ -276,22 +281,25 @@ pub(crate) async fn replace_recovery_key(
     if let Some(key) = recovery_key::load(&path).map_err(failed)? {
         changes.push(backup_signing_key_change(&key, document)?);
     }
-    let rewrapped = for_recovery_key(&records(document), &decryptors, recipient);
-    changes
-        .extend(rewrapped.map_err(|error| CommandError::caused(ErrorKind::User, error.as_ref()))?);
+    let rewrapped = recovery_key_changes(&records(document), &decryptors, recipient);
+    changes.extend(
+        rewrapped
+            .map_err(|error| CommandError::from_error_chain(ErrorKind::User, error.as_ref()))?,
+    );
 
     let note = "replace the recovery key".to_owned();
-    let event = AuditEvent::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
+    let event =
+        AuditEvent::new(EventKind::Secret, BACKUP_MAC_KEY_SECRET, "replaced the recovery key");
     let request = WriteRequest { note, changes };
-    journal::write_document(session, &connection.client, &request, Some(event)).await?;
+    journal::write_document_audited(session, &connection.client, &request, Some(event)).await?;
     Ok(public)
 }
 
 /// Returns all keys in `home` that may decrypt secrets, including recovery keys that have been replaced.
-pub(crate) fn openers(home: &Home) -> Result<Vec<Decryptor>, CommandError> {
+pub(crate) fn load_decryption_keys(home: &Home) -> Result<Vec<Decryptor>, CommandError> {
     let member = identity_file::load(&home.identity_file());
-    let member = member.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let kept = recovery_key::kept(home).into_iter().map(|kept| Decryptor::Recovery(kept.key));
+    let member = member.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
+    let kept = recovery_key::load_all(home).into_iter().map(|kept| Decryptor::Recovery(kept.key));
     Ok(member.as_ref().map(Decryptor::member).into_iter().chain(kept).collect())
 }
 

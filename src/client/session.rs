@@ -84,8 +84,8 @@ impl Session {
 
     /// Returns `raptor` followed by the options that select this session's cluster, as the start of a suggested
     /// command.
-    pub fn command(&self) -> String {
-        let usual_home = variable("RAPTOR_HOME").or_else(default_home_of_current_user);
+    pub fn command_prefix(&self) -> String {
+        let usual_home = path_from_env("RAPTOR_HOME").or_else(default_home_of_current_user);
 
         let mut words = vec!["raptor".to_owned()];
         if usual_home.as_ref() != Some(&self.home) {
@@ -106,12 +106,12 @@ impl Session {
     }
 
     /// Returns the path of the file in which raptor stores SSH host keys.
-    pub fn known_hosts(&self) -> PathBuf {
+    pub fn known_hosts_path(&self) -> PathBuf {
         Home::new(&self.home).known_hosts_file()
     }
 
     /// Returns the path of the user's configuration file: that of `--config`, or else `mutable_config.json`.
-    pub fn mutable_config(&self) -> PathBuf {
+    pub fn mutable_config_path(&self) -> PathBuf {
         self.config_file.clone().unwrap_or_else(|| Home::new(&self.home).config_file())
     }
 
@@ -144,14 +144,14 @@ impl Session {
 }
 
 /// Reads the environment variable `key` as a path. Returns `None` if it is unset or empty.
-pub(crate) fn variable(key: &str) -> Option<PathBuf> {
+pub(crate) fn path_from_env(key: &str) -> Option<PathBuf> {
     std::env::var_os(key).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 /// Returns raptor's default home directory for the current user, or `None` if the environment does not
 /// determine one.
 pub fn default_home_of_current_user() -> Option<PathBuf> {
-    default_home(rustix::process::geteuid().is_root(), variable)
+    default_home(rustix::process::geteuid().is_root(), path_from_env)
 }
 
 /// Returns the default home directory, which follows the state directory of the XDG Base Directory

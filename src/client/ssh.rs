@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use raptor_api::request::{GetSshInfo, OpenPort};
 use raptor_api::{ApiClient, SshInfo};
-use raptor_machines::cluster_key::CLUSTER_KEY;
+use raptor_machines::cluster_key::CLUSTER_SSH_KEY_SECRET;
 use raptor_machines::config::Home;
 use raptor_machines::executor::spawned_key_file;
 use raptor_machines::ssh::shell::quote;
 use raptor_machines::ssh::{KnownHosts, SecretFile};
-use raptor_model::ssh::is_plain_word;
+use raptor_model::ssh::is_safe_user_or_host;
 use raptor_model::{EventKind, Name, Status};
-use raptor_store::document::SECRETS;
+use raptor_store::document::SECRETS_SECTION;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::net::TcpStream;
 
 use crate::configuration::trust;
 use crate::connect::agent::{self, Connection};
-use crate::connect::login::{check_user, split_user};
+use crate::connect::login::{check_agent_runs_as, split_user};
 use crate::error::CommandError;
 use crate::journal::{AuditedCommand, notes, program_name};
 use crate::secrets;
@@ -115,7 +115,7 @@ impl MemberLogin {
             tokio::join!(connection.client.call(&get_info), notes::show_new(session, &connection))
                 .0?;
         // The member chose this name, and `ssh` may put it into a command line of `ssh_config`.
-        info.user = user.clone().or(info.user.filter(|user| is_plain_word(user)));
+        info.user = user.clone().or(info.user.filter(|user| is_safe_user_or_host(user)));
 
         let direct = match info.port {
             Some(port) => first_reachable(&info.hosts, port).await,
@@ -153,7 +153,7 @@ impl MemberLogin {
     }
 
     /// Describes the session for the journal.
-    pub fn audit(&self) -> AuditedCommand {
+    pub fn audited_command(&self) -> AuditedCommand {
         AuditedCommand {
             kind: EventKind::Ssh,
             place: self.info.name.to_string(),
@@ -172,7 +172,7 @@ impl MemberLogin {
         }
 
         let node = self.info.name.clone();
-        check_user(self.client(), node.as_str(), self.user.as_deref()).await?;
+        check_agent_runs_as(self.client(), node.as_str(), self.user.as_deref()).await?;
         Ok(SshPlan::ThroughAgent { argv: self.request.argv.clone(), command: (), node })
     }
 
@@ -219,7 +219,7 @@ impl MemberLogin {
     ///
     /// Fails if the agent cannot open a session for the requested user.
     pub async fn agent_command(&self) -> Result<Vec<String>, CommandError> {
-        check_user(self.client(), &self.node, self.user.as_deref()).await?;
+        check_agent_runs_as(self.client(), &self.node, self.user.as_deref()).await?;
         Ok(shell_command(&self.request.argv))
     }
 
@@ -241,9 +241,9 @@ impl MemberLogin {
     fn prepare(&self, session: &Session, port: u16) -> Result<Vec<String>, CommandError> {
         let Self { info, direct, request, .. } = self;
         if !info.host_keys.is_empty() {
-            let path = session.known_hosts();
+            let path = session.known_hosts_path();
             let known = KnownHosts::new(&path).set(&host_key_alias(info), &info.host_keys);
-            known.map_err(|error| CommandError::file("write", &path, &error))?;
+            known.map_err(|error| CommandError::file_operation("write", &path, &error))?;
         }
         ssh_command_line(session, info, port, *direct, request.has_terminal, &request.argv)
     }
@@ -257,9 +257,9 @@ async fn cluster_key(
     info: &SshInfo,
 ) -> Option<SecretFile> {
     info.request_id?;
-    let document = connection.client.sections(&[SECRETS]).await.ok()?;
-    let secrets = secrets::open(session, &document, connection.status.cluster_id).ok()?;
-    SecretFile::new(&secrets(CLUSTER_KEY).ok()?).ok()
+    let document = connection.client.sections(&[SECRETS_SECTION]).await.ok()?;
+    let secrets = secrets::decryptor(session, &document, connection.status.cluster_id).ok()?;
+    SecretFile::new(&secrets(CLUSTER_SSH_KEY_SECRET).ok()?).ok()
 }
 
 /// Returns the alphabetically first member that is alive, and tells the user its name.
@@ -292,7 +292,7 @@ fn ssh_command_line(
     tty: bool,
     argv: &[String],
 ) -> Result<Vec<String>, CommandError> {
-    let known_hosts = session.known_hosts().display().to_string();
+    let known_hosts = session.known_hosts_path().display().to_string();
     let strictness = if info.host_keys.is_empty() { "accept-new" } else { "yes" };
     let mut words = vec![
         "ssh".to_owned(),
@@ -320,7 +320,7 @@ fn ssh_command_line(
         let path = quote_option_path(&key_file.display().to_string());
         words.extend(["-o".to_owned(), format!("IdentityFile={path}")]);
     }
-    for path in trust::known_keys(session).collect::<BTreeSet<_>>() {
+    for path in trust::known_ssh_key_paths(session).collect::<BTreeSet<_>>() {
         let path = quote_option_path(&path.display().to_string());
         words.extend(["-o".to_owned(), format!("IdentityFile={path}")]);
     }

@@ -19,7 +19,7 @@ pub async fn create(
 ) -> Result<IssuedTicket, CommandError> {
     let ticket = client.call(request).await?;
     if !request.role.is_worker() {
-        first_remote::announce(session, &client.members().await.unwrap_or_default());
+        first_remote::warn_if_first_remote(session, &client.members().await.unwrap_or_default());
     }
     Ok(ticket)
 }

@@ -14,7 +14,7 @@ use crate::session::Session;
 const DISPLAY_DELAY: Duration = Duration::from_secs(1);
 
 /// How often the progress of a transfer is reported.
-pub const TICK: Duration = Duration::from_millis(120);
+pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(120);
 
 /// A shared counter of the bytes that an upload or download has transferred.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub struct Transfer(Arc<AtomicU64>);
 
 impl Transfer {
     /// Returns a callback that adds the length of each chunk to the count, for use with `InspectReader`.
-    pub(crate) fn counter(&self) -> impl Fn(&[u8]) + Send + Sync + use<> {
+    pub(crate) fn counting_callback(&self) -> impl Fn(&[u8]) + Send + Sync + use<> {
         let count = Arc::clone(&self.0);
         move |bytes: &[u8]| {
             count.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -31,7 +31,7 @@ impl Transfer {
 
     /// Runs `work`, and meanwhile reports the count as the progress of `name`. `total` is the expected number of
     /// bytes, if known.
-    pub async fn report<F: Future>(
+    pub async fn run_reporting_progress<F: Future>(
         &self,
         progress: &dyn Progress,
         name: &str,
@@ -40,16 +40,16 @@ impl Transfer {
     ) -> F::Output {
         let mut work = pin!(work);
         loop {
-            if let Ok(done) = timeout(TICK, &mut work).await {
+            if let Ok(done) = timeout(PROGRESS_INTERVAL, &mut work).await {
                 return done;
             }
             progress.transferred(name, self.0.load(Ordering::Relaxed), total);
         }
     }
 
-    /// Like [`Self::report`], for a command that shows no other progress. Opens a progress display unless `work`
+    /// Like [`Self::run_reporting_progress`], for a command that shows no other progress. Opens a progress display unless `work`
     /// finishes quickly.
-    pub(crate) async fn show<F: Future>(
+    pub(crate) async fn run_with_own_display<F: Future>(
         &self,
         session: &Session,
         name: &str,
@@ -63,6 +63,6 @@ impl Transfer {
         }
         let progress = session.ui.progress();
         progress.stage(name, stage);
-        self.report(progress.as_ref(), name, total, work).await
+        self.run_reporting_progress(progress.as_ref(), name, total, work).await
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
 use raptor_api::blobs::{BlobKind, PutBlob};
-use raptor_api::fields::{self, CLUSTER};
+use raptor_api::fields::{self, CLUSTER_SECTION};
 use raptor_api::request::GetUpgrade;
 use raptor_api::{AgentError, ApiClient, ClientError, WriteRequest};
 use raptor_machines::config::trust::Setting;
@@ -17,9 +17,9 @@ use raptor_model::{EventKind, FieldChange, Name, Progress};
 use raptor_planner::upgrade::{
     self, BinaryFile, Upgrade, UpgradeMember, UpgradePhase, UpgradeView,
 };
-use raptor_store::document::{CONFIG, UPGRADES};
+use raptor_store::document::{CONFIG_SECTION, UPGRADES_SECTION};
 use raptor_sys::clock::{self, wall_clock};
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -29,7 +29,7 @@ use crate::confirm::{confirm, confirm_unless_no};
 use crate::connect::agent::{self, Connection};
 use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
-use crate::journal::{AuditEvent, operator, write_document};
+use crate::journal::{AuditEvent, operator_name, write_document_audited};
 use crate::session::Session;
 use crate::ui::MessageKind;
 use crate::upgrade::target::{BinarySearch, BinarySource, TargetBinaries};
@@ -88,7 +88,7 @@ impl UpgradePlan {
             } else {
                 "it is unreachable, and will be upgraded later"
             };
-            others.insert(member.name.clone(), member.obstacle().unwrap_or(away).to_owned());
+            others.insert(member.name.clone(), member.skip_reason().unwrap_or(away).to_owned());
         }
 
         Self {
@@ -152,13 +152,13 @@ pub struct MemberResult {
 impl UpgradeResult {
     fn of(upgrade: &Upgrade, view: &UpgradeView) -> Self {
         let result = |member: &UpgradeMember| {
-            let lag_reason = || Some(upgrade::lag(upgrade, member).0);
+            let lag_reason = || Some(upgrade::delay_reason_and_remedy(upgrade, member).0);
             let (result, reason) = match upgrade.phase_of(member) {
                 UpgradePhase::Done if member.reason().is_empty() => ("upgraded", None),
                 UpgradePhase::Done => ("unchanged", Some(member.reason().to_owned())),
                 UpgradePhase::Failed => ("failed", lag_reason()),
                 UpgradePhase::Skipped => ("skipped", lag_reason()),
-                _ if member.obstacle().is_some() => ("skipped", lag_reason()),
+                _ if member.skip_reason().is_some() => ("skipped", lag_reason()),
                 _ if member.is_reachable() => ("pending", None),
                 _ => ("away", None),
             };
@@ -169,7 +169,7 @@ impl UpgradeResult {
     }
 
     /// Returns whether the [`MemberResult::result`] of any member is `result`.
-    pub fn has(&self, result: &str) -> bool {
+    pub fn any_member_has(&self, result: &str) -> bool {
         self.members.iter().any(|member| member.result == result)
     }
 }
@@ -186,7 +186,8 @@ pub async fn plan_upgrade(
 ) -> Result<PlannedChange<'_, UpgradePlan, UpgradeResult>, CommandError> {
     let connection = agent::open(session).await?;
     let view = read_view(&connection).await?;
-    let document = connection.client.sections(&[CLUSTER, CONFIG, UPGRADES]).await?;
+    let document =
+        connection.client.sections(&[CLUSTER_SECTION, CONFIG_SECTION, UPGRADES_SECTION]).await?;
     let mut changes = remove_earlier(&document);
     let source = BinarySource::of(&options.to, &view)?;
 
@@ -215,7 +216,7 @@ pub async fn plan_upgrade(
         if source != BinarySource::LastUpgrade {
             let binaries: Vec<_> =
                 upgrade.binaries.values().map(|file| Setting::binary(&file.sha256)).collect();
-            trust::remember(session, &binaries);
+            trust::trust_own_settings(session, &binaries);
         }
 
         tokio::select! {
@@ -226,7 +227,7 @@ pub async fn plan_upgrade(
         let text = format!("began the {}", plan.title());
         let event = AuditEvent::new(EventKind::Upgrade, &upgrade.version, &text);
         let request = WriteRequest { note: plan.title(), changes };
-        write_document(session, &connection.client, &request, Some(event)).await?;
+        write_document_audited(session, &connection.client, &request, Some(event)).await?;
 
         tokio::select! {
             view = follow(session, connection, &upgrade, progress.as_ref()) => {
@@ -268,7 +269,9 @@ pub async fn plan_cancellation(
     let view = read_view(&connection).await?;
     let Some(Upgrade { version, .. }) = &view.upgrade else { return Ok(None) };
 
-    let changes = remove_earlier(&connection.client.sections(&[CLUSTER, CONFIG, UPGRADES]).await?);
+    let changes = remove_earlier(
+        &connection.client.sections(&[CLUSTER_SECTION, CONFIG_SECTION, UPGRADES_SECTION]).await?,
+    );
     let event = AuditEvent::new(
         EventKind::Upgrade,
         version,
@@ -276,7 +279,7 @@ pub async fn plan_cancellation(
     );
     let request = WriteRequest { note: format!("cancel the upgrade to raptor {version}"), changes };
     Ok(Some(PlannedChange::new(request.clone(), async move {
-        Ok(write_document(session, &connection.client, &request, Some(event)).await?)
+        Ok(write_document_audited(session, &connection.client, &request, Some(event)).await?)
     })))
 }
 
@@ -286,12 +289,13 @@ fn new_upgrade(
     target: &TargetBinaries,
     view: &UpgradeView,
 ) -> Result<Upgrade, CommandError> {
-    let (batches, later) = upgrade::batches(&view.members, options.batch.map(NonZeroUsize::get));
+    let (batches, later) =
+        upgrade::split_into_batches(&view.members, options.batch.map(NonZeroUsize::get));
     if batches.is_empty() {
         let example = view
             .members
             .iter()
-            .find_map(|member| Some(format!(" ({}: {})", member.name, member.obstacle()?)));
+            .find_map(|member| Some(format!(" ({}: {})", member.name, member.skip_reason()?)));
         return Err(CommandError::user(format!(
             "no member can be upgraded{}",
             example.unwrap_or_default()
@@ -299,19 +303,19 @@ fn new_upgrade(
         .with_hint("run `raptor slave USER@HOST` to upgrade a machine over SSH"));
     }
 
-    let id = clock::random::<8>().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let id = clock::random_bytes::<8>()
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     Ok(Upgrade {
         id: HEXLOWER.encode(&id),
         version: target.version.clone(),
         binaries: target.binaries.clone(),
         batches,
         later,
-        is_downgrade: view
-            .members
-            .iter()
-            .any(|member| member.obstacle().is_none() && is_newer(&member.build, &target.version)),
+        is_downgrade: view.members.iter().any(|member| {
+            member.skip_reason().is_none() && is_newer(&member.build, &target.version)
+        }),
         timeout_ms: u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX),
-        by: operator(),
+        by: operator_name(),
         at: wall_clock(),
         stopped: None,
     })
@@ -352,7 +356,7 @@ async fn confirm_plan(
 /// Uploads the binaries that the members do not have yet.
 async fn upload(client: &ApiClient, target: TargetBinaries) -> Result<(), CommandError> {
     for (digest, binary) in target.uploads {
-        announced(
+        announce_if_slow(
             "the upload of the binary",
             client.upload(&PutBlob::new(BlobKind::Artefact, digest), binary.bytes),
         )
@@ -421,7 +425,8 @@ async fn follow(
         });
         stall_timeout = if is_downloading { DOWNLOAD_STALL_TIMEOUT } else { STALL_TIMEOUT };
         if let Some(member) = pending.first() {
-            awaited = format!("{}: {}", member.name, upgrade::lag(upgrade, member).0);
+            awaited =
+                format!("{}: {}", member.name, upgrade::delay_reason_and_remedy(upgrade, member).0);
         }
     }
     Err(CommandError::remote(format!("the upgrade is waiting for {awaited}"))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::usage::{
     ClusterUsage, GetUsage, GetUsageHistory, ServiceHistory, UnreachableMember, UsageSeries,
     round_bytes,
@@ -49,7 +49,7 @@ impl Scope {
         if apps.iter().any(|status| status.app == target) {
             return Ok(Self::App(target.to_owned()));
         }
-        if let Ok(member) = member_overview::find(&members, target) {
+        if let Ok(member) = member_overview::find_member(&members, target) {
             return Ok(Self::Member(member.name.clone()));
         }
 
@@ -57,7 +57,7 @@ impl Scope {
         let known = member_names.chain(apps.iter().map(|status| status.app.as_str()));
         let hint =
             "run `raptor members` to list the members, or `raptor services` to list the apps";
-        Err(CommandError::unknown("member or app", target, known, hint))
+        Err(CommandError::unknown_name("member or app", target, known, hint))
     }
 
     fn node(&self) -> Option<&Name> {
@@ -171,27 +171,31 @@ pub async fn history(
 
 /// The average and the highest of the known values in one column of a [`UsageSeries`].
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Summary<T> {
+pub struct AverageAndPeak<T> {
     /// The arithmetic mean of the known values.
     pub average: T,
     /// The highest known value.
     pub peak: T,
 }
 
-impl Summary<f64> {
+impl AverageAndPeak<f64> {
     /// Summarises a column of numbers. Returns `None` if no value is known.
     pub fn of_numbers(column: &[Option<f64>]) -> Option<Self> {
         let known: Vec<f64> = column.iter().flatten().copied().collect();
         let peak = known.iter().copied().reduce(f64::max)?;
-        Some(Self { average: known.iter().sum::<f64>() / count(known.len() as u64), peak })
+        Some(Self {
+            average: known.iter().sum::<f64>() / count_to_sample_value(known.len() as u64),
+            peak,
+        })
     }
 }
 
-impl Summary<u64> {
+impl AverageAndPeak<u64> {
     /// Summarises a column of byte counts. Returns `None` if no value is known.
     pub fn of_bytes(column: &[Option<u64>]) -> Option<Self> {
-        let numbers: Vec<Option<f64>> = column.iter().map(|bytes| bytes.map(count)).collect();
-        let Summary { average, peak } = Summary::of_numbers(&numbers)?;
+        let numbers: Vec<Option<f64>> =
+            column.iter().map(|bytes| bytes.map(count_to_sample_value)).collect();
+        let AverageAndPeak { average, peak } = AverageAndPeak::of_numbers(&numbers)?;
         Some(Self { average: round_bytes(average), peak: round_bytes(peak) })
     }
 }
@@ -202,8 +206,8 @@ mod tests {
 
     #[test]
     fn summary_does_not_take_unknown_values_for_zero() {
-        let summary = Summary::of_bytes(&[Some(10), None, Some(30)]);
-        assert_eq!(summary, Some(Summary { average: 20, peak: 30 }));
-        assert_eq!(Summary::of_bytes(&[None]), None);
+        let summary = AverageAndPeak::of_bytes(&[Some(10), None, Some(30)]);
+        assert_eq!(summary, Some(AverageAndPeak { average: 20, peak: 30 }));
+        assert_eq!(AverageAndPeak::of_bytes(&[None]), None);
     }
 }

@@ -12,43 +12,45 @@ pub mod snapshots;
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::{leave_data, records, records_with_removed};
+use raptor_api::deploy::{all_app_records, deployed_app_records, leftover_data_change};
 use raptor_api::request::RemoveVolume;
-use raptor_api::volume_history::{DeletedVolume, HistoryWriter};
+use raptor_api::volume_history::{DeletedVolume, HistoryChangeBuilder};
 use raptor_api::{
     AgentError, ApiClient, ClientError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
     fields,
 };
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::display::abridged_list;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{AppRecords, EventKind, FieldChange, MachineRecords, Member, Name, NodeId};
 use raptor_planner::services::copies::VolumeGroup;
 use raptor_planner::services::deletions::pending_deletions;
-use raptor_planner::services::volumes::{AppVolume, app_data, app_volumes, project_volume};
-use raptor_store::document::{APPS, MACHINES, VOLUMES};
-use raptor_sys::wait::announced;
+use raptor_planner::services::volumes::{
+    AppVolume, app_data_locations, app_volumes, project_volume_name,
+};
+use raptor_store::document::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::display::bytes;
+use crate::display::format_bytes;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
-use crate::volumes::history::NAMES_MAX;
-use crate::volumes::offsite::groups;
+use crate::volumes::history::LISTED_NAMES_MAX;
+use crate::volumes::offsite::replicated_volume_groups;
 
 /// Returns the volumes that only `app` uses, which `docker compose down --volumes` would delete. Volumes on
 /// unreachable members come last.
-pub(crate) fn own_volumes(
+pub(crate) fn volumes_exclusive_to_app(
     document: &Value,
     app: &str,
     known: &[VolumeReport],
     members: &[Member],
 ) -> Vec<VolumeReport> {
-    let apps = records(document);
+    let apps = deployed_app_records(document);
     let used = app_volumes(&apps);
     let is_own = |report: &&VolumeReport| {
         let mut users = used.iter().filter(|volume| volume.name == report.name).peekable();
@@ -58,14 +60,14 @@ pub(crate) fn own_volumes(
         let member = members.iter().find(|member| Some(&member.name) == report.node.as_ref());
         let history =
             apps.get(app).and_then(|record| record.ownership.data.histories.get(&report.name));
-        member.zip(history).is_some_and(|(member, history)| history.has_been_on(member.id))
+        member.zip(history).is_some_and(|(member, history)| history.was_ever_owned_by(member.id))
     };
 
     let of_app = known
         .iter()
         .filter(|report| report.apps.iter().any(|user| user == app) || has_history_there(report));
     let mut own: Vec<VolumeReport> = of_app.filter(is_own).cloned().collect();
-    own.retain(|report| report.name != project_volume(app));
+    own.retain(|report| report.name != project_volume_name(app));
     own.sort_by_key(|report| report.error.is_some());
     own
 }
@@ -73,7 +75,7 @@ pub(crate) fn own_volumes(
 /// Returns the change that records which `volumes` the removal of `app` is going to delete, or `None` for an
 /// unknown app. Every removal writes this change, so that a removal without `--volumes` cancels an earlier
 /// deletion.
-pub(crate) fn record_deletions(
+pub(crate) fn pending_deletions_change(
     apps: &AppRecords,
     app: &str,
     volumes: &[VolumeReport],
@@ -93,7 +95,7 @@ pub(crate) fn record_deletions(
             });
         }
     }
-    Some(HistoryWriter { app, record }.set_pending_deletions(&pending))
+    Some(HistoryChangeBuilder { app, record }.set_pending_deletions(&pending))
 }
 
 /// Returns the volumes of `app` that an interrupted `service rm --volumes` has left behind. `apps` must include the
@@ -127,23 +129,23 @@ pub(crate) fn undeleted_volumes(
 /// Returns sentences for the user about the directories and unnamed volumes of `app` that even `service rm
 /// --volumes` keeps.
 pub(crate) fn describe_kept_data(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
-    let Some(record) = records(document).remove(app) else { return Vec::new() };
+    let Some(record) = deployed_app_records(document).remove(app) else { return Vec::new() };
 
     let mut sentences = Vec::new();
-    for (id, name) in app_data(app, &record) {
+    for (id, name) in app_data_locations(app, &record) {
         let Some(member) = members.iter().find(|member| member.id == id) else { continue };
         let node = &member.name;
         if name.starts_with('/') {
             let held = if record_left_data(document, id, &name, app).is_some() {
                 format!(
                     ". No rule removes the machine until you run `raptor volume rm {}`",
-                    hint_argument(&name)
+                    quote_for_hint(&name)
                 )
             } else {
                 String::new()
             };
             sentences.push(format!("{name} stays on {node}; raptor never deletes it{held}"));
-        } else if name == project_volume(app) {
+        } else if name == project_volume_name(app) {
             sentences.push(format!("the project directory stays on {node}: `raptor volume rm {name} --node {node}` deletes it"));
         }
     }
@@ -162,10 +164,10 @@ volume.target, volume.service
 
 /// Returns the changes that mark the machines which keep data of `app` after its removal, so that no rule destroys
 /// them.
-pub(crate) fn leave_app_data(document: &Value, app: &str) -> Vec<FieldChange> {
-    let apps = records(document);
+pub(crate) fn kept_data_mark_changes(document: &Value, app: &str) -> Vec<FieldChange> {
+    let apps = deployed_app_records(document);
     let Some(record) = apps.get(app) else { return Vec::new() };
-    app_data(app, record)
+    app_data_locations(app, record)
         .into_iter()
         .filter_map(|(node, name)| record_left_data(document, node, &name, app))
         .collect()
@@ -174,7 +176,7 @@ pub(crate) fn leave_app_data(document: &Value, app: &str) -> Vec<FieldChange> {
 /// Returns the change that records that `app` has left the data `name` on the machine of `node`. Returns `None` for
 /// a member without a machine record, because no rule removes such a member.
 fn record_left_data(document: &Value, node: NodeId, name: &str, app: &str) -> Option<FieldChange> {
-    leave_data(&machines(document), node, name, app)
+    leftover_data_change(&machines(document), node, name, app)
 }
 
 /// Finds the machine on which a removed app has left the absolute `path`. Returns the machine's name, and the
@@ -224,7 +226,7 @@ pub(crate) async fn remove_volume(
 
     let members = client.members().await?;
     let changes = forget_absent(
-        &client.sections(&[APPS, MACHINES, VOLUMES]).await?,
+        &client.sections(&[APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION]).await?,
         &members,
         name,
         |owner| owner == node.as_ref(),
@@ -240,7 +242,7 @@ fn forget_absent(
     name: &str,
     is_absent: impl Fn(Option<&Name>) -> bool,
 ) -> Vec<FieldChange> {
-    let apps = records_with_removed(document);
+    let apps = all_app_records(document);
     let machines = machines(document);
     let owners = apps.values().flat_map(|app| app.ownership.volumes.values().copied());
     let nodes: BTreeSet<NodeId> = owners.chain(members.iter().map(|member| member.id)).collect();
@@ -249,8 +251,9 @@ fn forget_absent(
     for node in nodes {
         let member = members.iter().find(|member| member.id == node);
         if is_absent(member.map(|member| &member.name)) {
-            changes
-                .extend(DeletedVolume { name, node, had_files: false }.changes(&apps, &machines));
+            changes.extend(
+                DeletedVolume { name, node, had_files: false }.document_changes(&apps, &machines),
+            );
         }
     }
     changes
@@ -265,12 +268,17 @@ async fn write_forgetting(
 ) -> Result<(), CommandError> {
     let note = format!("forgot the missing volume {name}");
     let event = AuditEvent::new(EventKind::Volume, name, &note);
-    Ok(journal::write_document(session, client, &WriteRequest { note, changes }, Some(event))
-        .await?)
+    Ok(journal::write_document_audited(
+        session,
+        client,
+        &WriteRequest { note, changes },
+        Some(event),
+    )
+    .await?)
 }
 
 /// Extends the confirmation prompt `text` with the `data` that a removal of machines would lose, if there is any.
-pub(crate) fn with_lost_data(text: String, data: &[String]) -> String {
+pub(crate) fn add_data_loss_to_prompt(text: String, data: &[String]) -> String {
     if data.is_empty() {
         return text;
     }
@@ -282,9 +290,9 @@ pub(crate) fn with_lost_data(text: String, data: &[String]) -> String {
 }
 
 /// Formats `volumes` with their sizes, as in `shop_db (1.2 GB), shop_media (size unknown)`.
-pub fn describe(volumes: &[VolumeReport]) -> String {
+pub fn format_with_sizes(volumes: &[VolumeReport]) -> String {
     let describe_one = |volume: &VolumeReport| {
-        let size = volume.size_bytes.map_or_else(|| "size unknown".to_owned(), bytes);
+        let size = volume.size_bytes.map_or_else(|| "size unknown".to_owned(), format_bytes);
         let is_ambiguous =
             volumes.iter().any(|other| other.name == volume.name && other.node != volume.node);
         match &volume.node {
@@ -296,7 +304,7 @@ pub fn describe(volumes: &[VolumeReport]) -> String {
 }
 
 /// Returns one entry for each use that `apps` make of the volume `name`.
-pub(crate) fn uses(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
+pub(crate) fn uses_of_volume(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
     app_volumes(apps).into_iter().filter(|volume| volume.name == name).collect()
 }
 
@@ -311,7 +319,7 @@ pub struct VolumePlan {
 
 /// Returns the groups of replicated volumes that contain `volume`. Fails if the volume is not replicated.
 fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CommandError> {
-    let mut groups = groups(document);
+    let mut groups = replicated_volume_groups(document);
     groups.retain(|group| group.volumes.iter().any(|other| other.name == volume));
     if groups.is_empty() {
         return Err(CommandError::user(format!("raptor does not copy the volume {volume}")).with_hint(
@@ -328,7 +336,7 @@ pub(crate) fn find_member<'a>(
 ) -> Result<&'a Member, CommandError> {
     members.iter().find(|member| member.name == *name).ok_or_else(|| {
         let known = members.iter().map(|member| member.name.as_str());
-        CommandError::unknown(
+        CommandError::unknown_name(
             "member",
             name.as_str(),
             known,
@@ -340,7 +348,7 @@ pub(crate) fn find_member<'a>(
 /// Formats a project directory as `shop.project (./data)`, and any other volume as its name.
 fn name_with_paths(name: &str, keys: &BTreeSet<String>) -> String {
     if keys.iter().any(|key| key.starts_with('.')) {
-        return format!("{name} ({})", abridged_list(keys, NAMES_MAX));
+        return format!("{name} ({})", abridged_list(keys, LISTED_NAMES_MAX));
     }
     name.to_owned()
 }
@@ -354,7 +362,7 @@ async fn until_interrupted<T>(
 ) -> Result<T, CommandError> {
     let mut interrupt = interrupt.clone();
     tokio::select! {
-        done = announced(what, work) => Ok(done?),
+        done = announce_if_slow(what, work) => Ok(done?),
         () = interrupt.raised() => {
             let hint = "the operation continues in the background; run `raptor services` to follow it";
             Err(CommandError::interrupted().with_hint(hint))

@@ -10,7 +10,7 @@ use raptor_model::ServiceSpec;
 use serde_json::{Number, Value as Json, json};
 
 use crate::fields::Diagnostics;
-use crate::load::{join, parent, relative_to};
+use crate::load::{parent, relative_to, resolve_lexically};
 use crate::read::Reader;
 use crate::yaml::{Location, Node, Value};
 
@@ -22,7 +22,7 @@ const SEQUENCES: [&str; 6] =
 const RESERVED: [&str; 9] = ["false", "n", "no", "null", "off", "on", "true", "y", "yes"];
 
 /// Converts YAML nodes to JSON, rewriting paths and escaping `$`.
-struct Printer<'r> {
+struct JsonConverter<'r> {
     diagnostics: &'r Diagnostics,
     /// The project directory, to which all printed paths are relative.
     directory: &'r str,
@@ -32,7 +32,7 @@ struct Printer<'r> {
 pub(super) fn render(reader: &Reader<'_>) -> Json {
     let app = &reader.reading.app;
     let printer =
-        Printer { diagnostics: &reader.diagnostics, directory: &reader.request.directory };
+        JsonConverter { diagnostics: &reader.diagnostics, directory: &reader.request.directory };
 
     let keys = reader.root.iter().filter(|(key, _)| *key != "version");
     let mut root: Json =
@@ -79,7 +79,7 @@ fn escape(text: &str) -> String {
     text.replace('$', "$$")
 }
 
-impl Printer<'_> {
+impl JsonConverter<'_> {
     /// Converts `node` to JSON. `keys` is the path from the root to the node; list items share their list's path.
     fn value(&self, node: &Node, keys: &[&str]) -> Json {
         match &node.value {
@@ -144,7 +144,7 @@ impl Printer<'_> {
     /// Makes a path relative to the project directory. Files from `include` and `extends` have other base
     /// directories.
     fn path(&self, written: &str, location: Location) -> String {
-        let path = join(self.diagnostics.directory(location), written);
+        let path = resolve_lexically(self.diagnostics.base_directory_at(location), written);
         let mut directory = self.directory;
         let mut steps = Vec::new();
         while path != directory && relative_to(directory, &path).is_none() {

@@ -6,7 +6,7 @@ use raptor_model::service::{
 };
 use raptor_model::{Role, Selector, ServiceSpec};
 
-use crate::engine_options::gpus;
+use crate::engine_options::read_gpu_flag_values;
 use crate::fields::Diagnostics;
 use crate::yaml::{Map, Node};
 
@@ -30,18 +30,19 @@ pub(super) fn read(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diag
         spec.restart = read_restart(node, diagnostics);
     }
     if let Some(node) = service.get("scale") {
-        spec.replicas = diagnostics.number(node).map_or(Replicas::Unset, Replicas::Count);
+        spec.replicas = diagnostics.parse_number(node).map_or(Replicas::Unset, Replicas::Count);
     }
     read_machines(service, spec, diagnostics);
-    let Some(map) = service.get("deploy").and_then(|node| diagnostics.section(node, KEYS)) else {
+    let Some(map) = service.get("deploy").and_then(|node| diagnostics.parse_section(node, KEYS))
+    else {
         return;
     };
     if let Some(node) = map.get("replicas") {
-        spec.replicas = diagnostics.number(node).map_or(Replicas::Unset, Replicas::Count);
+        spec.replicas = diagnostics.parse_number(node).map_or(Replicas::Unset, Replicas::Count);
     }
     let modes =
         [("replicated", false), ("replicated-job", false), ("global", true), ("global-job", true)];
-    if map.get("mode").and_then(|node| diagnostics.word(node, &modes)) == Some(true) {
+    if map.get("mode").and_then(|node| diagnostics.parse_enum(node, &modes)) == Some(true) {
         spec.replicas = Replicas::Global;
     }
     if let Some(node) = map.get("placement") {
@@ -95,14 +96,17 @@ fn read_restart_policy(node: &Node, diagnostics: &mut Diagnostics) -> RestartPol
         ("unless-stopped", RestartCondition::Always),
     ];
     let known = ["condition", "delay", "max_attempts", "window"];
-    let Some(map) = diagnostics.section(node, &known) else { return RestartPolicy::default() };
-    let condition = map.get("condition").and_then(|node| diagnostics.word(node, &conditions));
-    let attempts: Option<u32> = map.get("max_attempts").and_then(|node| diagnostics.number(node));
+    let Some(map) = diagnostics.parse_section(node, &known) else {
+        return RestartPolicy::default();
+    };
+    let condition = map.get("condition").and_then(|node| diagnostics.parse_enum(node, &conditions));
+    let attempts: Option<u32> =
+        map.get("max_attempts").and_then(|node| diagnostics.parse_number(node));
     RestartPolicy {
         condition: condition.unwrap_or(RestartCondition::Always),
-        delay_ms: map.get("delay").and_then(|node| diagnostics.duration_ms(node)),
+        delay_ms: map.get("delay").and_then(|node| diagnostics.parse_duration_ms(node)),
         max_attempts: attempts.filter(|attempts| *attempts > 0),
-        window_ms: map.get("window").and_then(|node| diagnostics.duration_ms(node)),
+        window_ms: map.get("window").and_then(|node| diagnostics.parse_duration_ms(node)),
     }
 }
 
@@ -114,14 +118,17 @@ fn read_update(node: &Node, diagnostics: &mut Diagnostics) -> UpdatePolicy {
         ("continue", FailureAction::Continue),
     ];
     let known = ["delay", "failure_action", "max_failure_ratio", "monitor", "order", "parallelism"];
-    let Some(map) = diagnostics.section(node, &known) else { return UpdatePolicy::default() };
-    let parallelism = map.get("parallelism").and_then(|node| diagnostics.number(node));
-    let action = map.get("failure_action").and_then(|node| diagnostics.word(node, &actions));
+    let Some(map) = diagnostics.parse_section(node, &known) else { return UpdatePolicy::default() };
+    let parallelism = map.get("parallelism").and_then(|node| diagnostics.parse_number(node));
+    let action = map.get("failure_action").and_then(|node| diagnostics.parse_enum(node, &actions));
     UpdatePolicy {
-        order: map.get("order").and_then(|node| diagnostics.word(node, &orders)),
+        order: map.get("order").and_then(|node| diagnostics.parse_enum(node, &orders)),
         parallelism: parallelism.unwrap_or(1),
-        delay_ms: map.get("delay").and_then(|node| diagnostics.duration_ms(node)).unwrap_or(0),
-        monitor_ms: map.get("monitor").and_then(|node| diagnostics.duration_ms(node)),
+        delay_ms: map
+            .get("delay")
+            .and_then(|node| diagnostics.parse_duration_ms(node))
+            .unwrap_or(0),
+        monitor_ms: map.get("monitor").and_then(|node| diagnostics.parse_duration_ms(node)),
         failure_action: action.unwrap_or_default(),
     }
 }
@@ -129,14 +136,14 @@ fn read_update(node: &Node, diagnostics: &mut Diagnostics) -> UpdatePolicy {
 /// Reads `x-machines: [a, b]`, which restricts the service to the named members.
 fn read_machines(service: &Map, spec: &mut ServiceSpec, diagnostics: &mut Diagnostics) {
     if let Some(node) = service.get("x-machines") {
-        spec.placement.members.extend(diagnostics.strings(node));
+        spec.placement.members.extend(diagnostics.parse_string_list(node));
     }
 }
 
 /// Parses `workers` or `ingress_workers` in `x-raptor`: `true` for all workers, or a selector such as `zone=edge`.
 /// Returns `None` for `false` or an invalid selector.
-pub(super) fn workers(node: &Node, diagnostics: &mut Diagnostics) -> Option<Selector> {
-    match diagnostics.text(node)?.as_str() {
+pub(super) fn read_worker_selector(node: &Node, diagnostics: &mut Diagnostics) -> Option<Selector> {
+    match diagnostics.parse_text(node)?.as_str() {
         "true" => Some(Selector::default()),
         "false" => None,
         text => match text.parse::<Selector>() {
@@ -155,9 +162,9 @@ pub(super) fn workers(node: &Node, diagnostics: &mut Diagnostics) -> Option<Sele
 
 fn read_placement(node: &Node, placement: &mut Placement, diagnostics: &mut Diagnostics) {
     let known = ["constraints", "max_replicas_per_node", "preferences"];
-    let Some(map) = diagnostics.section(node, &known) else { return };
+    let Some(map) = diagnostics.parse_section(node, &known) else { return };
     if let Some(node) = map.get("max_replicas_per_node") {
-        placement.max_per_member = diagnostics.number(node).unwrap_or(0);
+        placement.max_per_member = diagnostics.parse_number(node).unwrap_or(0);
     }
     if let Some(node) = map.get("constraints") {
         for item in node.items() {
@@ -181,7 +188,7 @@ fn read_placement(node: &Node, placement: &mut Placement, diagnostics: &mut Diag
 
 /// Parses a placement constraint such as `node.labels.zone == home`. Returns `None` if it is ignored or invalid.
 fn constraint(node: &Node, diagnostics: &mut Diagnostics) -> Option<Constraint> {
-    let text = diagnostics.text(node)?;
+    let text = diagnostics.parse_text(node)?;
     let (subject, negated, value) = match (text.split_once("=="), text.split_once("!=")) {
         (Some((subject, value)), _) => (subject.trim(), false, value.trim()),
         (None, Some((subject, value))) => (subject.trim(), true, value.trim()),
@@ -236,30 +243,33 @@ fn constraint(node: &Node, diagnostics: &mut Diagnostics) -> Option<Constraint> 
 }
 
 fn read_resources(node: &Node, spec: &mut ServiceSpec, diagnostics: &mut Diagnostics) {
-    let Some(map) = diagnostics.section(node, &["limits", "reservations"]) else { return };
+    let Some(map) = diagnostics.parse_section(node, &["limits", "reservations"]) else { return };
     let limits = ["cpus", "memory", "pids"];
-    if let Some(limits) = map.get("limits").and_then(|node| diagnostics.section(node, &limits)) {
-        let cpus = limits.get("cpus").and_then(|node| diagnostics.text(node));
-        let memory = limits.get("memory").and_then(|node| diagnostics.bytes(node));
-        let pids = limits.get("pids").and_then(|node| diagnostics.text(node));
+    if let Some(limits) =
+        map.get("limits").and_then(|node| diagnostics.parse_section(node, &limits))
+    {
+        let cpus = limits.get("cpus").and_then(|node| diagnostics.parse_text(node));
+        let memory = limits.get("memory").and_then(|node| diagnostics.parse_byte_size(node));
+        let pids = limits.get("pids").and_then(|node| diagnostics.parse_text(node));
         set_flag(spec, "--cpus=", cpus);
         set_flag(spec, "--memory=", memory.map(|bytes| bytes.to_string()));
         set_flag(spec, "--pids-limit=", pids);
     }
     let known = ["cpus", "devices", "generic_resources", "memory"];
-    let Some(reserved) = map.get("reservations").and_then(|node| diagnostics.section(node, &known))
+    let Some(reserved) =
+        map.get("reservations").and_then(|node| diagnostics.parse_section(node, &known))
     else {
         return;
     };
     if let Some(node) = reserved.get("memory") {
-        spec.reserved_memory_bytes = diagnostics.bytes(node).unwrap_or(0);
+        spec.reserved_memory_bytes = diagnostics.parse_byte_size(node).unwrap_or(0);
         if spec.runtime != Runtime::Process {
             let bytes = spec.reserved_memory_bytes.to_string();
             set_flag(spec, "--memory-reservation=", Some(bytes));
         }
     }
     if let Some(node) = reserved.get("devices") {
-        let gpus = gpus(node, diagnostics);
+        let gpus = read_gpu_flag_values(node, diagnostics);
         spec.engine_options.extend(gpus.into_iter().map(|gpus| format!("--gpus={gpus}")));
     }
 }

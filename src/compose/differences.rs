@@ -7,7 +7,7 @@ use crate::read::Reader;
 use crate::yaml::{Node, Value};
 
 /// Compose keys that share one warning because raptor ignores them or treats them differently.
-struct Difference {
+struct UnsupportedKeyGroup {
     /// Dotted paths of the keys. `*` matches every item of a list or map.
     keys: &'static [&'static str],
     /// The values that work as in Compose, and so need no warning.
@@ -16,48 +16,48 @@ struct Difference {
     message: &'static str,
 }
 
-const SERVICE: &[Difference] = &[
-    Difference {
+const SERVICE: &[UnsupportedKeyGroup] = &[
+    UnsupportedKeyGroup {
         keys: &["cpu_count", "cpu_percent"],
         supported_values: &[],
         message: "is ignored: it is for Windows. Use `cpus`",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["pull_refresh_after"],
         supported_values: &[],
         message: "is ignored: each deploy checks the registry",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["post_start"],
         supported_values: &[],
         message: "cannot fail a deploy: if it fails or takes longer than 60 s, the agent only logs it",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["deploy.mode"],
         supported_values: &["replicated", "global"],
         message: "is read without `-job`, as in Compose",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["deploy.endpoint_mode"],
         supported_values: &["vip"],
         message: "is ignored: a service's name has one address",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["deploy.labels"],
         supported_values: &[],
         message: "is ignored, as in Compose. Use `labels`",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["deploy.rollback_config"],
         supported_values: &[],
         message: "is ignored: rollbacks follow `update_config`",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["deploy.update_config.max_failure_ratio"],
         supported_values: &["0"],
         message: "is ignored: a single failure fails the update",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &[
             "deploy.resources.reservations.cpus",
             "deploy.resources.reservations.generic_resources",
@@ -65,12 +65,12 @@ const SERVICE: &[Difference] = &[
         supported_values: &[],
         message: "is ignored. Use labels and `placement`",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["build.secrets.*.uid", "build.secrets.*.gid", "build.secrets.*.mode"],
         supported_values: &[],
         message: "is ignored. Set it in the Dockerfile, at `RUN --mount`",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &[
             "networks.*.ipv4_address",
             "networks.*.ipv6_address",
@@ -80,7 +80,7 @@ const SERVICE: &[Difference] = &[
         supported_values: &[],
         message: "is ignored. Use the service's name, which never changes",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &[
             "networks.*.driver_opts",
             "networks.*.gw_priority",
@@ -92,48 +92,48 @@ const SERVICE: &[Difference] = &[
     },
 ];
 
-const CONTAINER: &[Difference] = &[Difference {
+const CONTAINER: &[UnsupportedKeyGroup] = &[UnsupportedKeyGroup {
     keys: &["deploy.restart_policy.delay", "deploy.restart_policy.window"],
     supported_values: &[],
     message: "is ignored for containers, as in Compose",
 }];
 
-const PROCESS: &[Difference] = &[Difference {
+const PROCESS: &[UnsupportedKeyGroup] = &[UnsupportedKeyGroup {
     keys: &["image", "build", "pull_policy", "labels", "label_file", "pre_start.*.image"],
     supported_values: &[],
     message: "is ignored for a process",
 }];
 
-const NETWORK: &[Difference] = &[
-    Difference {
+const NETWORK: &[UnsupportedKeyGroup] = &[
+    UnsupportedKeyGroup {
         keys: &["driver"],
         supported_values: &["bridge", "default"],
         message: "is ignored: the network is a bridge on each member",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["driver_opts"],
         supported_values: &[],
         message: "is ignored: the bridge has the engine's defaults",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["enable_ipv4"],
         supported_values: &["true"],
         message: "is ignored: the network has IPv4 addresses",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["enable_ipv6"],
         supported_values: &["false"],
         message: "is ignored: the network has only IPv4 addresses",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["ipam"],
         supported_values: &[],
         message: "is ignored: raptor chooses the addresses. Use the services' names",
     },
 ];
 
-const FILES: &[Difference] = &[
-    Difference {
+const FILES: &[UnsupportedKeyGroup] = &[
+    UnsupportedKeyGroup {
         keys: &[
             "secrets.*.driver",
             "secrets.*.driver_opts",
@@ -143,7 +143,7 @@ const FILES: &[Difference] = &[
         supported_values: &[],
         message: "is ignored: the value is used as it is",
     },
-    Difference {
+    UnsupportedKeyGroup {
         keys: &["configs.*.external"],
         supported_values: &["false"],
         message: "is ignored: the cluster does not store configs",
@@ -151,7 +151,7 @@ const FILES: &[Difference] = &[
 ];
 
 /// Adds warnings about unsupported keys in the active services, their networks, and all secrets and configs.
-pub(super) fn warn(reader: &mut Reader<'_>) {
+pub(super) fn warn_of_unsupported_keys(reader: &mut Reader<'_>) {
     let root = reader.root;
     let app = &reader.reading.app;
     let diagnostics = &mut reader.diagnostics;
@@ -171,11 +171,11 @@ pub(super) fn warn(reader: &mut Reader<'_>) {
 
 /// Warns about each of `differences` that is present. `get` looks up the first segment of a key's path.
 fn check<'n>(
-    differences: &[Difference],
+    differences: &[UnsupportedKeyGroup],
     get: &dyn Fn(&str) -> Option<&'n Node>,
     diagnostics: &mut Diagnostics,
 ) {
-    for Difference { keys, supported_values, message } in differences {
+    for UnsupportedKeyGroup { keys, supported_values, message } in differences {
         let (reason, advice) = message.split_once(". ").unwrap_or((*message, ""));
         for key in *keys {
             let mut names = key.split('.');

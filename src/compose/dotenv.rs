@@ -18,7 +18,7 @@ pub(super) fn parse(
     text: &str,
     outer: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Variables, DotenvError> {
-    let mut lines = Lines { text, rest: text.strip_prefix('\u{feff}').unwrap_or(text) };
+    let mut lines = DotenvCursor { text, rest: text.strip_prefix('\u{feff}').unwrap_or(text) };
     let mut found = Variables::new();
     while lines.next_statement() {
         let (key, has_value) = lines.key()?;
@@ -61,13 +61,13 @@ pub(super) fn describe_template_error(error: &TemplateError, text: &str) -> Stri
 }
 
 /// A cursor over the text of an environment file.
-struct Lines<'t> {
+struct DotenvCursor<'t> {
     text: &'t str,
     /// The suffix of `text` that has not been parsed yet.
     rest: &'t str,
 }
 
-impl Lines<'_> {
+impl DotenvCursor<'_> {
     fn line(&self) -> u32 {
         let read = &self.text[..self.text.len() - self.rest.len()];
         u32::try_from(read.bytes().filter(|byte| *byte == b'\n').count() + 1).unwrap_or(u32::MAX)

@@ -3,7 +3,7 @@
 use raptor_model::service::SECCOMP_FLAG;
 
 use crate::fields::Diagnostics;
-use crate::load::join;
+use crate::load::resolve_lexically;
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Value};
 
@@ -83,19 +83,19 @@ const FLAGS: &[(&str, &str, FlagSyntax)] = &[
     ("working_dir", "workdir", FlagSyntax::Text),
 ];
 
-pub(super) fn keys() -> impl Iterator<Item = &'static str> {
+pub(super) fn pass_through_keys() -> impl Iterator<Item = &'static str> {
     FLAGS.iter().map(|(key, _, _)| *key)
 }
 
 /// Returns the `docker run` flags for the pass-through keys of a service.
-pub(super) fn read(service: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
+pub(super) fn read_docker_run_flags(service: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
     let mut flags = Vec::new();
     for (key, flag, syntax) in FLAGS {
         // Compose treats an empty string as unset.
         let is_set = |node: &&Node| !node.is_null() && node.text() != Some("");
         let Some(node) = service.get(*key).filter(is_set) else { continue };
         if *syntax == FlagSyntax::Switch {
-            if diagnostics.flag(node) == Some(true) {
+            if diagnostics.parse_bool(node) == Some(true) {
                 flags.push(format!("--{flag}"));
             }
             continue;
@@ -132,20 +132,22 @@ pub(super) fn inline_seccomp(reader: &mut Reader<'_>, service: &Map, flags: &mut
         let Some(path) = path.filter(|path| !["unconfined", "builtin"].contains(path)) else {
             continue;
         };
-        let reason =
-            match reader.files.read(&join(reader.diagnostics.directory(item.location), path)) {
-                Ok(Some(text)) if text.trim_start().starts_with('{') => {
-                    let profile: String = text.lines().map(str::trim).collect();
-                    let written = format!("--security-opt={option}");
-                    if let Some(flag) = flags.iter_mut().find(|flag| **flag == written) {
-                        *flag = format!("{SECCOMP_FLAG}{profile}");
-                    }
-                    continue;
+        let reason = match reader
+            .files
+            .read(&resolve_lexically(reader.diagnostics.base_directory_at(item.location), path))
+        {
+            Ok(Some(text)) if text.trim_start().starts_with('{') => {
+                let profile: String = text.lines().map(str::trim).collect();
+                let written = format!("--security-opt={option}");
+                if let Some(flag) = flags.iter_mut().find(|flag| **flag == written) {
+                    *flag = format!("{SECCOMP_FLAG}{profile}");
                 }
-                Ok(Some(_)) => format!("{path} is not a seccomp profile in JSON"),
-                Ok(None) => format!("the file {path} does not exist"),
-                Err(reason) => format!("{path}: {reason}"),
-            };
+                continue;
+            }
+            Ok(Some(_)) => format!("{path} is not a seccomp profile in JSON"),
+            Ok(None) => format!("the file {path} does not exist"),
+            Err(reason) => format!("{path}: {reason}"),
+        };
         reader.diagnostics.reject(item.location, reason, "");
     }
 }
@@ -153,22 +155,22 @@ pub(super) fn inline_seccomp(reader: &mut Reader<'_>, service: &Map, flags: &mut
 fn values(node: &Node, syntax: FlagSyntax, diagnostics: &mut Diagnostics) -> Vec<String> {
     match syntax {
         FlagSyntax::Switch => Vec::new(),
-        FlagSyntax::Text => diagnostics.text(node).into_iter().collect(),
+        FlagSyntax::Text => diagnostics.parse_text(node).into_iter().collect(),
         // -1 stands for no limit.
         FlagSyntax::Bytes if node.text() == Some("-1") => vec!["-1".to_owned()],
         FlagSyntax::Bytes => {
-            diagnostics.bytes(node).map(|bytes| bytes.to_string()).into_iter().collect()
+            diagnostics.parse_byte_size(node).map(|bytes| bytes.to_string()).into_iter().collect()
         }
-        FlagSyntax::Each => diagnostics.strings(node),
+        FlagSyntax::Each => diagnostics.parse_string_list(node),
         FlagSyntax::Pairs => diagnostics
-            .plain_pairs(node)
+            .parse_plain_pairs(node)
             .into_iter()
             .map(|(key, value)| format!("{key}={value}"))
             .collect(),
         FlagSyntax::Hosts => read_hosts(node, diagnostics),
         FlagSyntax::Limits => read_limits(node, diagnostics),
         FlagSyntax::Devices => read_devices(node, diagnostics),
-        FlagSyntax::Gpus => gpus(node, diagnostics),
+        FlagSyntax::Gpus => read_gpu_flag_values(node, diagnostics),
     }
 }
 
@@ -176,13 +178,13 @@ fn read_hosts(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
     let mut hosts = Vec::new();
     if let Value::Map(map) = &node.value {
         for (host, addresses) in map {
-            for address in diagnostics.strings(addresses) {
+            for address in diagnostics.parse_string_list(addresses) {
                 hosts.push(format!("{host}:{address}"));
             }
         }
         return hosts;
     }
-    for host in diagnostics.strings(node) {
+    for host in diagnostics.parse_string_list(node) {
         // Both `host=address` and `host:address` are in use.
         hosts.push(match host.split_once('=') {
             Some((name, address)) => format!("{name}:{}", address.trim_matches(['[', ']'])),
@@ -193,17 +195,17 @@ fn read_hosts(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
 }
 
 fn read_limits(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
-    let Some(map) = diagnostics.section(node, &node.map().map_or(Vec::new(), names)) else {
+    let Some(map) = diagnostics.parse_section(node, &node.map().map_or(Vec::new(), names)) else {
         return Vec::new();
     };
     let mut limits = Vec::new();
     for (name, limit) in map {
         let value = match (limit.get("soft"), limit.get("hard")) {
             (Some(soft), Some(hard)) => diagnostics
-                .text(soft)
-                .and_then(|soft| diagnostics.text(hard).map(|hard| format!("{soft}:{hard}"))),
-            (Some(only), None) | (None, Some(only)) => diagnostics.text(only),
-            (None, None) => diagnostics.text(limit),
+                .parse_text(soft)
+                .and_then(|soft| diagnostics.parse_text(hard).map(|hard| format!("{soft}:{hard}"))),
+            (Some(only), None) | (None, Some(only)) => diagnostics.parse_text(only),
+            (None, None) => diagnostics.parse_text(limit),
         };
         if let Some(value) = value {
             limits.push(format!("{name}={value}"));
@@ -226,12 +228,13 @@ fn read_devices(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
     };
     for item in node.items() {
         if item.map().is_none() {
-            if let Some(device) = diagnostics.text(item) {
+            if let Some(device) = diagnostics.parse_text(item) {
                 add(device);
             }
             continue;
         }
-        let Some(map) = diagnostics.section(item, &["source", "target", "permissions"]) else {
+        let Some(map) = diagnostics.parse_section(item, &["source", "target", "permissions"])
+        else {
             continue;
         };
         let field = |key: &str| map.get(key).and_then(Node::text);
@@ -247,26 +250,29 @@ fn read_devices(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
 }
 
 /// Returns the values for `--gpus`, from `gpus: all` or from a list like `deploy.resources.reservations.devices`.
-pub(super) fn gpus(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
+pub(super) fn read_gpu_flag_values(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
     if node.text().is_some() {
-        return diagnostics.text(node).into_iter().collect();
+        return diagnostics.parse_text(node).into_iter().collect();
     }
     let mut gpus = Vec::new();
     for item in node.items() {
         let known = ["driver", "count", "device_ids", "capabilities", "options"];
-        let Some(map) = diagnostics.section(item, &known) else { continue };
+        let Some(map) = diagnostics.parse_section(item, &known) else { continue };
         let mut parts = Vec::new();
         if let Some(driver) = map.get("driver").and_then(Node::text) {
             parts.push(format!("driver={driver}"));
         }
         if let Some(ids) = map.get("device_ids") {
-            parts.push(format!("\"device={}\"", diagnostics.strings(ids).join(",")));
+            parts.push(format!("\"device={}\"", diagnostics.parse_string_list(ids).join(",")));
         } else {
             let count = map.get("count").and_then(Node::text).unwrap_or("all");
             parts.push(format!("count={count}"));
         }
         if let Some(capabilities) = map.get("capabilities") {
-            parts.push(format!("\"capabilities={}\"", diagnostics.strings(capabilities).join(",")));
+            parts.push(format!(
+                "\"capabilities={}\"",
+                diagnostics.parse_string_list(capabilities).join(",")
+            ));
         }
         if let Some(options) = map.get("options") {
             parts.push(format!(
@@ -280,8 +286,9 @@ pub(super) fn gpus(node: &Node, diagnostics: &mut Diagnostics) -> Vec<String> {
 }
 
 fn logging_flags(service: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
-    let Some(map) =
-        service.get("logging").and_then(|node| diagnostics.section(node, &["driver", "options"]))
+    let Some(map) = service
+        .get("logging")
+        .and_then(|node| diagnostics.parse_section(node, &["driver", "options"]))
     else {
         return Vec::new();
     };
@@ -289,7 +296,7 @@ fn logging_flags(service: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
     let mut flags: Vec<String> =
         driver.iter().map(|driver| format!("--log-driver={driver}")).collect();
     if let Some(options) = map.get("options") {
-        let options = diagnostics.plain_pairs(options).into_iter();
+        let options = diagnostics.parse_plain_pairs(options).into_iter();
         flags.extend(options.map(|(key, value)| format!("--log-opt={key}={value}")));
     }
     flags
@@ -305,7 +312,8 @@ fn block_io_flags(service: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
     ];
     let mut known = vec!["weight"];
     known.extend(LIMITS.map(|(key, _, _)| key));
-    let Some(map) = service.get("blkio_config").and_then(|node| diagnostics.section(node, &known))
+    let Some(map) =
+        service.get("blkio_config").and_then(|node| diagnostics.parse_section(node, &known))
     else {
         return Vec::new();
     };

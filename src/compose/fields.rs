@@ -38,7 +38,7 @@ impl fmt::Display for Finding {
 
 /// A loaded file, with the context in which its paths and variables are resolved.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct SourceFile {
     /// The file name that warnings and errors show.
     pub name: String,
     /// The directory against which the file's relative paths are resolved.
@@ -53,7 +53,7 @@ pub(super) struct Source {
 /// Reading then continues, so that the user sees all errors at once.
 #[derive(Debug, Default)]
 pub(super) struct Diagnostics {
-    pub sources: Vec<Source>,
+    pub sources: Vec<SourceFile>,
     pub warnings: BTreeSet<Finding>,
     pub refusals: BTreeSet<Finding>,
 }
@@ -81,12 +81,12 @@ impl Diagnostics {
     }
 
     /// Returns the directory against which a relative path written at `place` is resolved.
-    pub(super) fn directory(&self, location: Location) -> &str {
+    pub(super) fn base_directory_at(&self, location: Location) -> &str {
         self.sources.get(location.source).map_or("/", |source| &source.directory)
     }
 
     /// Looks up the variable `name` in the environment of the file that contains `place`.
-    pub(super) fn variable(&self, location: Location, name: &str) -> Option<String> {
+    pub(super) fn lookup_variable(&self, location: Location, name: &str) -> Option<String> {
         self.sources.get(location.source)?.variables.get(name).cloned()
     }
 
@@ -102,14 +102,14 @@ impl Diagnostics {
         None
     }
 
-    pub(super) fn text(&mut self, node: &Node) -> Option<String> {
+    pub(super) fn parse_text(&mut self, node: &Node) -> Option<String> {
         match node.text() {
             Some(text) => Some(text.to_owned()),
             None => self.expected(node, "text"),
         }
     }
 
-    pub(super) fn flag(&mut self, node: &Node) -> Option<bool> {
+    pub(super) fn parse_bool(&mut self, node: &Node) -> Option<bool> {
         let text = node.text().unwrap_or_default().to_ascii_lowercase();
         match text.as_str() {
             "true" | "yes" | "on" | "y" | "1" => Some(true),
@@ -118,7 +118,7 @@ impl Diagnostics {
         }
     }
 
-    pub(super) fn number<T: FromStr>(&mut self, node: &Node) -> Option<T> {
+    pub(super) fn parse_number<T: FromStr>(&mut self, node: &Node) -> Option<T> {
         match node.text().and_then(|text| text.parse().ok()) {
             Some(number) => Some(number),
             None => self.expected(node, "a number"),
@@ -126,7 +126,7 @@ impl Diagnostics {
     }
 
     /// Parses an enumeration: returns the value that `words` pairs with the node's text, or records an error.
-    pub(super) fn word<T: Copy>(&mut self, node: &Node, words: &[(&str, T)]) -> Option<T> {
+    pub(super) fn parse_enum<T: Copy>(&mut self, node: &Node, words: &[(&str, T)]) -> Option<T> {
         let text = node.text().unwrap_or_default();
         if let Some((_, value)) = words.iter().find(|(word, _)| *word == text) {
             return Some(*value);
@@ -136,7 +136,7 @@ impl Diagnostics {
     }
 
     /// Parses file permissions. A string is read as octal, and a YAML number is used as it is.
-    pub(super) fn mode(&mut self, node: &Node) -> Option<u32> {
+    pub(super) fn parse_file_mode(&mut self, node: &Node) -> Option<u32> {
         let mode = match &node.value {
             Value::Number(number) => number.parse().ok(),
             Value::Text(text) => u32::from_str_radix(text.trim_start_matches("0o"), 8).ok(),
@@ -148,14 +148,14 @@ impl Diagnostics {
         }
     }
 
-    pub(super) fn duration_ms(&mut self, node: &Node) -> Option<u64> {
+    pub(super) fn parse_duration_ms(&mut self, node: &Node) -> Option<u64> {
         match node.text().and_then(parse_duration) {
             Some(duration) => Some(duration),
             None => self.expected(node, "a duration such as `1m30s`"),
         }
     }
 
-    pub(super) fn bytes(&mut self, node: &Node) -> Option<u64> {
+    pub(super) fn parse_byte_size(&mut self, node: &Node) -> Option<u64> {
         match node.text().and_then(parse_bytes) {
             Some(bytes) => Some(bytes),
             None => self.expected(node, "a size such as `512m`"),
@@ -163,22 +163,22 @@ impl Diagnostics {
     }
 
     /// Parses a list of strings. A single string counts as a list of one item, and null as an empty list.
-    pub(super) fn strings(&mut self, node: &Node) -> Vec<String> {
+    pub(super) fn parse_string_list(&mut self, node: &Node) -> Vec<String> {
         match &node.value {
-            Value::List(items) => items.iter().filter_map(|item| self.text(item)).collect(),
+            Value::List(items) => items.iter().filter_map(|item| self.parse_text(item)).collect(),
             Value::Null => Vec::new(),
-            _ => self.text(node).into_iter().collect(),
+            _ => self.parse_text(node).into_iter().collect(),
         }
     }
 
     /// Parses a map, or a list of `KEY=VALUE` strings, keeping the location of each entry.
-    pub(super) fn pairs(&mut self, node: &Node) -> BTreeMap<String, PairValue> {
+    pub(super) fn parse_located_pairs(&mut self, node: &Node) -> BTreeMap<String, PairValue> {
         let mut pairs = BTreeMap::new();
         match &node.value {
             Value::Null => {}
             Value::List(items) => {
                 for item in items {
-                    let Some(text) = self.text(item) else { continue };
+                    let Some(text) = self.parse_text(item) else { continue };
                     match text.split_once('=') {
                         Some((key, value)) => pairs.insert(
                             key.to_owned(),
@@ -197,7 +197,7 @@ impl Diagnostics {
                             key.clone(),
                             PairValue { value: None, location: value.location },
                         );
-                    } else if let Some(text) = self.text(value) {
+                    } else if let Some(text) = self.parse_text(value) {
                         pairs.insert(
                             key.clone(),
                             PairValue { value: Some(text), location: value.location },
@@ -213,18 +213,18 @@ impl Diagnostics {
     }
 
     /// Parses a map, or a list of `KEY=VALUE` strings. A key without a value gets an empty string.
-    pub(super) fn plain_pairs(&mut self, node: &Node) -> BTreeMap<String, String> {
-        let pairs = self.pairs(node).into_iter();
+    pub(super) fn parse_plain_pairs(&mut self, node: &Node) -> BTreeMap<String, String> {
+        let pairs = self.parse_located_pairs(node).into_iter();
         pairs.map(|(key, pair)| (key, pair.value.unwrap_or_default())).collect()
     }
 
     /// Parses a command: a list of arguments, or a string that is split into words. Returns `None` for null.
-    pub(super) fn command(&mut self, node: &Node) -> Option<Vec<String>> {
+    pub(super) fn parse_command(&mut self, node: &Node) -> Option<Vec<String>> {
         match &node.value {
             Value::Null => None,
-            Value::List(_) => Some(self.strings(node)),
+            Value::List(_) => Some(self.parse_string_list(node)),
             _ => {
-                let text = self.text(node)?;
+                let text = self.parse_text(node)?;
                 let (words, ignored) = split_words(&text);
                 if !ignored.is_empty() {
                     let reason = format!("Compose ignores `{ignored}`, and so does raptor");
@@ -363,12 +363,12 @@ pub fn split_words(text: &str) -> (Vec<String>, &str) {
     (words, "")
 }
 
-pub(super) const TOP: &[&str] = &[
+pub(super) const TOP_LEVEL_KEYS: &[&str] = &[
     "configs", "include", "models", "name", "networks", "secrets", "services", "version", "volumes",
 ];
 
 /// The valid keys of a service, in addition to those that `engine_options` passes through to Docker.
-pub(super) const SERVICE: &[&str] = &[
+pub(super) const SERVICE_KEYS: &[&str] = &[
     "attach",
     "blkio_config",
     "build",
@@ -415,7 +415,7 @@ pub(super) const SERVICE: &[&str] = &[
     "volumes_from",
 ];
 
-pub(super) const COPY_POLICY: &[&str] = &["copies", "every", "pause", "failover"];
+pub(super) const COPY_POLICY_KEYS: &[&str] = &["copies", "every", "pause", "failover"];
 
 impl Diagnostics {
     /// Records an error for each key of `map` that is not in `known`. Extension keys (`x-...`) are always allowed.
@@ -424,9 +424,9 @@ impl Diagnostics {
             if known.contains(&key.as_str()) || key.starts_with("x-") {
                 continue;
             }
-            let advice = match similar(key, known) {
+            let advice = match closest_match(key, known) {
                 Some(known) => format!("Did you mean `{known}`?"),
-                None if COPY_POLICY.contains(&key.as_str()) => {
+                None if COPY_POLICY_KEYS.contains(&key.as_str()) => {
                     "Move it to the `x-raptor` of a volume, or to `x-raptor.volumes` at the top of the file".to_owned()
                 }
                 None => String::new(),
@@ -437,7 +437,7 @@ impl Diagnostics {
 
     /// Returns `node` as a map, after recording an error for each key that is not in `known`.
     /// Returns `None` for null, and also, with an error, for any other value that is not a map.
-    pub(super) fn section<'n>(&mut self, node: &'n Node, known: &[&str]) -> Option<&'n Map> {
+    pub(super) fn parse_section<'n>(&mut self, node: &'n Node, known: &[&str]) -> Option<&'n Map> {
         if node.is_null() {
             return None;
         }
@@ -451,7 +451,7 @@ impl Diagnostics {
 }
 
 /// Returns the entry of `known` that `word` is most likely a typo of, by Jaro-Winkler similarity.
-pub(super) fn similar<'k>(word: &str, known: &[&'k str]) -> Option<&'k str> {
+pub(super) fn closest_match<'k>(word: &str, known: &[&'k str]) -> Option<&'k str> {
     let scored = known.iter().map(|known| (strsim::jaro_winkler(word, known), *known));
     let best = scored.max_by(|(left, _), (right, _)| left.total_cmp(right));
     best.filter(|(score, _)| *score > 0.85).map(|(_, known)| known)

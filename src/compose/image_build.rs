@@ -2,7 +2,7 @@
 
 use crate::engine_options;
 use crate::fields::PairValue;
-use crate::load::join;
+use crate::load::resolve_lexically;
 use crate::read::Reader;
 use crate::yaml::{Location, Map, Node};
 
@@ -52,23 +52,26 @@ const KEYS: &[&str] = &[
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
     if node.text().is_some() {
         let context = context(reader, node);
-        check_links(reader, &join(&context, DOCKERFILE), node.location);
+        check_links(reader, &resolve_lexically(&context, DOCKERFILE), node.location);
         return Some(Build { context, ..Build::default() });
     }
-    let map = reader.diagnostics.section(node, KEYS)?;
+    let map = reader.diagnostics.parse_section(node, KEYS)?;
     let context = match map.get("context") {
         Some(node) => context(reader, node),
-        None => reader.diagnostics.directory(node.location).to_owned(),
+        None => reader.diagnostics.base_directory_at(node.location).to_owned(),
     };
-    let dockerfile = map.get("dockerfile_inline").and_then(|node| reader.diagnostics.text(node));
+    let dockerfile =
+        map.get("dockerfile_inline").and_then(|node| reader.diagnostics.parse_text(node));
     let mut build = Build { context, dockerfile, ..Build::default() };
-    if let Some(dockerfile) = map.get("dockerfile").and_then(|node| reader.diagnostics.text(node)) {
+    if let Some(dockerfile) =
+        map.get("dockerfile").and_then(|node| reader.diagnostics.parse_text(node))
+    {
         let is_url = build.context.contains("://");
-        let path = if is_url { dockerfile } else { join(&build.context, &dockerfile) };
+        let path = if is_url { dockerfile } else { resolve_lexically(&build.context, &dockerfile) };
         check_links(reader, &path, node.location);
         build.options.push(format!("--file={path}"));
     } else if build.dockerfile.is_none() {
-        check_links(reader, &join(&build.context, DOCKERFILE), node.location);
+        check_links(reader, &resolve_lexically(&build.context, DOCKERFILE), node.location);
     }
     build.options.extend(flags(reader, map));
     if let Some(node) = map.get("secrets") {
@@ -90,7 +93,7 @@ fn resolve_input(reader: &mut Reader<'_>, written: &str, location: Location) -> 
     if written.contains("://") || written.starts_with("git@") || written.starts_with("service:") {
         return written.to_owned();
     }
-    let path = join(reader.diagnostics.directory(location), written);
+    let path = resolve_lexically(reader.diagnostics.base_directory_at(location), written);
     check_links(reader, &path, location);
     path
 }
@@ -101,7 +104,7 @@ fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
     let mut flags = Vec::new();
     let declared = reader.root.get("secrets");
     for item in node.items() {
-        let Some(key) = reader.diagnostics.text(item.get("source").unwrap_or(item)) else {
+        let Some(key) = reader.diagnostics.parse_text(item.get("source").unwrap_or(item)) else {
             continue;
         };
         let id = item.get("target").and_then(Node::text).unwrap_or(&key);
@@ -133,7 +136,7 @@ fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
 }
 
 fn context(reader: &mut Reader<'_>, node: &Node) -> String {
-    let text = reader.diagnostics.text(node).unwrap_or_default();
+    let text = reader.diagnostics.parse_text(node).unwrap_or_default();
     resolve_input(reader, &text, node.location)
 }
 
@@ -141,7 +144,7 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
     let mut flags = Vec::new();
     for (key, flag) in [("additional_contexts", "build-context"), ("ssh", "ssh")] {
         let Some(node) = map.get(key) else { continue };
-        for (name, path) in reader.diagnostics.plain_pairs(node) {
+        for (name, path) in reader.diagnostics.parse_plain_pairs(node) {
             flags.push(if path.is_empty() {
                 format!("--{flag}={name}")
             } else {
@@ -151,14 +154,15 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
     }
     let diagnostics = &mut reader.diagnostics;
     if let Some(node) = map.get("args") {
-        for (key, PairValue { value, location }) in diagnostics.pairs(node) {
+        for (key, PairValue { value, location }) in diagnostics.parse_located_pairs(node) {
             // An argument without a value takes the user's environment variable of the same name.
-            if let Some(value) = value.or_else(|| diagnostics.variable(location, &key)) {
+            if let Some(value) = value.or_else(|| diagnostics.lookup_variable(location, &key)) {
                 flags.push(format!("--build-arg={key}={value}"));
             }
         }
     }
-    let labels = map.get("labels").map(|node| diagnostics.plain_pairs(node)).unwrap_or_default();
+    let labels =
+        map.get("labels").map(|node| diagnostics.parse_plain_pairs(node)).unwrap_or_default();
     flags.extend(labels.into_iter().map(|(key, value)| format!("--label={key}={value}")));
     for (key, flag) in [
         ("cache_from", "cache-from"),
@@ -172,10 +176,12 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
         ("tags", "tag"),
         ("target", "target"),
     ] {
-        let values = map.get(key).map(|node| diagnostics.strings(node)).unwrap_or_default();
+        let values =
+            map.get(key).map(|node| diagnostics.parse_string_list(node)).unwrap_or_default();
         flags.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
     }
-    let platforms = map.get("platforms").map(|node| diagnostics.strings(node)).unwrap_or_default();
+    let platforms =
+        map.get("platforms").map(|node| diagnostics.parse_string_list(node)).unwrap_or_default();
     if !platforms.is_empty() {
         flags.push(format!("--platform={}", platforms.join(",")));
     }
@@ -185,13 +191,13 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
         ("pull", "--pull"),
     ];
     for (key, flag) in switches {
-        if map.get(key).and_then(|node| diagnostics.flag(node)) == Some(true) {
+        if map.get(key).and_then(|node| diagnostics.parse_bool(node)) == Some(true) {
             flags.push(flag.to_owned());
         }
     }
     // `docker build` and `docker run` have the same flags for these keys.
     let shared = ["extra_hosts", "shm_size", "ulimits"];
     let shared = shared.iter().filter_map(|key| Some(((*key).to_owned(), map.get(*key)?.clone())));
-    flags.extend(engine_options::read(&shared.collect(), diagnostics));
+    flags.extend(engine_options::read_docker_run_flags(&shared.collect(), diagnostics));
     flags
 }

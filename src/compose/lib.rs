@@ -1,6 +1,6 @@
 //! Turns Docker Compose files into an [`AppSpec`].
 //!
-//! [`read()`] is the entry point. It takes a [`Request`] and returns a [`Reading`], which holds the app together
+//! [`read()`] is the entry point. It takes a [`ReadRequest`] and returns a [`ParsedProject`], which holds the app together
 //! with all warnings and errors, so that the user can fix everything in one go. The crate performs no I/O: the
 //! caller provides the files through [`ProjectFiles`].
 //!
@@ -48,7 +48,7 @@ pub use read::{find_app_name, read};
 
 /// The Compose project to read, with the user's command-line options and environment.
 #[derive(Debug, Clone, Default)]
-pub struct Request {
+pub struct ReadRequest {
     /// The Compose files; later files override earlier ones. If empty, raptor uses `COMPOSE_FILE`, or else
     /// searches the directory and its ancestors for `compose.yaml` and its override file.
     pub files: Vec<String>,
@@ -122,7 +122,7 @@ pub trait ProjectFiles {
 
 /// The result of reading a Compose project: the app, the work to do before deploying it, and all findings.
 #[derive(Debug, Default)]
-pub struct Reading {
+pub struct ParsedProject {
     /// The app that the files describe. It is incomplete unless `refusals` is empty.
     pub app: AppSpec,
     /// The names of the app's services that are included only because one of their profiles is active.
@@ -156,7 +156,7 @@ pub struct SecretFile {
 impl From<String> for SecretFile {
     fn from(text: String) -> Self {
         let content = Zeroizing::new(text.into_bytes());
-        Self { content, mode: resources::SECRET_MODE, owner: None }
+        Self { content, mode: resources::DEFAULT_SECRET_MODE, owner: None }
     }
 }
 

@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use crate::dotenv::{self, Variables};
-use crate::fields::{Diagnostics, Source};
+use crate::fields::{Diagnostics, SourceFile};
 use crate::interpolate::{TemplateError, interpolate};
 use crate::yaml::{self, Location, Map, MergeTag, NODES_MAX, Node, Value};
-use crate::{ProjectFiles, Request};
+use crate::{ProjectFiles, ReadRequest};
 
-pub(super) use raptor_model::manifest::join;
+pub(super) use raptor_model::manifest::resolve_lexically;
 
 const FILES_MAX: usize = 200;
 
@@ -25,7 +25,7 @@ const EXTENDS_MAX: usize = 32;
 /// Reads, interpolates and merges the Compose files of one request.
 pub(super) struct Loader<'r> {
     files: &'r dyn ProjectFiles,
-    request: &'r Request,
+    request: &'r ReadRequest,
     pub diagnostics: Diagnostics,
     /// The unset variables that already have a warning, so that each is reported only once.
     unset: BTreeSet<String>,
@@ -35,7 +35,7 @@ pub(super) struct Loader<'r> {
 
 /// The context in which a file is loaded. Each `include` has a context of its own.
 #[derive(Clone)]
-struct Project {
+struct LoadContext {
     directory: String,
     variables: Rc<Variables>,
     /// The chain of files whose `include` led to this project, used to detect cycles.
@@ -43,9 +43,9 @@ struct Project {
 }
 
 /// The services of one file, among which `extends` looks up a base service.
-struct Siblings<'s> {
+struct SiblingServices<'s> {
     path: &'s str,
-    project: &'s Project,
+    project: &'s LoadContext,
     services: &'s Map,
 }
 
@@ -57,7 +57,7 @@ struct EnvFile {
 }
 
 impl<'r> Loader<'r> {
-    pub(super) fn new(files: &'r dyn ProjectFiles, request: &'r Request) -> Self {
+    pub(super) fn new(files: &'r dyn ProjectFiles, request: &'r ReadRequest) -> Self {
         let mut loader = Self {
             files,
             request,
@@ -67,7 +67,7 @@ impl<'r> Loader<'r> {
         };
 
         // Findings about the whole app use `Place::default()`, so the first Compose file must be source 0.
-        let usual = join(&request.directory, FILE_NAMES[0]);
+        let usual = resolve_lexically(&request.directory, DEFAULT_FILE_NAMES[0]);
         let first = request.files.first().unwrap_or(&usual);
         let location = loader.register_source(first, &request.directory, &Rc::default());
         if request.files.is_empty() {
@@ -78,7 +78,7 @@ impl<'r> Loader<'r> {
     }
 
     /// Returns the user's environment variables, merged over those from the project's environment files.
-    pub(super) fn variables(&mut self) -> Variables {
+    pub(super) fn load_variables(&mut self) -> Variables {
         let request = self.request;
         self.read_variables(&env_files_of(request), &request.directory, &request.variables)
     }
@@ -123,7 +123,7 @@ impl<'r> Loader<'r> {
 
     /// Returns the last top-level `name:` in the Compose files. It is read before the rest of the files, because
     /// they may refer to it as `${COMPOSE_PROJECT_NAME}`.
-    pub(super) fn name(&mut self, variables: &Variables) -> Option<String> {
+    pub(super) fn read_project_name(&mut self, variables: &Variables) -> Option<String> {
         let names = self.request.files.iter().filter_map(|path| {
             let text = self.files.read(path).ok()??;
             // If the file is invalid, parse only this line: a syntax error elsewhere must not change the app's
@@ -141,11 +141,12 @@ impl<'r> Loader<'r> {
         let files = &self.request.files;
         let directory = &self.request.directory;
         let variables = Rc::clone(variables);
-        let project = Project { directory: directory.clone(), variables, including: Vec::new() };
+        let project =
+            LoadContext { directory: directory.clone(), variables, including: Vec::new() };
         if files.is_empty() { None } else { self.load_files(files, &project) }
     }
 
-    fn load_files(&mut self, paths: &[String], project: &Project) -> Option<Node> {
+    fn load_files(&mut self, paths: &[String], project: &LoadContext) -> Option<Node> {
         let mut whole = Node::new(Value::Map(Map::new()), Location::default());
         for path in paths {
             for document in self.documents(path, project)? {
@@ -175,13 +176,17 @@ impl<'r> Loader<'r> {
     ) -> Location {
         let name = display_path(&self.request.directory, path);
         let variables = Rc::clone(variables);
-        self.diagnostics.sources.push(Source { name, directory: directory.to_owned(), variables });
+        self.diagnostics.sources.push(SourceFile {
+            name,
+            directory: directory.to_owned(),
+            variables,
+        });
         Location { source: self.diagnostics.sources.len() - 1, line: 0 }
     }
 
     /// Parses a file into its YAML documents and substitutes their variables. Returns `None` after recording an
     /// error.
-    fn documents(&mut self, path: &str, project: &Project) -> Option<Vec<Node>> {
+    fn documents(&mut self, path: &str, project: &LoadContext) -> Option<Vec<Node>> {
         let location = self.register_source(path, &project.directory, &project.variables);
         if location.source > FILES_MAX {
             self.diagnostics.reject(location, "the app has more than 200 files", "");
@@ -269,7 +274,7 @@ impl<'r> Loader<'r> {
     }
 
     /// Merges the files that `document` lists under `include` into it. The document's own values take precedence.
-    fn include(&mut self, mut document: Node, path: &str, project: &Project) -> Option<Node> {
+    fn include(&mut self, mut document: Node, path: &str, project: &LoadContext) -> Option<Node> {
         let Value::Map(map) = &mut document.value else { return Some(document) };
         let Some(include) = map.remove("include") else { return Some(document) };
         let mut including = project.including.clone();
@@ -277,7 +282,7 @@ impl<'r> Loader<'r> {
 
         for item in include.items() {
             let listed = item.get("path").unwrap_or(item);
-            let paths = self.diagnostics.strings(listed);
+            let paths = self.diagnostics.parse_string_list(listed);
             if let Some(remote) = paths.iter().find(|path| is_remote(path)) {
                 self.diagnostics.reject(
                     item.location,
@@ -287,7 +292,7 @@ impl<'r> Loader<'r> {
                 return None;
             }
             let paths: Vec<String> =
-                paths.iter().map(|path| join(&project.directory, path)).collect();
+                paths.iter().map(|path| resolve_lexically(&project.directory, path)).collect();
             let Some(first) = paths.first() else { continue };
             if paths.iter().any(|path| including.contains(path)) {
                 self.diagnostics.reject(item.location, "this file includes itself", "");
@@ -295,29 +300,33 @@ impl<'r> Loader<'r> {
             }
 
             let directory = match item.get("project_directory").and_then(Node::text) {
-                Some(directory) => join(&project.directory, directory),
+                Some(directory) => resolve_lexically(&project.directory, directory),
                 None => parent(first).to_owned(),
             };
             let env_files = match item.get("env_file") {
-                Some(files) => self.diagnostics.strings(files),
+                Some(files) => self.diagnostics.parse_string_list(files),
                 None => Vec::new(),
             };
             let mut env_files: Vec<EnvFile> = env_files
                 .iter()
-                .map(|path| EnvFile { path: join(&project.directory, path), required: true })
+                .map(|path| EnvFile {
+                    path: resolve_lexically(&project.directory, path),
+                    required: true,
+                })
                 .collect();
             if env_files.is_empty() {
-                env_files.push(EnvFile { path: join(&directory, ".env"), required: false });
+                env_files
+                    .push(EnvFile { path: resolve_lexically(&directory, ".env"), required: false });
             }
             let variables = self.read_variables(&env_files, &directory, &project.variables);
             let variables = Rc::new(variables);
 
-            let included = Project { directory, variables, including: including.clone() };
+            let included = LoadContext { directory, variables, including: including.clone() };
             let mut included = self.load_files(&paths, &included)?;
             if let Value::Map(map) = &mut included.value {
                 map.retain(|key, _| !["name", "version"].contains(&key.as_str()));
             }
-            self.charge_budget(item.location, included.size())?;
+            self.charge_budget(item.location, included.count_nodes())?;
             let location = document.location;
             document = match merge(included, document, &[]) {
                 Ok(merged) => Node { location, ..merged },
@@ -331,11 +340,16 @@ impl<'r> Loader<'r> {
     }
 
     /// Resolves `extends` in every service of `document`.
-    fn extend_all(&mut self, mut document: Node, path: &str, project: &Project) -> Option<Node> {
+    fn extend_all(
+        &mut self,
+        mut document: Node,
+        path: &str,
+        project: &LoadContext,
+    ) -> Option<Node> {
         let Some(services) = document.get("services").and_then(Node::map) else {
             return Some(document);
         };
-        let siblings = Siblings { path, project, services };
+        let siblings = SiblingServices { path, project, services };
         let mut extended = Map::new();
         for (name, service) in services {
             if service.get("extends").is_some() {
@@ -356,11 +370,11 @@ impl<'r> Loader<'r> {
     fn extend(
         &mut self,
         name: &str,
-        siblings: &Siblings<'_>,
+        siblings: &SiblingServices<'_>,
         chain: &mut Vec<(String, String)>,
     ) -> Option<Node> {
         let mut service = siblings.services.get(name)?.clone();
-        self.charge_budget(service.location, service.size())?;
+        self.charge_budget(service.location, service.count_nodes())?;
         let Value::Map(map) = &mut service.value else { return Some(service) };
         let Some(extends) = map.remove("extends") else { return Some(service) };
         let location = extends.location;
@@ -371,7 +385,7 @@ impl<'r> Loader<'r> {
         }
         chain.push(link);
 
-        let base_name = self.diagnostics.text(extends.get("service").unwrap_or(&extends))?;
+        let base_name = self.diagnostics.parse_text(extends.get("service").unwrap_or(&extends))?;
         let base = match extends.get("file").and_then(Node::text) {
             None => self.find_base(&base_name, siblings, location, chain)?,
             Some(file) if is_remote(file) => {
@@ -383,9 +397,9 @@ impl<'r> Loader<'r> {
                 return None;
             }
             Some(file) => {
-                let path = join(&siblings.project.directory, file);
+                let path = resolve_lexically(&siblings.project.directory, file);
                 let project =
-                    Project { directory: parent(&path).to_owned(), ..siblings.project.clone() };
+                    LoadContext { directory: parent(&path).to_owned(), ..siblings.project.clone() };
                 let services =
                     self.documents(&path, &project)?.into_iter().find_map(
                         |document| match document.value {
@@ -394,7 +408,8 @@ impl<'r> Loader<'r> {
                         },
                     );
                 let services = services.as_ref().and_then(Node::map).cloned().unwrap_or_default();
-                let siblings = Siblings { path: &path, project: &project, services: &services };
+                let siblings =
+                    SiblingServices { path: &path, project: &project, services: &services };
                 self.find_base(&base_name, &siblings, location, chain)?
             }
         };
@@ -411,7 +426,7 @@ impl<'r> Loader<'r> {
     fn find_base(
         &mut self,
         name: &str,
-        siblings: &Siblings<'_>,
+        siblings: &SiblingServices<'_>,
         location: Location,
         chain: &mut Vec<(String, String)>,
     ) -> Option<Node> {
@@ -582,7 +597,7 @@ fn has_other_driver(earlier: &Node, later: &Node) -> bool {
 }
 
 /// The default names of a project's Compose file, in order of preference.
-pub(super) const FILE_NAMES: [&str; 4] =
+pub(super) const DEFAULT_FILE_NAMES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 /// The default names of the optional override file, which is merged over the Compose file.
 const OVERRIDE_NAMES: [&str; 4] = [
@@ -596,10 +611,11 @@ const OVERRIDE_NAMES: [&str; 4] = [
 ///
 /// If the request names no files, they come from `COMPOSE_FILE`, or else from a search for the default names in
 /// its directory and that directory's ancestors. The first file's directory then becomes the project directory.
-pub(super) fn locate(request: &Request, files: &dyn ProjectFiles) -> Request {
+pub(super) fn locate_compose_files(request: &ReadRequest, files: &dyn ProjectFiles) -> ReadRequest {
     let mut request = request.clone();
     let start = request.directory.clone();
-    let absolute = |names: &[String]| names.iter().map(|name| join(&start, name)).collect();
+    let absolute =
+        |names: &[String]| names.iter().map(|name| resolve_lexically(&start, name)).collect();
     if !request.files.is_empty() {
         request.files = absolute(&request.files);
         return request;
@@ -634,17 +650,20 @@ pub(super) fn locate(request: &Request, files: &dyn ProjectFiles) -> Request {
 }
 
 /// Returns the environment files of a request: those it names, else `COMPOSE_ENV_FILES`, else an optional `.env`.
-fn env_files_of(request: &Request) -> Vec<EnvFile> {
+fn env_files_of(request: &ReadRequest) -> Vec<EnvFile> {
     let listed = request.variables.get("COMPOSE_ENV_FILES").map_or("", String::as_str);
     let listed = listed.split(',').filter(|name| !name.is_empty()).map(str::to_owned);
     let named: Vec<String> =
         if request.env_files.is_empty() { listed.collect() } else { request.env_files.clone() };
     if named.is_empty() {
-        return vec![EnvFile { path: join(&request.directory, ".env"), required: false }];
+        return vec![EnvFile {
+            path: resolve_lexically(&request.directory, ".env"),
+            required: false,
+        }];
     }
     named
         .iter()
-        .map(|path| EnvFile { path: join(&request.directory, path), required: true })
+        .map(|path| EnvFile { path: resolve_lexically(&request.directory, path), required: true })
         .collect()
 }
 
@@ -653,11 +672,12 @@ fn env_files_of(request: &Request) -> Vec<EnvFile> {
 fn find_default_files(start: &str, files: &dyn ProjectFiles) -> Vec<String> {
     let mut directory = start;
     loop {
-        let exists = |name: &&str| !matches!(files.read(&join(directory, name)), Ok(None));
+        let exists =
+            |name: &&str| !matches!(files.read(&resolve_lexically(directory, name)), Ok(None));
         let first = |names: &[&'static str]| names.iter().copied().find(exists);
-        if let Some(name) = first(&FILE_NAMES) {
+        if let Some(name) = first(&DEFAULT_FILE_NAMES) {
             let names = std::iter::once(name).chain(first(&OVERRIDE_NAMES));
-            return names.map(|name| join(directory, name)).collect();
+            return names.map(|name| resolve_lexically(directory, name)).collect();
         }
         if directory == "/" {
             return Vec::new();

@@ -6,7 +6,7 @@ use raptor_model::ServiceSpec;
 use raptor_model::service::{Mount, MountSource, Runtime, VolumeSpec, paths_overlap};
 
 use crate::fields::{Diagnostics, parse_bytes};
-use crate::load::join;
+use crate::load::resolve_lexically;
 use crate::read::Reader;
 use crate::yaml::{Location, Map, Node};
 use crate::{project_paths, resources};
@@ -52,15 +52,15 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
                 parse_short_syntax(reader, item)
             };
             let Some(mut written) = written else { continue };
-            written.target = target_in(spec, &written.target);
-            add(&mut spec.mounts, resolve(reader, written, item.location));
+            written.target = normalise_target(spec, &written.target);
+            add_or_replace(&mut spec.mounts, resolve(reader, written, item.location));
         }
     }
     if let Some(node) = map.get("tmpfs") {
-        for text in reader.diagnostics.strings(node) {
+        for text in reader.diagnostics.parse_string_list(node) {
             let mount = tmpfs(&text);
-            let target = target_in(spec, &mount.target);
-            add(&mut spec.mounts, Mount { target, ..mount });
+            let target = normalise_target(spec, &mount.target);
+            add_or_replace(&mut spec.mounts, Mount { target, ..mount });
         }
     }
     resources::read_configs(reader, map, spec);
@@ -69,16 +69,16 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
 
 /// Normalises a mount's target: to an absolute path for a container, and for a process to a path that is
 /// relative to its working directory.
-pub(super) fn target_in(spec: &ServiceSpec, written: &str) -> String {
+pub(super) fn normalise_target(spec: &ServiceSpec, written: &str) -> String {
     if spec.runtime == Runtime::Process {
         written.trim_start_matches("./").trim_end_matches('/').to_owned()
     } else {
-        join("/", written)
+        resolve_lexically("/", written)
     }
 }
 
 /// Adds `mount` to `mounts`, replacing any mount with the same target.
-pub(super) fn add(mounts: &mut Vec<Mount>, mount: Mount) {
+pub(super) fn add_or_replace(mounts: &mut Vec<Mount>, mount: Mount) {
     match mounts.iter_mut().find(|other| other.target == mount.target) {
         Some(other) => *other = mount,
         None => mounts.push(mount),
@@ -87,7 +87,7 @@ pub(super) fn add(mounts: &mut Vec<Mount>, mount: Mount) {
 
 /// Parses the short syntax of a mount, `[SOURCE:]TARGET[:OPTIONS]`.
 fn parse_short_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMount> {
-    let text = reader.diagnostics.text(node)?;
+    let text = reader.diagnostics.parse_text(node)?;
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts[..] {
         [target] => ("", target, ""),
@@ -133,7 +133,7 @@ fn parse_long_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMount
         "volume",
     ];
     let diagnostics = &mut reader.diagnostics;
-    let map = diagnostics.section(node, &known)?;
+    let map = diagnostics.parse_section(node, &known)?;
     let kind = match map.get("type").and_then(|node| Some((node, node.text()?))) {
         None | Some((_, "volume")) => MountKind::Volume,
         Some((_, "bind")) => MountKind::Bind,
@@ -156,9 +156,9 @@ fn parse_long_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMount
         return None;
     }
     written.read_only =
-        map.get("read_only").and_then(|node| diagnostics.flag(node)).unwrap_or(false);
+        map.get("read_only").and_then(|node| diagnostics.parse_bool(node)).unwrap_or(false);
     let bind = ["create_host_path", "propagation", "recursive", "selinux"];
-    if let Some(bind) = map.get("bind").and_then(|node| diagnostics.section(node, &bind)) {
+    if let Some(bind) = map.get("bind").and_then(|node| diagnostics.parse_section(node, &bind)) {
         let options = ["propagation", "selinux"].map(|key| bind.get(key).and_then(Node::text));
         written.options.extend(options.into_iter().flatten().map(str::to_owned));
         if kind == MountKind::Bind {
@@ -166,25 +166,28 @@ fn parse_long_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMount
         }
     }
     let volume = ["labels", "nocopy", "subpath"];
-    if let Some(volume) = map.get("volume").and_then(|node| diagnostics.section(node, &volume)) {
-        written.subpath = volume.get("subpath").and_then(|node| diagnostics.text(node));
-        if volume.get("nocopy").and_then(|node| diagnostics.flag(node)) == Some(true) {
+    if let Some(volume) =
+        map.get("volume").and_then(|node| diagnostics.parse_section(node, &volume))
+    {
+        written.subpath = volume.get("subpath").and_then(|node| diagnostics.parse_text(node));
+        if volume.get("nocopy").and_then(|node| diagnostics.parse_bool(node)) == Some(true) {
             written.options.push("nocopy".to_owned());
         }
         if kind == MountKind::Volume
             && let Some(labels) = volume.get("labels")
         {
-            for (key, value) in diagnostics.plain_pairs(labels) {
+            for (key, value) in diagnostics.parse_plain_pairs(labels) {
                 written.options.push(format!("volume-label={key}={value}"));
             }
         }
     }
     if let Some(tmpfs) =
-        map.get("tmpfs").and_then(|node| diagnostics.section(node, &["mode", "size"]))
+        map.get("tmpfs").and_then(|node| diagnostics.parse_section(node, &["mode", "size"]))
     {
         written.size_bytes =
-            tmpfs.get("size").and_then(|node| diagnostics.bytes(node)).unwrap_or(0);
-        written.mode = tmpfs.get("mode").and_then(|node| diagnostics.mode(node)).unwrap_or(0);
+            tmpfs.get("size").and_then(|node| diagnostics.parse_byte_size(node)).unwrap_or(0);
+        written.mode =
+            tmpfs.get("mode").and_then(|node| diagnostics.parse_file_mode(node)).unwrap_or(0);
     }
     Some(written)
 }
@@ -193,11 +196,11 @@ fn parse_long_syntax(reader: &mut Reader<'_>, node: &Node) -> Option<ParsedMount
 /// source is created even in the long syntax, unless `create_host_path` is false.
 fn bind_options(bind: &Map, diagnostics: &mut Diagnostics) -> Vec<String> {
     let mut options = Vec::new();
-    if bind.get("create_host_path").and_then(|node| diagnostics.flag(node)) == Some(false) {
+    if bind.get("create_host_path").and_then(|node| diagnostics.parse_bool(node)) == Some(false) {
         options.push("nocreate".to_owned());
     }
     let words = ["enabled", "disabled", "writable", "readonly"].map(|word| (word, word));
-    let recursive = bind.get("recursive").and_then(|node| diagnostics.word(node, &words));
+    let recursive = bind.get("recursive").and_then(|node| diagnostics.parse_enum(node, &words));
     if let Some(word) = recursive.filter(|word| *word != "enabled") {
         options.push(format!("bind-recursive={word}"));
     }
@@ -246,7 +249,12 @@ fn resolve(reader: &mut Reader<'_>, written: ParsedMount, location: Location) ->
             if let Some((path, _)) = volume.and_then(VolumeSpec::bound_directory)
                 && path.starts_with('/')
             {
-                warn_of_root_access(&join("/", path), &written, location, &mut reader.diagnostics);
+                warn_of_root_access(
+                    &resolve_lexically("/", path),
+                    &written,
+                    location,
+                    &mut reader.diagnostics,
+                );
             }
             MountSource::Volume { name: written.source.clone(), subpath: written.subpath.clone() }
         }
@@ -272,9 +280,9 @@ fn resolve(reader: &mut Reader<'_>, written: ParsedMount, location: Location) ->
 }
 
 fn bind(reader: &mut Reader<'_>, written: &ParsedMount, location: Location) -> MountSource {
-    let path = project_paths::absolute(reader, &written.source, location);
+    let path = project_paths::resolve_absolute(reader, &written.source, location);
     if !project_paths::is_absolute(&written.source) {
-        return project_paths::source(reader, &path, !written.read_only);
+        return project_paths::relative_mount_source(reader, &path, !written.read_only);
     }
     warn_of_root_access(&path, written, location, &mut reader.diagnostics);
     if DOCKER_SOCKETS.contains(&path.as_str()) {
@@ -324,19 +332,19 @@ fn warn_of_root_access(
 }
 
 /// Reads a process's `files: [server.py, ./public:www]`: project files to copy into its working directory.
-pub(super) fn process_files(reader: &mut Reader<'_>, node: &Node) -> Vec<Mount> {
+pub(super) fn read_process_files(reader: &mut Reader<'_>, node: &Node) -> Vec<Mount> {
     let mut mounts = Vec::new();
     for item in node.items() {
-        let Some(text) = reader.diagnostics.text(item) else { continue };
+        let Some(text) = reader.diagnostics.parse_text(item) else { continue };
         let (source, target) = text.split_once(':').unwrap_or((&text, &text));
-        let path = join(reader.diagnostics.directory(item.location), source);
+        let path = resolve_lexically(reader.diagnostics.base_directory_at(item.location), source);
         // Normalise the target, so that a path outside the project directory stays inside the working directory.
-        let target = join("/", if target.starts_with('/') { "" } else { target });
+        let target = resolve_lexically("/", if target.starts_with('/') { "" } else { target });
         let target = target.trim_start_matches('/').to_owned();
-        project_paths::require(reader, &path, source, item.location);
+        project_paths::require_exists(reader, &path, source, item.location);
         // The mount is marked neither as written nor as read-only, so it stays a copy even if other mounts
         // write there.
-        let source = project_paths::source(reader, &path, false);
+        let source = project_paths::relative_mount_source(reader, &path, false);
         mounts.push(Mount { target, source, read_only: false, options: Vec::new() });
     }
     mounts
@@ -351,7 +359,7 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
         };
         let mut mounts: Vec<Mount> = Vec::new();
         for item in node.items() {
-            let text = reader.diagnostics.text(item).unwrap_or_default();
+            let text = reader.diagnostics.parse_text(item).unwrap_or_default();
             let (other, mode) = text.split_once(':').unwrap_or((&text, ""));
             let is_valid_mode = ["", "ro", "rw"].contains(&mode);
             let source = if is_valid_mode { known.get(other) } else { None };
@@ -376,11 +384,11 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
             service.depends_on.entry(other.to_owned()).or_default();
             for mount in &source.mounts {
                 let read_only = mount.read_only || mode == "ro";
-                add(&mut mounts, Mount { read_only, ..mount.clone() });
+                add_or_replace(&mut mounts, Mount { read_only, ..mount.clone() });
             }
         }
         for mount in std::mem::take(&mut service.mounts) {
-            add(&mut mounts, mount);
+            add_or_replace(&mut mounts, mount);
         }
         service.mounts = mounts;
     }

@@ -5,11 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use raptor_model::exposure::{PortLimits, Scope, is_public};
 use raptor_model::route_options::{AddressRange, BasicAuth, RouteOptions};
-use raptor_model::service::{HttpRoute, OwnCertificate, PortProtocol, PublishedPort};
+use raptor_model::service::{HttpRoute, PortProtocol, PublishedPort, UserCertificate};
 
-use crate::fields::{Diagnostics, similar};
+use crate::fields::{Diagnostics, closest_match};
 use crate::read::Reader;
-use crate::resources::route_secret;
+use crate::resources::resolve_route_secret;
 use crate::yaml::{Location, Map, Node};
 
 const GRAMMAR: &str = "Write [ADDRESS:][PUBLISHED:]PORT[/tcp or /udp], such as \"8080:80\"";
@@ -45,7 +45,7 @@ pub(super) fn read(node: &Node, diagnostics: &mut Diagnostics) -> Vec<PublishedP
         let found = if item.map().is_some() {
             parse_long_syntax(item, diagnostics).into_iter().collect()
         } else {
-            let Some(text) = diagnostics.text(item) else { continue };
+            let Some(text) = diagnostics.parse_text(item) else { continue };
             match parse_short_syntax(&text) {
                 Ok(found) => found,
                 Err(reason) => {
@@ -89,7 +89,7 @@ fn merge_dual_stack(
 }
 
 /// Reads where a port may be reached, from the keys `mode`, `x-machines` and `x-scope` of its long syntax.
-pub(super) fn limits(map: &Map, diagnostics: &mut Diagnostics) -> PortLimits {
+pub(super) fn read_exposure(map: &Map, diagnostics: &mut Diagnostics) -> PortLimits {
     let scopes = [
         ("loopback", Scope::Loopback),
         ("mesh", Scope::Mesh),
@@ -101,19 +101,20 @@ pub(super) fn limits(map: &Map, diagnostics: &mut Diagnostics) -> PortLimits {
         match key.as_str() {
             "mode" => {
                 let modes = [("ingress", false), ("host", true)];
-                limits.is_host_mode = diagnostics.word(node, &modes) == Some(true);
+                limits.is_host_mode = diagnostics.parse_enum(node, &modes) == Some(true);
             }
-            "x-scope" => limits.scope = diagnostics.word(node, &scopes),
+            "x-scope" => limits.scope = diagnostics.parse_enum(node, &scopes),
             "x-machines" => {
-                limits.members.extend(diagnostics.strings(node));
+                limits.members.extend(diagnostics.parse_string_list(node));
                 if limits.members.is_empty() {
                     diagnostics.reject(node.location, "`x-machines` does not name any member", "");
                 }
             }
             // Other tools have their own `x-` keys, but ignoring a misspelt limit would leave the port open.
             other => {
-                let own =
-                    other.strip_prefix("x-").and_then(|name| similar(name, &["machines", "scope"]));
+                let own = other
+                    .strip_prefix("x-")
+                    .and_then(|name| closest_match(name, &["machines", "scope"]));
                 if let Some(own) = own {
                     let advice = format!("Did you mean `x-{own}`?");
                     diagnostics.reject(node.location, format!("unknown key `{other}`"), &advice);
@@ -205,10 +206,10 @@ fn range(text: &str) -> Result<(u16, u16), &'static str> {
 /// Parses the long syntax of a port, such as `{target: 80, published: "8080", host_ip: 127.0.0.1, protocol: tcp}`.
 fn parse_long_syntax(item: &Node, diagnostics: &mut Diagnostics) -> Option<ParsedPort> {
     let known = ["name", "mode", "host_ip", "target", "published", "protocol", "app_protocol"];
-    let map = diagnostics.section(item, &known)?;
-    let limits = limits(map, diagnostics);
+    let map = diagnostics.parse_section(item, &known)?;
+    let limits = read_exposure(map, diagnostics);
     let proxy_protocol =
-        map.get("x-proxy-protocol").and_then(|node| diagnostics.flag(node)).unwrap_or(false);
+        map.get("x-proxy-protocol").and_then(|node| diagnostics.parse_bool(node)).unwrap_or(false);
     let field = |key: &str| map.get(key).and_then(Node::text);
     let parse = || {
         let target = parse_port(field("target").ok_or("a port needs a `target`")?)?;
@@ -257,7 +258,7 @@ fn parse_long_syntax(item: &Node, diagnostics: &mut Diagnostics) -> Option<Parse
 /// by `@host`. In the long syntax, an entry is a map with that string under `route`, and options beside it.
 pub(super) fn read_routes(reader: &mut Reader<'_>, node: &Node, ports: &mut Vec<PublishedPort>) {
     for item in node.items() {
-        let long = item.map().and_then(|_| reader.diagnostics.section(item, &ROUTE_KEYS));
+        let long = item.map().and_then(|_| reader.diagnostics.parse_section(item, &ROUTE_KEYS));
         if long.is_some_and(|map| !map.contains_key("route")) {
             reader.diagnostics.reject(
                 item.location,
@@ -266,7 +267,7 @@ pub(super) fn read_routes(reader: &mut Reader<'_>, node: &Node, ports: &mut Vec<
             );
             continue;
         }
-        let Some(text) = reader.diagnostics.text(item.get("route").unwrap_or(item)) else {
+        let Some(text) = reader.diagnostics.parse_text(item.get("route").unwrap_or(item)) else {
             continue;
         };
         let mut found: Result<Vec<_>, _> = match text.strip_suffix("@host") {
@@ -279,7 +280,7 @@ pub(super) fn read_routes(reader: &mut Reader<'_>, node: &Node, ports: &mut Vec<
             None => parse_route(&text).map(|port| vec![port]),
         };
         if let (Ok(found), Some(map)) = (&mut found, long) {
-            let given = limits(map, &mut reader.diagnostics);
+            let given = read_exposure(map, &mut reader.diagnostics);
             for port in found {
                 port.limits =
                     PortLimits { is_host_mode: port.limits.is_host_mode, ..given.clone() };
@@ -374,14 +375,14 @@ fn with_options(
         return if has_options { Err("only http and https have options") } else { Ok(ports) };
     };
 
-    let mut secret = |key: &str| map.get(key).and_then(|node| route_secret(reader, node));
+    let mut secret = |key: &str| map.get(key).and_then(|node| resolve_route_secret(reader, node));
     let chain = secret("certificate");
     let key = secret("certificate_key");
     let logins = secret("basic_auth");
     http.certificate = match (chain, key) {
         (None, None) => None,
         (Some(chain), key) if http.https => {
-            Some(OwnCertificate { key: key.unwrap_or_else(|| chain.clone()), chain })
+            Some(UserCertificate { key: key.unwrap_or_else(|| chain.clone()), chain })
         }
         _ => return Err("a certificate needs https, and the key `certificate`"),
     };
@@ -389,7 +390,7 @@ fn with_options(
 
     let diagnostics = &mut reader.diagnostics;
     if let Some(node) = map.get("allow") {
-        for text in diagnostics.strings(node) {
+        for text in diagnostics.parse_string_list(node) {
             match text.parse::<AddressRange>() {
                 Ok(range) => http.options.allow.push(range),
                 Err(error) => diagnostics.reject(node.location, error.to_string(), ""),
@@ -401,7 +402,7 @@ fn with_options(
     }
 
     let mut flag =
-        |key: &str| map.get(key).and_then(|node| diagnostics.flag(node)).unwrap_or(false);
+        |key: &str| map.get(key).and_then(|node| diagnostics.parse_bool(node)).unwrap_or(false);
     http.options.strip_prefix = flag("strip_prefix");
     if http.options.strip_prefix && http.path.trim_matches('/').is_empty() {
         return Err("`strip_prefix` needs a path, as in example.org/api:8000/https");

@@ -1,10 +1,10 @@
 //! Resolves mounts of paths in the project directory. This module only records the paths; the deploy reads and
 //! uploads their contents.
 
-use raptor_model::manifest::{mark_written, project_paths, writable_paths};
+use raptor_model::manifest::{mark_live_data_mounts, project_paths, writable_paths};
 use raptor_model::service::{MountSource, Replicas, paths_overlap};
 
-use crate::load::{join, parent, relative_to};
+use crate::load::{parent, relative_to, resolve_lexically};
 use crate::read::Reader;
 use crate::yaml::{Location, Map};
 
@@ -14,17 +14,22 @@ pub(super) fn is_absolute(written: &str) -> bool {
 }
 
 /// Resolves a path that appears at `place` in a Compose file to an absolute path, expanding `~`.
-pub(super) fn absolute(reader: &Reader<'_>, written: &str, location: Location) -> String {
+pub(super) fn resolve_absolute(reader: &Reader<'_>, written: &str, location: Location) -> String {
     let Some(rest) = written.strip_prefix('~') else {
-        return join(reader.diagnostics.directory(location), written);
+        return resolve_lexically(reader.diagnostics.base_directory_at(location), written);
     };
-    let home = reader.diagnostics.variable(location, "HOME").unwrap_or_else(|| "/root".to_owned());
-    join("/", &format!("{home}/{rest}"))
+    let home =
+        reader.diagnostics.lookup_variable(location, "HOME").unwrap_or_else(|| "/root".to_owned());
+    resolve_lexically("/", &format!("{home}/{rest}"))
 }
 
 /// Returns the mount source for the absolute `path`, expressed relative to the project directory.
-pub(super) fn source(reader: &Reader<'_>, path: &str, is_written: bool) -> MountSource {
-    let directory = join("/", &reader.request.directory);
+pub(super) fn relative_mount_source(
+    reader: &Reader<'_>,
+    path: &str,
+    is_written: bool,
+) -> MountSource {
+    let directory = resolve_lexically("/", &reader.request.directory);
     let mut base = directory.as_str();
     let mut levels = Vec::new();
     while path != base && relative_to(base, path).is_none() && base != "/" {
@@ -39,7 +44,12 @@ pub(super) fn source(reader: &Reader<'_>, path: &str, is_written: bool) -> Mount
 }
 
 /// Records an error if nothing exists at `path`. Read errors are ignored, because `path` may be a directory.
-pub(super) fn require(reader: &mut Reader<'_>, path: &str, written: &str, location: Location) {
+pub(super) fn require_exists(
+    reader: &mut Reader<'_>,
+    path: &str,
+    written: &str,
+    location: Location,
+) {
     if matches!(reader.files.read(path), Ok(None)) {
         reader.diagnostics.reject(
             location,
@@ -55,7 +65,7 @@ pub(super) fn share_written_paths(reader: &mut Reader<'_>, nodes: &Map) {
     let written = writable_paths(&reader.reading.app);
     let directory = &reader.request.directory;
     for (name, service) in &mut reader.reading.app.services {
-        mark_written(service, &written);
+        mark_live_data_mounts(service, &written);
         let node = nodes.get(name).map(|node| node.get("volumes").unwrap_or(node));
         let location = node.map(|node| node.location).unwrap_or_default();
         let has_replicas = matches!(service.replicas, Replicas::Count(2..) | Replicas::Global);
@@ -78,8 +88,10 @@ pub(super) fn share_written_paths(reader: &mut Reader<'_>, nodes: &Map) {
             }
             // A member stores `..` beside `.` rather than above it, so the two do not overlap there.
             let is_apart = |other: &&String| {
-                paths_overlap(&join(directory, path), &join(directory, other))
-                    && !paths_overlap(path, other)
+                paths_overlap(
+                    &resolve_lexically(directory, path),
+                    &resolve_lexically(directory, other),
+                ) && !paths_overlap(path, other)
             };
             if let Some(other) = written.iter().find(is_apart) {
                 let reason = format!("{path} does not show what is written to {other}");

@@ -11,11 +11,11 @@ use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
 
 use crate::dotenv::Variables;
 use crate::fields::{self, Diagnostics};
-use crate::load::{Loader, join, locate};
+use crate::load::{Loader, locate_compose_files, resolve_lexically};
 use crate::yaml::{Location, Map, Node};
 use crate::{
-    ProjectFileError, ProjectFiles, Reading, Request, SecretFile, config, differences, mounts,
-    project_paths, resources, service,
+    ParsedProject, ProjectFileError, ProjectFiles, ReadRequest, SecretFile, config, differences,
+    mounts, project_paths, resources, service,
 };
 
 /// The advice shown when a needed service belongs to an inactive profile.
@@ -23,14 +23,14 @@ const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
 /// The maximum length of an app's or service's name, which becomes part of file names.
 const NAME_LENGTH_MAX: usize = 100;
 
-/// The state shared by the functions that turn the merged tree into a [`Reading`].
+/// The state shared by the functions that turn the merged tree into a [`ParsedProject`].
 pub(super) struct Reader<'r> {
     pub files: &'r dyn ProjectFiles,
-    pub request: &'r Request,
+    pub request: &'r ReadRequest,
     pub diagnostics: Diagnostics,
     /// The top-level map of the merged files, in which services look up volumes, networks, configs and secrets.
     pub root: &'r Map,
-    pub reading: Reading,
+    pub reading: ParsedProject,
     /// The pairs of service name and alias from `links`, which are applied after all services have been read.
     pub link_aliases: Vec<(String, String)>,
 }
@@ -65,23 +65,26 @@ impl ProjectFiles for ConfinedFiles<'_> {
 }
 
 /// Locates the project's Compose files. Returns the completed request, and file access confined to the project.
-fn confine<'f>(request: &Request, files: &'f dyn ProjectFiles) -> (Request, ConfinedFiles<'f>) {
+fn confine<'f>(
+    request: &ReadRequest,
+    files: &'f dyn ProjectFiles,
+) -> (ReadRequest, ConfinedFiles<'f>) {
     let named = request.files.iter().chain(&request.env_files);
-    let named = named.map(|name| join(&request.directory, name)).collect();
+    let named = named.map(|name| resolve_lexically(&request.directory, name)).collect();
     let files = ConfinedFiles { files, directory: request.directory.clone(), named };
-    let request = locate(request, &files);
+    let request = locate_compose_files(request, &files);
     let directory = request.directory.clone();
     (request, ConfinedFiles { directory, ..files })
 }
 
 /// Reads a Compose project into an app.
 ///
-/// Invalid files do not stop the reading: all errors are collected in [`Reading::errors`], which the caller must
+/// Invalid files do not stop the reading: all errors are collected in [`ParsedProject::errors`], which the caller must
 /// check before it uses the app.
-pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
+pub fn read(request: &ReadRequest, files: &dyn ProjectFiles) -> ParsedProject {
     let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
-    let mut variables = loader.variables();
+    let mut variables = loader.load_variables();
     let name = find_name(request, &mut loader, &variables);
     variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
 
@@ -92,11 +95,11 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     let root = loader.load(&Rc::new(variables));
     let services = root.as_ref().and_then(|root| root.get("services"));
     for wanted in request.services.iter().filter_map(|name| services?.get(name)?.get("profiles")) {
-        profiles.extend(loader.diagnostics.strings(wanted));
+        profiles.extend(loader.diagnostics.parse_string_list(wanted));
     }
 
     let mut diagnostics = std::mem::take(&mut loader.diagnostics);
-    let mut reading = Reading::default();
+    let mut reading = ParsedProject::default();
     reading.app.name.clone_from(&name);
     reading.directory.clone_from(&request.directory);
     reading.files.clone_from(&request.files);
@@ -129,20 +132,21 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
 
 /// Returns the name that [`read()`] would give the app, even if its files are invalid. Returns `None` if there
 /// is no Compose file and the request does not name an app.
-pub fn find_app_name(request: &Request, files: &dyn ProjectFiles) -> Option<String> {
+pub fn find_app_name(request: &ReadRequest, files: &dyn ProjectFiles) -> Option<String> {
     let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
-    let variables = loader.variables();
+    let variables = loader.load_variables();
     if request.files.is_empty() && request.app.is_none() {
         return None;
     }
     Some(find_name(request, &mut loader, &variables))
 }
 
-fn find_name(request: &Request, loader: &mut Loader<'_>, variables: &Variables) -> String {
+fn find_name(request: &ReadRequest, loader: &mut Loader<'_>, variables: &Variables) -> String {
     let directory = request.directory.rsplit('/').next().unwrap_or_default();
     let named = request.app.clone().or_else(|| variables.get("COMPOSE_PROJECT_NAME").cloned());
-    let named = named.filter(|name| !name.is_empty()).or_else(|| loader.name(variables));
+    let named =
+        named.filter(|name| !name.is_empty()).or_else(|| loader.read_project_name(variables));
     app_name(named.as_deref().filter(|name| !name.is_empty()).unwrap_or(directory))
 }
 
@@ -160,7 +164,7 @@ fn app_name(text: &str) -> String {
 impl Reader<'_> {
     fn read(&mut self, profiles: &BTreeSet<String>) {
         let root = self.root;
-        self.diagnostics.check_keys(root, fields::TOP);
+        self.diagnostics.check_keys(root, fields::TOP_LEVEL_KEYS);
         if let Some(models) = root.get("models") {
             self.diagnostics.reject(
                 models.location,
@@ -177,11 +181,11 @@ impl Reader<'_> {
             self.diagnostics.reject(Location::default(), reason, "Add them below `services:`");
             return;
         };
-        let Some(services) = self.diagnostics.section(node, &key_names(node)) else { return };
+        let Some(services) = self.diagnostics.parse_section(node, &key_names(node)) else { return };
 
         let mut inactive = BTreeSet::new();
         for (name, node) in services {
-            let wanted = node.get("profiles").map(|node| self.diagnostics.strings(node));
+            let wanted = node.get("profiles").map(|node| self.diagnostics.parse_string_list(node));
             let wanted = wanted.unwrap_or_default();
             let is_active = wanted.is_empty()
                 || profiles.contains("*")
@@ -215,7 +219,7 @@ impl Reader<'_> {
         self.check_replicas(services);
         self.drop_unused();
         resources::check_failover(self);
-        differences::warn(self);
+        differences::warn_of_unsupported_keys(self);
     }
 
     /// Records errors for dependency cycles and missing required dependencies, and drops dependencies that are
@@ -236,7 +240,7 @@ impl Reader<'_> {
                         self.diagnostics.reject(location(name), reason, CHOOSE_PROFILE);
                     } else {
                         let reason = format!("{name} needs {other}, which does not exist");
-                        let advice = match fields::similar(other, &known) {
+                        let advice = match fields::closest_match(other, &known) {
                             Some(meant) => format!("Did you mean `{meant}`?"),
                             None => "Add that service, or remove the dependency".to_owned(),
                         };
@@ -397,7 +401,8 @@ pub(super) fn read_single_service(reader: &mut Reader<'_>) {
     let param = |key: &str| params.and_then(|params| params.get(key));
     match root.get("provider").and_then(Node::text) {
         Some("docker") => {
-            let image = param("image").and_then(|node| diagnostics.text(node)).unwrap_or_default();
+            let image =
+                param("image").and_then(|node| diagnostics.parse_text(node)).unwrap_or_default();
             if image.is_empty() {
                 diagnostics.reject(
                     location,
@@ -407,12 +412,12 @@ pub(super) fn read_single_service(reader: &mut Reader<'_>) {
             }
             spec.runtime = Runtime::Docker { image, pull: PullPolicy::default() };
             let arguments = param("args").or_else(|| param("command"));
-            spec.command = arguments.and_then(|node| diagnostics.command(node));
+            spec.command = arguments.and_then(|node| diagnostics.parse_command(node));
         }
         Some("process" | "bash") => {
             spec.runtime = Runtime::Process;
             spec.drops_root = true;
-            if let Some(user) = param("user").and_then(|node| diagnostics.text(node)) {
+            if let Some(user) = param("user").and_then(|node| diagnostics.parse_text(node)) {
                 spec.engine_options.push(format!("--user={user}"));
             }
             spec.command = shell_command(&param, diagnostics);
@@ -431,10 +436,10 @@ pub(super) fn read_single_service(reader: &mut Reader<'_>) {
         ("always", RestartCondition::Always),
     ];
     let restart = root.get("restart").filter(|node| !node.is_null());
-    let condition = restart.and_then(|node| diagnostics.word(node, &conditions));
+    let condition = restart.and_then(|node| diagnostics.parse_enum(node, &conditions));
     spec.restart.condition = condition.unwrap_or_default();
     if let Some(node) = root.get("requires") {
-        for name in diagnostics.strings(node) {
+        for name in diagnostics.parse_string_list(node) {
             let reason = format!("{name} belongs to another app: the service does not wait for it");
             diagnostics.warn(
                 node.location,
@@ -457,7 +462,7 @@ fn shell_command<'n>(
 ) -> Option<Vec<String>> {
     let node = ["command", "cmd", "script", "args"].iter().find_map(|key| param(key))?;
     if node.text().is_none() {
-        return diagnostics.command(node);
+        return diagnostics.parse_command(node);
     }
-    Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), diagnostics.text(node)?])
+    Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), diagnostics.parse_text(node)?])
 }

@@ -2,16 +2,16 @@
 
 use std::ops::RangeInclusive;
 
-use raptor_model::lease::FAILOVER_MIN;
+use raptor_model::lease::FAILOVER_DELAY_MIN;
 use raptor_model::service::{
     Mount, MountSource, NetworkSpec, Replicas, Runtime, SecretMount, VolumeSpec,
 };
-use raptor_model::snapshot::{CopyPolicy, INTERVAL_MIN, is_plain_name, is_valid_name};
+use raptor_model::snapshot::{INTERVAL_MIN, SnapshotPolicy, is_plain_name, is_valid_name};
 use raptor_model::time::millis;
 use raptor_model::{AppSpec, Name, ServiceSpec};
 use zeroize::Zeroizing;
 
-use crate::load::join;
+use crate::load::resolve_lexically;
 use crate::read::Reader;
 use crate::yaml::{Location, Map, Node};
 use crate::{NewSecret, SecretFile, fields, mounts, project_paths};
@@ -19,7 +19,7 @@ use crate::{NewSecret, SecretFile, fields, mounts, project_paths};
 /// The file permissions of a config that does not set `mode`.
 const CONFIG_MODE: u32 = 0o444;
 /// The file permissions of a secret that does not set `mode` and does not come from a file.
-pub(super) const SECRET_MODE: u32 = 0o444;
+pub(super) const DEFAULT_SECRET_MODE: u32 = 0o444;
 
 /// The value of `failover` that disables automatic failover, so that only an operator can recover the volume.
 const MANUAL: &str = "manual";
@@ -27,43 +27,47 @@ const MANUAL: &str = "manual";
 /// Returns whether a resource is external, and its explicit name, if any. Accepts both `external: true` and the
 /// legacy `external: {name: NAME}`.
 fn external(reader: &mut Reader<'_>, map: &Map) -> (bool, Option<String>) {
-    let name = map.get("name").and_then(|node| reader.diagnostics.text(node));
+    let name = map.get("name").and_then(|node| reader.diagnostics.parse_text(node));
     match map.get("external") {
         None => (false, name),
         Some(node) if node.map().is_some() => {
             (true, node.get("name").and_then(Node::text).map(str::to_owned).or(name))
         }
-        Some(node) => (reader.diagnostics.flag(node).unwrap_or(false), name),
+        Some(node) => (reader.diagnostics.parse_bool(node).unwrap_or(false), name),
     }
 }
 
 pub(super) fn read_volumes(reader: &mut Reader<'_>) {
     let known = ["driver", "driver_opts", "external", "labels", "name"];
-    let own =
-        reader.root.get("x-raptor").and_then(|node| reader.diagnostics.section(node, &["volumes"]));
+    let own = reader
+        .root
+        .get("x-raptor")
+        .and_then(|node| reader.diagnostics.parse_section(node, &["volumes"]));
     if let Some(defaults) = own.and_then(|own| own.get("volumes")) {
         read_copy_policy(reader, "", defaults);
     }
     let Some(volumes) = reader.root.get("volumes").and_then(Node::map) else { return };
     for (key, node) in volumes {
         let mut volume = VolumeSpec::default();
-        if let Some(map) = reader.diagnostics.section(node, &known) {
+        if let Some(map) = reader.diagnostics.parse_section(node, &known) {
             (volume.external, volume.name) = external(reader, map);
             if volume.external && volume.name.is_none() {
                 volume.name = Some(key.clone());
             }
             let diagnostics = &mut reader.diagnostics;
-            let driver = map.get("driver").and_then(|node| diagnostics.text(node));
+            let driver = map.get("driver").and_then(|node| diagnostics.parse_text(node));
             volume.driver = driver.filter(|driver| driver != "local");
             if let Some(node) = map.get("driver_opts") {
-                volume.driver_options = diagnostics.plain_pairs(node);
+                volume.driver_options = diagnostics.parse_plain_pairs(node);
             }
-            volume.labels =
-                map.get("labels").map(|node| diagnostics.plain_pairs(node)).unwrap_or_default();
+            volume.labels = map
+                .get("labels")
+                .map(|node| diagnostics.parse_plain_pairs(node))
+                .unwrap_or_default();
             if let Some(node) = map.get("x-raptor") {
                 let policy = read_copy_policy(reader, key, node);
                 if is_unmanaged(&volume)
-                    && policy != CopyPolicy::default()
+                    && policy != SnapshotPolicy::default()
                     && policy.copies != Some(0)
                 {
                     let reason = "raptor does not copy a volume that is external or has a driver";
@@ -88,10 +92,10 @@ fn is_unmanaged(volume: &VolumeSpec) -> bool {
 
 /// Parses replication settings such as `{copies: 1, every: 5m, pause: 1s}`, and adds them to the app for the
 /// volume `key`. An empty `key` stands for the defaults of all volumes.
-fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> CopyPolicy {
+fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> SnapshotPolicy {
     let diagnostics = &mut reader.diagnostics;
-    let Some(map) = diagnostics.section(node, fields::COPY_POLICY) else {
-        return CopyPolicy::default();
+    let Some(map) = diagnostics.parse_section(node, fields::COPY_POLICY_KEYS) else {
+        return SnapshotPolicy::default();
     };
 
     let is_time = |node: &Node| {
@@ -111,20 +115,20 @@ fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> CopyPoli
 
     let mut duration = |name: &str, allowed_ms: RangeInclusive<u64>, range: &str| {
         let node = map.get(name)?;
-        let value = diagnostics.duration_ms(node)?;
+        let value = diagnostics.parse_duration_ms(node)?;
         if !allowed_ms.contains(&value) {
             diagnostics.reject(node.location, format!("`{name}` must be between {range}"), "");
         }
         Some(value)
     };
-    let failover = millis(FAILOVER_MIN)..=24 * 3_600_000;
-    let policy = CopyPolicy {
+    let failover = millis(FAILOVER_DELAY_MIN)..=24 * 3_600_000;
+    let policy = SnapshotPolicy {
         failover_ms: if is_manual { None } else { duration("failover", failover, "20s and 24h") },
         every_ms: duration("every", millis(INTERVAL_MIN)..=168 * 3_600_000, "10s and 168h"),
         pause_ms: duration("pause", 1..=600_000, "1ms and 10m"),
-        copies: map.get("copies").and_then(|node| diagnostics.number(node)),
+        copies: map.get("copies").and_then(|node| diagnostics.parse_number(node)),
     };
-    if policy != CopyPolicy::default() {
+    if policy != SnapshotPolicy::default() {
         reader.reading.app.copy_policies.insert(key.to_owned(), policy);
     }
     policy
@@ -224,24 +228,26 @@ pub(super) fn read_networks(reader: &mut Reader<'_>) {
     let Some(networks) = reader.root.get("networks").and_then(Node::map) else { return };
     for (key, node) in networks {
         let mut network = NetworkSpec::default();
-        if let Some(map) = reader.diagnostics.section(node, &known) {
+        if let Some(map) = reader.diagnostics.parse_section(node, &known) {
             let is_external;
             (is_external, network.name) = external(reader, map);
             if is_external && network.name.is_none() {
                 network.name = Some(key.clone());
             }
             let diagnostics = &mut reader.diagnostics;
-            let internal = map.get("internal").and_then(|node| diagnostics.flag(node));
+            let internal = map.get("internal").and_then(|node| diagnostics.parse_bool(node));
             network.internal = internal.unwrap_or(false);
-            network.labels =
-                map.get("labels").map(|node| diagnostics.plain_pairs(node)).unwrap_or_default();
+            network.labels = map
+                .get("labels")
+                .map(|node| diagnostics.parse_plain_pairs(node))
+                .unwrap_or_default();
         }
         reader.reading.app.networks.insert(key.clone(), network);
     }
 }
 
 /// One entry of a service's `configs` or `secrets`.
-struct Grant<'r> {
+struct ConfigOrSecretGrant<'r> {
     location: Location,
     key: String,
     target: Option<String>,
@@ -252,17 +258,26 @@ struct Grant<'r> {
     declared: &'r Map,
 }
 
-fn grants<'r>(reader: &mut Reader<'r>, service: &Map, section: &str) -> Vec<Grant<'r>> {
+fn grants<'r>(
+    reader: &mut Reader<'r>,
+    service: &Map,
+    section: &str,
+) -> Vec<ConfigOrSecretGrant<'r>> {
     service.get(section).map_or_else(Vec::new, |list| grants_of(reader, list.items(), section))
 }
 
-fn grants_of<'r>(reader: &mut Reader<'r>, items: &[Node], section: &str) -> Vec<Grant<'r>> {
+fn grants_of<'r>(
+    reader: &mut Reader<'r>,
+    items: &[Node],
+    section: &str,
+) -> Vec<ConfigOrSecretGrant<'r>> {
     let mut grants = Vec::new();
     let declared = reader.root.get(section).and_then(Node::map);
     let diagnostics = &mut reader.diagnostics;
     for item in items {
         let known = ["gid", "mode", "source", "target", "uid"];
-        let long = if item.text().is_some() { None } else { diagnostics.section(item, &known) };
+        let long =
+            if item.text().is_some() { None } else { diagnostics.parse_section(item, &known) };
         let key = long.and_then(|map| map.get("source")).or(Some(item)).and_then(Node::text);
         let key = key.unwrap_or_default().to_owned();
         let Some(node) = declared.and_then(|declared| declared.get(&key)) else {
@@ -285,17 +300,17 @@ fn grants_of<'r>(reader: &mut Reader<'r>, items: &[Node], section: &str) -> Vec<
             "name",
             "template_driver",
         ];
-        let Some(declared) = diagnostics.section(node, &known) else {
+        let Some(declared) = diagnostics.parse_section(node, &known) else {
             diagnostics.reject(node.location, format!("{key} has no value"), "Add `file: PATH`");
             continue;
         };
         let field = |name: &str| long.and_then(|map| map.get(name));
-        grants.push(Grant {
+        grants.push(ConfigOrSecretGrant {
             location: item.location,
-            target: field("target").and_then(|node| diagnostics.text(node)),
-            uid: field("uid").and_then(|node| diagnostics.number(node)),
-            gid: field("gid").and_then(|node| diagnostics.number(node)),
-            mode: field("mode").and_then(|node| diagnostics.mode(node)),
+            target: field("target").and_then(|node| diagnostics.parse_text(node)),
+            uid: field("uid").and_then(|node| diagnostics.parse_number(node)),
+            gid: field("gid").and_then(|node| diagnostics.parse_number(node)),
+            mode: field("mode").and_then(|node| diagnostics.parse_file_mode(node)),
             key,
             declared,
         });
@@ -306,11 +321,11 @@ fn grants_of<'r>(reader: &mut Reader<'r>, items: &[Node], section: &str) -> Vec<
 /// Returns the value of a config or secret from its `content`, or from the variable that its `environment` names.
 fn inline_value(reader: &mut Reader<'_>, declared: &Map) -> Option<String> {
     if let Some(node) = declared.get("content") {
-        return reader.diagnostics.text(node);
+        return reader.diagnostics.parse_text(node);
     }
     let node = declared.get("environment")?;
-    let name = reader.diagnostics.text(node)?;
-    let value = reader.diagnostics.variable(node.location, &name);
+    let name = reader.diagnostics.parse_text(node)?;
+    let value = reader.diagnostics.lookup_variable(node.location, &name);
     if value.is_none() {
         let reason = format!("the variable {name} is not set");
         reader.diagnostics.reject(node.location, reason, "Set it in `.env`");
@@ -336,21 +351,25 @@ pub(super) fn read_configs(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
             }
             continue;
         };
-        let target = mounts::target_in(spec, grant.target.as_ref().unwrap_or(&grant.key));
+        let target = mounts::normalise_target(spec, grant.target.as_ref().unwrap_or(&grant.key));
         let mount = Mount { target, source, read_only: true, options: Vec::new() };
-        mounts::add(&mut spec.mounts, mount);
+        mounts::add_or_replace(&mut spec.mounts, mount);
     }
 }
 
-fn inline_config(grant: &Grant<'_>, text: String) -> MountSource {
+fn inline_config(grant: &ConfigOrSecretGrant<'_>, text: String) -> MountSource {
     let mode = grant.mode.unwrap_or(CONFIG_MODE);
     MountSource::Inline { text, mode, uid: grant.uid, gid: grant.gid }
 }
 
-fn config_file(reader: &mut Reader<'_>, grant: &Grant<'_>, node: &Node) -> Option<MountSource> {
-    let written = reader.diagnostics.text(node)?;
-    let path = project_paths::absolute(reader, &written, node.location);
-    project_paths::require(reader, &path, &written, node.location);
+fn config_file(
+    reader: &mut Reader<'_>,
+    grant: &ConfigOrSecretGrant<'_>,
+    node: &Node,
+) -> Option<MountSource> {
+    let written = reader.diagnostics.parse_text(node)?;
+    let path = project_paths::resolve_absolute(reader, &written, node.location);
+    project_paths::require_exists(reader, &path, &written, node.location);
     if project_paths::is_absolute(&written) {
         // The file is on the user's host but outside the project directory, so its contents are inlined.
         let text = reader.files.read(&path).unwrap_or_else(|reason| {
@@ -364,13 +383,13 @@ fn config_file(reader: &mut Reader<'_>, grant: &Grant<'_>, node: &Node) -> Optio
         let reason = "`uid`, `gid` and `mode` are ignored for a config from a file, as in Compose";
         reader.diagnostics.warn(grant.location, reason, "Set them on the file itself");
     }
-    Some(project_paths::source(reader, &path, false))
+    Some(project_paths::relative_mount_source(reader, &path, false))
 }
 
 pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut ServiceSpec) {
     for grant in grants(reader, service, "secrets") {
         let (is_external, name) = external(reader, grant.declared);
-        let target = join("/run/secrets", grant.target.as_ref().unwrap_or(&grant.key));
+        let target = resolve_lexically("/run/secrets", grant.target.as_ref().unwrap_or(&grant.key));
         if let Some((directory, name)) = target.rsplit_once('/')
             && directory != "/run/secrets"
             && spec.runtime == Runtime::Process
@@ -383,7 +402,7 @@ pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
             target,
             uid: grant.uid,
             gid: grant.gid,
-            mode: grant.mode.unwrap_or(SECRET_MODE),
+            mode: grant.mode.unwrap_or(DEFAULT_SECRET_MODE),
             is_base64: false,
         };
         if !is_external {
@@ -412,8 +431,8 @@ pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
 
 /// Resolves the secret that an `x-ports` option refers to, and returns its name in the cluster. The secret is not
 /// mounted into any task.
-pub(super) fn route_secret(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
-    reader.diagnostics.text(node)?;
+pub(super) fn resolve_route_secret(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
+    reader.diagnostics.parse_text(node)?;
     let grant = grants_of(reader, std::slice::from_ref(node), "secrets").pop()?;
     if let (true, name) = external(reader, grant.declared) {
         return Some(secret_name(&name.unwrap_or(grant.key)));
@@ -424,7 +443,7 @@ pub(super) fn route_secret(reader: &mut Reader<'_>, node: &Node) -> Option<Strin
     Some(name)
 }
 
-fn secret_value(reader: &mut Reader<'_>, grant: &Grant<'_>) -> Option<SecretFile> {
+fn secret_value(reader: &mut Reader<'_>, grant: &ConfigOrSecretGrant<'_>) -> Option<SecretFile> {
     let Some(node) = grant.declared.get("file") else {
         let value = inline_value(reader, grant.declared);
         if value.is_none() && !grant.declared.contains_key("environment") {
@@ -434,8 +453,8 @@ fn secret_value(reader: &mut Reader<'_>, grant: &Grant<'_>) -> Option<SecretFile
         }
         return value.map(SecretFile::from);
     };
-    let written = reader.diagnostics.text(node)?;
-    let path = join(reader.diagnostics.directory(node.location), &written);
+    let written = reader.diagnostics.parse_text(node)?;
+    let path = resolve_lexically(reader.diagnostics.base_directory_at(node.location), &written);
     let reason = match reader.files.read_secret(&path) {
         Ok(Some(file)) => return Some(file),
         Ok(None) => format!("the file {written} does not exist"),

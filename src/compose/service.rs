@@ -11,7 +11,7 @@ use raptor_model::service::{
 use raptor_model::{HashKey, Schedule, ServiceSpec};
 
 use crate::fields::{self, Diagnostics, PairValue};
-use crate::load::join;
+use crate::load::resolve_lexically;
 use crate::read::{self, Reader};
 use crate::yaml::{Location, Map, Node, Value};
 use crate::{Build, deploy, dotenv, engine_options, image_build, mounts, ports};
@@ -26,9 +26,10 @@ const UNSUPPORTED_KEYS: [(&str, &str); 4] = [
 
 /// Reads the service `name` from its node. Warnings and errors are recorded in `reader`.
 pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceSpec {
-    let known: Vec<&str> = fields::SERVICE.iter().copied().chain(engine_options::keys()).collect();
+    let known: Vec<&str> =
+        fields::SERVICE_KEYS.iter().copied().chain(engine_options::pass_through_keys()).collect();
     let mut spec = ServiceSpec::default();
-    let Some(map) = reader.diagnostics.section(node, &known) else {
+    let Some(map) = reader.diagnostics.parse_section(node, &known) else {
         reader.diagnostics.reject(
             node.location,
             format!("the service {name} is empty"),
@@ -43,13 +44,13 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     }
 
     spec.environment = read_environment(reader, map);
-    spec.engine_options = engine_options::read(map, &mut reader.diagnostics);
+    spec.engine_options = engine_options::read_docker_run_flags(map, &mut reader.diagnostics);
     engine_options::inline_seccomp(reader, map, &mut spec.engine_options);
     if let Some(node) = map.get("command") {
-        spec.command = reader.diagnostics.command(node);
+        spec.command = reader.diagnostics.parse_command(node);
     }
     if let Some(node) = map.get("entrypoint") {
-        spec.entrypoint = reader.diagnostics.command(node);
+        spec.entrypoint = reader.diagnostics.parse_command(node);
     }
     read_runtime(reader, name, node, map, &mut spec);
     read_labels(reader, map, &mut spec);
@@ -81,10 +82,10 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
         spec.healthcheck = read_healthcheck(node, &mut reader.diagnostics);
     }
     if let Some(node) = map.get("stop_signal") {
-        spec.stop_signal = reader.diagnostics.text(node);
+        spec.stop_signal = reader.diagnostics.parse_text(node);
     }
     if let Some(node) = map.get("stop_grace_period") {
-        spec.stop_grace_ms = reader.diagnostics.duration_ms(node);
+        spec.stop_grace_ms = reader.diagnostics.parse_duration_ms(node);
     }
     deploy::read(map, &mut spec, &mut reader.diagnostics);
     read_x_raptor(map, &mut spec, &mut reader.diagnostics);
@@ -164,7 +165,7 @@ fn read_runtime(
         read_process(reader, provider, spec);
         return;
     }
-    let image = map.get("image").and_then(|node| reader.diagnostics.text(node));
+    let image = map.get("image").and_then(|node| reader.diagnostics.parse_text(node));
     let pull = map.get("pull_policy").and_then(|node| pull_policy(node, &mut reader.diagnostics));
     let built = map.get("build").and_then(|node| image_build::read(reader, node));
     if image.is_none() && built.is_none() {
@@ -181,7 +182,7 @@ fn read_runtime(
 }
 
 fn pull_policy(node: &Node, diagnostics: &mut Diagnostics) -> Option<PullPolicy> {
-    let text = diagnostics.text(node)?;
+    let text = diagnostics.parse_text(node)?;
     match text.as_str() {
         "missing" | "if_not_present" | "build" => Some(PullPolicy::Missing),
         "never" => Some(PullPolicy::Never),
@@ -217,23 +218,25 @@ fn read_process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
         }
     }
 
-    let Some(map) = reader.diagnostics.section(node, &["type", "options"]) else { return };
+    let Some(map) = reader.diagnostics.parse_section(node, &["type", "options"]) else { return };
     let options = match map.get("options").and_then(Node::map) {
         Some(options) if spec.plugin.is_some() => {
             spec.environment.extend(plugin_options(options, &mut reader.diagnostics));
             Some(options)
         }
-        _ => map.get("options").and_then(|node| reader.diagnostics.section(node, &PROCESS_OPTIONS)),
+        _ => map
+            .get("options")
+            .and_then(|node| reader.diagnostics.parse_section(node, &PROCESS_OPTIONS)),
     };
     let option = |key: &str| options.and_then(|options| options.get(key));
     if let Some(node) = option("command") {
-        spec.command = reader.diagnostics.command(node);
+        spec.command = reader.diagnostics.parse_command(node);
     }
     if let Some(node) = option("env") {
-        spec.environment.extend(reader.diagnostics.plain_pairs(node));
+        spec.environment.extend(reader.diagnostics.parse_plain_pairs(node));
     }
     if let Some(node) = option("files") {
-        spec.mounts.extend(mounts::process_files(reader, node));
+        spec.mounts.extend(mounts::read_process_files(reader, node));
     }
     if spec.plugin.is_none() && spec.command.as_ref().is_none_or(Vec::is_empty) {
         let advice = "Add `options: {command: ...}` to `provider`";
@@ -259,7 +262,7 @@ fn plugin_options(options: &Map, diagnostics: &mut Diagnostics) -> BTreeMap<Stri
                 format!("invalid option {key:?}"),
                 "Use letters, digits, - and _",
             );
-        } else if let Some(value) = diagnostics.text(node)
+        } else if let Some(value) = diagnostics.parse_text(node)
             && variables.insert(format!("RAPTOR_OPTION_{suffix}"), value).is_some()
         {
             diagnostics.reject(
@@ -274,7 +277,10 @@ fn plugin_options(options: &Map, diagnostics: &mut Diagnostics) -> BTreeMap<Stri
 
 /// Returns a service's environment variables: those from `env_file`, overridden by those in `environment`.
 fn read_environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
-    let own = map.get("environment").map(|node| reader.diagnostics.pairs(node)).unwrap_or_default();
+    let own = map
+        .get("environment")
+        .map(|node| reader.diagnostics.parse_located_pairs(node))
+        .unwrap_or_default();
     let mut result = match map.get("env_file") {
         Some(node) => read_files(reader, node, &own_values(&own)),
         None => BTreeMap::new(),
@@ -291,7 +297,7 @@ fn read_environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, Stri
             );
         }
         // A bare `KEY` takes the user's variable. If that is unset, it removes the value from `env_file`.
-        match value.or_else(|| reader.diagnostics.variable(location, &key)) {
+        match value.or_else(|| reader.diagnostics.lookup_variable(location, &key)) {
             Some(value) => result.insert(key, value),
             None => result.remove(&key),
         };
@@ -315,9 +321,9 @@ fn read_files(
     let mut found = BTreeMap::new();
     for item in node.items() {
         let path_node = item.get("path").unwrap_or(item);
-        let Some(path) = reader.diagnostics.text(path_node) else { continue };
-        let required = item.get("required").and_then(|node| reader.diagnostics.flag(node));
-        let full = join(reader.diagnostics.directory(item.location), &path);
+        let Some(path) = reader.diagnostics.parse_text(path_node) else { continue };
+        let required = item.get("required").and_then(|node| reader.diagnostics.parse_bool(node));
+        let full = resolve_lexically(reader.diagnostics.base_directory_at(item.location), &path);
         let text = match reader.files.read(&full) {
             Ok(Some(text)) => text,
             Ok(None) if required == Some(false) => continue,
@@ -343,7 +349,10 @@ fn read_files(
             continue;
         }
         let lookup = |name: &str| {
-            reader.diagnostics.variable(item.location, name).or_else(|| own.get(name).cloned())
+            reader
+                .diagnostics
+                .lookup_variable(item.location, name)
+                .or_else(|| own.get(name).cloned())
         };
         match dotenv::parse(&text, &lookup) {
             Ok(more) => found.extend(more),
@@ -361,7 +370,7 @@ fn read_labels(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
         spec.labels = read_files(reader, node, &BTreeMap::new());
     }
     let Some(node) = map.get("labels") else { return };
-    spec.labels.extend(reader.diagnostics.plain_pairs(node));
+    spec.labels.extend(reader.diagnostics.parse_plain_pairs(node));
     warn_of_proxy_labels(&spec.labels, node.location, reader);
 }
 
@@ -440,7 +449,7 @@ fn unpublish_host_bound_ports(
 fn read_networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut ServiceSpec) {
     let diagnostics = &mut reader.diagnostics;
     if let Some(node) = map.get("container_name") {
-        spec.aliases.extend(diagnostics.text(node));
+        spec.aliases.extend(diagnostics.parse_text(node));
     } else if spec.runtime != Runtime::Process {
         // Compose's name for the first container.
         spec.aliases.insert(format!("{}-{service}-1", reader.reading.app.name));
@@ -456,14 +465,16 @@ fn read_networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut S
         Some((Value::Map(networks), _)) => {
             for (name, node) in networks {
                 spec.networks.insert(name.clone());
-                let Some(settings) = diagnostics.section(node, NETWORK_KEYS) else { continue };
+                let Some(settings) = diagnostics.parse_section(node, NETWORK_KEYS) else {
+                    continue;
+                };
                 if let Some(aliases) = settings.get("aliases") {
                     let known = spec.network_aliases.entry(name.clone()).or_default();
-                    known.extend(diagnostics.strings(aliases));
+                    known.extend(diagnostics.parse_string_list(aliases));
                 }
             }
         }
-        Some((_, node)) => spec.networks.extend(diagnostics.strings(node)),
+        Some((_, node)) => spec.networks.extend(diagnostics.parse_string_list(node)),
         None => {}
     }
     if spec.networks.is_empty() {
@@ -480,7 +491,7 @@ fn read_networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut S
 }
 
 fn network_mode(node: &Node, diagnostics: &mut Diagnostics) -> NetworkMode {
-    let mode = diagnostics.text(node).unwrap_or_default();
+    let mode = diagnostics.parse_text(node).unwrap_or_default();
     match mode.as_str() {
         "host" => {
             diagnostics.warn(
@@ -509,7 +520,7 @@ fn read_expose(node: &Node, is_process: bool, diagnostics: &mut Diagnostics) -> 
     let mut ports = BTreeSet::new();
     let mut left = ports::PORTS_MAX;
     for item in node.items() {
-        let text = diagnostics.text(item).unwrap_or_default();
+        let text = diagnostics.parse_text(item).unwrap_or_default();
         let range = text.split('/').next().unwrap_or_default();
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         match (first.parse::<u16>(), last.parse::<u16>()) {
@@ -550,12 +561,15 @@ fn read_dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec)
         Some((Value::Map(others), _)) => {
             for (name, node) in others {
                 let mut dependency = Dependency::default();
-                if let Some(map) = diagnostics.section(node, &["condition", "restart", "required"])
+                if let Some(map) =
+                    diagnostics.parse_section(node, &["condition", "restart", "required"])
                 {
-                    let condition =
-                        map.get("condition").and_then(|node| diagnostics.word(node, &CONDITIONS));
+                    let condition = map
+                        .get("condition")
+                        .and_then(|node| diagnostics.parse_enum(node, &CONDITIONS));
                     dependency.condition = condition.unwrap_or_default();
-                    let mut flag = |key: &str| map.get(key).and_then(|node| diagnostics.flag(node));
+                    let mut flag =
+                        |key: &str| map.get(key).and_then(|node| diagnostics.parse_bool(node));
                     dependency.restart = flag("restart").unwrap_or(false);
                     dependency.required = flag("required").unwrap_or(true);
                 }
@@ -563,12 +577,13 @@ fn read_dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec)
             }
         }
         Some((_, node)) => {
-            let names = diagnostics.strings(node).into_iter();
+            let names = diagnostics.parse_string_list(node).into_iter();
             spec.depends_on.extend(names.map(|name| (name, Dependency::default())));
         }
         None => {}
     }
-    let links = map.get("links").map(|node| diagnostics.strings(node)).unwrap_or_default();
+    let links =
+        map.get("links").map(|node| diagnostics.parse_string_list(node)).unwrap_or_default();
     for link in links {
         let (name, alias) = link.split_once(':').unwrap_or((&link, &link));
         let dependency = Dependency { restart: true, ..Dependency::default() };
@@ -593,21 +608,21 @@ fn read_lifecycle(
     let diagnostics = &mut reader.diagnostics;
     let mut commands = Vec::new();
     for item in node.items() {
-        let Some(map) = diagnostics.section(item, &known) else { continue };
+        let Some(map) = diagnostics.parse_section(item, &known) else { continue };
         if let Some(node) = map.get("per_replica")
-            && diagnostics.flag(node) == Some(true)
+            && diagnostics.parse_bool(node) == Some(true)
         {
             diagnostics.warn(node.location, "`per_replica` is ignored: the command runs once", "");
         }
         let command =
-            map.get("command").and_then(|node| diagnostics.command(node)).unwrap_or_default();
-        let image = map.get("image").and_then(|node| diagnostics.text(node));
+            map.get("command").and_then(|node| diagnostics.parse_command(node)).unwrap_or_default();
+        let image = map.get("image").and_then(|node| diagnostics.parse_text(node));
         if command.is_empty() && image.is_none() {
             diagnostics.reject(item.location, "this needs a `command`", "");
         }
-        let pairs = map.get("environment").map(|node| diagnostics.plain_pairs(node));
+        let pairs = map.get("environment").map(|node| diagnostics.parse_plain_pairs(node));
         let environment = pairs.unwrap_or_default();
-        let engine_options = engine_options::read(map, diagnostics);
+        let engine_options = engine_options::read_docker_run_flags(map, diagnostics);
         commands.push(LifecycleCommand { command, image, environment, engine_options });
     }
     commands
@@ -616,8 +631,9 @@ fn read_lifecycle(
 pub(super) fn read_healthcheck(node: &Node, diagnostics: &mut Diagnostics) -> Healthcheck {
     let known =
         ["disable", "interval", "retries", "start_interval", "start_period", "test", "timeout"];
-    let Some(map) = diagnostics.section(node, &known) else { return Healthcheck::default() };
-    let mut duration = |key: &str| map.get(key).and_then(|node| diagnostics.duration_ms(node));
+    let Some(map) = diagnostics.parse_section(node, &known) else { return Healthcheck::default() };
+    let mut duration =
+        |key: &str| map.get(key).and_then(|node| diagnostics.parse_duration_ms(node));
     let mut healthcheck = Healthcheck {
         interval_ms: duration("interval"),
         timeout_ms: duration("timeout"),
@@ -626,11 +642,11 @@ pub(super) fn read_healthcheck(node: &Node, diagnostics: &mut Diagnostics) -> He
         retries: None,
         test: HealthTest::Default,
     };
-    healthcheck.retries = map.get("retries").and_then(|node| diagnostics.number(node));
+    healthcheck.retries = map.get("retries").and_then(|node| diagnostics.parse_number(node));
     if let Some(node) = map.get("test") {
         healthcheck.test = health_test(node, diagnostics);
     }
-    if map.get("disable").and_then(|node| diagnostics.flag(node)) == Some(true) {
+    if map.get("disable").and_then(|node| diagnostics.parse_bool(node)) == Some(true) {
         healthcheck.test = HealthTest::Disabled;
     }
     healthcheck
@@ -638,9 +654,9 @@ pub(super) fn read_healthcheck(node: &Node, diagnostics: &mut Diagnostics) -> He
 
 fn health_test(node: &Node, diagnostics: &mut Diagnostics) -> HealthTest {
     if !matches!(node.value, Value::List(_)) {
-        return diagnostics.text(node).map_or(HealthTest::Default, HealthTest::Shell);
+        return diagnostics.parse_text(node).map_or(HealthTest::Default, HealthTest::Shell);
     }
-    let mut words = diagnostics.strings(node).into_iter();
+    let mut words = diagnostics.parse_string_list(node).into_iter();
     match words.next().as_deref() {
         None => HealthTest::Default,
         Some("NONE") => HealthTest::Disabled,
@@ -672,17 +688,19 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, diagnostics: 
         "timezone",
         "workers",
     ];
-    let Some(map) = service.get("x-raptor").and_then(|node| diagnostics.section(node, &known))
+    let Some(map) =
+        service.get("x-raptor").and_then(|node| diagnostics.parse_section(node, &known))
     else {
         return;
     };
     let mut flag =
-        |key: &str| map.get(key).and_then(|node| diagnostics.flag(node)).unwrap_or(false);
+        |key: &str| map.get(key).and_then(|node| diagnostics.parse_bool(node)).unwrap_or(false);
     spec.exclusive = flag("exclusive");
     spec.cloud_metadata = flag("cloud_metadata");
     spec.hash_key = read_hash_key(map, spec, diagnostics);
     spec.schedule = read_schedule(map, diagnostics);
-    let mut workers = |key| map.get(key).and_then(|node| crate::deploy::workers(node, diagnostics));
+    let mut workers =
+        |key| map.get(key).and_then(|node| crate::deploy::read_worker_selector(node, diagnostics));
     spec.placement.workers = workers("workers");
     spec.placement.ingress_workers = workers("ingress_workers");
     if let Some(node) = map.get("health") {
@@ -703,8 +721,8 @@ fn read_schedule(map: &Map, diagnostics: &mut Diagnostics) -> Option<Schedule> {
         return None;
     };
     let schedule = Schedule {
-        cron: diagnostics.text(node)?,
-        timezone: zone.and_then(|zone| diagnostics.text(zone)),
+        cron: diagnostics.parse_text(node)?,
+        timezone: zone.and_then(|zone| diagnostics.parse_text(zone)),
     };
     if let Err(error) = schedule.check() {
         let advice = "Write minute, hour, day, month and weekday, such as \"0 3 * * *\", and a \
@@ -726,7 +744,7 @@ fn read_hash_key(map: &Map, spec: &ServiceSpec, diagnostics: &mut Diagnostics) -
         );
         return None;
     };
-    let method = diagnostics.text(balance)?;
+    let method = diagnostics.parse_text(balance)?;
     if method != "hash" {
         let advice = "Write `balance: hash`; without `balance`, the least busy task gets a request";
         diagnostics.reject(balance.location, format!("unknown `balance: {method}`"), advice);
@@ -740,7 +758,7 @@ fn read_hash_key(map: &Map, spec: &ServiceSpec, diagnostics: &mut Diagnostics) -
         );
     }
     let Some(key) = key else { return Some(HashKey::default()) };
-    let parsed = diagnostics.text(key)?.parse::<HashKey>();
+    let parsed = diagnostics.parse_text(key)?.parse::<HashKey>();
     let advice = "Use `path`, `uri`, `client`, `header:NAME` or `cookie:NAME`";
     parsed.inspect_err(|error| diagnostics.reject(key.location, error.to_string(), advice)).ok()
 }

@@ -101,10 +101,10 @@ impl Node {
     }
 
     /// Returns the number of nodes in this tree, including the node itself.
-    pub(super) fn size(&self) -> usize {
+    pub(super) fn count_nodes(&self) -> usize {
         1 + match &self.value {
-            Value::List(items) => items.iter().map(Self::size).sum(),
-            Value::Map(map) => map.values().map(Self::size).sum(),
+            Value::List(items) => items.iter().map(Self::count_nodes).sum(),
+            Value::Map(map) => map.values().map(Self::count_nodes).sum(),
             _ => 0,
         }
     }
@@ -182,7 +182,7 @@ fn line_start(text: &str, line: u32) -> Option<usize> {
 }
 
 fn parse_strictly(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
-    let mut builder = Builder { source, ..Builder::default() };
+    let mut builder = TreeBuilder { source, ..TreeBuilder::default() };
     let mut parser = Parser::new_from_str(text.strip_prefix('\u{feff}').unwrap_or(text));
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| YamlError {
@@ -202,10 +202,10 @@ fn line(line: usize) -> u32 {
 
 /// Assembles the parser's events into trees, and enforces the limits on size and depth.
 #[derive(Default)]
-struct Builder {
+struct TreeBuilder {
     source: usize,
     documents: Vec<Node>,
-    open: Vec<Frame>,
+    open: Vec<OpenCollection>,
     anchors: BTreeMap<usize, Anchor>,
     nodes: usize,
     repeated_text: usize,
@@ -220,14 +220,14 @@ struct Anchor {
 }
 
 /// A list or map whose end the parser has not reached yet.
-struct Frame {
+struct OpenCollection {
     anchor: usize,
     tag: Option<MergeTag>,
     location: Location,
-    content: Content,
+    content: CollectionContent,
 }
 
-enum Content {
+enum CollectionContent {
     List(Vec<Node>),
     Map {
         map: Map,
@@ -238,7 +238,7 @@ enum Content {
     },
 }
 
-impl Builder {
+impl TreeBuilder {
     fn add(&mut self, event: Event<'_>, span: Span) -> Result<(), YamlError> {
         let location = Location { source: self.source, line: line(span.start.line()) };
         match event {
@@ -270,14 +270,19 @@ impl Builder {
                     }
                     return self.put_key(text.into_owned(), location);
                 }
-                let value = if is_text { Value::Text(text.into_owned()) } else { resolve(&text) };
+                let value = if is_text {
+                    Value::Text(text.into_owned())
+                } else {
+                    resolve_plain_scalar(&text)
+                };
                 self.finish(Node { value, location, tag: merge_tag(tag) }, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
-                self.open(anchor, tag.as_deref(), location, Content::List(Vec::new()))
+                self.open(anchor, tag.as_deref(), location, CollectionContent::List(Vec::new()))
             }
             Event::MappingStart(anchor, tag) => {
-                let content = Content::Map { map: Map::new(), key: None, merged: Vec::new() };
+                let content =
+                    CollectionContent::Map { map: Map::new(), key: None, merged: Vec::new() };
                 self.open(anchor, tag.as_deref(), location, content)
             }
             Event::SequenceEnd | Event::MappingEnd => self.close(),
@@ -306,7 +311,10 @@ impl Builder {
     }
 
     fn expects_key(&self) -> bool {
-        matches!(self.open.last(), Some(Frame { content: Content::Map { key: None, .. }, .. }))
+        matches!(
+            self.open.last(),
+            Some(OpenCollection { content: CollectionContent::Map { key: None, .. }, .. })
+        )
     }
 
     fn open(
@@ -314,21 +322,21 @@ impl Builder {
         anchor: usize,
         tag: Option<&Tag>,
         location: Location,
-        content: Content,
+        content: CollectionContent,
     ) -> Result<(), YamlError> {
         if self.expects_key() {
             return fail(location, "a key must be plain text");
         }
         self.count(location, 0, 0, self.open.len() >= DEPTH_MAX)?;
-        self.open.push(Frame { anchor, tag: merge_tag(tag), location, content });
+        self.open.push(OpenCollection { anchor, tag: merge_tag(tag), location, content });
         Ok(())
     }
 
     fn close(&mut self) -> Result<(), YamlError> {
         let Some(frame) = self.open.pop() else { return Ok(()) };
         let value = match frame.content {
-            Content::List(items) => Value::List(items),
-            Content::Map { mut map, merged, .. } => {
+            CollectionContent::List(items) => Value::List(items),
+            CollectionContent::Map { mut map, merged, .. } => {
                 for node in merged {
                     merge_keys(&mut map, node)?;
                 }
@@ -343,8 +351,8 @@ impl Builder {
         let location = node.location;
         self.count(location, 1, 0, false)?;
         if anchor > 0 {
-            let Weight { text_bytes: text, depth } = weigh(&node);
-            let nodes = node.size();
+            let TreeSize { text_bytes: text, depth } = weigh(&node);
+            let nodes = node.count_nodes();
             // The copy that is kept for aliases uses as much memory as an alias does.
             self.count(location, nodes, text, false)?;
             self.anchors.insert(anchor, Anchor { node: node.clone(), nodes, text, depth });
@@ -353,7 +361,9 @@ impl Builder {
     }
 
     fn put_key(&mut self, text: String, location: Location) -> Result<(), YamlError> {
-        if let Some(Frame { content: Content::Map { map, key, .. }, .. }) = self.open.last_mut() {
+        if let Some(OpenCollection { content: CollectionContent::Map { map, key, .. }, .. }) =
+            self.open.last_mut()
+        {
             if let Some(first) = map.get(&text) {
                 let line = first.location.line;
                 return fail(location, &format!("the key {text:?} is already on line {line}"));
@@ -366,8 +376,8 @@ impl Builder {
     fn put(&mut self, node: Node, location: Location) -> Result<(), YamlError> {
         match self.open.last_mut().map(|frame| &mut frame.content) {
             None => self.documents.push(node),
-            Some(Content::List(items)) => items.push(node),
-            Some(Content::Map { map, key, merged }) => match key.take() {
+            Some(CollectionContent::List(items)) => items.push(node),
+            Some(CollectionContent::Map { map, key, merged }) => match key.take() {
                 Some((name, _)) if name == "<<" => merged.push(node),
                 Some((name, location)) => {
                     map.insert(name, Node { location, ..node });
@@ -404,15 +414,15 @@ fn merge_keys(map: &mut Map, node: Node) -> Result<(), YamlError> {
 }
 
 /// The size of a YAML tree, as far as it counts towards the parser's limits.
-struct Weight {
+struct TreeSize {
     /// The total length of all keys and scalars.
     text_bytes: usize,
     /// The number of nested lists and maps; 0 for a scalar.
     depth: usize,
 }
 
-fn weigh(node: &Node) -> Weight {
-    let mut total = Weight { text_bytes: 0, depth: 1 };
+fn weigh(node: &Node) -> TreeSize {
+    let mut total = TreeSize { text_bytes: 0, depth: 1 };
     let mut add = |key_bytes: usize, child: &Node| {
         let weight = weigh(child);
         total.text_bytes += key_bytes + weight.text_bytes;
@@ -430,7 +440,7 @@ fn weigh(node: &Node) -> Weight {
                 add(key.len(), child);
             }
         }
-        _ => return Weight { text_bytes: node.text().map_or(0, str::len), depth: 0 },
+        _ => return TreeSize { text_bytes: node.text().map_or(0, str::len), depth: 0 },
     }
     total
 }
@@ -448,7 +458,7 @@ fn fail<T>(location: Location, reason: &str) -> Result<T, YamlError> {
 }
 
 /// Interprets an unquoted scalar as null, a boolean, a number, a timestamp or a string, as Compose does.
-pub(super) fn resolve(text: &str) -> Value {
+pub(super) fn resolve_plain_scalar(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
         "true" | "True" | "TRUE" => return Value::Bool(true),
@@ -459,7 +469,7 @@ pub(super) fn resolve(text: &str) -> Value {
         return Value::Text(text.to_owned());
     }
     let digits = text.replace('_', "");
-    print_timestamp(text)
+    format_go_timestamp(text)
         .or_else(|| integer(&digits))
         .or_else(|| float(&digits))
         .map_or_else(|| Value::Text(text.to_owned()), Value::Number)
@@ -515,7 +525,7 @@ fn print_float(value: f64) -> String {
 
 /// Formats a YAML timestamp as Go does: `2024-01-01` becomes `2024-01-01 00:00:00 +0000 UTC`. Returns `None` if
 /// `text` is not a timestamp.
-pub(super) fn print_timestamp(text: &str) -> Option<String> {
+pub(super) fn format_go_timestamp(text: &str) -> Option<String> {
     let (year, rest) = text.split_once('-')?;
     let (month, rest) = rest.split_once('-')?;
     let end = rest.find(|character: char| !character.is_ascii_digit()).unwrap_or(rest.len());
@@ -613,11 +623,11 @@ mod tests {
             ("0o17", "15"),
             ("0b11", "3"),
         ] {
-            assert_eq!(resolve(text), Value::Number(printed.to_owned()), "{text}");
+            assert_eq!(resolve_plain_scalar(text), Value::Number(printed.to_owned()), "{text}");
         }
         for text in ["no", "Yes", "on", "22:22", "127.0.0.1", "1.2.3", "-", ".", "10m", "+-1", "."]
         {
-            assert_eq!(resolve(text), Value::Text(text.to_owned()), "{text}");
+            assert_eq!(resolve_plain_scalar(text), Value::Text(text.to_owned()), "{text}");
         }
     }
 
@@ -631,17 +641,17 @@ mod tests {
             ("2001-12-14T21:59:43Z", "2001-12-14 21:59:43 +0000 UTC"),
             ("2001-12-14 21:59:43", "2001-12-14 21:59:43 +0000 UTC"),
         ] {
-            assert_eq!(print_timestamp(text).as_deref(), Some(printed), "{text}");
+            assert_eq!(format_go_timestamp(text).as_deref(), Some(printed), "{text}");
         }
         for text in ["2023-02-29", "2024-13-01", "24-01-01", "2024-01", "2024-01-01x", "1-2-3"] {
-            assert_eq!(print_timestamp(text), None, "{text}");
+            assert_eq!(format_go_timestamp(text), None, "{text}");
         }
     }
 
     proptest! {
         #[test]
         fn arbitrary_text_never_panics(text in "2024-1-1[0-9tTZ:.+ é-]{0,20}") {
-            let _ = print_timestamp(&text);
+            let _ = format_go_timestamp(&text);
         }
     }
 }

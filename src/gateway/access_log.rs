@@ -19,7 +19,7 @@ use raptor_sys::task::{spawn, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
 use crate::LOG_NAME;
-use crate::helper::Step;
+use crate::helper::PrivilegedStep;
 
 const DIRECTORY_NAME: &str = "access";
 
@@ -42,7 +42,7 @@ const CLIENT_LEFT: u16 = 499;
 
 /// Returns the directory with the access log of `service`, such as `shop/web`, for the member `owner`. `gateway` is
 /// the gateway's directory.
-pub fn directory(gateway: &Path, owner: &str, service: &str) -> PathBuf {
+pub fn service_log_directory(gateway: &Path, owner: &str, service: &str) -> PathBuf {
     gateway.join(DIRECTORY_NAME).join(format!("{owner}.{service}").replace('/', "."))
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn append(gateway: &Path, name: &str, lines: &str) -> io::Result<()> 
 
 /// Truncates the gateway's own log, and deletes the access logs that have not grown for [`RETENTION`], such as those
 /// of removed services.
-pub(crate) fn limit_logs(gateway: &Path) {
+pub(crate) fn truncate_and_prune_logs(gateway: &Path) {
     // There is nowhere to report this.
     let _ = copy_and_truncate_log(&gateway.join(LOG_NAME));
     for entry in fs::read_dir(gateway.join(DIRECTORY_NAME)).into_iter().flatten().flatten() {
@@ -86,13 +86,14 @@ impl AccessLogs {
     }
 
     pub(crate) fn get(&mut self, owner: &str, service: &str) -> Arc<AccessLog> {
-        let log = self.logs.entry(directory(&self.gateway, owner, service)).or_insert_with_key(
-            |directory| {
+        let log = self
+            .logs
+            .entry(service_log_directory(&self.gateway, owner, service))
+            .or_insert_with_key(|directory| {
                 let directory = directory.clone();
                 let service = service.to_owned();
                 Arc::new(AccessLog { directory, service, batch: Mutex::default() })
-            },
-        );
+            });
         Arc::clone(log)
     }
 
@@ -121,7 +122,7 @@ struct Batch {
 }
 
 /// The log line of one request in progress. Dropping the entry appends the line to the log.
-pub(crate) struct Entry<'a> {
+pub(crate) struct PendingLogLine<'a> {
     log: &'a Arc<AccessLog>,
     request: String,
     started: Instant,
@@ -133,7 +134,12 @@ pub(crate) struct Entry<'a> {
 
 impl AccessLog {
     /// Starts the log line of a request. Long or unprintable fields are truncated and escaped.
-    pub(crate) fn begin(self: &Arc<Self>, client: IpAddr, host: &str, parts: &Parts) -> Entry<'_> {
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        client: IpAddr,
+        host: &str,
+        parts: &Parts,
+    ) -> PendingLogLine<'_> {
         let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
         let mut request = String::with_capacity(64 + host.len() + target.len());
         let _ = write!(request, "{client}");
@@ -147,7 +153,7 @@ impl AccessLog {
                 request.extend(escaped.map(char::from));
             }
         }
-        Entry { log: self, request, started: Instant::now(), status: None, reason: "" }
+        PendingLogLine { log: self, request, started: Instant::now(), status: None, reason: "" }
     }
 
     /// Writes a batch after every [`BATCH_DELAY`]. Returns when no more lines have arrived.
@@ -184,11 +190,11 @@ impl AccessLog {
 
         let directory = self.directory.ancestors().nth(2).unwrap_or(&self.directory).to_owned();
         let name = self.directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Step::AppendAccessLog { directory, name, lines }.run_blocking().map(drop)
+        PrivilegedStep::AppendAccessLog { directory, name, lines }.run_blocking().map(drop)
     }
 }
 
-impl Drop for Entry<'_> {
+impl Drop for PendingLogLine<'_> {
     fn drop(&mut self) {
         let Self { log, request, started, status, reason } = self;
         let mut batch = lock(&log.batch);

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use raptor_model::NodeId;
 use raptor_model::gateway::{
-    GATEWAY_MESSAGE_MAX, GATEWAY_VERSION, GatewayMessage, GatewayPart, GatewayRequest,
-    GatewayResponse, GatewayStatus, GatewayTls, ListenerReport,
+    GATEWAY_MESSAGE_MAX, GATEWAY_VERSION, GatewayMessage, GatewayRequest, GatewayResponse,
+    GatewayStatus, GatewayTls, ListenerReport, RoutingTablePart,
 };
 use raptor_sys::files::SocketPath;
 use serde::Serialize;
@@ -113,7 +113,7 @@ impl GatewayConnection {
     }
 
     /// Sends a request for which the gateway sends no JSON response.
-    pub(crate) async fn send(&mut self, request: &GatewayRequest) -> io::Result<()> {
+    pub(crate) async fn send_one_way(&mut self, request: &GatewayRequest) -> io::Result<()> {
         write_message(&mut self.stream, request).await
     }
 
@@ -144,10 +144,10 @@ impl GatewayClient {
     ///
     /// Fails if no gateway is running or if it rejects `part` as invalid, in which case nothing has changed. After
     /// [`GatewayClientError::NoResponse`], the whole change may have been applied.
-    pub async fn put(
+    pub async fn put_part(
         &self,
         owner: &str,
-        part: &GatewayPart,
+        part: &RoutingTablePart,
     ) -> Result<Vec<ListenerReport>, GatewayClientError> {
         let request = GatewayRequest::Put { owner: owner.to_owned(), part: part.clone() };
         match self.ask(&request).await? {
@@ -198,7 +198,7 @@ impl GatewayClient {
         worker: Option<NodeId>,
     ) -> io::Result<UnixStream> {
         let mut connection = GatewayConnection::open(&self.socket).await?;
-        connection.send(&GatewayRequest::Peer { owner, worker }).await?;
+        connection.send_one_way(&GatewayRequest::Peer { owner, worker }).await?;
         Ok(connection.stream.into_inner())
     }
 

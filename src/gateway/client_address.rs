@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raptor_mesh::interfaces;
 use raptor_model::exposure::is_public;
-use raptor_sys::os::allow_foreign_address;
+use raptor_sys::os::allow_nonlocal_bind;
 use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
@@ -76,7 +76,7 @@ impl Client {
 
 /// The kind of member whose gateway forwards a client to this gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum CallerRole {
     FullMember,
     Worker {
         /// Whether the worker may run tasks in a network of the service.
@@ -84,7 +84,7 @@ pub(crate) enum Caller {
     },
 }
 
-impl Caller {
+impl CallerRole {
     /// Returns `client` without the claims that this caller is not trusted to make.
     ///
     /// A worker cannot claim a client that a task might trust: one from a private network, or one from the cluster,
@@ -93,15 +93,17 @@ impl Caller {
         match self {
             Self::FullMember => client,
             Self::Worker { has_neighbours: true } if client.locality != Locality::Outside => client,
-            Self::Worker { .. } => {
-                Client { locality: Locality::Outside, source: as_public(client.source), ..client }
-            }
+            Self::Worker { .. } => Client {
+                locality: Locality::Outside,
+                source: public_or_pseudo_address(client.source),
+                ..client
+            },
         }
     }
 }
 
 /// Returns `client` if it has a public address, and otherwise its [`pseudo_ipv4`] address.
-pub(crate) fn as_public(client: SocketAddr) -> SocketAddr {
+pub(crate) fn public_or_pseudo_address(client: SocketAddr) -> SocketAddr {
     let ip = client.ip().to_canonical();
     if is_public(ip) && interfaces::is_dialable(&SocketAddr::new(ip, 1)) {
         client
@@ -213,7 +215,7 @@ impl HostNetwork {
 
     /// Installs the rules for transparent sockets, and returns whether that succeeded.
     fn install_rules(&mut self) -> bool {
-        let installed = network_rules::catch_replies();
+        let installed = network_rules::install_tproxy_rules();
         if let Err(error) = &installed
             && self.has_rules != Some(false)
         {
@@ -258,7 +260,7 @@ impl TaskSockets {
     }
 
     /// Restores the rules that open connections depend on.
-    pub(crate) fn repair(&self) {
+    pub(crate) fn restore_network_rules(&self) {
         let mut host_network = lock(&self.0);
         if host_network.has_rules.is_some() {
             host_network.refresh();
@@ -266,9 +268,9 @@ impl TaskSockets {
     }
 
     /// Removes the routes and rules that this gateway has added to the host, if any.
-    pub(crate) fn release(&self) {
+    pub(crate) fn remove_network_rules(&self) {
         if lock(&self.0).has_changed_network {
-            network_rules::release();
+            network_rules::remove_routes_and_rules();
         }
     }
 
@@ -311,11 +313,11 @@ impl TaskSockets {
             Source::Any => {}
             Source::Own(address) => socket.bind(&SocketAddr::new(address, 0).into())?,
             Source::Dummy(address) => {
-                allow_foreign_address(&socket, address.is_ipv6())?;
+                allow_nonlocal_bind(&socket, address.is_ipv6())?;
                 socket.bind(&SocketAddr::new(address, 0).into())?;
             }
             Source::Transparent(address) => {
-                allow_foreign_address(&socket, false)?;
+                allow_nonlocal_bind(&socket, false)?;
                 if address.port() < FIRST_KEPT_PORT || socket.bind(&address.into()).is_err() {
                     socket.bind(&SocketAddr::new(address.ip(), 0).into())?;
                 }

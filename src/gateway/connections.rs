@@ -149,7 +149,7 @@ impl fmt::Debug for Connections {
 }
 
 /// Returns how many connections the host's memory and the file descriptor limit allow.
-pub(crate) fn capacity() -> usize {
+pub(crate) fn host_connection_limit() -> usize {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let memory = total_memory().unwrap_or(u64::MAX);
     let capacity = (descriptors / DESCRIPTORS_PER_PAIR * 2).min(memory / MEMORY_PER_CONNECTION);
@@ -178,12 +178,12 @@ impl Connections {
     }
 
     /// Returns the number of open TCP connections and UDP flows.
-    pub(crate) fn open(&self) -> usize {
+    pub(crate) fn open_count(&self) -> usize {
         self.open.load(Ordering::Relaxed)
     }
 
     /// Tells all connections to close as soon as that loses no data.
-    pub(crate) fn leave(&self) {
+    pub(crate) fn begin_graceful_close(&self) {
         self.is_leaving.send_replace(true);
     }
 
@@ -242,7 +242,7 @@ impl ConnectionGuard {
     }
 
     /// Waits until this gateway has handed over to a successor.
-    pub(crate) async fn leaving(&self) {
+    pub(crate) async fn wait_for_handover(&self) {
         let mut is_leaving = self.0.connections.is_leaving.subscribe();
         // The sender lives as long as this guard.
         let _ = is_leaving.wait_for(|is_leaving| *is_leaving).await;

@@ -10,11 +10,11 @@ use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use raptor_model::gateway::ContainerNames;
+use raptor_model::gateway::ResolvableServiceNames;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
-use crate::helper::Step;
+use crate::helper::PrivilegedStep;
 use crate::network_rules::{DOCKER_RESOLVER, divert_queries};
 
 /// The time to live of a DNS record in seconds, the same as Docker's. The address of a service does not change.
@@ -44,9 +44,9 @@ struct Server {
 impl ContainerDns {
     /// Starts and stops servers so that exactly the `wanted` containers have one. Any other container gets all its
     /// responses from Docker again.
-    pub(crate) async fn update(&mut self, wanted: &[&ContainerNames]) {
+    pub(crate) async fn update(&mut self, wanted: &[&ResolvableServiceNames]) {
         let mut previous = std::mem::take(&mut self.servers);
-        for ContainerNames { namespace, addresses } in wanted {
+        for ResolvableServiceNames { namespace, addresses } in wanted {
             let encoded = |(name, address): (&String, &Ipv4Addr)| Some((encode(name)?, *address));
             let zone: Zone = addresses.iter().filter_map(encoded).collect();
             let server = match previous.remove(namespace) {
@@ -58,7 +58,7 @@ impl ContainerDns {
         }
         for namespace in previous.into_keys() {
             // Usually the container is gone, and its rules with it.
-            let _ = Step::DivertQueries { namespace, names: Vec::new() }.run().await;
+            let _ = PrivilegedStep::DivertQueries { namespace, names: Vec::new() }.run().await;
         }
     }
 }
@@ -78,12 +78,12 @@ impl Server {
 }
 
 async fn bind(namespace: &Path, names: Vec<Vec<u8>>) -> io::Result<UdpSocket> {
-    let step = Step::DivertQueries { namespace: namespace.to_owned(), names };
+    let step = PrivilegedStep::DivertQueries { namespace: namespace.to_owned(), names };
     UdpSocket::from_std(step.run().await?.take_socket()?.into())
 }
 
 /// Diverts the queries for `names` to a new socket, in the network namespace of the calling thread.
-pub(crate) fn divert(names: &[Vec<u8>]) -> io::Result<[OwnedFd; 1]> {
+pub(crate) fn open_diverted_sockets(names: &[Vec<u8>]) -> io::Result<[OwnedFd; 1]> {
     // Port 53 must stay free for a name server in the container.
     let socket = std::net::UdpSocket::bind((DOCKER_RESOLVER, 0))?;
     socket.set_nonblocking(true)?;

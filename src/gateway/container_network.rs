@@ -18,7 +18,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raptor_model::gateway::{ContainerNetwork, EVERY_PORT};
+use raptor_model::gateway::{ContainerNetwork, SAME_PORT_AS_CLIENT};
 use raptor_netlink::nflog;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
@@ -31,9 +31,9 @@ use tokio::time::timeout;
 use crate::client_address::Client;
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::diverted_packet::DivertedPacket;
-use crate::helper::{Step, in_namespace};
+use crate::helper::{PrivilegedStep, in_namespace};
 use crate::listener::accept;
-use crate::network_rules::{Router, divert_new_flows};
+use crate::network_rules::{ContainerBridge, divert_new_flows};
 use crate::route::Routes;
 use crate::stream::Stream;
 use crate::tcp::{self, with_buffer};
@@ -98,7 +98,7 @@ impl NetworkListener {
         network: ContainerNetwork,
         connections: &Arc<Connections>,
     ) -> io::Result<Self> {
-        let mut joined = Step::JoinNetwork(network.clone()).run().await?;
+        let mut joined = PrivilegedStep::JoinNetwork(network.clone()).run().await?;
         let sender = Socket::from(joined.take_socket()?);
         let receiver = joined.take_socket()?.into();
         sender.set_nonblocking(true)?;
@@ -116,7 +116,7 @@ impl NetworkListener {
         Ok(Self { shared, _receiving: receiving })
     }
 
-    /// Replaces the routes, and closes the ports whose routes have changed. An entry for [`EVERY_PORT`] covers all
+    /// Replaces the routes, and closes the ports whose routes have changed. An entry for [`SAME_PORT_AS_CLIENT`] covers all
     /// ports of its address that have no entry of their own.
     pub(crate) fn set_routes(&self, routes: BTreeMap<ServicePort, Arc<Routes>>) {
         *lock(&self.shared.routes) = routes;
@@ -135,8 +135,10 @@ impl Drop for NetworkListener {
 impl Shared {
     fn find(&self, port: ServicePort) -> Option<Arc<Routes>> {
         let routes = lock(&self.routes);
-        let every_port =
-            ServicePort { address: SocketAddr::new(port.address.ip(), EVERY_PORT), ..port };
+        let every_port = ServicePort {
+            address: SocketAddr::new(port.address.ip(), SAME_PORT_AS_CLIENT),
+            ..port
+        };
         routes.get(&port).or_else(|| routes.get(&every_port)).cloned()
     }
 
@@ -155,7 +157,7 @@ impl Shared {
             if packet.is_udp {
                 let port = ServicePort { address: client.destination, is_udp: true };
                 if self.open_port(port).await.is_ok() {
-                    self.send(&packet.restored(), *packet.destination.ip());
+                    self.send(&packet.rebuild_original(), *packet.destination.ip());
                 }
             } else if !lock(&self.handshakes).contains_key(&client) {
                 let (sender, accepted) = oneshot::channel();
@@ -185,20 +187,20 @@ impl Shared {
     ) {
         let key = ServicePort { address: client.destination, is_udp: false };
         let connected = match self.find(key) {
-            Some(routes) => tcp::connect_client(&routes, &client).await,
+            Some(routes) => tcp::connect_backend_for_client(&routes, &client).await,
             None => None,
         };
         let Some((backend_guard, backend)) = connected else {
-            return self.send(&syn.reset(), *syn.source.ip());
+            return self.send(&syn.build_tcp_reset(), *syn.source.ip());
         };
 
         if let Err(error) = self.open_port(key).await {
             // The client will retransmit its SYN.
             return tracing::debug!(%error, "cannot open a port of a service");
         }
-        self.send(&syn.restored(), *syn.destination.ip());
+        self.send(&syn.rebuild_original(), *syn.destination.ip());
         if let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, accepted).await {
-            tcp::prepare(&stream);
+            tcp::set_nodelay_and_keepalive(&stream);
             tcp::relay(Stream::Tcp(stream).into(), backend.into(), &backend_guard, guard).await;
         }
     }
@@ -216,7 +218,7 @@ impl Shared {
 
         let ServicePort { address, is_udp } = key;
         self.find(key).ok_or(io::ErrorKind::NotFound)?;
-        let bind = Step::BindInNetwork { network: self.network.clone(), address, is_udp };
+        let bind = PrivilegedStep::BindInNetwork { network: self.network.clone(), address, is_udp };
         let socket = bind.run().await?.take_socket()?;
         // The table may have changed meanwhile.
         let routes = self.find(key).ok_or(io::ErrorKind::NotFound)?;
@@ -256,10 +258,10 @@ pub(crate) fn namespace_path(network: &ContainerNetwork) -> PathBuf {
 /// diverted packets, and the socket that sends them.
 ///
 /// This blocks, because it runs `ip` up to nine times.
-pub(crate) fn join(network: &ContainerNetwork) -> io::Result<[OwnedFd; 2]> {
-    if !is_connected(network) || !namespace_path(network).exists() {
-        remove_blocking(network);
-        create(network).inspect_err(|_| remove_blocking(network))?;
+pub(crate) fn attach_namespace(network: &ContainerNetwork) -> io::Result<[OwnedFd; 2]> {
+    if !is_namespace_attached(network) || !namespace_path(network).exists() {
+        remove_namespace_blocking(network);
+        create(network).inspect_err(|_| remove_namespace_blocking(network))?;
     }
     let router = router(network)?;
     in_namespace(&namespace_path(network), || {
@@ -273,19 +275,19 @@ pub(crate) fn join(network: &ContainerNetwork) -> io::Result<[OwnedFd; 2]> {
 
 /// Returns whether the namespace is attached to the bridge. That is false after somebody has removed the bridge or
 /// the `veth` pair, or has set the pair down.
-pub(crate) fn is_connected(network: &ContainerNetwork) -> bool {
+pub(crate) fn is_namespace_attached(network: &ContainerNetwork) -> bool {
     let device = Path::new(DEVICES).join(device(network));
     device.join("master").exists()
         && std::fs::read(device.join("carrier")).is_ok_and(|carrier| carrier == b"1\n")
 }
 
 /// Returns the MAC address of the bridge, and the IP address that Docker gives it.
-fn router(network: &ContainerNetwork) -> io::Result<Router> {
+fn router(network: &ContainerNetwork) -> io::Result<ContainerBridge> {
     let text = std::fs::read_to_string(Path::new(DEVICES).join(&network.bridge).join("address"))?;
     let number =
         u64::from_str_radix(&text.trim().replace(':', ""), 16).map_err(io::Error::other)?;
     let [_, _, mac_address @ ..] = number.to_be_bytes();
-    Ok(Router { mac_address, address: Ipv4Addr::from(u32::from(network.subnet) | 1) })
+    Ok(ContainerBridge { mac_address, address: Ipv4Addr::from(u32::from(network.subnet) | 1) })
 }
 
 fn namespace(network: &ContainerNetwork) -> String {
@@ -300,15 +302,15 @@ fn device(network: &ContainerNetwork) -> String {
 
 /// Removes the gateway's namespace from `network`, if there is one. The kernel frees it when its last socket is
 /// closed.
-pub(crate) async fn remove(network: ContainerNetwork) {
+pub(crate) async fn remove_namespace(network: ContainerNetwork) {
     // This fails only when the gateway is exiting.
-    let _ = Step::LeaveNetwork(network).run().await;
+    let _ = PrivilegedStep::LeaveNetwork(network).run().await;
 }
 
 fn create(network: &ContainerNetwork) -> io::Result<()> {
     let name = namespace(network);
     let device = device(network);
-    let own = network.address(1).ok_or(io::ErrorKind::AddrNotAvailable)?;
+    let own = network.gateway_address(1).ok_or(io::ErrorKind::AddrNotAvailable)?;
     // The MAC address is always the same, because containers have it cached when the pair is recreated.
     let mac = format!("02:72:{}", own.octets().map(|byte| format!("{byte:02x}")).join(":"));
     let own = format!("{own}/{}", network.prefix_length);
@@ -320,10 +322,10 @@ fn create(network: &ContainerNetwork) -> io::Result<()> {
     ip(["-n", &name, "link", "set", "lo", "up"])?;
     ip(["-n", &name, "link", "set", INNER_DEVICE, "up"])?;
     // Accept packets for every address in the gateway's half of the subnet.
-    ip(["-n", &name, "route", "add", "local", &network.gateway(), "dev", "lo"])
+    ip(["-n", &name, "route", "add", "local", &network.gateway_subnet(), "dev", "lo"])
 }
 
-pub(crate) fn remove_blocking(network: &ContainerNetwork) {
+pub(crate) fn remove_namespace_blocking(network: &ContainerNetwork) {
     // Errors are ignored, because often there is nothing to delete.
     let _ = ip(["link", "delete", &device(network)]);
     let _ = ip(["netns", "delete", &namespace(network)]);
@@ -364,7 +366,7 @@ mod tests {
             let connections = Connections::new(1);
             let opening = NetworkListener::open(network.clone(), &connections);
             assert!(timeout(moment, opening).await.is_err());
-            assert!(timeout(moment, remove(network)).await.is_err());
+            assert!(timeout(moment, remove_namespace(network)).await.is_err());
         });
         // The thread stays busy until the process exits, because the test must not change this host's network.
         std::mem::forget(release);

@@ -14,8 +14,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_model::BUILD;
-use raptor_model::gateway::{GatewayPart, GatewayRequest, GatewayResponse, GatewayStatus};
+use raptor_model::RELEASE_VERSION;
+use raptor_model::gateway::{GatewayRequest, GatewayResponse, GatewayStatus, RoutingTablePart};
 use raptor_model::version::is_newer;
 use raptor_sys::files::{FileError, SocketPath};
 use raptor_sys::os::{MSG_CMSG_CLOEXEC, MSG_NOSIGNAL};
@@ -102,7 +102,7 @@ async fn serve_connection(gateway: &Gateway, stream: UnixStream) -> io::Result<(
 
 async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayResponse {
     match request {
-        GatewayRequest::Put { owner, part } => match gateway.put(owner, part).await {
+        GatewayRequest::Put { owner, part } => match gateway.put_part(owner, part).await {
             Ok(listeners) => GatewayResponse::Held { listeners },
             Err(error) => GatewayResponse::Refused { why: error.to_string() },
         },
@@ -125,8 +125,8 @@ async fn respond(gateway: &Gateway, request: GatewayRequest) -> GatewayResponse 
 /// The table is locked meanwhile, so that the successor reads the latest table from disk. If the successor fails,
 /// this gateway continues as if nothing had happened.
 async fn hand_over(gateway: &Gateway, stream: &mut BufReader<UnixStream>) -> io::Result<()> {
-    let mut state = gateway.freeze().await;
-    let sockets = state.sockets()?;
+    let mut state = gateway.lock_state().await;
+    let sockets = state.duplicate_sockets()?;
     let list = sockets.iter().map(|(handed, _)| handed.clone()).collect();
     let tls = state.tls.clone();
     write_message(stream, GatewayResponse::HandOver { sockets: list, tls }).await?;
@@ -135,7 +135,7 @@ async fn hand_over(gateway: &Gateway, stream: &mut BufReader<UnixStream>) -> io:
     send_sockets(stream.get_ref(), &sockets).await?;
     drop(sockets);
     expect(stream, &GatewayRequest::Leave).await?;
-    gateway.leave(&mut state);
+    gateway.stop_accepting_and_drain(&mut state);
     write_message(stream, GatewayResponse::Held { listeners: Vec::new() }).await
 }
 
@@ -163,23 +163,28 @@ pub enum HandoverError {
 
 /// The sockets and certificates that a new gateway receives from its predecessor. Empty if there is no predecessor.
 #[derive(Debug, Default)]
-pub(crate) struct Inherited {
+pub(crate) struct InheritedResources {
     pub(crate) sockets: Vec<InheritedSocket>,
     pub(crate) tls: TlsParts,
     pub(crate) predecessor: Option<Predecessor>,
 }
 
-impl Inherited {
+impl InheritedResources {
     /// Requests a handover from the gateway that listens on `socket`. Returns `None` if that gateway should keep
     /// running, because it is not older and `replace` is not set.
-    pub(crate) async fn take(socket: &Path, replace: bool) -> Result<Option<Self>, HandoverError> {
+    pub(crate) async fn request_handover(
+        socket: &Path,
+        replace: bool,
+    ) -> Result<Option<Self>, HandoverError> {
         // Nothing is listening, so this is the first gateway.
         let Ok(mut connection) = GatewayConnection::open(socket).await else {
             return Ok(Some(Self::default()));
         };
 
         match connection.ask(&GatewayRequest::Status).await? {
-            GatewayResponse::Status(status) if !replace && !is_newer(BUILD, &status.build) => {
+            GatewayResponse::Status(status)
+                if !replace && !is_newer(RELEASE_VERSION, &status.build) =>
+            {
                 return Ok(None);
             }
             GatewayResponse::Status(_) => {}
@@ -209,12 +214,12 @@ pub(crate) struct Predecessor {
 
 impl Predecessor {
     /// Tells the predecessor to stop accepting connections. Returns `None` if it has exited.
-    pub(crate) async fn leave(mut self) -> Option<Self> {
+    pub(crate) async fn stop_accepting(mut self) -> Option<Self> {
         self.connection.ask(&GatewayRequest::Leave).await.ok().map(|_| self)
     }
 
     /// Forwards a member's new part to the predecessor. Returns `None` if the predecessor has exited.
-    pub(crate) async fn put(mut self, owner: String, part: GatewayPart) -> Option<Self> {
+    pub(crate) async fn put_part(mut self, owner: String, part: RoutingTablePart) -> Option<Self> {
         self.connection.ask(&GatewayRequest::Put { owner, part }).await.ok().map(|_| self)
     }
 
@@ -230,11 +235,11 @@ impl Predecessor {
 impl GatewayConnection {
     /// Requests the listening sockets, and receives `count` file descriptors, one with each byte.
     async fn receive(&mut self, count: usize) -> io::Result<Vec<OwnedFd>> {
-        self.send(&GatewayRequest::Sockets).await?;
+        self.send_one_way(&GatewayRequest::Sockets).await?;
         let stream = self.stream().get_ref();
         let mut descriptors = Vec::new();
         while descriptors.len() < count {
-            let receiving = stream.async_io(Interest::READABLE, || receive_one(stream));
+            let receiving = stream.async_io(Interest::READABLE, || receive_fd(stream));
             descriptors.push(timeout(STEP_TIMEOUT, receiving).await??);
         }
         Ok(descriptors)
@@ -242,7 +247,7 @@ impl GatewayConnection {
 }
 
 /// Receives one byte from a Unix socket, and returns the file descriptor attached to it.
-pub(crate) fn receive_one(stream: impl AsFd) -> io::Result<OwnedFd> {
+pub(crate) fn receive_fd(stream: impl AsFd) -> io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
@@ -258,14 +263,14 @@ pub(crate) fn receive_one(stream: impl AsFd) -> io::Result<OwnedFd> {
 /// Sends the file descriptors of `sockets`, one with each byte.
 async fn send_sockets(stream: &UnixStream, sockets: &[InheritedSocket]) -> io::Result<()> {
     for (_, socket) in sockets {
-        let sending = stream.async_io(Interest::WRITABLE, || send_one(stream, socket.as_fd()));
+        let sending = stream.async_io(Interest::WRITABLE, || send_fd(stream, socket.as_fd()));
         timeout(STEP_TIMEOUT, sending).await??;
     }
     Ok(())
 }
 
 /// Sends one byte on a Unix socket, with `socket` attached as a file descriptor.
-pub(crate) fn send_one(stream: impl AsFd, socket: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn send_fd(stream: impl AsFd, socket: BorrowedFd<'_>) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let sockets = [socket];

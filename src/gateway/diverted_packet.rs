@@ -42,12 +42,12 @@ impl DivertedPacket {
     }
 
     /// Rebuilds the original packet, so that it can be injected again.
-    pub(crate) fn restored(&self) -> Vec<u8> {
+    pub(crate) fn rebuild_original(&self) -> Vec<u8> {
         packet(self.source, self.destination, self.is_udp, self.segment.clone())
     }
 
     /// Builds the reset with which a closed port responds to this SYN (RFC 9293, 3.10.7.1).
-    pub(crate) fn reset(&self) -> Vec<u8> {
+    pub(crate) fn build_tcp_reset(&self) -> Vec<u8> {
         const RST_ACK: u8 = 0x14;
         let sent = &self.segment;
         let next = u32::from_be_bytes([sent[4], sent[5], sent[6], sent[7]]).wrapping_add(1);
@@ -107,9 +107,9 @@ mod tests {
         #[test]
         fn arbitrary_packets_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             if let Some(packet) = DivertedPacket::parse(&bytes) {
-                packet.restored();
+                packet.rebuild_original();
                 if !packet.is_udp {
-                    packet.reset();
+                    packet.build_tcp_reset();
                 }
             }
         }

@@ -47,7 +47,7 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
 ///
 /// `name` is the hash of the replica's name. A replica that is moving exists on two members, and those two sort
 /// next to each other.
-pub(crate) fn rank(request: u64, name: u64, node: NodeId) -> (Reverse<u64>, NodeId) {
+pub(crate) fn replica_sort_key(request: u64, name: u64, node: NodeId) -> (Reverse<u64>, NodeId) {
     // The finalizer of SplitMix64 (Steele and others 2014).
     let mut weight = request ^ name;
     weight = (weight ^ (weight >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -83,7 +83,7 @@ pub(crate) mod tests {
         };
         let replicas: Vec<ActiveReplica> = slots.iter().map(replica).collect();
         let upstream = Upstream::default();
-        upstream.set(replicas.iter().map(|replica| Arc::clone(&replica.target)).collect());
+        upstream.set_backends(replicas.iter().map(|replica| Arc::clone(&replica.target)).collect());
         upstream.set_hashing(Some(ActiveHashing { key: HashKey::Path, replicas }));
         upstream
     }

@@ -26,7 +26,7 @@ use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 
 use crate::client::SOCKET_NAME;
-use crate::control::{receive_one, send_one};
+use crate::control::{receive_fd, send_fd};
 use crate::running::{TABLE_NAME, TABLE_SIZE_MAX};
 use crate::{access_log, container_dns, container_network, listener, peer};
 
@@ -42,7 +42,7 @@ static HELPER: OnceLock<UnixStream> = OnceLock::new();
 
 /// An operation that may need root. Every directory in a step must be the gateway's own directory.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Step {
+pub(crate) enum PrivilegedStep {
     /// Checks whether the directory exists. The response's text is empty if it does not.
     FindDirectory(PathBuf),
     /// Writes this JSON text to the table file in the directory.
@@ -81,7 +81,7 @@ pub(crate) enum Step {
     },
 }
 
-/// The result of a successful [`Step`].
+/// The result of a successful [`PrivilegedStep`].
 #[derive(Debug, Default)]
 pub(crate) struct StepOutput {
     pub(crate) text: String,
@@ -103,7 +103,7 @@ impl StepOutput {
     }
 }
 
-impl Step {
+impl PrivilegedStep {
     /// Runs the step on a blocking thread. The step continues even if this future is dropped.
     pub(crate) async fn run(self) -> io::Result<StepOutput> {
         spawn_blocking(|| self.run_blocking()).await?
@@ -114,7 +114,7 @@ impl Step {
         let Some(helper) = HELPER.get() else { return self.perform() };
 
         let (mut stream, other_end) = UnixStream::pair()?;
-        send_one(helper, other_end.as_fd())?;
+        send_fd(helper, other_end.as_fd())?;
         drop(other_end);
         stream.write_all(&serde_json::to_vec(&self)?)?;
         stream.shutdown(Shutdown::Write)?;
@@ -125,7 +125,7 @@ impl Step {
         let (text, count) = outcome.map_err(|(number, message)| {
             number.map_or_else(|| io::Error::other(message), io::Error::from_raw_os_error)
         })?;
-        let sockets = (0..count).map(|_| receive_one(&stream)).collect::<io::Result<_>>()?;
+        let sockets = (0..count).map(|_| receive_fd(&stream)).collect::<io::Result<_>>()?;
         Ok(StepOutput { text, sockets })
     }
 
@@ -173,12 +173,12 @@ impl Step {
                     .map_err(|error| error.source)?;
             }
             Self::RemoveSocket(directory) => fs::remove_file(directory.join(SOCKET_NAME))?,
-            Self::LimitLogs(directory) => access_log::limit_logs(&directory),
+            Self::LimitLogs(directory) => access_log::truncate_and_prune_logs(&directory),
             Self::AppendAccessLog { directory, name, lines } => {
                 access_log::append(&directory, &name, &lines)?;
             }
             Self::JoinNetwork(network) => {
-                return container_network::join(&network).map(StepOutput::with_sockets);
+                return container_network::attach_namespace(&network).map(StepOutput::with_sockets);
             }
             Self::BindInNetwork { network, address, is_udp } => {
                 let bind = || listener::bind(address, is_udp, false);
@@ -187,9 +187,9 @@ impl Step {
                     bind,
                 )?]));
             }
-            Self::LeaveNetwork(network) => container_network::remove_blocking(&network),
+            Self::LeaveNetwork(network) => container_network::remove_namespace_blocking(&network),
             Self::DivertQueries { namespace, names } => {
-                return in_namespace(&namespace, || container_dns::divert(&names))
+                return in_namespace(&namespace, || container_dns::open_diverted_sockets(&names))
                     .map(StepOutput::with_sockets);
             }
             Self::FindPortOwner(port) => {
@@ -221,7 +221,7 @@ pub(crate) fn in_namespace<T: Send>(
 
 /// Starts the helper and drops root. This process keeps only the capabilities to bind low ports and to use the
 /// addresses of clients.
-pub(crate) fn give_up_root(directory: &Path) -> io::Result<()> {
+pub(crate) fn start_helper_and_drop_root(directory: &Path) -> io::Result<()> {
     // Credentials belong to each thread, and only threads that start later inherit those of this thread.
     if fs::read_dir("/proc/self/task")?.count() > 1 {
         return Err(io::Error::other("the process already has other threads"));
@@ -249,7 +249,7 @@ pub fn serve_helper() -> io::Result<()> {
     let directory = std::env::var_os(DIRECTORY_VARIABLE).ok_or(io::ErrorKind::InvalidInput)?;
     let channel = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     loop {
-        let stream = match receive_one(&channel) {
+        let stream = match receive_fd(&channel) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             stream => UnixStream::from(stream?),
@@ -265,7 +265,7 @@ fn serve_step(mut stream: &UnixStream, directory: &Path) -> io::Result<()> {
     let mut request = Vec::new();
     // Escaping the table as a JSON string may double its length.
     stream.take(2 * TABLE_SIZE_MAX).read_to_end(&mut request)?;
-    let step: Step = serde_json::from_slice(&request)?;
+    let step: PrivilegedStep = serde_json::from_slice(&request)?;
 
     let rejected = || Err(io::Error::other("the gateway's helper rejected the request"));
     let done = if step.is_allowed(directory) { step.perform() } else { rejected() };
@@ -276,7 +276,7 @@ fn serve_step(mut stream: &UnixStream, directory: &Path) -> io::Result<()> {
 
     let text = serde_json::to_vec(&outcome)?;
     stream.write_all(&[&(text.len() as u64).to_be_bytes()[..], &text].concat())?;
-    done?.sockets.iter().try_for_each(|socket| send_one(stream, socket.as_fd()))
+    done?.sockets.iter().try_for_each(|socket| send_fd(stream, socket.as_fd()))
 }
 
 #[cfg(test)]
@@ -292,9 +292,9 @@ mod tests {
         let own = home.path().join("gateway");
         let stream = |directory: &Path, name: &str| {
             fs::write(directory.join(name), "").unwrap();
-            Step::OpenStream { agent: directory.join(name), node: key(1).node_id() }
+            PrivilegedStep::OpenStream { agent: directory.join(name), node: key(1).node_id() }
         };
-        let log = |name: &str| Step::AppendAccessLog {
+        let log = |name: &str| PrivilegedStep::AppendAccessLog {
             directory: own.clone(),
             name: name.to_owned(),
             lines: String::new(),
@@ -310,9 +310,12 @@ mod tests {
             log("/etc"),
             stream(home.path(), "docker.sock"),
             stream(other.path(), "agent.sock"),
-            Step::WriteTable(own.join(".."), String::new()),
-            Step::LeaveNetwork(ContainerNetwork { bridge: "/../x".to_owned(), ..network }),
-            Step::DivertQueries { namespace: "/dev/watchdog".into(), names: Vec::new() },
+            PrivilegedStep::WriteTable(own.join(".."), String::new()),
+            PrivilegedStep::LeaveNetwork(ContainerNetwork {
+                bridge: "/../x".to_owned(),
+                ..network
+            }),
+            PrivilegedStep::DivertQueries { namespace: "/dev/watchdog".into(), names: Vec::new() },
         ] {
             assert!(!step.is_allowed(&own), "{step:?}");
         }

@@ -35,7 +35,7 @@ use tokio_rustls::server::TlsStream;
 use crate::client_address::Client;
 use crate::connections::ConnectionGuard;
 use crate::http::forward::ResponseBody;
-use crate::route::{Clients, Routes};
+use crate::route::{ClientKind, Routes};
 use crate::stream::Stream;
 use crate::target::BackendGuard;
 use crate::tls;
@@ -185,7 +185,7 @@ fn own_response(connection: &HttpConnection, parts: &Parts) -> Option<Response<R
     let certificates = connection.guard.certificates();
     if connection.visitor.scheme != Scheme::HTTP
         || certificates.is_empty()
-        || connection.routes.clients() == Clients::Gateways
+        || connection.routes.client_kind() == ClientKind::Gateways
     {
         return None;
     }

@@ -60,8 +60,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 
 use crate::client::SOCKET_NAME;
-use crate::control::{HandoverError, Inherited};
-use crate::helper::Step;
+use crate::control::{HandoverError, InheritedResources};
+use crate::helper::PrivilegedStep;
 use crate::running::{Gateway, TABLE_NAME, TABLE_SIZE_MAX};
 
 pub use helper::serve_helper;
@@ -110,7 +110,7 @@ pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result
     // Two gateways may start at the same moment.
     let start_lock = FileLock::wait(&directory.join("start.lock")).await?;
     let socket = directory.join(SOCKET_NAME);
-    let Some(inherited) = Inherited::take(&socket, replace).await? else {
+    let Some(inherited) = InheritedResources::request_handover(&socket, replace).await? else {
         tracing::info!("a gateway is already running");
         return Ok(());
     };
@@ -119,13 +119,13 @@ pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result
     let table =
         if table.exists() { Some(files::read_bounded(&table, TABLE_SIZE_MAX)?) } else { None };
     let control = control::listen(&socket)?;
-    if gives_up_root && let Err(error) = helper::give_up_root(directory) {
+    if gives_up_root && let Err(error) = helper::start_helper_and_drop_root(directory) {
         tracing::warn!(%error, "the gateway cannot drop root privileges");
     }
 
     let gateway = Gateway::load(directory, table, inherited.sockets, inherited.tls).await;
     if let Some(predecessor) = inherited.predecessor {
-        gateway.follow(predecessor).await;
+        gateway.complete_handover(predecessor).await;
     }
     drop(start_lock);
     tracing::info!(directory = %directory.display(), "the gateway is running");
@@ -137,8 +137,8 @@ pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result
     };
     if !has_successor {
         // The socket may be gone already.
-        let _ = Step::RemoveSocket(directory.to_owned()).run().await;
-        gateway.release().await;
+        let _ = PrivilegedStep::RemoveSocket(directory.to_owned()).run().await;
+        gateway.undo_network_changes().await;
     }
     Ok(())
 }
@@ -147,7 +147,7 @@ pub async fn run(directory: &Path, replace: bool, gives_up_root: bool) -> Result
 async fn limit_logs(directory: &Path) {
     loop {
         // There is nowhere to report a failure.
-        let _ = Step::LimitLogs(directory.to_owned()).run().await;
+        let _ = PrivilegedStep::LimitLogs(directory.to_owned()).run().await;
         sleep(LOG_INTERVAL).await;
     }
 }
@@ -165,14 +165,14 @@ async fn wait_until_unneeded(gateway: &Gateway, directory: &Path) -> bool {
             continue;
         }
 
-        match Step::FindDirectory(directory.to_owned()).run().await {
+        match PrivilegedStep::FindDirectory(directory.to_owned()).run().await {
             // raptor was uninstalled from this host.
             Ok(found) if found.text.is_empty() => return false,
             Err(error) if error.kind() == ErrorKind::BrokenPipe => return true,
             _ => {}
         }
 
-        if gateway.retry().await || gateway.open_connections() > 0 {
+        if gateway.reopen_failed_listeners().await || gateway.open_connections() > 0 {
             needed_at = Instant::now();
         } else if needed_at.elapsed() >= EMPTY_TIMEOUT {
             return false;

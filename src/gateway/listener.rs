@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::client_address::{Client, Locality};
 use crate::connections::{ConnectionGuard, Connections, Transport};
-use crate::helper::Step;
+use crate::helper::PrivilegedStep;
 use crate::http::{self, HttpConnection, Visitor};
 use crate::route::Routes;
 use crate::stream::Stream;
@@ -134,7 +134,7 @@ impl OpenListener {
             let Ok(destination) = stream.local_addr() else { return };
             let client = Client::visitor(source, destination);
             if !routes.admits(client.source.ip(), client.destination.ip()) {
-                return tcp::abort(&stream);
+                return tcp::set_reset_on_close(&stream);
             }
             let guard = connections.admit(Transport::Tcp, client.source.ip());
             let routes = Arc::clone(&routes);
@@ -192,13 +192,13 @@ async fn resolve_client(
 }
 
 async fn serve(mut stream: TcpStream, peer: Client, routes: Arc<Routes>, guard: &ConnectionGuard) {
-    tcp::prepare(&stream);
+    tcp::set_nodelay_and_keepalive(&stream);
     let Some(client) = resolve_client(&mut stream, peer, guard.connections()).await else { return };
     let protocol = routes.protocol();
     if protocol == Protocol::Tcp {
         return tokio::select! {
             () = tcp::serve(stream, &client, &routes, guard) => {}
-            () = routes.closed_to(peer.source.ip(), peer.destination.ip()) => {}
+            () = routes.wait_until_closed_to(peer.source.ip(), peer.destination.ip()) => {}
         };
     }
     // The HTTP future is large. Boxing it keeps idle TCP connections small.
@@ -213,7 +213,7 @@ async fn serve_http(
     guard: ConnectionGuard,
 ) {
     let address = client.source.ip();
-    let is_trusted = routes.is_trusted(address);
+    let is_trusted = routes.is_trusted_proxy(address);
     let caller = None;
     let reserved = Mutex::default();
     if routes.protocol() != Protocol::Https {
@@ -239,14 +239,14 @@ pub(crate) fn port_owner(port: u16, is_udp: bool) -> Option<String> {
 
 /// Fills in which process occupies each port that is reported as taken. This reads much of `/proc`, on a blocking
 /// thread.
-pub(crate) async fn name_port_owners(reports: Vec<ListenerReport>) -> Vec<ListenerReport> {
+pub(crate) async fn fill_in_port_owners(reports: Vec<ListenerReport>) -> Vec<ListenerReport> {
     let named = spawn_blocking(|| reports.into_iter().map(name_port_owner).collect());
     named.await.unwrap_or_default()
 }
 
 fn name_port_owner(mut report: ListenerReport) -> ListenerReport {
     if let Some(ListenerError::Taken { port, by }) = &mut report.error {
-        let found = Step::FindPortOwner(*port).run_blocking();
+        let found = PrivilegedStep::FindPortOwner(*port).run_blocking();
         *by = found.ok().map(|found| found.text).filter(|text| !text.is_empty());
     }
     report

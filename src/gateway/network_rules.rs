@@ -39,21 +39,21 @@ const REPLY_ROUTING_TABLE: u32 = 4863;
 
 /// The bridge of a network of containers, which is also the network's router.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Router {
+pub(crate) struct ContainerBridge {
     pub(crate) mac_address: [u8; 6],
     pub(crate) address: Ipv4Addr,
 }
 
 /// Installs the rules that deliver a container's replies to the gateway's transparent sockets (see the kernel's
 /// `Documentation/networking/tproxy.rst`). Restores any rules that other software has removed. Needs Linux 5.1.
-pub(crate) fn catch_replies() -> io::Result<()> {
-    let mut requests = vec![reply_route().create()];
-    requests.extend(reply_routing_rules().iter().map(RoutingRule::create));
+pub(crate) fn install_tproxy_rules() -> io::Result<()> {
+    let mut requests = vec![reply_route().create_request()];
+    requests.extend(reply_routing_rules().iter().map(RoutingRule::create_request));
     Netlink::open()?.execute_each(&requests, Errno::EXIST)?;
 
     let mut nftables = Nftables::open()?;
     if nftables.active_rules(&table_id())?.is_empty() {
-        nftables.replace(&reply_table())?;
+        nftables.replace_table(&reply_table())?;
     }
     Ok(())
 }
@@ -61,34 +61,38 @@ pub(crate) fn catch_replies() -> io::Result<()> {
 /// Lets sockets on this host use one of the [`DUMMY_ADDRESSES`]. No interface gets the address, so software that
 /// trusts the host's own addresses does not find it.
 pub(crate) fn add_dummy_address(address: IpAddr) -> io::Result<()> {
-    Netlink::open()?.execute_each(&[dummy_route(address).create()], Errno::EXIST)
+    Netlink::open()?.execute_each(&[dummy_route(address).create_request()], Errno::EXIST)
 }
 
 /// Removes the routes and rules that a gateway has added to this machine. Errors are ignored, because usually
 /// only some of them exist.
-pub fn release() {
-    let mut requests = vec![reply_route().delete()];
-    requests.extend(reply_routing_rules().iter().map(RoutingRule::delete));
-    requests.extend(DUMMY_ADDRESSES.map(|address| dummy_route(address).delete()));
+pub fn remove_routes_and_rules() {
+    let mut requests = vec![reply_route().delete_request()];
+    requests.extend(reply_routing_rules().iter().map(RoutingRule::delete_request));
+    requests.extend(DUMMY_ADDRESSES.map(|address| dummy_route(address).delete_request()));
     if let Ok(mut netlink) = Netlink::open() {
         let _ = netlink.execute_each(&requests, Errno::SRCH);
     }
 
     if let Ok(mut nftables) = Nftables::open() {
-        let _ = nftables.delete(&table_id());
+        let _ = nftables.delete_table(&table_id());
     }
 }
 
 /// In the network namespace of the calling thread, drops each TCP SYN and each datagram for a closed port, and
 /// sends a copy to the returned socket (see [`nflog::packet_in`]). Packets from loopback pass. A later call
 /// takes over from an earlier call.
-pub(crate) fn divert_new_flows(router: Router) -> io::Result<UdpSocket> {
+pub(crate) fn divert_new_flows(router: ContainerBridge) -> io::Result<UdpSocket> {
     let listener = nflog::listen(DIVERTED_BYTES)?;
     let socket = UdpSocket::from(listener.socket);
     socket.set_nonblocking(true)?;
 
     let install = |can_look_up_sockets| {
-        Nftables::open()?.replace(&new_flows_table(router, listener.group, can_look_up_sockets))
+        Nftables::open()?.replace_table(&new_flows_table(
+            router,
+            listener.group,
+            can_look_up_sockets,
+        ))
     };
     // Without the kernel module `nft_socket`, every datagram takes the slow path through the gateway.
     install(true).or_else(|_| install(false))?;
@@ -101,7 +105,7 @@ pub(crate) fn divert_new_flows(router: Router) -> io::Result<UdpSocket> {
 /// Address translation cannot do this: it decides once for each socket, and nginx sends all queries through
 /// one socket.
 pub(crate) fn divert_queries(names: &[Vec<u8>], port: u16) -> io::Result<()> {
-    Nftables::open()?.replace(&queries_table(names, port)?)
+    Nftables::open()?.replace_table(&queries_table(names, port)?)
 }
 
 fn table_id() -> TableId {
@@ -121,7 +125,7 @@ fn reply_table() -> Table {
     table(Hook::Prerouting, NF_IP_PRI_MANGLE, vec![mark_replies])
 }
 
-fn new_flows_table(router: Router, log_group: u16, can_look_up_sockets: bool) -> Table {
+fn new_flows_table(router: ContainerBridge, log_group: u16, can_look_up_sockets: bool) -> Table {
     let divert = |rule: Rule| rule.then(Expr::Log { group: log_group }).then(Expr::Drop);
 
     let from_loopback =
@@ -241,14 +245,15 @@ mod tests {
     use super::*;
 
     fn encode(table: &Table) -> String {
-        Batch::replacing(table).to_hex()
+        Batch::replacing_table(table).to_hex()
     }
 
     #[test]
     fn gateway_tables_have_the_recorded_bytes() {
         assert_snapshot!("replies", encode(&reply_table()));
 
-        let router = Router { mac_address: [2, 0, 0, 0, 0, 1], address: [172, 18, 0, 1].into() };
+        let router =
+            ContainerBridge { mac_address: [2, 0, 0, 0, 0, 1], address: [172, 18, 0, 1].into() };
         assert_snapshot!("new_flows", encode(&new_flows_table(router, 1, true)));
         assert_snapshot!("new_flows_without_socket", encode(&new_flows_table(router, 1, false)));
 

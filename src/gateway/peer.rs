@@ -2,7 +2,7 @@
 //!
 //! Between members with a mesh interface, the gateways use plain TCP connections over the mesh. Those outlive the
 //! agents, and share nothing with the cluster's own requests. Otherwise the agents carry the connections as
-//! streams. Either way, the caller sends a [`Hello`] and gets a [`Greeting`], and then the task's bytes follow.
+//! streams. Either way, the caller sends a [`Hello`] and gets a [`HelloReply`], and then the task's bytes follow.
 //!
 //! Every process on a member can connect to a mesh address, so the caller must present a token, and the server
 //! another token. The caller learns both through a stream, which only members can open. A worker learns a token
@@ -42,7 +42,7 @@ pub(crate) enum PeerRequest {
     Endpoints,
     /// Asks for a connection to a task on behalf of `client`.
     Connect {
-        /// The service and port to connect to, as [`raptor_model::gateway::service_port`] formats them.
+        /// The service and port to connect to, as [`raptor_model::gateway::service_port_name`] formats them.
         port: String,
         client: Client,
     },
@@ -50,7 +50,7 @@ pub(crate) enum PeerRequest {
 
 /// The server's response to a [`Hello`], with the token that authenticates the server.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Greeting {
+pub(crate) struct HelloReply {
     pub(crate) token: Token,
     pub(crate) answer: PeerResponse,
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use raptor_model::{HashKey, NodeId};
 use tokio::time::Instant;
 
-use crate::hashing::rank;
-use crate::route::{NoneReady, Upstream};
+use crate::hashing::replica_sort_key;
+use crate::route::{NoBackendReady, Upstream};
 use crate::target::{BackendGuard, Target, TargetState, TrafficKind};
 
 /// The `balance: hash` configuration of a route, with its replicas resolved to backends.
@@ -58,13 +58,15 @@ impl<'a> Picker<'a> {
 
     /// Returns the backend for the next attempt, waiting until the deadline if none is ready. If no hashed replica
     /// is left, any task is better than none.
-    pub(crate) async fn next(&mut self) -> Result<BackendGuard, NoneReady> {
+    pub(crate) async fn next(&mut self) -> Result<BackendGuard, NoBackendReady> {
         let reserved = self.reserved.take();
         if let Some(backend_guard) = self.claim_replica() {
             return Ok(backend_guard);
         }
-        let any =
-            self.upstream.wait(TrafficKind::Request, self.avoid.as_ref(), self.deadline).await;
+        let any = self
+            .upstream
+            .wait_and_claim(TrafficKind::Request, self.avoid.as_ref(), self.deadline)
+            .await;
         any.or_else(|error| reserved.ok_or(error))
     }
 
@@ -80,7 +82,9 @@ impl<'a> Picker<'a> {
         });
 
         let has_others = usable.clone().nth(1).is_some();
-        let target = &usable.min_by_key(|replica| rank(hash, replica.name, replica.node))?.target;
+        let target = &usable
+            .min_by_key(|replica| replica_sort_key(hash, replica.name, replica.node))?
+            .target;
         if target.state(now) == TargetState::Recovering {
             target.begin_trial();
         }
@@ -89,7 +93,7 @@ impl<'a> Picker<'a> {
 
     /// Records that `target` did not take the request. `timed_out` means that it timed out, so the other replicas
     /// on its member are not worth waiting for.
-    pub(crate) fn failed(&mut self, target: &Arc<Target>, timed_out: bool) {
+    pub(crate) fn record_failure(&mut self, target: &Arc<Target>, timed_out: bool) {
         target.mark_failed();
         if self.hash.is_none() {
             return;
@@ -101,7 +105,7 @@ impl<'a> Picker<'a> {
         else {
             return;
         };
-        if timed_out && target.is_member() {
+        if timed_out && target.is_remote_gateway() {
             let on_same_member =
                 hashing.replicas.iter().filter(|replica| replica.node == failed_replica.node);
             self.failed.extend(on_same_member.map(|replica| Arc::clone(&replica.target)));
@@ -112,7 +116,7 @@ impl<'a> Picker<'a> {
 
     /// Records that `target` closed a connection without responding. If that was a pooled connection, a hashed
     /// request stays with its replica, because servers close idle connections at any time.
-    pub(crate) fn broke_off(&mut self, target: &Arc<Target>, is_new: bool) {
+    pub(crate) fn record_early_close(&mut self, target: &Arc<Target>, is_new: bool) {
         self.avoid = Some(Arc::clone(target));
         match self.hash {
             Some(_) if is_new => self.failed.push(Arc::clone(target)),

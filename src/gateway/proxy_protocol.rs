@@ -22,7 +22,7 @@ const TCP_IPV6: u8 = 0x21;
 const LINE_MAX: usize = 107;
 
 /// Encodes a version 2 header that reports `client`.
-pub(crate) fn header(client: &Client) -> Vec<u8> {
+pub(crate) fn encode_v2_header(client: &Client) -> Vec<u8> {
     let Client { source, destination, .. } = *client;
     let ipv6 = |ip| match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
@@ -120,10 +120,13 @@ mod tests {
         for addresses in [addresses.as_str(), "[2001:db8::1]:1 [2001:db8::2]:2"] {
             let (source, destination) = addresses.split_once(' ').unwrap();
             let client = Client::visitor(source.parse().unwrap(), destination.parse().unwrap());
-            let bytes = [&header(&client), rest].concat();
+            let bytes = [&encode_v2_header(&client), rest].concat();
             assert_eq!(parse(&bytes).await, Some((addresses.to_owned(), rest)));
         }
-        assert_eq!(parse(&header(&Client::GATEWAY)).await, Some((String::new(), &[][..])));
+        assert_eq!(
+            parse(&encode_v2_header(&Client::GATEWAY)).await,
+            Some((String::new(), &[][..]))
+        );
     }
 
     #[tokio::test]

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::access_log::AccessLog;
 use crate::http::path;
-use crate::http::path::foldings;
+use crate::http::path::case_and_trim_variants;
 use crate::picker::ActiveHashing;
 use crate::table::RouteKey;
 use crate::target::{
@@ -30,7 +30,7 @@ use crate::target::{
 #[derive(Debug)]
 pub(crate) struct ActiveRoute {
     pub(crate) key: RouteKey,
-    /// The [`foldings`] of the route's path, for detecting ambiguous request paths.
+    /// The [`case_and_trim_variants`] of the route's path, for detecting ambiguous request paths.
     pub(crate) folded_paths: [String; 3],
     /// The route's backends. A route that replaces this one inherits them, together with the connections that are
     /// waiting for a backend.
@@ -50,7 +50,7 @@ pub(crate) struct RouteSettings {
 
 impl ActiveRoute {
     pub(crate) fn new(key: RouteKey, upstream: Arc<Upstream>) -> Self {
-        let folded_paths = foldings(&key.path);
+        let folded_paths = case_and_trim_variants(&key.path);
         Self { key, folded_paths, upstream, totals: Totals::default(), settings: Mutex::default() }
     }
 
@@ -89,7 +89,7 @@ pub(crate) struct TotalsSnapshot {
 
 impl Totals {
     /// Counts a request whose response began after `time`.
-    pub(crate) fn add(&self, time: Duration, is_error: bool) {
+    pub(crate) fn record_request(&self, time: Duration, is_error: bool) {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.errors.fetch_add(u64::from(is_error), Ordering::Relaxed);
         let microseconds = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
@@ -107,7 +107,7 @@ impl Totals {
 
 /// The kind of clients that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Clients {
+pub(crate) enum ClientKind {
     /// Visitors of a published port.
     Anybody,
     /// Gateways of other members.
@@ -127,14 +127,14 @@ struct RouteList {
 /// The routing configuration of one listener. It can be replaced while connections are open.
 #[derive(Debug)]
 pub(crate) struct Routes {
-    clients: Clients,
+    clients: ClientKind,
     current: Mutex<RouteList>,
     trusted_proxies: Mutex<BTreeSet<AddressRange>>,
     changed: Notify,
 }
 
 impl Routes {
-    pub(crate) fn new(protocol: Protocol, clients: Clients) -> Self {
+    pub(crate) fn new(protocol: Protocol, clients: ClientKind) -> Self {
         Self {
             clients,
             current: Mutex::new(RouteList { protocol, routes: Arc::new([]) }),
@@ -149,12 +149,12 @@ impl Routes {
 
     /// Returns whether `address` is a trusted proxy, whose forwarding headers are believed. Loopback is always
     /// trusted, because a local web server or tunnel may be in front of the gateway.
-    pub(crate) fn is_trusted(&self, address: IpAddr) -> bool {
+    pub(crate) fn is_trusted_proxy(&self, address: IpAddr) -> bool {
         address.is_loopback()
             || lock(&self.trusted_proxies).iter().any(|range| range.contains(address))
     }
 
-    pub(crate) fn clients(&self) -> Clients {
+    pub(crate) fn client_kind(&self) -> ClientKind {
         self.clients
     }
 
@@ -185,7 +185,7 @@ impl Routes {
     }
 
     /// Returns the single route of a TCP or UDP listener, or `None` if it has been removed.
-    pub(crate) fn only(&self) -> Option<Arc<ActiveRoute>> {
+    pub(crate) fn single_route(&self) -> Option<Arc<ActiveRoute>> {
         self.all().first().cloned()
     }
 
@@ -198,9 +198,11 @@ impl Routes {
 
     /// Returns once a TCP port has been closed to `client` for [`DRAIN_TIMEOUT`]. Under Docker, such a change
     /// replaces the container and so closes its connections.
-    pub(crate) async fn closed_to(&self, client: IpAddr, dialed: IpAddr) {
-        let is_open =
-            || self.protocol().has_routes() || self.only().is_some() && self.admits(client, dialed);
+    pub(crate) async fn wait_until_closed_to(&self, client: IpAddr, dialed: IpAddr) {
+        let is_open = || {
+            self.protocol().has_routes()
+                || self.single_route().is_some() && self.admits(client, dialed)
+        };
         loop {
             let changed = self.changed.notified();
             if !is_open() {
@@ -220,7 +222,7 @@ impl Routes {
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<Arc<ActiveRoute>> {
         let routes = self.all();
         let fits = |route: &&Arc<ActiveRoute>| {
-            route.covers(host) && path::after(&route.key.path, path).is_some()
+            route.covers(host) && path::strip_segment_prefix(&route.key.path, path).is_some()
         };
         routes.iter().find(fits).cloned()
     }
@@ -231,7 +233,7 @@ const WAITING_MAX: usize = 1024;
 
 /// How long a request or connection waits for a ready backend. A restart, or an update that stops the old task
 /// first, takes less.
-pub(crate) const WAITING_TIME: Duration = Duration::from_secs(10);
+pub(crate) const BACKEND_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a request keeps abandoning slow members for other backends. Without this limit, it would never finish
 /// if all members were slow.
@@ -243,7 +245,7 @@ const MEMBER_LATENCY: u64 = 1000;
 /// The error when no backend became ready in time, or too many requests are already waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no task is ready")]
-pub(crate) struct NoneReady;
+pub(crate) struct NoBackendReady;
 
 /// A backend's position in the load-balancing order. The fields are compared in order, and the lowest rank wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -285,8 +287,8 @@ impl Default for Upstream {
 
 impl Upstream {
     /// Replaces the backends, and wakes the requests that are waiting for one.
-    pub(crate) fn set(&self, targets: Vec<Arc<Target>>) {
-        let has_members = targets.iter().any(|target| target.is_member());
+    pub(crate) fn set_backends(&self, targets: Vec<Arc<Target>>) {
+        let has_members = targets.iter().any(|target| target.is_remote_gateway());
         *lock(&self.targets) = targets;
         self.has_members.store(has_members, Ordering::Relaxed);
         self.changed.notify_waiters();
@@ -301,17 +303,17 @@ impl Upstream {
     }
 
     /// Returns whether any backend is the gateway of another member.
-    pub(crate) fn has_members(&self) -> bool {
+    pub(crate) fn has_remote_backend(&self) -> bool {
         self.has_members.load(Ordering::Relaxed)
     }
 
     /// Returns whether any backend is not draining, even if it refused a connection a moment ago.
-    pub(crate) fn has_ready(&self) -> bool {
+    pub(crate) fn has_non_draining_backend(&self) -> bool {
         lock(&self.targets).iter().any(|target| !target.is_draining())
     }
 
     /// Returns whether a usable backend exists that is neither `target` nor on the same remote member.
-    pub(crate) fn has_other(&self, target: &Target) -> bool {
+    pub(crate) fn has_alternative_to(&self, target: &Target) -> bool {
         let now = Instant::now();
         lock(&self.targets).iter().any(|other| {
             matches!(other.state(now), TargetState::Healthy | TargetState::Recovering)
@@ -321,7 +323,7 @@ impl Upstream {
 
     /// Records how long a successful response from `target` took to begin.
     pub(crate) fn record_latency(&self, target: &Target, now: Instant, time: Duration) {
-        let latency = if target.is_member() { &target.latency } else { &self.latency };
+        let latency = if target.is_remote_gateway() { &target.latency } else { &self.latency };
         latency.add(now, time);
     }
 
@@ -337,7 +339,7 @@ impl Upstream {
         let targets = lock(&self.targets);
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
-        let by_time = kind == TrafficKind::Request && self.has_members();
+        let by_time = kind == TrafficKind::Request && self.has_remote_backend();
         let own_latency = if by_time { self.latency.get(now).unwrap_or(1) } else { 1 };
         let mut best: Option<(BackendRank, &Arc<Target>, TargetState)> = None;
         let mut usable = 0;
@@ -351,7 +353,7 @@ impl Upstream {
             let is_suspect = state == TargetState::Suspect;
             usable += u32::from(!is_suspect);
             let InFlight { requests, connections } = target.in_flight();
-            let latency = if by_time && target.is_member() {
+            let latency = if by_time && target.is_remote_gateway() {
                 target.latency.get(now).unwrap_or(MEMBER_LATENCY)
             } else {
                 own_latency
@@ -362,7 +364,7 @@ impl Upstream {
                 is_suspect,
                 is_avoided,
                 expected_time,
-                is_member: target.is_member(),
+                is_member: target.is_remote_gateway(),
             };
             if best.is_none_or(|(least, ..)| rank < least) {
                 best = Some((rank, target, state));
@@ -379,20 +381,20 @@ impl Upstream {
 
     /// Like [`Upstream::claim`], but waits until a backend is ready. Fails at the deadline, or if too many requests
     /// are already waiting.
-    pub(crate) async fn wait(
+    pub(crate) async fn wait_and_claim(
         &self,
         kind: TrafficKind,
         avoid: Option<&Arc<Target>>,
         deadline: Instant,
-    ) -> Result<BackendGuard, NoneReady> {
+    ) -> Result<BackendGuard, NoBackendReady> {
         if let Some(mut backend_guard) = self.claim(kind, avoid) {
-            if deadline + FAILOVER_TIME < Instant::now() + WAITING_TIME {
+            if deadline + FAILOVER_TIME < Instant::now() + BACKEND_WAIT_TIMEOUT {
                 backend_guard.use_long_timeout();
             }
             return Ok(backend_guard);
         }
 
-        let _slot = QueueSlot::take(&self.waiting).ok_or(NoneReady)?;
+        let _slot = QueueSlot::take(&self.waiting).ok_or(NoBackendReady)?;
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
@@ -401,10 +403,14 @@ impl Upstream {
             }
             let now = Instant::now();
             if now >= deadline {
-                return Err(NoneReady);
+                return Err(NoBackendReady);
             }
             // Poll, because there is no notification when a failed backend may be tried again.
-            let until = if self.has_ready() { deadline.min(now + RETRY_DELAY) } else { deadline };
+            let until = if self.has_non_draining_backend() {
+                deadline.min(now + RETRY_DELAY)
+            } else {
+                deadline
+            };
             let _ = timeout_at(until, changed).await;
         }
     }
@@ -429,7 +435,7 @@ impl Drop for QueueSlot<'_> {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::exposure::{Access, Scope};
+    use raptor_model::exposure::{RouteAccess, Scope};
     use raptor_model::gateway::BackendAddress;
 
     use super::*;
@@ -444,11 +450,11 @@ mod tests {
                 path: (*path).to_owned(),
                 cluster: "x".into(),
                 service,
-                access: Access::default(),
+                access: RouteAccess::default(),
             };
             Arc::new(ActiveRoute::new(key, Arc::default()))
         };
-        let routes = Routes::new(Protocol::Http, Clients::Anybody);
+        let routes = Routes::new(Protocol::Http, ClientKind::Anybody);
         routes.set(Protocol::Http, places.iter().map(route).collect());
         routes
     }
@@ -458,7 +464,7 @@ mod tests {
         let client = [93, 184, 216, 34].into();
         let dialed = [10, 0, 0, 1].into();
         let with_scope = |scope| {
-            let mut key = routes(&[("", "/")]).only().unwrap().key.clone();
+            let mut key = routes(&[("", "/")]).single_route().unwrap().key.clone();
             key.access.scope = scope;
             vec![Arc::new(ActiveRoute::new(key, Arc::default()))]
         };
@@ -468,9 +474,9 @@ mod tests {
             (Vec::new(), true),
         ];
         for (next, ends) in cases {
-            let routes = Routes::new(Protocol::Tcp, Clients::Anybody);
+            let routes = Routes::new(Protocol::Tcp, ClientKind::Anybody);
             routes.set(Protocol::Tcp, with_scope(Scope::Public));
-            let mut closed = std::pin::pin!(routes.closed_to(client, dialed));
+            let mut closed = std::pin::pin!(routes.wait_until_closed_to(client, dialed));
             assert!(timeout_at(Instant::now() + DRAIN_TIMEOUT * 2, &mut closed).await.is_err());
             routes.set(Protocol::Tcp, next);
             assert_eq!(timeout_at(Instant::now() + DRAIN_TIMEOUT * 2, closed).await.is_ok(), ends);
@@ -507,7 +513,7 @@ mod tests {
     fn upstream(count: u16) -> (Upstream, Vec<Arc<Target>>) {
         let targets: Vec<_> = (1..=count).map(|port| target(port.to_string(), port)).collect();
         let upstream = Upstream::default();
-        upstream.set(targets.clone());
+        upstream.set_backends(targets.clone());
         (upstream, targets)
     }
 
@@ -556,26 +562,27 @@ mod tests {
         assert_eq!(task(&upstream.claim(TrafficKind::Request, None).unwrap()), "1");
         targets[0].mark_failed();
         assert!(upstream.claim(TrafficKind::Request, None).is_none());
-        let deadline = Instant::now() + WAITING_TIME;
-        assert!(upstream.wait(TrafficKind::Request, None, deadline).await.is_ok());
+        let deadline = Instant::now() + BACKEND_WAIT_TIMEOUT;
+        assert!(upstream.wait_and_claim(TrafficKind::Request, None, deadline).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
     async fn requests_wait_for_a_backend_until_the_deadline() {
         let (upstream, targets) = upstream(1);
         targets[0].set_draining(true);
-        let deadline = Instant::now() + WAITING_TIME;
-        assert!(upstream.wait(TrafficKind::Request, None, deadline).await.is_err());
+        let deadline = Instant::now() + BACKEND_WAIT_TIMEOUT;
+        assert!(upstream.wait_and_claim(TrafficKind::Request, None, deadline).await.is_err());
         assert!(Instant::now() >= deadline);
 
         let upstream = Arc::new(upstream);
         let waiter = Arc::clone(&upstream);
-        let deadline = Instant::now() + WAITING_TIME;
-        let waiting =
-            tokio::spawn(async move { waiter.wait(TrafficKind::Request, None, deadline).await });
+        let deadline = Instant::now() + BACKEND_WAIT_TIMEOUT;
+        let waiting = tokio::spawn(async move {
+            waiter.wait_and_claim(TrafficKind::Request, None, deadline).await
+        });
         tokio::time::advance(Duration::from_secs(1)).await;
         let next = target("next".to_owned(), 9);
-        upstream.set(vec![next]);
+        upstream.set_backends(vec![next]);
         assert_eq!(task(&waiting.await.unwrap().unwrap()), "next");
         assert!(Instant::now() < deadline);
     }

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raptor_model::BUILD;
+use raptor_model::RELEASE_VERSION;
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendCounts, BackendState, ContainerNetwork, EVERY_PORT,
-    GATEWAY_VERSION, GatewayPart, GatewayStatus, GatewayTls, HandedSocket, Hashing, Listener,
-    ListenerError, ListenerReport, MemberPort, Protocol, Replica, RouteTotals,
+    Backend, BackendAddress, BackendCounts, BackendState, ContainerNetwork, GATEWAY_VERSION,
+    GatewayStatus, GatewayTls, HandedSocket, HashBalancing, HashReplica, Listener, ListenerError,
+    ListenerReport, MemberPort, Protocol, RouteTotals, RoutingTablePart, SAME_PORT_AS_CLIENT,
 };
 use raptor_model::identity::NodeId;
 use raptor_sys::process::boot_id;
@@ -28,12 +28,12 @@ use crate::container_dns::ContainerDns;
 use crate::container_network::{self, NetworkListener, ServicePort};
 use crate::control::Predecessor;
 use crate::hashing::hash;
-use crate::helper::Step;
-use crate::listener::{OpenListener, bind, name_port_owners};
+use crate::helper::PrivilegedStep;
+use crate::listener::{OpenListener, bind, fill_in_port_owners};
 use crate::peer::client::PeerLink;
 use crate::peer::server::PeerServer;
 use crate::picker::{ActiveHashing, ActiveReplica};
-use crate::route::{ActiveRoute, Clients, RouteSettings, Routes, TotalsSnapshot};
+use crate::route::{ActiveRoute, ClientKind, RouteSettings, Routes, TotalsSnapshot};
 use crate::table::{self, MergedSocket, MergedTable, PortKey, SocketKey};
 use crate::target::{Dialer, InFlight, Target};
 use crate::tls::{self, TlsParts, WebPorts};
@@ -69,7 +69,7 @@ pub(crate) struct Gateway {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     /// The part that each member has sent, by owner.
-    parts: BTreeMap<String, GatewayPart>,
+    parts: BTreeMap<String, RoutingTablePart>,
     /// The members' TLS settings, including the private keys, which are never written to disk.
     pub(crate) tls: TlsParts,
     merged: MergedTable,
@@ -99,7 +99,7 @@ struct SavedTable {
     /// The id of the boot in which the table was saved. After a reboot, the tasks' addresses may belong to other
     /// processes.
     boot_id: String,
-    parts: BTreeMap<String, GatewayPart>,
+    parts: BTreeMap<String, RoutingTablePart>,
     ports: Vec<(SocketKey, u16)>,
     #[serde(default)]
     tls: TlsParts,
@@ -126,7 +126,7 @@ impl Gateway {
             state.tls = tls;
         }
 
-        let connections = Connections::new(connections::capacity());
+        let connections = Connections::new(connections::host_connection_limit());
         connections.certificates.replace(&state.tls);
         state.apply(&connections, true).await;
         state.inherited.clear();
@@ -148,32 +148,32 @@ impl Gateway {
     }
 
     /// Undoes the gateway's changes to the host's network configuration.
-    pub(crate) async fn release(&self) {
+    pub(crate) async fn undo_network_changes(&self) {
         self.state.lock().await.container_dns.update(&[]).await;
         let networks = std::mem::take(&mut self.state.lock().await.networks);
         for network in networks.into_keys() {
-            container_network::remove(network).await;
+            container_network::remove_namespace(network).await;
         }
-        self.connections.task_sockets.release();
+        self.connections.task_sockets.remove_network_rules();
     }
 
     /// Replaces the part of the member `owner`, and returns a report for each of its listeners.
-    pub(crate) async fn put(
+    pub(crate) async fn put_part(
         &self,
         owner: String,
-        part: GatewayPart,
+        part: RoutingTablePart,
     ) -> Result<Vec<ListenerReport>, table::PartError> {
-        table::check(&part)?;
+        table::validate_part(&part)?;
         let mut state = self.state.lock().await;
         let reports = state.put(&owner, &part, &self.connections, !self.has_left()).await;
         if !self.has_left() {
             self.save(&state).await;
         }
         if let Some(predecessor) = state.predecessor.take() {
-            state.predecessor = predecessor.put(owner, part).await;
+            state.predecessor = predecessor.put_part(owner, part).await;
         }
         drop(state);
-        Ok(name_port_owners(reports).await)
+        Ok(fill_in_port_owners(reports).await)
     }
 
     pub(crate) async fn put_tls(
@@ -182,7 +182,7 @@ impl Gateway {
         part: GatewayTls,
     ) -> Result<Vec<ListenerReport>, table::PartError> {
         let mut state = self.state.lock().await;
-        tls::put(&mut state.tls, owner, part)?;
+        tls::replace_member_settings(&mut state.tls, owner, part)?;
         self.connections.certificates.replace(&state.tls);
         state.apply(&self.connections, !self.has_left()).await;
         let reports = state.web_reports();
@@ -190,7 +190,7 @@ impl Gateway {
             self.save(&state).await;
         }
         drop(state);
-        Ok(name_port_owners(reports).await)
+        Ok(fill_in_port_owners(reports).await)
     }
 
     /// Writes the table to disk. A failure is only logged, because the members send their parts again after a
@@ -205,7 +205,7 @@ impl Gateway {
         };
         let directory = self.directory.clone();
         let written = spawn_blocking(move || {
-            Step::WriteTable(directory, serde_json::to_string(&saved)?).run_blocking()
+            PrivilegedStep::WriteTable(directory, serde_json::to_string(&saved)?).run_blocking()
         });
         if let Ok(Err(error)) = written.await {
             tracing::error!(%error, "cannot save the gateway's table");
@@ -226,11 +226,11 @@ impl Gateway {
     }
 
     /// Reopens the listeners that have failed or lost their network. Returns whether the table has any part.
-    pub(crate) async fn retry(&self) -> bool {
-        self.connections.task_sockets.repair();
+    pub(crate) async fn reopen_failed_listeners(&self) -> bool {
+        self.connections.task_sockets.restore_network_rules();
         let mut state = self.state.lock().await;
         let before = state.networks.len();
-        state.networks.retain(|network, _| container_network::is_connected(network));
+        state.networks.retain(|network, _| container_network::is_namespace_attached(network));
         if !self.has_left() && (!state.errors.is_empty() || state.networks.len() < before) {
             state.apply(&self.connections, true).await;
         }
@@ -238,18 +238,18 @@ impl Gateway {
     }
 
     /// Locks the state, so that the table cannot change while the caller holds the guard.
-    pub(crate) async fn freeze(&self) -> MutexGuard<'_, State> {
+    pub(crate) async fn lock_state(&self) -> MutexGuard<'_, State> {
         self.state.lock().await
     }
 
     /// Stops accepting connections after a handover, and tells the open connections to finish.
-    pub(crate) fn leave(&self, state: &mut State) {
+    pub(crate) fn stop_accepting_and_drain(&self, state: &mut State) {
         self.has_left.store(true, Ordering::Relaxed);
         state.listening.clear();
         state.networks.clear();
         state.container_dns = ContainerDns::default();
         state.update_peer_servers(&self.connections, false);
-        self.connections.leave();
+        self.connections.begin_graceful_close();
     }
 
     /// Returns whether this gateway has handed over to a successor.
@@ -258,12 +258,12 @@ impl Gateway {
     }
 
     pub(crate) fn open_connections(&self) -> usize {
-        self.connections.open()
+        self.connections.open_count()
     }
 
     /// Completes a handover by telling the predecessor that this gateway now accepts connections.
-    pub(crate) async fn follow(&self, predecessor: Predecessor) {
-        self.state.lock().await.predecessor = predecessor.leave().await;
+    pub(crate) async fn complete_handover(&self, predecessor: Predecessor) {
+        self.state.lock().await.predecessor = predecessor.stop_accepting().await;
     }
 }
 
@@ -284,7 +284,7 @@ impl State {
     async fn put(
         &mut self,
         owner: &str,
-        part: &GatewayPart,
+        part: &RoutingTablePart,
         connections: &Arc<Connections>,
         may_listen: bool,
     ) -> Vec<ListenerReport> {
@@ -368,7 +368,7 @@ impl State {
         let dead: BTreeSet<&NodeId> = self.parts.values().flat_map(|part| &part.dead).collect();
         for (key, target) in &self.targets {
             target.set_draining(!is_ready.get(key).copied().unwrap_or_default());
-            target.set_dead(&dead);
+            target.abort_if_member_died(&dead);
         }
         self.targets.retain(|key, target| {
             is_ready.contains_key(key) || target.in_flight() != InFlight::default()
@@ -423,7 +423,7 @@ impl State {
         let unwanted: Vec<_> =
             self.networks.extract_if(.., |network, _| !wanted.contains_key(network)).collect();
         for (network, _) in unwanted {
-            container_network::remove(network).await;
+            container_network::remove_namespace(network).await;
         }
 
         for (network, ports) in wanted {
@@ -432,7 +432,7 @@ impl State {
                     Ok(listener) => drop(self.networks.insert(network.clone(), listener)),
                     Err(error) => {
                         let error = ListenerError::Failed {
-                            address: network.gateway(),
+                            address: network.gateway_subnet(),
                             why: error.to_string(),
                         };
                         self.errors
@@ -463,7 +463,7 @@ impl State {
 
         let missing: Vec<SocketKey> = self.merged.sockets.keys().cloned().collect();
         for key in missing {
-            if self.listening.contains_key(&key) || key.clients() != Clients::Anybody {
+            if self.listening.contains_key(&key) || key.client_kind() != ClientKind::Anybody {
                 continue;
             }
             match self.listen(&key, connections) {
@@ -521,23 +521,23 @@ impl State {
         });
 
         for (key, socket) in &self.merged.sockets {
-            let new = || Arc::new(Routes::new(socket.protocol, key.clients()));
+            let new = || Arc::new(Routes::new(socket.protocol, key.client_kind()));
             let routes = self.routes.entry(key.clone()).or_insert_with(new);
             let before = routes.all();
             routes.set_trusted_proxies(socket.trusted_proxies.clone());
             let route = |(key, backends): (&table::RouteKey, &_)| {
                 let kept = before.iter().find(|route| route.key == *key).cloned();
                 let route = kept.unwrap_or_else(|| {
-                    let renamed = before.iter().find(|route| route.key.is_same_entrance(key));
+                    let renamed = before.iter().find(|route| route.key.is_same_except_service(key));
                     let upstream = renamed.map(|route| Arc::clone(&route.upstream));
                     Arc::new(ActiveRoute::new(key.clone(), upstream.unwrap_or_default()))
                 });
                 // Log under one of the members that share the gateway, so that each line is shown once.
-                let owner = match routes.clients() {
-                    Clients::Anybody => {
+                let owner = match routes.client_kind() {
+                    ClientKind::Anybody => {
                         self.parts.iter().find(|(_, part)| part.cluster == key.cluster)
                     }
-                    Clients::Gateways | Clients::Containers => None,
+                    ClientKind::Gateways | ClientKind::Containers => None,
                 };
                 route.set_settings(RouteSettings {
                     options: socket.options.get(key).cloned().unwrap_or_default(),
@@ -547,7 +547,7 @@ impl State {
                 route
                     .upstream
                     .set_hashing(hashing.map(|hashing| resolve_replicas(&self.targets, hashing)));
-                route.upstream.set(targets_of(&self.targets, backends));
+                route.upstream.set_backends(targets_of(&self.targets, backends));
                 route
             };
             routes.set(socket.protocol, socket.routes.iter().map(route).collect());
@@ -623,7 +623,7 @@ impl State {
     }
 
     /// Duplicates the listening sockets for a handover.
-    pub(crate) fn sockets(&self) -> io::Result<Vec<InheritedSocket>> {
+    pub(crate) fn duplicate_sockets(&self) -> io::Result<Vec<InheritedSocket>> {
         let copy = |(key, listening): (&SocketKey, &OpenListener)| {
             let handed = HandedSocket { address: listening.address, is_udp: key.is_udp };
             Ok((handed, listening.as_fd().try_clone_to_owned()?))
@@ -648,7 +648,7 @@ impl State {
         }
 
         GatewayStatus {
-            build: BUILD.to_owned(),
+            build: RELEASE_VERSION.to_owned(),
             build_id: raptor_sys::files::build_id().to_owned(),
             pid: std::process::id(),
             is_root: rustix::process::geteuid().is_root(),
@@ -659,7 +659,7 @@ impl State {
 }
 
 fn address_in_network(key: &SocketKey) -> SocketAddr {
-    let port = if let PortKey::Fixed(port) = key.port { port } else { EVERY_PORT };
+    let port = if let PortKey::Fixed(port) = key.port { port } else { SAME_PORT_AS_CLIENT };
     SocketAddr::new(key.address, port)
 }
 
@@ -675,9 +675,9 @@ fn targets_of(
 /// Resolves the replicas of a `balance: hash` route to their backends.
 fn resolve_replicas(
     targets: &BTreeMap<TargetKey, Arc<Target>>,
-    hashing: &Hashing,
+    hashing: &HashBalancing,
 ) -> ActiveHashing {
-    let replica = |Replica { name, node, backend }: &Replica| {
+    let replica = |HashReplica { name, node, backend }: &HashReplica| {
         let target = Arc::clone(targets.get(&(backend.task.clone(), backend.address.clone()))?);
         Some(ActiveReplica { name: hash(name.as_bytes()), node: *node, target })
     };

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
-use raptor_model::exposure::Access;
+use raptor_model::exposure::RouteAccess;
 use raptor_model::gateway::{
-    Backend, BackendAddress, ContainerNetwork, GATEWAY_ENTRIES_MAX, GatewayPart, Hashing, Listener,
-    ListenerError, Protocol, Route,
+    Backend, BackendAddress, ContainerNetwork, GATEWAY_ENTRIES_MAX, HashBalancing, Listener,
+    ListenerError, Protocol, Route, RoutingTablePart,
 };
 use raptor_model::route_options::{AddressRange, RouteOptions};
 use serde::{Deserialize, Serialize};
 
-use crate::route::Clients;
+use crate::route::ClientKind;
 
 /// The identity of a listening socket. Listeners with the same key share one socket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ pub(crate) struct RouteKey {
     pub(crate) path: String,
     pub(crate) cluster: String,
     pub(crate) service: String,
-    pub(crate) access: Access,
+    pub(crate) access: RouteAccess,
 }
 
 /// The merged configuration of one socket.
@@ -58,7 +58,7 @@ pub(crate) struct MergedSocket {
     pub(crate) protocol: Protocol,
     pub(crate) routes: BTreeMap<RouteKey, BTreeSet<Backend>>,
     /// The hash key and replicas of each route that has `balance: hash`.
-    pub(crate) hashings: BTreeMap<RouteKey, Hashing>,
+    pub(crate) hashings: BTreeMap<RouteKey, HashBalancing>,
     /// The options of each route. Members learn of a new revision one after the other, and meanwhile a request must
     /// satisfy all their options.
     pub(crate) options: BTreeMap<RouteKey, BTreeSet<RouteOptions>>,
@@ -108,11 +108,11 @@ impl SocketKey {
         }
     }
 
-    pub(crate) fn clients(&self) -> Clients {
+    pub(crate) fn client_kind(&self) -> ClientKind {
         match (self.is_internal, &self.network) {
-            (true, _) => Clients::Gateways,
-            (false, Some(_)) => Clients::Containers,
-            (false, None) => Clients::Anybody,
+            (true, _) => ClientKind::Gateways,
+            (false, Some(_)) => ClientKind::Containers,
+            (false, None) => ClientKind::Anybody,
         }
     }
 }
@@ -135,7 +135,7 @@ impl RouteKey {
 
     /// Returns whether both routes have the same host, path, cluster and app. One then replaces the other when the
     /// app renames a service.
-    pub(crate) fn is_same_entrance(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_except_service(&self, other: &Self) -> bool {
         let app = |key: &Self| key.service.split_once('/').map(|(app, _)| app.to_owned());
         self.is_same_place(other)
             && self.cluster == other.cluster
@@ -183,7 +183,7 @@ pub(crate) enum ListenerFault {
 }
 
 /// Validates a part before it enters the table.
-pub(crate) fn check(part: &GatewayPart) -> Result<(), PartError> {
+pub(crate) fn validate_part(part: &RoutingTablePart) -> Result<(), PartError> {
     if part.listeners.len() > GATEWAY_ENTRIES_MAX {
         return Err(PartError::TooManyListeners);
     }
@@ -239,7 +239,10 @@ fn is_host(host: &str) -> bool {
 /// If two services want the same port, host and path, the service that has them in `before` keeps them. Otherwise
 /// the first owner gets them. Backends that point to another member on this host are left out, because that member
 /// sends its tasks itself.
-pub(crate) fn merge(parts: &BTreeMap<String, GatewayPart>, before: &MergedTable) -> MergedTable {
+pub(crate) fn merge(
+    parts: &BTreeMap<String, RoutingTablePart>,
+    before: &MergedTable,
+) -> MergedTable {
     let mut merged = MergedTable::default();
     let is_local_member = |backend: &Backend| match &backend.address {
         BackendAddress::Task(_) | BackendAddress::Proxied { .. } => false,
@@ -261,7 +264,8 @@ pub(crate) fn merge(parts: &BTreeMap<String, GatewayPart>, before: &MergedTable)
         // Members learn of a new revision one after the other, and disagree on the service's name meanwhile.
         if let (Some((key, _)), Some(socket)) =
             (&mut request.route, merged.sockets.get(&request.socket))
-            && let Some(other) = socket.routes.keys().find(|other| key.is_same_entrance(other))
+            && let Some(other) =
+                socket.routes.keys().find(|other| key.is_same_except_service(other))
             && !keys.contains(&(request.owner, request.socket.clone(), other.clone()))
         {
             key.clone_from(other);
@@ -288,7 +292,7 @@ struct RouteRequest<'a> {
     route: Option<(RouteKey, &'a Route)>,
 }
 
-fn route_requests<'a>(owner: &'a str, part: &'a GatewayPart) -> Vec<RouteRequest<'a>> {
+fn route_requests<'a>(owner: &'a str, part: &'a RoutingTablePart) -> Vec<RouteRequest<'a>> {
     let mut route_requests = Vec::new();
     for listener in &part.listeners {
         let socket = SocketKey::of(&part.cluster, listener);
@@ -333,7 +337,7 @@ impl RouteRequest<'_> {
         }
 
         if let Some(hashing) = &route.hashing {
-            let new = || Hashing { key: hashing.key.clone(), replicas: Vec::new() };
+            let new = || HashBalancing { key: hashing.key.clone(), replicas: Vec::new() };
             let replicas =
                 hashing.replicas.iter().filter(|replica| !is_local_member(&replica.backend));
             let merged = socket.hashings.entry(key.clone()).or_insert_with(new);
@@ -362,7 +366,7 @@ mod tests {
 
     use super::*;
 
-    fn part(cluster: &str, port: Option<u16>, service: &str, task: &str) -> GatewayPart {
+    fn part(cluster: &str, port: Option<u16>, service: &str, task: &str) -> RoutingTablePart {
         let backend = serde_json::json!({"task": task, "address": "127.0.0.1:9"});
         let route = serde_json::json!({"service": service, "backends": [backend]});
         let listener = serde_json::json!({
@@ -373,7 +377,7 @@ mod tests {
             .unwrap()
     }
 
-    fn parts(all: &[(&str, GatewayPart)]) -> BTreeMap<String, GatewayPart> {
+    fn parts(all: &[(&str, RoutingTablePart)]) -> BTreeMap<String, RoutingTablePart> {
         all.iter().map(|(owner, part)| ((*owner).to_owned(), part.clone())).collect()
     }
 
@@ -454,11 +458,11 @@ mod tests {
     #[test]
     fn invalid_parts_are_refused_with_a_reason() {
         let good = part("x", Some(80), "web", "1");
-        assert_eq!(check(&good), Ok(()));
+        assert_eq!(validate_part(&good), Ok(()));
         let broken = |change: fn(&mut Listener)| {
             let mut part = good.clone();
             change(&mut part.listeners[0]);
-            check(&part).unwrap_err().to_string()
+            validate_part(&part).unwrap_err().to_string()
         };
         assert!(broken(|listener| listener.routes[0].path = "api".into()).contains("begin with /"));
         assert!(
@@ -476,6 +480,6 @@ mod tests {
         );
         let mut twice = good;
         twice.listeners.push(twice.listeners[0].clone());
-        assert!(check(&twice).unwrap_err().to_string().contains("two listeners"));
+        assert!(validate_part(&twice).unwrap_err().to_string().contains("two listeners"));
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raptor_model::gateway::{BackendAddress, EVERY_PORT};
+use raptor_model::gateway::{BackendAddress, SAME_PORT_AS_CLIENT};
 use raptor_model::identity::NodeId;
 use raptor_sys::sockets;
 use socket2::Type;
@@ -138,7 +138,7 @@ impl Target {
     }
 
     /// Returns whether the backend is the gateway of another member.
-    pub(crate) fn is_member(&self) -> bool {
+    pub(crate) fn is_remote_gateway(&self) -> bool {
         matches!(self.address, BackendAddress::Member(_))
     }
 
@@ -166,7 +166,7 @@ impl Target {
 
     /// Aborts the traffic to this backend if its member has newly appeared in `dead`. New connections are still
     /// attempted, because they are the quickest way to notice that the member is back.
-    pub(crate) fn set_dead(&self, dead: &BTreeSet<&NodeId>) {
+    pub(crate) fn abort_if_member_died(&self, dead: &BTreeSet<&NodeId>) {
         let BackendAddress::Member(member) = &self.address else { return };
         let is_dead = dead.contains(&member.node);
         let has_died = is_dead && !*self.is_dead.borrow();
@@ -203,7 +203,7 @@ impl Target {
 
     /// Returns whether the backend stands for all ports of a task, most of which are closed.
     pub(crate) fn has_every_port(&self) -> bool {
-        matches!(self.dialer, Dialer::Task(_, address) if address.port() == EVERY_PORT)
+        matches!(self.dialer, Dialer::Task(_, address) if address.port() == SAME_PORT_AS_CLIENT)
     }
 
     /// Returns whether both backends are the same, or are on the same remote member and would become unreachable
@@ -256,9 +256,9 @@ impl Target {
             connected => connected?,
         };
 
-        tcp::prepare(&stream);
+        tcp::set_nodelay_and_keepalive(&stream);
         if has_header {
-            stream.write_all(&proxy_protocol::header(client)).await?;
+            stream.write_all(&proxy_protocol::encode_v2_header(client)).await?;
         }
         Ok(Stream::Tcp(stream))
     }
@@ -272,14 +272,15 @@ impl Target {
     ) -> io::Result<Stream> {
         let mut deaths = self.is_dead.subscribe();
         let drains = self.drains.notified();
-        link.find_path().await;
+        link.check_mesh_reachability().await;
         let limit = match (has_alternatives, *deaths.borrow()) {
             (true, _) => link.response_timeout(),
             (false, true) => DEAD_MEMBER_TIMEOUT,
             (false, false) => MEMBER_TIMEOUT,
         };
 
-        let asking = link.ask(PeerRequest::Connect { port: port.to_owned(), client: *client });
+        let asking = link
+            .connect_and_request(PeerRequest::Connect { port: port.to_owned(), client: *client });
         let (stream, response) = tokio::select! {
             asked = timeout(limit, asking) => asked??,
             _ = deaths.changed() => return Err(ErrorKind::TimedOut.into()),
@@ -345,7 +346,8 @@ impl Target {
 
 /// Returns the address of `task`, with the port that `client` connected to if the task is reachable on every port.
 fn with_port_of(client: &Client, task: SocketAddr) -> SocketAddr {
-    let port = if task.port() == EVERY_PORT { client.destination.port() } else { task.port() };
+    let port =
+        if task.port() == SAME_PORT_AS_CLIENT { client.destination.port() } else { task.port() };
     SocketAddr::new(task.ip(), port)
 }
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::client_address::Client;
 use crate::connections::ConnectionGuard;
-use crate::route::{ActiveRoute, Routes, WAITING_TIME};
+use crate::route::{ActiveRoute, BACKEND_WAIT_TIMEOUT, Routes};
 use crate::stream::Stream;
 use crate::target::{BackendGuard, PortClosed, TrafficKind};
 
@@ -41,7 +41,7 @@ thread_local! {
 }
 
 /// Disables Nagle's algorithm and enables keep-alive probes.
-pub(crate) fn prepare(stream: &TcpStream) {
+pub(crate) fn set_nodelay_and_keepalive(stream: &TcpStream) {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_TIME)
         .with_interval(KEEPALIVE_INTERVAL)
@@ -59,11 +59,11 @@ pub(crate) async fn serve(
     routes: &Routes,
     guard: &ConnectionGuard,
 ) {
-    match connect_client(routes, client).await {
+    match connect_backend_for_client(routes, client).await {
         Some((backend_guard, backend)) => {
             relay(Stream::Tcp(stream).into(), backend.into(), &backend_guard, guard).await;
         }
-        None => abort(&stream),
+        None => set_reset_on_close(&stream),
     }
 }
 
@@ -72,17 +72,23 @@ pub(crate) type Connected = (BackendGuard, Stream);
 
 /// Waits for a backend that accepts the connection, and counts it in the route's totals. Returns `None` if none
 /// accepts.
-pub(crate) async fn connect_client(routes: &Routes, client: &Client) -> Option<Connected> {
-    let route = routes.only()?;
+pub(crate) async fn connect_backend_for_client(
+    routes: &Routes,
+    client: &Client,
+) -> Option<Connected> {
+    let route = routes.single_route()?;
     let started = Instant::now();
-    let connected = connect_any(&route, client, started + WAITING_TIME).await;
-    route.totals.add(started.elapsed(), matches!(connected, Err(Unreachable::NoneReady)));
+    let connected = connect_any(&route, client, started + BACKEND_WAIT_TIMEOUT).await;
+    route.totals.record_request(
+        started.elapsed(),
+        matches!(connected, Err(BackendConnectError::NoneReady)),
+    );
     connected.ok()
 }
 
 /// The reason why no backend of a route accepted a connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Unreachable {
+pub(crate) enum BackendConnectError {
     NoneReady,
     /// The tasks are running, but do not listen on the requested port.
     PortClosed,
@@ -93,26 +99,26 @@ pub(crate) async fn connect_any(
     route: &ActiveRoute,
     client: &Client,
     deadline: Instant,
-) -> Result<Connected, Unreachable> {
+) -> Result<Connected, BackendConnectError> {
     let mut closed = Vec::new();
     let last_try = deadline.max(Instant::now() + RETRY_TIME_MIN);
     loop {
         let backend_guard =
-            route.upstream.wait(TrafficKind::Connection, closed.last(), deadline).await;
-        let backend_guard = backend_guard.map_err(|_| Unreachable::NoneReady)?;
+            route.upstream.wait_and_claim(TrafficKind::Connection, closed.last(), deadline).await;
+        let backend_guard = backend_guard.map_err(|_| BackendConnectError::NoneReady)?;
         match backend_guard.connect(client).await {
             Ok(backend) => return Ok((backend_guard, backend)),
             Err(error) if PortClosed::is(&error) => {
                 let is_again =
                     closed.iter().any(|other| Arc::ptr_eq(other, backend_guard.target()));
                 closed.push(Arc::clone(backend_guard.target()));
-                let has_other = route.upstream.has_other(backend_guard.target());
+                let has_other = route.upstream.has_alternative_to(backend_guard.target());
                 if is_again || !has_other || closed.len() >= CLOSED_TRIES_MAX {
-                    return Err(Unreachable::PortClosed);
+                    return Err(BackendConnectError::PortClosed);
                 }
             }
             // Without this limit, backends that fail slowly would take turns for ever.
-            Err(_) if Instant::now() >= last_try => return Err(Unreachable::NoneReady),
+            Err(_) if Instant::now() >= last_try => return Err(BackendConnectError::NoneReady),
             Err(_) => {}
         }
     }
@@ -142,7 +148,7 @@ impl From<Stream> for RelaySide {
 impl Drop for RelaySide {
     fn drop(&mut self) {
         if !self.is_complete {
-            abort(&self.stream);
+            set_reset_on_close(&self.stream);
         }
     }
 }
@@ -171,7 +177,7 @@ pub(crate) async fn relay(
 }
 
 /// Makes the socket send a reset when it is closed.
-pub(crate) fn abort(stream: &impl AsFd) {
+pub(crate) fn set_reset_on_close(stream: &impl AsFd) {
     // If setting the option fails, the connection is already gone.
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use raptor_model::gateway::{
-    GATEWAY_ENTRIES_MAX, GatewayPart, GatewayTls, HTTP_PORT, HTTPS_PORT, Listener, Protocol,
+    GATEWAY_ENTRIES_MAX, GatewayTls, HTTP_PORT, HTTPS_PORT, Listener, Protocol, RoutingTablePart,
     TlsCertificate,
 };
 use raptor_sys::sync::lock;
@@ -44,7 +44,11 @@ const HTTP2: &[u8] = b"h2";
 pub(crate) type TlsParts = Vec<(String, GatewayTls)>;
 
 /// Replaces the TLS settings of `owner`, or removes them if they have no hostnames.
-pub(crate) fn put(parts: &mut TlsParts, owner: String, tls: GatewayTls) -> Result<(), PartError> {
+pub(crate) fn replace_member_settings(
+    parts: &mut TlsParts,
+    owner: String,
+    tls: GatewayTls,
+) -> Result<(), PartError> {
     if tls.hosts.len().max(tls.certificates.len()) > GATEWAY_ENTRIES_MAX {
         return Err(PartError::TooManyTlsHosts);
     }
@@ -82,18 +86,19 @@ impl WebPorts {
     /// Applies [`Self::remap_part`] to all parts. Borrows them if this host uses the standard ports.
     pub(crate) fn remap_parts(
         self,
-        parts: &BTreeMap<String, GatewayPart>,
-    ) -> Cow<'_, BTreeMap<String, GatewayPart>> {
+        parts: &BTreeMap<String, RoutingTablePart>,
+    ) -> Cow<'_, BTreeMap<String, RoutingTablePart>> {
         if (self.http, self.https) == (HTTP_PORT, HTTPS_PORT) {
             return Cow::Borrowed(parts);
         }
-        let remap = |(owner, part): (&String, &GatewayPart)| (owner.clone(), self.remap_part(part));
+        let remap =
+            |(owner, part): (&String, &RoutingTablePart)| (owner.clone(), self.remap_part(part));
         Cow::Owned(parts.iter().map(remap).collect())
     }
 
     /// Moves a part's HTTP listeners from ports 80 and 443 to this host's ports, unless a route demands its exact
     /// port.
-    pub(crate) fn remap_part(self, part: &GatewayPart) -> GatewayPart {
+    pub(crate) fn remap_part(self, part: &RoutingTablePart) -> RoutingTablePart {
         let mut part = part.clone();
         let is_web = |listener: &&mut Listener| {
             listener.protocol.has_routes()

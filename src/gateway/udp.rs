@@ -26,7 +26,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::client_address::{Caller, Client};
+use crate::client_address::{CallerRole, Client};
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::route::Routes;
 use crate::stream::Stream;
@@ -138,13 +138,13 @@ impl<O: Origin> Flows<O> {
 
     /// Chooses a backend for a new source, and spawns the task that forwards its replies.
     async fn open(self: &Arc<Self>, source: O::Source) -> Option<Arc<Flow>> {
-        let route = self.routes.only()?;
+        let route = self.routes.single_route()?;
         let client = self.origin.client(source);
         let flow = match route.upstream.claim(TrafficKind::Connection, None) {
             Some(backend_guard) => connect(backend_guard, client, &self.connections).await.ok(),
             None => None,
         };
-        route.totals.add(Duration::ZERO, flow.is_none());
+        route.totals.record_request(Duration::ZERO, flow.is_none());
 
         let flow = Arc::new(flow?);
         lock(&self.by_source).insert(source, Arc::clone(&flow));
@@ -182,7 +182,7 @@ impl<O: Origin> Flows<O> {
                 {}
             }
             FlowBackend::Member(member) => {
-                while let Some(reply) = member.reply().await {
+                while let Some(reply) = member.next_reply().await {
                     *lock(&flow.last_used) = Instant::now();
                     self.origin.reply(source, &reply);
                 }
@@ -298,7 +298,7 @@ impl UdpListener {
 
 /// The two ends of a datagram that has arrived at a listener.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct LocalSource {
+struct DatagramAddresses {
     sender: SocketAddr,
     /// The local address that the sender used, if it is known.
     local_address: Option<IpAddr>,
@@ -312,10 +312,10 @@ struct LocalClients {
 }
 
 impl Origin for LocalClients {
-    type Source = LocalSource;
+    type Source = DatagramAddresses;
 
-    fn client(&self, source: LocalSource) -> Client {
-        let LocalSource { sender, local_address } = source;
+    fn client(&self, source: DatagramAddresses) -> Client {
+        let DatagramAddresses { sender, local_address } = source;
         let own = self.listener.address;
         if self.listener.is_for_containers {
             return Client::container(sender, own);
@@ -324,7 +324,7 @@ impl Origin for LocalClients {
     }
 
     /// Sends a reply from the local address that the client used.
-    fn reply(&self, source: LocalSource, contents: &[u8]) {
+    fn reply(&self, source: DatagramAddresses, contents: &[u8]) {
         let transmit = Transmit {
             destination: source.sender,
             ecn: None,
@@ -364,7 +364,7 @@ pub(crate) async fn serve(
         // An IPv6 packet from `::ffff:127.0.0.1` has passed none of the kernel's checks for IPv4.
         let is_forged = source.to_canonical().is_ipv4() != dialed.to_canonical().is_ipv4();
         if !is_forged && flows.routes.admits(source, dialed) {
-            let source = LocalSource { sender: meta.addr, local_address: meta.dst_ip };
+            let source = DatagramAddresses { sender: meta.addr, local_address: meta.dst_ip };
             flows.forward(source, &buffer[..meta.len], meta.stride).await;
         }
     }
@@ -462,7 +462,7 @@ impl MemberFlow {
     }
 
     /// Waits for the next reply. Returns `None` if the stream has closed.
-    pub(crate) async fn reply(&self) -> Option<Bytes> {
+    pub(crate) async fn next_reply(&self) -> Option<Bytes> {
         self.replies.lock().await.recv().await
     }
 }
@@ -477,7 +477,7 @@ impl Drop for MemberFlow {
 struct RemoteClients {
     replies: mpsc::Sender<Vec<u8>>,
     connections: Arc<Connections>,
-    caller: Caller,
+    caller: CallerRole,
 }
 
 impl Origin for RemoteClients {
@@ -504,11 +504,12 @@ impl Origin for RemoteClients {
 /// is ready, so that the other gateway tries elsewhere.
 pub(crate) async fn serve_member(
     stream: Stream,
-    caller: Caller,
+    caller: CallerRole,
     routes: Arc<Routes>,
     connections: Arc<Connections>,
 ) -> io::Result<()> {
-    let is_ready = || routes.only().is_some_and(|route| route.upstream.has_ready());
+    let is_ready =
+        || routes.single_route().is_some_and(|route| route.upstream.has_non_draining_backend());
     let (queue, queued) = mpsc::channel(STREAM_QUEUE);
     let (incoming, mut arrived) = mpsc::channel::<Bytes>(STREAM_QUEUE);
     let clients = RemoteClients { replies: queue, connections: Arc::clone(&connections), caller };

@@ -28,7 +28,7 @@ const MACH_O_MAGICS: [&[u8]; 2] = [b"\xcf\xfa\xed\xfe", b"\xca\xfe\xba\xbe"];
 
 /// Converts the name of an architecture from `uname -m`, Debian, Docker or a Rust target for Linux to raptor's
 /// name for it. Unknown names are returned unchanged.
-pub fn architecture(name: &str) -> &str {
+pub fn normalise_architecture(name: &str) -> &str {
     let triple = name.split_once('-').filter(|(_, rest)| rest.contains("linux"));
     match triple.map_or(name, |(cpu, _)| cpu) {
         "amd64" | "x86-64" => "x86_64",
@@ -46,10 +46,10 @@ pub fn own_architecture() -> Option<String> {
     let pretended = std::env::var("RAPTOR_TEST_PLATFORM").ok();
     let cpu = match pretended.as_deref() {
         Some(platform) => platform.strip_suffix("-linux")?,
-        None if Platform::OWN == Platform::Linux => ARCH,
+        None if Platform::CURRENT == Platform::Linux => ARCH,
         None => return None,
     };
-    Some(architecture(cpu).to_owned())
+    Some(normalise_architecture(cpu).to_owned())
 }
 
 /// Returns the name of the artefact that holds the raptor binary for `architecture`.
@@ -61,7 +61,7 @@ pub fn artefact_name(architecture: &str) -> Name {
 pub struct Binary {
     /// The content of the binary, unpacked if it came in an archive.
     pub bytes: Vec<u8>,
-    /// The architecture, as [`architecture`] names it.
+    /// The architecture, as [`normalise_architecture`] names it.
     pub architecture: &'static str,
     /// The version of raptor that the binary contains, such as `0.1.0`.
     pub version: String,
@@ -80,7 +80,7 @@ impl Binary {
         let header =
             elf_header(&bytes).context("it is neither a Linux binary nor a release archive")?;
         let found = header.architecture.context("it is for an unknown architecture")?;
-        let wanted = wanted.map_or(found, architecture);
+        let wanted = wanted.map_or(found, normalise_architecture);
         ensure!(found == wanted, "it is for {found}, not for {wanted}");
         ensure!(
             !header.is_dynamic,
@@ -150,7 +150,7 @@ fn find_marked_text(mut binary: &[u8], marker: &str) -> Option<String> {
 pub(crate) mod tests {
     use flate2::Compression;
     use flate2::write::GzEncoder;
-    use raptor_model::version::{BUILD, PROTOCOL, PROTOCOL_MIN};
+    use raptor_model::version::{PROTOCOL, PROTOCOL_MIN, RELEASE_VERSION};
 
     use super::*;
 
@@ -162,7 +162,7 @@ pub(crate) mod tests {
         let mut bytes = b"\x7fELF\x02\x01".to_vec();
         bytes.resize(64, 0);
         bytes[18] = machine;
-        bytes.extend(VERSION_MARKER.replace(BUILD, version).bytes());
+        bytes.extend(VERSION_MARKER.replace(RELEASE_VERSION, version).bytes());
         bytes
     }
 
@@ -220,8 +220,8 @@ pub(crate) mod tests {
     #[test]
     fn built_binary_contains_its_version_and_protocols() {
         let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
-        assert_eq!(version_in(&own).as_deref(), Some(BUILD));
-        let own = Binary { bytes: own, architecture: ARCH, version: BUILD.to_owned() };
+        assert_eq!(version_in(&own).as_deref(), Some(RELEASE_VERSION));
+        let own = Binary { bytes: own, architecture: ARCH, version: RELEASE_VERSION.to_owned() };
         assert_eq!(own.protocols(), Some(PROTOCOL_MIN..=PROTOCOL));
     }
 }

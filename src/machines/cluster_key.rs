@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use crate::recovery_key;
 
-pub use raptor_model::secret::CLUSTER_KEY;
+pub use raptor_model::secret::CLUSTER_SSH_KEY_SECRET;
 
 /// The description of the key that `raptor secret ls` shows.
 const NOTE: &str = "logs in to all machines that raptor created; managed by the members";
@@ -47,16 +47,16 @@ pub fn generate_encrypted(
     recovery: &[AgeRecipient],
     now: Timestamp,
 ) -> Result<(String, EncryptedValue), ClusterKeyError> {
-    let key = SshKey::from_seed(&Zeroizing::new(clock::random()?));
-    let seed = Zeroizing::new(clock::random()?);
+    let key = SshKey::from_seed(&Zeroizing::new(clock::random_bytes()?));
+    let seed = Zeroizing::new(clock::random_bytes()?);
     let mut value = seal(&key.secret_file, recipients, recovery, now, &seed)?;
-    value.public = Some(format!("{} {CLUSTER_KEY}", key.public_line()));
+    value.public = Some(format!("{} {CLUSTER_SSH_KEY_SECRET}", key.public_line()));
     Ok((clock::random_id()?, value))
 }
 
 /// Returns the secret's record for the document, with the value id and the value from [`generate_encrypted`] as its
 /// only value.
-pub fn record((id, value): (String, EncryptedValue)) -> SecretRecord {
+pub fn secret_record((id, value): (String, EncryptedValue)) -> SecretRecord {
     let values = [(id, value)].into();
     SecretRecord {
         owner: SecretOwner::Members,
@@ -68,23 +68,23 @@ pub fn record((id, value): (String, EncryptedValue)) -> SecretRecord {
 
 /// Returns whether the cluster needs a new SSH key: either it has none, or an evicted member knows the key and
 /// the key is old enough.
-pub(crate) fn is_due(record: Option<&SecretRecord>, now: Timestamp) -> bool {
+pub(crate) fn is_renewal_due(record: Option<&SecretRecord>, now: Timestamp) -> bool {
     let Some((_, value)) = record.and_then(SecretRecord::current) else { return true };
-    let is_exposed = record.is_some_and(|record| !record.to_rotate().is_empty());
+    let is_exposed = record.is_some_and(|record| !record.current_value_exposures().is_empty());
     is_exposed && now.since(value.set_at) >= REPLACE_AFTER
 }
 
 /// Returns the public half of the current key as a line of `authorized_keys`, or `None` if it is missing or
 /// malformed.
-pub fn public(record: &SecretRecord) -> Option<&str> {
+pub fn public_key_in_record(record: &SecretRecord) -> Option<&str> {
     let (_, value) = record.current()?;
     value.public.as_deref().filter(|line| is_valid_public_key(line))
 }
 
 /// Returns the public half of the cluster's SSH key in `document`, or `None` if there is no valid one.
-pub(crate) fn public_of(document: &Value) -> Option<String> {
-    let record = fields::secret(CLUSTER_KEY).get(document)?;
-    public(&record).map(str::to_owned)
+pub(crate) fn public_key_in_document(document: &Value) -> Option<String> {
+    let record = fields::secret(CLUSTER_SSH_KEY_SECRET).get(document)?;
+    public_key_in_record(&record).map(str::to_owned)
 }
 
 /// Returns the document change that stores a new SSH key, or `None` if no new key is due. If two members do
@@ -93,12 +93,19 @@ pub(crate) fn public_of(document: &Value) -> Option<String> {
 /// # Errors
 ///
 /// Fails if the system provides no random numbers, or if the encryption fails.
-pub fn renewal(document: &Value, now: Timestamp) -> Result<Option<FieldChange>, ClusterKeyError> {
-    let known = fields::secret(CLUSTER_KEY).json(document);
+pub fn renewal_change_if_due(
+    document: &Value,
+    now: Timestamp,
+) -> Result<Option<FieldChange>, ClusterKeyError> {
+    let known = fields::secret(CLUSTER_SSH_KEY_SECRET).json(document);
     let known = known.map(|record| serde_json::from_value::<SecretRecord>(record.clone()));
     // An unknown format comes from a newer version, whose members will handle it.
     let Ok(known) = known.transpose() else { return Ok(None) };
-    if is_due(known.as_ref(), now) { generate(document, now).map(Some) } else { Ok(None) }
+    if is_renewal_due(known.as_ref(), now) {
+        new_key_change(document, now).map(Some)
+    } else {
+        Ok(None)
+    }
 }
 
 /// Returns the document change that stores a new SSH key, even if none is due. The key is encrypted for all
@@ -107,14 +114,14 @@ pub fn renewal(document: &Value, now: Timestamp) -> Result<Option<FieldChange>, 
 /// # Errors
 ///
 /// Fails if the system provides no random numbers, or if the encryption fails.
-pub fn generate(document: &Value, now: Timestamp) -> Result<FieldChange, ClusterKeyError> {
-    let secret = fields::secret(CLUSTER_KEY);
+pub fn new_key_change(document: &Value, now: Timestamp) -> Result<FieldChange, ClusterKeyError> {
+    let secret = fields::secret(CLUSTER_SSH_KEY_SECRET);
     let recovery = recovery_key::recipients(document).unwrap_or_default();
     let (id, value) = generate_encrypted(full_members(document), &recovery, now)?;
     Ok(if secret.values().exists(document) {
         secret.values().entry(&id).set(&value)
     } else {
-        secret.set(&record((id, value)))
+        secret.set(&secret_record((id, value)))
     })
 }
 
@@ -158,20 +165,20 @@ mod tests {
     fn member_decrypts_the_cluster_ssh_key_and_finds_its_public_key() {
         let member = key(1);
         let now = Timestamp::from_millis(1);
-        let created = record(generate_encrypted([member.node_id()], &[], now).unwrap());
+        let created = secret_record(generate_encrypted([member.node_id()], &[], now).unwrap());
         let (_, value) = created.current().unwrap();
         let secret = Decryptor::member(&member).open(value).unwrap();
         assert!(secret.starts_with("-----BEGIN OPENSSH PRIVATE KEY-----\n"));
-        let line = public(&created).unwrap();
+        let line = public_key_in_record(&created).unwrap();
         assert!(line.starts_with("ssh-ed25519 ") && line.ends_with(" cluster-ssh"), "{line}");
         assert!(!line.contains(secret.lines().nth(1).unwrap()));
         let document = json!({"secrets": {"cluster-ssh": created}});
-        assert_eq!(public_of(&document).as_deref(), Some(line));
+        assert_eq!(public_key_in_document(&document).as_deref(), Some(line));
         // An invalid key of a member must not be used.
         let mut wrong = created.clone();
         let value = wrong.values.values_mut().next().unwrap();
         value.public = Some(format!("command=\"true\" {line}"));
-        assert_eq!(public(&wrong), None);
+        assert_eq!(public_key_in_record(&wrong), None);
     }
 
     #[test]
@@ -185,7 +192,7 @@ mod tests {
         });
         let mut document = json!({"members": members});
         let now = Timestamp::from_millis(10_000_000);
-        let created = renewal(&document, now).unwrap();
+        let created = renewal_change_if_due(&document, now).unwrap();
         let Some(FieldChange::Set { path, value }) = created else { panic!("none is made") };
         assert_eq!(path.to_string(), "secrets.cluster-ssh");
         let first: SecretRecord = serde_json::from_value(value.clone()).unwrap();
@@ -194,25 +201,28 @@ mod tests {
         assert_eq!(recipients.keys().collect::<Vec<_>>(), [&full]);
         document["secrets"] = json!({ "cluster-ssh": value });
         let later = now.after(REPLACE_AFTER);
-        assert!(renewal(&document, later).unwrap().is_none());
+        assert!(renewal_change_if_due(&document, later).unwrap().is_none());
         document["secrets"]["cluster-ssh"]["exposed"] =
             json!({gone.to_string(): {"name": "m", "value": id, "reason": "r", "at": now}});
-        let created = renewal(&document, later).unwrap();
+        let created = renewal_change_if_due(&document, later).unwrap();
         let Some(FieldChange::Set { path, .. }) = created else { panic!("none is made") };
         let path = path.to_string();
         assert!(path.starts_with("secrets.cluster-ssh.values.") && !path.ends_with(&id), "{path}");
         document["secrets"]["cluster-ssh"] = json!({"values": 7});
-        assert!(renewal(&document, later).unwrap().is_none(), "it is a later build's");
+        assert!(
+            renewal_change_if_due(&document, later).unwrap().is_none(),
+            "it is a later build's"
+        );
     }
 
     #[test]
     fn exposed_cluster_ssh_key_is_replaced_after_a_minimum_interval() {
         let now = Timestamp::from_millis(10_000_000);
-        assert!(is_due(None, now));
+        assert!(is_renewal_due(None, now));
         let (id, value) = generate_encrypted([key(1).node_id()], &[], now).unwrap();
-        let mut known = record((id.clone(), value));
+        let mut known = secret_record((id.clone(), value));
         let later = now.after(REPLACE_AFTER);
-        assert!(!is_due(Some(&known), later), "nobody knows it");
+        assert!(!is_renewal_due(Some(&known), later), "nobody knows it");
         let reason = "evicted".to_owned();
         let exposure = SecretExposure { name: "m".parse().unwrap(), value: id, reason, at: now };
         let mut known_by_an_earlier_build = known.clone();
@@ -220,9 +230,9 @@ mod tests {
         let value = known.values.values_mut().next().unwrap();
         value.exposed.insert(key(2).node_id(), exposure);
         for known in [&known, &known_by_an_earlier_build] {
-            assert!(!is_due(Some(known), now) && is_due(Some(known), later));
+            assert!(!is_renewal_due(Some(known), now) && is_renewal_due(Some(known), later));
         }
         known.values.clear();
-        assert!(is_due(Some(&known), now), "there is none");
+        assert!(is_renewal_due(Some(&known), now), "there is none");
     }
 }

@@ -22,7 +22,7 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use raptor_model::data_note::DataMarker;
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, Platform, RequestId};
 use raptor_store::secrets::SecretReadError;
 use raptor_sys::docker::DockerError;
@@ -168,7 +168,7 @@ pub const DRIVERS: [&str; 10] = [
     "linode",
     LOCAL_DRIVER,
     "plugin",
-    POOL,
+    POOL_COMPUTE_TYPE,
     "vagrant",
     "vultr",
 ];
@@ -222,7 +222,7 @@ pub fn no_secrets() -> SecretLookup {
 /// # Errors
 ///
 /// Fails if the driver is unknown, or if the settings are not valid for it.
-pub fn open_with(
+pub fn create_driver(
     compute_type: &str,
     settings: &Value,
     machines: &Path,
@@ -258,13 +258,13 @@ pub fn open_with(
             let home_plugins = machines.with_file_name("drivers");
             Ok(Box::new(PluginDriver::new(compute_type, settings, &home_plugins, secrets)))
         }
-        POOL if compute_type != POOL => {
+        POOL_COMPUTE_TYPE if compute_type != POOL_COMPUTE_TYPE => {
             Err(invalid_setting("driver", "only the compute type `pool` can use this driver"))
         }
-        POOL => {
+        POOL_COMPUTE_TYPE => {
             let settings: PoolSettings = deserialize_settings(parameters).map_err(reject)?;
             let known_hosts = machines.with_file_name("known_hosts");
-            Ok(Box::new(PoolDriver::new(settings.hosts(), known_hosts, secrets)))
+            Ok(Box::new(PoolDriver::new(settings.complete_hosts(), known_hosts, secrets)))
         }
         "vagrant" => {
             let docker = parameters.remove(DOCKER_SETTINGS_KEY);
@@ -545,7 +545,7 @@ impl ComputeCause {
             Self::Pool(cause) => cause.hint().to_owned(),
             Self::System(cause) | Self::Docker(DockerError::System(cause)) => {
                 let addition = match cause {
-                    SystemError::ProgramMissing { .. } if Platform::OWN == Platform::Linux => {
+                    SystemError::ProgramMissing { .. } if Platform::CURRENT == Platform::Linux => {
                         ", or choose another compute type such as `local`"
                     }
                     SystemError::DoesNotEnd { .. } => {
@@ -579,7 +579,7 @@ mod tests {
     }
 
     fn opened(compute_type: &str, settings: &Value) -> Result<Box<dyn Driver>, ComputeError> {
-        open_with(compute_type, settings, Path::new("/nowhere/machines"), no_secrets())
+        create_driver(compute_type, settings, Path::new("/nowhere/machines"), no_secrets())
     }
 
     #[test]

@@ -34,13 +34,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{ApiClient, WriteRequest, fields};
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{
     ClusterId, FieldChange, JumpHosts, Name, NodeId, Progress, RequestId, SecretRecord,
     SshDestination,
 };
-use raptor_store::document::{MEMBERS, RECOVERY, SECRETS};
-use raptor_store::secrets::{AgeIdentity, BackupMacKey, PROOF_SECRET, seal};
+use raptor_store::document::{MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION};
+use raptor_store::secrets::{AgeIdentity, BACKUP_MAC_KEY_SECRET, BackupMacKey, seal};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn_blocking;
@@ -48,7 +48,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use crate::cluster_key::{CLUSTER_KEY, full_members};
+use crate::cluster_key::{CLUSTER_SSH_KEY_SECRET, full_members};
 use crate::compute::cloud::DRIVERS as CLOUD_DRIVERS;
 use crate::compute::pool::{PoolDriver, spare_hosts};
 use crate::compute::{
@@ -62,7 +62,7 @@ use crate::recovery_key;
 use crate::ssh::{HostError, SecretFile, SshTarget, SudoAuth};
 
 pub use batch::{BatchReport, MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
-pub use binaries::Confirm;
+pub use binaries::ConfirmCallback;
 pub(crate) use destroy::evict_member;
 pub use destroy::{DestroyContext, DestroyResult, UninstallError, destroy_instance, may_have_data};
 pub use pending_cluster::PendingCluster;
@@ -81,7 +81,7 @@ pub struct ExecutorSettings {
     /// Whether to add machines that belong to another cluster, and to forget machines that cannot be destroyed.
     pub force: bool,
     /// The callback that asks the user before a raptor binary is downloaded. `None` downloads without asking.
-    pub confirm: Option<Confirm>,
+    pub confirm: Option<ConfirmCallback>,
     /// The member that executes the plan; `None` for a user's command.
     pub member: Option<NodeId>,
 }
@@ -195,8 +195,8 @@ impl MachineExecutor {
         }
 
         let settings = driver_settings(&self.inner.context.config, name)?;
-        if name == POOL {
-            return Ok(Arc::new(self.pool()));
+        if name == POOL_COMPUTE_TYPE {
+            return Ok(Arc::new(self.pool_driver()));
         }
 
         let secrets = Arc::clone(&self.inner.context.secrets);
@@ -214,7 +214,7 @@ impl MachineExecutor {
     }
 
     /// Returns the driver that takes machines from the configured pool of hosts.
-    pub fn pool(&self) -> PoolDriver {
+    pub fn pool_driver(&self) -> PoolDriver {
         let secrets = Arc::clone(&self.inner.context.secrets);
         PoolDriver::new(spare_hosts(self.config()), self.home().known_hosts_file(), secrets)
             .with_login_timeout(self.config().ssh.connect_timeout())
@@ -268,7 +268,7 @@ impl MachineExecutor {
         identity_file: Option<PathBuf>,
         host_keys: Vec<String>,
     ) -> SshTarget {
-        let mut target = self.target(destination);
+        let mut target = self.ssh_target(destination);
         target.name = title;
         target.identity_file = identity_file.or_else(|| Some(self.own_key_file()));
         target.secret_key = self.cluster_key();
@@ -280,7 +280,7 @@ impl MachineExecutor {
     /// Returns the cluster's private SSH key, which can log in to machines that other members created. Returns
     /// `None` if this process has no access to the secret, or cannot store it in a temporary file.
     fn cluster_key(&self) -> Option<Arc<SecretFile>> {
-        let text = (self.inner.context.secrets)(CLUSTER_KEY).ok()?;
+        let text = (self.inner.context.secrets)(CLUSTER_SSH_KEY_SECRET).ok()?;
         let file = SecretFile::new(&text);
         let file = file.inspect_err(|error| tracing::warn!(%error, "cannot store the SSH key"));
         file.ok().map(Arc::new)
@@ -296,7 +296,7 @@ impl MachineExecutor {
         via: Option<&JumpHosts>,
         host_keys: &[String],
     ) -> SshTarget {
-        let mut target = self.target(destination.clone());
+        let mut target = self.ssh_target(destination.clone());
         target.name = title;
         target.via = via.map(|via| via.hosts().to_vec()).unwrap_or_default();
         target.host_keys = host_keys.to_vec();
@@ -308,8 +308,8 @@ impl MachineExecutor {
 
     /// Returns the SSH target for `destination`, with the configured SSH options and the caller's key and sudo
     /// password.
-    pub fn target(&self, destination: SshDestination) -> SshTarget {
-        let mut target = self.config().ssh.target(destination, self.home().known_hosts_file());
+    pub fn ssh_target(&self, destination: SshDestination) -> SshTarget {
+        let mut target = self.config().ssh.ssh_target(destination, self.home().known_hosts_file());
         target.identity_file = self.settings().identity_file.clone().or(target.identity_file);
         target.sudo = self.settings().sudo.clone();
         target
@@ -324,8 +324,9 @@ impl MachineExecutor {
     /// `None` if the compute type does not use SSH, or has a key of its own.
     async fn own_key(&self, compute_type: &str) -> Result<Option<String>> {
         let settings = self.inner.context.config.compute_types.get(compute_type);
-        if settings.is_some_and(|settings| [LOCAL_DRIVER, POOL].contains(&settings.driver.as_str()))
-        {
+        if settings.is_some_and(|settings| {
+            [LOCAL_DRIVER, POOL_COMPUTE_TYPE].contains(&settings.driver.as_str())
+        }) {
             return Ok(None);
         }
         Ok(Some(own_public_key(self.home()).await?))
@@ -335,7 +336,7 @@ impl MachineExecutor {
 impl SshConfig {
     /// Returns the SSH target for `destination` with these settings. Host keys are recorded in the file
     /// `known_hosts`.
-    pub fn target(&self, destination: SshDestination, known_hosts: PathBuf) -> SshTarget {
+    pub fn ssh_target(&self, destination: SshDestination, known_hosts: PathBuf) -> SshTarget {
         self.apply_to(SshTarget::new(destination, known_hosts))
     }
 
@@ -454,12 +455,14 @@ impl MachineExecutor {
         cluster: ClusterId,
         client: &ApiClient,
     ) -> Result<()> {
-        let key = recovery_key::load(&self.home().recovery_file(cluster));
+        let key = recovery_key::load(&self.home().recovery_key_file(cluster));
         let Some(key) = key.context(BACKUP_KEY_STEP)? else { return Ok(()) };
 
-        let document =
-            client.sections(&[MEMBERS, RECOVERY, SECRETS]).await.context(BACKUP_KEY_STEP)?;
-        let is_known = fields::secret(PROOF_SECRET).exists(&document);
+        let document = client
+            .sections(&[MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION])
+            .await
+            .context(BACKUP_KEY_STEP)?;
+        let is_known = fields::secret(BACKUP_MAC_KEY_SECRET).exists(&document);
         let recipients = recovery_key::recipients(&document).unwrap_or_default();
         if is_known || !recipients.contains(&key.recipient()) {
             return Ok(());
@@ -467,7 +470,7 @@ impl MachineExecutor {
 
         let changes = vec![backup_signing_key_change(&key, &document)?];
         let note = "backup signing key".to_owned();
-        client.write(&WriteRequest { note, changes }).await.context(BACKUP_KEY_STEP)
+        client.write_document(&WriteRequest { note, changes }).await.context(BACKUP_KEY_STEP)
     }
 }
 
@@ -478,7 +481,7 @@ impl MachineExecutor {
 ///
 /// Fails if the system provides no random numbers, or if the encryption fails.
 pub fn backup_signing_key_change(key: &AgeIdentity, document: &Value) -> Result<FieldChange> {
-    let seed = Zeroizing::new(clock::random().context(BACKUP_KEY_STEP)?);
+    let seed = Zeroizing::new(clock::random_bytes().context(BACKUP_KEY_STEP)?);
     let id = clock::random_id().context(BACKUP_KEY_STEP)?;
     let text = BackupMacKey::of(key).to_text();
     let recovery = [key.recipient()];
@@ -487,7 +490,7 @@ pub fn backup_signing_key_change(key: &AgeIdentity, document: &Value) -> Result<
     let values = [(id, value)].into();
     let record =
         SecretRecord { note: BACKUP_KEY_NOTE.to_owned(), values, ..SecretRecord::default() };
-    Ok(fields::secret(PROOF_SECRET).set(&record))
+    Ok(fields::secret(BACKUP_MAC_KEY_SECRET).set(&record))
 }
 
 /// The error that a step returns when the user presses Ctrl-C.

@@ -9,11 +9,11 @@ use serde_json::Value;
 
 use crate::compute::{self, ComputeError, Driver, SecretLookup};
 use crate::config::Home;
-use crate::executor::create::start_local;
+use crate::executor::create::start_local_supervisor;
 
 /// The executor's access to drivers and to the agents of local machines, which a simulation can replace.
 pub trait Infrastructure: Send + Sync {
-    /// Opens the driver of a compute type. [`compute::open_with`] describes the arguments.
+    /// Opens the driver of a compute type. [`compute::create_driver`] describes the arguments.
     ///
     /// # Errors
     ///
@@ -53,11 +53,11 @@ impl Infrastructure for RealInfrastructure {
         machines: &Path,
         secrets: SecretLookup,
     ) -> Result<Box<dyn Driver>, ComputeError> {
-        compute::open_with(compute_type, settings, machines, secrets)
+        compute::create_driver(compute_type, settings, machines, secrets)
     }
 
     fn start_agent(&self, home: &Home) -> anyhow::Result<u64> {
-        start_local(home)
+        start_local_supervisor(home)
     }
 
     fn agent_client(&self, home: &Home) -> Result<ApiClient, ClientError> {

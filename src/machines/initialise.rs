@@ -8,13 +8,15 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use raptor_api::BootstrapInfo;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_mesh::interfaces;
 use raptor_model::{
-    BUILD, ClusterId, FieldChange, FieldPath, Genesis, Name, NodeId, Role, SecretKey, Timestamp,
+    ClusterId, FieldChange, FieldPath, Genesis, Name, NodeId, RELEASE_VERSION, Role, SecretKey,
+    Timestamp,
 };
 use raptor_store::document::{
-    Batch, DocumentStore, DocumentStoreError, Ipv4Addresses, MEMBERS, OpenedStore, RECOVERY,
+    Batch, DocumentStore, DocumentStoreError, Ipv4Assignments, MEMBERS_SECTION, OpenedStore,
+    RECOVERY_KEYS_SECTION,
 };
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::file_lock::{FileLock, LockError};
@@ -25,14 +27,14 @@ use serde_json::{Value, json};
 use crate::config::{Home, IdentityFileError, identity_file};
 use crate::machine_facts;
 use crate::machine_file::{
-    InitRequest, MACHINE_FILE_VERSION, MachineDescription, MachineFile, NewCluster,
+    AgentInitRequest, MACHINE_FILE_VERSION, MachineDescription, MachineFile, NewCluster,
 };
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The output of `raptor agent init` and `raptor agent adopt`: the identity of the machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InitResponse {
+pub struct AgentInitResponse {
     /// The machine's public key, which identifies it as a member.
     pub node_id: NodeId,
     /// The machine's IPv6 address in the mesh, which is derived from its key.
@@ -102,7 +104,7 @@ pub enum HomeError {
 ///
 /// Returns [`HomeError::NotInitialised`] if either file is missing, and another error if one is unreadable or
 /// invalid.
-pub fn load(home: &Home) -> Result<(SecretKey, MachineFile), HomeError> {
+pub fn load_key_and_machine_file(home: &Home) -> Result<(SecretKey, MachineFile), HomeError> {
     let missing = || HomeError::NotInitialised { home: home.root().display().to_string() };
     let key = identity_file::load(&home.identity_file())?.ok_or_else(missing)?;
     let file = load_machine_file(home)?.ok_or_else(missing)?;
@@ -111,12 +113,15 @@ pub fn load(home: &Home) -> Result<(SecretKey, MachineFile), HomeError> {
 
 /// Returns whether `file` was written on this hardware, as opposed to being on a copy of the disk. If `file`
 /// has no hardware fingerprint yet, the current one is saved in it.
-pub fn is_original(home: &Home, file: &mut MachineFile) -> bool {
-    let hardware = machine_facts::hardware();
+pub fn is_on_original_hardware(home: &Home, file: &mut MachineFile) -> bool {
+    let hardware = machine_facts::hardware_fingerprint();
     if file.hardware.is_none() && hardware.is_some() {
         file.hardware.clone_from(&hardware);
         if let Err(error) = save_machine_file(home, file) {
-            tracing::warn!(error = chain(&error), "the machine's hardware could not be recorded");
+            tracing::warn!(
+                error = format_error_chain(&error),
+                "the machine's hardware could not be recorded"
+            );
         }
     }
     file.hardware == hardware
@@ -161,7 +166,7 @@ fn malformed(home: &Home, error: &serde_json::Error) -> HomeError {
 ///
 /// Fails if the machine belongs to another cluster than the one to bootstrap, if another process prevents the
 /// change by holding the lock, or if the files cannot be read or written.
-pub fn initialise(home: &Home, request: &InitRequest) -> Result<InitResponse, HomeError> {
+pub fn initialise(home: &Home, request: &AgentInitRequest) -> Result<AgentInitResponse, HomeError> {
     create_directory(&home.agent_directory())?;
     let _lock = match FileLock::acquire(&home.lock_file()) {
         Ok(lock) => lock,
@@ -171,7 +176,7 @@ pub fn initialise(home: &Home, request: &InitRequest) -> Result<InitResponse, Ho
         Err(error) => return Err(error.into()),
     };
 
-    let mut seeds = clock::random::<32>().map(SeedStream)?;
+    let mut seeds = clock::random_bytes::<32>().map(SeedStream)?;
     let key = identity_file::load_or_create(&home.identity_file(), |seed| {
         *seed = seeds.next_seed();
     })?;
@@ -206,9 +211,9 @@ pub fn initialise(home: &Home, request: &InitRequest) -> Result<InitResponse, Ho
 /// Returns `None` if the request cannot be handled without the lock.
 fn initialise_while_locked(
     home: &Home,
-    request: &InitRequest,
-) -> Result<Option<InitResponse>, HomeError> {
-    let (key, known) = match load(home) {
+    request: &AgentInitRequest,
+) -> Result<Option<AgentInitResponse>, HomeError> {
+    let (key, known) = match load_key_and_machine_file(home) {
         Err(HomeError::NotInitialised { .. }) => return Ok(None),
         other => other?,
     };
@@ -231,7 +236,7 @@ fn is_founded_by(genesis: &Genesis, found: &NewCluster) -> bool {
 
 /// Returns the new content of `agent.json`: the requested description, and everything else from the `known`
 /// file.
-fn machine_file(request: &InitRequest, known: Option<MachineFile>) -> MachineFile {
+fn machine_file(request: &AgentInitRequest, known: Option<MachineFile>) -> MachineFile {
     MachineFile {
         version: MACHINE_FILE_VERSION,
         description: request.description.clone(),
@@ -246,21 +251,21 @@ fn machine_file(request: &InitRequest, known: Option<MachineFile>) -> MachineFil
     }
 }
 
-fn init_response(key: &SecretKey, file: &MachineFile) -> InitResponse {
+fn init_response(key: &SecretKey, file: &MachineFile) -> AgentInitResponse {
     let node_id = key.node_id();
-    InitResponse {
+    AgentInitResponse {
         node_id,
         address: node_id.address(),
         cluster_id: file.genesis.as_ref().map(Genesis::cluster_id),
         genesis: file.genesis.clone(),
         endpoints: endpoints(file),
-        build: BUILD.to_owned(),
+        build: RELEASE_VERSION.to_owned(),
         proof: None,
     }
 }
 
-impl InitResponse {
-    fn with_proof(self, key: &SecretKey, request: &InitRequest) -> Self {
+impl AgentInitResponse {
+    fn with_proof(self, key: &SecretKey, request: &AgentInitRequest) -> Self {
         Self { proof: request.challenge.as_ref().map(|challenge| challenge.sign(key)), ..self }
     }
 }
@@ -314,7 +319,7 @@ fn bootstrap_cluster(
     let changes = first_changes(key, file, &genesis, found.recovery.as_deref(), now);
     let batch = document
         .write(key, now, &format!("create cluster {cluster}"), &changes)
-        .map_err(|error| HomeError::Found(chain(&error)))?;
+        .map_err(|error| HomeError::Found(format_error_chain(&error)))?;
 
     let batches: Vec<Batch> = batch.into_iter().collect();
     store.append(std::slice::from_ref(&batches))?;
@@ -358,7 +363,7 @@ fn without_cluster(home: &Home, file: MachineFile) -> Result<MachineFile, HomeEr
     remove_document(home)?;
     let journal = home.journal_directory();
     ignore_not_found(std::fs::remove_dir_all(&journal), &journal)?;
-    for path in [home.export_file(), home.peers_file()] {
+    for path in [home.exported_settings_file(), home.peers_file()] {
         ignore_not_found(std::fs::remove_file(&path), &path)?;
     }
     Ok(MachineFile {
@@ -386,7 +391,7 @@ fn first_changes(
         "role": Role::Full,
         "endpoints": endpoints(file),
         "added_at": now,
-        "ipv4": Ipv4Addresses::default().free_address(key.node_id()),
+        "ipv4": Ipv4Assignments::default().free_address(key.node_id()),
         "added_by": key.node_id(),
     });
     let cluster = json!({
@@ -398,10 +403,11 @@ fn first_changes(
     let mut changes = vec![
         set(root().join("version"), json!(1)),
         set(root().join("cluster"), cluster),
-        set(root().join(MEMBERS).join(key.node_id().to_string()), member),
+        set(root().join(MEMBERS_SECTION).join(key.node_id().to_string()), member),
     ];
     if let Some(public) = recovery {
-        changes.push(set(root().join(RECOVERY).join(public), json!({ "added_at": now })));
+        changes
+            .push(set(root().join(RECOVERY_KEYS_SECTION).join(public), json!({ "added_at": now })));
     }
     changes
 }
@@ -417,9 +423,9 @@ pub fn adopt(
     home: &Home,
     bootstrap: &BootstrapInfo,
     force: bool,
-) -> Result<InitResponse, HomeError> {
+) -> Result<AgentInitResponse, HomeError> {
     let lock = FileLock::acquire(&home.lock_file());
-    let (key, mut file) = load(home)?;
+    let (key, mut file) = load_key_and_machine_file(home)?;
     if matches!(lock, Err(LockError::Held { .. })) {
         // A running agent knows the members better than this request does.
         let same = file.genesis.as_ref() == Some(&bootstrap.genesis);
@@ -489,7 +495,7 @@ pub fn apply_next_description(home: &Home, file: &mut MachineFile) {
         return;
     }
 
-    let read = read_bounded(&path, FILE_BYTES_MAX).map_err(|error| chain(&error));
+    let read = read_bounded(&path, FILE_BYTES_MAX).map_err(|error| format_error_chain(&error));
     let next = read.and_then(|text| {
         serde_json::from_slice::<MachineDescription>(&text).map_err(|error| error.to_string())
     });
@@ -497,7 +503,7 @@ pub fn apply_next_description(home: &Home, file: &mut MachineFile) {
         file.description = MachineDescription { name: file.description.name.clone(), ..next };
         save_machine_file(home, file)
             .and_then(|()| remove_next_description(home))
-            .map_err(|error| chain(&error))
+            .map_err(|error| format_error_chain(&error))
     });
     if let Err(why) = applied {
         tracing::warn!(path = %path.display(), why, "the machine's new description could not be saved");

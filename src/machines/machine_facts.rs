@@ -6,7 +6,7 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use procfs_core::FromRead as _;
 use procfs_core::process::{Stat, Status};
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::{MetricFamily, MetricKind};
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
@@ -63,7 +63,7 @@ pub async fn listening_ssh_port(login_port: Option<u16>) -> Option<u16> {
 /// Returns a fingerprint that differs between this machine and a copy of its disk. It is a hash of the
 /// container's id, or else of the ids of the mainboard and the network cards. Returns `None` if there are no
 /// such ids.
-pub(crate) fn hardware() -> Option<String> {
+pub(crate) fn hardware_fingerprint() -> Option<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let ids = match container_id(&mounts) {
         Some(container) => vec![container.to_owned()],
@@ -106,16 +106,21 @@ pub fn process_metrics() -> Vec<MetricFamily> {
     let mut families = Vec::new();
     let mut add = |name: &str, kind: MetricKind, help: &str, value: Option<f64>| {
         if let Some(value) = value {
-            families.push(MetricFamily::new(name, kind, help).with(&[], value));
+            families.push(MetricFamily::new(name, kind, help).with_sample(&[], value));
         }
     };
-    let ticks = Stat::from_file("/proc/self/stat").ok().map(|stat| count(stat.utime + stat.stime));
-    let cpu = ticks.map(|ticks| ticks / count(rustix::param::clock_ticks_per_second()));
+    let ticks = Stat::from_file("/proc/self/stat")
+        .ok()
+        .map(|stat| count_to_sample_value(stat.utime + stat.stime));
+    let cpu =
+        ticks.map(|ticks| ticks / count_to_sample_value(rustix::param::clock_ticks_per_second()));
     let kilobytes = Status::from_file("/proc/self/status").ok().and_then(|status| status.vmrss);
-    let resident = kilobytes.map(|kilobytes| count(kilobytes * 1024));
+    let resident = kilobytes.map(|kilobytes| count_to_sample_value(kilobytes * 1024));
     add("process_cpu_seconds_total", MetricKind::Counter, "Processor time spent.", cpu);
     add("process_resident_memory_bytes", MetricKind::Gauge, "Memory in use.", resident);
-    let files = std::fs::read_dir("/proc/self/fd").ok().map(|files| count(files.count() as u64));
+    let files = std::fs::read_dir("/proc/self/fd")
+        .ok()
+        .map(|files| count_to_sample_value(files.count() as u64));
     add("process_open_fds", MetricKind::Gauge, "Open file descriptors.", files);
     families
 }
@@ -131,7 +136,7 @@ mod tests {
             format!("609 594 8:1 /var/lib/docker/containers/{id}/hostname /etc/hostname rw");
         assert_eq!(container_id(&mounts), Some(id.as_str()));
         assert_eq!(container_id("1 2 8:1 /srv/containers/web/data /data rw"), None);
-        assert_eq!(hardware(), hardware());
+        assert_eq!(hardware_fingerprint(), hardware_fingerprint());
     }
 
     #[test]

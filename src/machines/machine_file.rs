@@ -80,7 +80,7 @@ pub struct MachineFile {
 
 /// The standard input of `raptor agent init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InitRequest {
+pub struct AgentInitRequest {
     /// The properties that the machine should have.
     #[serde(flatten)]
     pub description: MachineDescription,

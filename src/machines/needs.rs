@@ -4,14 +4,14 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_model::shell::hint_argument;
-use raptor_model::{ClusterId, MachineRecord, Need, Needs, ScalingRule};
+use raptor_model::shell::quote_for_hint;
+use raptor_model::{ClusterId, MachineCapabilities, MachineCapability, MachineRecord, ScalingRule};
 use raptor_planner::machines::{GuestKind, SourceSettings, is_existing_host};
 use raptor_sys::files::{create_directory, open_or_create};
 
 use crate::compute::pool::spare_hosts;
 use crate::compute::{Driver, LOCAL_DRIVER};
-use crate::config::module::ordered;
+use crate::config::module::resolve_dependency_order;
 use crate::config::{Config, Modules, ProvisioningModule};
 use crate::executor::{MachineExecutor, WithHint};
 use crate::initialise;
@@ -28,7 +28,9 @@ pub fn modules_of<'m>(
     server_type: &str,
 ) -> Vec<&'m ProvisioningModule> {
     let entry = config.server_types.get(server_type);
-    entry.and_then(|entry| ordered(modules, &entry.modules).ok()).unwrap_or_default()
+    entry
+        .and_then(|entry| resolve_dependency_order(modules, &entry.modules).ok())
+        .unwrap_or_default()
 }
 
 /// Returns the rights that a new machine of `driver` needs for `server_type`. Only containers lack any rights,
@@ -42,27 +44,30 @@ pub async fn rights_for(
     config: &Config,
     modules: &Modules,
     server_type: &str,
-) -> Result<Needs> {
+) -> Result<MachineCapabilities> {
     let wanted = modules_of(config, modules, server_type);
     // Ask the driver only if it matters, because Vagrant takes seconds to choose its provider.
     let has_needs = wanted.iter().any(|module| !module.manifest.needs.is_empty());
     if has_needs && driver.makes_containers().await {
         container_rights(driver.name(), &wanted)
     } else {
-        Ok(Needs::new())
+        Ok(MachineCapabilities::new())
     }
 }
 
 /// Returns the rights that a container needs for the `wanted` modules. Fails if a module cannot work in a
 /// container.
-fn container_rights(compute_type: &str, wanted: &[&ProvisioningModule]) -> Result<Needs> {
-    let mut rights = Needs::new();
+fn container_rights(
+    compute_type: &str,
+    wanted: &[&ProvisioningModule],
+) -> Result<MachineCapabilities> {
+    let mut rights = MachineCapabilities::new();
     for module in wanted {
         let name = &module.manifest.name;
         let needs = &module.manifest.needs;
-        let reason = if needs.contains(&Need::Kernel) {
+        let reason = if needs.contains(&MachineCapability::Kernel) {
             "changes the kernel, which a container shares with its host"
-        } else if needs.contains(&Need::Init) {
+        } else if needs.contains(&MachineCapability::Init) {
             "needs an init system, with its logs and timers"
         } else {
             rights.extend(needs);
@@ -80,7 +85,7 @@ fn container_rights(compute_type: &str, wanted: &[&ProvisioningModule]) -> Resul
 /// # Errors
 ///
 /// Fails if `compute_type` uses the local driver, and `server_type` has modules other than [`BASIC_MODULE`].
-pub fn check_local(
+pub fn check_local_server_type(
     config: &Config,
     modules: &Modules,
     compute_type: &str,
@@ -122,7 +127,7 @@ pub fn source_settings(config: &Config, modules: &Modules) -> SourceSettings {
         for compute_type in config.compute_types.keys() {
             let is_container =
                 settings.guest_kinds.get(compute_type) == Some(&GuestKind::Container);
-            if check_local(config, modules, compute_type, server_type).is_err()
+            if check_local_server_type(config, modules, compute_type, server_type).is_err()
                 || (is_container && container_rights(compute_type, &installed).is_err())
             {
                 settings
@@ -143,12 +148,12 @@ impl MachineExecutor {
     ///
     /// Fails if a module cannot work in a container, or if the machine must be a privileged container and
     /// neither its rule nor this host allows that.
-    pub async fn grant_to(
+    pub async fn rights_to_grant(
         &self,
         driver: &dyn Driver,
         record: &MachineRecord,
         cluster: ClusterId,
-    ) -> Result<Needs> {
+    ) -> Result<MachineCapabilities> {
         let rule = record.lifecycle.rule.as_ref().and_then(|name| self.config().rules.get(name));
         if !record.role.is_worker() && rule.is_some_and(ScalingRule::allows_privileged) {
             return rights_for(driver, self.config(), self.modules(), &record.server_type).await;
@@ -159,11 +164,12 @@ impl MachineExecutor {
     /// Returns whether this member may create privileged containers for `cluster` if their rule does not allow
     /// that itself. It may if the host's owner has consented, or if a driver other than the local one has
     /// created this machine.
-    pub fn allows_nesting(&self, cluster: ClusterId) -> bool {
+    pub fn allows_privileged_containers(&self, cluster: ClusterId) -> bool {
         if self.consents_directory().join(cluster.to_string()).exists() {
             return true;
         }
-        let own = initialise::load(self.home()).map(|(_, file)| file.description);
+        let own =
+            initialise::load_key_and_machine_file(self.home()).map(|(_, file)| file.description);
         own.is_ok_and(|own| !is_existing_host(&own.compute_type) && !own.is_local())
     }
 
@@ -181,13 +187,13 @@ impl MachineExecutor {
         driver: &dyn Driver,
         server_type: &str,
         cluster: ClusterId,
-    ) -> Result<Needs> {
+    ) -> Result<MachineCapabilities> {
         const STEP: &str = "give it the rights to run containers";
         let rights = rights_for(driver, self.config(), self.modules(), server_type).await?;
 
         let directory = self.consents_directory();
         let consent = directory.join(cluster.to_string());
-        if !rights.contains(&Need::Nesting) || consent.exists() {
+        if !rights.contains(&MachineCapability::Nesting) || consent.exists() {
             return Ok(rights);
         }
         if self.settings().member.is_none() {
@@ -195,15 +201,15 @@ impl MachineExecutor {
             open_or_create(&consent).context(STEP)?;
             return Ok(rights);
         }
-        if self.allows_nesting(cluster) {
+        if self.allows_privileged_containers(cluster) {
             return Ok(rights);
         }
 
         Err(anyhow!(
             "these rights give it root access to the host of the member that creates it, and the host's \
              owner has not agreed; to agree, run `mkdir -p {} && touch {}` on that host",
-            hint_argument(directory.display()),
-            hint_argument(consent.display())
+            quote_for_hint(directory.display()),
+            quote_for_hint(consent.display())
         )
         .context(STEP))
     }

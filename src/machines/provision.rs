@@ -29,7 +29,7 @@ use crate::ssh::{Host, HostError, InstallPaths, SshCause};
 pub use install::{Leftover, Rollback};
 pub use probe::Requirements;
 pub use runner::ProvisionRun;
-pub use service::NOT_INSTALLED;
+pub use service::NOT_INSTALLED_MESSAGE;
 
 /// How long a newly started agent may take to respond, unless the caller has a reason to choose otherwise.
 pub const HEALTH_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
@@ -89,7 +89,7 @@ pub struct AgentSpec {
 
 /// The output of `raptor agent init` on a remote machine, which may run another version of raptor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InitResponse {
+pub struct RemoteAgentInitResponse {
     /// The machine's public key, which identifies it as a member.
     pub node_id: NodeId,
     /// The id of the cluster that the machine belongs to, or `None` if it has none yet.
@@ -236,7 +236,7 @@ pub enum ProvisionCause {
     /// The script exited with this status before it had reported its end.
     #[error("the script on the machine exited early, with status {0}")]
     CutShort(i32),
-    /// The output of `raptor agent init` is not a valid [`InitResponse`].
+    /// The output of `raptor agent init` is not a valid [`RemoteAgentInitResponse`].
     #[error("unexpected response from the agent: {answer:?}")]
     BadReply {
         /// The start of the output.
@@ -258,7 +258,7 @@ impl ProvisionError {
 
     /// Returns the machine's architecture if the failure is that the raptor binary was built for a different
     /// one.
-    pub(crate) fn other_architecture(&self) -> Option<&str> {
+    pub(crate) fn mismatched_architecture(&self) -> Option<&str> {
         let ProvisionCause::Unfit(problems) = &self.cause else { return None };
         problems.iter().find_map(|problem| match problem {
             HostProblem::UnsupportedArchitecture { found, .. } => Some(found.as_str()),

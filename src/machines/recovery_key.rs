@@ -6,9 +6,9 @@
 
 use std::path::{Path, PathBuf};
 
-use raptor_model::text_decoding::decode_lines;
+use raptor_model::text_decoding::decode_with_unix_newlines;
 use raptor_model::{ClusterId, Name};
-use raptor_store::document::RECOVERY;
+use raptor_store::document::RECOVERY_KEYS_SECTION;
 use raptor_store::secrets::{AgeIdentity, AgeRecipient, SealError};
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::files::{FileError, create_directory, write_atomic};
@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use crate::config::{Home, IdentityFileError, identity_file};
 
-/// The maximum number of key files that [`kept`] reads.
+/// The maximum number of key files that [`load_all`] reads.
 const KEY_FILES_MAX: usize = 1000;
 
 /// The reason why a recovery key could not be read, created or stored.
@@ -61,7 +61,7 @@ pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, RecoveryKeyErro
     let parse = |key: &String| {
         key.parse().map_err(|source| RecoveryKeyError::Public { key: key.clone(), source })
     };
-    let keys = document.get(RECOVERY).and_then(Value::as_object);
+    let keys = document.get(RECOVERY_KEYS_SECTION).and_then(Value::as_object);
     keys.into_iter().flatten().map(|(key, _)| parse(key)).collect()
 }
 
@@ -71,12 +71,12 @@ pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, RecoveryKeyErro
 ///
 /// Fails if the file is unreadable, can be read by other users, or contains no key.
 pub fn load(path: &Path) -> Result<Option<AgeIdentity>, RecoveryKeyError> {
-    let Some(content) = identity_file::read_private(path)? else { return Ok(None) };
+    let Some(content) = identity_file::read_raw(path)? else { return Ok(None) };
     let malformed =
         |source| RecoveryKeyError::Malformed { path: path.display().to_string(), source };
-    let text = decode_lines(&content).map_err(|_| malformed(SealError::NoText))?;
+    let text = decode_with_unix_newlines(&content).map_err(|_| malformed(SealError::NoText))?;
     let text = Zeroizing::new(text.into_owned());
-    AgeIdentity::from_file(&text).map(Some).map_err(malformed)
+    AgeIdentity::parse_key_file(&text).map(Some).map_err(malformed)
 }
 
 /// Returns the public half of a cluster's recovery key, and creates the key if `home` has none.
@@ -89,7 +89,7 @@ pub fn ensure(
     cluster: ClusterId,
     name: &Name,
 ) -> Result<AgeRecipient, RecoveryKeyError> {
-    match load(&home.recovery_file(cluster))? {
+    match load(&home.recovery_key_file(cluster))? {
         Some(known) => Ok(known.recipient()),
         None => create(home, cluster, name),
     }
@@ -106,7 +106,7 @@ pub fn create(
     cluster: ClusterId,
     name: &Name,
 ) -> Result<AgeRecipient, RecoveryKeyError> {
-    let identity = AgeIdentity::from_seed(&Zeroizing::new(clock::random()?));
+    let identity = AgeIdentity::from_seed(&Zeroizing::new(clock::random_bytes()?));
     write(home, cluster, name, &identity)?;
     Ok(identity.recipient())
 }
@@ -117,13 +117,13 @@ pub fn create(
 /// # Errors
 ///
 /// Fails if an existing key file is unusable, or if the new one cannot be written.
-pub fn keep(
+pub fn save_as_current(
     home: &Home,
     cluster: ClusterId,
     name: &Name,
     identity: &AgeIdentity,
 ) -> Result<(), RecoveryKeyError> {
-    let known = load(&home.recovery_file(cluster))?.map(|known| known.recipient());
+    let known = load(&home.recovery_key_file(cluster))?.map(|known| known.recipient());
     if known == Some(identity.recipient()) {
         return Ok(());
     }
@@ -136,7 +136,7 @@ fn write(
     name: &Name,
     identity: &AgeIdentity,
 ) -> Result<(), RecoveryKeyError> {
-    let path = home.recovery_file(cluster);
+    let path = home.recovery_key_file(cluster);
     create_directory(path.parent().unwrap_or(home.root()))?;
     let recipient = identity.recipient();
     let now = wall_clock();
@@ -155,7 +155,7 @@ fn write(
 /// Deletes the recovery key of a cluster that was never created, or that was destroyed without a backup.
 pub fn forget(home: &Home, cluster: ClusterId) {
     // A leftover file is harmless, because the key decrypts nothing.
-    let path = home.recovery_file(cluster);
+    let path = home.recovery_key_file(cluster);
     let _ = std::fs::remove_file(&path);
     // This fails harmlessly if the directory has keys of other clusters.
     let _ = path.parent().map(std::fs::remove_dir);
@@ -172,8 +172,8 @@ pub struct StoredRecoveryKey {
 
 /// Returns all recovery keys in `home`, including replaced ones, which decrypt older backups. Invalid files are
 /// skipped.
-pub fn kept(home: &Home) -> Vec<StoredRecoveryKey> {
-    let entries = std::fs::read_dir(home.recovery_directory()).into_iter().flatten().flatten();
+pub fn load_all(home: &Home) -> Vec<StoredRecoveryKey> {
+    let entries = std::fs::read_dir(home.recovery_keys_directory()).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     paths.sort();
     let keys = paths.into_iter().take(KEY_FILES_MAX);
@@ -181,10 +181,10 @@ pub fn kept(home: &Home) -> Vec<StoredRecoveryKey> {
 }
 
 /// Deletes the key file of a deleted cluster if another cluster in `home` has the same key.
-pub fn forget_copy(home: &Home, cluster: ClusterId) {
-    let path = home.recovery_file(cluster);
+pub fn forget_if_duplicate(home: &Home, cluster: ClusterId) {
+    let path = home.recovery_key_file(cluster);
     let (ours, others): (Vec<_>, Vec<_>) =
-        kept(home).into_iter().partition(|kept| kept.path == path);
+        load_all(home).into_iter().partition(|kept| kept.path == path);
     let is_same = |other: &StoredRecoveryKey| {
         ours.iter().any(|own| own.key.recipient() == other.key.recipient())
     };
@@ -206,7 +206,7 @@ mod tests {
         let home = Home::new(directory.path());
         let name: Name = "default".parse().unwrap();
         let cluster = ClusterId::derive(1, &name);
-        let path = home.recovery_file(cluster);
+        let path = home.recovery_key_file(cluster);
         assert!(load(&path).unwrap().is_none());
         let first = ensure(&home, cluster, &name).unwrap();
         assert_eq!(ensure(&home, cluster, &name).unwrap(), first);
@@ -224,13 +224,13 @@ mod tests {
         expected.sort();
         assert_eq!(keys, expected);
 
-        assert_eq!(kept(&home).len(), 2);
+        assert_eq!(load_all(&home).len(), 2);
         // A restored cluster has the same key as the original.
         let copy = ClusterId::derive(2, &name);
-        keep(&home, copy, &name, &load(&path).unwrap().unwrap()).unwrap();
-        forget_copy(&home, copy);
-        forget_copy(&home, cluster);
-        assert!(path.exists() && !home.recovery_file(copy).exists(), "the only one stays");
+        save_as_current(&home, copy, &name, &load(&path).unwrap().unwrap()).unwrap();
+        forget_if_duplicate(&home, copy);
+        forget_if_duplicate(&home, cluster);
+        assert!(path.exists() && !home.recovery_key_file(copy).exists(), "the only one stays");
 
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
         assert!(matches!(load(&path), Err(RecoveryKeyError::Private(_))));

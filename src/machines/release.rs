@@ -57,7 +57,7 @@ impl Release {
     ///
     /// Fails if a download fails, if the signature or the checksum is wrong, or if the release has no binary of
     /// this version and architecture.
-    pub async fn fetch(
+    pub async fn download_binary(
         &self,
         architecture: &str,
         progress: &dyn Progress,
@@ -111,8 +111,8 @@ impl Release {
         let work = async {
             let url = reqwest::Url::parse(&address)?;
             // A redirect can do no harm, because no request has credentials and every download is verified.
-            let client =
-                http::client(http::is_loopback(&url))?.redirect(Policy::limited(REDIRECTS_MAX));
+            let client = http::client_builder(http::is_loopback(&url))?
+                .redirect(Policy::limited(REDIRECTS_MAX));
             let client = client.read_timeout(STALL_TIMEOUT).timeout(DOWNLOAD_TIMEOUT).build()?;
             let mut response = client.get(url).send().await?;
             ensure!(
@@ -214,7 +214,7 @@ mod tests {
     }
 
     async fn assert_rejected(release: &Release, architecture: &str, expected: &str) {
-        let error = release.fetch(architecture, &NoProgress, "pi").await.err().unwrap();
+        let error = release.download_binary(architecture, &NoProgress, "pi").await.err().unwrap();
         assert!(format!("{error:#}").contains(expected), "{error:#}");
     }
 
@@ -240,7 +240,10 @@ mod tests {
             assert_rejected(&release, "aarch64", expected).await;
         }
         publish(directory, &good, "2.0.0", "key");
-        assert_eq!(release.fetch("aarch64", &NoProgress, "pi").await.unwrap().bytes, good);
+        assert_eq!(
+            release.download_binary("aarch64", &NoProgress, "pi").await.unwrap().bytes,
+            good
+        );
         assert_rejected(&release, "armv7", "has no binary for armv7").await;
 
         let files = directory.join("v2.0.0");

@@ -24,7 +24,9 @@ pub mod shell;
 mod sudo;
 
 pub use error::{HostError, SshCause};
-pub use host::{Command, CommandOutput, FileContent, Host, Script, SudoPassword, Upload, Uploaded};
+pub use host::{
+    Command, CommandOutput, FileContent, Host, Script, SudoPassword, Upload, UploadOutcome,
+};
 pub use install_paths::InstallPaths;
 pub use keys::SecretFile;
 pub(crate) use known_hosts::configured_login;

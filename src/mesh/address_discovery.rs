@@ -20,7 +20,7 @@ use sha2::{Digest, Sha256};
 
 use crate::core::Mesh;
 use crate::data_plane::e2e_session::nonce;
-use crate::hole_punch::{HolePunchKind, HolePunchMessage, waves};
+use crate::hole_punch::{HolePunchKind, HolePunchMessage, repeated_dial_waves};
 use crate::output::MeshOutput;
 use crate::rate_limit::SourceRateLimit;
 use crate::timers::Timer;
@@ -136,7 +136,7 @@ impl Mesh {
     }
 
     /// Returns whether receivers of the last announcement may still be dialling this machine.
-    pub(super) fn is_announced(&self, now: Moment) -> bool {
+    pub(super) fn has_recently_announced(&self, now: Moment) -> bool {
         self.discovery.announced_at.is_some_and(|at| now.since(at) < Duration::from_secs(5))
     }
 
@@ -177,8 +177,8 @@ impl Mesh {
         let message = HolePunchMessage::read(&message, self.cluster, source, ALL_NODES);
         let Some(message) = message else { return };
         let Some(link) = self.links.get_mut(&peer) else { return };
-        if link.punch.on_request(now, &message) {
-            link.dial.try_at_once(now, waves(link.candidates(now)));
+        if link.punch.try_record_request(now, &message) {
+            link.dial.try_at_once(now, repeated_dial_waves(link.dial_candidates(now)));
             self.schedule.set_if_earlier(Timer::Link(peer), now);
         }
     }

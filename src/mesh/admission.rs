@@ -54,7 +54,7 @@ impl JoinSession {
     /// Sends the chunks of the outgoing message that are due.
     fn send_due_chunks(&mut self, now: Moment, outputs: &mut Vec<MeshOutput>) {
         let Some(outgoing) = &mut self.outgoing else { return };
-        for frame in outgoing.frames(now) {
+        for frame in outgoing.take_due_frames(now) {
             let destination = self.endpoint;
             if let Some(datagram) = self.session.seal(&frame) {
                 outputs.push(MeshOutput::Transmit { destination, datagram });
@@ -78,7 +78,7 @@ impl JoinSession {
                 if let Some(acknowledged) = self.incoming.add_chunk(*total, *offset, bytes) {
                     self.send(&Frame::JoinAck(acknowledged), outputs);
                 }
-                return self.incoming.complete();
+                return self.incoming.take_if_complete();
             }
             Frame::JoinAck(acknowledged) => {
                 if let Some(outgoing) = &mut self.outgoing {
@@ -289,7 +289,12 @@ impl Mesh {
     }
 
     /// Handles the host's response to this machine's handshake.
-    pub(super) fn join_connected(&mut self, now: Moment, source: Endpoint, session: Session) {
+    pub(super) fn finish_join_handshake(
+        &mut self,
+        now: Moment,
+        source: Endpoint,
+        session: Session,
+    ) {
         let Some(join_client) = &mut self.join_client else { return };
         let mut join_session = JoinSession::new(session, source, now);
         join_session.outgoing = Some(OutgoingTransfer::new(join_client.request.clone(), now));
@@ -389,8 +394,8 @@ impl Mesh {
             DialStep::Begin => {}
         }
 
-        let index = self.indices.unused(&mut self.random);
-        let seed = self.seed();
+        let index = self.indices.pick_unused(&mut self.random);
+        let seed = self.new_handshake_seed();
         let timestamp = self.clock.next(now);
         let boot = self.boot;
         let Some(join_client) = &mut self.join_client else { return };
@@ -444,13 +449,13 @@ impl OutgoingTransfer {
         self.acknowledged == Some(self.bytes.len())
     }
 
-    /// Returns when to call [`Self::frames`] next, or `None` if the transfer is complete.
+    /// Returns when to call [`Self::take_due_frames`] next, or `None` if the transfer is complete.
     pub fn due(&self) -> Option<Moment> {
         if self.is_done() { None } else { Some(self.due) }
     }
 
     /// Returns the next window of unacknowledged chunks, or nothing if no transmission is due.
-    pub fn frames(&mut self, now: Moment) -> Vec<Frame<'_>> {
+    pub fn take_due_frames(&mut self, now: Moment) -> Vec<Frame<'_>> {
         if self.is_done() || now < self.due {
             return Vec::new();
         }
@@ -514,7 +519,7 @@ impl IncomingTransfer {
     }
 
     /// Returns the message if it is complete and was not returned before.
-    pub fn complete(&mut self) -> Option<Vec<u8>> {
+    pub fn take_if_complete(&mut self) -> Option<Vec<u8>> {
         if self.is_delivered || self.total != Some(self.bytes.len()) {
             return None;
         }
@@ -545,11 +550,11 @@ mod tests {
             for _ in 0..100_000 {
                 let Some(now) = outgoing.due() else { break };
                 let mut confirmations = Vec::new();
-                for frame in outgoing.frames(now) {
+                for frame in outgoing.take_due_frames(now) {
                     let Frame::JoinChunk { total, offset, bytes } = frame else { panic!() };
                     if random.next_u32() % 100 >= loss_percent {
                         confirmations.extend(incoming.add_chunk(total, offset, bytes));
-                        complete = complete.or_else(|| incoming.complete());
+                        complete = complete.or_else(|| incoming.take_if_complete());
                     }
                 }
                 for acknowledged in confirmations {
@@ -558,7 +563,7 @@ mod tests {
             }
             prop_assert!(outgoing.is_done());
             prop_assert_eq!(complete, Some(bytes));
-            prop_assert_eq!(incoming.complete(), None);
+            prop_assert_eq!(incoming.take_if_complete(), None);
         }
     }
 
@@ -569,9 +574,9 @@ mod tests {
         assert_eq!(incoming.add_chunk(2, 0, b"xyz"), Some(0));
         assert_eq!(incoming.add_chunk(3, 0, b"xyz"), None);
         assert_eq!(incoming.add_chunk(2, 0, b"x"), Some(1));
-        assert_eq!(incoming.complete(), None);
+        assert_eq!(incoming.take_if_complete(), None);
         assert_eq!(incoming.add_chunk(2, 1, b"y"), Some(2));
-        assert_eq!(incoming.complete(), Some(b"xy".to_vec()));
+        assert_eq!(incoming.take_if_complete(), Some(b"xy".to_vec()));
         let mut outgoing = OutgoingTransfer::new(vec![1; 5], Moment::START);
         outgoing.confirm(Moment::START, 6);
         assert!(!outgoing.is_done());

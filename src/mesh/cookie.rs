@@ -276,7 +276,7 @@ impl Mesh {
         let (responder, candidates, dial) = match self.indices.owner(index) {
             Some(SessionIndexOwner::Link(peer)) => {
                 let Some(link) = self.links.get_mut(&peer) else { return };
-                (link.id, link.candidates(now), &mut link.dial)
+                (link.id, link.dial_candidates(now), &mut link.dial)
             }
             Some(SessionIndexOwner::Joining) => {
                 let Some(join_client) = &mut self.join_client else { return };

@@ -176,7 +176,7 @@ impl Mesh {
             let endpoints: Vec<_> = peer.endpoints.into_iter().map(canonical).collect();
             if link.endpoints != endpoints || (peer.alive && !link.alive) {
                 link.endpoints = endpoints;
-                link.dial.reset();
+                link.dial.reset_backoff();
                 self.schedule.set_if_earlier(Timer::Link(address), now);
             }
             link.alive = peer.alive;
@@ -202,7 +202,7 @@ impl Mesh {
     }
 
     fn evict(&mut self, now: Moment, address: Ipv6Addr) {
-        self.take_down(now, address);
+        self.take_link_down(now, address);
         self.drop_sessions(address);
         self.punch_rate_limit.forget(address);
         if let Some(mut link) = self.links.remove(address) {
@@ -224,7 +224,7 @@ impl Mesh {
 
     /// Returns when to call [`Mesh::handle_timeout`] next, or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Moment> {
-        self.schedule.next()
+        self.schedule.next_due()
     }
 
     /// Returns the next output. After every other call, poll until this returns `None`.
@@ -240,7 +240,7 @@ impl Mesh {
     /// Closes all links and sessions, and reseeds the random number generator. Call this after the machine has
     /// resumed from a memory snapshot, because it would otherwise use the same keys and counters twice. Call
     /// [`Mesh::set_peers`] afterwards.
-    pub fn renew_keys(&mut self, now: Moment, seed: [u8; 32]) {
+    pub fn reset_sessions_and_reseed(&mut self, now: Moment, seed: [u8; 32]) {
         self.random = StdRng::from_seed(seed);
         self.boot = self.random.next_u64();
         self.set_peers(now, Vec::new());
@@ -249,14 +249,14 @@ impl Mesh {
     /// Notifies the neighbours, closes all links and cancels all timers.
     pub fn shutdown(&mut self, now: Moment) {
         for peer in self.links.live().clone() {
-            self.transmit(peer, &Frame::Close);
-            self.take_down(now, peer);
+            self.send_to_neighbour(peer, &Frame::Close);
+            self.take_link_down(now, peer);
         }
         self.schedule = TimerQueue::default();
     }
 
     /// Returns a random seed for the ephemeral key of one handshake.
-    pub(super) fn seed(&mut self) -> [u8; 32] {
+    pub(super) fn new_handshake_seed(&mut self) -> [u8; 32] {
         let mut seed = [0u8; 32];
         self.random.fill_bytes(&mut seed);
         for (byte, new) in seed.iter_mut().zip((self.entropy)().unwrap_or_default()) {
@@ -315,7 +315,7 @@ impl Mesh {
         let link = self.links.get(&address).ok_or(SendError::Unknown(destination))?;
         let is_connecting = link.is_connecting();
 
-        let sender = self.plane.sender(now, address);
+        let sender = self.plane.encryptor_for(now, address);
         self.handle_plane_events(now);
         if let Some(sender) = sender
             && self.encrypt_and_send(&sender, protocol, payload).is_some()
@@ -357,7 +357,7 @@ impl Mesh {
 
         sender.seal(protocol, &mut datagram)?;
         let fragments = sender.fragment(&datagram);
-        transmit(&mut self.outputs, sender.endpoint(), datagram, fragments);
+        output_datagram(&mut self.outputs, sender.endpoint(), datagram, fragments);
         Some(())
     }
 
@@ -377,15 +377,15 @@ impl Mesh {
         }
 
         self.record_link_use(now, hop);
-        self.transmit(hop, &Frame::Routed(*routed))
+        self.send_to_neighbour(hop, &Frame::Routed(*routed))
     }
 
     /// Encrypts a frame and sends it to a neighbour. Returns `false` if there is no usable link.
-    pub(super) fn transmit(&mut self, peer: Ipv6Addr, frame: &Frame<'_>) -> bool {
+    pub(super) fn send_to_neighbour(&mut self, peer: Ipv6Addr, frame: &Frame<'_>) -> bool {
         let Some(link) = self.links.get_mut(&peer) else { return false };
         let Some((destination, datagram)) = link.seal(frame) else { return false };
         let fragments = link.fragment(&datagram);
-        transmit(&mut self.outputs, destination, datagram, fragments);
+        output_datagram(&mut self.outputs, destination, datagram, fragments);
         true
     }
 
@@ -408,7 +408,7 @@ impl Mesh {
             if queue.is_empty() {
                 continue;
             }
-            let Some(sender) = self.plane.sender(now, *destination) else { continue };
+            let Some(sender) = self.plane.encryptor_for(now, *destination) else { continue };
             for packet in queue.drain(..) {
                 self.encrypt_and_send(&sender, packet.protocol, &packet.payload);
             }
@@ -446,10 +446,12 @@ impl Mesh {
     pub fn handle_plane_events(&mut self, now: Moment) {
         for event in self.plane.take_events() {
             match event {
-                PlaneEvent::SessionWanted(peer) => self.want_session(now, peer),
-                PlaneEvent::SessionUsed { peer, index } => self.session_used(now, peer, index),
+                PlaneEvent::SessionWanted(peer) => self.request_session(now, peer),
+                PlaneEvent::SessionUsed { peer, index } => {
+                    self.handle_first_session_packet(now, peer, index)
+                }
                 PlaneEvent::SessionUnknown { peer, neighbour } => {
-                    self.session_unknown(now, peer, neighbour);
+                    self.handle_unknown_session(now, peer, neighbour);
                 }
                 PlaneEvent::LinkUsed { peer, index, source } => {
                     self.link_used(now, peer, index, source);
@@ -481,7 +483,7 @@ impl Mesh {
         if self.links.get(&peer).is_some_and(|link| link.sessions.is_next(index)) {
             self.activate_next_session(now, peer, source);
             self.ping(now, peer);
-            self.reschedule(now, peer);
+            self.reschedule_link_timer(now, peer);
         }
     }
 
@@ -492,7 +494,7 @@ impl Mesh {
         if current.is_some_and(|session| session.local_index == index)
             && let Some(live) = &mut link.live
         {
-            live.follow(now, source);
+            live.update_endpoint(now, source);
             link.last_endpoint = Some(source.remote);
             self.publish_link(peer);
         }
@@ -529,7 +531,7 @@ impl SendQueue {
 }
 
 /// Outputs a datagram, in fragments if it is longer than the path allows.
-pub(super) fn transmit(
+pub(super) fn output_datagram(
     outputs: &mut VecDeque<MeshOutput>,
     destination: Endpoint,
     datagram: Vec<u8>,

@@ -70,7 +70,7 @@ impl DialState {
     }
 
     /// Resets the backoff, so that the next attempt begins at once.
-    pub fn reset(&mut self) {
+    pub fn reset_backoff(&mut self) {
         self.failures = 0;
         if !self.is_in_progress() {
             self.next_at = None;
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(pauses[0], settings.backoff_min);
         assert_eq!(pauses[1], settings.backoff_min * 2);
         assert_eq!(pauses[11], settings.backoff_max);
-        dial.reset();
+        dial.reset_backoff();
         assert_eq!(dial.due(), Moment::START);
     }
 

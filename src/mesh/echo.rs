@@ -159,7 +159,7 @@ impl Mesh {
     ///
     /// Fails if `destination` is this machine, is not a member or has no route, or if too many requests are
     /// pending.
-    pub fn echo(
+    pub fn send_echo_request(
         &mut self,
         now: Moment,
         destination: NodeId,

@@ -46,7 +46,7 @@ pub enum HandshakePurpose {
 
 /// The payload of a handshake initiation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hello {
+pub struct InitiationPayload {
     pub purpose: HandshakePurpose,
     /// The initiator's Ed25519 key; its X25519 form must be the static key of the handshake.
     pub id: [u8; 32],
@@ -60,7 +60,7 @@ pub struct Hello {
 
 /// The payload of a handshake response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Welcome {
+pub struct ResponsePayload {
     /// Random number, drawn whenever the responder's process starts.
     pub boot: u64,
     pub suite: Suite,
@@ -72,7 +72,7 @@ pub struct Welcome {
 
 /// An authenticated handshake response.
 pub enum HandshakeResponse {
-    Accepted { keys: DirectionKeys, welcome: Welcome },
+    Accepted { keys: DirectionKeys, welcome: ResponsePayload },
     Evicted { notice: Vec<u8> },
 }
 
@@ -94,7 +94,7 @@ pub struct InitiatorState {
 /// A handshake whose initiation this machine has authenticated, but not yet responded to.
 pub struct ResponderState {
     state: Box<HandshakeState>,
-    pub hello: Hello,
+    pub hello: InitiationPayload,
     /// The X25519 key that the initiator has proved to own.
     pub remote_static: [u8; 32],
     suite: Suite,
@@ -154,7 +154,7 @@ impl Handshaker {
             3 => HandshakePurpose::Session,
             _ => return None,
         };
-        let hello = Hello {
+        let hello = InitiationPayload {
             purpose,
             id: reader.array()?,
             timestamp: reader.u64()?,
@@ -209,7 +209,7 @@ impl ResponderState {
 impl InitiatorState {
     /// Reads the handshake response and returns the keys. Returns `None` for an eviction notice, for a cipher that
     /// was not offered, and for a forged message. A forged message leaves the handshake's state unchanged.
-    pub fn finish(&mut self, message: &[u8]) -> Option<(DirectionKeys, Welcome)> {
+    pub fn finish(&mut self, message: &[u8]) -> Option<(DirectionKeys, ResponsePayload)> {
         match self.read_response(message)? {
             HandshakeResponse::Accepted { keys, welcome } => Some((keys, welcome)),
             HandshakeResponse::Evicted { .. } => None,
@@ -226,7 +226,8 @@ impl InitiatorState {
         let mut reader = Reader::new(&payload);
         let boot = reader.u64()?;
         let suite = Suite::from_byte(reader.u8()?).filter(|suite| self.offered.contains(*suite))?;
-        let welcome = Welcome { boot, suite, observed: reader.endpoint(), clock: reader.u64() };
+        let welcome =
+            ResponsePayload { boot, suite, observed: reader.endpoint(), clock: reader.u64() };
 
         let (first, second) = self.state.dangerously_get_raw_split();
         let sending = Zeroizing::new(first);
@@ -356,7 +357,7 @@ impl Mesh {
     /// Handles an initiation from `source` whose `timestamp` is not newer than the last one from `peer`. Either
     /// the initiation is a replay, or the clock of `peer` was set back. Starts one handshake in the other
     /// direction, with a datagram that is no longer than the received datagram.
-    pub(super) fn dial_back(
+    pub(super) fn handle_stale_initiation(
         &mut self,
         now: Moment,
         peer: Ipv6Addr,
@@ -413,7 +414,7 @@ mod tests {
         assert!(initiated.finish(&forged).is_none());
         let (keys_one, welcome) = initiated.finish(&second).unwrap();
         let suite = Suite::Aes256Gcm;
-        assert_eq!(welcome, Welcome { boot: 8, suite, observed, clock: Some(9) });
+        assert_eq!(welcome, ResponsePayload { boot: 8, suite, observed, clock: Some(9) });
         assert_eq!(*keys_one.sending, *keys_two.receiving);
         assert_eq!(*keys_one.receiving, *keys_two.sending);
         assert_ne!(*keys_one.sending, *keys_one.receiving);

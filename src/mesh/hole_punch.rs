@@ -14,7 +14,7 @@ use raptor_model::{ClusterId, Moment, NatKind, NodeId, SecretKey, Signature, Sig
 use crate::core::{Mesh, canonical};
 use crate::data_plane::TTL;
 use crate::timers::Timer;
-use crate::wire::{PROTOCOL_RENDEZVOUS, Reader, RoutedPayload, write_endpoint};
+use crate::wire::{PROTOCOL_HOLE_PUNCH, Reader, RoutedPayload, write_endpoint};
 
 /// How long both sides dial each other after a request.
 const PUNCH_DURATION: Duration = Duration::from_secs(5);
@@ -140,7 +140,7 @@ impl HolePunch {
     }
 
     /// Returns the addresses that the peer listed in its last message.
-    pub fn offered(&self) -> &[SocketAddr] {
+    pub fn offered_addresses(&self) -> &[SocketAddr] {
         &self.offered
     }
 
@@ -175,7 +175,7 @@ impl HolePunch {
 
     /// Records a message from the peer. Returns `false` if the message came too soon after the previous one and
     /// must be ignored.
-    pub(super) fn on_request(&mut self, now: Moment, message: &HolePunchMessage) -> bool {
+    pub(super) fn try_record_request(&mut self, now: Moment, message: &HolePunchMessage) -> bool {
         let is_old = message.timestamp <= self.last_timestamp;
         let interval = if is_old { ACCEPT_OLD_INTERVAL } else { ACCEPT_INTERVAL };
         if self.received_at.is_some_and(|at| now < at + interval) {
@@ -194,7 +194,7 @@ impl HolePunch {
 
 /// Repeats all candidates several times: the first datagram may arrive before the other side's router is
 /// open.
-pub(crate) fn waves(candidates: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
+pub(crate) fn repeated_dial_waves(candidates: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
     vec![candidates; WAVES]
 }
 
@@ -230,14 +230,14 @@ impl Mesh {
         let message = HolePunchMessage { purpose, kind: report.kind, timestamp, candidates };
         let payload = message.write(&self.key, self.cluster, peer);
         let source = self.own;
-        let protocol = PROTOCOL_RENDEZVOUS;
+        let protocol = PROTOCOL_HOLE_PUNCH;
         let routed =
             RoutedPayload { ttl: TTL, destination: peer, source, protocol, payload: &payload };
         self.forward(now, &routed, None);
     }
 
     /// Handles a hole-punch message that `neighbour` delivered and that claims to be from `source`.
-    pub(super) fn receive_rendezvous(
+    pub(super) fn receive_hole_punch(
         &mut self,
         now: Moment,
         neighbour: Ipv6Addr,
@@ -265,11 +265,11 @@ impl Mesh {
         });
         // The link came up while the message was on its way.
         let is_link_working = received_at.is_some_and(|at| now.since(at) < recent);
-        if is_link_working || !link.punch.on_request(now, &message) {
+        if is_link_working || !link.punch.try_record_request(now, &message) {
             return;
         }
 
-        link.dial.try_at_once(now, waves(link.candidates(now)));
+        link.dial.try_at_once(now, repeated_dial_waves(link.dial_candidates(now)));
         if message.purpose == HolePunchKind::Request {
             self.send_rendezvous(now, source, HolePunchKind::Reply);
         }
@@ -309,7 +309,7 @@ mod tests {
     /// Requests sent within an hour by a machine behind this kind of NAT.
     fn calls_in_an_hour(own: NatKind, theirs: NatKind) -> usize {
         let mut punch = HolePunch::default();
-        punch.on_request(at(0), &message(1, theirs));
+        punch.try_record_request(at(0), &message(1, theirs));
         (0..3_600).filter(|second| punch.try_begin_request(at(1_000 * second), own, 0.5)).count()
     }
 
@@ -324,12 +324,12 @@ mod tests {
     #[test]
     fn repeated_and_too_frequent_hole_punch_requests_are_ignored() {
         let mut punch = HolePunch::default();
-        assert!(punch.on_request(at(0), &message(5, NatKind::Easy)));
-        assert_eq!(punch.offered().len(), 1);
+        assert!(punch.try_record_request(at(0), &message(5, NatKind::Easy)));
+        assert_eq!(punch.offered_addresses().len(), 1);
         assert!(punch.is_active(at(4_999)) && !punch.is_active(at(5_000)));
-        assert!(!punch.on_request(at(100), &message(6, NatKind::Easy)));
-        assert!(!punch.on_request(at(9_000), &message(5, NatKind::Easy)));
-        assert!(punch.on_request(at(9_000), &message(6, NatKind::Easy)));
+        assert!(!punch.try_record_request(at(100), &message(6, NatKind::Easy)));
+        assert!(!punch.try_record_request(at(9_000), &message(5, NatKind::Easy)));
+        assert!(punch.try_record_request(at(9_000), &message(6, NatKind::Easy)));
     }
 
     fn sample_message() -> HolePunchMessage {

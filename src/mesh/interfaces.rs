@@ -49,7 +49,7 @@ pub fn local_endpoints(
     let interfaces = if_addrs::get_if_addrs().map_err(|source| InterfacesError { source })?;
     let default_sources = default_sources();
     // A link to a mesh address would be tunnelled through itself.
-    let in_mesh = address_protection::protected().unwrap_or_default();
+    let in_mesh = address_protection::protected_addresses().unwrap_or_default();
 
     let outer = interfaces
         .iter()
@@ -261,7 +261,7 @@ pub fn dialable(addresses: &[IpAddr], bound: SocketAddr) -> Vec<SocketAddr> {
 /// # Errors
 ///
 /// Fails if the operating system cannot list the network interfaces.
-pub fn address_in(network: &str) -> io::Result<Option<IpAddr>> {
+pub fn own_address_in_network(network: &str) -> io::Result<Option<IpAddr>> {
     let range = parse_range(network);
     let mut found: Vec<IpAddr> = if_addrs::get_if_addrs()?
         .into_iter()
@@ -436,9 +436,12 @@ mod tests {
         for text in ["ygg0", "200::", "200::/129", "10.0.0.0/33", "/7", "x/7"] {
             assert_eq!(parse_range(text), None, "{text}");
         }
-        assert_eq!(address_in("lo").unwrap(), Some("127.0.0.1".parse().unwrap()));
-        assert_eq!(address_in("127.0.0.0/8").unwrap(), Some("127.0.0.1".parse().unwrap()));
-        assert_eq!(address_in("no-such-one").unwrap(), None);
+        assert_eq!(own_address_in_network("lo").unwrap(), Some("127.0.0.1".parse().unwrap()));
+        assert_eq!(
+            own_address_in_network("127.0.0.0/8").unwrap(),
+            Some("127.0.0.1".parse().unwrap())
+        );
+        assert_eq!(own_address_in_network("no-such-one").unwrap(), None);
     }
 
     /// A host with every kind of container network. Some are recognised by name, others by the gateway's

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raptor_model::{ClusterId, Moment, NodeId, SecretKey, Signature, SigningDomain, Timestamp};
 
-use crate::core::{Mesh, transmit};
+use crate::core::{Mesh, output_datagram};
 use crate::metric::Metric;
 use crate::quality::METRIC_INTERVALS;
 use crate::rate_limit::{Rate, TokenBucket};
@@ -82,7 +82,7 @@ impl Advertisement {
     }
 
     /// Verifies the signature of `origin` and decodes the advertisement. Returns `None` if anything is invalid.
-    pub fn open(bytes: &[u8], origin: NodeId, cluster: ClusterId) -> Option<Self> {
+    pub fn verify_and_decode(bytes: &[u8], origin: NodeId, cluster: ClusterId) -> Option<Self> {
         let (body, signature) = bytes.split_last_chunk::<{ Signature::LENGTH }>()?;
         let mut reader = Reader::new(body);
         if reader.u8()? != VERSION || reader.address()? != origin.address() {
@@ -321,7 +321,7 @@ impl Mesh {
             return None;
         }
 
-        let Some(advertisement) = Advertisement::open(bytes, id, self.cluster) else {
+        let Some(advertisement) = Advertisement::verify_and_decode(bytes, id, self.cluster) else {
             return Some(LinkStateChange::None);
         };
 
@@ -329,7 +329,7 @@ impl Mesh {
             // The advertisement is from before this machine restarted. The next own one needs a higher
             // sequence.
             self.link_state.own_sequence = advertisement.sequence;
-            self.schedule_own_links(now + self.settings.flood_delay);
+            self.schedule_own_advertisement(now + self.settings.flood_delay);
             return Some(LinkStateChange::None);
         };
 
@@ -381,7 +381,7 @@ impl Mesh {
 
     /// Handles the flood timer: recomputes stale routes, and sends the advertisements and acknowledgements that
     /// are due.
-    pub(super) fn flood(&mut self, now: Moment) {
+    pub(super) fn handle_flood_timer(&mut self, now: Moment) {
         let mut next = self.refresh_stale_routes(now);
         if let Some(due) = self.link_state.own_due {
             if due <= now && self.link_state.own_advertisement_limit.take(now) {
@@ -448,7 +448,7 @@ impl Mesh {
             if acks.is_empty() {
                 return true;
             }
-            self.transmit(peer, &Frame::LinkStateAck(acks));
+            self.send_to_neighbour(peer, &Frame::LinkStateAck(acks));
         }
         false
     }
@@ -482,7 +482,7 @@ impl Mesh {
                 states.iter().map(|state| state.len() as u64).sum::<u64>();
             if let Some((destination, datagram)) = link.seal(&Frame::LinkStateUpdate(states)) {
                 let fragments = link.fragment(&datagram);
-                transmit(&mut self.outputs, destination, datagram, fragments);
+                output_datagram(&mut self.outputs, destination, datagram, fragments);
             }
         }
         next
@@ -490,7 +490,7 @@ impl Mesh {
 
     /// Advertises all changed costs at once, unless costs were advertised recently.
     pub(super) fn advertise_costs(&mut self, now: Moment) {
-        if !self.link_state.damping.take(now, &self.settings, self.links.len()) {
+        if !self.link_state.damping.try_advertise(now, &self.settings, self.links.len()) {
             return;
         }
 
@@ -507,7 +507,7 @@ impl Mesh {
 
     pub(super) fn own_metric_changed(&mut self, now: Moment) {
         self.routes.invalidate();
-        self.schedule_own_links(now + self.settings.flood_delay);
+        self.schedule_own_advertisement(now + self.settings.flood_delay);
     }
 
     /// Handles the first measurement of a new link. If the link has not been advertised yet, the measurement goes
@@ -516,11 +516,11 @@ impl Mesh {
         self.routes.invalidate();
         let soon = now + self.settings.flood_delay;
         self.schedule.set_if_earlier(Timer::Flood, soon);
-        self.schedule_own_links(self.link_state.own_due.unwrap_or(soon));
+        self.schedule_own_advertisement(self.link_state.own_due.unwrap_or(soon));
     }
 
     /// Schedules the next advertisement of this machine's links for `time` or earlier.
-    pub(super) fn schedule_own_links(&mut self, time: Moment) {
+    pub(super) fn schedule_own_advertisement(&mut self, time: Moment) {
         self.link_state.own_due =
             Some(self.link_state.own_due.map_or(time, |before| before.min(time)));
         self.schedule.set_if_earlier(Timer::Flood, time);
@@ -554,7 +554,7 @@ impl MetricDamping {
 
     /// Returns whether costs may be advertised now in a cluster of this many members. If so, doubles the next
     /// delay, or resets it if four delays have passed without a change.
-    pub fn take(&mut self, now: Moment, settings: &MeshSettings, members: usize) -> bool {
+    pub fn try_advertise(&mut self, now: Moment, settings: &MeshSettings, members: usize) -> bool {
         let min_pause = settings.ping_interval * METRIC_INTERVALS;
         let members = u32::try_from(members).unwrap_or(u32::MAX);
         let max_pause = CLUSTER_COST_INTERVAL
@@ -590,14 +590,21 @@ mod tests {
         let bytes = &advertisement.bytes;
         let origin = key(0).node_id();
         assert_eq!(Advertisement::peek(bytes), Some((origin.address(), 7)));
-        assert_eq!(Advertisement::open(bytes, origin, cluster(0)), Some(advertisement.clone()));
-        assert_eq!(Advertisement::open(bytes, origin, cluster(1)), None);
-        assert_eq!(Advertisement::open(bytes, key(1).node_id(), cluster(0)), None);
+        assert_eq!(
+            Advertisement::verify_and_decode(bytes, origin, cluster(0)),
+            Some(advertisement.clone())
+        );
+        assert_eq!(Advertisement::verify_and_decode(bytes, origin, cluster(1)), None);
+        assert_eq!(Advertisement::verify_and_decode(bytes, key(1).node_id(), cluster(0)), None);
         for index in 0..bytes.len() {
             let mut altered = bytes.clone();
             altered[index] ^= 1;
-            assert_eq!(Advertisement::open(&altered, origin, cluster(0)), None, "byte {index}");
-            assert_eq!(Advertisement::open(&bytes[..index], origin, cluster(0)), None);
+            assert_eq!(
+                Advertisement::verify_and_decode(&altered, origin, cluster(0)),
+                None,
+                "byte {index}"
+            );
+            assert_eq!(Advertisement::verify_and_decode(&bytes[..index], origin, cluster(0)), None);
         }
     }
 
@@ -607,14 +614,17 @@ mod tests {
         let advertisement = Advertisement::sign(&key(0), cluster(0), 1, &links);
         assert_eq!(advertisement.neighbours.len(), NEIGHBOURS_MAX);
         assert!(advertisement.bytes.len() + 3 <= crate::wire::FRAME_LENGTH_MAX);
-        assert!(Advertisement::open(&advertisement.bytes, key(0).node_id(), cluster(0)).is_some());
+        assert!(
+            Advertisement::verify_and_decode(&advertisement.bytes, key(0).node_id(), cluster(0))
+                .is_some()
+        );
     }
 
     fn updates_sent(members: usize, seconds: u64) -> usize {
         let mut damping = MetricDamping::new(Moment::START);
         let settings = MeshSettings::default();
         let at = |second| Moment::at(Duration::from_secs(second));
-        (0..seconds).filter(|second| damping.take(at(*second), &settings, members)).count()
+        (0..seconds).filter(|second| damping.try_advertise(at(*second), &settings, members)).count()
     }
 
     #[test]
@@ -630,9 +640,9 @@ mod tests {
         let at = |second| Moment::at(Duration::from_secs(second));
         let mut damping = MetricDamping::new(at(0));
         let times: Vec<u64> =
-            (0..300).filter(|time| damping.take(at(*time), &settings, 1_000)).collect();
+            (0..300).filter(|time| damping.try_advertise(at(*time), &settings, 1_000)).collect();
         assert_eq!(times, [4, 12, 28, 60, 124, 252]);
-        assert!(damping.take(at(252 + 1_024), &settings, 1_000));
-        assert!(damping.take(at(252 + 1_028), &settings, 1_000));
+        assert!(damping.try_advertise(at(252 + 1_024), &settings, 1_000));
+        assert!(damping.try_advertise(at(252 + 1_028), &settings, 1_000));
     }
 }

@@ -34,7 +34,7 @@ impl Metric {
     }
 
     /// Returns this metric marked as suspect, so that routes avoid the link.
-    pub fn suspected(self) -> Self {
+    pub fn marked_suspect(self) -> Self {
         Self { loss: LOSS_SUSPECT, ..self }
     }
 
@@ -110,7 +110,7 @@ mod tests {
             let higher = Metric::new(rtt_us, loss.max(more));
             prop_assert!(lower.cost_us() <= higher.cost_us());
             prop_assert_eq!(lower.worse(higher).cost_us(), higher.cost_us());
-            prop_assert!(higher.cost_us() < higher.suspected().cost_us());
+            prop_assert!(higher.cost_us() < higher.marked_suspect().cost_us());
             prop_assert!(lower.rtt_us().abs_diff(rtt_us) < RTT_UNIT_US);
         }
     }

@@ -170,7 +170,7 @@ impl Mesh {
             if live.is_some_and(|live| live.endpoint.local.is_some()) {
                 self.ping(now, peer);
             }
-            self.reschedule(now, peer);
+            self.reschedule_link_timer(now, peer);
         }
     }
 

@@ -96,13 +96,13 @@ impl Neighbour {
 
     /// Returns the endpoints to dial, in this order: the source of a recent initiation with an old timestamp, the
     /// addresses from hole punching, the last endpoint that worked, and the addresses in the document.
-    pub fn candidates(&self, now: Moment) -> Vec<SocketAddr> {
+    pub fn dial_candidates(&self, now: Moment) -> Vec<SocketAddr> {
         let mut candidates = match self.dial_back_source {
             Some((source, _)) if self.is_dialling_back(now) => vec![source],
             _ => Vec::new(),
         };
 
-        let offered = if self.punch.is_active(now) { self.punch.offered() } else { &[] };
+        let offered = if self.punch.is_active(now) { self.punch.offered_addresses() } else { &[] };
         for endpoint in offered.iter().chain(&self.last_endpoint).chain(&self.endpoints) {
             if !candidates.contains(endpoint) && endpoint.port() != 0 {
                 candidates.push(*endpoint);
@@ -300,7 +300,7 @@ impl ActiveLink {
     }
 
     /// Records how many padded pings the neighbour has sent. Their loss does not count as loss of the link.
-    pub fn record_padded(&mut self, sent: u32) {
+    pub fn record_padded_pings(&mut self, sent: u32) {
         let before = std::mem::replace(&mut self.padded_by_peer, sent);
         self.quality.exclude_from_loss(sent.saturating_sub(before).into());
     }
@@ -311,10 +311,10 @@ impl ActiveLink {
 
     /// Records that the neighbour's newest packet came from `source`. Returns whether the neighbour has
     /// moved.
-    pub fn follow(&mut self, now: Moment, source: Endpoint) -> bool {
-        let has_moved = !self.endpoint.is_at(&source);
+    pub fn update_endpoint(&mut self, now: Moment, source: Endpoint) -> bool {
+        let has_moved = !self.endpoint.has_same_addresses(&source);
         if self.endpoint.remote != source.remote {
-            self.mtu.moved(now);
+            self.mtu.restart_search(now);
         }
         self.endpoint = source;
         has_moved
@@ -322,7 +322,7 @@ impl ActiveLink {
 
     pub fn metric(&self) -> Metric {
         let metric = self.quality.metric();
-        if self.mtu.outcome().is_blocked { metric.suspected() } else { metric }
+        if self.mtu.outcome().is_blocked { metric.marked_suspect() } else { metric }
     }
 
     pub fn ping_due(&self, settings: &MeshSettings) -> Moment {

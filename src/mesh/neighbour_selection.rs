@@ -73,7 +73,7 @@ impl NeighbourSelection {
     }
 
     /// Records whether the traffic to `peer` justifies a direct link. Returns whether the selection has changed.
-    pub(super) fn set_demanded(&mut self, peer: Ipv6Addr, is_demanded: bool) -> bool {
+    pub(super) fn set_traffic_demand(&mut self, peer: Ipv6Addr, is_demanded: bool) -> bool {
         if is_demanded && self.demanded.len() < DEMANDED_MAX {
             self.demanded.insert(peer)
         } else {
@@ -156,7 +156,7 @@ impl Mesh {
 
         self.selection.parent = parent;
         self.reselect_neighbours(now);
-        self.schedule_all_links(now);
+        self.schedule_link_checks(now);
     }
 
     /// Returns whether this machine has selected `peer` as a neighbour.
@@ -190,7 +190,8 @@ impl Mesh {
                 .links
                 .get(&peer)
                 .is_some_and(|link| link.live.is_some() || link.punch.is_active(now))
-            || (self.is_announced(now) && self.selection.parent.is_none_or(|parent| parent == peer))
+            || (self.has_recently_announced(now)
+                && self.selection.parent.is_none_or(|parent| parent == peer))
     }
 
     pub(super) fn accepts_punch_request(&self, peer: Ipv6Addr) -> bool {
@@ -205,7 +206,7 @@ impl Mesh {
     }
 
     /// Schedules a check of all links after their selection has changed.
-    pub(super) fn schedule_all_links(&mut self, now: Moment) {
+    pub(super) fn schedule_link_checks(&mut self, now: Moment) {
         for peer in self.links.keys() {
             self.schedule.set_if_earlier(Timer::Link(*peer), now);
         }
@@ -244,7 +245,7 @@ impl Mesh {
         }
 
         self.request_missing_advertisements(now);
-        self.schedule_explore(now);
+        self.schedule_unreachable_dial(now);
     }
 
     /// Dials all unreachable members at once, without the pauses after failures.
@@ -267,7 +268,7 @@ impl Mesh {
     }
 
     /// Schedules the next [`Self::dial_next_unreachable`], or cancels it if all members are reachable.
-    pub(super) fn schedule_explore(&mut self, now: Moment) {
+    pub(super) fn schedule_unreachable_dial(&mut self, now: Moment) {
         let is_alone = self.links.live().is_empty();
         let missing = self
             .links
@@ -282,13 +283,13 @@ impl Mesh {
     }
 
     /// Finds the members that were sent many packets since the last check, and gives each a direct link.
-    pub(super) fn measure_demand(&mut self, now: Moment) {
+    pub(super) fn select_high_traffic_peers(&mut self, now: Moment) {
         self.schedule.set(Timer::Demand, Some(now + DEMAND_WINDOW));
         for (peer, sessions) in self.peer_sessions.iter() {
             let Some(session) = &sessions.current else { continue };
             let Some(link) = self.links.get_mut(peer) else { continue };
             let demand = link.demand.count(now, session.local_index, session.packets_sealed());
-            if self.selection.set_demanded(*peer, demand) {
+            if self.selection.set_traffic_demand(*peer, demand) {
                 self.schedule.set_if_earlier(Timer::Link(*peer), now);
             }
         }

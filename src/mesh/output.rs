@@ -110,7 +110,7 @@ pub enum MeshOutput {
     MtuChanged,
     /// A neighbour has reported a new address at which it sees this machine.
     ObservedAddress(SocketAddr),
-    /// The response to an echo request has arrived. See [`Mesh::echo`](crate::Mesh::echo).
+    /// The response to an echo request has arrived. See [`Mesh::send_echo_request`](crate::Mesh::echo).
     Echoed {
         /// The token that was returned when the request was sent.
         token: EchoToken,
@@ -170,7 +170,7 @@ impl Endpoint {
     }
 
     /// Returns whether both endpoints have the same remote and local addresses.
-    pub fn is_at(&self, other: &Self) -> bool {
+    pub fn has_same_addresses(&self, other: &Self) -> bool {
         (self.remote, self.local) == (other.remote, other.local)
     }
 }

@@ -27,7 +27,7 @@ pub(crate) const MTU_MAX: usize = LENGTHS[LENGTHS.len() - 1];
 /// The longest datagram that is sent or accepted.
 pub(crate) const DATAGRAM_MAX: usize = MTU_MAX - HEADERS_V4;
 /// The datagram length in bytes above which a ping counts as a padded MTU probe.
-pub(crate) const PADDED_MIN: u64 = 500;
+pub(crate) const MTU_PROBE_THRESHOLD_BYTES: u64 = 500;
 
 /// The length of the IPv4 and UDP headers together.
 const HEADERS_V4: usize = 28;
@@ -135,7 +135,7 @@ impl PathMtu {
     }
 
     /// Records that a long datagram was sent. Schedules a check unless there was one recently.
-    pub fn record_use(&mut self, now: Moment) {
+    pub fn record_long_datagram(&mut self, now: Moment) {
         if self.pending.is_none() && now.since(self.checked_at) >= VERIFY_INTERVAL {
             self.needs_check = true;
             self.due = now;
@@ -143,7 +143,7 @@ impl PathMtu {
     }
 
     /// Restarts the search because the neighbour has a new address, whose path may differ.
-    pub fn moved(&mut self, now: Moment) {
+    pub fn restart_search(&mut self, now: Moment) {
         self.pending = None;
         self.needs_check = true;
         self.raise_at = now;
@@ -201,7 +201,7 @@ impl PathMtu {
     }
 
     /// Handles a pong. Returns whether it belongs to the pending probe.
-    pub fn answered(&mut self, now: Moment, token: u32) -> bool {
+    pub fn handle_pong(&mut self, now: Moment, token: u32) -> bool {
         let Some(pending) = self.pending.take_if(|pending| pending.token == token) else {
             return false;
         };
@@ -303,7 +303,7 @@ impl Mesh {
 
         let token = self.random.next_u32();
         let wait = live.quality.pong_timeout();
-        let proven_at = live.quality.proven_at();
+        let proven_at = live.quality.last_answered_ping_at();
         let before = live.mtu.outcome();
         let observed = live.endpoint.remote;
         let probe = live.mtu.step(now, wait, proven_at, token);
@@ -332,7 +332,7 @@ impl Mesh {
     pub(super) fn receive_mtu_pong(&mut self, now: Moment, peer: Ipv6Addr, token: u32) -> bool {
         let Some(live) = self.links.active_mut(peer) else { return false };
         let before = live.mtu.outcome();
-        let is_probe_response = live.mtu.answered(now, token);
+        let is_probe_response = live.mtu.handle_pong(now, token);
         self.apply_mtu_result(now, peer, before);
         is_probe_response
     }
@@ -347,7 +347,7 @@ impl Mesh {
         self.publish_link(peer);
         self.outputs.push_back(MeshOutput::MtuChanged);
         if outcome.is_blocked != before.is_blocked {
-            self.own_links_changed(now, self.settings.alarm_delay);
+            self.handle_own_links_change(now, self.settings.alarm_delay);
         }
     }
 }

@@ -227,7 +227,7 @@ impl<'a> SessionMessage<'a> {
 impl Mesh {
     /// Starts or schedules a handshake with `peer`, because there is something to send and the session is missing
     /// or old.
-    pub(super) fn want_session(&mut self, now: Moment, peer: Ipv6Addr) {
+    pub(super) fn request_session(&mut self, now: Moment, peer: Ipv6Addr) {
         if peer == self.own || !self.links.contains_key(&peer) {
             return;
         }
@@ -251,8 +251,8 @@ impl Mesh {
             return;
         }
 
-        let index = self.peer_sessions.indices.unused(&mut self.random);
-        let seed = self.seed();
+        let index = self.peer_sessions.indices.pick_unused(&mut self.random);
+        let seed = self.new_handshake_seed();
         let jitter = self.jitter();
         let timestamp = self.clock.next(now);
         let boot = self.boot;
@@ -297,13 +297,18 @@ impl Mesh {
         if !self.forward(now, &routed, None)
             && let Some(via) = via
         {
-            self.transmit(via, &Frame::Routed(routed));
+            self.send_to_neighbour(via, &Frame::Routed(routed));
         }
     }
 
     /// Handles a packet for an unknown session from the unverified sender `source`. Either this machine or the
     /// sender has restarted or lost its keys.
-    pub(super) fn session_unknown(&mut self, now: Moment, source: Ipv6Addr, neighbour: Ipv6Addr) {
+    pub(super) fn handle_unknown_session(
+        &mut self,
+        now: Moment,
+        source: Ipv6Addr,
+        neighbour: Ipv6Addr,
+    ) {
         let current = self
             .peer_sessions
             .by_address
@@ -312,13 +317,13 @@ impl Mesh {
         let settled = current.is_none_or(|session| now.since(session.created_at) >= SETTLED_AFTER);
         if settled && self.links.contains_key(&source) && self.peer_sessions.unknown.take(now) {
             self.peer_sessions.by_address.entry(source).or_default().via = Some(neighbour);
-            self.want_session(now, source);
+            self.request_session(now, source);
         }
     }
 
     /// Records the boot number of `peer`. If the number is new, the peer has restarted, and all sessions with it
     /// are deleted. Returns whether a deleted session was in use.
-    pub(super) fn peer_restarted(&mut self, peer: Ipv6Addr, boot: u64) -> bool {
+    pub(super) fn record_peer_boot(&mut self, peer: Ipv6Addr, boot: u64) -> bool {
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return false };
         if sessions.boot.replace(boot).is_none_or(|before| before == boot) {
             return false;
@@ -417,7 +422,7 @@ impl Mesh {
         sender: u32,
         noise: &[u8],
     ) {
-        let seed = self.seed();
+        let seed = self.new_handshake_seed();
         let Some(handshaker) = &self.peer_sessions.handshaker else { return };
         let Some(accepted) = handshaker.accept(noise, seed) else { return };
 
@@ -435,7 +440,7 @@ impl Mesh {
             // Either this is a replay, or the peer's clock was set back. In the second case the peer will respond
             // to a handshake from this machine. A restarted peer cannot decrypt the current session.
             if sessions.current.is_none() || sessions.boot != Some(hello.boot) {
-                self.want_session(now, source);
+                self.request_session(now, source);
             }
             return;
         }
@@ -453,13 +458,13 @@ impl Mesh {
         accepted: ResponderState,
     ) {
         let boot = accepted.hello.boot;
-        let index = self.peer_sessions.indices.unused(&mut self.random);
+        let index = self.peer_sessions.indices.pick_unused(&mut self.random);
         let Some((keys, noise)) = accepted.respond(self.boot, None) else { return };
         let ids = SessionIds { peer, local_index: index, remote_index: sender, initiator: false };
         let Some(session) = E2eSession::new(keys.suite, &keys, ids, now) else { return };
         let session = Arc::new(session);
 
-        let restarted = self.peer_restarted(peer, boot);
+        let restarted = self.record_peer_boot(peer, boot);
         self.peer_sessions.indices.insert(index, peer);
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         let before = sessions.next.replace((Arc::clone(&session), boot));
@@ -499,7 +504,7 @@ impl Mesh {
 
         // The session takes over the index.
         sessions.complete_handshake();
-        self.peer_restarted(peer, welcome.boot);
+        self.record_peer_boot(peer, welcome.boot);
 
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         let dropped = sessions.install(Arc::new(session), welcome.boot, false);
@@ -512,7 +517,7 @@ impl Mesh {
     /// Shows the peer that the session works: sends the queued packets, or an empty one.
     fn confirm_session(&mut self, now: Moment, peer: Ipv6Addr) {
         if !self.queue.has_packets_for(peer)
-            && let Some(sender) = self.plane.sender(now, peer)
+            && let Some(sender) = self.plane.encryptor_for(now, peer)
         {
             self.encrypt_and_send(&sender, PayloadType::Nothing, &[]);
         }
@@ -522,7 +527,7 @@ impl Mesh {
     /// Handles the first packet of a session that this machine has accepted. If both sides initiated a handshake
     /// at the same time, there are two sessions. Both sides then use the session that the higher address
     /// initiated.
-    pub(crate) fn session_used(&mut self, now: Moment, peer: Ipv6Addr, index: u32) {
+    pub(crate) fn handle_first_session_packet(&mut self, now: Moment, peer: Ipv6Addr, index: u32) {
         let own_is_higher = self.own > peer;
         let simultaneous_window = self.settings.link_timeout;
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };

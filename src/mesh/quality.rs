@@ -86,7 +86,7 @@ pub struct LinkQuality {
 
 /// The effect of a pong on a link's metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PingResult {
+pub enum PongEffect {
     /// There is nothing to advertise.
     Nothing,
     /// The link has been measured for the first time.
@@ -182,7 +182,7 @@ impl LinkQuality {
     }
 
     /// Returns when the last ping that got a pong was sent.
-    pub fn proven_at(&self) -> Option<Moment> {
+    pub fn last_answered_ping_at(&self) -> Option<Moment> {
         self.proven_at
     }
 
@@ -196,7 +196,11 @@ impl LinkQuality {
     }
 
     pub fn metric(&self) -> Metric {
-        if self.suspicion.since.is_some() { self.advertised.suspected() } else { self.advertised }
+        if self.suspicion.since.is_some() {
+            self.advertised.marked_suspect()
+        } else {
+            self.advertised
+        }
     }
 
     /// Returns when the next ping is due on a link whose last packet arrived at `received_at`.
@@ -282,11 +286,11 @@ impl LinkQuality {
     }
 
     /// Updates the measurements with the pong for the ping `token`.
-    pub fn on_pong(&mut self, token: u32, now: Moment, settings: &MeshSettings) -> PingResult {
+    pub fn on_pong(&mut self, token: u32, now: Moment, settings: &MeshSettings) -> PongEffect {
         let Some(index) = self.pings.iter().position(|ping| ping.0 == token) else {
-            return PingResult::Nothing;
+            return PongEffect::Nothing;
         };
-        let Some((_, sent_at)) = self.pings.remove(index) else { return PingResult::Nothing };
+        let Some((_, sent_at)) = self.pings.remove(index) else { return PongEffect::Nothing };
 
         if self.proven_at.is_none_or(|proven| proven < sent_at) {
             self.proven_at = Some(sent_at);
@@ -298,7 +302,7 @@ impl LinkQuality {
         let sample = u32::try_from(now.since(sent_at).as_micros()).unwrap_or(u32::MAX);
         let first = self.rtt.is_none();
         let carried = std::mem::take(&mut self.carried);
-        self.least.take(sample, now, carried >= BUSY_PACKETS);
+        self.least.add_sample(sample, now, carried >= BUSY_PACKETS);
 
         // Smoothing of RFC 6298, section 2.
         self.rtt = Some(match self.rtt {
@@ -312,17 +316,17 @@ impl LinkQuality {
         let recovered = self.suspicion.answered(now);
         if first || recovered {
             self.advertise(now, settings, true);
-            return if recovered { PingResult::Changed } else { PingResult::First };
+            return if recovered { PongEffect::Changed } else { PongEffect::First };
         }
 
         // A busy host has longer round trips but rarely loses packets, so loss is a property of the path.
         if self.is_significant(self.loss_cost_difference_us(), LOSS_NOISE_US)
             && self.advertise_if_changed(now, settings)
         {
-            return PingResult::Changed;
+            return PongEffect::Changed;
         }
         let differs = self.differs() && self.may_advertise(now, settings);
-        if differs { PingResult::CostDiffers } else { PingResult::Nothing }
+        if differs { PongEffect::CostDiffers } else { PongEffect::Nothing }
     }
 
     /// Returns the measured metric, which excludes the queueing delay of the link's own traffic.
@@ -413,7 +417,7 @@ impl LeastRtt {
     }
 
     /// Adds a round-trip time in microseconds.
-    pub fn take(&mut self, sample: u32, now: Moment, is_busy: bool) {
+    pub fn add_sample(&mut self, sample: u32, now: Moment, is_busy: bool) {
         let Some((least, since)) = self.least.filter(|(least, _)| sample > *least) else {
             self.least = Some((sample, now));
             self.next = None;

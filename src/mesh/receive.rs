@@ -5,17 +5,17 @@ use std::net::Ipv6Addr;
 use bytes::Bytes;
 use raptor_model::{Moment, NodeId};
 
-use crate::core::{Mesh, SessionIndexOwner, transmit};
+use crate::core::{Mesh, SessionIndexOwner, output_datagram};
 use crate::data_plane::{PacketAction, PayloadType};
 use crate::echo::PROTOCOL_ECHO;
 use crate::handshake::{HandshakePurpose, HandshakeResponse, ResponderState};
 use crate::output::{AgentProtocol, Endpoint, MeshOutput};
-use crate::path_mtu::{DATAGRAM_MAX, PADDED_MIN};
-use crate::quality::PingResult;
+use crate::path_mtu::{DATAGRAM_MAX, MTU_PROBE_THRESHOLD_BYTES};
+use crate::quality::PongEffect;
 use crate::session::Session;
 use crate::timers::Timer;
 use crate::wire::{
-    Frame, PROTOCOL_RENDEZVOUS, PROTOCOL_SESSION, Packet, PingPayload, RoutedPayload,
+    Frame, PROTOCOL_HOLE_PUNCH, PROTOCOL_SESSION, Packet, PingPayload, RoutedPayload,
     write_response,
 };
 
@@ -40,7 +40,7 @@ impl Mesh {
                 self.deliver(source, protocol, payload);
             }
             PacketAction::Forward { destination, fragments } => {
-                transmit(&mut self.outputs, destination, datagram.to_vec(), fragments);
+                output_datagram(&mut self.outputs, destination, datagram.to_vec(), fragments);
             }
             // A reassembled datagram is never a fragment, so the recursion ends here.
             PacketAction::Reassembled(mut datagram) => self.receive(now, source, &mut datagram),
@@ -99,7 +99,7 @@ impl Mesh {
     }
 
     fn receive_initiation(&mut self, now: Moment, source: Endpoint, sender: u32, noise: &[u8]) {
-        let seed = self.seed();
+        let seed = self.new_handshake_seed();
         let Some(handshaker) = &self.handshaker else { return };
         let Some(accepted) = handshaker.accept(noise, seed) else { return };
         match accepted.hello.purpose {
@@ -127,7 +127,7 @@ impl Mesh {
         }
 
         if link.timestamp.is_some_and(|latest| hello.timestamp <= latest) {
-            return self.dial_back(now, peer, source.remote, hello.timestamp);
+            return self.handle_stale_initiation(now, peer, source.remote, hello.timestamp);
         }
         link.timestamp = Some(hello.timestamp);
         if !self.admits_link(now, peer) {
@@ -182,7 +182,7 @@ impl Mesh {
         sender: u32,
         accepted: ResponderState,
     ) -> Option<Session> {
-        let index = self.indices.unused(&mut self.random);
+        let index = self.indices.pick_unused(&mut self.random);
         let seen = (source.remote, self.clock.wall_millis(now));
         let (keys, message) = accepted.respond(self.boot, Some(seen))?;
         let session = Session::new(&keys, index, sender, false, now)?;
@@ -216,7 +216,7 @@ impl Mesh {
                 let Some(session) = Session::new(&keys, receiver, sender, true, now) else {
                     return;
                 };
-                self.join_connected(now, source, session);
+                self.finish_join_handshake(now, source, session);
                 self.indices.insert(receiver, SessionIndexOwner::Joining);
             }
             _ => {}
@@ -262,7 +262,7 @@ impl Mesh {
         if let Some(observed) = welcome.observed {
             self.record_observed_address(now, peer, observed);
         }
-        self.reschedule(now, peer);
+        self.reschedule_link_timer(now, peer);
     }
 
     /// Brings the link to `peer` up, or refreshes it, after a session has proved to work in both directions.
@@ -278,15 +278,15 @@ impl Mesh {
         match &mut link.live {
             Some(live) if !restarted => {
                 live.received_at = now;
-                live.follow(now, source);
+                live.update_endpoint(now, source);
                 link.last_endpoint = Some(source.remote);
             }
-            _ => self.bring_up(now, peer, source),
+            _ => self.bring_link_up(now, peer, source),
         }
 
         self.publish_link(peer);
-        if boot.is_some_and(|boot| self.peer_restarted(peer, boot)) || restarted {
-            self.want_session(now, peer);
+        if boot.is_some_and(|boot| self.record_peer_boot(peer, boot)) || restarted {
+            self.request_session(now, peer);
         }
     }
 
@@ -341,10 +341,10 @@ impl Mesh {
 
         let frame = Frame::read(opened.frame);
         // The sender reports how many padded pings it has sent, so they do not count for loss.
-        let is_padded = length > PADDED_MIN && matches!(frame, Some(Frame::Ping(_)));
+        let is_padded = length > MTU_PROBE_THRESHOLD_BYTES && matches!(frame, Some(Frame::Ping(_)));
         live.quality.record_received(opened.advance, u64::from(!is_padded));
         if let Some(Frame::Ping(probe) | Frame::Pong(probe)) = &frame {
-            live.record_padded(probe.padded);
+            live.record_padded_pings(probe.padded);
             if probe.clock != 0 {
                 link.clock = Some((probe.clock, now));
             }
@@ -352,7 +352,7 @@ impl Mesh {
 
         let current =
             link.sessions.current.as_ref().is_some_and(|session| session.local_index == index);
-        if opened.newest && current && live.follow(now, source) {
+        if opened.newest && current && live.update_endpoint(now, source) {
             link.last_endpoint = Some(source.remote);
             self.publish_link(peer);
         }
@@ -362,7 +362,7 @@ impl Mesh {
         }
         if is_next {
             self.ping(now, peer);
-            self.reschedule(now, peer);
+            self.reschedule_link_timer(now, peer);
         }
     }
 
@@ -379,29 +379,29 @@ impl Mesh {
                 let token = probe.token;
                 let clock = self.clock.wall_millis(now);
                 let pong = PingPayload { token, wanted, observed, padded, clock };
-                self.transmit(peer, &Frame::Pong(pong));
+                self.send_to_neighbour(peer, &Frame::Pong(pong));
                 self.receive_probe(now, peer, probe);
             }
             Frame::Pong(probe) if self.receive_mtu_pong(now, peer, probe.token) => {
-                self.reschedule(now, peer);
+                self.reschedule_link_timer(now, peer);
                 self.receive_probe(now, peer, probe);
             }
             Frame::Pong(probe) => {
                 let Some(live) = self.links.active_mut(peer) else { return };
                 live.traffic.record_pong();
                 live.update_from_traffic();
-                if live.traffic.take_sent_long() {
-                    live.mtu.record_use(now);
+                if live.traffic.take_long_datagram_flag() {
+                    live.mtu.record_long_datagram(now);
                 }
 
                 match live.quality.on_pong(probe.token, now, &self.settings) {
-                    PingResult::Nothing => {}
-                    PingResult::CostDiffers => self.advertise_costs(now),
-                    PingResult::First => self.own_link_measured(now),
-                    PingResult::Changed => self.own_metric_changed(now),
+                    PongEffect::Nothing => {}
+                    PongEffect::CostDiffers => self.advertise_costs(now),
+                    PongEffect::First => self.own_link_measured(now),
+                    PongEffect::Changed => self.own_metric_changed(now),
                 }
 
-                self.reschedule(now, peer);
+                self.reschedule_link_timer(now, peer);
                 self.receive_probe(now, peer, probe);
             }
             Frame::Routed(routed) => self.receive_routed(now, peer, routed),
@@ -432,7 +432,7 @@ impl Mesh {
         if destination == self.own {
             match routed.protocol {
                 PROTOCOL_SESSION => self.receive_session_message(now, peer, source, payload),
-                PROTOCOL_RENDEZVOUS => self.receive_rendezvous(now, peer, source, payload),
+                PROTOCOL_HOLE_PUNCH => self.receive_hole_punch(now, peer, source, payload),
                 _ => {}
             }
         } else if ttl > 1 && source != self.own {
@@ -455,10 +455,10 @@ impl Mesh {
     /// Handles a neighbour's close frame. If the link is still needed, this machine dials again after a delay,
     /// which gives the neighbour time to shut down.
     fn receive_close(&mut self, now: Moment, peer: Ipv6Addr) {
-        self.take_down(now, peer);
+        self.take_link_down(now, peer);
         if let Some(link) = self.links.get_mut(&peer) {
             link.dial.postpone(now + self.settings.ping_interval);
         }
-        self.reschedule(now, peer);
+        self.reschedule_link_timer(now, peer);
     }
 }

@@ -224,7 +224,7 @@ impl Mesh {
             let metric = match theirs {
                 Some(Some(theirs)) => own.worse(*theirs),
                 // The neighbour has withdrawn the link, so it considers it dead.
-                Some(None) if live.was_advertised => own.suspected(),
+                Some(None) if live.was_advertised => own.marked_suspect(),
                 _ => own,
             };
             metrics.insert(*peer, metric);
@@ -250,7 +250,7 @@ impl Mesh {
         if !self.queue.is_empty() {
             self.flush_queue(now);
         }
-        self.schedule_explore(now);
+        self.schedule_unreachable_dial(now);
         self.schedule_discovery(now);
     }
 

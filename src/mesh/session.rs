@@ -57,7 +57,7 @@ impl Session {
         initiator: bool,
         now: Moment,
     ) -> Option<Self> {
-        let key = |secret: &[u8; 32]| Suite::ChaCha20Poly1305.key(secret, LABEL);
+        let key = |secret: &[u8; 32]| Suite::ChaCha20Poly1305.derive_key(secret, LABEL);
         let sender = HopSigner::new(&keys.sending, remote_index);
         let receiver = HopVerifier::new(&keys.receiving, local_index);
         Some(Self {
@@ -118,7 +118,7 @@ impl Session {
             self.receiving.open_in_place(nonce(counter), aead::Aad::from(header), sealed).ok()?;
 
         let newest = self.window.is_newest(counter);
-        let advance = self.window.advance(counter);
+        let advance = self.window.distance_ahead(counter);
         self.window.accept(counter);
         Some(DecryptedFrame { frame, newest, advance })
     }
@@ -185,7 +185,7 @@ impl ReplayWindow {
 
     /// Returns how far `counter` is above the highest accepted counter: 1 for the next packet in order, 0 for a
     /// late packet.
-    pub fn advance(&self, counter: u64) -> u64 {
+    pub fn distance_ahead(&self, counter: u64) -> u64 {
         counter.saturating_add(1).saturating_sub(self.next)
     }
 
@@ -211,7 +211,7 @@ impl<Owner> Default for SessionIndices<Owner> {
 
 impl<Owner: Copy + PartialEq> SessionIndices<Owner> {
     /// Draws a random index that is not in use. The index is not reserved until it is inserted.
-    pub(super) fn unused(&self, random: &mut impl Rng) -> u32 {
+    pub(super) fn pick_unused(&self, random: &mut impl Rng) -> u32 {
         loop {
             let index = random.next_u32();
             if !self.0.contains_key(&index) {

@@ -148,7 +148,7 @@ impl NetworkSimulation {
         let now = self.now;
         let endpoint = self.machines[index].endpoint;
         let parent = self.machines[index].parent.map(|parent| self.machines[parent].id);
-        self.with(index, |mesh| {
+        self.with_mesh(index, |mesh| {
             mesh.set_local_endpoints(now, vec![endpoint]);
             mesh.set_parent(now, parent);
         });
@@ -167,11 +167,11 @@ impl NetworkSimulation {
 
     pub fn set_peers(&mut self, index: usize, peers: Vec<Peer>) {
         let now = self.now;
-        self.with(index, |mesh| mesh.set_peers(now, peers));
+        self.with_mesh(index, |mesh| mesh.set_peers(now, peers));
     }
 
     /// Calls a function on a machine's mesh and processes the outputs.
-    pub fn with<T>(&mut self, index: usize, call: impl FnOnce(&mut Mesh) -> T) -> T {
+    pub fn with_mesh<T>(&mut self, index: usize, call: impl FnOnce(&mut Mesh) -> T) -> T {
         let mesh = self.machines[index].mesh.as_mut().unwrap();
         let result = call(mesh);
 
@@ -230,7 +230,7 @@ impl NetworkSimulation {
             return;
         }
 
-        let Some(sent) = self.routers.carry(sent) else { return };
+        let Some(sent) = self.routers.translate(sent) else { return };
         if self
             .value_for_pair(&self.longest, &sent)
             .is_some_and(|limit| sent.datagram.len() > limit)
@@ -261,7 +261,7 @@ impl NetworkSimulation {
 
     /// Starts `count` machines that can reach each other directly only in these pairs, and runs until all have
     /// routes.
-    pub fn joined(count: usize, seed: u8, pairs: &[(usize, usize)]) -> Self {
+    pub fn connected_by_pairs(count: usize, seed: u8, pairs: &[(usize, usize)]) -> Self {
         let mut sim = Self::running(count, seed);
         for first in 0..count {
             for second in first + 1..count {
@@ -309,7 +309,7 @@ impl NetworkSimulation {
             {
                 self.now = self.now.max(time);
                 let now = self.now;
-                self.with(index, |mesh| mesh.handle_timeout(now));
+                self.with_mesh(index, |mesh| mesh.handle_timeout(now));
                 true
             }
             (_, Some(arrival)) if arrival.0 < end => {
@@ -347,7 +347,7 @@ impl NetworkSimulation {
             return;
         }
         let now = self.now;
-        self.with(to, |mesh| mesh.handle_datagram(now, sent.source, &mut sent.datagram));
+        self.with_mesh(to, |mesh| mesh.handle_datagram(now, sent.source, &mut sent.datagram));
     }
 
     pub fn mesh(&self, index: usize) -> &Mesh {
@@ -375,7 +375,7 @@ impl NetworkSimulation {
         self.mesh(index).report().links.len()
     }
 
-    pub fn count(&self, index: usize, of: impl Fn(&MeshOutput) -> bool) -> usize {
+    pub fn count_outputs(&self, index: usize, of: impl Fn(&MeshOutput) -> bool) -> usize {
         self.machines[index].outputs.iter().filter(|output| of(output)).count()
     }
 }
@@ -446,19 +446,19 @@ impl NatRouters {
         self.routers.len() - 1
     }
 
-    pub fn put(&mut self, endpoint: SocketAddr, router: usize) {
+    pub fn place_behind_router(&mut self, endpoint: SocketAddr, router: usize) {
         self.router_of.insert(endpoint, router);
     }
 
     /// Deletes all mappings of a router, as a restart does.
-    pub fn forget(&mut self, router: usize) {
+    pub fn clear_mappings(&mut self, router: usize) {
         self.routers[router].mappings.clear();
         self.routers[router].contacted.clear();
     }
 
     /// Translates a datagram on its way to the internal endpoint. Returns `None` if a filter drops it or the
     /// address is not reachable.
-    pub fn carry(&mut self, mut sent: SentDatagram) -> Option<SentDatagram> {
+    pub fn translate(&mut self, mut sent: SentDatagram) -> Option<SentDatagram> {
         let mut network = self.router_of.get(&sent.source).copied();
         let mut came_from = None;
         loop {

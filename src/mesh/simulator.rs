@@ -34,17 +34,17 @@ const MASS_FAILURE_TRIALS: usize = 100;
 /// The rule by which simulated hosts choose their neighbours.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Rule {
+pub enum NeighbourRule {
     /// Each host links to its neighbours on k hash rings, as real members do.
     #[default]
     Raptor,
     /// Each host links to the k nearest hosts on each side of a single ring.
     Ring,
-    /// Like [`Rule::Ring`], but each host also links to a random other host with probability p (Watts-Newman).
+    /// Like [`NeighbourRule::Ring`], but each host also links to a random other host with probability p (Watts-Newman).
     SmallWorld,
 }
 
-impl Rule {
+impl NeighbourRule {
     /// All rules, beginning with the default.
     pub const ALL: [Self; 3] = [Self::Raptor, Self::Ring, Self::SmallWorld];
 
@@ -70,13 +70,13 @@ pub struct Scenario {
     pub hubs: usize,
     /// The rule by which neighbours are chosen.
     #[serde(default)]
-    pub rule: Rule,
+    pub rule: NeighbourRule,
     /// The number of rings, or of neighbours on each side of a single ring. `None` selects the rule's default.
     pub k: Option<u8>,
-    /// The probability that a host has a random link, for [`Rule::SmallWorld`] only. `None` means 0.8.
+    /// The probability that a host has a random link, for [`NeighbourRule::SmallWorld`] only. `None` means 0.8.
     pub p: Option<f64>,
     /// The number of links that the network should have, for a fair comparison of rules. This overrides `k` and
-    /// `p`. [`Rule::Raptor`] gets the number of rings that comes closest.
+    /// `p`. [`NeighbourRule::Raptor`] gets the number of rings that comes closest.
     pub links: Option<usize>,
     /// The seed for all random choices. `None` means 1.
     pub seed: Option<u64>,
@@ -123,7 +123,7 @@ pub enum ScenarioError {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Simulation {
     /// The rule by which neighbours were chosen.
-    pub rule: Rule,
+    pub rule: NeighbourRule,
     /// The effective value of [`Scenario::k`].
     pub k: u8,
     /// The effective value of [`Scenario::p`], or `None` for a rule without random links.
@@ -135,7 +135,7 @@ pub struct Simulation {
     /// The links as pairs of indices into `hosts`, including the links of dead hosts.
     pub links: Vec<[usize; 2]>,
     /// How the last removal changed the links, or `None` if no host was removed.
-    pub last_removal: Option<Removal>,
+    pub last_removal: Option<HostRemovalEffect>,
     /// The statistics of the network among the surviving hosts.
     pub statistics: Statistics,
 }
@@ -157,7 +157,7 @@ pub struct Host {
 
 /// The changes to the links that the removal of one host caused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Removal {
+pub struct HostRemovalEffect {
     /// The name of the removed host.
     pub name: String,
     /// The links that disappeared, including the removed host's own links, as pairs of names.
@@ -267,7 +267,7 @@ pub fn simulate(scenario: &Scenario) -> Result<Simulation, ScenarioError> {
 type Links = BTreeSet<[usize; 2]>;
 
 struct Network {
-    rule: Rule,
+    rule: NeighbourRule,
     k: u8,
     p: Option<f64>,
     seed: u64,
@@ -292,12 +292,12 @@ impl LinkBudget {
         Some(Self { links: scenario.links?.min(links_max), nodes })
     }
 
-    fn k(self, rule: Rule) -> u8 {
+    fn k(self, rule: NeighbourRule) -> u8 {
         let k = match rule {
-            Rule::Raptor => (self.links + self.nodes / 2) / self.nodes,
-            Rule::Ring => self.links.div_ceil(self.nodes),
+            NeighbourRule::Raptor => (self.links + self.nodes / 2) / self.nodes,
+            NeighbourRule::Ring => self.links.div_ceil(self.nodes),
             // Random links take the place of the outermost neighbours.
-            Rule::SmallWorld => self.links.div_ceil(self.nodes).saturating_sub(1),
+            NeighbourRule::SmallWorld => self.links.div_ceil(self.nodes).saturating_sub(1),
         };
         u8::try_from(k).unwrap_or(K_MAX).clamp(1, K_MAX)
     }
@@ -305,7 +305,8 @@ impl LinkBudget {
     /// Returns the probability of a random link that uses up the budget in a small world, rounded up to a
     /// hundredth.
     fn p(self) -> f64 {
-        let random = self.links.saturating_sub(self.nodes * usize::from(self.k(Rule::SmallWorld)));
+        let random =
+            self.links.saturating_sub(self.nodes * usize::from(self.k(NeighbourRule::SmallWorld)));
         mean((100 * random).div_ceil(self.nodes), 100)
     }
 
@@ -323,7 +324,8 @@ impl Network {
 
         let rule = scenario.rule;
         let seed = scenario.seed.unwrap_or(SEED_DEFAULT);
-        let k_default = if rule == Rule::Raptor { MeshSettings::default().rings } else { 1 };
+        let k_default =
+            if rule == NeighbourRule::Raptor { MeshSettings::default().rings } else { 1 };
         let budget = LinkBudget::of(scenario);
         let k = budget.map(|budget| budget.k(rule)).or(scenario.k).unwrap_or(k_default);
         if !(1..=K_MAX).contains(&k) {
@@ -331,10 +333,12 @@ impl Network {
         }
 
         let p = match (rule, scenario.p) {
-            (Rule::SmallWorld, Some(p)) if !(0.0..=1.0).contains(&p) => {
+            (NeighbourRule::SmallWorld, Some(p)) if !(0.0..=1.0).contains(&p) => {
                 return Err(ScenarioError::InvalidP);
             }
-            (Rule::SmallWorld, p) => Some(budget.map(LinkBudget::p).or(p).unwrap_or(P_DEFAULT)),
+            (NeighbourRule::SmallWorld, p) => {
+                Some(budget.map(LinkBudget::p).or(p).unwrap_or(P_DEFAULT))
+            }
             (_, Some(_)) => return Err(ScenarioError::UnusedP),
             (_, None) => None,
         };
@@ -377,7 +381,7 @@ impl Network {
 
     /// Returns the links that the rule gives the hosts in `present`, which is sorted.
     fn links(&self, present: &[usize]) -> Links {
-        if self.rule == Rule::Raptor {
+        if self.rule == NeighbourRule::Raptor {
             let rings = self.rings(present);
             return present.iter().flat_map(|host| self.choose(&rings, *host, None)).collect();
         }
@@ -425,12 +429,12 @@ impl Network {
         links
     }
 
-    fn removal(&self, host: usize, present: &[usize], after: &Links) -> Removal {
+    fn removal(&self, host: usize, present: &[usize], after: &Links) -> HostRemovalEffect {
         let mut before = present.to_vec();
         before.insert(present.partition_point(|other| *other < host), host);
         let before = self.links(&before);
         let names = |link: &[usize; 2]| link.map(|end| self.hosts[end].name.clone());
-        Removal {
+        HostRemovalEffect {
             name: self.hosts[host].name.clone(),
             lost: before.difference(after).map(names).collect(),
             made: after.difference(&before).map(names).collect(),
@@ -448,14 +452,14 @@ impl Network {
         let living: Vec<usize> = (0..present.len()).filter(|place| !is_dead[*place]).collect();
         let links: Vec<_> = links.iter().filter(|[a, b]| !is_dead[*a] && !is_dead[*b]).collect();
 
-        let reach = if self.rule == Rule::Raptor { 1 } else { usize::from(self.k) };
+        let reach = if self.rule == NeighbourRule::Raptor { 1 } else { usize::from(self.k) };
         let extra = links.iter().filter(|[a, b]| (b - a).min(present.len() + a - b) > reach);
         let blocked =
             links.iter().filter(|link| !link.iter().any(|end| self.accepts_links(present[*end])));
 
         let node = |place| living.partition_point(|other| *other < place);
         let graph = Graph::new(living.len(), links.iter().map(|link| link.map(node)));
-        let distribution = graph.distribution();
+        let distribution = graph.distance_histogram();
         let pairs: usize = distribution.iter().map(|count| count.pairs).sum();
         let hops: usize = distribution.iter().map(|count| count.hops * count.pairs).sum();
         let middle = [pairs.saturating_sub(1) / 2, pairs / 2];
@@ -486,7 +490,8 @@ impl Network {
     /// few hubs may account for all changes.
     fn links_changed_by_one_death(&self, present: &[usize]) -> f64 {
         let before = self.links(present);
-        let rings = if self.rule == Rule::Raptor { Some(self.rings(present)) } else { None };
+        let rings =
+            if self.rule == NeighbourRule::Raptor { Some(self.rings(present)) } else { None };
         let (hubs, hosts): (Vec<usize>, Vec<usize>) =
             present.iter().partition(|host| self.hosts[**host].is_hub);
 

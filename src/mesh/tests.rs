@@ -37,7 +37,8 @@ fn delivers(sim: &mut NetworkSimulation, from: usize, to: usize) -> bool {
     let payload = vec![7; SEND_LENGTH_MAX];
     let before = sim.machines[to].outputs.len();
     let now = sim.now;
-    let sent = sim.with(from, |mesh| mesh.send(now, destination, AgentProtocol::Stream, &payload));
+    let sent =
+        sim.with_mesh(from, |mesh| mesh.send(now, destination, AgentProtocol::Stream, &payload));
     sim.run(seconds(1));
     let expected =
         MeshOutput::Deliver { source, protocol: AgentProtocol::Stream, payload: payload.into() };
@@ -51,8 +52,8 @@ fn two_machines_that_dial_each_other_at_once_get_one_link() {
     assert!(sim.is_connected(&[0, 1]));
     sim.run(seconds(20));
     for index in 0..2 {
-        assert_eq!(sim.count(index, |output| matches!(output, MeshOutput::LinkUp(_))), 1);
-        assert_eq!(sim.count(index, is_down), 0);
+        assert_eq!(sim.count_outputs(index, |output| matches!(output, MeshOutput::LinkUp(_))), 1);
+        assert_eq!(sim.count_outputs(index, is_down), 0);
     }
     assert!(delivers(&mut sim, 0, 1) && delivers(&mut sim, 1, 0));
 }
@@ -64,13 +65,13 @@ fn evicted_machine_gets_its_notice_but_no_link_and_a_stranger_gets_nothing() {
     sim.run(seconds(5));
 
     let notices = [(sim.machines[1].id, b"notice".to_vec())].into();
-    sim.with(0, |mesh| mesh.set_eviction_notices(notices));
+    sim.with_mesh(0, |mesh| mesh.set_eviction_notices(notices));
     sim.set_peers(0, Vec::new());
     sim.run(seconds(30));
 
     let expected = MeshOutput::Evicted { sender: sim.machines[0].id, notice: b"notice".to_vec() };
     assert!(sim.machines[1].outputs.contains(&expected));
-    assert_eq!(sim.count(2, |output| matches!(output, MeshOutput::Evicted { .. })), 0);
+    assert_eq!(sim.count_outputs(2, |output| matches!(output, MeshOutput::Evicted { .. })), 0);
     assert_eq!(sim.link_count(1), 0);
     assert_eq!(sim.mesh(0).indices.len(), 0);
 }
@@ -117,7 +118,7 @@ fn fifty_members_connect_with_few_links_and_little_idle_traffic() {
     // There are 150 links, each with a ping and a pong every 0.8 to 1 s. New keys and link state are rare.
     let rate = (sim.sent_count - before) / 60;
     assert!(rate <= 150 * 2 * 5 / 4 + 30, "{rate} datagrams a second when idle");
-    assert!(all.iter().all(|index| sim.count(*index, is_down) <= 12));
+    assert!(all.iter().all(|index| sim.count_outputs(*index, is_down) <= 12));
 }
 
 #[test]
@@ -166,7 +167,7 @@ fn restarted_member_is_reachable_again_within_half_a_second() {
     // The others use the old keys until the first packet of the restarted machine arrives.
     sim.run(Duration::from_millis(5));
     assert!(delivers(&mut sim, 0, 1) && delivers(&mut sim, 1, 3));
-    assert_eq!(sim.count(0, is_down), 0);
+    assert_eq!(sim.count_outputs(0, is_down), 0);
 }
 
 #[test]
@@ -196,7 +197,7 @@ fn links_survive_twenty_percent_packet_loss() {
     }
     sim.run(seconds(300));
     assert!(sim.is_connected(&all));
-    let downs: usize = all.iter().map(|index| sim.count(*index, is_down)).sum();
+    let downs: usize = all.iter().map(|index| sim.count_outputs(*index, is_down)).sum();
     assert_eq!(downs, 0, "links were given up");
 }
 
@@ -207,7 +208,7 @@ fn machine_keeps_its_link_when_its_address_changes() {
     sim.machines[1].endpoint = "10.9.9.9:1000".parse().unwrap();
     sim.run(seconds(5));
     assert_eq!(sim.mesh(0).link_endpoint(sim.machines[1].id), Some(sim.machines[1].endpoint));
-    assert_eq!(sim.count(0, is_down) + sim.count(1, is_down), 0);
+    assert_eq!(sim.count_outputs(0, is_down) + sim.count_outputs(1, is_down), 0);
     assert!(
         sim.machines[1].outputs.contains(&MeshOutput::ObservedAddress(sim.machines[1].endpoint))
     );
@@ -221,7 +222,7 @@ fn link_keys_are_renewed_without_interruption() {
         sim.run(seconds(30));
         assert!(delivers(&mut sim, 0, 1) && delivers(&mut sim, 1, 0));
     }
-    assert_eq!(sim.count(0, is_down) + sim.count(1, is_down), 0);
+    assert_eq!(sim.count_outputs(0, is_down) + sim.count_outputs(1, is_down), 0);
     let current = |index: usize| {
         let links = &sim.mesh(index).links;
         let age = |link: &crate::neighbour::Neighbour| {
@@ -252,13 +253,13 @@ fn packets_are_queued_until_the_link_is_established() {
     let mut sim = NetworkSimulation::running(2, 13);
     let id = sim.machines[1].id;
     let now = sim.now;
-    sim.with(0, |mesh| mesh.handle_timeout(now));
+    sim.with_mesh(0, |mesh| mesh.handle_timeout(now));
     for count in 0..9 {
-        let sent = sim.with(0, |mesh| mesh.send(now, id, AgentProtocol::Gossip, &[count]));
+        let sent = sim.with_mesh(0, |mesh| mesh.send(now, id, AgentProtocol::Gossip, &[count]));
         assert_eq!(sent, if count < 8 { Ok(()) } else { Err(SendError::QueueFull(id)) });
     }
     sim.run(Duration::from_millis(20));
-    assert_eq!(sim.count(1, |output| matches!(output, MeshOutput::Deliver { .. })), 8);
+    assert_eq!(sim.count_outputs(1, |output| matches!(output, MeshOutput::Deliver { .. })), 8);
 }
 
 #[test]
@@ -267,13 +268,16 @@ fn undeliverable_ip_packet_is_reported_as_unreachable() {
     let id = sim.machines[1].id;
     sim.cut(0, 1);
     let now = sim.now;
-    sim.with(0, |mesh| mesh.handle_timeout(now));
+    sim.with_mesh(0, |mesh| mesh.handle_timeout(now));
     for protocol in [PayloadType::Gossip, PayloadType::Ip] {
-        assert_eq!(sim.with(0, |mesh| mesh.send_payload(now, id, protocol, b"packet")), Ok(()));
+        assert_eq!(
+            sim.with_mesh(0, |mesh| mesh.send_payload(now, id, protocol, b"packet")),
+            Ok(())
+        );
     }
     sim.run(seconds(2));
     let returned = |output: &MeshOutput| matches!(output, MeshOutput::Unreachable { .. });
-    assert_eq!(sim.count(0, returned), 1);
+    assert_eq!(sim.count_outputs(0, returned), 1);
 }
 
 #[test]
@@ -283,7 +287,7 @@ fn send_reports_why_a_packet_cannot_be_sent() {
     let now = sim.now;
     let [own, peer, stranger] = [0, 1, 5].map(|index| key(index).node_id());
     let mut send = |to, length: usize| {
-        sim.with(0, |mesh| mesh.send(now, to, AgentProtocol::Gossip, &vec![0; length]))
+        sim.with_mesh(0, |mesh| mesh.send(now, to, AgentProtocol::Gossip, &vec![0; length]))
     };
     assert_eq!(send(own, 1), Err(SendError::ToItself));
     assert_eq!(send(stranger, 1), Err(SendError::Unknown(stranger)));
@@ -297,7 +301,7 @@ fn shutdown_closes_the_link_at_the_peer_at_once() {
     let mut sim = NetworkSimulation::running(2, 15);
     sim.run(seconds(2));
     let now = sim.now;
-    sim.with(1, |mesh| mesh.shutdown(now));
+    sim.with_mesh(1, |mesh| mesh.shutdown(now));
     assert_eq!(sim.mesh(1).poll_timeout(), None);
     sim.machines[1].mesh = None;
     sim.run(Duration::from_millis(5));

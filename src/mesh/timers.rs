@@ -12,7 +12,7 @@ use crate::cookie::write_initiation;
 use crate::core::{Mesh, SessionIndexOwner};
 use crate::dial::{DialAttempt, DialStep, one_per_wave};
 use crate::handshake::HandshakePurpose;
-use crate::hole_punch::waves;
+use crate::hole_punch::repeated_dial_waves;
 use crate::metric::SUSPECT_COST_US;
 use crate::neighbour::ActiveLink;
 use crate::neighbour_selection::FAILURES_BEFORE_SKIP;
@@ -72,7 +72,7 @@ impl TimerQueue {
         }
     }
 
-    pub fn next(&self) -> Option<Moment> {
+    pub fn next_due(&self) -> Option<Moment> {
         self.order.first().map(|(time, _)| *time)
     }
 
@@ -103,16 +103,16 @@ impl Mesh {
             match timer {
                 Timer::Link(peer) => self.maintain_link(now, peer),
                 Timer::Sessions(peer) => self.maintain_sessions(now, peer),
-                Timer::Flood => self.flood(now),
+                Timer::Flood => self.handle_flood_timer(now),
                 Timer::Advertise => {
                     let jitter = self.jitter();
                     let pause = with_jitter(self.settings.advertise_interval, jitter);
                     self.schedule.set(Timer::Advertise, Some(now + pause));
-                    self.schedule_own_links(now);
+                    self.schedule_own_advertisement(now);
                 }
                 Timer::Explore => self.dial_next_unreachable(now),
                 Timer::Discover => self.announce(now),
-                Timer::Demand => self.measure_demand(now),
+                Timer::Demand => self.select_high_traffic_peers(now),
                 Timer::Queue => self.flush_queue(now),
                 Timer::Join => self.continue_join(now),
                 Timer::PendingJoins => self.continue_pending_joins(now),
@@ -124,7 +124,7 @@ impl Mesh {
     fn maintain_link(&mut self, now: Moment, peer: Ipv6Addr) {
         self.maintain_active_link(now, peer);
         self.maintain_dial(now, peer);
-        self.reschedule(now, peer);
+        self.reschedule_link_timer(now, peer);
     }
 
     fn maintain_active_link(&mut self, now: Moment, peer: Ipv6Addr) {
@@ -145,15 +145,15 @@ impl Mesh {
             return;
         }
         if self.is_redundant_for_leaf(peer) {
-            self.transmit(peer, &Frame::Close);
-            self.take_down(now, peer);
+            self.send_to_neighbour(peer, &Frame::Close);
+            self.take_link_down(now, peer);
             return;
         }
 
         let Some(live) = self.links.active_mut(peer) else { return };
         if live.ping_due(&self.settings) <= now {
             if live.quality.update_suspicion(now) {
-                self.own_links_changed(now, self.settings.alarm_delay);
+                self.handle_own_links_change(now, self.settings.alarm_delay);
             }
             self.ping(now, peer);
         }
@@ -182,8 +182,8 @@ impl Mesh {
         links.remove(&peer);
         let routes = route::compute(self.own, &links, self.link_state.db(), &self.routes);
         if routes.contains_key(&peer) {
-            self.transmit(peer, &Frame::Close);
-            self.take_down(now, peer);
+            self.send_to_neighbour(peer, &Frame::Close);
+            self.take_link_down(now, peer);
         }
     }
 
@@ -201,7 +201,10 @@ impl Mesh {
         let local = live.endpoint.local.take_if(|_| uses_default_source);
         let padded = live.padded;
         let clock = self.clock.wall_millis(now);
-        self.transmit(peer, &Frame::Ping(PingPayload { token, wanted, observed, padded, clock }));
+        self.send_to_neighbour(
+            peer,
+            &Frame::Ping(PingPayload { token, wanted, observed, padded, clock }),
+        );
         if uses_default_source && let Some(live) = self.links.active_mut(peer) {
             live.endpoint.local = local;
         }
@@ -219,7 +222,7 @@ impl Mesh {
             return is_punching || link.rekey_at(&self.settings).is_some_and(|time| time <= now);
         }
         let initiates = (self.wants_link(peer) || link.explored) && self.may_dial(peer);
-        (initiates || is_punching) && !link.candidates(now).is_empty()
+        (initiates || is_punching) && !link.dial_candidates(now).is_empty()
     }
 
     fn maintain_dial(&mut self, now: Moment, peer: Ipv6Addr) {
@@ -254,8 +257,8 @@ impl Mesh {
     }
 
     fn dial(&mut self, now: Moment, peer: Ipv6Addr) {
-        let index = self.indices.unused(&mut self.random);
-        let seed = self.seed();
+        let index = self.indices.pick_unused(&mut self.random);
+        let seed = self.new_handshake_seed();
         let timestamp = self.clock.next(now);
         let boot = self.boot;
 
@@ -275,9 +278,10 @@ impl Mesh {
 
         let datagram = write_initiation(index, &message, &link.mac_key);
         let attempt = DialAttempt::new(index, initiated, datagram.clone());
-        let candidates = link.candidates(now);
+        let candidates = link.dial_candidates(now);
         let is_punching = link.punch.is_active(now);
-        let mut waves = if is_punching { waves(candidates) } else { one_per_wave(candidates) };
+        let mut waves =
+            if is_punching { repeated_dial_waves(candidates) } else { one_per_wave(candidates) };
         if !elsewhere.is_empty() {
             waves.insert(waves.len().min(1), elsewhere);
         }
@@ -306,7 +310,7 @@ impl Mesh {
     }
 
     /// Sets the timer of the link to `peer` to the earliest time at which the link needs maintenance.
-    pub(super) fn reschedule(&mut self, now: Moment, peer: Ipv6Addr) {
+    pub(super) fn reschedule_link_timer(&mut self, now: Moment, peer: Ipv6Addr) {
         let should_dial = self.should_dial(now, peer);
         let is_wanted = self.wants_link(peer);
         let Some(link) = self.links.get(&peer) else {
@@ -337,7 +341,7 @@ impl Mesh {
     }
 
     /// Sets up the state of a new link, or of a link whose neighbour has restarted, and advertises the link.
-    pub(super) fn bring_up(&mut self, now: Moment, peer: Ipv6Addr, endpoint: Endpoint) {
+    pub(super) fn bring_link_up(&mut self, now: Moment, peer: Ipv6Addr, endpoint: Endpoint) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let mut live = ActiveLink::new(endpoint, now, link.suspicion, self.settings.mtu);
         let state = self.link_state.db().get(peer);
@@ -351,28 +355,28 @@ impl Mesh {
         self.sync_link_state(now, peer);
         self.reselect_neighbours(now);
         if self.selection.is_parent(peer) {
-            self.schedule_all_links(now);
+            self.schedule_link_checks(now);
         }
 
         let route = self.routes.get(&peer);
         let was_reached = route.is_some_and(|route| route.cost_us < u64::from(SUSPECT_COST_US));
         let MeshSettings { flood_delay, detour_delay, .. } = self.settings;
-        self.own_links_changed(now, if was_reached { detour_delay } else { flood_delay });
-        self.reschedule(now, peer);
+        self.handle_own_links_change(now, if was_reached { detour_delay } else { flood_delay });
+        self.reschedule_link_timer(now, peer);
     }
 
     /// Removes the link to `peer` with its sessions, and updates the routes.
-    pub(super) fn take_down(&mut self, now: Moment, peer: Ipv6Addr) {
+    pub(super) fn take_link_down(&mut self, now: Moment, peer: Ipv6Addr) {
         let Some(link) = self.links.take_down(peer) else { return };
         self.indices.release(link.sessions.clear().into_iter().chain(link.dial.stop()));
         self.outputs.push_back(MeshOutput::LinkDown(link.id));
         self.publish_link(peer);
         self.reselect_neighbours(now);
-        self.own_links_changed(now, self.settings.alarm_delay);
+        self.handle_own_links_change(now, self.settings.alarm_delay);
         self.schedule.set_if_earlier(Timer::Link(peer), now);
     }
 
-    /// Takes a link down like [`Self::take_down`], but keeps a session that this machine has just accepted. The
+    /// Takes a link down like [`Self::take_link_down`], but keeps a session that this machine has just accepted. The
     /// neighbour may have noticed the failure first, and already uses that session. Without it, both sides would
     /// time out again.
     fn take_down_dead(&mut self, now: Moment, peer: Ipv6Addr) {
@@ -381,7 +385,7 @@ impl Mesh {
         let accepted =
             link.sessions.next.take_if(|(session, _)| now.since(session.created_at) < timeout);
 
-        self.take_down(now, peer);
+        self.take_link_down(now, peer);
 
         if let Some(link) = self.links.get_mut(&peer) {
             link.sessions.next = accepted;
@@ -390,8 +394,8 @@ impl Mesh {
     }
 
     /// Updates the routes at once, and notifies the neighbours after `delay`.
-    pub(super) fn own_links_changed(&mut self, now: Moment, delay: Duration) {
-        self.schedule_own_links(now + delay);
+    pub(super) fn handle_own_links_change(&mut self, now: Moment, delay: Duration) {
+        self.schedule_own_advertisement(now + delay);
         self.refresh_routes(now);
     }
 }
@@ -411,11 +415,11 @@ mod tests {
         schedule.set_if_earlier(Timer::Explore, at(3));
         schedule.set(Timer::Advertise, Some(at(1)));
         schedule.set(Timer::Advertise, None);
-        assert_eq!(schedule.next(), Some(at(3)));
+        assert_eq!(schedule.next_due(), Some(at(3)));
         assert_eq!(schedule.pop(at(2)), None);
         assert_eq!(schedule.pop(at(6)), Some(Timer::Explore));
         assert_eq!(schedule.pop(at(6)), Some(Timer::Flood));
         assert_eq!(schedule.pop(at(6)), None);
-        assert_eq!(schedule.next(), None);
+        assert_eq!(schedule.next_due(), None);
     }
 }

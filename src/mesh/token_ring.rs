@@ -128,7 +128,7 @@ struct Token {
 
 /// The signed part of the message that passes the token to the next member.
 #[derive(Serialize, Deserialize)]
-struct Delivery {
+struct SignedTokenPayload {
     token: Token,
     challenge: TokenChallenge,
     /// The time from the token's arrival at the sender until the sender had the receiver's challenge.
@@ -137,14 +137,14 @@ struct Delivery {
 
 /// A token that this member holds, with the members that it can be passed to.
 #[derive(Debug)]
-pub struct Handover {
+pub struct HeldToken {
     token: Token,
     arrived_at: Moment,
     rest: VecDeque<RingMember>,
     tried: Option<Name>,
 }
 
-impl Handover {
+impl HeldToken {
     /// Returns the next member to offer the token to, or `None` if no member is left. Calling this again records
     /// the previous member as skipped.
     pub fn next_member(&mut self) -> Option<NodeId> {
@@ -203,12 +203,12 @@ pub struct Tick {
 
 /// The work that results from receiving a valid token.
 #[derive(Debug)]
-pub struct Arrival {
+pub struct ArrivalActions {
     /// The tick whose hook should start now. While a hook is running, ticks are queued for
-    /// [`Station::finish_tick`] instead.
+    /// [`TokenRingNode::finish_tick`] instead.
     pub tick: Option<Tick>,
     /// The token to pass on, or `None` if it has returned to the monitor.
-    pub onward: Option<Handover>,
+    pub onward: Option<HeldToken>,
 }
 
 /// The monitor's next action for a watcher's request.
@@ -217,13 +217,13 @@ pub enum MonitorStep {
     /// Respond with this lap, which the watcher has not seen yet.
     Respond(Lap),
     /// Send the token out, unless an earlier member of the ring is reachable.
-    Start(Handover),
-    /// Call [`Station::watch`] again at this time, or as soon as a token has come back.
+    Start(HeldToken),
+    /// Call [`TokenRingNode::handle_watch_request`] again at this time, or as soon as a token has come back.
     Wait(Moment),
 }
 
 /// The lap that the monitor has started and is waiting for.
-struct Trip {
+struct PendingLap {
     lap: u64,
     /// `false` if the lap number is being repeated for members that may have missed it, such as a lap of another
     /// monitor.
@@ -234,7 +234,7 @@ struct Trip {
 }
 
 /// One member's state in the token protocol. It has no timer: only watchers and tokens make it act.
-pub struct Station {
+pub struct TokenRingNode {
     key: SecretKey,
     run: u64,
     /// The last lap for which this member has ticked.
@@ -246,7 +246,7 @@ pub struct Station {
     seen: VecDeque<(u64, u64)>,
 
     serial: u64,
-    trip: Option<Trip>,
+    trip: Option<PendingLap>,
     losses: u32,
     trip_time: Duration,
     /// The last lap that this member sent out and got back.
@@ -255,7 +255,7 @@ pub struct Station {
     latest: Option<(Lap, Moment)>,
 }
 
-impl Station {
+impl TokenRingNode {
     /// Creates a station that has seen no token. `run` must be a random number, which identifies this run of the
     /// agent.
     pub fn new(key: SecretKey, run: u64) -> Self {
@@ -287,7 +287,7 @@ impl Station {
 
     /// Handles a watcher's request at the monitor. The watcher has already seen the lap `seen`, and wants laps at
     /// intervals of `every`.
-    pub fn watch(
+    pub fn handle_watch_request(
         &mut self,
         now: Moment,
         wall: Timestamp,
@@ -310,7 +310,7 @@ impl Station {
         let members = u32::try_from(ring.0.len()).unwrap_or(u32::MAX);
         let expected = self.trip_time.max(HOP_EXPECTED * members);
         let lost_at = now + (HOP_TIMEOUT + expected) * (2 << self.losses);
-        self.trip = Some(Trip { lap, is_new, began: now, started_at: wall, lost_at });
+        self.trip = Some(PendingLap { lap, is_new, began: now, started_at: wall, lost_at });
 
         self.serial += 1;
         let monitor = self.key.node_id();
@@ -327,9 +327,9 @@ impl Station {
 
     /// Encodes and signs the token for the member that responded with `challenge`. The message consists of the
     /// version (1 byte), the sender (32), the signature (64) and the signed data.
-    pub fn sign(&self, now: Moment, handover: &Handover, challenge: TokenChallenge) -> Vec<u8> {
+    pub fn sign(&self, now: Moment, handover: &HeldToken, challenge: TokenChallenge) -> Vec<u8> {
         let held = now.since(handover.arrived_at);
-        let delivery = Delivery { token: handover.token.clone(), challenge, held };
+        let delivery = SignedTokenPayload { token: handover.token.clone(), challenge, held };
         // Encoding cannot fail. If it did, the receiver would reject the empty data.
         let signed = postcard::to_allocvec(&delivery).unwrap_or_default();
         let signature = self.key.sign(SigningDomain::RingToken, &signed).to_bytes();
@@ -346,7 +346,7 @@ impl Station {
         now: Moment,
         ring: &Ring,
         bytes: &[u8],
-    ) -> Result<Arrival, TokenError> {
+    ) -> Result<ArrivalActions, TokenError> {
         let arrival = self.accept(now, ring, bytes);
         match arrival {
             Ok(_) => {}
@@ -363,9 +363,14 @@ impl Station {
         self.backlog.front().copied()
     }
 
-    fn accept(&mut self, now: Moment, ring: &Ring, bytes: &[u8]) -> Result<Arrival, TokenError> {
+    fn accept(
+        &mut self,
+        now: Moment,
+        ring: &Ring,
+        bytes: &[u8],
+    ) -> Result<ArrivalActions, TokenError> {
         let me = ring.member(self.key.node_id()).ok_or(TokenError::Replayed)?;
-        let Delivery { mut token, challenge, held } =
+        let SignedTokenPayload { mut token, challenge, held } =
             verify_delivery(ring, bytes).ok_or(TokenError::Forged)?;
 
         let age = now.elapsed().checked_sub(challenge.elapsed);
@@ -395,10 +400,10 @@ impl Station {
         });
 
         let Some(trip) = trip else {
-            return Ok(Arrival { tick, onward: Some(self.hold(now, ring, token)) });
+            return Ok(ArrivalActions { tick, onward: Some(self.hold(now, ring, token)) });
         };
         self.finish_trip(now, &trip, token);
-        Ok(Arrival { tick, onward: None })
+        Ok(ArrivalActions { tick, onward: None })
     }
 
     fn remember(&mut self, token: &Token) -> Result<(), TokenError> {
@@ -429,12 +434,12 @@ impl Station {
         if self.backlog.len() == 1 { Some(tick) } else { None }
     }
 
-    fn hold(&self, now: Moment, ring: &Ring, token: Token) -> Handover {
+    fn hold(&self, now: Moment, ring: &Ring, token: Token) -> HeldToken {
         let rest = ring.between(self.key.node_id(), token.monitor);
-        Handover { token, arrived_at: now, rest, tried: None }
+        HeldToken { token, arrived_at: now, rest, tried: None }
     }
 
-    fn finish_trip(&mut self, now: Moment, trip: &Trip, token: Token) {
+    fn finish_trip(&mut self, now: Moment, trip: &PendingLap, token: Token) {
         let time = now.since(trip.began);
         self.losses = 0;
         self.trip_time = time;
@@ -453,7 +458,7 @@ impl Station {
     }
 }
 
-fn verify_delivery(ring: &Ring, bytes: &[u8]) -> Option<Delivery> {
+fn verify_delivery(ring: &Ring, bytes: &[u8]) -> Option<SignedTokenPayload> {
     let (sender, rest) = bytes.strip_prefix(&[VERSION])?.split_first_chunk::<32>()?;
     let (signature, signed) = rest.split_first_chunk()?;
     let sender = ring.0.iter().find(|member| member.id.as_bytes() == sender)?;

@@ -18,7 +18,7 @@ pub const FRAME_LENGTH_MAX: usize = DATAGRAM_LENGTH_MAX - TRANSPORT_HEADER_LENGT
 /// The protocol number of routed payloads that carry the handshake of an end-to-end session.
 pub const PROTOCOL_SESSION: u8 = 3;
 /// The protocol number of routed payloads that carry a hole-punch message.
-pub const PROTOCOL_RENDEZVOUS: u8 = 5;
+pub const PROTOCOL_HOLE_PUNCH: u8 = 5;
 /// The maximum number of bytes of a join request in one frame. The datagram fits the minimum MTU of IPv6, because
 /// the path MTU is not known yet.
 pub const JOIN_CHUNK_LENGTH: usize = 1_150;
@@ -223,7 +223,7 @@ pub struct RoutedPayload<'a> {
     pub ttl: u8,
     pub destination: Ipv6Addr,
     pub source: Ipv6Addr,
-    /// The type of the payload: [`PROTOCOL_SESSION`], [`PROTOCOL_RENDEZVOUS`] or an echo.
+    /// The type of the payload: [`PROTOCOL_SESSION`], [`PROTOCOL_HOLE_PUNCH`] or an echo.
     pub protocol: u8,
     pub payload: &'a [u8],
 }

@@ -15,7 +15,7 @@ use crate::job::{JobRun, JobTrigger, RecordedRuns};
 use crate::lease::Grantors;
 use crate::service::{AppSpec, is_default};
 use crate::time::Timestamp;
-use crate::volume_history::{DataRecord, Generation};
+use crate::volume_history::{AppVolumeHistories, Generation};
 
 /// The state of one deployed app. The document stores the fields of all three parts side by side, at `apps.<app>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub struct AppIntent {
     /// The specifications of all stored revisions, including old revisions that are kept for a rollback.
     pub revisions: BTreeMap<Revision, StoredSpec>,
     /// The user and the time of each rollout attempt.
-    pub deploys: BTreeMap<Attempt, Deploy>,
+    pub deploys: BTreeMap<Attempt, DeployRecord>,
     /// The replica counts that a user has set with `service scale`, by service name.
     pub scale: BTreeMap<String, u32>,
     /// The services that a user has stopped, by name. Only the value `true` counts.
@@ -87,7 +87,7 @@ pub struct AppObservations {
     pub accepted: BTreeMap<Timestamp, Revision>,
     /// The last command that has asked for the last good revision again. [`AppRecord::read`] adds it to
     /// [`Self::accepted`]. It is a single value, so that repeated deploys do not make the document grow.
-    pub reaccepted: Option<Acceptance>,
+    pub reaccepted: Option<RevisionAcceptance>,
     /// The latest revision that has become ready. [`AppRecord::read`] derives this field and
     /// [`Self::previous_good`] from [`Self::accepted`].
     pub last_good: Option<Revision>,
@@ -132,11 +132,11 @@ pub struct DataOwnership {
     /// The owner of each piece of data. The key is the name of a volume on that member, an absolute path, a path in
     /// the project directory (`./data`), or the name of an exclusive service.
     ///
-    /// The document does not store this field: [`AppRecord::with_data`] derives it from the histories.
+    /// The document does not store this field: [`AppRecord::with_volume_histories`] derives it from the histories.
     pub volumes: BTreeMap<String, NodeId>,
     /// The histories of the app's data, which the document stores at `volumes.<app>`.
     #[serde(skip_serializing_if = "is_default")]
-    pub data: DataRecord,
+    pub data: AppVolumeHistories,
     /// For each owner, the members that keep the snapshots of its volumes.
     pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
     /// For each owner, the members that should grant its lease. Empty unless the app uses automatic failover.
@@ -223,7 +223,7 @@ impl AppRecord {
     }
 
     fn derive_good_revisions(&mut self) {
-        if let Some(Acceptance { at, revision }) = self.observed.reaccepted.clone() {
+        if let Some(RevisionAcceptance { at, revision }) = self.observed.reaccepted.clone() {
             self.observed.accepted.entry(at).or_insert(revision);
         }
 
@@ -250,7 +250,7 @@ impl AppRecord {
         for (service, slots) in &self.observed.recorded_runs {
             let trigger = self.intent.job_triggers.get(service);
             for (slot, runs) in slots {
-                if let Some(run) = runs.current(trigger) {
+                if let Some(run) = runs.for_trigger_or_latest(trigger) {
                     self.observed
                         .job_runs
                         .entry(service.clone())
@@ -274,7 +274,9 @@ impl AppRecord {
         let mut records = AppRecords::new();
         for name in names {
             let deployed = apps.get(name).map(|json| Self::read(json));
-            if let Some(record) = Self::combine(deployed, volumes.get(name).map(String::as_str)) {
+            if let Some(record) =
+                Self::from_app_and_volumes(deployed, volumes.get(name).map(String::as_str))
+            {
                 records.insert(name.clone(), Arc::new(record));
             }
         }
@@ -283,7 +285,7 @@ impl AppRecord {
 
     /// Combines the record at `apps.<app>` with the JSON at `volumes.<app>`. Returns `None` if the app is not
     /// deployed and has left no data.
-    pub fn combine(deployed: Option<Self>, volumes: Option<&str>) -> Option<Self> {
+    pub fn from_app_and_volumes(deployed: Option<Self>, volumes: Option<&str>) -> Option<Self> {
         let mut deployed = deployed.filter(|record| !record.is_removed());
         if let Some(record) = &mut deployed
             && !record.ownership.volumes.is_empty()
@@ -299,10 +301,10 @@ impl AppRecord {
         let Some(json) = volumes else { return deployed };
         let record = deployed.unwrap_or_default();
         Some(match serde_json::from_str(json) {
-            Ok(data) => record.with_data(data),
+            Ok(data) => record.with_volume_histories(data),
             // Without its histories, the app would start on new volumes.
             Err(error) => {
-                let mut record = record.with_data(DataRecord::salvage(json));
+                let mut record = record.with_volume_histories(AppVolumeHistories::salvage(json));
                 record.unreadable = Some(error.to_string());
                 record.intent.revisions.clear();
                 record
@@ -312,7 +314,7 @@ impl AppRecord {
 
     /// Completes this record with `data`, which says which members have owned each of the app's volumes. For a
     /// removed app, `data` also says which members still keep its snapshots.
-    pub fn with_data(mut self, data: DataRecord) -> Self {
+    pub fn with_volume_histories(mut self, data: AppVolumeHistories) -> Self {
         for (key, history) in &data.histories {
             if let Some(owner) = history.owner() {
                 self.ownership.volumes.insert(key.clone(), owner);
@@ -348,7 +350,7 @@ impl AppRecord {
     }
 
     /// Returns the current ownership period of a volume. `key` is a key of [`DataOwnership::volumes`].
-    pub fn generation(&self, key: &str) -> Option<&Generation> {
+    pub fn volume_generation(&self, key: &str) -> Option<&Generation> {
         self.ownership.data.histories.get(key)?.current()
     }
 
@@ -395,7 +397,7 @@ impl AppRecord {
 /// Task reports and orders carry a stamp to show which state they are based on, like `observedGeneration` in
 /// Kubernetes. A stamp is a hash, so its sort order has no meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct SchedulingStamp {
     /// A hash of the document writes that affect scheduling. Two members with the same hash have seen the same
     /// such writes.
     pub hash: u64,
@@ -405,7 +407,7 @@ pub struct Stamp {
 
 /// The record of who started a rollout attempt, and when.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deploy {
+pub struct DeployRecord {
     /// The user who ran the command, as `USER@HOST`.
     pub by: String,
     /// When the user ran the deploy or the rollback.
@@ -419,7 +421,7 @@ pub struct Deploy {
     pub discarded_scale: BTreeMap<String, u32>,
 }
 
-impl Deploy {
+impl DeployRecord {
     /// Creates the record of a deploy that has discarded no replica counts.
     pub fn new(by: String, at: Timestamp, replaces: Option<Revision>) -> Self {
         Self { by, at, replaces, discarded_scale: BTreeMap::new() }
@@ -443,7 +445,7 @@ impl fmt::Display for AttemptFailure {
 
 /// The record that a revision has become ready: one entry of [`AppObservations::accepted`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Acceptance {
+pub struct RevisionAcceptance {
     /// The time of the deploy or rollback that asked for the revision.
     pub at: Timestamp,
     /// The revision that has become ready.
@@ -662,7 +664,7 @@ mod tests {
     }
 
     fn read_removed(data: &Value) -> AppRecord {
-        AppRecord::combine(None, Some(&data.to_string())).unwrap()
+        AppRecord::from_app_and_volumes(None, Some(&data.to_string())).unwrap()
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! The state of TLS certificate orders, stored at `certificates.<host>` in the document. The certificate itself is
-//! stored in the secret that [`secret_name`] names.
+//! stored in the secret that [`private_key_secret_name`] names.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
 use crate::identity::NodeId;
-use crate::secret::{ROOT_SECRET, TLS_PREFIX};
+use crate::secret::{ROOT_CA_SECRET, TLS_SECRET_PREFIX};
 use crate::time::Timestamp;
 
 /// The state of the certificate orders for one host name.
@@ -50,10 +50,10 @@ const PLAIN_LENGTH_MAX: usize = 50;
 
 /// Returns the name of the secret that holds the private key of a host's certificate, such as
 /// `tls-shop-example-org` for `shop.example.org`. A hash is appended if the name would be ambiguous or too long.
-pub fn secret_name(host: &str) -> String {
+pub fn private_key_secret_name(host: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'.';
-    let plain = format!("{TLS_PREFIX}{}", host.replace('.', "-"));
-    if host.len() <= PLAIN_LENGTH_MAX && host.bytes().all(is_plain) && plain != ROOT_SECRET {
+    let plain = format!("{TLS_SECRET_PREFIX}{}", host.replace('.', "-"));
+    if host.len() <= PLAIN_LENGTH_MAX && host.bytes().all(is_plain) && plain != ROOT_CA_SECRET {
         return plain;
     }
 
@@ -62,7 +62,7 @@ pub fn secret_name(host: &str) -> String {
         characters.map(|character| if character.is_ascii_alphanumeric() { character } else { '-' });
     let start: String = characters.take(PLAIN_LENGTH_MAX - 4).collect();
     let hash = HEXLOWER.encode(&Sha256::digest(host.as_bytes())[..4]);
-    format!("{TLS_PREFIX}{}-{hash}", start.trim_matches('-').to_ascii_lowercase())
+    format!("{TLS_SECRET_PREFIX}{}-{hash}", start.trim_matches('-').to_ascii_lowercase())
 }
 
 #[cfg(test)]
@@ -74,11 +74,12 @@ mod tests {
 
     #[test]
     fn each_host_has_a_secret_of_its_own_with_a_valid_name() {
-        assert_eq!(secret_name("shop.example.org"), "tls-shop-example-org");
-        assert_ne!(secret_name("authority"), ROOT_SECRET);
+        assert_eq!(private_key_secret_name("shop.example.org"), "tls-shop-example-org");
+        assert_ne!(private_key_secret_name("authority"), ROOT_CA_SECRET);
         let long = format!("{}.{}.example.org", "a".repeat(63), "b".repeat(63));
         let hosts = ["a-b.org", "a.b.org", "*.b.org", "b.org", "-.org", "*.*", &long];
-        let names: BTreeSet<String> = hosts.iter().map(|host| secret_name(host)).collect();
+        let names: BTreeSet<String> =
+            hosts.iter().map(|host| private_key_secret_name(host)).collect();
         assert_eq!(names.len(), hosts.len(), "{names:?}");
         for name in names {
             assert!(name.parse::<Name>().is_ok(), "{name}");

@@ -13,7 +13,7 @@ pub fn abridged_list<T: Display>(items: impl IntoIterator<Item = T>, shown_max: 
 }
 
 /// Lists all `items` as in a sentence: `a, b and c`. Beyond `shown_max` items, it is like [`abridged_list`].
-pub fn spoken_list<T: Display>(items: &[T], shown_max: usize) -> String {
+pub fn join_with_and<T: Display>(items: &[T], shown_max: usize) -> String {
     match items {
         [first @ .., last] if (2..=shown_max).contains(&items.len()) => {
             format!("{} and {last}", abridged_list(first, shown_max))

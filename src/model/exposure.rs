@@ -90,11 +90,11 @@ impl MemberNetwork {
     /// Returns whether the member may open `port`. A worker may do so only if the Compose file assigns the port to
     /// it.
     pub fn may_publish(&self, service: &ServiceSpec, port: &PublishedPort) -> bool {
-        self.worker.as_ref().is_none_or(|worker| service.is_published_by(port, worker))
+        self.worker.as_ref().is_none_or(|worker| service.may_be_published_by(port, worker))
     }
 
     /// Returns whether the member can listen on `address`: its own, a loopback or a wildcard address.
-    pub fn has(&self, address: IpAddr) -> bool {
+    pub fn can_listen_on(&self, address: IpAddr) -> bool {
         address.is_unspecified()
             || address.is_loopback()
             || self.addresses.contains(&address)
@@ -110,7 +110,7 @@ impl MemberNetwork {
 /// The rule that decides which clients a route of the gateway accepts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Access {
+pub struct RouteAccess {
     /// The widest set of clients that is accepted.
     pub scope: Scope,
     /// The member's mesh addresses.
@@ -120,7 +120,7 @@ pub struct Access {
     pub is_ipv6_only: bool,
 }
 
-impl Access {
+impl RouteAccess {
     /// Returns whether every client is accepted.
     pub fn is_unlimited(&self) -> bool {
         self.scope == Scope::Public && !self.is_ipv6_only
@@ -202,7 +202,7 @@ fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
 
 impl OpenPorts {
     /// Describes the ports, the members and their public addresses, as in `5432/tcp on a, b (203.0.113.5)`.
-    pub fn place(&self) -> String {
+    pub fn describe_exposure(&self) -> String {
         let place = format!("{} on {}", list(&self.ports), list(&self.members));
         if self.public_addresses.is_empty() {
             return place;
@@ -219,7 +219,7 @@ impl fmt::Display for OpenPorts {
             Scope::Private => "private networks only",
             Scope::Public => "open to all",
         };
-        write!(formatter, "{}: {scope}", self.place())?;
+        write!(formatter, "{}: {scope}", self.describe_exposure())?;
         match self.address {
             Some(address) if self.scope != Scope::Loopback => write!(formatter, ", at {address}"),
             _ => Ok(()),
@@ -240,7 +240,7 @@ mod tests {
             (Scope::Private, "::ffff:127.0.0.1", "93.184.216.34", true),
             (Scope::Public, "10.0.0.1", "93.184.216.34", true),
         ] {
-            let access = Access { scope, ..Access::default() };
+            let access = RouteAccess { scope, ..RouteAccess::default() };
             let admits = access.admits_forwarded(proxy.parse().unwrap(), client.parse().unwrap());
             assert_eq!(admits, expected, "{scope:?} {proxy} {client}");
         }
@@ -261,12 +261,12 @@ mod tests {
             ("2001:db8::9", "2001:db8::5", Scope::Public),
         ] {
             for scope in [Scope::Loopback, Scope::Mesh, Scope::Private, Scope::Public] {
-                let access = Access { scope, mesh: mesh.clone(), is_ipv6_only: false };
+                let access = RouteAccess { scope, mesh: mesh.clone(), is_ipv6_only: false };
                 let admits = access.admits(client.parse().unwrap(), dialed.parse().unwrap());
                 assert_eq!(admits, scope >= needed, "{client} at {dialed}, {scope:?}");
             }
         }
-        let access = Access { is_ipv6_only: true, ..Access::default() };
+        let access = RouteAccess { is_ipv6_only: true, ..RouteAccess::default() };
         let admits = |text: &str| access.admits(text.parse().unwrap(), text.parse().unwrap());
         assert_eq!(["::1", "::ffff:127.0.0.1"].map(admits), [true, false]);
     }

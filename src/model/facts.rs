@@ -130,7 +130,7 @@ impl SignedFacts {
     /// # Errors
     ///
     /// Fails if the facts are too large, wrongly signed or malformed, or if they contradict the header.
-    pub fn open(&self) -> Result<Facts, FactsError> {
+    pub fn verify_and_decode(&self) -> Result<Facts, FactsError> {
         if self.json.len() > FACTS_SIZE_MAX {
             return Err(FactsError::TooLarge(self.json.len()));
         }

@@ -86,7 +86,7 @@ impl FieldPath {
     }
 
     /// Returns this path prefixed with `parent`. For example, `mesh.rings` under `config` is `config.mesh.rings`.
-    pub fn under(&self, parent: &Self) -> Self {
+    pub fn prefixed_with(&self, parent: &Self) -> Self {
         Self(parent.0.iter().chain(&self.0).cloned().collect())
     }
 
@@ -96,7 +96,7 @@ impl FieldPath {
     }
 
     /// Returns the value at this path in `tree`, if there is one. A numeric key can index into an array.
-    pub fn find<'v>(&self, tree: &'v Value) -> Option<&'v Value> {
+    pub fn value_in<'v>(&self, tree: &'v Value) -> Option<&'v Value> {
         self.0.iter().try_fold(tree, |value, key| match value {
             Value::Object(map) => map.get(key),
             Value::Array(items) => items.get(key.parse::<usize>().ok()?),
@@ -299,7 +299,7 @@ impl FieldChange {
     }
 
     /// Returns the new value, or `None` if the change is a removal.
-    pub fn json(&self) -> Option<Json> {
+    pub fn new_value(&self) -> Option<Json> {
         match self {
             Self::Set { value, .. } => Some(Json::from(value)),
             Self::SetExact { value, .. } => Some(value.clone()),
@@ -336,7 +336,7 @@ impl FieldChange {
         let Some((last, parents)) = self.path().keys().split_last() else {
             return Err(FieldChangeError::Root);
         };
-        let Some(json) = self.json() else {
+        let Some(json) = self.new_value() else {
             remove(tree, parents, last);
             return Ok(());
         };
@@ -392,7 +392,10 @@ fn check_parents(
             Some(other) => {
                 let keys = path.keys().iter().take(depth + 1).cloned();
                 let path = FieldPath::from_keys(keys).unwrap_or_default();
-                return Err(FieldChangeError::NotAnObject { path, found: kind(other) });
+                return Err(FieldChangeError::NotAnObject {
+                    path,
+                    found: describe_json_type(other),
+                });
             }
         }
     }
@@ -414,7 +417,7 @@ fn check_depth(path: &FieldPath, value: &Value, depth: usize) -> Result<(), Fiel
 }
 
 /// Describes the JSON type of `value` for an error message, such as "a number".
-pub fn kind(value: &Value) -> &'static str {
+pub fn describe_json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "true or false",
@@ -459,8 +462,8 @@ mod tests {
     fn path_finds_values_inside_objects_and_arrays() {
         let tree = serde_json::json!({"a": [{"b": 7}]});
         assert_eq!(keys("a.0.b").len(), 3);
-        assert_eq!("a.0.b".parse::<FieldPath>().unwrap().find(&tree), Some(&Value::from(7)));
-        assert_eq!("a.1.b".parse::<FieldPath>().unwrap().find(&tree), None);
+        assert_eq!("a.0.b".parse::<FieldPath>().unwrap().value_in(&tree), Some(&Value::from(7)));
+        assert_eq!("a.1.b".parse::<FieldPath>().unwrap().value_in(&tree), None);
     }
 
     proptest! {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
-use crate::exposure::Access;
+use crate::exposure::RouteAccess;
 use crate::hash_key::HashKey;
 use crate::identity::NodeId;
 use crate::route_options::{AddressRange, RouteOptions};
@@ -34,7 +34,7 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The part of the gateway's routing table that one member contributes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct GatewayPart {
+pub struct RoutingTablePart {
     /// The member's cluster. Only members of one cluster share a service's backends or an `any` port.
     pub cluster: String,
     /// The ports that the member publishes. An empty list withdraws all of them.
@@ -54,7 +54,7 @@ pub struct GatewayPart {
     pub machine: GatewayNetwork,
     /// The DNS names to serve to each running container of the member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub containers: Vec<ContainerNames>,
+    pub containers: Vec<ResolvableServiceNames>,
     /// The services that each worker may reach through this gateway.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub workers: BTreeMap<NodeId, WorkerAccess>,
@@ -69,21 +69,21 @@ pub struct WorkerAccess {
     /// The services, as `APP/SERVICE`, that share a network with the worker's tasks. The worker may reach all their
     /// ports.
     pub services: BTreeSet<String>,
-    /// The [`service_port`] behind each port that the worker publishes.
+    /// The [`service_port_name`] behind each port that the worker publishes.
     pub ports: BTreeSet<String>,
 }
 
 impl WorkerAccess {
     /// Returns whether `port` belongs to a service that shares a network with the worker's tasks. `port` is a
-    /// [`service_port`], optionally followed by `/` and a suffix.
-    pub fn is_neighbour(&self, port: &str) -> bool {
+    /// [`service_port_name`], optionally followed by `/` and a suffix.
+    pub fn shares_network_with(&self, port: &str) -> bool {
         port.split_once(':').is_some_and(|(service, _)| self.services.contains(service))
     }
 
     /// Returns whether the worker may connect to `port`, because it shares a network with the service or publishes
     /// the port.
-    pub fn reaches(&self, port: &str) -> bool {
-        self.is_neighbour(port)
+    pub fn may_connect_to(&self, port: &str) -> bool {
+        self.shares_network_with(port)
             || self.ports.contains(port)
             || port.rsplit_once('/').is_some_and(|(whole, _)| self.ports.contains(whole))
     }
@@ -91,7 +91,7 @@ impl WorkerAccess {
 
 /// The service names that one running container can resolve through Docker's DNS server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ContainerNames {
+pub struct ResolvableServiceNames {
     /// The path of the container's network namespace file.
     pub namespace: PathBuf,
     /// The address to which each service name resolves.
@@ -113,12 +113,12 @@ pub struct GatewayNetwork {
 }
 
 /// A wildcard for a backend's port: the gateway uses the same port that the client connected to.
-pub const EVERY_PORT: u16 = 0;
+pub const SAME_PORT_AS_CLIENT: u16 = 0;
 
 /// An address and port on which the gateway accepts traffic, with the routes for that traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
-    /// A name that is unique within the [`GatewayPart`], such as `shop/web:80`. Responses refer to the listener by
+    /// A name that is unique within the [`RoutingTablePart`], such as `shop/web:80`. Responses refer to the listener by
     /// this name.
     pub name: String,
     /// The IP address to listen on. `::` means all IPv6 and IPv4 addresses, and `0.0.0.0` means all IPv4 addresses.
@@ -180,27 +180,27 @@ pub struct Route {
     /// The settings for hash-based load balancing. A request with the hash key goes to one of these replicas, and
     /// falls back to `backends` only if no replica accepts it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hashing: Option<Hashing>,
+    pub hashing: Option<HashBalancing>,
     /// The redirects, authentication and path rewriting to apply to HTTP requests.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: RouteOptions,
     /// The clients that may use the route.
-    #[serde(default, skip_serializing_if = "Access::is_unlimited")]
-    pub access: Access,
+    #[serde(default, skip_serializing_if = "RouteAccess::is_unlimited")]
+    pub access: RouteAccess,
 }
 
 /// The settings of `balance: hash`, which sends requests with the same key to the same replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hashing {
+pub struct HashBalancing {
     /// The part of a request that is hashed.
     pub key: HashKey,
     /// The replicas among which the keys are distributed.
-    pub replicas: Vec<Replica>,
+    pub replicas: Vec<HashReplica>,
 }
 
 /// A target of hash-based load balancing: a task, and the tasks that later replace it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replica {
+pub struct HashReplica {
     /// The name that alone decides which keys the replica gets. It is the same on all members.
     pub name: String,
     /// The member that runs the replica.
@@ -229,7 +229,7 @@ pub struct Backend {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum BackendAddress {
-    /// A task on this host. The port may be [`EVERY_PORT`].
+    /// A task on this host. The port may be [`SAME_PORT_AS_CLIENT`].
     Task(SocketAddr),
     /// A task on this host that expects each connection to begin with a PROXY protocol header.
     Proxied {
@@ -245,7 +245,7 @@ pub enum BackendAddress {
 pub struct MemberPort {
     /// The member that runs the service's tasks.
     pub node: NodeId,
-    /// The name of the port, as [`service_port`] formats it.
+    /// The name of the port, as [`service_port_name`] formats it.
     pub port: String,
     /// The API socket of an agent on this host, through which the gateway opens a stream to the member.
     pub agent: PathBuf,
@@ -269,7 +269,7 @@ impl fmt::Display for BackendAddress {
 }
 
 /// Returns the name of a service's port, such as `shop/web:8000/http`. The name is the same on all members.
-pub fn service_port(app: &str, service: &str, port: u16, protocol: Protocol) -> String {
+pub fn service_port_name(app: &str, service: &str, port: u16, protocol: Protocol) -> String {
     let protocol = match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",
@@ -317,7 +317,7 @@ pub enum GatewayRequest {
         /// The id of the member that submits the part.
         owner: String,
         /// The member's new listeners and settings.
-        part: GatewayPart,
+        part: RoutingTablePart,
     },
     /// Replaces one member's TLS settings. The response [`GatewayResponse::Held`] reports the state of ports 80 and
     /// 443.
@@ -613,17 +613,17 @@ impl ContainerNetwork {
     }
 
     /// Returns the lower half of the network, which containers use, such as `172.18.0.0/17`.
-    pub fn containers(&self) -> String {
+    pub fn container_subnet(&self) -> String {
         format!("{}/{}", self.subnet, self.prefix_length + 1)
     }
 
     /// Returns the upper half of the network, which the gateway uses, such as `172.18.128.0/17`.
-    pub fn gateway(&self) -> String {
+    pub fn gateway_subnet(&self) -> String {
         format!("{}/{}", Ipv4Addr::from(self.middle()), self.prefix_length + 1)
     }
 
     /// Returns the gateway's address with this `number`, counting from 1, or `None` if the upper half is too small.
-    pub fn address(&self, number: u32) -> Option<Ipv4Addr> {
+    pub fn gateway_address(&self, number: u32) -> Option<Ipv4Addr> {
         // The last address of the network is the broadcast address.
         if !(1..self.half_size() - 1).contains(&number) {
             return None;
@@ -649,11 +649,11 @@ mod tests {
     #[test]
     fn upper_half_of_a_network_belongs_to_the_gateway() {
         let network = ContainerNetwork::new("br-0", "172.18.0.0/16").unwrap();
-        assert_eq!(network.containers(), "172.18.0.0/17");
-        assert_eq!(network.gateway(), "172.18.128.0/17");
-        assert_eq!(network.address(1).unwrap().to_string(), "172.18.128.1");
-        assert_eq!(network.address(32_766).unwrap().to_string(), "172.18.255.254");
-        assert_eq!((network.address(0), network.address(32_767)), (None, None));
+        assert_eq!(network.container_subnet(), "172.18.0.0/17");
+        assert_eq!(network.gateway_subnet(), "172.18.128.0/17");
+        assert_eq!(network.gateway_address(1).unwrap().to_string(), "172.18.128.1");
+        assert_eq!(network.gateway_address(32_766).unwrap().to_string(), "172.18.255.254");
+        assert_eq!((network.gateway_address(0), network.gateway_address(32_767)), (None, None));
     }
 
     #[test]

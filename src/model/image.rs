@@ -65,7 +65,7 @@ impl<'a> ImageReference<'a> {
     }
 
     /// Returns the reference without its digest, such as `nginx:1.27`.
-    pub fn name(&self) -> String {
+    pub fn without_digest(&self) -> String {
         match self.tag {
             Some(tag) => format!("{}:{tag}", self.repository),
             None => self.repository.to_owned(),
@@ -74,24 +74,24 @@ impl<'a> ImageReference<'a> {
 
     /// Returns the reference pinned to `digest`, which must have the form `sha256:DIGITS`.
     pub fn pinned(&self, digest: &str) -> String {
-        format!("{}@{digest}", self.name())
+        format!("{}@{digest}", self.without_digest())
     }
 
     /// Returns the local tag for a pinned image that was copied from another member, or `None` if there is no
     /// digest.
     ///
     /// The copy needs a tag, because Docker knows an image's digest only if it pulled the image from the registry.
-    pub fn copy_tag(&self) -> Option<String> {
+    pub fn tag_for_copied_image(&self) -> Option<String> {
         self.digest.map(|digest| format!("{}:sha256-{digest}", self.repository))
     }
 
     /// Formats the reference for users. The digest is shortened, and omitted if the tag already shows it.
     pub fn short(&self) -> String {
-        let Some(digest) = self.digest else { return self.name() };
+        let Some(digest) = self.digest else { return self.without_digest() };
 
         let digits: String = digest.chars().take(SHORT_DIGITS).collect();
         if self.tag == Some(digits.as_str()) {
-            return self.name();
+            return self.without_digest();
         }
         self.pinned(&format!("sha256:{digits}"))
     }
@@ -145,6 +145,6 @@ mod tests {
         assert_eq!(parsed.short(), "nginx:1.27@sha256:0123456789ab");
         let built = ImageReference::parse("web:0123456789ab@sha256:0123456789abcdef");
         assert_eq!(built.short(), "web:0123456789ab");
-        assert_eq!(parsed.copy_tag().as_deref(), Some("nginx:sha256-0123456789abcdef"));
+        assert_eq!(parsed.tag_for_copied_image().as_deref(), Some("nginx:sha256-0123456789abcdef"));
     }
 }

@@ -46,7 +46,7 @@ impl JobTrigger {
         // A deploy has finished within the minute of a run that had to wait for that deploy.
         if let Some(waiting) = waiting
             && waiting.revision != *revision
-            && schedule.due(now, None) == Some(waiting.at)
+            && schedule.due_minute(now, None) == Some(waiting.at)
         {
             return Some(Self { revision: revision.clone(), ..waiting.clone() });
         }
@@ -54,7 +54,7 @@ impl JobTrigger {
         // `raptor service stop` deletes the trigger, so the last run may be the only record of this minute.
         let last = previous.map(|trigger| trigger.at).or(answered);
         Some(Self {
-            at: schedule.due(now, last)?,
+            at: schedule.due_minute(now, last)?,
             revision: revision.clone(),
             is_scheduled: true,
             follows_miss: waiting.is_some(),
@@ -100,7 +100,7 @@ pub struct RecordedRun {
 impl RecordedRuns {
     /// Returns a run that `trigger` has started, preferably a successful run. Without such a run, returns the
     /// latest run.
-    pub fn current(&self, trigger: Option<&JobTrigger>) -> Option<JobRun> {
+    pub fn for_trigger_or_latest(&self, trigger: Option<&JobTrigger>) -> Option<JobRun> {
         let rank = |RecordedRun { serial, run, .. }: &RecordedRun| {
             let is_triggered = trigger.is_some_and(|trigger| run.trigger == Some(trigger.at));
             (is_triggered, is_triggered && run.state == JobState::Succeeded, *serial)
@@ -110,11 +110,11 @@ impl RecordedRuns {
 
     /// Returns the most recently recorded run, or `None` if the job has never run.
     pub fn latest(&self) -> Option<JobRun> {
-        self.current(None)
+        self.for_trigger_or_latest(None)
     }
 
     /// Returns the entry to store so that `run` becomes the latest run.
-    pub fn entry_for(&self, run: JobRun) -> RecordedRun {
+    pub fn next_entry(&self, run: JobRun) -> RecordedRun {
         let latest = self.0.values().map(|entry| entry.serial).max().unwrap_or(0);
         let has_failed = self.latest().is_some_and(|run| run.state == JobState::Failed);
         let follows_failure = run.state.is_active() && (has_failed || self.is_retry());
@@ -207,7 +207,7 @@ mod tests {
         let node = key(1).node_id();
         let mut runs = RecordedRuns::default();
         let retries = [Running, Failed, Pending, Running, Succeeded, Running].map(|state| {
-            let entry = runs.entry_for(JobRun { trigger: None, node, state });
+            let entry = runs.next_entry(JobRun { trigger: None, node, state });
             runs.0.insert(node, entry);
             runs.is_retry()
         });

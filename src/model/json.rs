@@ -30,7 +30,7 @@ impl Json {
     ///
     /// Fails if `text` is not valid JSON, or is nested deeper than [`DEPTH_MAX`].
     pub fn parse(text: &str) -> Result<Self, JsonError> {
-        check(text, DEPTH_MAX)?;
+        validate_json(text, DEPTH_MAX)?;
         let mut out = String::with_capacity(text.len());
         compact(text, &mut out).map_err(|error| JsonError::Syntax(error.to_string()))?;
         Ok(Self(out.into()))
@@ -53,7 +53,7 @@ impl Json {
     }
 
     /// Returns the entries of an object, or `None` if this value is not an object.
-    pub fn members(&self) -> Option<BTreeMap<String, Self>> {
+    pub fn object_entries(&self) -> Option<BTreeMap<String, Self>> {
         if !self.0.starts_with('{') {
             return None;
         }
@@ -70,7 +70,7 @@ impl Json {
                 let items: Vec<&RawValue> = serde_json::from_str(&value.0).ok()?;
                 return items.get(key.parse::<usize>().ok()?).map(|item| Self(item.get().into()));
             }
-            value.members()?.remove(key)
+            value.object_entries()?.remove(key)
         })
     }
 }
@@ -137,7 +137,7 @@ fn write_line_break(formatter: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Re
 /// # Errors
 ///
 /// Fails if `text` is not valid JSON, or has more than `levels` levels of nested arrays and objects.
-pub fn check(text: &str, levels: usize) -> Result<(), JsonError> {
+pub fn validate_json(text: &str, levels: usize) -> Result<(), JsonError> {
     // A scalar value has no nesting, so it needs no scan.
     if text.starts_with(['[', '{', ' ', '\n', '\t', '\r']) && nesting_depth(text) > levels {
         return Err(JsonError::TooDeep);

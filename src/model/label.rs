@@ -97,15 +97,16 @@ fn is_named(subject: &impl Selectable, name: &str) -> bool {
 
 impl Selector {
     /// Returns the first bare name or id prefix in the selector that matches none of the `subjects`.
-    pub fn unknown<S: Selectable>(&self, subjects: &[S]) -> Option<&str> {
+    pub fn first_unmatched_name<S: Selectable>(&self, subjects: &[S]) -> Option<&str> {
         let is_known = |name: &&String| subjects.iter().any(|subject| is_named(subject, name));
         self.names.iter().find(|name| !is_known(name)).map(String::as_str)
     }
 
     /// Returns whether the selector picks `subject` explicitly by name or id, as opposed to by its labels.
-    pub fn names_subject(&self, subject: &impl Selectable) -> bool {
+    pub fn selects_by_name(&self, subject: &impl Selectable) -> bool {
         let has_required_value = |key| {
-            self.equal_to(key).is_some_and(|value| subject.attribute(key).as_deref() == Some(value))
+            self.required_value(key)
+                .is_some_and(|value| subject.attribute(key).as_deref() == Some(value))
         };
         self.names.iter().any(|name| is_named(subject, name))
             || has_required_value("name")
@@ -128,7 +129,7 @@ impl Selector {
     }
 
     /// Returns the value that a `KEY=VALUE` term requires for `key`, if there is such a term.
-    pub fn equal_to(&self, key: &str) -> Option<&str> {
+    pub fn required_value(&self, key: &str) -> Option<&str> {
         self.equalities().find(|(named, _)| *named == key).map(|(_, value)| value)
     }
 
@@ -247,7 +248,11 @@ mod tests {
         for (text, unknown) in
             [("web-1,abcd", None), ("web-1,web-3", Some("web-3")), ("zone=x", None)]
         {
-            assert_eq!(text.parse::<Selector>().unwrap().unknown(&known), unknown, "{text}");
+            assert_eq!(
+                text.parse::<Selector>().unwrap().first_unmatched_name(&known),
+                unknown,
+                "{text}"
+            );
         }
     }
 

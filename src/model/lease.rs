@@ -13,7 +13,7 @@ use crate::name::Name;
 use crate::time::Timestamp;
 
 /// The shortest `failover` delay that a Compose file may set. The lease must outlast a restart of the agent.
-pub const FAILOVER_MIN: Duration = Duration::from_secs(20);
+pub const FAILOVER_DELAY_MIN: Duration = Duration::from_secs(20);
 
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
@@ -50,7 +50,7 @@ impl From<Grantors> for (NodeId, NodeId) {
 /// Identifies a period during which a member has lost none of an app's volumes to a move or a recovery. A lease is
 /// valid only within one tenure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Tenure {
+pub struct OwnerTenure {
     /// When the app was created, which distinguishes it from an earlier app of the same name.
     pub app_created_at: Timestamp,
     /// The number of generations that name the member as the previous owner.
@@ -65,24 +65,24 @@ pub struct LeaseTerms {
     /// The milliseconds for which both grantors must have received no renewal before they start a failover.
     pub failover_ms: u64,
     /// The period of ownership in which the lease is valid.
-    pub tenure: Tenure,
+    pub tenure: OwnerTenure,
 }
 
 impl LeaseTerms {
     /// Returns how long the grantors wait without a renewal before they start a failover.
-    pub fn failover(&self) -> Duration {
+    pub fn failover_delay(&self) -> Duration {
         Duration::from_millis(self.failover_ms)
     }
 
     /// Returns how long the lease is valid after it was requested: three quarters of the failover delay. The last
     /// quarter is a margin for clock drift and for stopping the tasks.
     pub fn duration(&self) -> Duration {
-        self.failover() / 4 * 3
+        self.failover_delay() / 4 * 3
     }
 
     /// Returns how often the owner renews the lease.
     pub fn renewal_interval(&self) -> Duration {
-        (self.failover() / 24).min(RENEWAL_INTERVAL_MAX)
+        (self.failover_delay() / 24).min(RENEWAL_INTERVAL_MAX)
     }
 }
 

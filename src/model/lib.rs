@@ -89,9 +89,9 @@ pub mod volume_history;
 
 pub use action::{Plan, PlanAction};
 pub use app::{
-    Acceptance, AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure,
-    DataOwnership, Deploy, Fingerprint, HostPathRecord, Revision, Stamp, StoredSpec, Takeover,
-    UnnamedVolume,
+    AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure, DataOwnership,
+    DeployRecord, Fingerprint, HostPathRecord, Revision, RevisionAcceptance, SchedulingStamp,
+    StoredSpec, Takeover, UnnamedVolume,
 };
 pub use certificate::{CertificateRecord, CertificateRecords};
 pub use cluster::{ClusterId, Genesis};
@@ -107,14 +107,14 @@ pub use job::{JobRun, JobState, JobTrigger, RecordedRun, RecordedRuns};
 pub use json::Json;
 pub use label::{Label, Labels, Selectable, Selector};
 pub use machine::{
-    CreationClaim, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, MachineSpec,
-    Need, Needs, RemovalMark, RequestId, Tombstone, Tombstones,
+    CreationClaim, Lifecycle, Machine, MachineAccess, MachineCapabilities, MachineCapability,
+    MachineRecord, MachineRecords, MachineSpec, RemovalMark, RequestId, Tombstone, Tombstones,
 };
 pub use member::{Member, MemberAttributes, Role, Status, is_mass_failure};
 pub use name::Name;
 pub use platform::Platform;
 pub use problem::{
-    Failure, Problem, ProblemKey, ProblemKind, Reason, Severity, Subject, SubjectKind,
+    ErrorWithAdvice, Problem, ProblemKey, ProblemKind, Reason, Severity, Subject, SubjectKind,
 };
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
 pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_KEYS};
@@ -127,4 +127,4 @@ pub use task::{
 };
 pub use text_decoding::TextEncodingError;
 pub use time::{Moment, Timestamp};
-pub use version::{BUILD, PROTOCOL};
+pub use version::{PROTOCOL, RELEASE_VERSION};

@@ -107,13 +107,13 @@ pub struct MachineSpec {
     /// When a Docker or Vagrant machine shuts itself down if it has not been destroyed, in seconds since 1970.
     pub ends_at: Option<u64>,
     /// The extra capabilities that the machine gets. Empty unless the machine is a container.
-    pub needs: Needs,
+    pub needs: MachineCapabilities,
 }
 
 /// A capability that a module needs from its machine, and that an ordinary container lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Need {
+pub enum MachineCapability {
     /// The ability to run containers.
     Nesting,
     /// The ability to configure a firewall or to use the mesh interface.
@@ -125,7 +125,7 @@ pub enum Need {
 }
 
 /// The capabilities that the modules of a machine need.
-pub type Needs = BTreeSet<Need>;
+pub type MachineCapabilities = BTreeSet<MachineCapability>;
 
 /// A machine as its compute type lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

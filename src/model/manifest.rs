@@ -31,8 +31,8 @@ pub struct Manifest {
     /// The size of each pack in bytes, by the pack's SHA-256.
     pub packs: BTreeMap<String, u64>,
     /// The location of each file's content, by the content's SHA-256.
-    pub pieces: BTreeMap<String, Piece>,
-    /// The user's version of the paths that services write to. The keys are formed by [`location`].
+    pub pieces: BTreeMap<String, PackLocation>,
+    /// The user's version of the paths that services write to. The keys are formed by [`path_in_app_directory`].
     pub written: Tree,
     /// The trees of the paths that no service writes to, by the digest of their mount. After `deploy --service`,
     /// one path may have two trees.
@@ -41,7 +41,7 @@ pub struct Manifest {
 
 /// The location of one file's content within a pack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Piece {
+pub struct PackLocation {
     /// The SHA-256 of the pack that contains the content.
     pub pack: String,
     /// The position of the content in the pack, in bytes.
@@ -55,7 +55,7 @@ pub struct Piece {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The type of the entry, with its content hash or link target.
-    pub content: Content,
+    pub content: EntryContent,
     /// The Unix permission bits.
     pub mode: u32,
     /// The numeric ids of the owning user and group.
@@ -67,7 +67,7 @@ pub struct Entry {
 /// The type and the content of an [`Entry`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Content {
+pub enum EntryContent {
     /// A directory.
     Directory,
     /// A symbolic link with this target.
@@ -89,12 +89,12 @@ impl Entry {
 
     /// Returns whether the entry is a directory.
     pub fn is_directory(&self) -> bool {
-        self.content == Content::Directory
+        self.content == EntryContent::Directory
     }
 
     /// Returns the SHA-256 and the size of a regular file, or `None` for a directory or a link.
-    pub fn file(&self) -> Option<(&str, u64)> {
-        let Content::File { sha256, size } = &self.content else { return None };
+    pub fn file_digest_and_size(&self) -> Option<(&str, u64)> {
+        let EntryContent::File { sha256, size } = &self.content else { return None };
         Some((sha256, *size))
     }
 }
@@ -128,7 +128,7 @@ impl Manifest {
             for path in tree.keys() {
                 let mut ancestors =
                     path.match_indices('/').filter_map(|(end, _)| tree.get(&path[..end]));
-                if !is_plain(path) || !ancestors.all(Entry::is_directory) {
+                if !is_normal_relative_path(path) || !ancestors.all(Entry::is_directory) {
                     return Err(ManifestError::PathEscapes { path: path.clone() });
                 }
             }
@@ -151,12 +151,12 @@ impl Manifest {
 }
 
 /// Returns whether `path` is relative and has no empty, `.` or `..` components.
-pub fn is_plain(path: &str) -> bool {
+pub fn is_normal_relative_path(path: &str) -> bool {
     path.split('/').all(|name| !["", ".", ".."].contains(&name))
 }
 
 /// Resolves `path` against `directory` into an absolute path without `.` and `..`. Symbolic links are not followed.
-pub fn join(directory: &str, path: &str) -> String {
+pub fn resolve_lexically(directory: &str, path: &str) -> String {
     let whole = if path.starts_with('/') { path.to_owned() } else { format!("{directory}/{path}") };
     let mut parts = Vec::new();
     for part in whole.split('/') {
@@ -196,8 +196,8 @@ pub fn subtree_digest(tree: &Tree, top: &str) -> String {
 }
 
 /// Maps a mounted project path to its place in the app's directory on a member: `./a` becomes `files/a`, and `../a`
-/// becomes `parent1/a`. Check the result with [`is_plain`] before using it on disk.
-pub fn location(path: &str) -> String {
+/// becomes `parent1/a`. Check the result with [`is_normal_relative_path`] before using it on disk.
+pub fn path_in_app_directory(path: &str) -> String {
     let levels = path.split('/').take_while(|name| *name == "..").count();
     let top = if levels == 0 { "files".to_owned() } else { format!("parent{levels}") };
     path.split('/').skip(levels.max(1)).fold(top, |parent, name| format!("{parent}/{name}"))
@@ -218,8 +218,12 @@ pub struct ProjectPath<'s> {
 
 impl ProjectPath<'_> {
     /// Converts the manifest key `entry`, which lies within this mount, to the path that the user would write.
-    pub fn show(&self, entry: &str) -> String {
-        format!("{}{}", self.path, entry.strip_prefix(&location(self.path)).unwrap_or_default())
+    pub fn display_path(&self, entry: &str) -> String {
+        format!(
+            "{}{}",
+            self.path,
+            entry.strip_prefix(&path_in_app_directory(self.path)).unwrap_or_default()
+        )
     }
 }
 
@@ -240,7 +244,7 @@ pub fn writable_paths(app: &AppSpec) -> Vec<String> {
 
 /// Marks each read-only mount of `service` that overlaps a path in `written`, so that the mount shows the live data
 /// instead of a private copy.
-pub fn mark_written(service: &mut ServiceSpec, written: &[String]) {
+pub fn mark_live_data_mounts(service: &mut ServiceSpec, written: &[String]) {
     for mount in service.mounts.iter_mut().filter(|mount| mount.read_only) {
         if let MountSource::Project { path, is_written, .. } = &mut mount.source {
             *is_written |= written.iter().any(|other| paths_overlap(other, path));
@@ -252,8 +256,8 @@ pub fn mark_written(service: &mut ServiceSpec, written: &[String]) {
 mod tests {
     use super::*;
 
-    fn tree(entries: &[(&str, Content)]) -> Tree {
-        let entry = |content: &Content| Entry {
+    fn tree(entries: &[(&str, EntryContent)]) -> Tree {
+        let entry = |content: &EntryContent| Entry {
             content: content.clone(),
             mode: 0o755,
             owner: (0, 0),
@@ -265,8 +269,8 @@ mod tests {
     #[test]
     fn manifest_that_leads_out_of_its_directory_is_refused() {
         let parse = |path: &str| {
-            let link = ("files/link", Content::Link("/etc".to_owned()));
-            let written = tree(&[link, (path, Content::Directory)]);
+            let link = ("files/link", EntryContent::Link("/etc".to_owned()));
+            let written = tree(&[link, (path, EntryContent::Directory)]);
             Manifest::parse(
                 &serde_json::to_vec(&Manifest { written, ..Manifest::default() }).unwrap(),
             )
@@ -279,7 +283,8 @@ mod tests {
 
     #[test]
     fn digest_counts_only_its_subtree_and_no_times() {
-        let mut entries = tree(&["a", "a.b", "a/b", "ab"].map(|path| (path, Content::Directory)));
+        let mut entries =
+            tree(&["a", "a.b", "a/b", "ab"].map(|path| (path, EntryContent::Directory)));
         let paths: Vec<&str> = subtree(&entries, "a").map(|(path, _)| path.as_str()).collect();
         assert_eq!(paths, ["a", "a/b"]);
         let before = subtree_digest(&entries, "a");
@@ -292,8 +297,8 @@ mod tests {
 
     #[test]
     fn paths_above_the_project_directory_have_directories_of_their_own() {
-        let locations = [".", "./a/b", "..", "../../a"].map(location);
+        let locations = [".", "./a/b", "..", "../../a"].map(path_in_app_directory);
         assert_eq!(locations, ["files", "files/a/b", "parent1", "parent2/a"]);
-        assert!(!is_plain(&location("./a/../../b")));
+        assert!(!is_normal_relative_path(&path_in_app_directory("./a/../../b")));
     }
 }

@@ -12,7 +12,7 @@ pub enum Platform {
 
 impl Platform {
     /// The platform that this binary was built for.
-    pub const OWN: Self = if cfg!(target_os = "linux") { Self::Linux } else { Self::MacOs };
+    pub const CURRENT: Self = if cfg!(target_os = "linux") { Self::Linux } else { Self::MacOs };
 
     /// Returns the compute type that works on this platform without an account or any settings.
     pub const fn default_compute_type(self) -> &'static str {

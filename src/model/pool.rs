@@ -13,18 +13,18 @@ use crate::ssh::SshDestination;
 use crate::time::Timestamp;
 
 /// The name of the compute type that uses spare hosts, and of its driver.
-pub const POOL: &str = "pool";
+pub const POOL_COMPUTE_TYPE: &str = "pool";
 
 /// The maximum number of spare hosts. Each member publishes the state of every spare host in its facts, whose size
 /// is limited.
 pub const SPARE_HOSTS_MAX: usize = 100;
 
 /// The error message for an attempt to use a spare host as a worker.
-pub const NO_WORKERS: &str = "a spare host cannot become a worker, because it could be a \
+pub const NO_WORKERS_MESSAGE: &str = "a spare host cannot become a worker, because it could be a \
     full member the next time it is used";
 
 /// The hint for a host that is rejected because it has the key of a pool.
-pub const LEAVE_POOL: &str = "run `raptor pool rm HOST` first; if that pool is gone, delete the line with \
+pub const LEAVE_POOL_HINT: &str = "run `raptor pool rm HOST` first; if that pool is gone, delete the line with \
     `raptor-pool` from the host's authorized_keys";
 
 /// The hosts of the pool. The keys are formed by [`spare_host_name`].
@@ -65,7 +65,7 @@ pub fn machine_on<'m>(machines: &'m MachineRecords, spare_host: &str) -> Option<
     machines
         .iter()
         .find(|(request_id, record)| {
-            record.compute_type == POOL && request_id.is_bound_to(spare_host)
+            record.compute_type == POOL_COMPUTE_TYPE && request_id.is_bound_to(spare_host)
         })
         .map(|(_, record)| record)
 }

@@ -147,23 +147,23 @@ impl Problem {
         effect: &str,
     ) -> Self {
         Self::new(reason, subjects, message, format!("`raptor {command}` {effect}"))
-            .offering(command)
+            .with_suggested_command(command)
     }
 
     /// Sets [`Self::command`], unless a shell would interpret a part of `command`.
-    pub fn offering(self, command: &str) -> Self {
+    pub fn with_suggested_command(self, command: &str) -> Self {
         // Parts of the command come from other machines, and a user pastes it into a shell.
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b" ._-/".contains(&byte);
         Self { command: command.bytes().all(is_plain).then(|| command.to_owned()), ..self }
     }
 
     /// Lowers the severity to [`Severity::Warning`].
-    pub fn warning(self) -> Self {
-        self.warning_if(true)
+    pub fn into_warning(self) -> Self {
+        self.into_warning_if(true)
     }
 
     /// Lowers the severity to [`Severity::Warning`] if `is_harmless` is true.
-    pub fn warning_if(self, is_harmless: bool) -> Self {
+    pub fn into_warning_if(self, is_harmless: bool) -> Self {
         Self { severity: if is_harmless { Severity::Warning } else { self.severity }, ..self }
     }
 
@@ -173,18 +173,18 @@ impl Problem {
     }
 
     /// Returns the names of the subjects of one kind.
-    pub fn names_of(&self, kind: SubjectKind) -> impl Iterator<Item = &str> {
+    pub fn subject_names(&self, kind: SubjectKind) -> impl Iterator<Item = &str> {
         let subjects = self.subjects.iter().filter(move |subject| subject.kind == kind);
         subjects.map(|subject| subject.name.as_str())
     }
 
     /// Returns whether the member called `name` is one of the problem's subjects.
     pub fn is_about_member(&self, name: &str) -> bool {
-        self.names_of(SubjectKind::Member).any(|member| member == name)
+        self.subject_names(SubjectKind::Member).any(|member| member == name)
     }
 
     /// Returns this problem, followed by its consequences.
-    pub fn and_consequences(&self) -> impl Iterator<Item = &Self> {
+    pub fn iter_with_consequences(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(&self.consequences)
     }
 
@@ -230,7 +230,7 @@ impl fmt::Display for Problem {
 /// An error that has been converted to text, in order to be stored or sent. The advice is kept separate from the
 /// cause, because a [`Problem`] shows them separately.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Failure {
+pub struct ErrorWithAdvice {
     /// The description of what went wrong.
     pub cause: String,
     /// Advice for the user on how to fix the error, if there is any.
@@ -238,7 +238,7 @@ pub struct Failure {
     pub remedy: Option<String>,
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for ErrorWithAdvice {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.remedy {
             Some(remedy) => write!(formatter, "{}; {remedy}", self.cause),

@@ -39,7 +39,7 @@ impl RouteOptions {
     }
 
     /// Copies the allow list and the authentication from `other`, unless this route has its own.
-    pub fn restrict_like(&mut self, other: &Self) {
+    pub fn inherit_restrictions(&mut self, other: &Self) {
         if self.allow.is_empty() {
             self.allow.clone_from(&other.allow);
         }
@@ -84,7 +84,7 @@ impl BasicAuth {
     /// # Errors
     ///
     /// Fails if there is no login, or if a line has another format.
-    pub fn logins(text: &str) -> Result<Vec<&str>, LoginsError> {
+    pub fn parse_logins(text: &str) -> Result<Vec<&str>, LoginsError> {
         const HASH_PREFIXES: [&str; 8] =
             ["$2a$", "$2b$", "$2y$", "$apr1$", "$5$", "$6$", "$argon2", "{SHA}"];
         let lines = text.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
@@ -102,7 +102,7 @@ impl BasicAuth {
     }
 
     /// Returns the salted SHA-256 of `login`, which is `USER:PASSWORD`, in hexadecimal.
-    pub fn digest(&self, login: &[u8]) -> String {
+    pub fn hash_login(&self, login: &[u8]) -> String {
         let digest = Sha256::new().chain_update(&self.salt).chain_update(login).finalize();
         data_encoding::HEXLOWER.encode(&digest)
     }
@@ -175,11 +175,11 @@ mod tests {
     #[test]
     fn logins_are_users_with_their_passwords() {
         assert_eq!(
-            BasicAuth::logins("# staff\nann:a:b\r\n\nbob:c\n"),
+            BasicAuth::parse_logins("# staff\nann:a:b\r\n\nbob:c\n"),
             Ok(vec!["ann:a:b", "bob:c"])
         );
         for text in ["", "ann", "ann:", "ann:$2y$05$abc", "ann:a\nbob"] {
-            assert!(BasicAuth::logins(text).is_err(), "{text}");
+            assert!(BasicAuth::parse_logins(text).is_err(), "{text}");
         }
     }
 }

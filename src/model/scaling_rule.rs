@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::label::{Labels, Selectable, Selector};
 use crate::member::Role;
-use crate::pool::POOL;
+use crate::pool::POOL_COMPUTE_TYPE;
 use crate::service::is_default;
 use crate::time::Timestamp;
 
@@ -16,10 +16,10 @@ pub const DEFAULT_RULE: &str = "default";
 
 /// A placeholder in a rule's compute types. It stands for the default compute type, followed by `pool`, `vagrant`
 /// and `docker`.
-pub const AUTO: &str = "auto";
+pub const AUTO_COMPUTE_TYPE: &str = "auto";
 
-/// The compute types that [`AUTO`] tries after the default compute type. None of them costs money.
-const AUTO_FALLBACKS: [&str; 3] = [POOL, "vagrant", "docker"];
+/// The compute types that [`AUTO_COMPUTE_TYPE`] tries after the default compute type. None of them costs money.
+const AUTO_FALLBACKS: [&str; 3] = [POOL_COMPUTE_TYPE, "vagrant", "docker"];
 
 /// A rule that says how many members to keep running, and where to create new machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -103,34 +103,34 @@ impl ScalingRule {
     }
 
     /// Returns the labels that a new machine needs in order to match the rule's selector.
-    pub fn labels(&self) -> Labels {
+    pub fn required_labels(&self) -> Labels {
         let wanted = self.select.equalities();
         wanted
-            .filter(|(key, _)| !SELECTABLE_WORDS.contains(key))
+            .filter(|(key, _)| !SELECTABLE_KEYS.contains(key))
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect()
     }
 
     /// Returns the compute type that the rule's selector requires, if any.
     pub fn compute_type(&self) -> Option<&str> {
-        self.select.equal_to("compute_type")
+        self.select.required_value("compute_type")
     }
 
     /// Returns the server type that the rule's selector requires, if any.
     pub fn server_type(&self) -> Option<&str> {
-        self.select.equal_to("server_type")
+        self.select.required_value("server_type")
     }
 
     /// Returns the compute types to try for new machines, best first, with `auto` expanded and without duplicates.
     pub fn candidate_compute_types<'r>(&'r self, default_compute_type: &'r str) -> Vec<&'r str> {
         let listed = match (self.compute_types.as_slice(), self.compute_type()) {
-            ([], only) => vec![only.unwrap_or(AUTO)],
+            ([], only) => vec![only.unwrap_or(AUTO_COMPUTE_TYPE)],
             (listed, _) => listed.iter().map(String::as_str).collect(),
         };
 
         let mut sources = Vec::new();
         for compute_type in listed {
-            if compute_type == AUTO {
+            if compute_type == AUTO_COMPUTE_TYPE {
                 sources.push(default_compute_type);
                 sources.extend(AUTO_FALLBACKS);
             } else {
@@ -151,7 +151,7 @@ impl ScalingRule {
 }
 
 /// The built-in keys that a rule's selector may use, in addition to labels.
-pub(crate) const SELECTABLE_WORDS: [&str; 2] = ["compute_type", "server_type"];
+pub(crate) const SELECTABLE_KEYS: [&str; 2] = ["compute_type", "server_type"];
 
 /// The selector keys that a rule must not use, because they do not describe a machine that could be created.
 pub const UNSELECTABLE_KEYS: [&str; 3] = ["name", "id", "status"];
@@ -237,7 +237,7 @@ mod tests {
             select: "zone=home,server_type=web,rack!=3".parse().unwrap(),
             ..ScalingRule::default()
         };
-        assert_eq!(rule.labels(), [("zone".to_owned(), "home".to_owned())].into());
+        assert_eq!(rule.required_labels(), [("zone".to_owned(), "home".to_owned())].into());
         assert_eq!(rule.server_type(), Some("web"));
         assert_eq!(rule.candidate_compute_types("local"), ["local", "pool", "vagrant", "docker"]);
         assert_eq!(rule.candidate_compute_types("docker"), ["docker", "pool", "vagrant"]);

@@ -53,7 +53,7 @@ impl Schedule {
     ///
     /// `last` is when the job was last triggered. A local time that daylight saving time skips is missed, and a
     /// daily time that it repeats counts once.
-    pub fn due(&self, now: Timestamp, last: Option<Timestamp>) -> Option<Timestamp> {
+    pub fn due_minute(&self, now: Timestamp, last: Option<Timestamp>) -> Option<Timestamp> {
         let (cron, zone) = self.parse().ok()?;
         let minute_of = |time: Timestamp| time.as_millis() / MINUTE_MS * MINUTE_MS;
         let local_minute = |time: Timestamp| {
@@ -101,20 +101,20 @@ mod tests {
     fn job_is_due_once_in_its_minute_and_never_later() {
         let nightly = schedule("0 3 * * *", None);
         let start = at("2026-07-01T03:00:00Z");
-        assert_eq!(nightly.due(at("2026-07-01T03:00:59Z"), None), Some(start));
-        assert_eq!(nightly.due(at("2026-07-01T03:00:59Z"), Some(start)), None);
-        assert_eq!(nightly.due(at("2026-07-01T03:01:00Z"), None), None);
-        assert!(nightly.due(at("2026-07-02T03:00:05Z"), Some(start)).is_some());
+        assert_eq!(nightly.due_minute(at("2026-07-01T03:00:59Z"), None), Some(start));
+        assert_eq!(nightly.due_minute(at("2026-07-01T03:00:59Z"), Some(start)), None);
+        assert_eq!(nightly.due_minute(at("2026-07-01T03:01:00Z"), None), None);
+        assert!(nightly.due_minute(at("2026-07-02T03:00:05Z"), Some(start)).is_some());
     }
 
     #[test]
     fn hour_that_a_time_zone_repeats_runs_a_daily_job_once() {
         let nightly = schedule("30 2 * * *", Some("Europe/Berlin"));
-        assert_eq!(nightly.due(at("2026-07-01T02:30:00Z"), None), None);
-        let first = nightly.due(at("2026-10-25T00:30:00Z"), None);
+        assert_eq!(nightly.due_minute(at("2026-07-01T02:30:00Z"), None), None);
+        let first = nightly.due_minute(at("2026-10-25T00:30:00Z"), None);
         assert!(first.is_some());
-        assert!(nightly.due(at("2026-10-25T01:30:00Z"), None).is_some());
-        assert_eq!(nightly.due(at("2026-10-25T01:30:00Z"), first), None);
+        assert!(nightly.due_minute(at("2026-10-25T01:30:00Z"), None).is_some());
+        assert_eq!(nightly.due_minute(at("2026-10-25T01:30:00Z"), first), None);
     }
 
     #[test]

@@ -238,7 +238,7 @@ mod tests {
     fn sealed_revision_shows_no_value_and_opens_to_what_it_was() {
         let (mut spec, values) = sealed();
         assert!(!spec.to_canonical_json().contains("hidden"), "{}", spec.to_canonical_json());
-        assert!(spec.services["web"].takes_any_port());
+        assert!(spec.services["web"].uses_assigned_port());
         assert_eq!(spec.secrets(), ["db", "token", "web"].into());
         assert!(!json!(values["web"]).to_string().contains("of db"));
         for (name, values) in &values {

@@ -13,23 +13,29 @@ use crate::name::Name;
 use crate::time::Timestamp;
 
 /// The name of the secret that holds the cluster's SSH key.
-pub const CLUSTER_KEY: &str = "cluster-ssh";
+pub const CLUSTER_SSH_KEY_SECRET: &str = "cluster-ssh";
 /// The name of the secret that holds the SSH keys for the spare hosts of the pool.
-pub const POOL_KEY: &str = "pool-ssh";
+pub const POOL_SSH_KEY_SECRET: &str = "pool-ssh";
 
 /// The name of the secret with which members sign backups.
-pub const PROOF_SECRET: &str = "backup-proof";
+pub const BACKUP_MAC_KEY_SECRET: &str = "backup-proof";
 /// The name of the secret that holds the account at the ACME server.
-pub const ACCOUNT_SECRET: &str = "acme-account";
+pub const ACME_ACCOUNT_SECRET: &str = "acme-account";
 /// The name of the secret that holds the key of the cluster's certificate authority. Its public part is the root
 /// certificate.
-pub const ROOT_SECRET: &str = "tls-authority";
+pub const ROOT_CA_SECRET: &str = "tls-authority";
 
 /// The name prefix of each secret that holds the private key of a certificate.
-pub const TLS_PREFIX: &str = "tls-";
+pub const TLS_SECRET_PREFIX: &str = "tls-";
 
 /// The names of the secrets that hold raptor's own keys. No app and no worker gets them.
-pub const OWN_KEYS: [&str; 5] = [CLUSTER_KEY, POOL_KEY, PROOF_SECRET, ACCOUNT_SECRET, ROOT_SECRET];
+pub const INTERNAL_SECRETS: [&str; 5] = [
+    CLUSTER_SSH_KEY_SECRET,
+    POOL_SSH_KEY_SECRET,
+    BACKUP_MAC_KEY_SECRET,
+    ACME_ACCOUNT_SECRET,
+    ROOT_CA_SECRET,
+];
 
 /// One secret, as the document stores it at `secrets.<name>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -161,7 +167,7 @@ pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>)
     for record in secrets.values_mut() {
         let recipients =
             record.current().into_iter().flat_map(|(_, value)| value.keys.keys().copied());
-        let exposures = record.to_rotate();
+        let exposures = record.current_value_exposures();
         let thief = recipients.chain(exposures.keys().copied()).find_map(|node| stolen.get(&node));
         let earlier_theft =
             exposures.into_values().find(|exposure| exposure.reason == STOLEN_REASON);
@@ -184,13 +190,13 @@ pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
 /// A stolen member can forge `owner`, so the name decides wherever possible. Otherwise the thief could stop the members
 /// from replacing their keys, or hide a change of a user's secret from `evict --stolen`.
 pub fn is_managed(name: &str, owner: &SecretOwner) -> bool {
-    if OWN_KEYS.contains(&name) {
+    if INTERNAL_SECRETS.contains(&name) {
         // The user's commands derive this key from the recovery key.
-        return name != PROOF_SECRET;
+        return name != BACKUP_MAC_KEY_SECRET;
     }
 
     // Users may also choose names with this prefix.
-    name.starts_with(TLS_PREFIX) && *owner == SecretOwner::Members
+    name.starts_with(TLS_SECRET_PREFIX) && *owner == SecretOwner::Members
 }
 
 /// Returns true if `name` has a value that the members do not manage.
@@ -202,9 +208,13 @@ pub fn is_unmanaged_value(secrets: &SecretRecords, name: &str) -> bool {
 }
 
 /// Returns why `app` may not use the secret `name`, or `None` if it may.
-pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretAccessError> {
+pub fn access_denial_reason(
+    secrets: &SecretRecords,
+    name: &str,
+    app: &str,
+) -> Option<SecretAccessError> {
     let record = secrets.get(name);
-    if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed(name)) {
+    if INTERNAL_SECRETS.contains(&name) || record.is_some_and(|record| record.is_managed(name)) {
         return Some(SecretAccessError::OwnKey { name: name.to_owned() });
     }
 
@@ -262,7 +272,7 @@ impl SecretRecord {
     /// Returns true if nothing says who may read this record, which is stored as `name`. A rotation that races with a
     /// removal leaves such a value without its owner and its selector.
     pub fn is_orphaned(&self, name: &str) -> bool {
-        self.owner.is_unknown() && !OWN_KEYS.contains(&name)
+        self.owner.is_unknown() && !INTERNAL_SECRETS.contains(&name)
     }
 
     /// Returns the id and the content of the most recently set value, or `None` if the secret has no value.
@@ -272,7 +282,7 @@ impl SecretRecord {
     }
 
     /// Returns the former recipients that know the current value. If there are any, the secret should be rotated.
-    pub fn to_rotate(&self) -> BTreeMap<NodeId, &SecretExposure> {
+    pub fn current_value_exposures(&self) -> BTreeMap<NodeId, &SecretExposure> {
         let Some((current, value)) = self.current() else { return BTreeMap::new() };
         let earlier = self.exposed.iter().filter(|(_, exposure)| exposure.value == current);
         earlier.chain(&value.exposed).map(|(node, exposure)| (*node, exposure)).collect()
@@ -287,8 +297,8 @@ mod tests {
 
     #[test]
     fn owner_alone_does_not_make_a_secret_managed() {
-        let certificate_key = crate::certificate::secret_name("shop.example.org");
-        assert!(is_managed(CLUSTER_KEY, &SecretOwner::Members));
+        let certificate_key = crate::certificate::private_key_secret_name("shop.example.org");
+        assert!(is_managed(CLUSTER_SSH_KEY_SECRET, &SecretOwner::Members));
         assert!(is_managed(&certificate_key, &SecretOwner::Members));
         assert!(!is_managed("db-password", &SecretOwner::Members));
         assert!(!is_managed("tls-key", &SecretOwner::User));
@@ -296,7 +306,9 @@ mod tests {
 
     #[test]
     fn forged_owner_does_not_take_a_key_from_the_members() {
-        for name in [CLUSTER_KEY, POOL_KEY, ACCOUNT_SECRET, ROOT_SECRET] {
+        for name in
+            [CLUSTER_SSH_KEY_SECRET, POOL_SSH_KEY_SECRET, ACME_ACCOUNT_SECRET, ROOT_CA_SECRET]
+        {
             assert!(is_managed(name, &SecretOwner::User), "{name}");
             assert!(is_managed(name, &SecretOwner::Unknown), "{name}");
         }
@@ -314,7 +326,11 @@ mod tests {
     fn no_app_may_use_a_secret_without_an_owner() {
         let refusal_of = |json: Value| {
             let record: SecretRecord = from_value(json).unwrap();
-            refusal(&[("token".parse().unwrap(), Arc::new(record))].into(), "token", "blog")
+            access_denial_reason(
+                &[("token".parse().unwrap(), Arc::new(record))].into(),
+                "token",
+                "blog",
+            )
         };
         let unknown = Some(SecretAccessError::UnknownOwner { name: "token".to_owned() });
 

@@ -24,7 +24,7 @@ use crate::member::MemberAttributes;
 use crate::name::Name;
 use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
-use crate::snapshot::CopyPolicy;
+use crate::snapshot::SnapshotPolicy;
 
 /// The placeholder in the command or environment of a process service that is replaced with a free port number.
 pub const PORT_VARIABLE: &str = "$PORT";
@@ -335,7 +335,7 @@ pub struct LifecycleCommand {
 impl ServiceSpec {
     /// Returns whether `member` may publish `port` of this service. A worker needs an explicit permission, because
     /// it sees the traffic of the ports that it publishes.
-    pub fn is_published_by(&self, port: &PublishedPort, member: &MemberAttributes) -> bool {
+    pub fn may_be_published_by(&self, port: &PublishedPort, member: &MemberAttributes) -> bool {
         if !port.limits.members.is_empty() {
             return port.limits.members.contains(member.name.as_str());
         }
@@ -373,7 +373,7 @@ impl ServiceSpec {
 
     /// Returns whether the service writes data that a recovery can assign to another member. That excludes host
     /// paths and global services.
-    pub fn has_own_volume(&self) -> bool {
+    pub fn has_recoverable_data(&self) -> bool {
         let is_host_path = |mount: &Mount| matches!(mount.source, MountSource::HostPath { .. });
         self.replicas != Replicas::Global
             && self.mounts.iter().any(|mount| mount.is_local_data() && !is_host_path(mount))
@@ -403,13 +403,13 @@ impl ServiceSpec {
         }
         match self.runtime {
             Runtime::Docker { .. } => self.network_mode == NetworkMode::Host,
-            Runtime::Process => !self.takes_any_port(),
+            Runtime::Process => !self.uses_assigned_port(),
         }
     }
 
     /// Returns whether this is a process service that listens on an assigned port. That is the case if its command
     /// or environment contains [`PORT_VARIABLE`].
-    pub fn takes_any_port(&self) -> bool {
+    pub fn uses_assigned_port(&self) -> bool {
         let command = self.command.iter().flatten();
         self.runtime == Runtime::Process
             && command.chain(self.environment.values()).any(|text| text.contains(PORT_VARIABLE))
@@ -715,7 +715,7 @@ pub struct HttpRoute {
     /// Whether the gateway terminates TLS, with a certificate for the host.
     pub https: bool,
     /// The user's own certificate. With `None`, the cluster obtains a certificate for the host.
-    pub certificate: Option<OwnCertificate>,
+    pub certificate: Option<UserCertificate>,
     /// The redirects, authentication and path rewriting to apply to the requests.
     pub options: RouteOptions,
 }
@@ -723,7 +723,7 @@ pub struct HttpRoute {
 /// A user-provided TLS certificate, stored in PEM format in secrets of the cluster. One secret may hold both parts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct OwnCertificate {
+pub struct UserCertificate {
     /// The name of the secret that holds the certificate chain.
     pub chain: String,
     /// The name of the secret that holds the private key.
@@ -777,7 +777,7 @@ pub struct AppSpec {
     pub volumes: BTreeMap<String, VolumeSpec>,
     /// The snapshot settings, by the key of a volume. The empty key holds the defaults, which also apply to volumes
     /// without a key.
-    pub copy_policies: BTreeMap<String, CopyPolicy>,
+    pub copy_policies: BTreeMap<String, SnapshotPolicy>,
     /// The app's networks, by the key with which services refer to them.
     pub networks: BTreeMap<String, NetworkSpec>,
     /// The SHA-256 of the manifest of the project directory. `None` if the app mounts nothing from that directory.

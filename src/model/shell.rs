@@ -20,7 +20,7 @@ pub fn quote(text: &str) -> String {
 ///
 /// Backticks and control characters are replaced. A hint shows its command between backticks and on one line,
 /// so these characters would let a part of the value pass for a separate command.
-pub fn hint_argument(value: impl Display) -> String {
+pub fn quote_for_hint(value: impl Display) -> String {
     let is_delimiter = |character: char| character == '`' || character.is_control();
     quote(&value.to_string().replace(is_delimiter, "\u{fffd}"))
 }
@@ -31,9 +31,9 @@ mod tests {
 
     #[test]
     fn value_in_a_hint_is_one_argument_of_one_command() {
-        assert_eq!(hint_argument("/srv/shop_db"), "/srv/shop_db");
-        assert_eq!(hint_argument("a; $(reboot)"), "'a; $(reboot)'");
-        assert_eq!(hint_argument("a' b"), r"'a'\'' b'");
-        assert_eq!(hint_argument("a` or\n`reboot"), "'a\u{fffd} or\u{fffd}\u{fffd}reboot'");
+        assert_eq!(quote_for_hint("/srv/shop_db"), "/srv/shop_db");
+        assert_eq!(quote_for_hint("a; $(reboot)"), "'a; $(reboot)'");
+        assert_eq!(quote_for_hint("a' b"), r"'a'\'' b'");
+        assert_eq!(quote_for_hint("a` or\n`reboot"), "'a\u{fffd} or\u{fffd}\u{fffd}reboot'");
     }
 }

@@ -35,7 +35,7 @@ impl SshDestination {
     }
 
     /// Returns `[USER@]HOST`, as the `ssh` command takes it. The port must be passed separately with `-p`.
-    pub fn login(&self) -> String {
+    pub fn user_at_host(&self) -> String {
         match &self.user {
             Some(user) => format!("{user}@{}", self.host),
             None => self.host.clone(),
@@ -47,7 +47,7 @@ impl SshDestination {
 ///
 /// `ssh` inserts these names into the shell commands of `ProxyCommand` and `Match exec`, and validates them itself
 /// only since OpenSSH 9.6. An inner backslash is allowed, because Windows has users like `DOMAIN\ann`.
-pub fn is_plain_word(name: &str) -> bool {
+pub fn is_safe_user_or_host(name: &str) -> bool {
     let is_special = |character: char| {
         character.is_whitespace() || character.is_control() || "'`\";&<>|(){}".contains(character)
     };
@@ -68,7 +68,10 @@ impl FromStr for SshDestination {
         if host.is_empty() {
             return Err(invalid("the host is empty"));
         }
-        if !is_plain_word(host) || host.contains(['$', '\\']) || !user.is_none_or(is_plain_word) {
+        if !is_safe_user_or_host(host)
+            || host.contains(['$', '\\'])
+            || !user.is_none_or(is_safe_user_or_host)
+        {
             return Err(invalid(
                 "a part starts with '-' or contains whitespace or shell metacharacters",
             ));

@@ -188,7 +188,7 @@ pub struct TaskStatus {
     #[serde(default)]
     pub health: Health,
     /// The address at which the gateway reaches each of the service's ports. A container also has an entry for
-    /// [`crate::gateway::EVERY_PORT`].
+    /// [`crate::gateway::SAME_PORT_AS_CLIENT`].
     #[serde(default)]
     pub addresses: BTreeMap<u16, SocketAddr>,
     /// Whether the task is known to listen on a port.

@@ -43,7 +43,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
 /// # Errors
 ///
 /// Fails if the bytes are UTF-32, or are invalid in the detected encoding.
-pub fn decode_lines(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
+pub fn decode_with_unix_newlines(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
     let text = decode(bytes)?;
     if text.contains("\r\n") { Ok(Cow::Owned(text.replace("\r\n", "\n"))) } else { Ok(text) }
 }
@@ -145,7 +145,7 @@ pub enum TokenError {
 /// # Errors
 ///
 /// Fails if the text is empty, is an assignment, or contains a character that no token has.
-pub fn token(text: &str, words: usize) -> Result<&str, TokenError> {
+pub fn parse_access_token(text: &str, words: usize) -> Result<&str, TokenError> {
     let mut token = text.trim_matches(is_invisible);
     for (opening, closing) in QUOTES {
         let inner = token.strip_prefix(opening).and_then(|rest| rest.strip_suffix(closing));
@@ -218,7 +218,7 @@ mod tests {
             utf16(expected, false, u16::to_le_bytes),
             utf16(expected, false, u16::to_be_bytes),
         ] {
-            assert_eq!(decode_lines(&saved).unwrap(), expected, "{saved:?}");
+            assert_eq!(decode_with_unix_newlines(&saved).unwrap(), expected, "{saved:?}");
         }
         assert_eq!(decode(b"").unwrap(), "");
         assert_eq!(decode(b"\xef\xbb\xbfa\r\n").unwrap(), "a\r\n");
@@ -247,13 +247,16 @@ mod tests {
             "\u{201c}tok3n\u{201d}",
             "\" tok3n\u{200b}\"",
         ] {
-            assert_eq!(token(text, 1), Ok("tok3n"), "{text:?}");
+            assert_eq!(parse_access_token(text, 1), Ok("tok3n"), "{text:?}");
         }
         assert!(is_quoted("'a'") && is_quoted("\u{201c}a\u{201d}"));
         assert!(!is_quoted("'") && !is_quoted("a'") && !is_quoted(""));
-        assert_eq!(token("c2VjcmV0X3Rva2Vu==\n", 1), Ok("c2VjcmV0X3Rva2Vu=="));
-        assert_eq!(token("AKIA_1 secret\n", 3), Ok("AKIA_1 secret"));
-        assert!(token("id\r\nsecret\r\nsession", 3).is_ok() && token("a b c d", 3).is_err());
+        assert_eq!(parse_access_token("c2VjcmV0X3Rva2Vu==\n", 1), Ok("c2VjcmV0X3Rva2Vu=="));
+        assert_eq!(parse_access_token("AKIA_1 secret\n", 3), Ok("AKIA_1 secret"));
+        assert!(
+            parse_access_token("id\r\nsecret\r\nsession", 3).is_ok()
+                && parse_access_token("a b c d", 3).is_err()
+        );
     }
 
     #[test]
@@ -269,7 +272,7 @@ mod tests {
             ("tok\u{200b}3n", "an invisible character (U+200B, character 4)"),
             ("tok\u{2013}3n", "U+2013, which is not valid in a token (character 4)"),
         ] {
-            let error = token(text, 1).unwrap_err().to_string();
+            let error = parse_access_token(text, 1).unwrap_err().to_string();
             assert!(error.contains(words) && !error.contains("3n"), "{text:?}: {error}");
         }
     }
@@ -278,7 +281,7 @@ mod tests {
     fn arbitrary_bytes_never_panic() {
         bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
             if let Ok(text) = decode(bytes) {
-                let _ = token(&text, 1);
+                let _ = parse_access_token(&text, 1);
             }
         });
     }

@@ -37,25 +37,25 @@ impl Timestamp {
     }
 
     /// Formats the time in UTC, as in `2026-12-29 14:04:05`.
-    pub fn date_and_time(self) -> String {
+    pub fn format_date_time(self) -> String {
         self.to_string().chars().take(19).collect::<String>().replace('T', " ")
     }
 
     /// Formats the time in UTC for use in a name, as in `20261229-140405`.
-    pub fn compact(self) -> String {
-        self.date_and_time().replace(['-', ':'], "").replace(' ', "-")
+    pub fn format_compact(self) -> String {
+        self.format_date_time().replace(['-', ':'], "").replace(' ', "-")
     }
 
     /// Formats the time as in `14:04:05 UTC`. The date is included if it differs from the date of `now`.
-    pub fn time_of_day(self, now: Self) -> String {
-        let text = self.date_and_time();
-        let today = now.date_and_time();
+    pub fn format_time_of_day(self, now: Self) -> String {
+        let text = self.format_date_time();
+        let today = now.format_date_time();
         format!("{} UTC", text.strip_prefix(&today[..11]).unwrap_or(&text))
     }
 
-    /// Formats the time like [`Self::time_of_day`] but without the seconds, as in `14:04 UTC`.
-    pub fn minute_of_day(self, now: Self) -> String {
-        let time = self.time_of_day(now);
+    /// Formats the time like [`Self::format_time_of_day`] but without the seconds, as in `14:04 UTC`.
+    pub fn format_hour_and_minute(self, now: Self) -> String {
+        let time = self.format_time_of_day(now);
         let minute = time.rsplit_once(':').map_or(time.as_str(), |(minute, _)| minute);
         format!("{minute} UTC")
     }

@@ -3,7 +3,7 @@
 use crate::field_path::FieldChange;
 
 /// The semantic version of this release of raptor.
-pub const BUILD: &str = env!("CARGO_PKG_VERSION");
+pub const RELEASE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The protocol version. It increases with each release that can write something which the previous release cannot
 /// read.
@@ -14,7 +14,7 @@ pub const PROTOCOL_MIN: u32 = 1;
 
 /// A key or a string value in the document that older versions of raptor cannot read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Addition {
+pub struct ProtocolAddition {
     /// The first protocol version that understands the addition.
     pub protocol: u32,
     /// The top-level key of the document below which the addition appears.
@@ -25,14 +25,14 @@ pub struct Addition {
 
 /// All additions since [`PROTOCOL_MIN`]. No agent writes an addition before every full member supports its
 /// protocol.
-pub const ADDITIONS: &[Addition] = &[];
+pub const PROTOCOL_ADDITIONS: &[ProtocolAddition] = &[];
 
-impl Addition {
+impl ProtocolAddition {
     /// Returns whether `change` would write this addition to the document.
     ///
     /// This also searches revisions, which are JSON inside a string. A user's own text that equals the word matches
     /// too, which only delays that change until the upgrade is over.
-    pub fn is_in(&self, change: &FieldChange) -> bool {
+    pub fn is_written_by(&self, change: &FieldChange) -> bool {
         let FieldChange::Set { path, value } = change else { return false };
         if path.keys().first().is_some_and(|section| section != self.section) {
             return false;
@@ -76,9 +76,9 @@ mod tests {
 
     #[test]
     fn addition_is_found_in_paths_values_and_revisions_of_its_section() {
-        let addition = Addition { protocol: 2, section: "apps", word: "standby" };
+        let addition = ProtocolAddition { protocol: 2, section: "apps", word: "standby" };
         let is_in = |path: &str, value: Value| {
-            addition.is_in(&FieldChange::Set { path: path.parse().unwrap(), value })
+            addition.is_written_by(&FieldChange::Set { path: path.parse().unwrap(), value })
         };
         assert!(is_in("apps.shop.standby", json!(1)) && is_in("apps.shop", json!({"standby": 1})));
         assert!(is_in("apps.shop.revisions.a", json!(json!({"kind": "standby"}).to_string())));

@@ -16,7 +16,7 @@ use crate::time::Timestamp;
 /// The histories of all data that has been deployed under one app name.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct DataRecord {
+pub struct AppVolumeHistories {
     /// The ownership history of each volume. The keys are those of [`crate::DataOwnership::volumes`].
     pub histories: BTreeMap<String, VolumeHistory>,
     /// When the app was last removed. This tells successive apps of the same name apart.
@@ -81,7 +81,7 @@ fn entries_of<K: std::str::FromStr + Ord, V: DeserializeOwned>(map: &Value) -> B
         .collect()
 }
 
-impl DataRecord {
+impl AppVolumeHistories {
     /// Returns the readable parts of a malformed record, so that the known owners stay protected.
     pub(crate) fn salvage(json: &str) -> Self {
         let record: Value = serde_json::from_str(json).unwrap_or_default();
@@ -109,7 +109,7 @@ impl DataRecord {
         let Some(generation) = history.generations.get(&restored.generation) else { return false };
         restored.name == name
             && generation.epoch >= history.first_epoch()
-            && history.includes(generation)
+            && history.includes_writes_of(generation)
     }
 
     /// Returns the generations of all volumes of the app.
@@ -118,7 +118,7 @@ impl DataRecord {
     }
 
     /// Returns whether the volume `key` already existed when the app was last removed.
-    pub fn is_inherited(&self, key: &str) -> bool {
+    pub fn predates_app_removal(&self, key: &str) -> bool {
         let Some(history) = self.histories.get(key) else { return false };
         let first_epoch = history.first_epoch();
         history.owner().is_some()
@@ -163,12 +163,12 @@ impl VolumeHistory {
     }
 
     /// Returns whether `node` owns the volume or has ever owned it.
-    pub fn has_been_on(&self, node: NodeId) -> bool {
+    pub fn was_ever_owned_by(&self, node: NodeId) -> bool {
         self.generations.values().any(|generation| generation.owner == node)
     }
 
     /// Returns the latest generation that `node` owned, which wrote the files that `node` has or had last.
-    pub fn last_on(&self, node: NodeId) -> Option<&Generation> {
+    pub fn last_generation_owned_by(&self, node: NodeId) -> Option<&Generation> {
         let own = self.generations.values().filter(|generation| generation.owner == node);
         own.max_by_key(|generation| generation.epoch)
     }
@@ -184,7 +184,7 @@ impl VolumeHistory {
 
     /// Returns the content hashes of earlier states of the current data. Files with such a hash hold no writes that
     /// the current data lacks.
-    pub fn earlier_contents(&self) -> impl Iterator<Item = &String> {
+    pub fn earlier_content_hashes(&self) -> impl Iterator<Item = &String> {
         self.lineage().filter_map(|generation| match &generation.origin {
             DataOrigin::Move { content, .. } | DataOrigin::Snapshot { content, .. } => {
                 Some(content)
@@ -197,14 +197,14 @@ impl VolumeHistory {
     }
 
     /// Returns whether the current data includes every write that was made during `generation`.
-    pub fn includes(&self, generation: &Generation) -> bool {
+    pub fn includes_writes_of(&self, generation: &Generation) -> bool {
         self.current() == Some(generation)
             || self.lineage().any(|later| later.continues(generation))
     }
 
     /// Returns the check of the files of `generation` for lost writes. Returns `None` if there is no check, or if a
     /// later recovery has gone back to older data than the files were compared with.
-    pub fn check(&self, generation: &Generation) -> Option<&ForkCheck> {
+    pub fn valid_fork_check(&self, generation: &Generation) -> Option<&ForkCheck> {
         let check = self.checks.get(&generation.id())?;
         self.lineage().any(|later| later.id() == check.compared_with).then_some(check)
     }
@@ -221,7 +221,7 @@ pub struct Generation {
     pub previous_owner: Option<NodeId>,
     /// The data with which the owner started.
     pub origin: DataOrigin,
-    /// The value of [`DataRecord::app_removed_at`] when the generation began.
+    /// The value of [`AppVolumeHistories::app_removed_at`] when the generation began.
     pub app_removed_at: Option<Timestamp>,
 }
 

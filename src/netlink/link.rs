@@ -44,7 +44,7 @@ pub fn subscribe_to_changes() -> io::Result<OwnedFd> {
 }
 
 /// Returns a request that sets an interface's MTU, and the maximum number of GSO segments in one packet.
-pub fn set_packet_sizes(index: u32, mtu: u32, gso_segments: u32) -> Request {
+pub fn set_mtu_and_gso_segments(index: u32, mtu: u32, gso_segments: u32) -> Request {
     set_attributes(index, vec![LinkAttribute::Mtu(mtu), LinkAttribute::GsoMaxSegs(gso_segments)])
 }
 
@@ -107,7 +107,7 @@ mod tests {
         let ipv6 = "fc00::1".parse().unwrap();
         let ipv4 = "198.19.0.1".parse().unwrap();
         let requests = [
-            set_packet_sizes(7, 1_376, 44),
+            set_mtu_and_gso_segments(7, 1_376, 44),
             disable_link_local_address(7),
             set_up(7),
             add_address(7, ipv6),

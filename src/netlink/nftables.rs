@@ -65,8 +65,8 @@ impl Nftables {
     /// # Errors
     ///
     /// See [`Self::commit`].
-    pub fn replace(&mut self, table: &Table) -> io::Result<()> {
-        self.commit(Batch::replacing(table))
+    pub fn replace_table(&mut self, table: &Table) -> io::Result<()> {
+        self.commit(Batch::replacing_table(table))
     }
 
     /// Deletes the table.
@@ -74,7 +74,7 @@ impl Nftables {
     /// # Errors
     ///
     /// Returns the kernel's error. A missing table is not an error.
-    pub fn delete(&mut self, table: &TableId) -> io::Result<()> {
+    pub fn delete_table(&mut self, table: &TableId) -> io::Result<()> {
         let mut batch = Batch::new();
         batch.delete_table(table);
         match self.commit(batch) {
@@ -89,7 +89,7 @@ impl Nftables {
     /// # Errors
     ///
     /// Returns the kernel's error. A missing table is not an error.
-    pub fn is_intact(&mut self, table: &Table) -> io::Result<bool> {
+    pub fn is_table_intact(&mut self, table: &Table) -> io::Result<bool> {
         let expected: usize = table.chains.iter().map(|chain| chain.rules.len()).sum();
         Ok(self.active_rules(&table.id)?.len() == expected)
     }
@@ -129,7 +129,7 @@ impl Nftables {
     /// # Errors
     ///
     /// Returns the kernel's error.
-    pub fn exists(&mut self, table: &TableId) -> io::Result<bool> {
+    pub fn table_exists(&mut self, table: &TableId) -> io::Result<bool> {
         match self.0.execute(table_request(uapi::NFT_MSG_GETTABLE, 0, table)) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -156,7 +156,7 @@ impl Nftables {
     /// # Errors
     ///
     /// Fails with `ENOENT` if the table or the set is missing.
-    pub fn elements(&mut self, table: &TableId, set: &str) -> io::Result<Vec<Element>> {
+    pub fn list_set_elements(&mut self, table: &TableId, set: &str) -> io::Result<Vec<Element>> {
         let in_set = element_list(table, set);
         let dump = request(uapi::NFT_MSG_GETSETELEM, NLM_F_DUMP, table.family, &in_set);
         let responses = self.0.exchange(&[dump])?;

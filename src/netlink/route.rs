@@ -86,17 +86,17 @@ impl Route {
     }
 
     /// Returns the request that creates the route. The request fails with `EEXIST` if the route exists.
-    pub fn create(&self) -> Request {
+    pub fn create_request(&self) -> Request {
         Request::from_message(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &self.message())
     }
 
     /// Returns the request that creates the route, or replaces the route with the same destination and metric.
-    pub fn replace(&self) -> Request {
+    pub fn replace_request(&self) -> Request {
         Request::from_message(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE, &self.message())
     }
 
     /// Returns the request that deletes the route. The request fails with `ESRCH` if the route does not exist.
-    pub fn delete(&self) -> Request {
+    pub fn delete_request(&self) -> Request {
         Request::from_message(RTM_DELROUTE, 0, &self.message())
     }
 
@@ -224,7 +224,7 @@ impl RoutingRule {
     }
 
     /// Returns the request that creates the rule. The request fails with `EEXIST` if the rule exists.
-    pub fn create(&self) -> Request {
+    pub fn create_request(&self) -> Request {
         Request::from_message(RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, &self.message())
     }
 
@@ -232,7 +232,7 @@ impl RoutingRule {
     ///
     /// Fields that are `None`, and a prefix of length 0, match any value.
     /// The request fails with `ENOENT` if no rule matches.
-    pub fn delete(&self) -> Request {
+    pub fn delete_request(&self) -> Request {
         Request::from_message(RTM_DELRULE, 0, &self.message())
     }
 
@@ -281,7 +281,8 @@ mod tests {
             metric: Some(2_000_000_000),
             ..Route::new(host("fc00::2"))
         };
-        let requests = [with_mtu.replace(), ipv4.delete(), unreachable.create()];
+        let requests =
+            [with_mtu.replace_request(), ipv4.delete_request(), unreachable.create_request()];
 
         let recorded = [
             "580000001800050500000000000000000a800000fe0400010000000014000100fc00000000000000\

@@ -16,7 +16,7 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
 /// The name of the issuer that stands for the cluster's own certificate authority.
-pub const INTERNAL: &str = "internal";
+pub const INTERNAL_ISSUER: &str = "internal";
 
 /// The retry delays after the first failed orders. Let's Encrypt accepts five failures an hour for each hostname.
 const RETRY_DELAYS: [Duration; 6] = [
@@ -54,7 +54,7 @@ pub struct HeldCertificate {
 }
 
 /// Returns when the next certificate for `host` must be ordered from `issuer`. A time in the past means now.
-pub fn due_at(
+pub fn next_order_at(
     host: &str,
     held: Option<&HeldCertificate>,
     record: &CertificateRecord,
@@ -108,7 +108,7 @@ pub fn is_private_host(host: &str) -> bool {
 }
 
 /// Returns why an ACME server can never validate `host` with the HTTP-01 challenge, or `None` if it can.
-pub fn unsupported_by_acme(host: &str) -> Option<String> {
+pub fn acme_unsupported_reason(host: &str) -> Option<String> {
     if !host.contains('*') {
         return None;
     }
@@ -123,7 +123,7 @@ const SUGGESTED_ADDRESSES_MAX: usize = 3;
 
 /// The result of an HTTP request to port 80 of one of a hostname's addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HostAnswer {
+pub enum HttpProbeResult {
     /// A gateway of this cluster responded.
     Gateway,
     /// Some other server responded.
@@ -162,7 +162,7 @@ impl MemberAddresses {
 /// the cluster.
 pub fn reachability_problem(
     host: &str,
-    responses: &BTreeMap<IpAddr, HostAnswer>,
+    responses: &BTreeMap<IpAddr, HttpProbeResult>,
     members: &MemberAddresses,
 ) -> Option<String> {
     if responses.is_empty() {
@@ -174,16 +174,16 @@ pub fn reachability_problem(
 
     responses.iter().find_map(|(address, response)| {
         let reason = match (response, members.all.get(address)) {
-            (HostAnswer::Gateway, _) => return None,
+            (HttpProbeResult::Gateway, _) => return None,
             _ if members.own.contains(address) => return None,
-            (HostAnswer::Nobody(reason), Some(member)) => {
+            (HttpProbeResult::Nobody(reason), Some(member)) => {
                 return Some(format!(
                     "{host} points to {member} ({address}), whose port 80 is unreachable ({reason}): open \
                      ports 80 and 443 in its firewall, or forward them in its router"
                 ));
             }
-            (HostAnswer::Nobody(reason), None) => format!("whose port 80 is unreachable ({reason})"),
-            (HostAnswer::Other, _) => "where another server responds on port 80".to_owned(),
+            (HttpProbeResult::Nobody(reason), None) => format!("whose port 80 is unreachable ({reason})"),
+            (HttpProbeResult::Other, _) => "where another server responds on port 80".to_owned(),
         };
         let suggested_addresses = members.suggested_addresses();
         Some(format!("{host} points to {address}, {reason}: change its DNS record to {suggested_addresses}"))
@@ -247,7 +247,8 @@ mod tests {
         let mut times = std::collections::BTreeSet::new();
         for days in [6, 90] {
             for number in 0..20 {
-                let due = due_at(&format!("a{number}.org"), Some(&held(days)), &record(0), "acme");
+                let due =
+                    next_order_at(&format!("a{number}.org"), Some(&held(days)), &record(0), "acme");
                 let age = due.since(START);
                 assert!(age >= DAY * days / 3 * 2 && age <= DAY * days / 10 * 7, "{age:?}");
                 times.insert(due);
@@ -259,19 +260,22 @@ mod tests {
     #[test]
     fn missing_unwanted_and_foreign_certificates_are_due_at_once() {
         let now = Timestamp::default();
-        assert_eq!(due_at("a.org", None, &CertificateRecord::default(), "acme"), now);
-        assert_eq!(due_at("a.org", Some(&held(90)), &record(0), "other"), now);
+        assert_eq!(next_order_at("a.org", None, &CertificateRecord::default(), "acme"), now);
+        assert_eq!(next_order_at("a.org", Some(&held(90)), &record(0), "other"), now);
         let later = Some(START.after(DAY));
         let unwanted = CertificateRecord { replace_before: later, ..record(0) };
-        assert_eq!(due_at("a.org", Some(&held(90)), &unwanted, "acme"), now);
+        assert_eq!(next_order_at("a.org", Some(&held(90)), &unwanted, "acme"), now);
         let newer = HeldCertificate { set_at: START.after(DAY * 2), ..held(90) };
-        assert!(due_at("a.org", Some(&newer), &unwanted, "acme") > START.after(DAY * 59));
+        assert!(next_order_at("a.org", Some(&newer), &unwanted, "acme") > START.after(DAY * 59));
     }
 
     #[test]
     fn key_that_an_evicted_member_knows_is_replaced_but_not_too_often() {
         let exposed = HeldCertificate { is_exposed: true, ..held(90) };
-        assert_eq!(due_at("a.org", Some(&exposed), &record(0), "acme"), START.after(DAY * 2));
+        assert_eq!(
+            next_order_at("a.org", Some(&exposed), &record(0), "acme"),
+            START.after(DAY * 2)
+        );
     }
 
     #[test]
@@ -280,7 +284,7 @@ mod tests {
         let mut orders = vec![now];
         for failures in 1..12 {
             let record = CertificateRecord { tried_at: Some(now), ..record(failures) };
-            let due = due_at("a.org", None, &record, "acme");
+            let due = next_order_at("a.org", None, &record, "acme");
             assert!(due > now);
             now = due;
             orders.push(now);
@@ -291,7 +295,7 @@ mod tests {
             assert!(in_hour < 5, "{in_hour} orders in an hour");
         }
         assert_eq!(orders[11].since(orders[10]), RETRY_DELAY_MAX);
-        let elsewhere = due_at("a.org", None, &record(9), "another directory");
+        let elsewhere = next_order_at("a.org", None, &record(9), "another directory");
         assert_eq!(elsewhere, Timestamp::default());
     }
 
@@ -305,7 +309,7 @@ mod tests {
         }
     }
 
-    fn problem(responses: &[(&str, HostAnswer)]) -> Option<String> {
+    fn problem(responses: &[(&str, HttpProbeResult)]) -> Option<String> {
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         let member = |text: &str, name: &str| (address(text), name.parse::<Name>().unwrap());
         let members = MemberAddresses {
@@ -324,8 +328,8 @@ mod tests {
 
     #[test]
     fn dns_record_that_leads_elsewhere_is_reported_with_what_to_do() {
-        let nobody = || HostAnswer::Nobody("timed out".to_owned());
-        assert_eq!(problem(&[("192.0.2.1", HostAnswer::Gateway)]), None);
+        let nobody = || HttpProbeResult::Nobody("timed out".to_owned());
+        assert_eq!(problem(&[("192.0.2.1", HttpProbeResult::Gateway)]), None);
         // A router may not let a member reach itself by its public address.
         assert_eq!(problem(&[("203.0.113.9", nobody())]), None);
         for (responses, expected) in [
@@ -334,7 +338,7 @@ mod tests {
                 "shop.org has no DNS record: add a record that points to 198.51.100.1 (a) or 203.0.113.9 (c)",
             ),
             (
-                &[("192.0.2.1", HostAnswer::Other)],
+                &[("192.0.2.1", HttpProbeResult::Other)],
                 "shop.org points to 192.0.2.1, where another server responds on port 80: change its DNS \
                  record to 198.51.100.1 (a) or 203.0.113.9 (c)",
             ),
@@ -347,7 +351,7 @@ mod tests {
             assert_eq!(problem(responses).as_deref(), Some(expected));
         }
         // Each address must lead to the cluster, because the server chooses one.
-        let responses = [("192.0.2.1", HostAnswer::Gateway), ("192.0.2.2", nobody())];
+        let responses = [("192.0.2.1", HttpProbeResult::Gateway), ("192.0.2.2", nobody())];
         assert!(problem(&responses).unwrap().contains("192.0.2.2"));
     }
 

@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 /// The key in a machine's record that lists the members running inside the machine. Unlike the facts that a member
 /// publishes, the record survives the member's eviction.
-pub const GUESTS: &str = "guests";
+pub const GUESTS_KEY: &str = "guests";
 
-/// Returns the members that are recorded as running inside `machine`, under the key [`GUESTS`].
+/// Returns the members that are recorded as running inside `machine`, under the key [`GUESTS_KEY`].
 pub fn recorded_guests(machine: &MachineRecord) -> BTreeSet<NodeId> {
-    let Some(guests) = machine.rest.get(GUESTS) else { return BTreeSet::new() };
+    let Some(guests) = machine.rest.get(GUESTS_KEY) else { return BTreeSet::new() };
     BTreeSet::deserialize(guests).unwrap_or_default()
 }
 
 /// A place on one host where a driver creates machines. Each variant holds the driver's scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Site {
+pub enum DriverSite {
     /// A directory of `local` members, as `HOSTNAME:DIRECTORY`.
     Local(String),
     /// A directory of Vagrant machines, as `HOSTNAME:DIRECTORY`.
@@ -30,7 +30,7 @@ pub enum Site {
     Docker(String),
 }
 
-impl Site {
+impl DriverSite {
     /// Returns the site of a driver's scope. Returns `None` if the scope is empty, or if the driver's machines may
     /// be on different hosts, as in a cloud.
     pub fn new(driver: &str, scope: &str) -> Option<Self> {
@@ -57,13 +57,13 @@ impl Site {
 
 /// The evidence about which host a member runs on.
 #[derive(Debug, Clone, Default)]
-pub struct Location {
+pub struct HostEvidence {
     /// An identifier of the root directory that the member's agent sees.
     pub root: Option<String>,
     /// The site at which the member's machine was created.
-    pub site: Option<Site>,
+    pub site: Option<DriverSite>,
     /// The sites at which the member can create machines.
-    pub drives: Vec<Site>,
+    pub drives: Vec<DriverSite>,
     /// The members that are recorded as running inside this member's machine.
     pub guests: BTreeSet<NodeId>,
 }
@@ -79,14 +79,15 @@ pub struct Computers {
 
 impl Computers {
     /// Groups the members by host, and works out which members run inside which.
-    pub fn new(locations: &BTreeMap<NodeId, Location>) -> Self {
+    pub fn new(locations: &BTreeMap<NodeId, HostEvidence>) -> Self {
         let mut computers = Self::default();
         let mut first_on_host = BTreeMap::<&str, NodeId>::new();
-        let mut created_at_site = BTreeMap::<&Site, BTreeSet<NodeId>>::new();
+        let mut created_at_site = BTreeMap::<&DriverSite, BTreeSet<NodeId>>::new();
         for (node, location) in locations {
-            let host_ids = [location.root.as_deref(), location.site.as_ref().map(Site::host_id)];
+            let host_ids =
+                [location.root.as_deref(), location.site.as_ref().map(DriverSite::host_id)];
             for host_id in host_ids.into_iter().flatten() {
-                computers.join(*node, *first_on_host.entry(host_id).or_insert(*node));
+                computers.record_same_host(*node, *first_on_host.entry(host_id).or_insert(*node));
             }
             if !location.guests.is_empty() {
                 computers.guests.insert(*node, location.guests.clone());
@@ -97,21 +98,21 @@ impl Computers {
         }
 
         for (site, guests) in created_at_site {
-            let hosts: Vec<(&NodeId, &Location)> = locations
+            let hosts: Vec<(&NodeId, &HostEvidence)> = locations
                 .iter()
                 .filter(|(node, location)| location.drives.contains(site) && !guests.contains(node))
                 .collect();
             // An engine that several hosts use is a remote engine, and its own host is unknown.
-            if hosts.windows(2).any(|pair| !computers.is_shared(*pair[0].0, *pair[1].0)) {
+            if hosts.windows(2).any(|pair| !computers.are_on_same_host(*pair[0].0, *pair[1].0)) {
                 continue;
             }
 
             for (host, location) in hosts {
                 if let Some(guest) = guests.first() {
-                    computers.join(*host, *guest);
+                    computers.record_same_host(*host, *guest);
                 }
                 // A `local` member is only a process, so the machines beside it outlive it.
-                if !matches!(location.site, Some(Site::Local(_))) {
+                if !matches!(location.site, Some(DriverSite::Local(_))) {
                     computers.guests.entry(*host).or_default().extend(&guests);
                 }
             }
@@ -120,7 +121,7 @@ impl Computers {
     }
 
     /// Returns whether both members are on the same host. A member shares its host with itself.
-    pub fn is_shared(&self, one: NodeId, other: NodeId) -> bool {
+    pub fn are_on_same_host(&self, one: NodeId, other: NodeId) -> bool {
         self.representative(one) == self.representative(other)
     }
 
@@ -149,8 +150,8 @@ impl Computers {
         hosts.map(|(host, _)| *host).min_by_key(|host| self.nested_in(*host).len())
     }
 
-    /// Returns the machine of `host` and the new value of its [`GUESTS`], if the recorded value is outdated.
-    pub fn unrecorded_guests(
+    /// Returns the machine of `host` and the new value of its [`GUESTS_KEY`], if the recorded value is outdated.
+    pub fn guest_record_update(
         &self,
         host: NodeId,
         machines: &MachineRecords,
@@ -181,7 +182,7 @@ impl Computers {
     }
 
     /// Records that both members are on the same host.
-    pub(crate) fn join(&mut self, one: NodeId, other: NodeId) {
+    pub(crate) fn record_same_host(&mut self, one: NodeId, other: NodeId) {
         let one = self.representative(one);
         let other = self.representative(other);
         if one != other {
@@ -201,12 +202,12 @@ mod tests {
     }
 
     /// Sites are written as `DRIVER SCOPE`.
-    fn location(root: &str, site: &str, drives: &str) -> Location {
+    fn location(root: &str, site: &str, drives: &str) -> HostEvidence {
         let parse = |text: &str| {
             let (compute_type, scope) = text.split_once(' ')?;
-            Site::new(compute_type, scope)
+            DriverSite::new(compute_type, scope)
         };
-        Location {
+        HostEvidence {
             root: Some(root.to_owned()),
             site: parse(site),
             drives: Vec::from_iter(parse(drives)),
@@ -214,7 +215,7 @@ mod tests {
         }
     }
 
-    fn computers<const N: usize>(locations: [Location; N]) -> Computers {
+    fn computers<const N: usize>(locations: [HostEvidence; N]) -> Computers {
         Computers::new(&(1..).map(node).zip(locations).collect())
     }
 
@@ -231,8 +232,8 @@ mod tests {
             location("nas", "", "docker other"),
         ]);
 
-        assert!((1..=7).all(|number| computers.is_shared(node(1), node(number))));
-        assert!(!computers.is_shared(node(1), node(8)));
+        assert!((1..=7).all(|number| computers.are_on_same_host(node(1), node(number))));
+        assert!(!computers.are_on_same_host(node(1), node(8)));
         assert_eq!(computers.nested_in(node(4)), [5, 6, 7].map(node).into());
         assert!(computers.nested_in(node(1)).is_empty());
         assert!(computers.nested_in(node(5)).is_empty());
@@ -254,7 +255,7 @@ mod tests {
 
     #[test]
     fn host_without_facts_keeps_its_recorded_guests() {
-        let evicted = Location { guests: [node(2)].into(), ..Location::default() };
+        let evicted = HostEvidence { guests: [node(2)].into(), ..HostEvidence::default() };
         let computers = computers([evicted, location("b", "docker inner", "")]);
 
         assert_eq!(computers.nested_in(node(1)), [node(2)].into());

@@ -10,17 +10,18 @@ pub mod remove;
 pub mod spawn;
 
 pub use crate::secret_recipients::{
-    EVICTED, RecipientCandidate, Recipients, Rewrap, UnknownRecipients,
+    REASON_EVICTED, RecipientCandidate, Recipients, Rewrap, UnknownRecipients,
 };
 pub use cluster_state::{
-    ADOPTED, Checked, ClusterState, KnownMember, MachineRef, ResolveError, is_existing_host,
+    ADOPTED_COMPUTE_TYPE, ClusterState, DirectCheckResult, KnownMember, MachineRef, ResolveError,
+    is_existing_host,
 };
 pub use fleet::change_set::{ChangeSet, DocumentEdit};
 pub use fleet::executor::{
     EvictionCheck, FleetExecutor, FleetStep, Operation, OperationId, StepOutcome,
 };
 pub use fleet::plan::{BlockReason, BlockedAction, FleetPlan};
-pub use fleet::sources::{Capacity, GuestKind, SourceSettings};
+pub use fleet::sources::{GuestKind, MachineHostingCapacity, SourceSettings};
 pub use fleet::view::{DriverListing, FleetView, ListedMachine, SeenMember};
 
 #[cfg(test)]

@@ -8,10 +8,10 @@ use raptor_model::{
 };
 
 /// The reason that is recorded when an evicted member loses access to a secret.
-pub const EVICTED: &str = "it is not a member any more";
+pub const REASON_EVICTED: &str = "it is not a member any more";
 
 /// The reason that is recorded when a secret's selector no longer matches a member.
-pub(crate) const NOT_SELECTED: &str = "the secret does not select it any more";
+pub(crate) const REASON_NOT_SELECTED: &str = "the secret does not select it any more";
 
 /// The reason that is recorded when a machine loses access to a secret because its member record is lost.
 const UNKNOWN: &str = "the cluster has no record of it";
@@ -148,12 +148,12 @@ fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) ->
     for node in value.keys.keys() {
         let removal = match recipients.members.get(node) {
             Some(candidate) if may_hold(candidate) != Some(false) => continue,
-            Some(candidate) => (candidate.name.clone(), NOT_SELECTED),
+            Some(candidate) => (candidate.name.clone(), REASON_NOT_SELECTED),
             None if is_readable && recipients.lost.contains(node) => {
                 (Name::from_hostname(&node.short()), UNKNOWN)
             }
             None => match recipients.gone.get(node) {
-                Some(name) => ((*name).clone(), EVICTED),
+                Some(name) => ((*name).clone(), REASON_EVICTED),
                 // Its record may still be on the way.
                 None => continue,
             },
@@ -187,7 +187,7 @@ fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) ->
 /// Two members that see different members running may both write, which does no harm. If no running member can
 /// decrypt the value, another member writes the changes that need no decryption, such as removing and listing
 /// evicted members.
-pub fn assigned_member(
+pub fn choose_rewrap_writer(
     rewrap: &Rewrap,
     value: &EncryptedValue,
     recipients: &Recipients<'_>,
@@ -208,7 +208,7 @@ pub fn assigned_member(
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_model::secret::CLUSTER_KEY;
+    use raptor_model::secret::CLUSTER_SSH_KEY_SECRET;
     use raptor_model::{SecretOwner, Timestamp};
 
     use super::*;
@@ -280,35 +280,38 @@ mod tests {
         let due = due_rewraps(&secrets, &recipients);
         let all = &due[0];
         assert_eq!(all.add.iter().collect::<BTreeSet<_>>(), [&node(2), &node(3)].into());
-        assert_eq!(all.remove, [(node(5), (name("m-5"), EVICTED))].into());
+        assert_eq!(all.remove, [(node(5), (name("m-5"), REASON_EVICTED))].into());
         assert_eq!((&all.value[..], &all.forget[..]), ("a", &["b".to_owned()][..]));
         assert_eq!(all.add_recovery, ["age1new"]);
         assert_eq!(all.remove_recovery, [""; 0], "the new key cannot read it yet");
         let home = &due[1];
         assert_eq!(home.add, [node(2)]);
         // The first member has not reported its attributes yet, so it keeps its access.
-        let out = [(node(3), (name("m-3"), NOT_SELECTED)), (node(4), (name("m-4"), NOT_SELECTED))];
+        let out = [
+            (node(3), (name("m-3"), REASON_NOT_SELECTED)),
+            (node(4), (name("m-4"), REASON_NOT_SELECTED)),
+        ];
         assert_eq!(home.remove, out.into());
 
         let value = secrets[&name("all")].current().unwrap().1;
         let living = [node(1), node(2), node(5)].into();
         assert_eq!(
-            assigned_member(all, value, &recipients, &living),
+            choose_rewrap_writer(all, value, &recipients, &living),
             Some(node(1)),
             "the only reader"
         );
         let without = &[node(2), node(5)].into();
         assert_eq!(
-            assigned_member(all, value, &recipients, without),
+            choose_rewrap_writer(all, value, &recipients, without),
             Some(node(2)),
             "the evicted member is left out"
         );
         let only_in = Rewrap { remove: BTreeMap::new(), ..all.clone() };
         let only_in = Rewrap { remove_recovery: Vec::new(), forget: Vec::new(), ..only_in };
-        assert_eq!(assigned_member(&only_in, value, &recipients, without), None);
+        assert_eq!(choose_rewrap_writer(&only_in, value, &recipients, without), None);
         let only_out = Rewrap { add: Vec::new(), add_recovery: Vec::new(), ..all.clone() };
         assert_eq!(
-            assigned_member(&only_out, value, &recipients, &[node(2)].into()),
+            choose_rewrap_writer(&only_out, value, &recipients, &[node(2)].into()),
             Some(node(2))
         );
     }
@@ -358,7 +361,7 @@ mod tests {
             |secret: &str| rewrap_of(&name(secret), &ownerless, &recipients).unwrap().add;
 
         assert_eq!(new_readers("token"), []);
-        assert_eq!(new_readers(CLUSTER_KEY), [node(2)], "the members own this name");
+        assert_eq!(new_readers(CLUSTER_SSH_KEY_SECRET), [node(2)], "the members own this name");
     }
 
     #[test]

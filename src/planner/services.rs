@@ -17,5 +17,5 @@ pub mod volumes;
 
 pub use changes::{ChangeKind, ServiceChange, changes, changes_with_order};
 pub use plan::{
-    AppView, ServicePlan, ServiceTarget, Step, TaskState, TaskView, Traffic, dry_run, plan,
+    AppView, DrainState, ServicePlan, ServiceTarget, Step, TaskState, TaskView, dry_run, plan,
 };

@@ -20,7 +20,8 @@ const BATCH_SIZE_MAX: usize = 10;
 const NAMES_MAX: usize = 8;
 
 /// The reason that is shown for a member whose local configuration rejects upgrades.
-pub const REFUSED: &str = "`accept` in its local configuration does not allow upgrades";
+pub const REASON_UPGRADES_DISABLED: &str =
+    "`accept` in its local configuration does not allow upgrades";
 
 /// An upgrade of the cluster, stored at `upgrades.<id>` in the document. The record stays after the upgrade has
 /// finished, so that members that were offline can catch up.
@@ -74,7 +75,7 @@ impl Upgrade {
 
     /// Returns whether `member` must install this upgrade. A member that has joined since the start, or that was
     /// upgraded by hand, must not lose a newer binary.
-    pub fn concerns(&self, member: &UpgradeMember) -> bool {
+    pub fn applies_to(&self, member: &UpgradeMember) -> bool {
         if self.batch_of(member.id).is_some() || self.later.contains(&member.id) {
             self.is_downgrade || !is_newer(&member.build, &self.version)
         } else {
@@ -172,9 +173,9 @@ impl UpgradeMember {
     }
 
     /// Returns why the member will not take part in an upgrade, or `None` if no reason is known.
-    pub fn obstacle(&self) -> Option<&'static str> {
+    pub fn skip_reason(&self) -> Option<&'static str> {
         if !self.takes_upgrades {
-            return Some(REFUSED);
+            return Some(REASON_UPGRADES_DISABLED);
         }
         if self.progress.is_none() && !self.build.is_empty() {
             return Some("its raptor is too old to upgrade itself");
@@ -211,12 +212,12 @@ pub struct UpgradeView {
 ///
 /// The first member of each architecture goes alone. All full members go before the first worker, because a worker
 /// could lie about its health.
-pub fn batches(
+pub fn split_into_batches(
     members: &[UpgradeMember],
     size: Option<usize>,
 ) -> (Vec<Vec<NodeId>>, BTreeSet<NodeId>) {
     let (able, later): (Vec<_>, Vec<_>) =
-        members.iter().partition(|member| member.is_reachable() && member.obstacle().is_none());
+        members.iter().partition(|member| member.is_reachable() && member.skip_reason().is_none());
     let size = size.unwrap_or_else(|| (able.len() / 4).min(BATCH_SIZE_MAX)).max(1);
     let ids =
         |members: &[&UpgradeMember]| members.iter().map(|member| member.id).collect::<Vec<_>>();
@@ -261,7 +262,7 @@ impl UpgradeView {
     }
 
     /// Returns a member that must finish its upgrade before `me` can start, or `None` if `me` need not wait.
-    pub fn predecessor(&self, me: NodeId) -> Option<&UpgradeMember> {
+    pub fn member_to_wait_for(&self, me: NodeId) -> Option<&UpgradeMember> {
         let upgrade = self.upgrade.as_ref()?;
         // Members that are in no batch come last, in the order of their ids.
         let position = |node| match upgrade.batch_of(node) {
@@ -312,7 +313,7 @@ impl UpgradeView {
         if let Some(upgrade) = &self.upgrade {
             let lags = |member: &&UpgradeMember| {
                 !member.build.is_empty()
-                    && upgrade.concerns(member)
+                    && upgrade.applies_to(member)
                     && upgrade.phase_of(member) != UpgradePhase::Done
             };
             let lagging: Vec<_> = self.members.iter().filter(lags).collect();
@@ -338,7 +339,7 @@ impl UpgradeView {
             let newest = newest.map_or("", |newest| &newest.build);
             let message = format!(
                 "raptor {build} on {} is older than {newest} on other members",
-                names(&members)
+                format_member_names(&members)
             );
             let remedy = "run `raptor upgrade` to bring all members to the same version";
             problems.push(warning(Reason::VersionOlder, &members, message, remedy));
@@ -352,7 +353,7 @@ impl UpgradeView {
             let behind = if lagging.is_empty() {
                 String::new()
             } else {
-                format!(" (not upgraded: {})", names(lagging))
+                format!(" (not upgraded: {})", format_member_names(lagging))
             };
             let remedy = "run `raptor upgrade` again, or cancel it with `raptor upgrade --cancel`";
             let message = format!("{subject} has stopped at {failure}{behind}");
@@ -361,12 +362,13 @@ impl UpgradeView {
 
         let mut groups = BTreeMap::<(String, &str), Vec<&UpgradeMember>>::new();
         for member in lagging {
-            groups.entry(lag(upgrade, member)).or_default().push(member);
+            groups.entry(delay_reason_and_remedy(upgrade, member)).or_default().push(member);
         }
 
         let mut problems = Vec::new();
         for ((reason, remedy), members) in groups {
-            let message = format!("{subject} is not done on {}: {reason}", names(&members));
+            let message =
+                format!("{subject} is not done on {}: {reason}", format_member_names(&members));
             problems.push(warning(Reason::UpgradeUnfinished, &members, message, remedy));
         }
         problems
@@ -386,11 +388,14 @@ fn blocks_later_members(upgrade: &Upgrade, member: &UpgradeMember, is_proven: bo
 }
 
 /// Returns why a member has not finished the upgrade, and what the operator can do about it.
-pub fn lag(upgrade: &Upgrade, member: &UpgradeMember) -> (String, &'static str) {
+pub fn delay_reason_and_remedy(
+    upgrade: &Upgrade,
+    member: &UpgradeMember,
+) -> (String, &'static str) {
     const BY_HAND: &str = "run `raptor slave USER@HOST` to upgrade the machine over SSH";
     const GOES_ON: &str = "the upgrade continues automatically";
     let reason = member.reason();
-    match (member.obstacle(), upgrade.phase_of(member)) {
+    match (member.skip_reason(), upgrade.phase_of(member)) {
         (Some(obstacle), _) => (obstacle.to_owned(), BY_HAND),
         (_, UpgradePhase::Skipped | UpgradePhase::Failed) => (reason.to_owned(), BY_HAND),
         _ if member.is_lost_in_switch() => (
@@ -411,11 +416,11 @@ pub fn lag(upgrade: &Upgrade, member: &UpgradeMember) -> (String, &'static str) 
 
 fn warning(reason: Reason, members: &[&UpgradeMember], message: String, remedy: &str) -> Problem {
     let subjects = members.iter().map(|member| Subject::member(&member.name));
-    Problem::new(reason, subjects, message, remedy).warning()
+    Problem::new(reason, subjects, message, remedy).into_warning()
 }
 
 /// Formats the names of `members` as a list for a message, abridged if there are many.
-pub fn names(members: &[&UpgradeMember]) -> String {
+pub fn format_member_names(members: &[&UpgradeMember]) -> String {
     abridged_list(members.iter().map(|member| &member.name), NAMES_MAX)
 }
 

@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::certificate::secret_name;
-use raptor_model::gateway::{Protocol, WorkerAccess, service_port};
-use raptor_model::secret::{is_unmanaged_value, refusal};
+use raptor_model::certificate::private_key_secret_name;
+use raptor_model::gateway::{Protocol, WorkerAccess, service_port_name};
+use raptor_model::secret::{access_denial_reason, is_unmanaged_value};
 use raptor_model::service::{Mount, PortProtocol, PublishedPort};
 use raptor_model::{
     AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, SecretRecords, ServiceSpec,
@@ -96,7 +96,7 @@ impl Grant {
                     networks.extend(networks_of(app, service));
                 }
                 for port in
-                    service.ports.iter().filter(|port| service.is_published_by(port, worker))
+                    service.ports.iter().filter(|port| service.may_be_published_by(port, worker))
                 {
                     grant.add_port(&app.name, name, port);
                 }
@@ -117,14 +117,15 @@ impl Grant {
     /// Returns the names of the secrets that the worker may read. Some may not exist, such as the login of a public
     /// registry.
     ///
-    /// The result leaves out the secrets that [`refusal`] denies to their app. `raptor deploy` makes the same check, but
+    /// The result leaves out the secrets that [`access_denial_reason`] denies to their app. `raptor deploy` makes the same check, but
     /// the owner of a secret can change after the deploy.
     pub fn secrets(&self, records: &SecretRecords) -> BTreeSet<String> {
         let mut secrets = self.certificate_keys.clone();
         secrets.retain(|name| !is_unmanaged_value(records, name));
 
         for (app, names) in &self.requested_secrets {
-            let allowed = names.iter().filter(|name| refusal(records, name, app).is_none());
+            let allowed =
+                names.iter().filter(|name| access_denial_reason(records, name, app).is_none());
             secrets.extend(allowed.cloned());
         }
         secrets
@@ -153,7 +154,7 @@ impl Grant {
 
     fn add_port(&mut self, app: &str, service: &str, port: &PublishedPort) {
         self.apps.insert(app.to_owned());
-        self.access.ports.insert(service_port(app, service, port.target, task_protocol(port)));
+        self.access.ports.insert(service_port_name(app, service, port.target, task_protocol(port)));
         let Some(route) = &port.http else { return };
 
         let secrets = self.requested_secrets.entry(app.to_owned()).or_default();
@@ -161,7 +162,7 @@ impl Grant {
         if !route.host.is_empty() {
             self.hosts.insert(route.host.clone());
             if route.https {
-                self.certificate_keys.insert(secret_name(&route.host));
+                self.certificate_keys.insert(private_key_secret_name(&route.host));
             }
         }
     }
@@ -252,7 +253,10 @@ mod tests {
             "db": {"networks": ["back"]},
         }));
         assert_eq!(list(&grant.secrets(&SecretRecords::new())), ["registry-example-org", "token"]);
-        assert!(grant.access.reaches("shop/api:0/tcp") && !grant.access.reaches("shop/db:0/tcp"));
+        assert!(
+            grant.access.may_connect_to("shop/api:0/tcp")
+                && !grant.access.may_connect_to("shop/db:0/tcp")
+        );
     }
 
     #[test]
@@ -321,7 +325,7 @@ mod tests {
             ("shop/web:81/http", false),
             ("shop/web:0/tcp", false),
         ] {
-            assert_eq!(grant.access.reaches(port), is_reached, "{port}");
+            assert_eq!(grant.access.may_connect_to(port), is_reached, "{port}");
         }
     }
 }

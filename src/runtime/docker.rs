@@ -30,7 +30,9 @@ use raptor_model::{
     AppSpec, ClusterId, Labels, LogLine, LogQuery, NodeId, TaskExit, TaskId, TaskPhase, TaskSpec,
     TaskStatus,
 };
-use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine, HOME_LABEL, encode};
+use raptor_sys::docker::{
+    DockerClient, DockerCommand, DockerError, Engine, HOME_LABEL, percent_encode,
+};
 use raptor_sys::engine_profile::EngineProfile;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
@@ -41,13 +43,14 @@ use tokio::time::sleep;
 
 use crate::docker::arguments::{ContainerArguments, container_name};
 use crate::docker::events::{ContainerCache, Events};
-use crate::docker::health::{HealthMonitors, OpenPorts};
+use crate::docker::health::{HealthMonitors, ListeningPortsCache};
 use crate::docker::status::Container;
-use crate::{ContainerSummary, LOG_QUEUE, TaskCause, TaskError, TaskRuntime};
+use crate::{ContainerSummary, LOG_QUEUE, TaskError, TaskErrorCause, TaskRuntime};
 
 pub use archive::{ImageFile, ImageFiles};
 pub use images::{
-    DockerImages, FailedCopy, Image, ImageCopyError, ImageRequest, ImageSource, NamedLocks, Stage,
+    DockerImages, FailedCopy, Image, ImageCopyError, ImageRequest, ImageSource, NamedLocks,
+    ProgressCallback,
 };
 
 /// The delay before resubscribing to the engine's events after the connection was lost.
@@ -88,7 +91,7 @@ struct Shared {
     engine: OnceCell<Engine>,
     profile: OnceCell<EngineProfile>,
     health: HealthMonitors,
-    open_ports: Mutex<OpenPorts>,
+    open_ports: Mutex<ListeningPortsCache>,
     has_adopted: AtomicBool,
     containers: Mutex<ContainerCache>,
     /// The result of the latest listing. Unlike `containers`, it is never locked during a request to the engine.
@@ -155,7 +158,7 @@ impl DockerRuntime {
         };
         let labels = [format!("raptor.app={app}"), format!("raptor.cluster={cluster}")];
         let filters = json!({"label": labels}).to_string();
-        let path = format!("/networks?filters={}", encode(&filters));
+        let path = format!("/networks?filters={}", percent_encode(&filters));
         for Network { id } in engine.get::<Vec<Network>>(&path).await?.unwrap_or_default() {
             let path = format!("/networks/{id}");
             let response = engine.call(Method::DELETE, &path, None).await?;
@@ -168,7 +171,7 @@ impl DockerRuntime {
 
     async fn profile(&self) -> Result<EngineProfile, DockerError> {
         let engine = self.shared.client.engine().await?;
-        self.shared.profile.get_or_try_init(|| engine.profile()).await.copied()
+        self.shared.profile.get_or_try_init(|| engine.fetch_profile()).await.copied()
     }
 
     /// Returns the engine. The first call connects to it and starts following its events in the background.
@@ -195,11 +198,15 @@ impl DockerRuntime {
         container_name(id, &self.shared.node)
     }
 
-    async fn fetch_image(&self, spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskCause> {
+    async fn fetch_image(
+        &self,
+        spec: &TaskSpec,
+        stage: ProgressCallback<'_>,
+    ) -> Result<(), TaskErrorCause> {
         // The engine's settings may have changed since the agent started.
-        self.engine().await?.profile().await?;
+        self.engine().await?.fetch_profile().await?;
         let request = image_request(spec)?;
-        self.shared.images.get(request, self.shared.source.as_deref(), stage).await?;
+        self.shared.images.ensure_available(request, self.shared.source.as_deref(), stage).await?;
         Ok(())
     }
 
@@ -207,21 +214,26 @@ impl DockerRuntime {
     ///
     /// `docker run` is avoided because it would start the container eventually, even if the task was cancelled
     /// or the agent died in the meantime.
-    async fn create_container(&self, spec: &TaskSpec) -> Result<(), TaskCause> {
+    async fn create_container(&self, spec: &TaskSpec) -> Result<(), TaskErrorCause> {
         let name = self.container(&spec.id);
         let path = format!("/containers/{name}/json");
         if self.engine().await?.get::<Container>(&path).await?.is_some() {
             return Ok(());
         }
 
-        let found = self.shared.images.fetched(image_request(spec)?.image).await?;
+        let found = self.shared.images.find_after_fetch(image_request(spec)?.image).await?;
         // Create networks only after finding the image, so that a task without an image leaves nothing behind.
         self.create_networks(spec.cluster, spec.id.app(), &arguments::networks(spec)).await?;
 
-        let readiness = arguments::readiness(spec, found.healthcheck().as_ref());
+        let readiness = arguments::readiness_check(spec, found.healthcheck().as_ref());
         let profile = self.profile().await?;
-        let mut container =
-            arguments::container(spec, &found.name, &self.shared.node, &readiness, profile)?;
+        let mut container = arguments::container_create_arguments(
+            spec,
+            &found.name,
+            &self.shared.node,
+            &readiness,
+            profile,
+        )?;
         let home = format!("--label={HOME_LABEL}={}", self.shared.home.display());
         container.arguments.insert(0, home);
         if let Some(service) = &spec.service.network_of {
@@ -234,12 +246,12 @@ impl DockerRuntime {
         if profile.is_podman {
             self.create_volumes(spec).await?;
         }
-        self.run_create(&container).await.map_err(TaskCause::of_create)
+        self.run_create(&container).await.map_err(TaskErrorCause::from_create_error)
     }
 
     /// Returns the name of the newest running container of `service`, so that another container can join its
     /// network.
-    async fn container_of(&self, app: &str, service: &str) -> Result<String, TaskCause> {
+    async fn container_of(&self, app: &str, service: &str) -> Result<String, TaskErrorCause> {
         let tasks = self.list_tasks().await?;
         let is_candidate = |task: &&TaskStatus| {
             let is_running = task.phase == TaskPhase::Running;
@@ -247,7 +259,7 @@ impl DockerRuntime {
         };
         match tasks.iter().filter(is_candidate).max_by_key(|task| task.id.serial()) {
             Some(task) => Ok(self.container(&task.id)),
-            None => Err(TaskCause::Settings {
+            None => Err(TaskErrorCause::Settings {
                 path: "network_mode".to_owned(),
                 message: format!("the service {service} does not run on this machine"),
             }),
@@ -268,7 +280,7 @@ impl DockerRuntime {
         let engine = self.engine().await?;
         let name = self.container(&spec.id);
         let found = engine.get::<Container>(&format!("/containers/{name}/json")).await?;
-        if found.is_some_and(|container| !container.is_new()) {
+        if found.is_some_and(|container| !container.is_never_started()) {
             // Starting a container that has already run would repeat a finished job.
             return Ok(());
         }
@@ -287,7 +299,7 @@ impl DockerRuntime {
         let name = self.container(&spec.id);
         for network in arguments::networks(spec).iter().skip(1) {
             let path = format!("/networks/{}/connect", network.name);
-            let endpoint = json!({"Aliases": arguments::aliases(spec, &network.key)});
+            let endpoint = json!({"Aliases": arguments::dns_aliases(spec, &network.key)});
             let body = json!({"Container": name, "EndpointConfig": endpoint});
             let response = engine.call(Method::POST, &path, Some(&body)).await?;
             // The engine returns 403 if a previous agent already connected the container before it died.
@@ -308,19 +320,19 @@ impl DockerRuntime {
     }
 
     async fn find_volume(&self, name: &str) -> Result<Option<Volume>, TaskError> {
-        let path = format!("/volumes/{}", encode(name));
+        let path = format!("/volumes/{}", percent_encode(name));
         let found = async { self.engine().await?.get::<Volume>(&path).await };
         found.await.map_err(TaskError::new(None, "look for a volume"))
     }
 
-    async fn check_external_volumes(&self, spec: &TaskSpec) -> Result<(), TaskCause> {
+    async fn check_external_volumes(&self, spec: &TaskSpec) -> Result<(), TaskErrorCause> {
         for (name, target) in arguments::external_volumes(spec) {
-            let path = format!("/volumes/{}", encode(&name));
+            let path = format!("/volumes/{}", percent_encode(&name));
             if self.engine().await?.get::<serde::de::IgnoredAny>(&path).await?.is_none() {
                 let message = format!(
                     "the volume {name} does not exist; create it with `raptor volume create`"
                 );
-                return Err(TaskCause::Settings { path: target, message });
+                return Err(TaskErrorCause::Settings { path: target, message });
             }
         }
         Ok(())
@@ -339,15 +351,16 @@ impl DockerRuntime {
         *lock(&shared.summaries) = containers.iter().filter_map(Container::summary).collect();
         shared.health.update(engine, &containers, &shared.events.changes);
         if !shared.has_adopted.swap(true, Ordering::Relaxed) {
-            shared.health.adopt().await;
+            shared.health.wait_for_first_results().await;
         }
 
         let mut tasks = Vec::new();
         let started_at = engine.started_at();
         for mut container in containers {
             let health = shared.health.health(&container);
-            if let Some(pid) = container.network_process() {
-                container.open_ports = shared.open_ports.lock().await.of(pid, health).await;
+            if let Some(pid) = container.network_namespace_pid() {
+                container.open_ports =
+                    shared.open_ports.lock().await.ports_of_process(pid, health).await;
             }
             if let Some(started_at) = started_at {
                 container.mark_exit_before_engine_start(started_at);
@@ -364,10 +377,10 @@ impl DockerRuntime {
     }
 }
 
-fn image_request(spec: &TaskSpec) -> Result<ImageRequest<'_>, TaskCause> {
+fn image_request(spec: &TaskSpec) -> Result<ImageRequest<'_>, TaskErrorCause> {
     let Runtime::Docker { image, pull } = &spec.service.runtime else {
         let message = "its service runs processes".to_owned();
-        return Err(TaskCause::Settings { path: "runtime".to_owned(), message });
+        return Err(TaskErrorCause::Settings { path: "runtime".to_owned(), message });
     };
     let options = spec.service.engine_options.iter();
     Ok(ImageRequest {
@@ -380,13 +393,13 @@ fn image_request(spec: &TaskSpec) -> Result<ImageRequest<'_>, TaskCause> {
 
 #[async_trait]
 impl TaskRuntime for DockerRuntime {
-    async fn fetch(&self, spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskError> {
+    async fn fetch(&self, spec: &TaskSpec, stage: ProgressCallback<'_>) -> Result<(), TaskError> {
         self.fetch_image(spec, stage).await.map_err(TaskError::new(spec.id.clone(), START_STEP))
     }
 
     async fn image_volumes(&self, spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
         let request = image_request(spec).map_err(TaskError::new(spec.id.clone(), START_STEP))?;
-        let image = self.shared.images.fetched(request.image).await;
+        let image = self.shared.images.find_after_fetch(request.image).await;
         image.map(Image::volumes).map_err(TaskError::new(spec.id.clone(), START_STEP))
     }
 
@@ -410,7 +423,7 @@ impl TaskRuntime for DockerRuntime {
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
         match self.create_container(spec).await {
             // If the name is taken, a concurrent call has already created this task's container.
-            Ok(()) | Err(TaskCause::Docker(DockerError::NameTaken)) => Ok(()),
+            Ok(()) | Err(TaskErrorCause::Docker(DockerError::NameTaken)) => Ok(()),
             Err(cause) => Err(TaskError::new(spec.id.clone(), START_STEP)(cause)),
         }
     }
@@ -439,7 +452,8 @@ impl TaskRuntime for DockerRuntime {
         let seconds = grace.as_millis().div_ceil(1000);
         let path = format!("/containers/{}/stop?t={seconds}", self.container(id));
         let stop = async {
-            let response = self.engine().await?.call_within(grace, Method::POST, &path).await?;
+            let response =
+                self.engine().await?.call_with_extra_timeout(grace, Method::POST, &path).await?;
             if response.status() == StatusCode::NOT_FOUND {
                 return Ok(());
             }
@@ -488,7 +502,7 @@ impl TaskRuntime for DockerRuntime {
         key: &str,
     ) -> Result<Option<ContainerNetwork>, TaskError> {
         let network = arguments::app_network(cluster, &app.name, &app.networks, key);
-        let found = self.find_network(cluster, &app.name, &network).await;
+        let found = self.ensure_gateway_network(cluster, &app.name, &network).await;
         found.map_err(TaskError::new(None, "create the app's networks"))
     }
 

@@ -16,12 +16,12 @@ pub struct TaskError {
     pub step: &'static str,
     /// The underlying error.
     #[source]
-    pub cause: Box<TaskCause>,
+    pub cause: Box<TaskErrorCause>,
 }
 
 /// The underlying cause of a [`TaskError`].
 #[derive(Debug, thiserror::Error)]
-pub enum TaskCause {
+pub enum TaskErrorCause {
     /// The service's settings cannot be applied on this member.
     #[error("{path}: {message}")]
     Settings {
@@ -41,16 +41,19 @@ pub enum TaskCause {
     System(#[from] SystemError),
 }
 
-impl From<FileError> for TaskCause {
+impl From<FileError> for TaskErrorCause {
     fn from(error: FileError) -> Self {
         Self::System(error.into())
     }
 }
 
-impl TaskCause {
+impl TaskErrorCause {
     /// Classifies an error of `docker create`. Only the engine's message says which mount it rejects.
-    pub(crate) fn of_create(error: DockerError) -> Self {
-        if error.refusal().is_some_and(|message| message.contains(crate::BOOT_MARKER_PREFIX)) {
+    pub(crate) fn from_create_error(error: DockerError) -> Self {
+        if error
+            .rejection_message()
+            .is_some_and(|message| message.contains(crate::BOOT_MARKER_PREFIX))
+        {
             Self::BootMarkerHidden(error)
         } else {
             Self::Docker(error)
@@ -60,7 +63,7 @@ impl TaskCause {
 
 impl TaskError {
     /// Returns a function for `map_err` that wraps a cause in an error about `task` and `step`.
-    pub fn new<C: Into<TaskCause>>(
+    pub fn new<C: Into<TaskErrorCause>>(
         task: impl Into<Option<TaskId>>,
         step: &'static str,
     ) -> impl FnOnce(C) -> Self {
@@ -71,12 +74,16 @@ impl TaskError {
     /// Returns advice for the user on how to fix the error.
     pub fn hint(&self) -> String {
         match &*self.cause {
-            TaskCause::Settings { path, .. } => format!("correct {path} in the service's settings"),
-            TaskCause::Docker(DockerError::System(SystemError::ProgramMissing { program })) => {
+            TaskErrorCause::Settings { path, .. } => {
+                format!("correct {path} in the service's settings")
+            }
+            TaskErrorCause::Docker(DockerError::System(SystemError::ProgramMissing {
+                program,
+            })) => {
                 format!("install {program} on the machine, or run the service on another one")
             }
-            TaskCause::Docker(cause) | TaskCause::BootMarkerHidden(cause) => cause.hint(),
-            TaskCause::System(cause) => cause.hint(),
+            TaskErrorCause::Docker(cause) | TaskErrorCause::BootMarkerHidden(cause) => cause.hint(),
+            TaskErrorCause::System(cause) => cause.hint(),
         }
     }
 }
@@ -100,7 +107,10 @@ mod tests {
             let stderr = format!("invalid mount config: bind source path does not exist: {path}");
             let command = "docker create".to_owned();
             let error = SystemError::Command { command, exit_code: Some(125), stderr };
-            matches!(TaskCause::of_create(error.into()), TaskCause::BootMarkerHidden(_))
+            matches!(
+                TaskErrorCause::from_create_error(error.into()),
+                TaskErrorCause::BootMarkerHidden(_)
+            )
         };
 
         assert!(is_marker("/dev/shm/raptor-boot-1000"));

@@ -34,14 +34,14 @@ use tokio::sync::{mpsc, watch};
 
 pub use docker::{
     DockerImages, DockerRuntime, DockerRuntimeSettings, FailedCopy, Image, ImageCopyError,
-    ImageFile, ImageFiles, ImageRequest, ImageSource, NamedLocks, Stage,
+    ImageFile, ImageFiles, ImageRequest, ImageSource, NamedLocks, ProgressCallback,
 };
-pub use error::{TaskCause, TaskError};
+pub use error::{TaskError, TaskErrorCause};
 pub use process::{ProcessRuntime, ProcessSettings};
 
 /// How long a task may take to exit after its stop signal, unless it sets `stop_grace_period`. This is
 /// Compose's default.
-pub const STOP_GRACE: Duration = Duration::from_secs(10);
+pub const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// The path in a container of a bind-mounted file that a reboot deletes. Without the file, the engine cannot
 /// restart the container by itself.
@@ -58,7 +58,7 @@ pub const LEASE_MARKER: &str = "/dev/.raptor-lease";
 const EXIT_KILLED: i32 = 128 + 9;
 
 /// The exit reason of a task that cannot run because its member does not hold the lease on its volumes.
-pub const NO_LEASE: &str = "its member has no lease on its data";
+pub const NO_LEASE_EXIT_REASON: &str = "its member has no lease on its data";
 
 /// A substring of the host path of every secret file. Secrets are kept in memory, so an engine error that mentions
 /// this path indicates a reboot.
@@ -75,7 +75,7 @@ const LOG_QUEUE: usize = 256;
 #[async_trait]
 pub trait TaskRuntime: Send + Sync {
     /// Downloads what the task needs, such as its image. This can take hours.
-    async fn fetch(&self, _spec: &TaskSpec, _stage: Stage<'_>) -> Result<(), TaskError> {
+    async fn fetch(&self, _spec: &TaskSpec, _stage: ProgressCallback<'_>) -> Result<(), TaskError> {
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use crate::EXIT_KILLED;
 ///
 /// Docker also reports the kill of a child process, which a container may survive for days. So only an exit by
 /// `SIGKILL`, or with an unknown `code`, is blamed on memory.
-pub(crate) fn exit_after_oom_kill(code: Option<i32>, limit_bytes: Option<u64>) -> TaskExit {
+pub(crate) fn describe_oom_exit(code: Option<i32>, limit_bytes: Option<u64>) -> TaskExit {
     let mut reason = "killed for lack of memory".to_owned();
     if let Some(bytes) = limit_bytes {
         reason = format!("{reason} (limit {} MiB)", bytes.div_ceil(1 << 20));
@@ -45,7 +45,7 @@ impl OomWatch {
 
     /// Records the kernel's current count of OOM kills. Regular calls keep an old kill of another process from
     /// being blamed.
-    pub(crate) fn record(&mut self, kills: Option<u64>) {
+    pub(crate) fn record_kill_count(&mut self, kills: Option<u64>) {
         self.older = std::mem::replace(&mut self.newer, kills);
     }
 
@@ -54,7 +54,7 @@ impl OomWatch {
     pub(crate) fn describe_exit(&self, code: Option<i32>, kills: Option<u64>) -> TaskExit {
         let has_killed = self.older.is_some() && kills > self.older;
         if has_killed && code == Some(EXIT_KILLED) {
-            return exit_after_oom_kill(code, None);
+            return describe_oom_exit(code, None);
         }
         TaskExit { code, ..TaskExit::default() }
     }
@@ -66,8 +66,8 @@ mod tests {
 
     #[test]
     fn kill_of_a_child_process_does_not_explain_a_later_exit() {
-        assert!(exit_after_oom_kill(Some(137), None).is_out_of_memory);
-        assert!(!exit_after_oom_kill(Some(1), None).is_out_of_memory);
+        assert!(describe_oom_exit(Some(137), None).is_out_of_memory);
+        assert!(!describe_oom_exit(Some(1), None).is_out_of_memory);
     }
 
     #[test]
@@ -76,9 +76,9 @@ mod tests {
         assert!(!watch.describe_exit(Some(137), Some(4)).is_out_of_memory);
         assert!(!watch.describe_exit(Some(1), Some(5)).is_out_of_memory);
 
-        watch.record(Some(5));
+        watch.record_kill_count(Some(5));
         assert!(watch.describe_exit(Some(137), Some(5)).is_out_of_memory);
-        watch.record(Some(5));
+        watch.record_kill_count(Some(5));
         assert!(!watch.describe_exit(Some(137), Some(5)).is_out_of_memory);
     }
 }

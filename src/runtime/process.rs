@@ -39,13 +39,13 @@ use crate::process::directory::listen_for_changes;
 use crate::process::logs::send_lines;
 use crate::process::plugin::PluginAction;
 use crate::process::user::{User, run_as};
-use crate::{LOG_QUEUE, TaskCause, TaskRuntime};
+use crate::{LOG_QUEUE, TaskErrorCause, TaskRuntime};
 
-pub use logs::read_log;
+pub use logs::stream_endless_log;
 
 pub(crate) use checks::declared_ports;
 pub use directory::TaskDirectory;
-pub(crate) use directory::missing_content;
+pub(crate) use directory::missing_content_error;
 pub use plugin::enabled_plugins;
 pub use supervisor::supervise;
 
@@ -102,7 +102,7 @@ impl ProcessRuntime {
         create_directory(&settings.tasks).map_err(TaskError::new(None, step))?;
         let io = |source| failed(None, step)(SystemError::io("use", &settings.tasks, source));
         let socket = listen_for_changes(&settings.tasks).map_err(io)?;
-        TaskDirectory::clean(&settings.tasks).map_err(io)?;
+        TaskDirectory::remove_crash_leftovers(&settings.tasks).map_err(io)?;
         let tasks = TaskDirectory::all(&settings.tasks).map_err(io)?;
 
         let (changes, _) = watch::channel(());
@@ -167,7 +167,7 @@ impl Shared {
         let mut pause = PAUSE_MIN;
         while directory.exists() && !directory.state().is_final() {
             let started = Instant::now();
-            if let Some(pid) = directory.supervisor() {
+            if let Some(pid) = directory.supervisor_pid() {
                 let pid = pid.as_raw_nonzero().get();
                 let start_ticks = ProcessStat::read(pid).map_or(0, |process| process.start_ticks);
                 program::wait_for_exit(pid, start_ticks).await;
@@ -207,7 +207,8 @@ impl Shared {
         }
         if *through_systemd {
             let has_started = || {
-                let has_started = directory.supervisor().is_some() || directory.state().is_final();
+                let has_started =
+                    directory.supervisor_pid().is_some() || directory.state().is_final();
                 std::future::ready(has_started.then_some(()))
             };
             retry_until(UNIT_TIMEOUT, Duration::from_millis(5), has_started).await;
@@ -248,7 +249,7 @@ pub fn leased_processes(tasks: &Path, lease: &Path) -> BTreeSet<i32> {
     let mut supervisors = Vec::new();
     for directory in TaskDirectory::all(tasks).unwrap_or_default().into_values() {
         if directory.spec().is_ok_and(|spec| is_leased(&spec))
-            && let Some(pid) = directory.supervisor()
+            && let Some(pid) = directory.supervisor_pid()
         {
             supervisors.push(pid.as_raw_nonzero().get());
         }
@@ -283,13 +284,13 @@ fn unit(directory: &TaskDirectory) -> io::Result<SystemdRun> {
 
 /// Replaces this process by `argv`, running with the user, environment and working directory of the task in the
 /// given task directory. Returns only on failure.
-pub fn exec(directory: &Path, argv: &[String]) -> io::Error {
+pub fn exec_in_task(directory: &Path, argv: &[String]) -> io::Error {
     let directory = TaskDirectory::new(directory);
     let run = || -> io::Result<Infallible> {
         let spec = directory.spec()?;
         let user = User::of(&spec.service)?;
         // The supervisor of a one-off task may not have prepared the files yet.
-        directory.copy_files(&spec)?;
+        directory.replace_links_with_copies(&spec)?;
         if let Some(user) = &user {
             user.grant_access(&directory, &spec)?;
         }
@@ -298,8 +299,14 @@ pub fn exec(directory: &Path, argv: &[String]) -> io::Error {
         let _binary =
             if spec.service.plugin.is_some() { plugin::pass_own_binary(&mut argv)? } else { None };
         let ports = directory.state().ports;
-        let mut command =
-            program::command(&directory, &spec, &ports, user.as_ref(), PluginAction::Exec, &argv)?;
+        let mut command = program::build_task_command(
+            &directory,
+            &spec,
+            &ports,
+            user.as_ref(),
+            PluginAction::Exec,
+            &argv,
+        )?;
         command.envs(std::env::var_os("TERM").map(|term| ("TERM", term)));
         run_as(user.as_ref(), || Err(command.exec()))
     };
@@ -315,9 +322,10 @@ impl TaskRuntime for ProcessRuntime {
         let mut directory = self.directory(&spec.id);
         if !directory.exists() {
             let ProcessSettings { tasks, volumes, .. } = &self.shared.settings;
-            directory =
-                TaskDirectory::create(tasks, spec, |work| directory::prepare(work, volumes, spec))
-                    .map_err(TaskError::new::<TaskCause>(spec.id.clone(), "start its process"))?;
+            directory = TaskDirectory::create(tasks, spec, |work| {
+                directory::populate_working_directory(work, volumes, spec)
+            })
+            .map_err(TaskError::new::<TaskErrorCause>(spec.id.clone(), "start its process"))?;
         }
         self.watch(spec.id.clone(), directory);
         Ok(())

@@ -23,7 +23,7 @@ pub struct RestartCounter {
 impl RestartCounter {
     /// Records an exit, and returns the delay before the restart, or `None` if the task must not be restarted.
     /// `code` is the exit code, or `None` if it is unknown, which counts as a failure.
-    pub fn next(
+    pub fn record_exit_and_backoff(
         &mut self,
         policy: &RestartPolicy,
         code: Option<i32>,
@@ -61,7 +61,9 @@ mod tests {
     #[test]
     fn restart_policy_is_followed_as_written() {
         let restarts = |condition, code| {
-            RestartCounter::default().next(&policy(condition), code, EARLY).is_some()
+            RestartCounter::default()
+                .record_exit_and_backoff(&policy(condition), code, EARLY)
+                .is_some()
         };
         for (condition, after_success, after_failure) in [
             (RestartCondition::Never, false, false),
@@ -79,7 +81,8 @@ mod tests {
     fn restart_delay_doubles_up_to_a_minute_and_resets_after_a_stable_run() {
         let policy = policy(RestartCondition::Always);
         let mut counter = RestartCounter::default();
-        let mut next = |ran_for| counter.next(&policy, None, ran_for).unwrap().as_millis();
+        let mut next =
+            |ran_for| counter.record_exit_and_backoff(&policy, None, ran_for).unwrap().as_millis();
         let delays: Vec<u128> = (0..9).map(|_| next(EARLY)).collect();
         assert_eq!(delays, [500, 1000, 2000, 4000, 8000, 16_000, 32_000, 60_000, 60_000]);
         assert_eq!([next(STABLE_RUN_TIME), next(EARLY), next(EARLY)], [500, 500, 1000]);
@@ -94,7 +97,7 @@ mod tests {
             ..policy(RestartCondition::OnFailure)
         };
         let mut counter = RestartCounter::default();
-        let mut next = |ran_for| counter.next(&policy, Some(3), ran_for);
+        let mut next = |ran_for| counter.record_exit_and_backoff(&policy, Some(3), ran_for);
         let delay = Some(Duration::from_millis(30));
         assert_eq!([next(EARLY), next(EARLY), next(EARLY)], [delay, delay, None]);
         assert_eq!([next(Duration::from_secs(5)), next(EARLY), next(EARLY)], [delay, delay, None]);

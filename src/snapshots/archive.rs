@@ -13,21 +13,21 @@ use rustic_core::repofile::Node;
 use rustic_core::{DataId, Id};
 use sha2::{Digest as _, Sha256};
 
-use crate::capture::{NodeReader, OpenNode, Phase};
+use crate::capture::{NodeReader, OpenNode, WriterState};
 use crate::chunks::{Chunk, Chunks};
-use crate::error::{Failure, SnapshotError};
+use crate::error::{SnapshotError, SnapshotFailure};
 use crate::listing::FileStamp;
-use crate::packs::Packs;
-use crate::scan::{Directory, Entry, ScannedVolume, State};
-use crate::shadow::Shadow;
+use crate::packs::PackStore;
+use crate::scan::{Directory, Entry, EntryState, ScannedVolume};
+use crate::shadow::ShadowDirectory;
 use crate::tree_blob::{TREE_PREFIX, TreeReader, TreeWriter};
 
 /// Compares `directory` recursively with the restic tree `id`, and marks each unchanged entry as
-/// [`State::Stored`].
-pub(crate) fn compare(
+/// [`EntryState::Stored`].
+pub(crate) fn mark_unchanged_entries(
     directory: &mut Directory,
     id: Id,
-    packs: &Packs,
+    packs: &PackStore,
 ) -> Result<(), SnapshotError> {
     let Some(mut tree) = TreeReader::open(packs, id)? else { return Ok(()) };
     let mut hash = Sha256::new();
@@ -46,7 +46,7 @@ pub(crate) fn compare(
         if FileStamp::from(&node).fingerprint() == entry.fingerprint
             && node.content.iter().flatten().all(|chunk| packs.has_chunk(**chunk))
         {
-            entry.state = State::Stored;
+            entry.state = EntryState::Stored;
         }
         if let Some(inner) = &mut entry.directory
             && let Some(subtree) = node.subtree
@@ -60,7 +60,7 @@ pub(crate) fn compare(
     // Close this tree before descending, so that only one is in memory however deep the directories are.
     drop(tree);
     for (inner, subtree) in subtrees {
-        compare(inner, *subtree, packs)?;
+        mark_unchanged_entries(inner, *subtree, packs)?;
     }
     Ok(())
 }
@@ -76,15 +76,15 @@ fn hash_content(hash: &mut Sha256, node: &Node) -> Result<(), SnapshotError> {
 /// Writes the volumes to the repository, and returns the ID of the root tree. `volumes` must be sorted by name.
 ///
 /// Captured entries are read from the shadow, and changed entries from the volume itself. Afterwards, the
-/// entries that had settled are [`State::Stored`], and the others are [`State::Changed`].
-pub(crate) fn archive(
+/// entries that had settled are [`EntryState::Stored`], and the others are [`EntryState::Changed`].
+pub(crate) fn archive_volumes(
     volumes: &mut [ScannedVolume],
-    phase: Phase,
-    packs: &mut Packs,
-) -> Result<Id, Failure> {
+    phase: WriterState,
+    packs: &mut PackStore,
+) -> Result<Id, SnapshotFailure> {
     let mut root = TreeWriter::default();
     for volume in &mut *volumes {
-        let count = volume.count(|entry| matches!(entry.state, State::Changed));
+        let count = volume.count_entries(|entry| matches!(entry.state, EntryState::Changed));
         let mut archiver = Archiver {
             packs,
             reader: NodeReader::new(&volume.root, phase, volume.trusts_times, count),
@@ -92,10 +92,12 @@ pub(crate) fn archive(
             zero_chunks: BTreeMap::new(),
         };
         let path = Path::new("");
-        archiver.write_subtrees(&mut volume.tree, path).map_err(Failure::of(&volume.name))?;
+        archiver
+            .write_subtrees(&mut volume.tree, path)
+            .map_err(SnapshotFailure::in_volume(&volume.name))?;
         archiver
             .write_nodes(&mut volume.tree, path, &mut root)
-            .map_err(Failure::of(&volume.name))?;
+            .map_err(SnapshotFailure::in_volume(&volume.name))?;
     }
 
     let id = root.finish(packs)?;
@@ -107,9 +109,9 @@ pub(crate) fn archive(
 }
 
 struct Archiver<'a> {
-    packs: &'a mut Packs,
+    packs: &'a mut PackStore,
     reader: NodeReader<'a>,
-    shadow: &'a Shadow,
+    shadow: &'a ShadowDirectory,
     /// The IDs of all-zero chunks, keyed by length in bytes, so that each is hashed only once.
     zero_chunks: BTreeMap<usize, Id>,
 }
@@ -149,7 +151,7 @@ impl Archiver<'_> {
         let mut hash = Sha256::new();
         for entry in &mut directory.entries {
             let node = match entry.state {
-                State::Stored => Some(find_node(old_tree.as_mut(), &entry.name)?),
+                EntryState::Stored => Some(find_node(old_tree.as_mut(), &entry.name)?),
                 _ => self.write_entry(&path.join(&*entry.name), entry)?,
             };
             let Some(mut node) = node else { continue };
@@ -170,12 +172,12 @@ impl Archiver<'_> {
         path: &Path,
         entry: &mut Entry,
     ) -> Result<Option<Node>, SnapshotError> {
-        let opened = match replace(&mut entry.state, State::Changed) {
-            State::Captured(read) if read.node.meta.size == 0 => {
+        let opened = match replace(&mut entry.state, EntryState::Changed) {
+            EntryState::Captured(read) if read.node.meta.size == 0 => {
                 Some(OpenNode { read: *read, file: None })
             }
-            State::Captured(read) => {
-                let copy = File::open(self.shadow.file(path))
+            EntryState::Captured(read) => {
+                let copy = File::open(self.shadow.path_of_copy(path))
                     .map_err(SnapshotError::file("read", path))?;
                 Some(OpenNode { read: *read, file: Some(copy) })
             }
@@ -195,7 +197,7 @@ impl Archiver<'_> {
         }
 
         if read.is_settled {
-            entry.state = State::Stored;
+            entry.state = EntryState::Stored;
         } else {
             // The file may still change unnoticed. Record a ctime that matches no real one, so that the next
             // snapshot reads it again. A restore never sets the ctime.
@@ -245,7 +247,7 @@ impl Archiver<'_> {
 pub(crate) fn needs_new_tree(directory: &Directory) -> bool {
     directory.stored.is_none()
         || directory.has_removals
-        || directory.entries.iter().any(|entry| !matches!(entry.state, State::Stored))
+        || directory.entries.iter().any(|entry| !matches!(entry.state, EntryState::Stored))
 }
 
 /// Advances `tree` to the node called `name` and returns that node. Fails if the tree has no such node.

@@ -49,7 +49,7 @@ impl Cache {
         let mut verified = lock(&self.verified);
         verified.remove(id);
         if create_directory(&self.directory).is_ok()
-            && SpaceGuard::on(&self.directory).take(content.len()).is_ok()
+            && SpaceGuard::for_path(&self.directory).account_for_write(content.len()).is_ok()
         {
             let _ = fs::write(self.directory.join(id.to_hex()), content);
         }

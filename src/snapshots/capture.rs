@@ -15,10 +15,10 @@ use raptor_sys::os::syncfs;
 use rustic_core::jiff::Timestamp;
 
 use crate::chunks::FILE_LENGTH_MAX;
-use crate::error::{Failure, SnapshotError, display_path};
-use crate::listing::{FileStamp, VolumeRoot, is_removed, plain_node};
-use crate::scan::{Directory, Entry, ReadNode, ScannedVolume, State};
-use crate::shadow::Shadow;
+use crate::error::{SnapshotError, SnapshotFailure, display_path};
+use crate::listing::{FileStamp, VolumeRoot, file_or_directory_node, is_file_gone_error};
+use crate::scan::{CapturedNode, Directory, Entry, EntryState, ScannedVolume};
+use crate::shadow::ShadowDirectory;
 use crate::watch::{Watch, open_inodes};
 
 /// How long a file must be unchanged before it has *settled*, which means that any later write changes its
@@ -60,12 +60,12 @@ pub trait Writers {
     /// # Errors
     ///
     /// Fails if the writers cannot be resumed, or if it is unknown whether they stayed paused.
-    fn resume(&mut self) -> Result<Pause, SnapshotError>;
+    fn resume(&mut self) -> Result<PauseOutcome, SnapshotError>;
 }
 
 /// The outcome of pausing the writers of a snapshot's volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum Pause {
+pub enum PauseOutcome {
     /// The writers stayed paused until they were resumed, for this long in total.
     Lasted(Duration),
     /// The pause reached its time limit and the writers resumed early, so the captured files may be inconsistent.
@@ -80,10 +80,10 @@ pub(crate) struct CapturePoint {
 
 /// Copies every entry that the repository lacks into the shadow, so that all entries reflect the same point in
 /// time. The writers are paused only if the volumes keep changing.
-pub(crate) fn capture(
+pub(crate) fn capture_to_shadow(
     volumes: &mut [ScannedVolume],
     writers: &mut dyn Writers,
-) -> Result<CapturePoint, Failure> {
+) -> Result<CapturePoint, SnapshotFailure> {
     let watches: Vec<Option<Watch>> = volumes.iter().map(watch).collect();
     let is_watched = watches.iter().any(Option::is_some);
     let mut capture = Capture { volumes, watches, slowest: None };
@@ -91,18 +91,18 @@ pub(crate) fn capture(
 
     // The first pass cannot prove consistency: it compares with a much older scan, and may have seen half of a
     // change.
-    capture.pass(Phase::Running, None)?;
-    if capture.volumes.iter().any(|volume| volume.count(|entry| !entry.is_settled()) > 0) {
+    capture.pass(WriterState::Running, None)?;
+    if capture.volumes.iter().any(|volume| volume.count_entries(|entry| !entry.is_settled()) > 0) {
         std::thread::sleep(SETTLING_TIME);
     }
 
     for _ in 0..REPEATED_PASSES {
         // A watch can show that a volume is busy, but only a scan of every file shows that it is idle.
-        if is_watched && capture.pass(Phase::Running, Some(&no_inodes))? {
+        if is_watched && capture.pass(WriterState::Running, Some(&no_inodes))? {
             continue;
         }
         let at = Instant::now();
-        if !capture.pass(Phase::Running, None)? {
+        if !capture.pass(WriterState::Running, None)? {
             return Ok(CapturePoint { at, pause: Duration::ZERO });
         }
     }
@@ -112,12 +112,12 @@ pub(crate) fn capture(
     // List the open files before reading the events, so that a file that is closed in between appears in both.
     let processes = if is_watched { writers.paused_processes() } else { None };
     let open = processes.as_ref().and_then(open_inodes);
-    let passed = capture.pass(Phase::Halted, open.as_ref());
+    let passed = capture.pass(WriterState::Halted, open.as_ref());
     let needed_ms = millis(at.elapsed());
 
     match writers.resume()? {
-        Pause::Lasted(pause) => passed.map(|_| CapturePoint { at, pause }),
-        Pause::Expired => Err(Failure {
+        PauseOutcome::Lasted(pause) => passed.map(|_| CapturePoint { at, pause }),
+        PauseOutcome::Expired => Err(SnapshotFailure {
             volume: capture.slowest,
             error: SnapshotError::PauseTooShort { needed_ms },
         }),
@@ -125,7 +125,7 @@ pub(crate) fn capture(
 }
 
 fn watch(volume: &ScannedVolume) -> Option<Watch> {
-    if !volume.trusts_times || volume.count(|_| true) < WATCHED_FILES_MIN {
+    if !volume.trusts_times || volume.count_entries(|_| true) < WATCHED_FILES_MIN {
         return None;
     }
     // Ignore errors, because without a watch the pause merely takes longer.
@@ -134,7 +134,7 @@ fn watch(volume: &ScannedVolume) -> Option<Watch> {
 
 /// The state of a volume's writers while its files are read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum WriterState {
     Running,
     /// The writers are paused or stopped, so any change to a file is an error.
     Halted,
@@ -153,7 +153,11 @@ impl Capture<'_> {
     ///
     /// `unreported` holds the inodes that may have changed without a watch event. If it is `None`, every file
     /// is scanned.
-    fn pass(&mut self, phase: Phase, unreported: Option<&BTreeSet<u64>>) -> Result<bool, Failure> {
+    fn pass(
+        &mut self,
+        phase: WriterState,
+        unreported: Option<&BTreeSet<u64>>,
+    ) -> Result<bool, SnapshotFailure> {
         let mut has_changed = false;
         let mut longest = Duration::ZERO;
         for (volume, watch) in self.volumes.iter_mut().zip(&self.watches) {
@@ -163,7 +167,9 @@ impl Capture<'_> {
                 (Some(changes), Some(inodes)) => changes.inodes.extend(inodes),
                 _ => changes = None,
             }
-            let differences = volume.scan(changes.as_ref()).map_err(Failure::of(&volume.name))?;
+            let differences = volume
+                .rescan(changes.as_ref())
+                .map_err(SnapshotFailure::in_volume(&volume.name))?;
             has_changed |= differences.first.is_some() || differences.unread > 0;
 
             let reader =
@@ -176,7 +182,7 @@ impl Capture<'_> {
                 longest = elapsed;
                 self.slowest = Some(volume.name.clone());
             }
-            copied.map_err(Failure::of(&volume.name))?;
+            copied.map_err(SnapshotFailure::in_volume(&volume.name))?;
         }
         Ok(has_changed)
     }
@@ -186,33 +192,33 @@ fn copy_changed(
     directory: &mut Directory,
     path: &Path,
     reader: &NodeReader<'_>,
-    shadow: &mut Shadow,
+    shadow: &mut ShadowDirectory,
 ) -> Result<(), SnapshotError> {
     for entry in &mut directory.entries {
         if let Some(inner) = &mut entry.directory {
             copy_changed(inner, &path.join(&*entry.name), reader, shadow)?;
         }
-        if !matches!(entry.state, State::Changed) {
+        if !matches!(entry.state, EntryState::Changed) {
             continue;
         }
 
         let path = path.join(&*entry.name);
         let Some(OpenNode { read, file }) = reader.open(&path, entry)? else { continue };
         if let Some(file) = file {
-            shadow.copy(&path, &file, read.node.meta.size)?;
+            shadow.update_copy(&path, &file, read.node.meta.size)?;
             let after = rustix::fs::fstat(&file).map_err(SnapshotError::file("read", &path))?;
             if FileStamp::from(&after).fingerprint() != entry.fingerprint {
                 reader.tolerate_change(&path)?;
                 continue;
             }
         }
-        entry.state = State::Captured(Box::new(read));
+        entry.state = EntryState::Captured(Box::new(read));
     }
     Ok(())
 }
 
 pub(crate) struct OpenNode {
-    pub(crate) read: ReadNode,
+    pub(crate) read: CapturedNode,
     /// The open file to read the contents from. It is `None` unless the node is a non-empty regular file.
     pub(crate) file: Option<File>,
 }
@@ -220,7 +226,7 @@ pub(crate) struct OpenNode {
 /// Opens the changed files of a volume, and decides whether each has settled (see [`SETTLING_TIME`]).
 pub(crate) struct NodeReader<'a> {
     root: &'a VolumeRoot,
-    phase: Phase,
+    phase: WriterState,
     may_settle: bool,
     started: Timestamp,
     is_flushed: bool,
@@ -230,12 +236,12 @@ impl<'a> NodeReader<'a> {
     /// Creates a reader for `count` changed files, which must have been scanned before this call.
     pub(crate) fn new(
         root: &'a VolumeRoot,
-        phase: Phase,
+        phase: WriterState,
         trusts_times: bool,
         count: usize,
     ) -> Self {
         // Settling needs a flush, which halted writers should not have to wait for.
-        let may_settle = trusts_times && phase == Phase::Running;
+        let may_settle = trusts_times && phase == WriterState::Running;
         let started = Timestamp::now();
         let is_flushed = may_settle && count > SINGLE_FLUSHES_MAX && syncfs(&root.handle).is_ok();
         Self { root, phase, may_settle, started, is_flushed }
@@ -244,8 +250,8 @@ impl<'a> NodeReader<'a> {
     /// Handles a file that has changed since the scan. That is an error unless the writers are running.
     pub(crate) fn tolerate_change(&self, path: &Path) -> Result<(), SnapshotError> {
         match self.phase {
-            Phase::Running => Ok(()),
-            Phase::Halted => Err(SnapshotError::Unpaused(display_path(path))),
+            WriterState::Running => Ok(()),
+            WriterState::Halted => Err(SnapshotError::Unpaused(display_path(path))),
         }
     }
 
@@ -257,7 +263,7 @@ impl<'a> NodeReader<'a> {
         entry: &Entry,
     ) -> Result<Option<OpenNode>, SnapshotError> {
         let opened = match self.try_open(path, entry) {
-            Err(error) if is_removed(&error) => None,
+            Err(error) if is_file_gone_error(&error) => None,
             opened => opened.map_err(SnapshotError::file("read", path))?,
         };
         if opened.is_none() {
@@ -269,7 +275,7 @@ impl<'a> NodeReader<'a> {
     fn try_open(&self, path: &Path, entry: &Entry) -> io::Result<Option<OpenNode>> {
         let mut file = None;
         let node = if entry.kind.is_file() || entry.kind.is_dir() {
-            plain_node(path, file.insert(self.root.open(path)?))?
+            file_or_directory_node(path, file.insert(self.root.open(path)?))?
         } else {
             self.root.special_node(path)?
         };
@@ -292,6 +298,6 @@ impl<'a> NodeReader<'a> {
         {
             file.sync_data()?;
         }
-        Ok(Some(OpenNode { read: ReadNode { node, is_settled }, file }))
+        Ok(Some(OpenNode { read: CapturedNode { node, is_settled }, file }))
     }
 }

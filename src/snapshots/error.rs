@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use raptor_model::display::{decimal_size, printable_prefix};
-use raptor_model::snapshot::LeftOut;
+use raptor_model::snapshot::OmissionReason;
 use rustic_core::RusticError;
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +52,7 @@ pub enum SnapshotError {
     #[error("{0} was deleted in the meantime")]
     Deleted(String),
     /// The writers' pause expired before all changes had been captured.
-    #[error("{}", LeftOut::PauseTooShort { needed_ms: *needed_ms }.with_remedy())]
+    #[error("{}", OmissionReason::PauseTooShort { needed_ms: *needed_ms }.describe_with_remedy())]
     PauseTooShort {
         /// How long capturing the changes took.
         needed_ms: u64,
@@ -100,15 +100,15 @@ impl From<Box<RusticError>> for SnapshotError {
 }
 
 /// A failed attempt to take a snapshot, with the volume that is to blame, if any.
-pub(crate) struct Failure {
+pub(crate) struct SnapshotFailure {
     /// The volume whose size or content is the cause. The other volumes can be copied without it.
     pub(crate) volume: Option<String>,
     pub(crate) error: SnapshotError,
 }
 
-impl Failure {
+impl SnapshotFailure {
     /// Wraps an error that occurred during work on `volume`.
-    pub(crate) fn of(volume: &str) -> impl FnOnce(SnapshotError) -> Self {
+    pub(crate) fn in_volume(volume: &str) -> impl FnOnce(SnapshotError) -> Self {
         move |error| match error {
             SnapshotError::File { .. }
             | SnapshotError::NoRoom(_)
@@ -119,7 +119,7 @@ impl Failure {
     }
 }
 
-impl From<SnapshotError> for Failure {
+impl From<SnapshotError> for SnapshotFailure {
     fn from(error: SnapshotError) -> Self {
         Self { volume: None, error }
     }

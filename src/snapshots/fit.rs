@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::needs_new_tree;
 use crate::chunks::{Chunk, Chunks};
-use crate::error::{Failure, SnapshotError, display_path};
-use crate::packs::{Packs, hash_of, short_id};
+use crate::error::{SnapshotError, SnapshotFailure, display_path};
+use crate::packs::{PackStore, hash_of, short_id};
 use crate::repository::CHUNK_SIZE;
-use crate::scan::{Directory, ScannedVolume, State};
+use crate::scan::{Directory, EntryState, ScannedVolume};
 use crate::tree_blob::TREE_SIZE_MAX;
 
 /// The typical compressed size of one node in a tree. `CHUNK_ID_BYTES` is added for each of the node's chunks.
@@ -32,7 +32,7 @@ const REUSE_FACTOR: u32 = 50;
 
 /// An estimate of how many bytes a volume would add to a repository, made by reading its changed files.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Measurement {
+struct MeasuredUploadSize {
     /// The bytes counted after deduplication and compression. Counting stops as soon as the volume cannot fit.
     counted: u64,
     /// The sum of `counted` and the size of the files that were not read.
@@ -43,7 +43,7 @@ struct Measurement {
     valid_for: Duration,
 }
 
-impl Measurement {
+impl MeasuredUploadSize {
     /// Returns whether this measurement still shows that the volume does not fit. Returns `false` if it has
     /// expired, or if the volume has shrunk or the free space has grown enough to measure again.
     fn still_rejects(&self, upper_bound: u64, space: RepositorySpace) -> bool {
@@ -72,7 +72,7 @@ impl UploadEstimate {
         for entry in &directory.entries {
             let chunks = entry.data_bytes.div_ceil(CHUNK_SIZE as u64);
             tree_bytes += NODE_BYTES + chunks * CHUNK_ID_BYTES;
-            if matches!(entry.state, State::Changed) {
+            if matches!(entry.state, EntryState::Changed) {
                 let bytes = entry.data_bytes + chunks * CHUNK_OVERHEAD;
                 self.changed_files = self.changed_files.saturating_add(bytes);
             }
@@ -96,13 +96,15 @@ impl UploadEstimate {
 pub(crate) fn check_fit(
     volumes: &[ScannedVolume],
     space: RepositorySpace,
-    packs: &mut Packs,
+    packs: &mut PackStore,
     cache_prefix: &Path,
-) -> Result<(), Failure> {
+) -> Result<(), SnapshotFailure> {
     let mut estimates = Vec::new();
     for volume in volumes {
         let mut estimate = UploadEstimate::default();
-        estimate.add(&volume.tree, Path::new("")).map_err(Failure::of(&volume.name))?;
+        estimate
+            .add(&volume.tree, Path::new(""))
+            .map_err(SnapshotFailure::in_volume(&volume.name))?;
         estimates.push(estimate);
     }
     if space.fits(estimates.iter().map(UploadEstimate::upper_bound).fold(0, u64::saturating_add)) {
@@ -127,13 +129,16 @@ pub(crate) fn check_fit(
     match volumes.iter().zip(needs).max_by_key(|(_, needed)| *needed) {
         Some((volume, needed_bytes)) if !space.fits(total) => {
             let free_bytes = space.available_for(total).saturating_sub(total - needed_bytes);
-            Err(Failure::of(&volume.name)(SnapshotError::DoesNotFit { needed_bytes, free_bytes }))
+            Err(SnapshotFailure::in_volume(&volume.name)(SnapshotError::DoesNotFit {
+                needed_bytes,
+                free_bytes,
+            }))
         }
         _ => Ok(()),
     }
 }
 
-fn read_measurement(path: &Path) -> Option<Measurement> {
+fn read_measurement(path: &Path) -> Option<MeasuredUploadSize> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
@@ -141,8 +146,8 @@ fn measure(
     volume: &ScannedVolume,
     estimate: &UploadEstimate,
     space: RepositorySpace,
-    packs: &mut Packs,
-) -> Measurement {
+    packs: &mut PackStore,
+) -> MeasuredUploadSize {
     let started = Instant::now();
     // The margin keeps a rejection valid while the free space varies a little.
     let limit = space.free_bytes.saturating_add(space.free_bytes / 8);
@@ -151,7 +156,7 @@ fn measure(
     let mut seen = BTreeSet::new();
 
     volume.tree.for_each(Path::new(""), &mut |directory, entry| {
-        if !matches!(entry.state, State::Changed) || entry.data_bytes == 0 {
+        if !matches!(entry.state, EntryState::Changed) || entry.data_bytes == 0 {
             return;
         }
 
@@ -179,7 +184,7 @@ fn measure(
         }
     });
 
-    Measurement {
+    MeasuredUploadSize {
         counted,
         estimate: counted.saturating_add(unread),
         upper_bound: estimate.upper_bound(),

@@ -12,7 +12,7 @@
 //!   that pause short. `archive` then writes the result, using `chunks`, `tree_blob` and `packs` for restic's
 //!   format.
 //! - [`SnapshotRepository::unpack`] restores a volume. `untrusted` defends it against forged snapshots.
-//! - [`LocalRepository::prune`], [`LocalRepository::check`] and [`LocalRepository::copy_with_new_key`] maintain a
+//! - [`LocalRepository::prune`], [`LocalRepository::verify_and_remove_damaged`] and [`LocalRepository::copy_with_new_key`] maintain a
 //!   repository.
 //! - `room` keeps all of this from filling a disk.
 
@@ -40,10 +40,10 @@ mod upload;
 mod verify;
 mod watch;
 
-pub use capture::{Pause, Writers};
+pub use capture::{PauseOutcome, Writers};
 pub use error::SnapshotError;
 pub use files::{FileKind, LocalRepository, RepositoryFiles};
 pub use repository::SnapshotRepository;
-pub use room::{data_bytes, is_exhausted, is_low_on_space, repository_space};
-pub use untrusted::Privileges;
-pub use upload::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, take_snapshot};
+pub use room::{is_disk_nearly_full, is_low_on_space, size_without_holes, space_for_uploads};
+pub use untrusted::PrivilegePolicy;
+pub use upload::{ConsistencyMethod, SnapshotRequest, SourceVolume, TakenSnapshot, take_snapshot};

@@ -115,7 +115,7 @@ pub(crate) struct VolumeRoot {
 }
 
 /// Returns whether `error` means that a file was removed or replaced after its directory was listed.
-pub(crate) fn is_removed(error: &io::Error) -> bool {
+pub(crate) fn is_file_gone_error(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }
 
@@ -178,7 +178,7 @@ impl VolumeRoot {
 }
 
 /// Returns the restic node for an open regular file or directory, including its extended attributes.
-pub(crate) fn plain_node(path: &Path, file: &File) -> io::Result<Node> {
+pub(crate) fn file_or_directory_node(path: &Path, file: &File) -> io::Result<Node> {
     let stat = fstat(file)?;
     let kind = if FileStamp::from(&stat).kind.is_dir() { NodeType::Dir } else { NodeType::File };
     let mut node = node(path, kind, &stat);
@@ -256,7 +256,7 @@ pub(crate) fn unix_mode(node: &Node) -> u32 {
 
 /// Calls `visit` with each node below `tree` and its path, in restic's order. Every path starts with `path` and
 /// stays inside it, even if the snapshot is forged.
-pub(crate) fn read_tree(
+pub(crate) fn walk_tree(
     repository: &Repository<impl IndexedTree>,
     tree: TreeId,
     path: &Path,
@@ -274,7 +274,7 @@ pub(crate) fn read_tree(
         }
         visit(inner.clone(), node)?;
         if let Some(subtree) = subtree {
-            read_tree(repository, subtree, &inner, visit)?;
+            walk_tree(repository, subtree, &inner, visit)?;
         }
     }
     Ok(())

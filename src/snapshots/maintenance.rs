@@ -40,7 +40,7 @@ impl LocalRepository {
         options.max_unused = LimitOption::Percentage(UNUSED_MAX);
         options.max_repack = LimitOption::Percentage(if has_free_space { 50 } else { 5 });
 
-        SnapshotRepository::new(RewriteTarget::new(self, self.clone())?, password, None).with(
+        SnapshotRepository::new(RewriteTarget::new(self, self.clone())?, password, None).with_open(
             |repository| {
                 check_distinct_ids(&repository)?;
                 Ok(repository.prune(&options, repository.prune_plan(&options)?)?)
@@ -67,14 +67,14 @@ impl LocalRepository {
     ///
     /// Fails if the repository's files cannot be listed or deleted, or if it is too damaged to be opened and
     /// repaired.
-    pub fn check(
+    pub fn verify_and_remove_damaged(
         &self,
         password: &str,
         kept: &BTreeSet<String>,
     ) -> Result<BTreeMap<String, Option<String>>, SnapshotError> {
         let cleaned = self.keep_only(kept).and_then(|()| self.remove_damaged_files());
         cleaned.map_err(SnapshotError::file("check", &self.0))?;
-        SnapshotRepository::new(self.clone(), password, None).with(|repository| {
+        SnapshotRepository::new(self.clone(), password, None).with_open(|repository| {
             repository.repair_index(&RepairIndexOptions::default(), false)?;
             let before = repository.get_all_snapshots()?;
             let repository = repository.to_indexed()?;

@@ -12,7 +12,7 @@ use std::thread::{self, JoinHandle};
 
 use aes256ctr_poly1305aes::Aes256CtrPoly1305Aes;
 use aes256ctr_poly1305aes::aead::AeadInPlace as _;
-use raptor_sys::clock::random;
+use raptor_sys::clock::random_bytes;
 use rustic_core::repofile::{BlobType, IndexFile, IndexId, SnapshotFile};
 use rustic_core::{FileType, Id, OpenStatus, ReadBackend as _, Repository, RusticResult};
 use serde::Serialize;
@@ -91,7 +91,7 @@ pub(crate) fn hash_of(content: &[u8]) -> [u8; 32] {
 
 /// Collects chunks and trees into encrypted pack files, deduplicating them, and uploads the packs with their
 /// index.
-pub(crate) struct Packs {
+pub(crate) struct PackStore {
     backend: Arc<Backend>,
     cipher: Aes256CtrPoly1305Aes,
     compressor: Compressor<'static>,
@@ -109,7 +109,7 @@ pub(crate) struct Packs {
     pub(crate) sent_bytes: u64,
 }
 
-impl Packs {
+impl PackStore {
     /// Reads the repository's index, one file at a time.
     pub(crate) fn open(
         repository: &Repository<OpenStatus>,
@@ -321,7 +321,7 @@ impl Packs {
 
     /// Encrypts `content`, and returns the nonce, the ciphertext and the authentication tag, concatenated.
     fn encrypt(&self, mut content: Vec<u8>) -> Result<Vec<u8>, SnapshotError> {
-        let nonce = random::<NONCE_SIZE>().map_err(SnapshotError::encoding)?;
+        let nonce = random_bytes::<NONCE_SIZE>().map_err(SnapshotError::encoding)?;
         content.reserve_exact(NONCE_SIZE + TAG_SIZE);
         self.cipher
             .encrypt_in_place(&nonce.into(), &[], &mut content)
@@ -331,7 +331,7 @@ impl Packs {
     }
 }
 
-impl Drop for Packs {
+impl Drop for PackStore {
     fn drop(&mut self) {
         // An upload is only still running after an error, and that error is the one to report.
         let _ = self.wait_for_upload();

@@ -34,7 +34,7 @@ impl LocalRepository {
         let target = SnapshotRepository::new(RewriteTarget::new(self, target)?, new_password, None);
         target.create()?;
         let new_ids: BTreeMap<String, String> =
-            SnapshotRepository::new(self.clone(), password, None).with(|source| {
+            SnapshotRepository::new(self.clone(), password, None).with_open(|source| {
                 check_distinct_ids(&source)?;
                 let mut snapshots = source.get_all_snapshots()?;
                 snapshots.retain(|snapshot| kept.contains(snapshot.id.to_hex().as_str()));
@@ -46,7 +46,7 @@ impl LocalRepository {
                     snapshot.description = Some(snapshot.id.to_hex().to_string());
                 }
 
-                target.with(|target| {
+                target.with_open(|target| {
                     let target = target.to_indexed_ids()?;
                     source.to_indexed()?.copy(&target, &snapshots)?;
                     let copies = target.get_all_snapshots()?.into_iter();
@@ -57,7 +57,7 @@ impl LocalRepository {
             })?;
 
         // The copy skips whatever the old index lacks, and the caller is about to delete the old repository.
-        target.with(|target| verify_snapshots(&target.to_indexed()?))?;
+        target.with_open(|target| verify_snapshots(&target.to_indexed()?))?;
         Ok(new_ids)
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use aes256ctr_poly1305aes::Aes256CtrPoly1305Aes;
 use aes256ctr_poly1305aes::aead::Aead as _;
 use bytes::Bytes;
-use raptor_sys::clock::random;
+use raptor_sys::clock::random_bytes;
 use raptor_sys::sync::lock;
 use rustic_core::repofile::{Chunker, ConfigFile, KeyFile, MasterKey};
 use rustic_core::{
@@ -59,7 +59,7 @@ impl SnapshotRepository {
     ///
     /// If the backend failed in the meantime, its first error replaces the result. `rustic_core` ignores some
     /// backend errors, and reports the others as damage.
-    pub(crate) fn with<T>(
+    pub(crate) fn with_open<T>(
         &self,
         work: impl FnOnce(Repository<OpenStatus>) -> Result<T, SnapshotError>,
     ) -> Result<T, SnapshotError> {
@@ -115,8 +115,8 @@ impl SnapshotRepository {
 /// restic's design document.
 fn key_file(key: &MasterKey, password: &str) -> io::Result<Vec<u8>> {
     let failed = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
-    let salt = random::<64>().map_err(|error| failed(&error))?;
-    let nonce = random::<16>().map_err(|error| failed(&error))?;
+    let salt = random_bytes::<64>().map_err(|error| failed(&error))?;
+    let nonce = random_bytes::<16>().map_err(|error| failed(&error))?;
     let cost = scrypt::Params::new(SCRYPT_LOG_N, SCRYPT_R, 1).map_err(|error| failed(&error))?;
     let mut derived = [0; 64];
     scrypt::scrypt(password.as_bytes(), &salt, &cost, &mut derived)

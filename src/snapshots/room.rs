@@ -16,7 +16,7 @@ const CHECK_STEP: u64 = 1 << 20;
 const FILE_SIZE_MIN: u64 = 4096;
 
 /// Returns the size of a file without its holes, given its length and its number of 512-byte blocks.
-pub fn data_bytes(length: u64, blocks: u64) -> u64 {
+pub fn size_without_holes(length: u64, blocks: u64) -> u64 {
     length.min(blocks.saturating_mul(512))
 }
 
@@ -42,7 +42,7 @@ fn reserve_of(disk_bytes: u64) -> u64 {
 }
 
 /// Returns whether a disk is so full that unpacking a snapshot may have failed for lack of space.
-pub fn is_exhausted(free_bytes: u64, disk_bytes: u64) -> bool {
+pub fn is_disk_nearly_full(free_bytes: u64, disk_bytes: u64) -> bool {
     // This is slightly above the floor of `SpaceGuard`, because other processes also change the free space.
     free_bytes < reserve_of(disk_bytes) / 3
 }
@@ -54,11 +54,11 @@ pub fn is_low_on_space(path: &Path) -> bool {
 
 /// Returns whether the reserve would still be free after writing `bytes` to the disk with `path`.
 pub(crate) fn fits_beside_reserve(path: &Path, bytes: u64) -> bool {
-    repository_space(path).is_none_or(|space| space.free_bytes >= bytes)
+    space_for_uploads(path).is_none_or(|space| space.free_bytes >= bytes)
 }
 
 /// Returns how much uploads may add to the repositories in `path`, or `None` if the disk reports no size.
-pub fn repository_space(path: &Path) -> Option<RepositorySpace> {
+pub fn space_for_uploads(path: &Path) -> Option<RepositorySpace> {
     let disk = Disk::of(path)?;
     Some(RepositorySpace {
         free_bytes: disk.free.saturating_sub(disk.reserve),
@@ -80,7 +80,7 @@ pub(crate) struct SpaceGuard {
 }
 
 impl SpaceGuard {
-    pub(crate) fn on(path: &Path) -> Self {
+    pub(crate) fn for_path(path: &Path) -> Self {
         let floor = Disk::of(path).map_or(0, |disk| disk.reserve / 4);
         Self { path: path.to_owned(), floor, unchecked: CHECK_STEP }
     }
@@ -88,13 +88,13 @@ impl SpaceGuard {
     /// Creates a guard for a restore, which may always use half of the free space. The volume that is being
     /// replaced may be what filled the disk.
     pub(crate) fn for_restore(path: &Path) -> Self {
-        let mut space_guard = Self::on(path);
+        let mut space_guard = Self::for_path(path);
         space_guard.floor = space_guard.floor.min(free_bytes(path) / 2);
         space_guard
     }
 
     /// Accounts for a write of `bytes`. Fails if the write would leave less free space than the floor.
-    pub(crate) fn take(&mut self, bytes: usize) -> Result<(), SnapshotError> {
+    pub(crate) fn account_for_write(&mut self, bytes: usize) -> Result<(), SnapshotError> {
         self.unchecked += (bytes as u64).max(FILE_SIZE_MIN);
         if self.unchecked >= CHECK_STEP {
             self.unchecked = 0;

@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
-use raptor_sys::os::times_mapped_writes;
+use raptor_sys::os::mmap_writes_update_mtime;
 use rustic_core::Id;
 use rustic_core::repofile::Node;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, Stat, fstat, openat, statat};
@@ -20,9 +20,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::chunks::FILE_LENGTH_MAX;
 use crate::error::SnapshotError;
-use crate::listing::{DIRECTORY_FLAGS, FileStamp, PATH_LENGTH_MAX, VolumeRoot, is_removed};
-use crate::room::data_bytes;
-use crate::shadow::{Shadow, ShadowLocations};
+use crate::listing::{DIRECTORY_FLAGS, FileStamp, PATH_LENGTH_MAX, VolumeRoot, is_file_gone_error};
+use crate::room::size_without_holes;
+use crate::shadow::{ShadowDirectory, ShadowLocations};
 use crate::upload::SourceVolume;
 use crate::watch::Changes;
 
@@ -32,7 +32,7 @@ const DEPTH_MAX: usize = 128;
 pub(crate) struct ScannedVolume {
     pub(crate) name: String,
     pub(crate) root: VolumeRoot,
-    pub(crate) shadow: Shadow,
+    pub(crate) shadow: ShadowDirectory,
     /// The volume's part of the snapshot's root directory. Its only entry is the volume's top directory.
     pub(crate) tree: Directory,
     /// Whether every write updates a file's timestamps. On some file systems, memory-mapped writes do not.
@@ -48,7 +48,7 @@ pub(crate) struct ScannedVolume {
 pub(crate) struct Directory {
     /// The directory's entries, sorted by name.
     pub(crate) entries: Vec<Entry>,
-    /// The ID of the restic tree that holds the nodes of the [`State::Stored`] entries.
+    /// The ID of the restic tree that holds the nodes of the [`EntryState::Stored`] entries.
     pub(crate) stored: Option<Id>,
     /// Whether the `stored` tree may contain nodes of entries that no longer exist.
     pub(crate) has_removals: bool,
@@ -63,26 +63,26 @@ pub(crate) struct Entry {
     inode: u64,
     /// A hash of the metadata by which changes are detected, from [`FileStamp::fingerprint`].
     pub(crate) fingerprint: u64,
-    /// The file's size without its holes, from [`data_bytes`].
+    /// The file's size without its holes, from [`size_without_holes`].
     pub(crate) data_bytes: u64,
     has_hard_links: bool,
     /// Whether the current scan still has to examine this entry.
     is_marked: bool,
-    pub(crate) state: State,
+    pub(crate) state: EntryState,
     pub(crate) directory: Option<Box<Directory>>,
 }
 
 /// Where a snapshot in progress gets the contents of a file from.
-pub(crate) enum State {
+pub(crate) enum EntryState {
     /// The file is new or has changed, and must be read from the volume.
     Changed,
     /// The repository has the file's node and contents, and any write will change the file's fingerprint.
     Stored,
     /// The file's contents have been copied to the shadow directory.
-    Captured(Box<ReadNode>),
+    Captured(Box<CapturedNode>),
 }
 
-pub(crate) struct ReadNode {
+pub(crate) struct CapturedNode {
     pub(crate) node: Node,
     /// Whether any later write will change the file's fingerprint.
     pub(crate) is_settled: bool,
@@ -93,7 +93,7 @@ pub(crate) struct ReadNode {
 pub(crate) struct Differences {
     /// The first path that was added, removed or modified since the previous scan.
     pub(crate) first: Option<PathBuf>,
-    /// The number of entries that are [`State::Changed`] after the scan.
+    /// The number of entries that are [`EntryState::Changed`] after the scan.
     pub(crate) unread: usize,
 }
 
@@ -107,7 +107,7 @@ impl Entry {
             data_bytes: 0,
             has_hard_links: false,
             is_marked: true,
-            state: State::Changed,
+            state: EntryState::Changed,
             directory: None,
         }
     }
@@ -115,9 +115,9 @@ impl Entry {
     /// Returns whether the contents that were read stay valid for as long as the file's fingerprint is unchanged.
     pub(crate) fn is_settled(&self) -> bool {
         match &self.state {
-            State::Changed => false,
-            State::Stored => true,
-            State::Captured(read) => read.is_settled,
+            EntryState::Changed => false,
+            EntryState::Stored => true,
+            EntryState::Captured(read) => read.is_settled,
         }
     }
 }
@@ -185,14 +185,15 @@ impl Directory {
 }
 
 impl ScannedVolume {
-    /// Lists all files of a volume. They all start as [`State::Changed`].
+    /// Lists all files of a volume. They all start as [`EntryState::Changed`].
     pub(crate) fn open(source: &SourceVolume, scratch: &Path) -> Result<Self, SnapshotError> {
         let root = VolumeRoot::new(&source.directory)?;
         let mut volume = Self {
             name: source.name.clone(),
-            trusts_times: times_mapped_writes(&root.handle),
+            trusts_times: mmap_writes_update_mtime(&root.handle),
             root,
-            shadow: ShadowLocations::new(scratch, &source.name, &source.directory).open()?,
+            shadow: ShadowLocations::new(scratch, &source.name, &source.directory)
+                .create_shadow()?,
             tree: Directory {
                 entries: vec![Entry::new(source.name.as_ref())],
                 ..Directory::default()
@@ -200,13 +201,16 @@ impl ScannedVolume {
             has_mounts: false,
             skipped: None,
         };
-        volume.scan(None)?;
+        volume.rescan(None)?;
         Ok(volume)
     }
 
     /// Rescans the volume and updates its entries. With `changes`, settled entries that are not listed there
     /// are skipped.
-    pub(crate) fn scan(&mut self, changes: Option<&Changes>) -> Result<Differences, SnapshotError> {
+    pub(crate) fn rescan(
+        &mut self,
+        changes: Option<&Changes>,
+    ) -> Result<Differences, SnapshotError> {
         let changes = if self.has_mounts { None } else { changes };
         if let Some(changes) = changes {
             self.tree.mark(&changes.inodes.iter().copied().collect::<Vec<_>>());
@@ -226,7 +230,7 @@ impl ScannedVolume {
         for top in &mut self.tree.entries {
             match scan.update(&self.root.handle, top, changes) {
                 Ok(_) => {}
-                Err(error) if is_removed(&error) => {
+                Err(error) if is_file_gone_error(&error) => {
                     return Err(SnapshotError::Deleted(self.name.clone()));
                 }
                 Err(error) => return Err(SnapshotError::file("read", &scan.path)(error)),
@@ -235,7 +239,7 @@ impl ScannedVolume {
         Ok(scan.differences)
     }
 
-    pub(crate) fn count(&self, is_counted: impl Fn(&Entry) -> bool) -> usize {
+    pub(crate) fn count_entries(&self, is_counted: impl Fn(&Entry) -> bool) -> usize {
         let mut count = 0;
         self.tree.for_each(Path::new(""), &mut |_, entry| count += usize::from(is_counted(entry)));
         count
@@ -352,7 +356,7 @@ impl Scan<'_> {
             self.note_difference();
         }
         if entry.fingerprint != fingerprint || !entry.is_settled() {
-            entry.state = State::Changed;
+            entry.state = EntryState::Changed;
             self.differences.unread += 1;
         }
 
@@ -360,7 +364,7 @@ impl Scan<'_> {
         entry.inode = stamp.inode;
         entry.fingerprint = fingerprint;
         entry.data_bytes =
-            data_bytes(stamp.size, u64::try_from(i128::from(stat.st_blocks)).unwrap_or(0));
+            size_without_holes(stamp.size, u64::try_from(i128::from(stat.st_blocks)).unwrap_or(0));
         entry.has_hard_links = stamp.kind.is_file() && stat.st_nlink > 1;
     }
 
@@ -381,7 +385,7 @@ impl Scan<'_> {
             self.path.push(&*entry.name);
             let is_kept = is_marked
                 && match self.update(handle, entry, changes) {
-                    Err(error) if is_removed(&error) => false,
+                    Err(error) if is_file_gone_error(&error) => false,
                     updated => updated?,
                 };
             if !is_kept && entry.kind != FileType::Unknown {

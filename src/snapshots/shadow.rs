@@ -17,7 +17,7 @@ use crate::files::id_of;
 use crate::repository::CHUNK_SIZE;
 use crate::room::{SpaceGuard, free_bytes};
 
-pub(crate) struct Shadow {
+pub(crate) struct ShadowDirectory {
     directory: PathBuf,
     space_guard: SpaceGuard,
     new_block: Vec<u8>,
@@ -44,7 +44,7 @@ impl ShadowLocations {
 
     /// Creates the shadow directory: beside the volume if that is on another disk with more free space, and
     /// otherwise in the scratch directory.
-    pub(crate) fn open(&self) -> Result<Shadow, SnapshotError> {
+    pub(crate) fn create_shadow(&self) -> Result<ShadowDirectory, SnapshotError> {
         let mut directory = &self.in_scratch;
         create_directory(directory)
             .map_err(|error| SnapshotError::file("create", directory)(error.source))?;
@@ -61,9 +61,9 @@ impl ShadowLocations {
             directory = beside;
         }
 
-        Ok(Shadow {
+        Ok(ShadowDirectory {
             directory: directory.clone(),
-            space_guard: SpaceGuard::on(directory),
+            space_guard: SpaceGuard::for_path(directory),
             new_block: vec![0; CHUNK_SIZE],
             old_block: vec![0; CHUNK_SIZE],
         })
@@ -84,21 +84,21 @@ fn used_bytes(shadow: &Path) -> u64 {
     files.filter_map(|file| file.metadata().ok()).map(|found| found.blocks() * 512).sum()
 }
 
-impl Shadow {
+impl ShadowDirectory {
     /// Returns the path of the shadow's copy of the volume file `path`.
-    pub(crate) fn file(&self, path: &Path) -> PathBuf {
+    pub(crate) fn path_of_copy(&self, path: &Path) -> PathBuf {
         self.directory.join(id_of(path.as_os_str().as_bytes()))
     }
 
     /// Makes the shadow's copy equal to the first `length` bytes of `source`. Ranges that are holes in both
     /// files are not read.
-    pub(crate) fn copy(
+    pub(crate) fn update_copy(
         &mut self,
         path: &Path,
         source: &File,
         length: u64,
     ) -> Result<(), SnapshotError> {
-        let copy_path = self.file(path);
+        let copy_path = self.path_of_copy(path);
         let failed = || SnapshotError::file("write", &copy_path);
         let copy = open_or_create(&copy_path).map_err(failed())?;
         copy.set_len(length).map_err(failed())?;
@@ -141,7 +141,7 @@ impl Shadow {
             let old = &mut self.old_block[..length];
             copy.read_exact_at(old, offset).map_err(failed())?;
             if new != old {
-                self.space_guard.take(length)?;
+                self.space_guard.account_for_write(length)?;
                 copy.write_all_at(new, offset).map_err(failed())?;
             }
         }

@@ -16,7 +16,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raptor_model::snapshot::{LeftOut, Snapshot};
+use raptor_model::snapshot::{OmissionReason, Snapshot};
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
 use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
 use rustix::fs::{FileType, XattrFlags, getxattr, setxattr};
@@ -61,7 +61,7 @@ impl RepositoryFiles for Link {
 /// Fake writers that call `before` as their last action before each pause.
 struct FakeWriters<F> {
     before: F,
-    pause: Pause,
+    pause: PauseOutcome,
     pauses: usize,
 }
 
@@ -72,13 +72,13 @@ impl<F: FnMut()> Writers for FakeWriters<F> {
         Ok(())
     }
 
-    fn resume(&mut self) -> Result<Pause, SnapshotError> {
+    fn resume(&mut self) -> Result<PauseOutcome, SnapshotError> {
         Ok(self.pause)
     }
 }
 
 fn fake_writers<F: FnMut()>(before: F) -> FakeWriters<F> {
-    FakeWriters { before, pause: Pause::Lasted(Duration::from_millis(7)), pauses: 0 }
+    FakeWriters { before, pause: PauseOutcome::Lasted(Duration::from_millis(7)), pauses: 0 }
 }
 
 struct Fixture {
@@ -130,7 +130,7 @@ impl Fixture {
             unless_listing: self.last.as_ref().and_then(|last| last.listing.clone()),
             host: "a".into(),
             tag: "test".into(),
-            consistency: Consistency::Pause,
+            consistency: ConsistencyMethod::Pause,
             space: None,
             may_leave_out: false,
             may_leave_out_slowest: false,
@@ -178,7 +178,7 @@ impl Fixture {
                 self.1.paused_processes()
             }
 
-            fn resume(&mut self) -> Result<Pause, SnapshotError> {
+            fn resume(&mut self) -> Result<PauseOutcome, SnapshotError> {
                 self.1.resume()
             }
         }
@@ -310,7 +310,7 @@ fn snapshot_shows_the_moment_of_the_pause() {
     assert!(fs::read(copy.join("table")).unwrap() == noise(2, 100_000));
     assert_eq!((copy.join("old").exists(), copy.join("new").exists()), (false, true));
 
-    let mut hasty = FakeWriters { pause: Pause::Expired, ..fake_writers(|| {}) };
+    let mut hasty = FakeWriters { pause: PauseOutcome::Expired, ..fake_writers(|| {}) };
     let failed = fixture.take_busy(&mut hasty);
     assert!(matches!(failed, Err(SnapshotError::PauseTooShort { .. })), "{failed:?}");
     assert_eq!(fixture.link.list(FileKind::Snapshot).unwrap().len(), 1);
@@ -367,7 +367,7 @@ fn volume_above_its_limit_is_left_out() {
     let taken = take_snapshot(&fixture.repository(), &request, &mut fake_writers(|| {})).unwrap();
     assert_eq!(
         (taken.snapshot, taken.left_out),
-        (None, [("db".to_owned(), LeftOut::TooLarge)].into())
+        (None, [("db".to_owned(), OmissionReason::TooLarge)].into())
     );
 }
 
@@ -379,9 +379,9 @@ fn file_that_cannot_be_read_fails_the_snapshot() {
             Ok(())
         }
 
-        fn resume(&mut self) -> Result<Pause, SnapshotError> {
+        fn resume(&mut self) -> Result<PauseOutcome, SnapshotError> {
             fs::remove_dir_all(&self.0).unwrap();
-            Ok(Pause::Lasted(Duration::ZERO))
+            Ok(PauseOutcome::Lasted(Duration::ZERO))
         }
     }
     let mut fixture = Fixture::new();
@@ -399,10 +399,10 @@ fn volume_that_is_deleted_meanwhile_gets_no_empty_snapshot() {
             Ok(())
         }
 
-        fn resume(&mut self) -> Result<Pause, SnapshotError> {
+        fn resume(&mut self) -> Result<PauseOutcome, SnapshotError> {
             fs::rename(&self.0, self.0.with_extension("gone")).unwrap();
             fs::create_dir(&self.0).unwrap();
-            Ok(Pause::Lasted(Duration::ZERO))
+            Ok(PauseOutcome::Lasted(Duration::ZERO))
         }
     }
     let mut fixture = Fixture::new();
@@ -420,7 +420,7 @@ fn directory_that_has_become_a_link_is_not_followed() {
     let request = fixture.request();
     let volume = ScannedVolume::open(&request.sources[0], &request.scratch).unwrap();
     assert!(volume.root.open(Path::new("db/directory/passwd")).is_err());
-    assert_eq!(volume.count(|_| true), 2);
+    assert_eq!(volume.count_entries(|_| true), 2);
 }
 
 #[test]
@@ -454,7 +454,7 @@ fn damaged_pack_is_an_error_and_a_check_saves_the_rest() {
     assert!(matches!(fixture.try_unpack(&second.id), Err(SnapshotError::Damaged(_))));
 
     let kept = BTreeSet::from([first.id.clone(), second.id.clone()]);
-    let mut damaged = directory.check(PASSWORD, &kept).unwrap();
+    let mut damaged = directory.verify_and_remove_damaged(PASSWORD, &kept).unwrap();
     let rest = fixture.try_unpack(&damaged.remove(&second.id).unwrap().unwrap()).unwrap();
     assert!(
         damaged.is_empty() && rest.join("small").exists() && rest.join("large.damaged").exists()
@@ -516,7 +516,7 @@ fn forged_snapshot_writes_nothing_outside_its_directory() {
             ("up/escaped", node("escaped", NodeType::File)),
         ],
     ] {
-        let forged = fixture.repository().with(|repository| {
+        let forged = fixture.repository().with_open(|repository| {
             let options = BackupOptions::default();
             let repository = repository.to_indexed_ids()?;
             Ok(repository.archive(
@@ -587,7 +587,8 @@ fn unpacking_over_the_snapshot_before_gives_the_same_as_the_volume() {
         for bytes in noise(round, 4 * 8).as_chunks().0 {
             let _ = change(&fixture.volume, *bytes);
         }
-        let consistency = [Consistency::Draft, Consistency::Stopped][usize::from(round % 2)];
+        let consistency =
+            [ConsistencyMethod::Draft, ConsistencyMethod::Stopped][usize::from(round % 2)];
         let request = SnapshotRequest { consistency, unless_listing: None, ..fixture.request() };
         let taken = take_snapshot(
             &fixture.repository(),
@@ -597,7 +598,7 @@ fn unpacking_over_the_snapshot_before_gives_the_same_as_the_volume() {
         let snapshot = taken.unwrap().snapshot.unwrap();
         fixture
             .repository()
-            .unpack_over(base.as_deref(), &snapshot.id, "db", &copy, Privileges::Keep)
+            .unpack_over(base.as_deref(), &snapshot.id, "db", &copy, PrivilegePolicy::Keep)
             .unwrap();
         assert_eq!(tree(&copy), tree(&fixture.volume), "round {round}");
         base = Some(snapshot.id.clone());
@@ -620,7 +621,7 @@ fn unpacking_over_the_snapshot_before_reads_only_what_has_changed() {
     }
     fixture
         .repository()
-        .unpack_over(Some(&first.id), &second.id, "db", &copy, Privileges::Keep)
+        .unpack_over(Some(&first.id), &second.id, "db", &copy, PrivilegePolicy::Keep)
         .unwrap();
     assert_eq!(tree(&copy), tree(&fixture.volume));
 }
@@ -648,7 +649,7 @@ fn snapshot_of_stopped_tasks_fails_if_something_else_writes() {
         PASSWORD,
         None,
     );
-    let request = SnapshotRequest { consistency: Consistency::Stopped, ..fixture.request() };
+    let request = SnapshotRequest { consistency: ConsistencyMethod::Stopped, ..fixture.request() };
     let taken = take_snapshot(&repository, &request, &mut fake_writers(|| {}));
     assert_eq!(taken.unwrap_err(), SnapshotError::Unpaused("db/table".to_owned()));
 }

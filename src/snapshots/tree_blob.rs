@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::error::{SnapshotError, display_path};
 use crate::files::LocalRepository;
-use crate::packs::{Blob, COMPRESSION_LEVEL, Packs};
+use crate::packs::{Blob, COMPRESSION_LEVEL, PackStore};
 use crate::repository::PACK_SIZE;
 
 /// The first bytes of every tree, including the trees that `rustic_core` writes.
@@ -39,7 +39,7 @@ pub(crate) struct TreeReader {
 impl TreeReader {
     /// Opens the tree `id` for reading. Returns `None` if [`TreeWriter`] did not write it, as with a repaired
     /// tree.
-    pub(crate) fn open(packs: &Packs, id: Id) -> Result<Option<Self>, SnapshotError> {
+    pub(crate) fn open(packs: &PackStore, id: Id) -> Result<Option<Self>, SnapshotError> {
         let mut json = packs.read_tree(id)?;
         let mut line = vec![0; FIRST_LINE.len()];
         json.read_exact(&mut line).map_err(SnapshotError::damaged)?;
@@ -102,7 +102,7 @@ impl TreeWriter {
     }
 
     /// Adds the tree to the repository, and returns its ID.
-    pub(crate) fn finish(mut self, packs: &mut Packs) -> Result<Id, SnapshotError> {
+    pub(crate) fn finish(mut self, packs: &mut PackStore) -> Result<Id, SnapshotError> {
         if !self.has_nodes {
             self.buffer.extend_from_slice(FIRST_LINE);
         }

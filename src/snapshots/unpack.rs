@@ -24,10 +24,10 @@ use rustix::fs::{
 use crate::chunks::{is_zero, next_extent};
 use crate::error::SnapshotError;
 use crate::files::id_of;
-use crate::listing::{FileStamp, read_tree, unix_mode};
+use crate::listing::{FileStamp, unix_mode, walk_tree};
 use crate::repository::SnapshotRepository;
 use crate::room::SpaceGuard;
-use crate::untrusted::{Privileges, drop_privileges, verify_tree};
+use crate::untrusted::{PrivilegePolicy, drop_privileges, verify_tree};
 
 const WARNINGS_MAX: usize = 5;
 
@@ -39,10 +39,10 @@ const BATCH_SIZE: usize = if cfg!(test) { 100 } else { 50_000 };
 
 /// A chunk to write, with its destination. The sort order groups pieces by pack, so that each pack is read once.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Piece {
+struct ChunkToWrite {
     pack: PackId,
     chunk: DataId,
-    /// The destination file, as an index into [`Unpacking::created`].
+    /// The destination file, as an index into [`Unpacker::created`].
     file: usize,
     offset: u64,
     /// Whether the file may already have other data at this offset.
@@ -53,7 +53,7 @@ struct Piece {
 type Nodes = Vec<(PathBuf, Node)>;
 
 /// The reusable file or directory that the restore of an earlier snapshot has left at a path.
-enum Present {
+enum ReusableEntry {
     /// A non-directory that is identical in both snapshots, and needs no work.
     Same,
     Directory,
@@ -61,15 +61,15 @@ enum Present {
     File(Vec<DataId>),
 }
 
-struct Unpacking<'a> {
+struct Unpacker<'a> {
     repository: &'a Repository<IndexedFullStatus>,
     space_guard: SpaceGuard,
-    present: HashMap<PathBuf, Present>,
+    present: HashMap<PathBuf, ReusableEntry>,
     /// The files and links of the current batch.
     created: Nodes,
     /// The restored directories. Their metadata is applied last, because creating a file changes its directory.
     directories: Nodes,
-    pieces: Vec<Piece>,
+    pieces: Vec<ChunkToWrite>,
     /// The first restored path of each hard-linked file, keyed by device and inode.
     linked: HashMap<(u64, u64), PathBuf>,
     warnings: Vec<String>,
@@ -91,7 +91,7 @@ impl SnapshotRepository {
         volume: &str,
         directory: &Path,
     ) -> Result<Vec<String>, SnapshotError> {
-        self.unpack_over(None, snapshot, volume, directory, Privileges::Keep)
+        self.unpack_over(None, snapshot, volume, directory, PrivilegePolicy::Keep)
     }
 
     /// Restores a volume like [`Self::unpack`], but writes only what differs from the snapshot `base`. The
@@ -106,7 +106,7 @@ impl SnapshotRepository {
         snapshot: &str,
         volume: &str,
         directory: &Path,
-        privileges: Privileges,
+        privileges: PrivilegePolicy,
     ) -> Result<Vec<String>, SnapshotError> {
         let failed = || SnapshotError::file("fill", directory);
         // Lock out other users until the end, so that nobody can plant a symlink where a file will be written.
@@ -115,12 +115,12 @@ impl SnapshotRepository {
             return Err(failed()(io::ErrorKind::DirectoryNotEmpty.into()));
         }
         let opened = File::open(directory).map_err(failed())?;
-        let warnings = self.with(|repository| {
+        let warnings = self.with_open(|repository| {
             let repository = repository.to_indexed()?;
-            let mut unpacking = Unpacking {
+            let mut unpacking = Unpacker {
                 repository: &repository,
                 space_guard: SpaceGuard::for_restore(directory),
-                present: [(directory.to_owned(), Present::Directory)].into(),
+                present: [(directory.to_owned(), ReusableEntry::Directory)].into(),
                 created: Vec::new(),
                 directories: Vec::new(),
                 pieces: Vec::new(),
@@ -183,7 +183,7 @@ fn visit_nodes(
     visit(directory.to_owned(), top)?;
 
     let mut firsts = HashMap::new();
-    read_tree(repository, tree, Path::new(volume), &mut |path, node| {
+    walk_tree(repository, tree, Path::new(volume), &mut |path, node| {
         if node.is_dir()
             && let Some(subtree) = node.subtree
         {
@@ -224,7 +224,7 @@ fn is_same(old: &Node, new: &Node) -> bool {
     (&old.node_type, &old.content, meta(old)) == (&new.node_type, &new.content, meta(new))
 }
 
-/// Undoes the mode and extended attributes that [`Unpacking::apply_metadata`] applied to a file or directory.
+/// Undoes the mode and extended attributes that [`Unpacker::apply_metadata`] applied to a file or directory.
 /// Otherwise new files would inherit a directory's ACL.
 fn reset_metadata(path: &Path, node: &Node) -> Result<(), SnapshotError> {
     let mode = Permissions::from_mode(if node.is_dir() { 0o700 } else { 0o600 });
@@ -239,7 +239,7 @@ fn reset_metadata(path: &Path, node: &Node) -> Result<(), SnapshotError> {
 /// Fetches and verifies one chunk, and writes it to each of `pieces`, which must all refer to that chunk.
 fn write_chunk(
     repository: &Repository<IndexedFullStatus>,
-    pieces: &[Piece],
+    pieces: &[ChunkToWrite],
     files: &Nodes,
     space_guard: &Mutex<&mut SpaceGuard>,
 ) -> Result<(), SnapshotError> {
@@ -257,7 +257,7 @@ fn write_chunk(
         if is_hole && !piece.overwrites {
             continue;
         }
-        lock(space_guard).take(if is_hole { 0 } else { bytes.len() })?;
+        lock(space_guard).account_for_write(if is_hole { 0 } else { bytes.len() })?;
 
         let (path, _) = &files[piece.file];
         let opened = OpenOptions::new().write(true).open(path);
@@ -273,7 +273,7 @@ fn write_chunk(
     Ok(())
 }
 
-impl Unpacking<'_> {
+impl Unpacker<'_> {
     /// Records which files of the earlier restore `old` can be reused for `new`, and deletes the others.
     fn reuse(&mut self, old: Nodes, new: &Nodes) -> Result<(), SnapshotError> {
         let wanted: HashMap<&PathBuf, &Node> =
@@ -292,16 +292,16 @@ impl Unpacking<'_> {
                 reset_metadata(&path, &node)?;
             }
             let present = match wanted.get(&path) {
-                Some(new) if node.is_dir() && new.is_dir() => Present::Directory,
+                Some(new) if node.is_dir() && new.is_dir() => ReusableEntry::Directory,
                 Some(new) if is_same(&node, new) => {
                     if let Some(identity) = link_identity(&node) {
                         self.linked.insert(identity, path.clone());
                     }
-                    Present::Same
+                    ReusableEntry::Same
                 }
                 Some(new) if is_plain_file(&node) && is_plain_file(new) => {
                     reset_metadata(&path, &node)?;
-                    Present::File(node.content.unwrap_or_default())
+                    ReusableEntry::File(node.content.unwrap_or_default())
                 }
                 _ => {
                     unwanted.push((path, node.is_dir()));
@@ -323,16 +323,16 @@ impl Unpacking<'_> {
     }
 
     /// Creates the file, directory or link for `node`, and queues its contents. Fails if the path exists and is
-    /// not recorded as [`Present`], so that no operation follows a symlink.
+    /// not recorded as [`ReusableEntry`], so that no operation follows a symlink.
     fn create(&mut self, path: PathBuf, mut node: Node) -> Result<(), SnapshotError> {
-        self.space_guard.take(0)?;
+        self.space_guard.account_for_write(0)?;
         let old_chunks = match self.present.remove(&path) {
-            Some(Present::Same) => return Ok(()),
-            Some(Present::Directory) => {
+            Some(ReusableEntry::Same) => return Ok(()),
+            Some(ReusableEntry::Directory) => {
                 self.directories.push((path, node));
                 return Ok(());
             }
-            Some(Present::File(chunks)) => Some(chunks),
+            Some(ReusableEntry::File(chunks)) => Some(chunks),
             None => None,
         };
         let created = match node.node_type {
@@ -395,7 +395,13 @@ impl Unpacking<'_> {
             if !present.contains(&(offset, chunk)) {
                 let file = self.created.len();
                 let overwrites = offset < old_size;
-                self.pieces.push(Piece { pack: entry.pack, chunk, file, offset, overwrites });
+                self.pieces.push(ChunkToWrite {
+                    pack: entry.pack,
+                    chunk,
+                    file,
+                    offset,
+                    overwrites,
+                });
             }
             offset += u64::from(entry.data_length());
         }
@@ -409,11 +415,12 @@ impl Unpacking<'_> {
         let repository = self.repository;
         let created = &self.created;
         let space_guard = Mutex::new(&mut self.space_guard);
-        let write = |pieces: &&[Piece]| write_chunk(repository, pieces, created, &space_guard);
+        let write =
+            |pieces: &&[ChunkToWrite]| write_chunk(repository, pieces, created, &space_guard);
 
         // All threads work on the same pack, because the backend caches only the last pack that it read.
         for pack in self.pieces.chunk_by(|left, right| left.pack == right.pack) {
-            let chunks: Vec<&[Piece]> =
+            let chunks: Vec<&[ChunkToWrite]> =
                 pack.chunk_by(|left, right| left.chunk == right.chunk).collect();
             thread::scope(|scope| {
                 let shares = chunks.chunks(chunks.len().div_ceil(threads));
@@ -430,9 +437,9 @@ impl Unpacking<'_> {
 
     /// Applies the owner, extended attributes, mode and times to the nodes of the current batch. The owner
     /// comes first, because changing it clears setuid bits and capabilities.
-    fn apply_metadata(&mut self, privileges: Privileges) {
+    fn apply_metadata(&mut self, privileges: PrivilegePolicy) {
         while let Some((path, mut node)) = self.created.pop() {
-            if privileges == Privileges::Drop && drop_privileges(&mut node) {
+            if privileges == PrivilegePolicy::Drop && drop_privileges(&mut node) {
                 let error = io::Error::other("the snapshot is not from a trusted full member");
                 self.warn("keep the setuid bits or security attributes of", &path, error);
             }

@@ -22,7 +22,7 @@ const REWRITE_BYTES_MIN: u64 = 1 << 20;
 
 /// Whether unpacked files keep their setuid and setgid bits, capabilities and security labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Privileges {
+pub enum PrivilegePolicy {
     /// Keep them. Use this only if the snapshot's author could run any command on this host anyway.
     Keep,
     /// Remove them, because the snapshot's author is not trusted with root access to this host.

@@ -5,18 +5,18 @@ use std::path::{Path, PathBuf};
 use std::slice;
 use std::time::{Duration, Instant};
 
-use raptor_model::snapshot::{LeftOut, RepositorySpace, Snapshot, SnapshotVolume};
+use raptor_model::snapshot::{OmissionReason, RepositorySpace, Snapshot, SnapshotVolume};
 use raptor_model::time::millis;
 use raptor_sys::files::create_directory;
 use rustic_core::repofile::SnapshotFile;
 use rustic_core::{Id, OpenStatus, Repository};
 use serde::{Deserialize, Serialize};
 
-use crate::archive::{archive, compare};
-use crate::capture::{CapturePoint, Phase, SETTLING_TIME, Writers, capture};
-use crate::error::{Failure, SnapshotError, display_path};
+use crate::archive::{archive_volumes, mark_unchanged_entries};
+use crate::capture::{CapturePoint, SETTLING_TIME, WriterState, Writers, capture_to_shadow};
+use crate::error::{SnapshotError, SnapshotFailure, display_path};
 use crate::fit::check_fit;
-use crate::packs::Packs;
+use crate::packs::PackStore;
 use crate::repository::SnapshotRepository;
 use crate::scan::{ScannedVolume, listing_hash};
 use crate::shadow::{ShadowLocations, remove_older};
@@ -46,7 +46,7 @@ pub struct SourceVolume {
 
 /// The method by which a snapshot's files are made to reflect a single point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum Consistency {
+pub enum ConsistencyMethod {
     /// Copy the changing files to a shadow directory, and briefly pause the writers if they keep changing.
     #[default]
     Pause,
@@ -63,7 +63,7 @@ pub struct SnapshotRequest {
     /// The volumes to capture, all at the same point in time.
     pub sources: Vec<SourceVolume>,
     /// The method that keeps the snapshot consistent while the volumes are read.
-    pub consistency: Consistency,
+    pub consistency: ConsistencyMethod,
     /// A directory that persists between snapshots. It holds the shadow copies, and the repository's cache in
     /// `cache`.
     pub scratch: PathBuf,
@@ -93,7 +93,7 @@ pub struct TakenSnapshot {
     /// The time that has passed since the point in time that the snapshot shows.
     pub age: Duration,
     /// The reason for each volume that is wholly or partly missing from the snapshot, keyed by volume name.
-    pub left_out: BTreeMap<String, LeftOut>,
+    pub left_out: BTreeMap<String, OmissionReason>,
 }
 
 /// Takes a snapshot that shows all requested volumes at the same point in time, and uploads it to the repository.
@@ -129,13 +129,14 @@ fn take_what_can_be_copied(
 
     let mut left_out = BTreeMap::new();
     loop {
-        let Failure { volume, error } = match take_all(repository, request, &sources, writers) {
-            Ok(mut taken) => {
-                taken.left_out.append(&mut left_out);
-                return Ok(taken);
-            }
-            Err(failure) => failure,
-        };
+        let SnapshotFailure { volume, error } =
+            match take_all(repository, request, &sources, writers) {
+                Ok(mut taken) => {
+                    taken.left_out.append(&mut left_out);
+                    return Ok(taken);
+                }
+                Err(failure) => failure,
+            };
         let Some(index) = sources.iter().position(|source| Some(&source.name) == volume.as_ref())
         else {
             return Err(error);
@@ -149,15 +150,15 @@ fn take_what_can_be_copied(
         let reason = match error {
             _ if !request.may_leave_out => return Err(error),
             SnapshotError::DoesNotFit { needed_bytes, free_bytes } => {
-                LeftOut::DoesNotFit { needed_bytes, free_bytes }
+                OmissionReason::DoesNotFit { needed_bytes, free_bytes }
             }
             SnapshotError::PauseTooShort { needed_ms } => {
                 if !request.may_leave_out_slowest || sources.is_empty() {
                     return Err(error);
                 }
-                LeftOut::PauseTooShort { needed_ms }
+                OmissionReason::PauseTooShort { needed_ms }
             }
-            _ => LeftOut::Failed { cause: error.to_string() },
+            _ => OmissionReason::Failed { cause: error.to_string() },
         };
         left_out.insert(source.name.clone(), reason);
     }
@@ -168,15 +169,15 @@ fn take_all(
     request: &SnapshotRequest,
     sources: &[&SourceVolume],
     writers: &mut dyn Writers,
-) -> Result<TakenSnapshot, Failure> {
+) -> Result<TakenSnapshot, SnapshotFailure> {
     let mut moment = CapturePoint { at: Instant::now(), pause: Duration::ZERO };
     let mut taken = TakenSnapshot::default();
     let mut volumes = Vec::new();
     for source in sources {
-        let volume =
-            ScannedVolume::open(source, &request.scratch).map_err(Failure::of(&source.name))?;
+        let volume = ScannedVolume::open(source, &request.scratch)
+            .map_err(SnapshotFailure::in_volume(&source.name))?;
         if source.size_max.is_some_and(|limit| volume.size_bytes() > limit) {
-            taken.left_out.insert(volume.name, LeftOut::TooLarge);
+            taken.left_out.insert(volume.name, OmissionReason::TooLarge);
         } else {
             volumes.push(volume);
         }
@@ -185,14 +186,14 @@ fn take_all(
     let is_unchanged =
         request.unless_listing.is_some() && listing_hash(&volumes) == request.unless_listing;
     if !volumes.is_empty() && !is_unchanged {
-        let mut upload = |repository| -> Result<Snapshot, Failure> {
-            let mut packs = Packs::open(&repository, snapshot_repository.backend())?;
+        let mut upload = |repository| -> Result<Snapshot, SnapshotFailure> {
+            let mut packs = PackStore::open(&repository, snapshot_repository.backend())?;
             prepare(request, &repository, &mut volumes, &mut packs)?;
-            if request.consistency == Consistency::Pause {
+            if request.consistency == ConsistencyMethod::Pause {
                 for volume in &mut volumes {
                     send_drafts(volume, &mut packs)?;
                 }
-                moment = capture(&mut volumes, writers)?;
+                moment = capture_to_shadow(&mut volumes, writers)?;
             }
 
             let id = write_snapshot(request, &mut volumes, &mut packs)?;
@@ -203,12 +204,14 @@ fn take_all(
                 ..summarise(&volumes)
             })
         };
-        taken.snapshot = Some(snapshot_repository.with(|repository| Ok(upload(repository)))??);
+        taken.snapshot = Some(snapshot_repository.with_open(|repository| Ok(upload(repository)))??);
     }
 
     for volume in volumes {
         if let Some(path) = volume.skipped {
-            taken.left_out.insert(volume.name, LeftOut::Incomplete { path: display_path(&path) });
+            taken
+                .left_out
+                .insert(volume.name, OmissionReason::Incomplete { path: display_path(&path) });
         }
     }
     taken.age = moment.at.elapsed();
@@ -221,13 +224,13 @@ fn prepare(
     request: &SnapshotRequest,
     repository: &Repository<OpenStatus>,
     volumes: &mut [ScannedVolume],
-    packs: &mut Packs,
-) -> Result<(), Failure> {
+    packs: &mut PackStore,
+) -> Result<(), SnapshotFailure> {
     if let Some(id) = &request.parent
         && let Some(parent) = repository.get_snapshots(&[id]).map_err(SnapshotError::from)?.pop()
     {
         for volume in volumes.iter_mut().filter(|volume| volume.trusts_times) {
-            compare(&mut volume.tree, *parent.tree, packs)?;
+            mark_unchanged_entries(&mut volume.tree, *parent.tree, packs)?;
         }
     }
 
@@ -240,12 +243,13 @@ fn prepare(
 
 /// Uploads changed files directly from the running volume, to shrink what the shadow must hold. Repeats for as
 /// long as each round halves the backlog.
-fn send_drafts(volume: &mut ScannedVolume, packs: &mut Packs) -> Result<(), Failure> {
+fn send_drafts(volume: &mut ScannedVolume, packs: &mut PackStore) -> Result<(), SnapshotFailure> {
     let mut previous_backlog = u64::MAX;
     while volume.trusts_times {
         let mut backlog = 0_u64;
         volume.tree.for_each(Path::new(""), &mut |directory, entry| {
-            let is_in_shadow = || volume.shadow.file(&directory.join(&*entry.name)).exists();
+            let is_in_shadow =
+                || volume.shadow.path_of_copy(&directory.join(&*entry.name)).exists();
             if !entry.is_settled() {
                 let is_large = entry.data_bytes > DRAFT_BYTES_PER_FILE && !is_in_shadow();
                 let bytes = if is_large { entry.data_bytes } else { DRAFT_BYTES_PER_FILE };
@@ -259,8 +263,8 @@ fn send_drafts(volume: &mut ScannedVolume, packs: &mut Packs) -> Result<(), Fail
 
         // Wait first, because only files that have settled can be reused from a draft.
         std::thread::sleep(SETTLING_TIME);
-        archive(slice::from_mut(volume), Phase::Running, packs)?;
-        volume.scan(None).map_err(Failure::of(&volume.name))?;
+        archive_volumes(slice::from_mut(volume), WriterState::Running, packs)?;
+        volume.rescan(None).map_err(SnapshotFailure::in_volume(&volume.name))?;
     }
     Ok(())
 }
@@ -268,10 +272,14 @@ fn send_drafts(volume: &mut ScannedVolume, packs: &mut Packs) -> Result<(), Fail
 fn write_snapshot(
     request: &SnapshotRequest,
     volumes: &mut [ScannedVolume],
-    packs: &mut Packs,
-) -> Result<Id, Failure> {
-    let is_draft = request.consistency == Consistency::Draft;
-    let tree = archive(volumes, if is_draft { Phase::Running } else { Phase::Halted }, packs)?;
+    packs: &mut PackStore,
+) -> Result<Id, SnapshotFailure> {
+    let is_draft = request.consistency == ConsistencyMethod::Draft;
+    let tree = archive_volumes(
+        volumes,
+        if is_draft { WriterState::Running } else { WriterState::Halted },
+        packs,
+    )?;
 
     let mut file = SnapshotFile {
         hostname: request.host.clone(),
@@ -280,8 +288,8 @@ fn write_snapshot(
     };
     file.tags.add(if is_draft { "draft" } else { &request.tag }.to_owned());
     for volume in volumes {
-        if request.consistency == Consistency::Stopped
-            && let Some(path) = volume.scan(None)?.first
+        if request.consistency == ConsistencyMethod::Stopped
+            && let Some(path) = volume.rescan(None)?.first
         {
             return Err(SnapshotError::Unpaused(display_path(&path)).into());
         }
@@ -306,7 +314,7 @@ fn summarise(volumes: &[ScannedVolume]) -> Snapshot {
         };
         snapshot.volumes.insert(volume.name.clone(), summary);
     }
-    if volumes.iter().all(|volume| volume.count(|entry| !entry.is_settled()) == 0) {
+    if volumes.iter().all(|volume| volume.count_entries(|entry| !entry.is_settled()) == 0) {
         snapshot.listing = listing_hash(volumes);
     }
     snapshot

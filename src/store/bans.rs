@@ -19,7 +19,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 pub const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// How long an operator's login protects its address from bans: 30 days plus [`LOGIN_RENEWAL`].
-pub const LOGIN_TTL: Duration = Duration::from_secs(31 * 24 * 3600);
+pub const LOGIN_PROTECTION_TTL: Duration = Duration::from_secs(31 * 24 * 3600);
 /// The minimum time between two recorded logins from the same address.
 pub const LOGIN_RENEWAL: Duration = DAY;
 
@@ -89,7 +89,7 @@ impl BanEntry {
 
     fn is_valid(&self) -> bool {
         let (ttl_max, source) = match &self.origin {
-            Origin::Login => (LOGIN_TTL, ""),
+            Origin::Login => (LOGIN_PROTECTION_TTL, ""),
             Origin::Person => (TTL_MAX, ""),
             Origin::Program { source, .. } => (TTL_MAX, source.as_str()),
         };
@@ -148,7 +148,7 @@ impl BanList {
     }
 
     /// Adds or replaces the entry for `key`, which is an address and an origin. A `ttl` of zero lifts a ban.
-    pub fn write(&mut self, key: Key, ttl: Duration, by: &str, reason: &str, now: Timestamp) {
+    pub fn set_entry(&mut self, key: Key, ttl: Duration, by: &str, reason: &str, now: Timestamp) {
         let min_version =
             self.entries.get(&key).map_or(0, |(_, known)| known.version.saturating_add(1));
         let (address, origin) = key;
@@ -170,7 +170,7 @@ impl BanList {
         let key = (address.to_canonical(), Origin::Login);
         let known = self.entries.get(&key);
         if known.is_none_or(|(_, known)| at.since(known.written_at) >= LOGIN_RENEWAL) {
-            self.write(key, LOGIN_TTL, member, "", at);
+            self.set_entry(key, LOGIN_PROTECTION_TTL, member, "", at);
         }
     }
 
@@ -181,7 +181,7 @@ impl BanList {
             let age = millis(clock.since(entry.written_at));
             entry.written_at = Timestamp::from_millis(now.as_millis().saturating_sub(age));
             entry.address = entry.address.to_canonical();
-            entry.keep_ms = entry.keep_ms.max(entry.ttl_ms).min(millis(LOGIN_TTL));
+            entry.keep_ms = entry.keep_ms.max(entry.ttl_ms).min(millis(LOGIN_PROTECTION_TTL));
 
             let replaces = self.entries.contains_key(&(entry.address, entry.origin.clone()));
             if entry.is_valid() && (age < entry.keep_ms || replaces) {
@@ -265,7 +265,7 @@ impl BanList {
     }
 
     /// Returns why `address` must not be blocked, or `None` if it may be blocked.
-    pub fn protection(
+    pub fn protection_reason(
         &self,
         address: IpAddr,
         own: &ProtectedAddresses,
@@ -286,13 +286,15 @@ impl BanList {
     }
 
     /// Returns the addresses that this member must block, each with the time at which its last ban expires.
-    pub fn enforced(
+    pub fn addresses_to_block(
         &self,
         own: &ProtectedAddresses,
         now: Timestamp,
     ) -> BTreeMap<IpAddr, Timestamp> {
         let mut enforced = BTreeMap::<IpAddr, Timestamp>::new();
-        for ban in self.bans(now).filter(|ban| self.protection(ban.address, own, now).is_none()) {
+        for ban in
+            self.bans(now).filter(|ban| self.protection_reason(ban.address, own, now).is_none())
+        {
             let until = enforced.entry(ban.address).or_default();
             *until = ban.expires_at().max(*until);
         }

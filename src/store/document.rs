@@ -6,7 +6,7 @@
 //!
 //! [`Document::write`] and [`Document::receive`] apply batches and return them for the caller to save with the
 //! [`store`]. Until then, the batches are "staged". After [`Document::commit`], other members can get them. If they
-//! cannot be saved, [`Document::abort`] undoes them.
+//! cannot be saved, [`Document::roll_back_unsaved`] undoes them.
 
 mod authorship;
 mod batch;
@@ -45,19 +45,21 @@ pub use authorship::{AuthoredChange, Authorship};
 pub(crate) use batch::Reader;
 pub use batch::{BATCH_SIZE_MAX, Batch, BatchError, BatchId};
 pub use batch_sync::{
-    BatchReceiver, MESSAGE_SIZE_MAX, SyncError, SyncRequest, SyncResponse, frames,
+    BatchReceiver, MESSAGE_SIZE_MAX, SyncError, SyncRequest, SyncResponse, encode_batch_frames,
 };
 pub use changed_paths::ChangedPaths;
-pub(crate) use clock::LEAD_MAX;
+pub(crate) use clock::CLOCK_LEAD_MAX;
 pub use clock::{Hlc, agreed_time};
 pub use history::{HistoryEntry, LostUpdate, RecordedChange, RecordedValue, RevertError};
-pub use ipv4_addresses::Ipv4Addresses;
-pub use records::{Malformed, Records};
+pub use ipv4_addresses::Ipv4Assignments;
+pub use records::{MalformedRecordError, Records};
 pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
 pub use typed_records::{
-    ANCESTORS, APPS, BACKUPS, CERTIFICATES, CONFIG, DRAINED, HOST_KEYS, MACHINES, MEMBERS,
-    MemberRecord, RECOVERY, RESTORING, RETIRED, REVOKED_SSH_KEYS, SECRETS, SSH_KEYS, THROWAWAY,
-    TICKETS, TicketRecord, UPGRADES, VOLUMES,
+    ANCESTOR_CLUSTERS_SECTION, APPS_SECTION, BACKUPS_SECTION, CERTIFICATES_SECTION, CONFIG_SECTION,
+    DRAINED_MEMBERS_SECTION, HOST_KEYS_SECTION, MACHINES_SECTION, MEMBERS_SECTION, MemberRecord,
+    RECOVERY_KEYS_SECTION, RESTORING_SECTION, REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION,
+    SSH_KEYS_SECTION, THROWAWAY_FLAG_SECTION, TICKETS_SECTION, TOMBSTONES_SECTION, TicketRecord,
+    UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 
 /// The maximum total size of the document's batches, in bytes. Local writes beyond it are rejected, but batches
@@ -159,8 +161,9 @@ impl Document {
     /// Returns whether applying `batch` would have an effect: it admits a key, or one of its changes would win.
     fn would_change(&self, batch: &Batch) -> bool {
         let mut counts = batch.certificates().next().is_some();
-        batch.visit(|path, _, change| {
-            counts = counts || self.merged.would_count(path, &LwwTimestamp::of(batch, &change));
+        batch.for_each_change(|path, _, change| {
+            counts =
+                counts || self.merged.would_take_effect(path, &LwwTimestamp::of(batch, &change));
         });
         counts
     }
@@ -186,7 +189,7 @@ impl Document {
     }
 
     /// Returns whether any batches have been applied that are not on disk yet.
-    pub fn is_staged(&self) -> bool {
+    pub fn has_unsaved_batches(&self) -> bool {
         !self.staging.is_empty()
     }
 
@@ -242,7 +245,7 @@ impl Document {
     /// Applies `changes`, and returns them as one signed batch. Save the batch to disk, then call
     /// [`Document::commit`].
     ///
-    /// Returns `None` if the changes make no difference. While [`Document::is_staged`] is true, that result only
+    /// Returns `None` if the changes make no difference. While [`Document::has_unsaved_batches`] is true, that result only
     /// holds once the earlier batches are on disk.
     ///
     /// # Errors
@@ -264,7 +267,7 @@ impl Document {
         let time = Hlc::next(now, self.newest);
         let builder = BatchBuilder::new(&self.merged, changes, time)?;
         let new_members =
-            builder.full_members().into_iter().filter(|node| !self.is_admitted(*node));
+            builder.changed_full_members().into_iter().filter(|node| !self.is_admitted(*node));
         let certificates =
             new_members.map(|node| AdmissionProof::issue(node, self.cluster, key)).collect();
         let draft = UnsignedBatch {
@@ -284,7 +287,7 @@ impl Document {
             return Err(DocumentError::Full(self.size()));
         }
 
-        self.authors.add(&batch);
+        self.authors.record_and_detect_fork(&batch);
         self.stage(&batch, author, true);
         Ok(Some(batch))
     }
@@ -296,7 +299,7 @@ impl Document {
 
         let mut outcome = CommitResult::default();
         if records_history && author != self.me {
-            outcome.lost = history::lost(&self.merged, batch, author, self.me);
+            outcome.lost = history::find_lost_updates(&self.merged, batch, author, self.me);
         }
 
         let recorder = if records_history {
@@ -309,9 +312,9 @@ impl Document {
             outcome.entries.push(entry);
         }
 
-        self.staging.add(batch.id(), outcome, self.merged.take_dropped());
+        self.staging.add(batch.id(), outcome, self.merged.take_superseded_batches());
         self.digest.take();
-        batch.visit(|path, _, _| self.changes.insert(path));
+        batch.for_each_change(|path, _, _| self.changes.insert(path));
     }
 
     /// Admits the keys for which `batch` has certificates.
@@ -330,7 +333,7 @@ impl Document {
     /// Verifies and applies batches from other members. `now` must be the time that [`agreed_time`] returns.
     pub fn receive(&mut self, batches: Vec<Batch>, now: Timestamp) -> ReceiveResult {
         let mut received = ReceiveResult::default();
-        let horizon = Hlc::horizon(now);
+        let horizon = Hlc::latest_acceptable(now);
         let records_history = !self.is_empty();
 
         let mut seen = BTreeSet::new();
@@ -340,7 +343,7 @@ impl Document {
         new.retain(|batch| batch.time() <= horizon);
         received.ahead = count - new.len();
 
-        let (mut new, forged) = batch::verify(new, &self.admitted, self.cluster);
+        let (mut new, forged) = batch::verify_batch_signatures(new, &self.admitted, self.cluster);
         received.refused = forged;
         new.extend(self.unadmitted.take());
         new.sort_by_key(|batch| (batch.time(), batch.id()));
@@ -382,7 +385,7 @@ impl Document {
             && !self.authors.0.is_empty()
             && batch.time() > self.authors.newest(author.as_bytes());
 
-        if self.authors.add(&batch) || is_own_and_unknown {
+        if self.authors.record_and_detect_fork(&batch) || is_own_and_unknown {
             received.reverted.insert(author);
         }
         self.newest = self.newest.max(batch.time());
@@ -397,29 +400,29 @@ impl Document {
     /// which they were returned.
     pub fn commit(&mut self, batches: &[Batch]) -> CommitResult {
         self.digest.take();
-        self.staging.confirm(batches)
+        self.staging.mark_saved(batches)
     }
 
     /// Undoes all batches that are not on disk yet, after one of them could not be saved. Later batches build on
     /// earlier ones, so the store must reject them too.
-    pub fn abort(&mut self) {
-        let stored: Vec<Batch> = self.batches().cloned().collect();
+    pub fn roll_back_unsaved(&mut self) {
+        let stored: Vec<Batch> = self.saved_batches().cloned().collect();
         self.staging = UnsavedBatches::default();
         self.merged = MergedTree::default();
         self.admitted.retain(|_, node| *node == self.genesis.founder);
-        self.restore(&stored);
+        self.load_saved_batches(&stored);
     }
 
     /// Applies batches that were read from this machine's disk. They are not verified again, because they were
     /// verified before they were saved.
-    pub fn restore(&mut self, batches: &[Batch]) {
+    pub fn load_saved_batches(&mut self, batches: &[Batch]) {
         for batch in batches {
             self.admit(batch);
-            self.authors.add(batch);
+            self.authors.record_and_detect_fork(batch);
             self.newest = self.newest.max(batch.time());
             self.merged.apply(batch);
         }
-        self.merged.take_dropped();
+        self.merged.take_superseded_batches();
         // Admit all authors, because the batch that admitted an author may have been lost to disk damage.
         for author in self.authors.0.keys() {
             if let Ok(node) = NodeId::from_bytes(author) {
@@ -430,7 +433,7 @@ impl Document {
     }
 
     /// Returns the batches that are on disk, oldest first. Only these may be sent to other members.
-    pub fn batches(&self) -> impl Iterator<Item = &Batch> {
+    pub fn saved_batches(&self) -> impl Iterator<Item = &Batch> {
         self.batches_between(Hlc::default(), Hlc(u64::MAX)).into_iter()
     }
 
@@ -438,7 +441,7 @@ impl Document {
     /// staged batch has replaced.
     fn batches_between(&self, from: Hlc, to: Hlc) -> Vec<&Batch> {
         let mut batches: Vec<&Batch> = self.merged.batches(from, to).collect();
-        if self.is_staged() {
+        if self.has_unsaved_batches() {
             batches.retain(|batch| !self.staging.contains(batch.id()));
             let replaced = self.staging.replaced();
             batches.extend(replaced.filter(|batch| (from..=to).contains(&batch.time())));
@@ -447,11 +450,11 @@ impl Document {
         batches
     }
 
-    /// Returns the SHA-256 of the ids of [`Document::batches`]. Equal documents have equal digests.
+    /// Returns the SHA-256 of the ids of [`Document::saved_batches`]. Equal documents have equal digests.
     pub fn digest(&self) -> [u8; 32] {
         *self.digest.get_or_init(|| {
             let mut hash = Sha256::new();
-            self.batches().for_each(|batch| hash.update(batch.id().0));
+            self.saved_batches().for_each(|batch| hash.update(batch.id().0));
             hash.finalize().into()
         })
     }
@@ -462,7 +465,7 @@ impl Document {
             self.authors.merge(author, latest);
             self.newest = self.newest.max(latest.time);
         }
-        self.restore(&snapshot.batches);
+        self.load_saved_batches(&snapshot.batches);
     }
 
     /// Returns the state from which the store can rewrite the document's file. The batches are shared, not copied.
@@ -480,7 +483,7 @@ impl fmt::Debug for Document {
             .debug_struct("Document")
             .field("cluster", &self.cluster)
             .field("batches", &self.len())
-            .field("is_staged", &self.is_staged())
+            .field("is_staged", &self.has_unsaved_batches())
             .finish_non_exhaustive()
     }
 }

@@ -17,10 +17,12 @@ use std::time::Duration;
 
 use raptor_model::{EventKind, Timestamp};
 
-use crate::document::LEAD_MAX;
+use crate::document::CLOCK_LEAD_MAX;
 use crate::journal::event::{KINDS_MAX, SIGNED_SIZE_MAX, hash, kind_of};
 
-pub use event::{AuthorKey, EventError, EventHeader, EventKey, SeriesId, SignedEvent, pack};
+pub use event::{
+    AuthorKey, EventError, EventHeader, EventKey, SeriesId, SignedEvent, encode_events,
+};
 pub use store::JournalStore;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -56,7 +58,7 @@ const CLOCK_SKEW_MS: u64 = 60_000;
 /// Returns the time before which events are dropped, about 30 days before `now`.
 ///
 /// The cutoff advances only once a day, so that members agree on it although their clocks differ.
-pub fn cutoff(now: Timestamp) -> Timestamp {
+pub fn retention_cutoff(now: Timestamp) -> Timestamp {
     Timestamp::from_millis(now.as_millis().saturating_sub(AGE_MAX_MS) / DAY_MS * DAY_MS)
 }
 
@@ -83,7 +85,7 @@ impl Entry {
     /// Returns the key by which events are sorted. An event from the future sorts as the oldest, because it could
     /// otherwise be the latest for years.
     fn rank(&self, now: Timestamp) -> (Timestamp, u64, u64) {
-        let is_ahead = self.time.since(now) > LEAD_MAX;
+        let is_ahead = self.time.since(now) > CLOCK_LEAD_MAX;
         let time = if is_ahead { Timestamp::default() } else { self.time };
         (time, self.sequence, self.hash)
     }
@@ -125,14 +127,14 @@ type Kinds = BTreeMap<u8, Series>;
 
 /// A filter for listing the journal's events.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Selection {
+pub struct JournalFilter {
     /// Selects only events of this kind. `None` selects all kinds except notification receipts.
     pub kind: Option<EventKind>,
     /// Selects only events from this time on.
     pub since: Option<Timestamp>,
     /// Selects only this many of the latest matching events.
     pub limit: Option<usize>,
-    /// Selects only events that were added after [`Journal::arrivals`] returned this value.
+    /// Selects only events that were added after [`Journal::arrival_count`] returned this value.
     pub after_arrivals: u32,
 }
 
@@ -161,14 +163,14 @@ impl Journal {
         self.series().map(|(_, series)| series.size).sum()
     }
 
-    /// Returns how many events have been added since the journal was opened. See [`Selection::after_arrivals`].
-    pub fn arrivals(&self) -> u32 {
+    /// Returns how many events have been added since the journal was opened. See [`JournalFilter::after_arrivals`].
+    pub fn arrival_count(&self) -> u32 {
         self.arrivals
     }
 
     /// Builds the header for this member's next event in `series`. `last_admission` is the admission time of the
     /// newest member that this member knows.
-    pub fn header(
+    pub fn next_event_header(
         &self,
         series: SeriesId,
         now: Timestamp,
@@ -184,7 +186,7 @@ impl Journal {
             sequence: last.saturating_add(1).max(now.as_millis()),
             previous: self.get(series).map_or(0, Series::last_sequence),
             time: now,
-            members_until: last_admission.clamp(surely_past, now.after(LEAD_MAX)),
+            members_until: last_admission.clamp(surely_past, now.after(CLOCK_LEAD_MAX)),
         }
     }
 
@@ -212,7 +214,7 @@ impl Journal {
 
     /// Returns the keys of the events that match `selection`, oldest first. Of several events with the same id,
     /// only the first is returned.
-    pub fn select(&self, selection: &Selection, now: Timestamp) -> Vec<EventKey> {
+    pub fn select(&self, selection: &JournalFilter, now: Timestamp) -> Vec<EventKey> {
         let is_new = |entry: &Entry| entry.arrival >= selection.after_arrivals;
         let mut found: Vec<_> =
             self.entries(selection.kind).filter(|(_, entry)| is_new(entry)).collect();

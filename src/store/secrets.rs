@@ -26,7 +26,7 @@ use zeroize::Zeroizing;
 use crate::secrets::age::SeededBytes;
 
 pub use app_key::{AppKey, FileCipher};
-pub use backup_mac::{BackupMacKey, PROOF_SECRET, PROOF_SIZE};
+pub use backup_mac::{BACKUP_MAC_KEY_SECRET, BackupMacKey, MAC_SIZE};
 
 /// Why a named secret of the cluster cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -135,7 +135,7 @@ impl AgeIdentity {
     /// # Errors
     ///
     /// Fails unless `text` contains exactly one valid secret key.
-    pub fn from_file(text: &str) -> Result<Self, SealError> {
+    pub fn parse_key_file(text: &str) -> Result<Self, SealError> {
         let lines = text.lines().map(|line| line.trim_matches(is_invisible));
         let mut keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
         let not_a_key = SealError::NotAKey("AGE-SECRET-KEY-1...");
@@ -209,7 +209,7 @@ impl Decryptor {
     ///
     /// Fails with [`SealError::WrongKey`] if this decryptor is not a recipient of `value`, and with other errors if
     /// the encrypted key is damaged.
-    pub fn value_key(&self, value: &EncryptedValue) -> Result<AgeIdentity, SealError> {
+    pub fn decrypt_value_key(&self, value: &EncryptedValue) -> Result<AgeIdentity, SealError> {
         let (sealed, identity) = match self {
             Self::Member(node, identity) => (value.keys.get(node), identity),
             Self::Recovery(identity) => {
@@ -217,7 +217,7 @@ impl Decryptor {
             }
         };
         let text = open_text(sealed.ok_or(SealError::WrongKey)?, identity)?;
-        AgeIdentity::from_file(&text)
+        AgeIdentity::parse_key_file(&text)
     }
 
     /// Decrypts a secret value.
@@ -226,7 +226,7 @@ impl Decryptor {
     ///
     /// Fails if this decryptor is not a recipient of `value`, or if the value is damaged or is not UTF-8 text.
     pub fn open(&self, value: &EncryptedValue) -> Result<Zeroizing<String>, SealError> {
-        open_text(&value.sealed, &self.value_key(value)?)
+        open_text(&value.sealed, &self.decrypt_value_key(value)?)
     }
 }
 

@@ -40,7 +40,7 @@ impl Clock {
     }
 
     /// Converts `moment` to an instant that a tokio timer can wait for.
-    pub fn instant(&self, moment: Moment) -> Instant {
+    pub fn to_instant(&self, moment: Moment) -> Instant {
         self.start + moment.elapsed()
     }
 }
@@ -56,7 +56,7 @@ pub fn wall_clock() -> Timestamp {
 /// A detector of jumps of the wall clock. A jump is the only sign that all virtual machines give when they resume
 /// from a snapshot.
 #[derive(Debug)]
-pub struct ClockWatch {
+pub struct ClockJumpDetector {
     /// A timer that becomes readable when the clock is set. It is read like a pipe.
     changes: Receiver,
     last: ClockReading,
@@ -75,7 +75,7 @@ impl ClockReading {
     }
 }
 
-impl ClockWatch {
+impl ClockJumpDetector {
     /// Starts to watch the wall clock. This must be called inside a tokio runtime.
     ///
     /// # Errors
@@ -87,7 +87,7 @@ impl ClockWatch {
     }
 
     /// Waits for the next jump in either direction, and returns its size. This method is cancel safe.
-    pub async fn jumped(&mut self) -> Duration {
+    pub async fn wait_for_jump(&mut self) -> Duration {
         while self.changes.readable().await.is_ok() {
             // A change is reported as the error `ECANCELED`.
             let _ = self.changes.try_read(&mut [0; 8]);
@@ -114,7 +114,7 @@ pub struct RandomError(getrandom::Error);
 /// # Errors
 ///
 /// Fails if the operating system provides no randomness.
-pub fn random<const N: usize>() -> Result<[u8; N], RandomError> {
+pub fn random_bytes<const N: usize>() -> Result<[u8; N], RandomError> {
     let mut bytes = [0u8; N];
     if let Some(kernel) = simulation::current() {
         kernel.fill_random(&mut bytes);
@@ -130,7 +130,7 @@ pub fn random<const N: usize>() -> Result<[u8; N], RandomError> {
 ///
 /// Fails if the operating system provides no randomness.
 pub fn random_id() -> Result<String, RandomError> {
-    Ok(BASE32_NOPAD.encode(&random::<10>()?).to_ascii_lowercase())
+    Ok(BASE32_NOPAD.encode(&random_bytes::<10>()?).to_ascii_lowercase())
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -146,7 +146,7 @@ mod tests {
     /// A test must not set the host's clock, so a pipe stands in for the timer.
     #[tokio::test]
     async fn jumps_of_the_wall_clock_are_noticed_in_both_directions() {
-        let mut watch = ClockWatch::open().unwrap();
+        let mut watch = ClockJumpDetector::open().unwrap();
         let timer = format!("/proc/self/fdinfo/{}", watch.changes.as_raw_fd());
         let timer = std::fs::read_to_string(timer).unwrap();
         // `CLOCK_REALTIME`; `TFD_TIMER_ABSTIME | TFD_TIMER_CANCEL_ON_SET`.
@@ -157,9 +157,9 @@ mod tests {
         for before in [SystemTime::now() - hour, SystemTime::now() + hour] {
             watch.last.wall = before;
             kernel.write_all(&[0; 8]).await.unwrap();
-            assert!(watch.jumped().await > hour / 2);
+            assert!(watch.wait_for_jump().await > hour / 2);
         }
         kernel.write_all(&[0; 8]).await.unwrap();
-        assert!(timeout(Duration::from_millis(20), watch.jumped()).await.is_err());
+        assert!(timeout(Duration::from_millis(20), watch.wait_for_jump()).await.is_err());
     }
 }

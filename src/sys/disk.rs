@@ -33,7 +33,7 @@ pub fn space(path: &Path) -> Option<DiskSpace> {
 
 /// The extent of the data that [`flush`] makes durable.
 #[derive(Debug, Clone, Copy)]
-pub enum Flush {
+pub enum FlushScope {
     /// The file's content, as with `fdatasync`.
     Data,
     /// The file's content and metadata, as with `fsync`.
@@ -47,14 +47,14 @@ pub enum Flush {
 /// # Errors
 ///
 /// Fails if the disk is full or broken. The writes may then be lost.
-pub fn flush(file: &File, scope: Flush) -> io::Result<()> {
+pub fn flush(file: &File, scope: FlushScope) -> io::Result<()> {
     if let Some(kernel) = simulation::current() {
         return kernel.flush(file);
     }
 
     match scope {
-        Flush::Data => file.sync_data(),
-        Flush::File => file.sync_all(),
-        Flush::FileSystem => Ok(os::syncfs(file)?),
+        FlushScope::Data => file.sync_data(),
+        FlushScope::File => file.sync_all(),
+        FlushScope::FileSystem => Ok(os::syncfs(file)?),
     }
 }

@@ -33,7 +33,7 @@ use crate::engine_profile::{EngineProfile, UnsupportedEngine};
 use crate::error::SystemError;
 use crate::files::SocketPath;
 use crate::process::{last_bytes, last_lines};
-use crate::wait::announced;
+use crate::wait::announce_if_slow;
 
 /// The container label whose value is the home directory of the agent that started the container.
 pub const HOME_LABEL: &str = "raptor.home";
@@ -95,7 +95,7 @@ impl DockerError {
     }
 
     /// Returns Docker's own error message if Docker understood the request but did not carry it out.
-    pub fn refusal(&self) -> Option<&str> {
+    pub fn rejection_message(&self) -> Option<&str> {
         match self {
             Self::ImageUnavailable { message, .. }
             | Self::Refused { message, .. }
@@ -121,7 +121,7 @@ impl DockerError {
                      a local image, run `raptor deploy` to send it again"
                 )
             }
-            Self::Unsupported(reason) => reason.remedy().to_owned(),
+            Self::Unsupported(reason) => reason.hint().to_owned(),
             Self::NameTaken => "remove or rename that container".to_owned(),
             // The error has only the first words of the command, so the user cannot be told to repeat it.
             Self::Refused { .. } | Self::System(SystemError::Command { .. }) => {
@@ -137,7 +137,7 @@ impl DockerError {
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum size of a command's output, in bytes. The description of a thousand containers has about 8 MB.
 const OUTPUT_SIZE_MAX: usize = 64 * 1024 * 1024;
-/// The maximum number of bytes that [`DockerClient::lines_until`] reads.
+/// The maximum number of bytes that [`DockerClient::run_until_line`] reads.
 const LINES_SIZE_MAX: u64 = 64 * 1024;
 
 /// A wrapper around the `docker` command, or around a compatible command such as `podman`.
@@ -212,7 +212,7 @@ impl DockerClient {
     ///
     /// Fails if `docker context inspect` fails, as it does with Podman 4.
     pub async fn endpoint(&self) -> Result<String, DockerError> {
-        self.text(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]).await
+        self.run_for_text(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]).await
     }
 
     /// Runs a command, and returns its standard output without trailing line breaks.
@@ -220,7 +220,7 @@ impl DockerClient {
     /// # Errors
     ///
     /// Fails if the command cannot be started, times out or exits with an error.
-    pub async fn text(&self, arguments: &[&str]) -> Result<String, DockerError> {
+    pub async fn run_for_text(&self, arguments: &[&str]) -> Result<String, DockerError> {
         let stdout = self.run(DockerCommand::new(arguments)).await?;
         Ok(String::from_utf8_lossy(&stdout).trim_end_matches('\n').to_owned())
     }
@@ -362,7 +362,7 @@ impl DockerClient {
     /// # Errors
     ///
     /// Fails if the command cannot be started or times out.
-    pub async fn lines_until(
+    pub async fn run_until_line(
         &self,
         call: DockerCommand<'_>,
         last: &str,
@@ -413,7 +413,7 @@ impl DockerClient {
     ///
     /// Fails if `docker version` fails, for example because the engine is not running.
     pub async fn engine_version(&self) -> Result<String, DockerError> {
-        let version = self.query("version").await?;
+        let version = self.run_for_json("version").await?;
         let text = version.pointer("/Server/Version").and_then(Value::as_str);
         Ok(text.unwrap_or("of an unknown version").to_owned())
     }
@@ -424,7 +424,7 @@ impl DockerClient {
     ///
     /// Fails if `docker info` fails, for example because the engine is not running.
     pub async fn engine_id(&self) -> Result<String, DockerError> {
-        let info = self.query("info").await?;
+        let info = self.run_for_json("info").await?;
         let id = info.get("ID").or_else(|| info.pointer("/host/hostname")).and_then(Value::as_str);
         Ok(id.unwrap_or_default().to_owned())
     }
@@ -434,7 +434,7 @@ impl DockerClient {
     /// # Errors
     ///
     /// Fails if the command fails, or if its output is not JSON.
-    pub async fn query(&self, command: &str) -> Result<Value, DockerError> {
+    pub async fn run_for_json(&self, command: &str) -> Result<Value, DockerError> {
         let arguments = [command, "--format", "{{json .}}"];
         let call = DockerCommand::new(&arguments);
         let command = self.command_text(&call);
@@ -452,7 +452,7 @@ impl DockerClient {
     async fn call(&self, call: DockerCommand<'_>) -> Result<DockerOutput, DockerError> {
         let what = format!("`{}`", self.command_text(&call));
         let after = call.timeout;
-        match tokio::time::timeout(after, announced(WAITING_FOR, self.finish(call))).await {
+        match tokio::time::timeout(after, announce_if_slow(WAITING_FOR, self.finish(call))).await {
             Ok(output) => output,
             Err(_) => Err(SystemError::TimedOut { what, after }.into()),
         }
@@ -571,7 +571,7 @@ pub struct Engine {
 }
 
 /// An HTTP response from an [`Engine`], whose body has not been read yet.
-pub struct Answer {
+pub struct EngineResponse {
     response: Response<Incoming>,
 }
 
@@ -614,13 +614,13 @@ impl Engine {
     /// # Errors
     ///
     /// Fails if the engine is unreachable, or with [`DockerError::Unsupported`] if it cannot run tasks.
-    pub async fn profile(&self) -> Result<EngineProfile, DockerError> {
+    pub async fn fetch_profile(&self) -> Result<EngineProfile, DockerError> {
         let info: Value = self.call(Method::GET, "/info", None).await?.json("/info").await?;
         Ok(EngineProfile::from_info(&info)?)
     }
 
     /// Returns the engine's address in the format of `DOCKER_HOST`.
-    pub fn host(&self) -> String {
+    pub fn docker_host(&self) -> String {
         format!("unix://{}", self.socket.display())
     }
 
@@ -644,7 +644,7 @@ impl Engine {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Answer, DockerError> {
+    ) -> Result<EngineResponse, DockerError> {
         let sent = self.send(method.clone(), path, body, None);
         self.response_within(RESPONSE_TIMEOUT, &method, path, sent).await
     }
@@ -655,12 +655,12 @@ impl Engine {
     /// # Errors
     ///
     /// Fails if the engine is unreachable, or does not respond within the timeout `after`.
-    pub async fn call_with_login(
+    pub async fn get_with_registry_auth(
         &self,
         after: Duration,
         path: &str,
         login: Option<&str>,
-    ) -> Result<Answer, DockerError> {
+    ) -> Result<EngineResponse, DockerError> {
         let sent = self.send(Method::GET, path, None, login);
         self.response_within(after, &Method::GET, path, sent).await
     }
@@ -670,12 +670,12 @@ impl Engine {
     /// # Errors
     ///
     /// Fails if the engine is unreachable or does not respond in time.
-    pub async fn call_within(
+    pub async fn call_with_extra_timeout(
         &self,
         work: Duration,
         method: Method,
         path: &str,
-    ) -> Result<Answer, DockerError> {
+    ) -> Result<EngineResponse, DockerError> {
         let sent = self.send(method.clone(), path, None, None);
         self.response_within(RESPONSE_TIMEOUT + work, &method, path, sent).await
     }
@@ -686,12 +686,12 @@ impl Engine {
         method: &Method,
         path: &str,
         sent: impl Future<Output = io::Result<Response<Incoming>>>,
-    ) -> Result<Answer, DockerError> {
+    ) -> Result<EngineResponse, DockerError> {
         let what = format!("{method} {}", path.split('?').next().unwrap_or_default());
-        let response = timeout(after, announced(WAITING_FOR, sent))
+        let response = timeout(after, announce_if_slow(WAITING_FOR, sent))
             .await
             .map_err(|_| SystemError::TimedOut { what, after })?;
-        Ok(Answer { response: response.map_err(|error| self.unreachable(&error))? })
+        Ok(EngineResponse { response: response.map_err(|error| self.unreachable(&error))? })
     }
 
     async fn send(
@@ -744,7 +744,7 @@ impl Engine {
     }
 }
 
-impl Answer {
+impl EngineResponse {
     /// Returns the HTTP status of the response.
     pub fn status(&self) -> StatusCode {
         self.response.status()
@@ -755,7 +755,7 @@ impl Answer {
     /// # Errors
     ///
     /// Fails if the connection breaks before the body is complete.
-    pub async fn chunk(&mut self) -> Result<Option<Bytes>, DockerError> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, DockerError> {
         while let Some(frame) = self.response.body_mut().frame().await {
             let frame = frame.map_err(|error| DockerError::EngineUnreachable {
                 message: format!("its response was interrupted: {error}"),
@@ -770,7 +770,7 @@ impl Answer {
 
     async fn body(mut self) -> Result<Vec<u8>, DockerError> {
         let mut body = Vec::new();
-        while let Some(chunk) = self.chunk().await? {
+        while let Some(chunk) = self.next_chunk().await? {
             body.extend_from_slice(&chunk);
             if body.len() > RESPONSE_SIZE_MAX {
                 let source = io::Error::new(io::ErrorKind::InvalidData, "it is too large");
@@ -817,7 +817,7 @@ impl Answer {
 }
 
 /// Percent-encodes `text` for use in a path or a query. Only the unreserved characters of RFC 3986 are kept.
-pub fn encode(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     const RESERVED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, RESERVED).to_string()
@@ -925,6 +925,6 @@ mod tests {
             matches!(error, DockerError::Refused { status: StatusCode::FORBIDDEN, .. }),
             "{error}"
         );
-        assert_eq!(error.refusal(), Some("no"));
+        assert_eq!(error.rejection_message(), Some("no"));
     }
 }

@@ -39,7 +39,7 @@ pub enum UnsupportedEngine {
 
 impl UnsupportedEngine {
     /// Returns advice for the operator on how to get a supported engine.
-    pub fn remedy(self) -> &'static str {
+    pub fn hint(self) -> &'static str {
         match self {
             Self::Rootless | Self::Desktop | Self::UserRemapping => {
                 "use Docker Engine or Podman as root, without userns-remap"

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 
-use crate::disk::{Flush, flush};
+use crate::disk::{FlushScope, flush};
 use crate::{os, simulation};
 
 /// An I/O error, together with the operation and the path that caused it.
@@ -47,7 +47,7 @@ pub fn create_directory(path: &Path) -> Result<(), FileError> {
         .mode(0o700)
         .create(path)
         .map_err(FileError::new("create directory", path))?;
-    missing.into_iter().rev().for_each(give_to_owner);
+    missing.into_iter().rev().for_each(chown_to_parent_owner);
     Ok(())
 }
 
@@ -86,7 +86,7 @@ pub fn outermost_home(home: &Path) -> &Path {
 
 /// Gives a file or directory that root has just created to the owner of its parent directory, who could not use it
 /// otherwise. Does nothing unless this process is root, and ignores failures.
-pub fn give_to_owner(path: &Path) {
+pub fn chown_to_parent_owner(path: &Path) {
     if !rustix::process::geteuid().is_root() {
         return;
     }
@@ -152,7 +152,7 @@ fn write_new(path: &Path, content: &[u8]) -> io::Result<File> {
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(content)?;
-    flush(&file, Flush::File)?;
+    flush(&file, FlushScope::File)?;
     Ok(file)
 }
 
@@ -178,7 +178,7 @@ fn keep_owner(file: &File, directory: &Path, before: Option<&Metadata>) {
 pub fn sync_directory(directory: &Path) -> Result<(), FileError> {
     let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
     File::open(directory)
-        .and_then(|handle| flush(&handle, Flush::File))
+        .and_then(|handle| flush(&handle, FlushScope::File))
         .map_err(FileError::new("write directory", directory))
 }
 
@@ -206,7 +206,7 @@ pub fn read_bounded(path: &Path, size_max: u64) -> Result<Vec<u8>, FileError> {
 ///
 /// Fails if reading fails.
 pub fn sha256(reader: impl Read) -> io::Result<String> {
-    sha256_of_copy(reader, |_| Ok(()))
+    copy_with_sha256(reader, |_| Ok(()))
 }
 
 /// Passes everything that `reader` yields to `write`, and returns the SHA-256 of those bytes in hexadecimal.
@@ -214,7 +214,7 @@ pub fn sha256(reader: impl Read) -> io::Result<String> {
 /// # Errors
 ///
 /// Fails if reading fails, or if `write` fails.
-pub fn sha256_of_copy(
+pub fn copy_with_sha256(
     mut reader: impl Read,
     mut write: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<String> {
@@ -286,7 +286,7 @@ pub const OWN_BINARY: &str = "/proc/self/exe";
 
 /// A placeholder in the arguments of [`OWN_BINARY`] in a terminal request, which the agent replaces with its home
 /// directory.
-pub const OWN_HOME: &str = "{home}";
+pub const OWN_HOME_PLACEHOLDER: &str = "{home}";
 
 /// Returns an id that distinguishes builds of raptor, or an empty string if the binary cannot be read.
 ///

@@ -20,18 +20,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// # Errors
 ///
 /// Fails if rustls rejects the TLS configuration.
-pub fn client(bypass_proxy: bool) -> Result<ClientBuilder, rustls::Error> {
-    let builder = client_that_trusts("")?;
+pub fn client_builder(bypass_proxy: bool) -> Result<ClientBuilder, rustls::Error> {
+    let builder = client_builder_with_roots("")?;
     Ok(if bypass_proxy { builder.no_proxy() } else { builder })
 }
 
-/// Returns a builder like [`client`] that also trusts the root certificates in the PEM text `root`, which may be
+/// Returns a builder like [`client_builder`] that also trusts the root certificates in the PEM text `root`, which may be
 /// empty.
 ///
 /// # Errors
 ///
 /// Fails if `root` contains a certificate that rustls rejects.
-pub fn client_that_trusts(root: &str) -> Result<ClientBuilder, rustls::Error> {
+pub fn client_builder_with_roots(root: &str) -> Result<ClientBuilder, rustls::Error> {
     let mut roots = rustls::RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
     for root in CertificateDer::pem_slice_iter(root.as_bytes()).flatten() {
         roots.add(root)?;
@@ -48,7 +48,7 @@ pub fn client_that_trusts(root: &str) -> Result<ClientBuilder, rustls::Error> {
         .redirect(Policy::none()))
 }
 
-/// Why a string is not a URL that [`client`] can call. The message never repeats the string, which may be a secret.
+/// Why a string is not a URL that [`client_builder`] can call. The message never repeats the string, which may be a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum UrlError {
     /// The URL is malformed. The value is the parser's message.

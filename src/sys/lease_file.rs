@@ -48,7 +48,7 @@ pub fn expiry(file: &File) -> Moment {
 /// # Errors
 ///
 /// Fails if the file cannot be created or written.
-pub fn write(path: &Path, expiry: Moment) -> io::Result<()> {
+pub fn write_expiry(path: &Path, expiry: Moment) -> io::Result<()> {
     let bytes = millis(expiry.elapsed()).to_le_bytes();
     match File::options().write(true).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -80,12 +80,12 @@ mod tests {
     fn lease_is_held_until_its_expiry_and_only_while_somebody_enforces_it() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
-        write(&path, Moment::at(Duration::MAX)).unwrap();
+        write_expiry(&path, Moment::at(Duration::MAX)).unwrap();
         assert!(!is_held(&path));
         let fence = open(&path).unwrap();
         fence.lock().unwrap();
         assert!(is_held(&path));
-        write(&path, uptime()).unwrap();
+        write_expiry(&path, uptime()).unwrap();
         assert!(is_enforced(&open(&path).unwrap()) && !is_held(&path));
     }
 }

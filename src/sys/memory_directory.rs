@@ -42,8 +42,10 @@ pub fn create(link: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    let name =
-        format!("{PREFIX}{:016x}", u64::from_le_bytes(clock::random().map_err(io::Error::other)?));
+    let name = format!(
+        "{PREFIX}{:016x}",
+        u64::from_le_bytes(clock::random_bytes().map_err(io::Error::other)?)
+    );
     let mut parents = tmpfs_directories();
     // A simulated machine must not share files with other runs, whose random names are the same.
     if parents.is_empty() || simulation::current().is_some() {

@@ -35,7 +35,7 @@ pub(crate) struct CgroupMount<'a> {
 
 impl CgroupMount<'_> {
     /// Returns whether this is the hierarchy that `/proc/PID/cgroup` describes as `controllers`.
-    pub(crate) fn has(&self, controllers: &str) -> bool {
+    pub(crate) fn matches_controllers(&self, controllers: &str) -> bool {
         if self.is_v2 {
             return controllers.is_empty();
         }
@@ -102,7 +102,7 @@ impl MountTable {
     }
 
     /// Returns every path at which a mount shows the real path `directory`, or a part of its content.
-    pub fn aliases(&self, directory: &Path) -> Vec<PathBuf> {
+    pub fn paths_exposing(&self, directory: &Path) -> Vec<PathBuf> {
         let mut aliases = Vec::new();
 
         let above = self.entries.iter().filter(|entry| directory.starts_with(&entry.mount_point));
@@ -166,7 +166,7 @@ mod tests {
             ("/mnt/my disk/other", &["/mnt/my disk/other"]),
         ] {
             let expected: Vec<&Path> = expected.iter().map(Path::new).collect();
-            assert_eq!(table.aliases(Path::new(directory)), expected);
+            assert_eq!(table.paths_exposing(Path::new(directory)), expected);
         }
     }
 }

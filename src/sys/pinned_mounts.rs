@@ -16,7 +16,7 @@ use rustix::fs::CWD;
 use serde::{Deserialize, Serialize};
 
 use crate::os;
-use crate::untrusted_files::{locate_below, path_of};
+use crate::untrusted_files::{locate_below, proc_fd_path};
 
 /// The directory that holds the protective bind mounts (pins) of all members on this host. It is outside raptor's home
 /// directories, so that deleting one of those never descends into a mounted directory.
@@ -60,7 +60,7 @@ impl MountPins {
     }
 
     /// Returns the safe path of the source that was at `index` in the call of [`Self::create`].
-    pub fn path(&self, index: usize) -> PathBuf {
+    pub fn pinned_path(&self, index: usize) -> PathBuf {
         self.directory.join(READY).join(index.to_string())
     }
 
@@ -86,7 +86,7 @@ impl MountPins {
             } else {
                 File::create_new(&mount_point)?;
             }
-            os::mount_bind(&path_of(file), &mount_point)?;
+            os::mount_bind(&proc_fd_path(file), &mount_point)?;
         }
         fs::rename(staging, self.directory.join(READY))
     }

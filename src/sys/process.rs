@@ -112,7 +112,7 @@ pub fn group_members(group: i32) -> Vec<ProcessStat> {
 /// their own groups.
 pub fn groups_with_descendants(groups: &[i32]) -> BTreeSet<i32> {
     let all: Vec<Stat> = all().filter_map(|process| stat(process.pid)).collect();
-    families_among(&all, groups)
+    groups_with_descendants_in(&all, groups)
 }
 
 /// Returns `/proc/PID/stat` of every process. Unlike the result of [`stat`], it has the CPU time of all threads.
@@ -123,7 +123,7 @@ pub(crate) fn all_stats() -> Vec<Stat> {
 }
 
 /// Returns the result of [`groups_with_descendants`] for the processes in `all`, which were read before.
-pub(crate) fn families_among(all: &[Stat], groups: &[i32]) -> BTreeSet<i32> {
+pub(crate) fn groups_with_descendants_in(all: &[Stat], groups: &[i32]) -> BTreeSet<i32> {
     let mut found = BTreeSet::new();
     loop {
         let is_new = |process: &&Stat| {
@@ -150,12 +150,12 @@ pub fn is_gone(pid: i32) -> bool {
 }
 
 /// Returns whether any running process has `argument` on its command line.
-pub fn runs_with_argument(argument: &Path) -> bool {
+pub fn any_has_argument(argument: &Path) -> bool {
     all().any(|process| process.has_argument(argument))
 }
 
 /// Returns the environment variable `name` of the process `pid`, or `None` if it is unset or cannot be read.
-pub fn variable(pid: i32, name: &str) -> Option<OsString> {
+pub fn environment_variable(pid: i32, name: &str) -> Option<OsString> {
     let all = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let mut entries = all.rsplit(|byte| *byte == 0);
     let value =
@@ -166,7 +166,8 @@ pub fn variable(pid: i32, name: &str) -> Option<OsString> {
 /// Returns the environment variable `name` of this process, or else of the nearest ancestor that has it. This
 /// recovers the variables that `sudo` does not pass on.
 pub fn inherited_variable(name: &str) -> Option<OsString> {
-    std::env::var_os(name).or_else(|| ancestors().find_map(|process| variable(process.pid, name)))
+    std::env::var_os(name)
+        .or_else(|| ancestors().find_map(|process| environment_variable(process.pid, name)))
 }
 
 /// Returns whether this process or one of its ancestors has an executable whose name begins with `name`.
@@ -178,7 +179,7 @@ pub fn descends_from(name: &str) -> bool {
 /// container.
 ///
 /// `init` is the container's first process. All processes of the container descend from the parent of `init`.
-pub fn are_sockets_outside(init: i32, inodes: &[u64]) -> bool {
+pub fn are_sockets_outside_container(init: i32, inodes: &[u64]) -> bool {
     // If the container has just exited, there is no shim, and every socket is outside.
     let shim = stat(init).map(|init| init.ppid);
     let is_outside = |inode: &u64| {
@@ -243,7 +244,7 @@ impl ProcessGroup {
 
     /// Terminates the group: sends `signal`, waits up to `grace` for the leader to exit, and kills all remaining
     /// processes.
-    pub async fn end(self, leader: &mut Child, signal: Signal, grace: Duration) {
+    pub async fn terminate(self, leader: &mut Child, signal: Signal, grace: Duration) {
         self.signal(signal);
         let _ = tokio::time::timeout(grace, leader.wait()).await;
         // Even if the leader has exited, its children may still be running.
@@ -274,7 +275,9 @@ impl GroupLeader {
 
     /// Takes the child's standard input, output and error. A stream is `None` if it is not piped or was taken
     /// before.
-    pub fn streams(&mut self) -> (Option<ChildStdin>, Option<ChildStdout>, Option<ChildStderr>) {
+    pub fn take_streams(
+        &mut self,
+    ) -> (Option<ChildStdin>, Option<ChildStdout>, Option<ChildStderr>) {
         (self.child.stdin.take(), self.child.stdout.take(), self.child.stderr.take())
     }
 
@@ -290,9 +293,9 @@ impl GroupLeader {
     }
 
     /// Terminates the whole group with `SIGTERM`, followed by `SIGKILL` after [`TERMINATION_GRACE`].
-    pub async fn end(&mut self) {
+    pub async fn terminate(&mut self) {
         let Some(group) = self.group else { return };
-        group.end(&mut self.child, Signal::TERM, TERMINATION_GRACE).await;
+        group.terminate(&mut self.child, Signal::TERM, TERMINATION_GRACE).await;
         self.group = None;
     }
 }
@@ -394,8 +397,8 @@ mod tests {
         let me = ProcessStat::read(i32::try_from(std::process::id()).unwrap()).unwrap();
         assert!(!me.ended && me.start_ticks > 0);
         assert!(group_members(me.group).contains(&me));
-        assert_eq!(variable(me.pid, "PATH"), std::env::var_os("PATH"));
-        assert_eq!(variable(me.pid, "PAT"), None);
+        assert_eq!(environment_variable(me.pid, "PATH"), std::env::var_os("PATH"));
+        assert_eq!(environment_variable(me.pid, "PAT"), None);
     }
 
     #[test]
@@ -419,11 +422,14 @@ mod tests {
         let mut shell = shell.stdin(pipe()).stdout(pipe()).spawn().unwrap();
         let inner = io::BufReader::new(shell.stdout.take().unwrap()).lines().next().unwrap();
         let inner = inner.unwrap().parse().unwrap();
-        assert!(are_sockets_outside(inner, &inodes));
-        assert!(!are_sockets_outside(shell.id().try_into().unwrap(), &inodes));
-        assert!(!are_sockets_outside(inner, &[inodes[0], u64::MAX]), "nobody is seen to have it");
+        assert!(are_sockets_outside_container(inner, &inodes));
+        assert!(!are_sockets_outside_container(shell.id().try_into().unwrap(), &inodes));
+        assert!(
+            !are_sockets_outside_container(inner, &[inodes[0], u64::MAX]),
+            "nobody is seen to have it"
+        );
         drop(shell.stdin.take());
         shell.wait().unwrap();
-        assert!(are_sockets_outside(inner, &inodes), "it has ended");
+        assert!(are_sockets_outside_container(inner, &inodes), "it has ended");
     }
 }

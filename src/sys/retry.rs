@@ -48,7 +48,7 @@ impl Backoff {
     }
 
     /// Returns the delays for retries until `timeout` from now. The time of the attempts counts too.
-    pub fn until(self, timeout: Duration) -> impl backon::Backoff {
+    pub fn delays_within(self, timeout: Duration) -> impl backon::Backoff {
         let started = Instant::now();
         self.delays().take_while(move |_| started.elapsed() < timeout)
     }
@@ -61,7 +61,7 @@ pub async fn retry_until<T, F: Future<Output = Option<T>>>(
     interval: Duration,
     mut attempt: impl FnMut() -> F,
 ) -> Option<T> {
-    let mut delays = Backoff::constant(interval).until(timeout);
+    let mut delays = Backoff::constant(interval).delays_within(timeout);
     loop {
         if let Some(result) = attempt().await {
             return Some(result);
@@ -105,7 +105,7 @@ mod tests {
     #[tokio::test]
     async fn last_error_is_returned_after_the_timeout() {
         let mut results = [Err(1), Ok(())].into_iter();
-        let delays = Backoff::constant(Duration::MAX).until(Duration::ZERO);
+        let delays = Backoff::constant(Duration::MAX).delays_within(Duration::ZERO);
 
         assert_eq!((|| ready(results.next().unwrap())).retry(delays).await, Err(1));
     }

@@ -38,12 +38,12 @@ pub struct SignableRequest<'a> {
     pub region: &'a str,
     /// The AWS service, such as `s3`.
     pub service: &'a str,
-    /// The time of the request as `YYYYMMDDTHHMMSSZ`, which [`date`] produces.
+    /// The time of the request as `YYYYMMDDTHHMMSSZ`, which [`format_amz_date`] produces.
     pub date: &'a str,
 }
 
 /// Returns the value of the `Authorization` header that signs `request`.
-pub fn authorization(credentials: &Credentials, request: &SignableRequest<'_>) -> String {
+pub fn authorization_header(credentials: &Credentials, request: &SignableRequest<'_>) -> String {
     let names: Vec<&str> = request.headers.iter().map(|(name, _)| *name).collect();
     let names = names.join(";");
     let day = request.date.get(..8).unwrap_or_default();
@@ -51,7 +51,7 @@ pub fn authorization(credentials: &Credentials, request: &SignableRequest<'_>) -
     let to_sign = format!(
         "{ALGORITHM}\n{}\n{scope}\n{}",
         request.date,
-        hash(canonical_request(request, &names).as_bytes())
+        payload_hash(canonical_request(request, &names).as_bytes())
     );
 
     // Each HMAC is the key for the next one, and the last HMAC is the signature.
@@ -77,16 +77,16 @@ fn canonical_request(request: &SignableRequest<'_>, names: &str) -> String {
         headers.push('\n');
     }
     let SignableRequest { method, path, query, body, .. } = request;
-    format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{}", hash(body))
+    format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{}", payload_hash(body))
 }
 
 /// Returns the SHA-256 of `bytes` in hexadecimal, as AWS expects it for a payload.
-pub fn hash(bytes: &[u8]) -> String {
+pub fn payload_hash(bytes: &[u8]) -> String {
     HEXLOWER.encode(digest::digest(&digest::SHA256, bytes).as_ref())
 }
 
 /// Formats seconds since 1970 as `YYYYMMDDTHHMMSSZ`, for the header `x-amz-date`.
-pub fn date(unix_seconds: u64) -> String {
+pub fn format_amz_date(unix_seconds: u64) -> String {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(unix_seconds);
     let text = humantime::format_rfc3339_seconds(time).to_string();
     text.chars().filter(|letter| !matches!(letter, '-' | ':')).collect()
@@ -122,7 +122,7 @@ mod tests {
             service,
             date: "20150830T123600Z",
         };
-        authorization(&credentials(), &request)
+        authorization_header(&credentials(), &request)
     }
 
     const DATE: (&str, &str) = ("x-amz-date", "20150830T123600Z");
@@ -185,6 +185,6 @@ mod tests {
 
     #[test]
     fn aws_dates_have_no_punctuation() {
-        assert_eq!(date(1_440_938_160), "20150830T123600Z");
+        assert_eq!(format_amz_date(1_440_938_160), "20150830T123600Z");
     }
 }

@@ -55,15 +55,15 @@ thread_local! {
 
 /// Runs `work` with `kernel` in the place of the operating system.
 pub fn run_with<T>(kernel: Arc<dyn Kernel>, work: impl FnOnce() -> T) -> T {
-    struct Restore(Option<Arc<dyn Kernel>>);
+    struct RestoreKernelOnDrop(Option<Arc<dyn Kernel>>);
 
-    impl Drop for Restore {
+    impl Drop for RestoreKernelOnDrop {
         fn drop(&mut self) {
             CURRENT.set(self.0.take());
         }
     }
 
-    let _restore = Restore(CURRENT.replace(Some(kernel)));
+    let _restore = RestoreKernelOnDrop(CURRENT.replace(Some(kernel)));
     work()
 }
 

@@ -1,7 +1,7 @@
 //! Lists the sockets of a network namespace from `/proc/net/tcp` and `/proc/net/udp` (proc(5)).
 //!
 //! The crate procfs is not used, because it parses a whole table before it returns the first line. See
-//! [`listening`] for why that matters.
+//! [`parse_listening`] for why that matters.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -41,7 +41,7 @@ impl Socket {
 }
 
 /// Parses all sockets of a table such as `/proc/net/udp`, and skips malformed lines.
-pub fn all(table: impl BufRead) -> impl Iterator<Item = Socket> {
+pub fn parse_table(table: impl BufRead) -> impl Iterator<Item = Socket> {
     let lines = table.lines().skip(1).map_while(Result::ok);
     lines.filter_map(|line| Socket::parse(&line))
 }
@@ -50,23 +50,23 @@ pub fn all(table: impl BufRead) -> impl Iterator<Item = Socket> {
 ///
 /// The kernel lists these sockets first. There can be tens of thousands of other sockets, which would take a second
 /// to read.
-pub fn listening(table: impl BufRead) -> impl Iterator<Item = Socket> {
-    all(table).take_while(|socket| socket.is_listening)
+pub fn parse_listening(table: impl BufRead) -> impl Iterator<Item = Socket> {
+    parse_table(table).take_while(|socket| socket.is_listening)
 }
 
 /// Returns the inodes of the TCP sockets that listen on `port`.
 pub fn tcp_listeners_at(port: u16) -> Vec<u64> {
-    inodes_at(port, tables("tcp").flat_map(listening))
+    inodes_at(port, tables("tcp").flat_map(parse_listening))
 }
 
 /// Returns the inodes of the UDP sockets that are bound to `port`.
 pub fn udp_sockets_at(port: u16) -> Vec<u64> {
-    inodes_at(port, tables("udp").flat_map(all))
+    inodes_at(port, tables("udp").flat_map(parse_table))
 }
 
 /// Returns a UDP socket that is bound to `port`, preferring a socket that is not limited to loopback.
 pub fn udp_socket_at(port: u16) -> Option<Socket> {
-    let bound = tables("udp").flat_map(all).filter(|socket| socket.port == port);
+    let bound = tables("udp").flat_map(parse_table).filter(|socket| socket.port == port);
     bound.min_by_key(|socket| socket.is_loopback)
 }
 
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn open_ports_are_those_that_others_reach() {
         let listening = |table: &str| -> Vec<u16> {
-            let open = listening(table.as_bytes()).filter(|socket| !socket.is_loopback);
+            let open = parse_listening(table.as_bytes()).filter(|socket| !socket.is_loopback);
             open.map(|socket| socket.port).collect()
         };
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt
@@ -114,7 +114,7 @@ mod tests {
         let text = format!("  sl\n{line}{}", closed.repeat(100_000));
         let mut rest = text.as_bytes();
         let length = rest.len();
-        let found: Vec<Socket> = listening(BufReader::new(rest.by_ref())).collect();
+        let found: Vec<Socket> = parse_listening(BufReader::new(rest.by_ref())).collect();
         assert_eq!((found.len(), found[0].inode), (1, 7));
         assert!(length - rest.len() < 10_000);
     }

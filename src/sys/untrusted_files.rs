@@ -30,7 +30,7 @@ pub struct UntrustedPath {
     pub rest: PathBuf,
 }
 
-/// A path whose trusted links [`resolve`] has followed, with the directories and links along the way.
+/// A path whose trusted links [`resolve_trusted_links`] has followed, with the directories and links along the way.
 #[derive(Debug)]
 pub struct ResolvedPath {
     /// The absolute path, without `..` and without the links that were followed.
@@ -77,7 +77,10 @@ impl From<LocateError> for io::Error {
 /// # Errors
 ///
 /// Fails if the working directory is unknown, or if there are too many links.
-pub fn resolve(path: &Path, is_untrusted: impl Fn(&Path) -> bool) -> io::Result<ResolvedPath> {
+pub fn resolve_trusted_links(
+    path: &Path,
+    is_untrusted: impl Fn(&Path) -> bool,
+) -> io::Result<ResolvedPath> {
     let mut traversed = BTreeSet::new();
     let mut remaining = std::path::absolute(path)?;
     let mut resolved = PathBuf::new();
@@ -184,7 +187,7 @@ pub fn locate_below(top: impl AsFd, path: &Path) -> Result<File, LocateError> {
 }
 
 /// Returns a path that leads to `file` while it is open, whatever happens to its name. Only Linux has it.
-pub fn path_of(file: &File) -> PathBuf {
+pub fn proc_fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
@@ -229,7 +232,7 @@ fn remove_entry(top: &OwnedFd, parent: &OwnedFd, name: &CStr, depth: usize) -> i
         return Ok(false);
     }
     if depth == DEPTH_MAX {
-        let number = u64::from_le_bytes(clock::random().map_err(io::Error::other)?);
+        let number = u64::from_le_bytes(clock::random_bytes().map_err(io::Error::other)?);
         renameat(parent, name, top, format!("deep-{number}"))?;
         return Ok(true);
     }

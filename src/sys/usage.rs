@@ -33,21 +33,21 @@ pub struct Counters {
     /// The memory that may be used. `None` if there is no limit, or if it is unknown.
     pub memory_limit_bytes: Option<u64>,
     /// The bytes read from and written to disks.
-    pub disk: Option<Transfer>,
+    pub disk: Option<IoBytes>,
     /// The bytes received and sent over the network.
-    pub network: Option<Transfer>,
+    pub network: Option<IoBytes>,
 }
 
 /// The traffic of disks or of network interfaces.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Transfer {
+pub struct IoBytes {
     /// The bytes that were read or received.
     pub in_bytes: u64,
     /// The bytes that were written or sent.
     pub out_bytes: u64,
 }
 
-impl Transfer {
+impl IoBytes {
     /// Returns the sum of `transfers`, or `None` if there are none.
     fn total(transfers: impl IntoIterator<Item = Self>) -> Option<Self> {
         transfers.into_iter().reduce(|sum, next| Self {
@@ -59,19 +59,19 @@ impl Transfer {
 
 /// Returns how many processes the kernel has killed for lack of memory since the host booted.
 pub fn oom_kills() -> Option<u64> {
-    parse::field(&fs::read_to_string("/proc/vmstat").ok()?, "oom_kill")
+    parse::number_after_key(&fs::read_to_string("/proc/vmstat").ok()?, "oom_kill")
 }
 
 /// A reader of the usage counters in `/proc` and `/sys`. It knows the cgroup hierarchies that were mounted when it
 /// was created.
 #[derive(Debug)]
-pub struct KernelFiles {
+pub struct UsageReader {
     /// The directory that contains `proc` and `sys`. Tests replace it with recorded files.
     root: PathBuf,
     mounts: MountTable,
 }
 
-impl KernelFiles {
+impl UsageReader {
     /// Creates a reader for this system, by looking up where the cgroup hierarchies are mounted.
     pub fn open() -> Self {
         Self::below(Path::new("/"))
@@ -85,7 +85,7 @@ impl KernelFiles {
 
     /// Returns the counters of this machine. If the machine is itself a container, they are those of the container,
     /// and the host's capacity takes the place of any limit that the container lacks.
-    pub fn machine(&self) -> Counters {
+    pub fn machine_counters(&self) -> Counters {
         let host = self.host();
         let container = Cgroup::of_own_container(self).counters();
 
@@ -104,13 +104,14 @@ impl KernelFiles {
 
     /// Returns the counters of the container `id`, whose first process is `pid`. All values are unknown if that
     /// process has exited, even if another process has its id by now.
-    pub fn container(&self, id: &str, pid: u32) -> Counters {
+    pub fn container_counters(&self, id: &str, pid: u32) -> Counters {
         let Some(cgroup) = Cgroup::of_container(self, id, pid) else {
             return Counters::default();
         };
 
         let interfaces = self.read(format!("/proc/{pid}/net/dev"));
-        let network = interfaces.and_then(|text| parse::interfaces(&text, is_external_interface));
+        let network =
+            interfaces.and_then(|text| parse::total_network_io(&text, is_external_interface));
         Counters { network, ..cgroup.counters() }
     }
 
@@ -120,7 +121,8 @@ impl KernelFiles {
 
         // Partitions, RAID arrays and encrypted volumes have no device, and would count the same bytes again.
         let is_physical = |disk: &str| self.exists(format!("/sys/block/{disk}/device"));
-        let disk = self.read("/proc/diskstats").and_then(|text| parse::disks(&text, is_physical));
+        let disk =
+            self.read("/proc/diskstats").and_then(|text| parse::total_disk_io(&text, is_physical));
 
         Counters {
             cpu_time: cpu.map(|cpu| ticks_to_duration(cpu.busy_ticks)),
@@ -132,13 +134,13 @@ impl KernelFiles {
         }
     }
 
-    fn host_network(&self) -> Option<Transfer> {
+    fn host_network(&self) -> Option<IoBytes> {
         let text = self.read("/proc/net/dev")?;
         let is_physical = |name: &str| self.exists(format!("/sys/class/net/{name}/device"));
 
         // A machine that is a container has only virtual interfaces.
-        parse::interfaces(&text, is_physical)
-            .or_else(|| parse::interfaces(&text, is_external_interface))
+        parse::total_network_io(&text, is_physical)
+            .or_else(|| parse::total_network_io(&text, is_external_interface))
     }
 
     fn read(&self, path: impl AsRef<Path>) -> Option<String> {
@@ -162,14 +164,14 @@ fn is_external_interface(name: &str) -> bool {
 ///
 /// Memory is the sum of the resident sets, so a page that several processes share counts several times. The kernel
 /// does not count network traffic by process, and shows disk traffic only to callers that may trace the process.
-pub fn process_groups(groups: &[i32]) -> Vec<Counters> {
+pub fn process_group_counters(groups: &[i32]) -> Vec<Counters> {
     if groups.is_empty() {
         return Vec::new();
     }
 
     let processes = process::all_stats();
     let measure = |group: &i32| {
-        let pids = process::families_among(&processes, &[*group]);
+        let pids = process::groups_with_descendants_in(&processes, &[*group]);
         let family = processes.iter().filter(|process| pids.contains(&process.pid));
         sum_of_processes(&family.collect::<Vec<_>>())
     };
@@ -194,11 +196,11 @@ fn sum_of_processes(processes: &[&Stat]) -> Counters {
         transfers.push(io.and_then(|text| parse::process_io(&text)));
     }
 
-    let transfers: Option<Vec<Transfer>> = transfers.into_iter().collect();
+    let transfers: Option<Vec<IoBytes>> = transfers.into_iter().collect();
     Counters {
         cpu_time: Some(ticks_to_duration(ticks)),
         memory_bytes: Some(pages * rustix::param::page_size() as u64),
-        disk: transfers.and_then(Transfer::total),
+        disk: transfers.and_then(IoBytes::total),
         ..Counters::default()
     }
 }

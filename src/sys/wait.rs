@@ -13,16 +13,16 @@ tokio::task_local! {
     static INSIDE_WAIT: bool;
 }
 
-/// Registers `listener` for the whole process. It is called with the description of each [`announced`] wait that
+/// Registers `listener` for the whole process. It is called with the description of each [`announce_if_slow`] wait that
 /// lasts longer than `delay`. Only the first registration has an effect.
-pub fn listen(delay: Duration, listener: Listener) {
+pub fn set_slow_wait_listener(delay: Duration, listener: Listener) {
     LISTENER.get_or_init(|| (delay, listener));
 }
 
 /// Awaits `work`, and tells the listener if that takes long. `what` completes the phrase "waiting for".
 ///
 /// Of nested waits, only the outermost is reported, because it knows the purpose best.
-pub fn announced<F: Future>(what: &str, work: F) -> impl Future<Output = F::Output> {
+pub fn announce_if_slow<F: Future>(what: &str, work: F) -> impl Future<Output = F::Output> {
     // An `async fn` would reserve space for `work` twice.
     let work = Box::pin(work);
     async move {

@@ -122,10 +122,10 @@ impl ProjectFiles for ShownProject<'_> {
 
 #[test]
 fn shown_compose_files_are_accepted() {
-    let request = raptor_compose::Request {
+    let request = raptor_compose::ReadRequest {
         files: vec!["compose.yaml".to_owned()],
         directory: "/shop".to_owned(),
-        ..raptor_compose::Request::default()
+        ..raptor_compose::ReadRequest::default()
     };
 
     let mut count = 0;

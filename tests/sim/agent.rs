@@ -9,9 +9,9 @@ use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::unfold;
 use raptor_agent::daemon::{AgentFailure, AgentSettings, start};
-use raptor_agent::process::supervisor::Ending;
+use raptor_agent::process::supervisor::ExitAction;
 use raptor_agent::server::context::AgentContext;
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::transport::{Body, RawRequest, RawResponse, Transport};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::AppRecords;
@@ -33,7 +33,7 @@ pub struct Agent {
     pub lagging_samples: Arc<AtomicU32>,
     /// Empty until the agent has loaded its state.
     context: Arc<OnceLock<AgentContext>>,
-    pub process: Process<Result<Ending, AgentFailure>>,
+    pub process: Process<Result<ExitAction, AgentFailure>>,
 }
 
 /// A request on its way from a command to the agent.
@@ -63,7 +63,7 @@ impl Agent {
 
     /// The apps that this agent's controllers know.
     pub fn apps(&self) -> Option<Arc<AppRecords>> {
-        self.context.get()?.tasks().records()
+        self.context.get()?.tasks().app_records()
     }
 }
 
@@ -71,9 +71,9 @@ async fn run(
     machine: Arc<Machine>,
     context: Arc<OnceLock<AgentContext>>,
     lagging_samples: Option<Arc<AtomicU32>>,
-) -> Result<Ending, AgentFailure> {
+) -> Result<ExitAction, AgentFailure> {
     let agent = start(machine.clone(), machine.home.clone(), AgentSettings::default()).await?;
-    let api = context.get_or_init(|| agent.context.clone()).transport();
+    let api = context.get_or_init(|| agent.context.clone()).in_process_transport();
 
     let (listener, mut calls) = mpsc::channel(BACKLOG);
     machine.state().listener = Some(listener);
@@ -95,7 +95,7 @@ async fn sample_document(
     agent: AgentContext,
     lagging_samples: Arc<AtomicU32>,
 ) {
-    let api = ApiClient::with_transport(agent.transport());
+    let api = ApiClient::with_transport(agent.in_process_transport());
     let mut previous_apps = None;
     loop {
         sleep(SAMPLE_INTERVAL).await;
@@ -108,8 +108,9 @@ async fn sample_document(
             }
         }
 
-        let apps = agent.tasks().records();
-        if apps == previous_apps && apps.as_deref().is_some_and(|apps| *apps != records(&document))
+        let apps = agent.tasks().app_records();
+        if apps == previous_apps
+            && apps.as_deref().is_some_and(|apps| *apps != deployed_app_records(&document))
         {
             lagging_samples.fetch_add(1, Ordering::Relaxed);
         } else {

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::body::Bytes;
-use raptor_agent::daemon::system::System;
+use raptor_agent::daemon::system::SystemHost;
 use raptor_agent::host::Host;
 use raptor_agent::host::copier::{
-    Answer, CopierHandler, CopierJob, CopierRequest, CreateJob, PruneJob, TakeJob, UnpackJob,
+    CopierHandler, CopierJob, CopierRequest, CopierResponse, CreateRepositoryJob, PruneJob,
+    TakeSnapshotJob, UnpackVolumeJob,
 };
 use raptor_agent::host::gateway::{Gateway as _, GatewayTable};
 use raptor_api::AgentError;
@@ -21,15 +22,15 @@ use raptor_gateway::client::GatewayClient;
 use raptor_machines::compute::{ConformanceOptions, conformance};
 use raptor_machines::config::Home;
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, GatewayPart, Listener, ListenerReport,
+    Backend, BackendAddress, BackendState, Listener, ListenerReport, RoutingTablePart,
 };
 use raptor_model::service::Runtime;
 use raptor_model::{Health, ServiceSpec, TaskId, TaskPhase, TaskSpec, TaskStatus};
-use raptor_planner::services::survey::Found;
-use raptor_runtime::{NO_LEASE, ProcessRuntime, ProcessSettings, TaskRuntime};
+use raptor_planner::services::survey::FoundContents;
+use raptor_runtime::{NO_LEASE_EXIT_REASON, ProcessRuntime, ProcessSettings, TaskRuntime};
 use raptor_snapshots::{
-    Consistency, FileKind, LocalRepository, Privileges, RepositoryFiles as _, SnapshotError,
-    SnapshotRequest, SourceVolume, TakenSnapshot,
+    ConsistencyMethod, FileKind, LocalRepository, PrivilegePolicy, RepositoryFiles as _,
+    SnapshotError, SnapshotRequest, SourceVolume, TakenSnapshot,
 };
 use raptor_sys::lease_file::{self, uptime};
 use raptor_sys::retry::retry_until;
@@ -114,17 +115,17 @@ async fn check_runtime(runtime: &dyn TaskRuntime) {
 }
 
 async fn check_fence(runtime: &dyn TaskRuntime, lease: &Path, start_fence: impl FnOnce()) {
-    let awaits_lease = |task: &TaskStatus| matches!(&task.phase, TaskPhase::Restarting { exit } if exit.reason.as_deref() == Some(NO_LEASE));
+    let awaits_lease = |task: &TaskStatus| matches!(&task.phase, TaskPhase::Restarting { exit } if exit.reason.as_deref() == Some(NO_LEASE_EXIT_REASON));
     let spec = TaskSpec { lease: Some(lease.to_owned()), ..task("leased", &["sleep", "600"]) };
 
-    lease_file::write(lease, uptime() + 10 * TIMEOUT).unwrap();
+    lease_file::write_expiry(lease, uptime() + 10 * TIMEOUT).unwrap();
     runtime.start(&spec).await.unwrap();
     wait_for(runtime, &spec.id, awaits_lease).await;
 
     start_fence();
     wait_for(runtime, &spec.id, |task| task.phase == TaskPhase::Running).await;
 
-    lease_file::write(lease, uptime()).unwrap();
+    lease_file::write_expiry(lease, uptime()).unwrap();
     wait_for(runtime, &spec.id, awaits_lease).await;
     assert!(!lease.exists());
     runtime.remove(&spec.id).await.unwrap();
@@ -155,9 +156,9 @@ async fn check_paths(host: &dyn Host) {
     let found =
         host.inspect_paths(["full", "full/empty", "file", "missing"].map(path).into()).await;
     let expected = [
-        (path("full"), Found::Data),
-        (path("full/empty"), Found::Empty),
-        (path("file"), Found::Data),
+        (path("full"), FoundContents::Data),
+        (path("full/empty"), FoundContents::Empty),
+        (path("file"), FoundContents::Data),
     ];
     assert_eq!(found.unwrap(), BTreeMap::from(expected));
 }
@@ -167,7 +168,7 @@ struct LocalCopierHandler(LocalRepository);
 
 #[async_trait]
 impl CopierHandler for LocalCopierHandler {
-    async fn answer(&mut self, request: CopierRequest, content: Bytes) -> Answer {
+    async fn answer(&mut self, request: CopierRequest, content: Bytes) -> CopierResponse {
         let response = match request {
             CopierRequest::List(kind) => {
                 self.0.list(kind).map(|files| (json!(files), Bytes::new()))
@@ -203,29 +204,32 @@ async fn check_copier(
                 directory: path("volume"),
                 size_max: None,
             }],
-            consistency: Consistency::Stopped,
+            consistency: ConsistencyMethod::Stopped,
             scratch: path("scratch"),
             ..SnapshotRequest::default()
         };
-        let taken =
-            run(CopierJob::Take(TakeJob { password: password(), request, pause_max: TIMEOUT }))
-                .await;
+        let taken = run(CopierJob::Take(TakeSnapshotJob {
+            password: password(),
+            request,
+            pause_max: TIMEOUT,
+        }))
+        .await;
         taken.map(|taken| serde_json::from_value::<TakenSnapshot>(taken).unwrap().snapshot.unwrap())
     };
     let unpack = async |id: &str| {
-        run(CopierJob::Unpack(UnpackJob {
+        run(CopierJob::Unpack(UnpackVolumeJob {
             password: password(),
             scratch: path("scratch"),
             base: None,
             snapshot: id.to_owned(),
             volume: "data".to_owned(),
             directory: path("restored"),
-            privileges: Privileges::Keep,
+            privileges: PrivilegePolicy::Keep,
         }))
         .await
     };
 
-    run(CopierJob::Create(CreateJob { password: password(), directory: path("store") }))
+    run(CopierJob::Create(CreateRepositoryJob { password: password(), directory: path("store") }))
         .await
         .unwrap();
     fs::write(path("volume").join(DATA_FILE), "1").unwrap();
@@ -309,7 +313,10 @@ async fn real_gateway_keeps_the_contract() {
     let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let put = async |listeners| {
-        client.put("owner", &GatewayPart { listeners, ..GatewayPart::default() }).await.unwrap()
+        client
+            .put_part("owner", &RoutingTablePart { listeners, ..RoutingTablePart::default() })
+            .await
+            .unwrap()
     };
     let receiver = async |address| {
         let _connection = TcpStream::connect(address).await.unwrap();
@@ -353,7 +360,7 @@ fn fake_cloud_keeps_the_contract_of_drivers() {
 
 #[tokio::test]
 async fn real_machine_keeps_the_contracts() {
-    // `System` would start the test binary as the supervisor and as the fence.
+    // `SystemHost` would start the test binary as the supervisor and as the fence.
     let directory = tempfile::tempdir().unwrap();
     let settings = ProcessSettings {
         tasks: directory.path().join("tasks"),
@@ -369,7 +376,7 @@ async fn real_machine_keeps_the_contracts() {
 
     check_runtime(&runtime).await;
     check_fence(&runtime, &lease, || running_fence = Some(fence.spawn().unwrap())).await;
-    check_socket(&System).await;
-    check_paths(&System).await;
+    check_socket(&SystemHost).await;
+    check_paths(&SystemHost).await;
     check_copier(async |job, repository| job.run_in_child(BINARY, repository).await).await;
 }

@@ -24,7 +24,7 @@ use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use raptor_agent::host::copier::{CopierHandler, CopierJob};
 use raptor_agent::host::gateway::{Gateway, GatewayTable};
 use raptor_agent::host::webhook::WebhookRequest;
-use raptor_agent::host::{Host, HostEvent, Socket, Subscription};
+use raptor_agent::host::{Host, HostEvent, HostSubscription, Socket};
 use raptor_agent::process::program::ProcessEvent;
 use raptor_api::AgentError;
 use raptor_api::notify::DeliveryError;
@@ -34,7 +34,7 @@ use raptor_machines::infrastructure::Infrastructure;
 use raptor_mesh::SocketError;
 use raptor_model::notification::Notification;
 use raptor_model::{ClusterId, Moment, NodeId, TaskSpec, Timestamp};
-use raptor_planner::services::survey::Found;
+use raptor_planner::services::survey::FoundContents;
 use raptor_runtime::{TaskError, TaskRuntime};
 use raptor_snapshots::SnapshotError;
 use raptor_sys::disk::DiskSpace;
@@ -215,7 +215,7 @@ impl Machine {
 
     pub fn power_off(&self) {
         self.engine().power_off();
-        memory_directory::remove(&self.home.memory_link());
+        memory_directory::remove(&self.home.secrets_directory_link());
 
         let mut state = self.state();
         state.fences.clear();
@@ -331,11 +331,11 @@ impl Host for Machine {
         Ok(Box::new(FakeSocket(self.shared())))
     }
 
-    fn subscribe(&self) -> io::Result<Subscription> {
+    fn subscribe(&self) -> io::Result<HostSubscription> {
         let (subscriber, mut events) = mpsc::unbounded_channel();
         self.state().subscriber = Some(subscriber);
         let events = poll_fn(move |context| events.poll_recv(context)).boxed();
-        Ok(Subscription { events, reports_addresses: true })
+        Ok(HostSubscription { events, reports_addresses: true })
     }
 
     fn has_firewall(&self) -> bool {
@@ -384,11 +384,11 @@ impl Host for Machine {
     async fn inspect_paths(
         &self,
         paths: BTreeSet<String>,
-    ) -> Result<BTreeMap<String, Found>, AgentError> {
+    ) -> Result<BTreeMap<String, FoundContents>, AgentError> {
         let mut found = BTreeMap::new();
         for path in paths.into_iter().filter(|path| Path::new(path).exists()) {
             let is_empty = fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none());
-            found.insert(path, if is_empty { Found::Empty } else { Found::Data });
+            found.insert(path, if is_empty { FoundContents::Empty } else { FoundContents::Data });
         }
         Ok(found)
     }

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
-use raptor::cli::embedded::{self, CommandHost, Output};
+use raptor::cli::embedded::{self, EmbeddedEnvironment, Output};
 use raptor_agent::daemon::AgentFailure;
 use raptor_agent::host::HostEvent;
 use raptor_api::{AdmitRequest, ApiClient};
-use raptor_machines::initialise::{adopt, initialise, load};
-use raptor_machines::machine_file::{InitRequest, MachineDescription, NewCluster};
+use raptor_machines::initialise::{adopt, initialise, load_key_and_machine_file};
+use raptor_machines::machine_file::{AgentInitRequest, MachineDescription, NewCluster};
 use raptor_model::{NodeId, Role, TaskSpec};
 use raptor_sys::simulation::run_with;
 
@@ -154,7 +154,7 @@ impl World {
     pub fn admit_machine(&mut self) -> Verdict<Arc<Machine>> {
         let is_founder = self.machines.is_empty();
         let machine = self.cloud.add_machine(format!("m{}", self.machines.len() + 1));
-        let request = InitRequest {
+        let request = AgentInitRequest {
             description: MachineDescription {
                 name: machine.name.parse().unwrap(),
                 compute_type: "adopted".to_owned(),
@@ -367,13 +367,13 @@ impl World {
         self.timeline.record(Some(index), format!("$ {line}"));
 
         let input = if let Operation::SetSecret { value } = &operation { value } else { "text" };
-        let host = CommandHost {
+        let host = EmbeddedEnvironment {
             agent: machine.clone(),
             infrastructure: machine.clone(),
             input: input.to_owned(),
         };
-        let command =
-            embedded::command(words, host).unwrap_or_else(|error| reject(error.render(false)));
+        let command = embedded::parse_and_run(words, host)
+            .unwrap_or_else(|error| reject(error.render(false)));
         let process = Some(Process::spawn(machine, command));
         self.commands.push(Command {
             machine: index,
@@ -472,7 +472,8 @@ impl World {
             let machine = &self.machines[index];
             let stage = machine.state().stage;
             if stage == Stage::Installed && self.members[index].id.is_none() {
-                self.members[index].id = Some(load(&machine.home).unwrap().0.node_id());
+                self.members[index].id =
+                    Some(load_key_and_machine_file(&machine.home).unwrap().0.node_id());
             } else if stage == Stage::Destroyed && !machine.has(Fault::Destroyed) {
                 self.inject(index, Fault::Destroyed, FOREVER);
             }

@@ -30,7 +30,7 @@ const MEMBERS_PER_ATTEMPT: usize = 3;
 const MEMBER_TIMEOUT: Duration = RESPONSE_TIMEOUT.saturating_add(Duration::from_secs(2));
 
 /// The cause of the last failure of each target whose last request has failed.
-pub(crate) type Failures = Arc<Mutex<BTreeMap<String, String>>>;
+pub(crate) type FailureByTarget = Arc<Mutex<BTreeMap<String, String>>>;
 
 /// Delivers notifications to their targets. Clones are cheap, and share the record of failed deliveries.
 #[derive(Clone)]
@@ -39,13 +39,13 @@ pub(crate) struct Notifier {
     pub(crate) cluster: Cluster,
     pub(crate) api: MemberApi,
     pub(crate) vault: Arc<Vault>,
-    pub(crate) failures: Failures,
+    pub(crate) failures: FailureByTarget,
 }
 
 impl Notifier {
     /// Returns the member that sends notifications, or `None` while this member does not know who is reachable.
-    pub(super) async fn sender(&self) -> Result<Option<NodeId>, AgentError> {
-        let observation = self.cluster.observe().await?;
+    pub(super) async fn sending_member(&self) -> Result<Option<NodeId>, AgentError> {
+        let observation = self.cluster.observe_fleet().await?;
         if !observation.is_settled {
             return Ok(None);
         }
@@ -100,7 +100,7 @@ impl Notifier {
             let fault = |(target, cause)| Fault::NotificationFails { target, cause };
             failures.clone().into_iter().map(fault).collect()
         };
-        self.cluster.announce(Fact::Faults(Subsystem::Notify, faults)).await;
+        self.cluster.announce_fact(Fact::Faults(Subsystem::Notify, faults)).await;
     }
 
     async fn try_members(&self, request: &CallTarget, attempt: u32) -> DeliveryResult {
@@ -111,7 +111,7 @@ impl Notifier {
 
         let mut first_error = None;
         for member in members {
-            let error = match self.api.call_within(MEMBER_TIMEOUT, member, request).await {
+            let error = match self.api.call_with_timeout(MEMBER_TIMEOUT, member, request).await {
                 Ok(DeliveryResult::Failed(error @ DeliveryError::NotSent { .. })) => error,
                 Ok(result) => return result,
                 Err(error) => not_sent(&error),
@@ -125,14 +125,14 @@ impl Notifier {
 
     /// Returns the members that try to reach the target. Each further attempt begins with another member.
     async fn candidates(&self, attempt: u32) -> Result<Vec<NodeId>, AgentError> {
-        let observation = self.cluster.observe().await?;
+        let observation = self.cluster.observe_fleet().await?;
 
         // A request to a URL of the cluster's choice could reach into the network of a member that accepts no commands.
         let mut members = Vec::new();
         for (&node, member) in &observation.members {
             if member.role == Role::Full
                 && member.status == Status::Alive
-                && observation.accept(node).commands
+                && observation.accept_config_of(node).commands
             {
                 members.push(node);
             }
@@ -156,7 +156,7 @@ impl Notifier {
         notification: Option<&Notification>,
     ) -> Result<WebhookRequest, DeliveryError> {
         let secret = &target.secret;
-        let url = self.vault.open(secret);
+        let url = self.vault.decrypt(secret);
         let url = url.map_err(|error| {
             not_sent(&format!("cannot read the target's URL from the secret {secret}: {error}"))
         })?;
@@ -164,7 +164,7 @@ impl Notifier {
         let url =
             url.map_err(|error| not_sent(&format!("the secret {secret} is not a URL: {error}")))?;
 
-        formats::request(target.format, url, notification)
+        formats::build_webhook_request(target.format, url, notification)
             .ok_or_else(|| not_sent(&"the target has just been changed"))
     }
 }
@@ -178,7 +178,7 @@ fn not_sent(cause: &impl ToString) -> DeliveryError {
 /// # Errors
 ///
 /// Fails if this member does not know the target.
-pub(crate) async fn call_target(
+pub(crate) async fn send_to_target(
     notifier: Notifier,
     request: CallTarget,
 ) -> Result<DeliveryResult, AgentError> {
@@ -199,14 +199,14 @@ pub(crate) async fn call_target(
 /// # Errors
 ///
 /// Fails if there is no such target, or if the coordinator does not respond.
-pub(crate) async fn test_target(
+pub(crate) async fn send_test_message(
     notifier: Notifier,
     request: TestTarget,
 ) -> Result<DeliveryResult, AgentError> {
     notifier.target(&request.target)?;
 
     if !request.is_forwarded
-        && let Some(sender) = notifier.sender().await?
+        && let Some(sender) = notifier.sending_member().await?
         && sender != notifier.cluster.me()
     {
         let forwarded = TestTarget { is_forwarded: true, ..request.clone() };

@@ -18,7 +18,7 @@ const SLACK_BYTES_MAX: usize = 4000;
 const DISCORD_BYTES_MAX: usize = 2000;
 
 /// Builds the HTTP request for a target. Returns `None` if `format` needs a notification, and there is none.
-pub(super) fn request(
+pub(super) fn build_webhook_request(
     format: NotifyFormat,
     url: Url,
     notification: Option<&Notification>,
@@ -96,7 +96,12 @@ mod tests {
         let mut notification = test_notification("abc".to_owned(), &sender);
         notification.title = text.to_owned();
         notification.text = text.to_owned();
-        request(format, "https://example.org/hook".parse().unwrap(), Some(&notification)).unwrap()
+        build_webhook_request(
+            format,
+            "https://example.org/hook".parse().unwrap(),
+            Some(&notification),
+        )
+        .unwrap()
     }
 
     fn json_body(format: NotifyFormat, text: &str) -> Value {

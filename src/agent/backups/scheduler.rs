@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::StreamExt;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_machines::config::{BackupTarget, Home};
-use raptor_machines::executor::create::sibling_home;
+use raptor_machines::executor::create::home_for_new_machines;
 use raptor_model::{NodeId, Role, Status, Timestamp};
 use raptor_store::backup::{
     ArchiveHeader, BackupLocation, BackupReceipt, BackupTargetAccess, BackupTargetError,
     Credentials, backend, catalog,
 };
-use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
+use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, BackupMacKey};
 use raptor_sys::clock::wall_clock;
 
 use crate::backups::{self, BackupError};
@@ -44,7 +44,7 @@ pub(crate) fn backup_member(fleet: &FleetObservation) -> Option<NodeId> {
         .members
         .iter()
         .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
-    alive.map(|(node, _)| *node).filter(|node| fleet.accept(*node).commands).min()
+    alive.map(|(node, _)| *node).filter(|node| fleet.accept_config_of(*node).commands).min()
 }
 
 /// An error from opening or writing to a backup target.
@@ -67,7 +67,7 @@ enum ArchiveError {
 
 /// The reason why one backup target did not receive a backup.
 #[derive(Debug, thiserror::Error)]
-enum AttemptError {
+enum BackupAttemptError {
     /// The archive could not be created. All targets share this error.
     #[error(transparent)]
     Archive(Arc<ArchiveError>),
@@ -75,9 +75,9 @@ enum AttemptError {
     Target(TargetError),
 }
 
-struct Attempt {
+struct BackupAttempt {
     target: String,
-    result: Result<BackupReceipt, AttemptError>,
+    result: Result<BackupReceipt, BackupAttemptError>,
 }
 
 /// Prepares access to a backup target with its credentials, without connecting to it.
@@ -92,8 +92,9 @@ pub(crate) fn open_target(
 ) -> Result<BackupLocation, TargetError> {
     let mut credentials = None;
     if let Some(name) = &target.secret {
-        let secret =
-            vault.open(name).map_err(|error| TargetError::Secret { name: name.clone(), error })?;
+        let secret = vault
+            .decrypt(name)
+            .map_err(|error| TargetError::Secret { name: name.clone(), error })?;
         credentials = Some(Credentials::new(&secret));
     }
 
@@ -150,10 +151,10 @@ impl Controller for BackupScheduler {
                     Ok((head, archive)) => scheduler
                         .write(&target, head, archive, keep)
                         .await
-                        .map_err(AttemptError::Target),
-                    Err(error) => Err(AttemptError::Archive(Arc::clone(error))),
+                        .map_err(BackupAttemptError::Target),
+                    Err(error) => Err(BackupAttemptError::Archive(Arc::clone(error))),
                 };
-                Attempt { target: name, result }
+                BackupAttempt { target: name, result }
             }
         });
         let attempts: Vec<_> =
@@ -172,24 +173,24 @@ impl Controller for BackupScheduler {
             .config
             .targets
             .keys()
-            .find_map(|target| Some(format!("{target}: {}", state.record(target).error?)))
+            .find_map(|target| Some(format!("{target}: {}", state.last_backup(target).error?)))
     }
 }
 
 impl BackupScheduler {
     /// Returns this member's ID if this member is responsible for backups.
     async fn own_id_if_responsible(&self) -> Option<NodeId> {
-        let fleet = self.cluster.observe().await.ok()?;
+        let fleet = self.cluster.observe_fleet().await.ok()?;
         backup_member(&fleet).filter(|node| *node == fleet.me)
     }
 
     async fn create_archive(&self) -> Result<(ArchiveHeader, Vec<u8>), ArchiveError> {
         let document = self.cluster.export_document().await?;
         let status = self.cluster.agent_status().await?;
-        let home = sibling_home(&self.home);
-        let proof = self.vault.open(PROOF_SECRET).ok();
+        let home = home_for_new_machines(&self.home);
+        let proof = self.vault.decrypt(BACKUP_MAC_KEY_SECRET).ok();
         let proof = proof.and_then(|text| BackupMacKey::from_text(&text));
-        Ok(backups::create(&document, &status, &home, proof.as_ref())?)
+        Ok(backups::create_encrypted_archive(&document, &status, &home, proof.as_ref())?)
     }
 
     async fn write(
@@ -200,7 +201,7 @@ impl BackupScheduler {
         keep: u32,
     ) -> Result<BackupReceipt, TargetError> {
         let target = open_target(target, &self.vault, &self.home)?;
-        Ok(catalog::write(&target, head, archive, keep).await?)
+        Ok(catalog::upload_archive_and_prune(&target, head, archive, keep).await?)
     }
 
     /// Records the result for each target in the document, so that all members know when the next backup is due.
@@ -208,23 +209,23 @@ impl BackupScheduler {
         &self,
         state: &BackupState,
         me: NodeId,
-        attempts: Vec<Attempt>,
+        attempts: Vec<BackupAttempt>,
     ) -> Result<(), AgentError> {
         let now = wall_clock();
-        let change = |Attempt { target, result }| {
-            let before = state.record(&target);
+        let change = |BackupAttempt { target, result }| {
+            let before = state.last_backup(&target);
             let mut record = before.clone();
             record.tried_at = Some(now);
             record.by = Some(me);
             match result {
                 Ok(written) => {
-                    record.left = written.left.map(|error| chain(&error));
+                    record.left = written.left.map(|error| format_error_chain(&error));
                     record.at = Some(now);
                     record.name = Some(written.name);
                     record.error = None;
                 }
                 Err(error) => {
-                    let why = chain(&error);
+                    let why = format_error_chain(&error);
                     tracing::warn!(%target, %why, "the backup failed");
                     record.error = Some(why);
                 }

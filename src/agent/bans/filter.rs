@@ -73,7 +73,7 @@ impl BanFilter {
 
     /// Blocks exactly the `wanted` addresses until their bans expire, except on the UDP port `mesh_port`.
     /// Sends only the differences to the kernel, unless another process has changed the rules.
-    pub(crate) fn set(
+    pub(crate) fn set_blocked_addresses(
         &mut self,
         wanted: Expiries,
         mesh_port: u16,
@@ -100,7 +100,7 @@ impl BanFilter {
     }
 
     pub(crate) fn remove(&self) -> io::Result<()> {
-        Nftables::open()?.delete(&self.table_id)
+        Nftables::open()?.delete_table(&self.table_id)
     }
 
     /// Returns the addresses that the kernel has now, with their expiries from `last_sent`. Other processes may
@@ -109,7 +109,7 @@ impl BanFilter {
         let mut nftables = Nftables::open()?;
         let mut current = Expiries::new();
         for set in SETS {
-            let elements = nftables.elements(&self.table_id, set.name)?;
+            let elements = nftables.list_set_elements(&self.table_id, set.name)?;
             for address in elements.iter().filter_map(Element::to_address) {
                 current.insert(address, last_sent.get(&address).copied().unwrap_or_default());
             }
@@ -127,7 +127,7 @@ impl BanFilter {
     ) -> Vec<Batch> {
         let mut batch = match current {
             Some(_) => Batch::new(),
-            None => Batch::replacing(&self.empty_table(mesh_port)),
+            None => Batch::replacing_table(&self.empty_table(mesh_port)),
         };
         let current = current.unwrap_or_default();
 

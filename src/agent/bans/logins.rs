@@ -13,7 +13,7 @@ use std::time::Duration;
 use raptor_api::bans::BanFault;
 use raptor_machines::config::Home;
 use raptor_model::Timestamp;
-use raptor_store::bans::{LOGIN_RENEWAL, LOGIN_TTL};
+use raptor_store::bans::{LOGIN_PROTECTION_TTL, LOGIN_RENEWAL};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_directory, write_atomic};
 use raptor_sys::process;
@@ -44,7 +44,7 @@ type Logins = BTreeMap<IpAddr, Timestamp>;
 
 /// Returns the client address of the SSH session in which this process runs, even under `sudo`.
 /// Returns `None` outside an SSH session, and for a loopback address.
-pub fn ssh_client() -> Option<IpAddr> {
+pub fn ssh_client_address() -> Option<IpAddr> {
     let connection = process::inherited_variable(SSH_CONNECTION_VARIABLE)?;
     let address: IpAddr = connection.to_str()?.split(' ').next()?.parse().ok()?;
     Some(address.to_canonical()).filter(|address| !address.is_loopback())
@@ -69,8 +69,8 @@ pub fn record_session(home: &Home) {
 ///
 /// Use this only in commands that no daemon runs. Other commands use [`record_session`].
 pub fn record_client(home: &Home) {
-    if let Some(address) = ssh_client() {
-        record(home, address);
+    if let Some(address) = ssh_client_address() {
+        record_operator_login(home, address);
     }
 }
 
@@ -78,7 +78,7 @@ pub fn record_client(home: &Home) {
 ///
 /// Each address is an empty file, so recording needs neither a lock nor a running agent. Errors are ignored, because
 /// the command must work anyway. A member that cannot write to its disk rejects an operator's new bans instead.
-pub(super) fn record(home: &Home, address: IpAddr) {
+pub(super) fn record_operator_login(home: &Home, address: IpAddr) {
     let directory = logins_directory(home);
     let now = wall_clock();
     let path = directory.join(address.to_string());
@@ -89,7 +89,7 @@ pub(super) fn record(home: &Home, address: IpAddr) {
 
     let _ = create_directory(&directory).and_then(|()| write_atomic(&path, b""));
     for (address, at) in recorded(home) {
-        if now.since(at) > LOGIN_TTL {
+        if now.since(at) > LOGIN_PROTECTION_TTL {
             let _ = std::fs::remove_file(directory.join(address.to_string()));
         }
     }
@@ -112,11 +112,11 @@ fn recorded(home: &Home) -> Logins {
 }
 
 /// Adds the latest SSH logins to the ban list. Returns a fault if that takes longer than [`LOGINS_WAIT`].
-pub(super) async fn refresh(bans: &Bans) -> Option<BanFault> {
+pub(super) async fn refresh_logins(bans: &Bans) -> Option<BanFault> {
     if bans.logins.run(LOGINS_WAIT).await { None } else { Some(BanFault::LoginsUnread) }
 }
 
-/// Reads the SSH logins whenever [`refresh`] is called. Each run reads only the new part of the logs. Never returns.
+/// Reads the SSH logins whenever [`refresh_logins`] is called. Each run reads only the new part of the logs. Never returns.
 pub(super) async fn run(agent: &BanContext) {
     let bans = &agent.bans;
     let mut journal_read_at = Timestamp::default();
@@ -129,7 +129,9 @@ pub(super) async fn run(agent: &BanContext) {
         let name = agent.cluster.own_name().to_string();
         let add = |logins: Logins| {
             let mut list = bans.list();
-            for (address, at) in logins.into_iter().filter(|(_, at)| now.since(*at) < LOGIN_TTL) {
+            for (address, at) in
+                logins.into_iter().filter(|(_, at)| now.since(*at) < LOGIN_PROTECTION_TTL)
+            {
                 list.record_login(address, &name, at.min(now));
             }
         };
@@ -148,7 +150,7 @@ pub(super) async fn run(agent: &BanContext) {
         }
 
         let lookback_seconds =
-            now.since(journal_read_at).min(LOGIN_TTL).as_secs() + OVERLAP_SECONDS;
+            now.since(journal_read_at).min(LOGIN_PROTECTION_TTL).as_secs() + OVERLAP_SECONDS;
         let reading = Box::pin(read_journal(lookback_seconds, &mut logins));
         let read = timeout(JOURNAL_TIMEOUT, reading).await;
         if matches!(read, Ok(Ok(()))) {

@@ -45,7 +45,7 @@ pub(crate) async fn list(agent: BanContext, _: ListBans) -> Result<BanOverview, 
             left_ms: ban.expires_at().as_millis() - now.as_millis(),
             by: ban.by.clone(),
             reason: ban.reason.clone(),
-            suspended: list.protection(ban.address, &view.own, now),
+            suspended: list.protection_reason(ban.address, &view.own, now),
         }));
     }
 
@@ -80,15 +80,15 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
         check_disk(bans, &view)?;
     }
     if let Some(login) = login {
-        logins::record(&bans.home, login);
+        logins::record_operator_login(&bans.home, login);
     }
 
     // Members share their logins while the list is in use, so a flood of automatic bans need not query them each time.
     let asks_all = is_operator || !bans.list().is_in_use();
-    let Survey { mut change, own_faults } = if asks_all {
+    let ProtectionSurvey { mut change, own_faults } = if asks_all {
         survey_members(&agent, &view, addresses.clone()).await
     } else {
-        Survey::default()
+        ProtectionSurvey::default()
     };
     let (origin, by) = match source {
         Some(source) => (automatic_origin(&view, source.clone()), format!("{source} on {name}")),
@@ -102,12 +102,12 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
             list.record_login(login, &name.to_string(), now);
         }
         for address in addresses {
-            if let Some(protection) = list.protection(address, &view.own, now) {
+            if let Some(protection) = list.protection_reason(address, &view.own, now) {
                 change.refused.insert(address, protection);
             } else if !change.refused.contains_key(&address) {
                 change.changed.push(address);
                 if !dry_run {
-                    list.write((address, origin.clone()), ttl, &by, &reason, now);
+                    list.set_entry((address, origin.clone()), ttl, &by, &reason, now);
                 }
             }
         }
@@ -144,7 +144,7 @@ pub(crate) async fn remove(
         }
         if !request.dry_run {
             for origin in origins {
-                list.write((address, origin), Duration::ZERO, "", "", now);
+                list.set_entry((address, origin), Duration::ZERO, "", "", now);
             }
         }
     }
@@ -164,9 +164,13 @@ pub(crate) async fn remove(
 }
 
 /// Returns which of the requested addresses this member protects, and the faults that affect its bans.
-pub(crate) async fn check(agent: BanContext, request: CheckBans) -> Result<BanCheck, AgentError> {
+pub(crate) async fn check_protected_addresses(
+    agent: BanContext,
+    request: CheckBans,
+) -> Result<BanCheck, AgentError> {
     let bans = &agent.bans;
-    let login_fault = if request.addresses.is_empty() { None } else { logins::refresh(bans).await };
+    let login_fault =
+        if request.addresses.is_empty() { None } else { logins::refresh_logins(bans).await };
     let view = view(&agent).await?;
     let enforcement_fault = if view.shares_host {
         Some(BanFault::SharesComputer)
@@ -188,12 +192,12 @@ pub(crate) async fn check(agent: BanContext, request: CheckBans) -> Result<BanCh
 
     let list = bans.list();
     let now = wall_clock();
-    let refusal = |address| Some((address, list.protection(address, &view.own, now)?));
+    let refusal = |address| Some((address, list.protection_reason(address, &view.own, now)?));
     Ok(BanCheck { refused: request.addresses.into_iter().filter_map(refusal).collect(), faults })
 }
 
 /// Merges the entries that another member has pushed into the ban list.
-pub(crate) fn push(bans: &Bans, request: PushBans) {
+pub(crate) fn merge_pushed_entries(bans: &Bans, request: PushBans) {
     let mut list = bans.list();
     let before = list.revision();
     list.merge(request.entries, request.clock, wall_clock());
@@ -203,7 +207,7 @@ pub(crate) fn push(bans: &Bans, request: PushBans) {
 }
 
 /// Compares another member's digest with this member's ban list. Returns the digest of each bucket if they differ.
-pub(crate) fn compare(bans: &Bans, request: &CompareBans) -> Option<Vec<u64>> {
+pub(crate) fn compare_digest(bans: &Bans, request: &CompareBans) -> Option<Vec<u64>> {
     let mut list = bans.list();
     list.expire(wall_clock());
     if list.digest() == request.digest { None } else { Some(list.bucket_digests()) }
@@ -228,14 +232,18 @@ async fn check_all(
 
 /// The combined responses of all members: which addresses they protect, and which members cannot enforce bans.
 #[derive(Default)]
-struct Survey {
+struct ProtectionSurvey {
     change: BanChange,
     /// The faults of this member that the warnings of `change` contain.
     own_faults: Vec<BanFault>,
 }
 
-async fn survey_members(agent: &BanContext, view: &BanView, addresses: Vec<IpAddr>) -> Survey {
-    let mut survey = Survey::default();
+async fn survey_members(
+    agent: &BanContext,
+    view: &BanView,
+    addresses: Vec<IpAddr>,
+) -> ProtectionSurvey {
+    let mut survey = ProtectionSurvey::default();
     let mut problems = Vec::new();
     for (name, response) in check_all(agent, view, addresses).await {
         let Some(BanCheck { refused, faults }) = response else {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use raptor_api::blobs::BlobKind;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::binary;
 use raptor_machines::config::{ARTEFACTS_MAX, Artefact};
 use raptor_planner::upgrade::BinaryFile;
@@ -91,10 +91,10 @@ impl ArtefactFetcher {
         let mut errors = BTreeMap::new();
         for (name, artefact) in missing {
             let blob = Blob::with_size(BlobKind::Artefact, &artefact.sha256, artefact.bytes);
-            match self.blobs.ensure(&blob).await {
+            match self.blobs.get_or_fetch(&blob).await {
                 Ok(_) => tracing::info!(%name, "artefact downloaded"),
                 Err(error) => {
-                    errors.insert(artefact.sha256.clone(), chain(&error));
+                    errors.insert(artefact.sha256.clone(), format_error_chain(&error));
                     result = Err(error).with_context(|| format!("cannot download {name}"));
                 }
             }

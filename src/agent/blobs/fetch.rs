@@ -13,11 +13,11 @@ use futures_util::TryStreamExt as _;
 use http_body_util::BodyExt as _;
 use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::compression::decompressed;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::transport::RawRequest;
 use raptor_api::{AgentError, ApiClient, ClientError};
 use raptor_machines::config::{ArtefactDirectory, ArtefactError, Home};
-use raptor_model::root_cause::innermost;
+use raptor_model::root_cause::innermost_message;
 use raptor_model::{Member, Name, NodeId, Status};
 use raptor_runtime::NamedLocks;
 use raptor_sys::task::spawn_blocking;
@@ -25,7 +25,7 @@ use tokio::task::JoinError;
 use tokio::time::timeout;
 
 use crate::cluster::Cluster;
-use crate::peers::api::unnamed_error;
+use crate::peers::api::error_without_member_name;
 use crate::peers::client::{EXCHANGE_TIMEOUT, PeerClient};
 
 /// The most sources that the message of a [`FetchError`] names. A large cluster has hundreds.
@@ -56,7 +56,7 @@ pub(crate) enum DownloadError {
     Request(AgentError),
     #[error("no response within {} s", EXCHANGE_TIMEOUT.as_secs())]
     Timeout,
-    #[error("the download was interrupted: {}", innermost(.0))]
+    #[error("the download was interrupted: {}", innermost_message(.0))]
     Interrupted(io::Error),
     #[error("the download was interrupted after {received} of {expected} bytes")]
     TooShort { received: u64, expected: u64 },
@@ -71,7 +71,7 @@ pub(crate) enum DownloadError {
 
 impl From<ClientError> for DownloadError {
     fn from(error: ClientError) -> Self {
-        match unnamed_error(error) {
+        match error_without_member_name(error) {
             AgentError::NotFound(_) => Self::Missing,
             other => Self::Request(other),
         }
@@ -83,7 +83,7 @@ impl From<DownloadError> for AgentError {
         match error {
             DownloadError::Missing => Self::NotFound(error.to_string()),
             DownloadError::TooLong => Self::Invalid(error.to_string()),
-            other => Self::Unavailable(chain(&other)),
+            other => Self::Unavailable(format_error_chain(&other)),
         }
     }
 }
@@ -118,7 +118,9 @@ impl fmt::Display for SourceFailures {
             .0
             .iter()
             .filter(|failure| !matches!(failure.cause, DownloadError::Missing))
-            .map(|failure| format!("from {}: {}", failure.member, chain(&failure.cause)))
+            .map(|failure| {
+                format!("from {}: {}", failure.member, format_error_chain(&failure.cause))
+            })
             .collect();
         if causes.is_empty() {
             return formatter.write_str("no reachable full member has it");
@@ -170,19 +172,19 @@ impl Blobs {
         }
     }
 
-    /// Returns the path of `blob`. If this member lacks the blob, it first tries each of [`Self::sources`] once.
+    /// Returns the path of `blob`. If this member lacks the blob, it first tries each of [`Self::source_members`] once.
     ///
     /// # Errors
     ///
     /// Fails if no source provides the blob, or if this member cannot write it.
-    pub(crate) async fn ensure(&self, blob: &Blob<'_>) -> Result<PathBuf, FetchError> {
+    pub(crate) async fn get_or_fetch(&self, blob: &Blob<'_>) -> Result<PathBuf, FetchError> {
         if let Some(path) = self.artefacts(blob.kind).find(blob.digest) {
             return Ok(path);
         }
 
         let mut failures = Vec::new();
-        for member in self.sources().await.map_err(FetchError::Members)? {
-            match self.ensure_from(member.id, blob).await {
+        for member in self.source_members().await.map_err(FetchError::Members)? {
+            match self.get_or_fetch_from(member.id, blob).await {
                 Ok(path) => return Ok(path),
                 Err(DownloadError::Artefact(error @ ArtefactError::File(_))) => {
                     return Err(FetchError::Artefact(error));
@@ -198,7 +200,7 @@ impl Blobs {
     /// # Errors
     ///
     /// Fails if the download fails. Another call resumes it.
-    pub(crate) async fn ensure_from(
+    pub(crate) async fn get_or_fetch_from(
         &self,
         source: NodeId,
         blob: &Blob<'_>,
@@ -217,7 +219,7 @@ impl Blobs {
     /// # Errors
     ///
     /// Fails until this member has received the document.
-    pub(crate) async fn sources(&self) -> Result<Vec<Member>, AgentError> {
+    pub(crate) async fn source_members(&self) -> Result<Vec<Member>, AgentError> {
         let me = self.shared.cluster.me();
         let mut members = self.shared.cluster.members().await?;
         members.retain(|member| {
@@ -233,7 +235,7 @@ async fn download(
     artefacts: &ArtefactDirectory,
     blob: &Blob<'_>,
 ) -> Result<(), DownloadError> {
-    let mut incoming = artefacts.resume(blob.digest)?;
+    let mut incoming = artefacts.resume_download(blob.digest)?;
     let request = RawRequest::new(&GetBlob {
         kind: blob.kind,
         digest: blob.digest.to_owned(),

@@ -17,7 +17,7 @@ use async_trait::async_trait;
 use data_encoding::{BASE64, BASE64URL};
 use futures_util::future::join_all;
 use raptor_api::blobs::BlobKind;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{
     AgentError, AppImage, ClientError, CopyImage, ExportImage, FindImages, FindLayers,
     ImageContent, ImageLayer, ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, Request,
@@ -30,10 +30,10 @@ use raptor_model::{
     AppRecord, AppRecords, AppSpec, ImageReference, Member, Name, NodeId, ServiceSpec, Status,
     Timestamp,
 };
-use raptor_planner::machines::ADOPTED;
+use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use raptor_runtime::{
     DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFiles, ImageRequest,
-    ImageSource, NamedLocks, Stage,
+    ImageSource, NamedLocks, ProgressCallback,
 };
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerError;
@@ -98,14 +98,14 @@ struct Shared {
     cluster: Cluster,
     vault: Arc<Vault>,
     locks: NamedLocks,
-    /// Each transfer holds a read lock, which keeps [`Images::free_layers`] from deleting the files in `artefacts`.
+    /// Each transfer holds a read lock, which keeps [`Images::delete_exported_layers`] from deleting the files in `artefacts`.
     transfers: RwLock<()>,
     /// The files of the images that have been exported, keyed by image id.
-    exports: Mutex<BTreeMap<String, Export>>,
+    exports: Mutex<BTreeMap<String, ExportedImage>>,
 }
 
 #[derive(Clone)]
-struct Export {
+struct ExportedImage {
     config: ImageBlob,
     /// The exported layers, keyed by diff id.
     layers: BTreeMap<String, ImageBlob>,
@@ -116,7 +116,7 @@ struct Export {
 enum LoadError {
     #[error("{member} has no space left for {megabytes} MB of layers")]
     NoSpaceForLayers { member: Name, megabytes: u64 },
-    #[error("{member} cannot load the image: {}", chain(cause))]
+    #[error("{member} cannot load the image: {}", format_error_chain(cause))]
     NoSpaceInEngine { member: Name, cause: DockerError },
     /// A request to the engine or to another member has failed.
     #[error(transparent)]
@@ -143,9 +143,9 @@ impl From<LoadError> for AgentError {
 /// Converts a Docker error into an API error that tells a rejected request apart from an unavailable engine.
 #[allow(clippy::needless_pass_by_value)] // `map_err` passes the error by value.
 fn engine_error(cause: DockerError) -> AgentError {
-    match cause.refusal() {
-        Some(_) => AgentError::Refused(chain(&cause)),
-        None => AgentError::Unavailable(chain(&cause)),
+    match cause.rejection_message() {
+        Some(_) => AgentError::Refused(format_error_chain(&cause)),
+        None => AgentError::Unavailable(format_error_chain(&cause)),
     }
 }
 
@@ -168,10 +168,10 @@ fn describe_engine_problem(cause: &DockerError, compute_type: &str) -> (&'static
             return ("cannot connect to Docker", remedy);
         }
         (DockerError::Unsupported(reason), _) => {
-            return ("has an engine that raptor cannot use", reason.remedy().to_owned());
+            return ("has an engine that raptor cannot use", reason.hint().to_owned());
         }
         (_, LOCAL_DRIVER) => "install Docker on its host".to_owned(),
-        (_, ADOPTED) => {
+        (_, ADOPTED_COMPUTE_TYPE) => {
             "run `raptor slave USER@HOST --server-type docker` to install it".to_owned()
         }
         _ => format!(
@@ -199,7 +199,7 @@ fn pin_without_registry(request: &PinImage) -> PinnedImage {
 }
 
 fn unavailable(error: &dyn std::error::Error) -> AgentError {
-    AgentError::Unavailable(chain(error))
+    AgentError::Unavailable(format_error_chain(error))
 }
 
 fn before(now: Timestamp, age: Duration) -> Timestamp {
@@ -240,7 +240,7 @@ impl Images {
     }
 
     /// Returns a Docker runtime that can copy images from other members.
-    pub fn runtime(&self, settings: &DockerRuntimeSettings) -> DockerRuntime {
+    pub fn docker_runtime(&self, settings: &DockerRuntimeSettings) -> DockerRuntime {
         let source = Arc::new(self.clone());
         DockerRuntime::with_images(settings, self.shared.docker.clone(), Some(source))
     }
@@ -250,7 +250,7 @@ impl Images {
         if let Some(root) = self.shared.docker_root.get() {
             return Some(root.clone());
         }
-        let root = self.shared.docker.root().await?;
+        let root = self.shared.docker.data_root().await?;
         Some(self.shared.docker_root.get_or_init(|| root).clone())
     }
 
@@ -267,7 +267,7 @@ impl Images {
         for name in fetched.dispensable(&needed, wall_clock()) {
             let Some(root) = self.docker_root().await else { return };
             // A disk that the agent's sandbox hides counts as short.
-            if let Some((free, size)) = disk_space::space(&root).await
+            if let Some((free, size)) = disk_space::free_and_total_bytes(&root).await
                 && free.saturating_sub(incoming_bytes.saturating_mul(LOAD_FACTOR))
                     >= AMPLE_BYTES.min(size / 5)
             {
@@ -286,7 +286,7 @@ impl Images {
 
     /// Deletes the exported layers that are older than `age`, except for those in `kept`. Docker keeps its own copies.
     /// Does nothing while a transfer is in progress.
-    pub(crate) fn free_layers(&self, kept: &[&str], age: Duration) {
+    pub(crate) fn delete_exported_layers(&self, kept: &[&str], age: Duration) {
         if let Ok(_lock) = self.shared.transfers.try_write()
             && let Err(error) = self
                 .shared
@@ -308,13 +308,13 @@ impl Images {
 
         let Some(home) = artefacts.directory().parent() else { return Ok(()) };
         // The space is needed twice: for the downloaded files, and for Docker's copy.
-        if disk_space::space(home).await.is_none_or(|(free, _)| free / 2 >= needed) {
+        if disk_space::free_and_total_bytes(home).await.is_none_or(|(free, _)| free / 2 >= needed) {
             return Ok(());
         }
 
         let kept: Vec<&str> = content.blobs().map(|blob| blob.sha256.as_str()).collect();
-        self.free_layers(&kept, Duration::ZERO);
-        if disk_space::space(home).await.is_none_or(|(free, _)| free >= needed) {
+        self.delete_exported_layers(&kept, Duration::ZERO);
+        if disk_space::free_and_total_bytes(home).await.is_none_or(|(free, _)| free >= needed) {
             return Ok(());
         }
 
@@ -337,16 +337,17 @@ impl Images {
     }
 
     /// Returns how many of an image's `layers` Docker already has, counted from the base layer.
-    pub async fn count_present(&self, layers: &[String]) -> Result<usize, AgentError> {
-        self.shared.docker.count_present(layers).await.map_err(engine_error)
+    pub async fn count_present_layers(&self, layers: &[String]) -> Result<usize, AgentError> {
+        self.shared.docker.count_present_layers(layers).await.map_err(engine_error)
     }
 
     /// Resolves an image reference to a digest. The registry is asked first. The fallbacks are the digest of the last
     /// deploy, the digest on the caller's host, and the digest on any member.
-    pub async fn pin(&self, request: &PinImage) -> Result<PinnedImage, AgentError> {
+    pub async fn resolve_digest(&self, request: &PinImage) -> Result<PinnedImage, AgentError> {
         let image = &request.image;
         let reference = ImageReference::parse(image);
-        let login = RegistryLogin::of(&self.shared.vault, image).map(|login| login.header());
+        let login =
+            RegistryLogin::for_image(&self.shared.vault, image).map(|login| login.auth_header());
         let login = login.as_ref().map(|login| login.as_str());
         let cause = match self.shared.docker.registry_digest(image, login).await {
             Ok((digest, architectures)) => {
@@ -372,7 +373,7 @@ impl Images {
         }
         // The digest of the last deploy only bridges an outage of the registry.
         let last = if is_unknown_to_registry(&cause) { None } else { request.last.as_ref() };
-        let why = chain(&cause);
+        let why = format_error_chain(&cause);
         let known = match last.or(request.local.as_ref()) {
             Some(known) => Some(known.clone()),
             None => self.pinned_by_members(image).await,
@@ -399,7 +400,7 @@ impl Images {
     /// Downloads an image to this member before a task needs it.
     pub async fn prefetch(&self, image: &str) -> Result<(), AgentError> {
         let apps = self.shared.cluster.apps();
-        let login = RegistryLogin::of(&self.shared.vault, image);
+        let login = RegistryLogin::for_image(&self.shared.vault, image);
         let directory = match login {
             Some(login) => Some(write_client_config(&login).map_err(|error| unavailable(&error))?),
             None => None,
@@ -410,7 +411,12 @@ impl Images {
             platform: None,
             logins: directory.as_ref().map(tempfile::TempDir::path),
         };
-        self.shared.docker.get(request, Some(self), &|_| {}).await.map(drop).map_err(engine_error)
+        self.shared
+            .docker
+            .ensure_available(request, Some(self), &|_| {})
+            .await
+            .map(drop)
+            .map_err(engine_error)
     }
 
     /// Exports the configuration and the requested layers of an image, so that other members can download them.
@@ -427,7 +433,7 @@ impl Images {
             None => self.save(&image, &request.layers).await?,
         };
         export.layers.retain(|diff_id, _| request.layers.contains(diff_id));
-        let Export { config, layers } = export;
+        let ExportedImage { config, layers } = export;
         Ok(ImageContent::new(&request.image, config, image.layers(), &layers))
     }
 
@@ -440,7 +446,7 @@ impl Images {
     }
 
     /// Returns an earlier export of `image`, if it includes `layers` and its files still exist.
-    fn known_export(&self, image: &Image, layers: &[String]) -> Option<Export> {
+    fn known_export(&self, image: &Image, layers: &[String]) -> Option<ExportedImage> {
         let exports = lock(&self.shared.exports);
         let export = exports.get(&image.id)?.clone();
         drop(exports);
@@ -449,7 +455,7 @@ impl Images {
         if has_all && is_stored(&export.config) { Some(export) } else { None }
     }
 
-    async fn save(&self, image: &Image, layers: &[String]) -> Result<Export, AgentError> {
+    async fn save(&self, image: &Image, layers: &[String]) -> Result<ExportedImage, AgentError> {
         let artefacts = &self.shared.artefacts;
         create_directory(artefacts.directory()).map_err(|error| unavailable(&error))?;
         let staging =
@@ -467,12 +473,14 @@ impl Images {
         for file in layers.values().chain([config]) {
             // Two layers may have the same file.
             if artefacts.find(&file.sha256).is_none() {
-                artefacts.adopt(&file.path, &file.sha256).map_err(|error| unavailable(&error))?;
+                artefacts
+                    .move_in_unverified(&file.path, &file.sha256)
+                    .map_err(|error| unavailable(&error))?;
             }
         }
 
         let layers = layers.iter().map(|(diff_id, file)| (diff_id.clone(), file.into()));
-        let export = Export { config: config.into(), layers: layers.collect() };
+        let export = ExportedImage { config: config.into(), layers: layers.collect() };
         let mut exports = lock(&self.shared.exports);
         if exports.len() >= EXPORTS_MAX {
             exports.clear();
@@ -507,7 +515,7 @@ impl Images {
             (layer.diff_id.clone(), path)
         };
         let layers = content.layers.iter().map(file).collect();
-        let tag = ImageReference::parse(&content.image).copy_tag();
+        let tag = ImageReference::parse(&content.image).tag_for_copied_image();
         let tag = tag.unwrap_or_else(|| content.image.clone());
 
         if let Err(cause) = self.shared.docker.load(tag, config, layers).await {
@@ -565,7 +573,7 @@ impl Images {
         let Shared { artefacts, fetched, docker, cluster, .. } = &*self.shared;
         artefacts
             .prune(&BTreeSet::new(), before(now, LAYER_RETENTION))
-            .and_then(|()| artefacts.shrink(EXPORTED_BYTES_MAX, before(now, IN_USE_FOR)))
+            .and_then(|()| artefacts.shrink_to(EXPORTED_BYTES_MAX, before(now, IN_USE_FOR)))
             .map_err(|error| unavailable(&error))?;
 
         if fetched.is_empty() {
@@ -627,7 +635,7 @@ fn write_client_config(login: &RegistryLogin) -> io::Result<tempfile::TempDir> {
 fn report(image: &str, local: &Image) -> ImageReport {
     ImageReport {
         image: image.to_owned(),
-        pinned: local.pinned(image),
+        pinned: local.pin_reference(image),
         architecture: local.architecture.clone(),
         size_bytes: local.size,
         layers: local.layers(),
@@ -686,7 +694,7 @@ fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
 }
 
 /// Returns the images in use that are never pulled from a registry.
-pub(crate) fn local_images(apps: &AppRecords) -> Vec<String> {
+pub(crate) fn never_pulled_images(apps: &AppRecords) -> Vec<String> {
     let images = app_images(apps, false).into_keys();
     images.filter(|image| pull_policy_of(apps, image) == PullPolicy::Never).collect()
 }
@@ -781,7 +789,7 @@ impl FetchedImages {
 /// Returns all names under which Docker may store `images`.
 fn engine_names(images: &BTreeSet<String>) -> impl Iterator<Item = String> {
     images.iter().flat_map(|image| {
-        ImageReference::parse(image).copy_tag().into_iter().chain([image.clone()])
+        ImageReference::parse(image).tag_for_copied_image().into_iter().chain([image.clone()])
     })
 }
 
@@ -804,9 +812,9 @@ pub(crate) struct RegistryLogin {
 
 impl RegistryLogin {
     /// Returns the login for the registry of `image`, or `None` if this member has no such secret.
-    pub(crate) fn of(vault: &Vault, image: &str) -> Option<Self> {
+    pub(crate) fn for_image(vault: &Vault, image: &str) -> Option<Self> {
         let reference = ImageReference::parse(image);
-        let login = vault.open(&reference.login_secret()).ok()?;
+        let login = vault.decrypt(&reference.login_secret()).ok()?;
         let host = reference.registry().to_owned();
         Some(Self { host, login: Zeroizing::new(login.trim_end().to_owned()) })
     }
@@ -824,7 +832,7 @@ impl RegistryLogin {
     }
 
     /// Returns the value of the `X-Registry-Auth` header for Docker's API.
-    pub(crate) fn header(&self) -> Zeroizing<String> {
+    pub(crate) fn auth_header(&self) -> Zeroizing<String> {
         let (user, password) = self.login.split_once(':').unwrap_or((&self.login, ""));
         let login = json!({"username": user, "password": password, "serveraddress": self.server()});
         Zeroizing::new(BASE64URL.encode(login.to_string().as_bytes()))
@@ -843,7 +851,7 @@ const DOWNLOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Images {
     /// Returns the members from which an image may be copied. The list is empty until the document has arrived.
     async fn source_members(&self) -> Vec<Member> {
-        self.shared.blobs.sources().await.unwrap_or_default()
+        self.shared.blobs.source_members().await.unwrap_or_default()
     }
 
     /// Asks the other full members which of `images` they have. An unreachable member reports none.
@@ -881,7 +889,7 @@ impl Images {
 
     /// Collects the files of an image in [`Self::artefacts`], from this member or another. The layers in `known`, which
     /// is keyed by diff id, are skipped.
-    pub(crate) async fn gather(
+    pub(crate) async fn gather_files(
         &self,
         image: &str,
         known: &BTreeMap<String, ImageBlob>,
@@ -917,13 +925,13 @@ impl Images {
         &self,
         node: NodeId,
         image: &str,
-        stage: Stage<'_>,
+        stage: ProgressCallback<'_>,
     ) -> Result<(), LoadError> {
         let request = FindImages { images: vec![image.to_owned()] };
         let found: Vec<ImageReport> = self.shared.client.api(node).call(&request).await?;
         let gone = || AgentError::NotFound("it does not have the image any more".to_owned());
         let layers = found.into_iter().next().ok_or_else(gone)?.layers;
-        let present = self.count_present(&layers).await?;
+        let present = self.count_present_layers(&layers).await?;
         match self.copy_layers(node, image, &layers[present..], stage).await {
             // podman and containerd's store need the files of all layers. What was copied is not sent again.
             Err(LoadError::Request(AgentError::Refused(_))) if present > 0 => {
@@ -938,7 +946,7 @@ impl Images {
         node: NodeId,
         image: &str,
         layers: &[String],
-        stage: Stage<'_>,
+        stage: ProgressCallback<'_>,
     ) -> Result<(), LoadError> {
         stage("waiting for another member's copy of the image");
         let request = ExportImage { image: image.to_owned(), layers: layers.to_vec() };
@@ -962,7 +970,7 @@ impl Images {
         let blob = Blob::with_size(BlobKind::ImageFile, &file.sha256, file.bytes);
         let mut attempt = 1;
         loop {
-            match self.shared.blobs.ensure_from(node, &blob).await {
+            match self.shared.blobs.get_or_fetch_from(node, &blob).await {
                 Ok(_) => return Ok(()),
                 Err(error @ DownloadError::Missing) => return Err(error.into()),
                 Err(error) if attempt == DOWNLOAD_ATTEMPTS => return Err(error.into()),
@@ -995,7 +1003,7 @@ impl ImageSource for Images {
         &self,
         request: &ImageRequest<'_>,
         members: Vec<NodeId>,
-        stage: Stage<'_>,
+        stage: ProgressCallback<'_>,
     ) -> Result<(), raptor_runtime::ImageCopyError> {
         use raptor_runtime::{FailedCopy, ImageCopyError};
 
@@ -1034,14 +1042,17 @@ impl Images {
 
     /// Returns how many of an image's layers are present in the Docker engine that would load the image. A member
     /// without an engine forwards the request.
-    pub async fn find_layers(&self, request: &FindLayers) -> Result<LayerReport, AgentError> {
+    pub async fn count_layers_in_engine(
+        &self,
+        request: &FindLayers,
+    ) -> Result<LayerReport, AgentError> {
         if let Some(cause) = self.missing_engine().await
             && !request.is_forwarded
         {
             let forwarded = FindLayers { is_forwarded: true, ..request.clone() };
             return self.ask_others(&forwarded, cause).await;
         }
-        let present = self.count_present(&request.layers).await?;
+        let present = self.count_present_layers(&request.layers).await?;
         Ok(LayerReport { present })
     }
 
@@ -1109,7 +1120,11 @@ mod tests {
         let (problem, remedy) = describe_engine_problem(&missing, "vagrant");
         assert_eq!(problem, "has no Docker");
         assert!(remedy.contains("--compute-type vagrant --server-type docker"), "{remedy}");
-        assert!(describe_engine_problem(&missing, ADOPTED).1.starts_with("run `raptor slave"));
+        assert!(
+            describe_engine_problem(&missing, ADOPTED_COMPUTE_TYPE)
+                .1
+                .starts_with("run `raptor slave")
+        );
         let denied = DockerError::EngineDenied { message: String::new() };
         assert!(describe_engine_problem(&denied, LOCAL_DRIVER).1.contains("the group docker"));
     }

@@ -66,7 +66,7 @@ impl Controller for ProjectFetcher {
     fn input(view: &ClusterView) -> Self::Input {
         match view.document.grants.get(&view.me) {
             Some(grant) => grant.manifests.clone(),
-            None => manifests(&view.document.apps),
+            None => kept_manifest_digests(&view.document.apps),
         }
     }
 
@@ -147,7 +147,7 @@ impl ProjectFetcher {
     }
 
     async fn fetch(&self, blob: &Blob<'_>) -> Result<(), ProjectFileError> {
-        match self.blobs.ensure(blob).await {
+        match self.blobs.get_or_fetch(blob).await {
             Ok(_) => Ok(()),
             Err(source) => Err(ProjectFileError::Fetch { digest: blob.digest.to_owned(), source }),
         }
@@ -155,6 +155,6 @@ impl ProjectFetcher {
 }
 
 /// Returns the digests of the manifests of all kept revisions.
-pub(crate) fn manifests(apps: &AppRecords) -> BTreeSet<String> {
+pub(crate) fn kept_manifest_digests(apps: &AppRecords) -> BTreeSet<String> {
     apps.values().flat_map(|app| app.all_specs()).filter_map(|spec| spec.manifest.clone()).collect()
 }

@@ -23,7 +23,7 @@ const VOLUMES_RETRY_MAX: Duration = Duration::from_secs(300);
 pub struct BackupState {
     /// The settings under `config.backup`.
     pub config: BackupConfig,
-    /// The results under `backups`, keyed by the name of the backup target or by its [`volumes_record`].
+    /// The results under `backups`, keyed by the name of the backup target or by its [`volumes_record_key`].
     pub records: BTreeMap<String, LastBackup>,
     /// The public recovery keys.
     pub keys: Vec<String>,
@@ -35,7 +35,7 @@ pub struct LastBackup {
     /// The time of the last successful backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<Timestamp>,
-    /// The name of the last archive. In a [`volumes_record`], this is [`BackupState::volumes_location_digest`].
+    /// The name of the last archive. In a [`volumes_record_key`], this is [`BackupState::volumes_location_digest`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The time of the last attempt, successful or not.
@@ -50,23 +50,23 @@ pub struct LastBackup {
     /// Why an old backup could not be deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left: Option<String>,
-    /// The time of each volume's data in the target, keyed by volume name. Only a [`volumes_record`] has entries.
+    /// The time of each volume's data in the target, keyed by volume name. Only a [`volumes_record_key`] has entries.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, Timestamp>,
 }
 
 impl LastBackup {
     /// Returns the change that makes the backup to `target` due at once, or `None` if the last attempt has not failed.
-    pub(crate) fn retry_now(&self, target: &str) -> Option<FieldChange> {
+    pub(crate) fn retry_change(&self, target: &str) -> Option<FieldChange> {
         self.error.as_ref()?;
-        Some(FieldChange::Unset { path: fields::backup(target).path().join("tried_at") })
+        Some(FieldChange::Unset { path: fields::last_backup(target).path().join("tried_at") })
     }
 
     /// Returns the document changes that replace the record `name`, currently `before`, with `self`.
     ///
     /// The document merges objects, so fields and volumes that are gone must be unset explicitly.
     pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<FieldChange> {
-        let field = fields::backup(name);
+        let field = fields::last_backup(name);
         let new_value = json!(self);
         let old_value = json!(before);
 
@@ -92,12 +92,12 @@ impl LastBackup {
 ///
 /// Volumes have a separate record, because their upload may take hours and must not delay the archives. The times
 /// in that record are the start times of the attempts.
-pub(crate) fn volumes_record(target: &str) -> String {
+pub(crate) fn volumes_record_key(target: &str) -> String {
     format!("{target}:volumes")
 }
 
 impl BackupState {
-    pub(crate) fn record(&self, name: &str) -> LastBackup {
+    pub(crate) fn last_backup(&self, name: &str) -> LastBackup {
         self.records.get(name).cloned().unwrap_or_default()
     }
 
@@ -111,8 +111,8 @@ impl BackupState {
 
     /// Returns the result of the last upload of volumes to `target`. A result for an earlier URL or recovery key is
     /// ignored.
-    pub(crate) fn volumes(&self, target: &str) -> LastBackup {
-        let record = self.record(&volumes_record(target));
+    pub(crate) fn last_volume_backup(&self, target: &str) -> LastBackup {
+        let record = self.last_backup(&volumes_record_key(target));
         if record.name == self.volumes_location_digest(target) {
             record
         } else {
@@ -133,8 +133,8 @@ impl BackupState {
             return None;
         }
 
-        let archive = self.record(name).at;
-        let upload = self.volumes(name);
+        let archive = self.last_backup(name).at;
+        let upload = self.last_volume_backup(name);
         if archive > upload.tried_at {
             return archive;
         }
@@ -147,24 +147,24 @@ impl BackupState {
     }
 
     /// Returns the time of the data of `volume` in each backup target that takes volumes, keyed by target name.
-    /// See [`raptor_model::snapshot::CopyStatus::backups`].
+    /// See [`raptor_model::snapshot::VolumeProtectionStatus::backups`].
     pub(crate) fn backup_times_of_volume(
         &self,
         volume: &str,
     ) -> BTreeMap<String, Option<Timestamp>> {
-        let at = |name: &str| self.volumes(name).volumes.get(volume).copied();
+        let at = |name: &str| self.last_volume_backup(name).volumes.get(volume).copied();
         self.volume_targets().map(|name| (name.clone(), at(name))).collect()
     }
 
     /// Returns a problem if the volumes in the target `name` are two archives behind although no upload has failed.
     fn late_volumes(&self, name: &str) -> Option<Problem> {
-        let archive = self.record(name).at?;
-        let upload = self.volumes(name);
+        let archive = self.last_backup(name).at?;
+        let upload = self.last_volume_backup(name);
         let limit = Duration::from_millis(self.config.every_ms).saturating_mul(2) + RETRY_INTERVAL;
         let state = match upload.at {
             _ if upload.error.is_some() || self.config.every_ms == 0 => return None,
             Some(at) if archive.since(at) <= limit => return None,
-            Some(at) => format!("the volumes in {name} are from {} UTC", at.date_and_time()),
+            Some(at) => format!("the volumes in {name} are from {} UTC", at.format_date_time()),
             None => format!("{name} has no volumes yet"),
         };
         let message = format!("{state}: their upload has not finished");
@@ -172,7 +172,7 @@ impl BackupState {
         let target = Subject::new(SubjectKind::BackupTarget, name);
         Some(
             Problem::new(Reason::VolumeBackupLate, [target], message, remedy)
-                .warning_if(upload.at.is_none()),
+                .into_warning_if(upload.at.is_none()),
         )
     }
 
@@ -182,7 +182,7 @@ impl BackupState {
         if every.is_zero() {
             return None;
         }
-        let record = self.record(name);
+        let record = self.last_backup(name);
         let next = record.at.map_or_else(Timestamp::default, |at| at.after(every));
         match (&record.error, record.tried_at) {
             (Some(_), Some(tried)) => Some(next.max(tried.after(every.min(RETRY_INTERVAL)))),
@@ -196,36 +196,36 @@ impl BackupState {
         // Only automatic backups write these records, so nothing would clear an old error while they are off.
         if self.config.every_ms != 0 {
             for name in self.config.targets.keys() {
-                problems.extend(ARCHIVE.problems(name, &self.record(name)));
+                problems.extend(ARCHIVE.problems(name, &self.last_backup(name)));
             }
         }
         for name in self.volume_targets() {
-            problems.extend(VOLUMES.problems(name, &self.volumes(name)));
+            problems.extend(VOLUMES.problems(name, &self.last_volume_backup(name)));
         }
         problems.into_iter()
     }
 }
 
 /// How the problems of one part of a backup are reported.
-struct BackupPart {
+struct BackupProblemWording {
     noun: &'static str,
     failed: Reason,
     not_deleted: Reason,
 }
 
-const ARCHIVE: BackupPart = BackupPart {
+const ARCHIVE: BackupProblemWording = BackupProblemWording {
     noun: "backup",
     failed: Reason::BackupFailed,
     not_deleted: Reason::OldBackupsKept,
 };
 
-const VOLUMES: BackupPart = BackupPart {
+const VOLUMES: BackupProblemWording = BackupProblemWording {
     noun: "backup of volumes",
     failed: Reason::VolumeBackupFailed,
     not_deleted: Reason::OldVolumeBackupsKept,
 };
 
-impl BackupPart {
+impl BackupProblemWording {
     fn problems(&self, target: &str, record: &LastBackup) -> Vec<Problem> {
         let subjects = || [Subject::new(SubjectKind::BackupTarget, target)];
 
@@ -244,7 +244,8 @@ impl BackupPart {
         if let Some(error) = &record.left {
             let message = format!("old backups in {target} could not be deleted: {error}");
             let remedy = "allow raptor to delete files in that target";
-            problems.push(Problem::new(self.not_deleted, subjects(), message, remedy).warning());
+            problems
+                .push(Problem::new(self.not_deleted, subjects(), message, remedy).into_warning());
         }
         problems
     }
@@ -289,9 +290,9 @@ mod tests {
             let name = state.volumes_location_digest("a");
             let upload =
                 LastBackup { at: done, tried_at: tried, error, name, ..LastBackup::default() };
-            state.records.insert(volumes_record("a"), upload);
+            state.records.insert(volumes_record_key("a"), upload);
             let renewed = BackupState { keys: vec!["new".to_owned()], ..state.clone() };
-            assert_eq!(renewed.volumes("a"), LastBackup::default());
+            assert_eq!(renewed.last_volume_backup("a"), LastBackup::default());
             let problems: Vec<String> = state.problems().map(|problem| problem.message).collect();
             (state.volumes_due_at("a"), problems.concat())
         };
@@ -324,7 +325,7 @@ mod tests {
     fn success_removes_the_error_from_the_document() {
         let failed = LastBackup { error: Some("x".to_owned()), ..LastBackup::default() };
         let changes = LastBackup::default().changes("a", &failed);
-        let path = fields::backup("a").path().join("error");
+        let path = fields::last_backup("a").path().join("error");
         assert_eq!(changes[0], FieldChange::Unset { path });
     }
 }

@@ -6,7 +6,10 @@ use raptor_model::{FieldChange, FieldPath, Reason, Subject, SubjectKind};
 
 /// Describes a configuration problem in one line, with its effect and the command that fixes it.
 pub fn to_text(problem: &Problem) -> String {
-    let mend = problem.mend.as_ref().map(|change| format!(" (`{}` fixes it)", command(change)));
+    let mend = problem
+        .mend
+        .as_ref()
+        .map(|change| format!(" (`{}` fixes it)", config_command_line(change)));
     message(problem) + &mend.unwrap_or_default()
 }
 
@@ -43,7 +46,7 @@ pub(crate) fn is_of_absent_module(problem: &Problem) -> bool {
 }
 
 /// Returns the `raptor config` command line that makes `change`, quoted for a shell.
-pub fn command(change: &FieldChange) -> String {
+pub fn config_command_line(change: &FieldChange) -> String {
     format!("raptor {}", arguments(change))
 }
 

@@ -5,20 +5,21 @@ use std::sync::Arc;
 
 use raptor_api::member_overview;
 use raptor_machines::config::load::without_comments_and_nulls;
-use raptor_machines::config::usable::of_document;
+use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{Artefact, GatewayConfig, NotifyConfig};
 use raptor_model::secret::mark_stolen;
 use raptor_model::{
     AppRecord, AppRecords, CertificateRecords, FieldPath, Labels, MachineRecords, MemberAttributes,
-    NodeId, Role, SecretRecords, Stamp, Tombstones,
+    NodeId, Role, SchedulingStamp, SecretRecords, Tombstones,
 };
-use raptor_planner::machines::ADOPTED;
-use raptor_planner::services::volumes::data_by_member;
+use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
+use raptor_planner::services::volumes::describe_data_by_member;
 use raptor_planner::upgrade::Upgrade;
 use raptor_planner::workers::{Grant, Grants};
 use raptor_store::document::{
-    APPS, BACKUPS, CONFIG, ChangedPaths, DRAINED, Document, Ipv4Addresses, MACHINES, MEMBERS,
-    MemberRecord, RECOVERY, Records, SECRETS, TicketRecord, UPGRADES, VOLUMES,
+    APPS_SECTION, BACKUPS_SECTION, CONFIG_SECTION, ChangedPaths, DRAINED_MEMBERS_SECTION, Document,
+    Ipv4Assignments, MACHINES_SECTION, MEMBERS_SECTION, MemberRecord, RECOVERY_KEYS_SECTION,
+    Records, SECRETS_SECTION, TicketRecord, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 use serde_json::Value;
 
@@ -32,7 +33,7 @@ const USER_VALUES: &str = "user";
 /// compare.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DocumentView {
-    pub(crate) stamp: Stamp,
+    pub(crate) stamp: SchedulingStamp,
     pub(crate) admissions: Arc<DocumentMembers>,
     /// The tickets by id, including expired tickets.
     pub(crate) tickets: Arc<BTreeMap<String, TicketRecord>>,
@@ -43,7 +44,7 @@ pub(crate) struct DocumentView {
     pub(crate) stand_ins: BTreeSet<NodeId>,
     /// The attributes that full members have recorded for each worker. A worker's own facts are not used, because
     /// the worker could forge them to attract tasks.
-    pub(crate) workers: Arc<BTreeMap<NodeId, Description>>,
+    pub(crate) workers: Arc<BTreeMap<NodeId, MemberSelectionAttributes>>,
     /// The services that each worker may run and the files that it may read.
     pub(crate) grants: Arc<Grants>,
 
@@ -82,12 +83,12 @@ pub(crate) struct DocumentMembers {
     /// The current members. Their names are unique.
     pub(crate) members: BTreeMap<NodeId, MemberRecord>,
     pub(crate) evicted: BTreeMap<NodeId, MemberRecord>,
-    pub(crate) ipv4: Ipv4Addresses,
+    pub(crate) ipv4: Ipv4Assignments,
 }
 
 /// The attributes by which rules and placements select a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Description {
+pub(crate) struct MemberSelectionAttributes {
     pub(crate) compute_type: String,
     pub(crate) server_type: String,
     pub(crate) labels: Labels,
@@ -104,7 +105,7 @@ impl DocumentView {
         let affects =
             |sections: &[&str]| sections.iter().any(|section| changes.affects(&[section]));
 
-        self.stamp = records.stamp();
+        self.stamp = records.scheduling_stamp();
         self.tickets = Arc::clone(&records.tickets);
         self.machines = Arc::clone(&records.machines);
         self.tombstones = Arc::clone(&records.tombstones);
@@ -112,36 +113,36 @@ impl DocumentView {
         self.certificates = Arc::clone(&records.certificates);
         self.apps_with_removed = Arc::clone(&records.apps);
 
-        let has_new_config = affects(&[CONFIG]) && self.update_config(document);
-        if has_new_config || affects(&[BACKUPS, RECOVERY]) {
+        let has_new_config = affects(&[CONFIG_SECTION]) && self.update_config(document);
+        if has_new_config || affects(&[BACKUPS_SECTION, RECOVERY_KEYS_SECTION]) {
             self.update_backups(document);
         }
-        if affects(&[UPGRADES]) {
-            let upgrades = document.get(&FieldPath::root().join(UPGRADES));
+        if affects(&[UPGRADES_SECTION]) {
+            let upgrades = document.get(&FieldPath::root().join(UPGRADES_SECTION));
             self.upgrade = upgrades.as_ref().and_then(Upgrade::latest);
         }
 
         let has_new_members =
-            affects(&[MEMBERS]) || changes.affects(&[CONFIG, "mesh", "ipv4_range"]);
+            affects(&[MEMBERS_SECTION]) || changes.affects(&[CONFIG_SECTION, "mesh", "ipv4_range"]);
         if has_new_members {
             self.update_admissions(document, records);
         }
-        if affects(&[MEMBERS, SECRETS]) {
+        if affects(&[MEMBERS_SECTION, SECRETS_SECTION]) {
             self.update_secrets(records);
         }
-        if affects(&[MACHINES, DRAINED]) {
+        if affects(&[MACHINES_SECTION, DRAINED_MEMBERS_SECTION]) {
             self.update_lifecycles(document);
         }
 
-        if affects(&[APPS, VOLUMES]) {
+        if affects(&[APPS_SECTION, VOLUME_HISTORIES_SECTION]) {
             let mut apps = AppRecords::clone(&records.apps);
             apps.retain(|_, app| !app.is_removed());
             self.apps = Arc::new(apps);
         }
-        if affects(&[APPS, VOLUMES, MACHINES]) {
-            self.data = Arc::new(data_by_member(&records.apps, &records.machines));
+        if affects(&[APPS_SECTION, VOLUME_HISTORIES_SECTION, MACHINES_SECTION]) {
+            self.data = Arc::new(describe_data_by_member(&records.apps, &records.machines));
         }
-        if has_new_members || affects(&[APPS, VOLUMES, MACHINES]) {
+        if has_new_members || affects(&[APPS_SECTION, VOLUME_HISTORIES_SECTION, MACHINES_SECTION]) {
             self.update_workers();
         }
         self.unreadable = self.find_unreadable(records);
@@ -160,9 +161,9 @@ impl DocumentView {
             return false;
         }
 
-        self.gateway = of_document(&config, &["gateway"]).gateway;
-        self.notify = Arc::new(of_document(&config, &["notify"]).notify);
-        let metrics = of_document(&config, &["metrics"]).metrics;
+        self.gateway = config_from_sections(&config, &["gateway"]).gateway;
+        self.notify = Arc::new(config_from_sections(&config, &["notify"]).notify);
+        let metrics = config_from_sections(&config, &["metrics"]).metrics;
         self.metrics_port = if metrics.port == 0 { None } else { Some(metrics.port) };
         self.artefacts = match config.get("artefacts") {
             Some(artefacts) => {
@@ -178,10 +179,10 @@ impl DocumentView {
         self.recovery_keys = document.recovery_keys();
 
         // Without readable results, every backup is due again.
-        let results = document.get(&FieldPath::root().join(BACKUPS));
+        let results = document.get(&FieldPath::root().join(BACKUPS_SECTION));
         let results = results.and_then(|value| serde_json::from_value(value).ok());
         self.backups = Arc::new(BackupState {
-            config: of_document(&self.config, &["backup"]).backup,
+            config: config_from_sections(&self.config, &["backup"]).backup,
             records: results.unwrap_or_default(),
             keys: self.recovery_keys.iter().cloned().collect(),
         });
@@ -193,7 +194,7 @@ impl DocumentView {
             member.evicted |= member.stolen;
         }
 
-        let ipv4 = Ipv4Addresses::new(document.ipv4_range(), &members);
+        let ipv4 = Ipv4Assignments::new(document.ipv4_range(), &members);
         let evicted = members.extract_if(.., |_, member| member.evicted).collect();
         member_overview::make_names_unique(&mut members);
         self.admissions = Arc::new(DocumentMembers { members, evicted, ipv4 });
@@ -246,14 +247,17 @@ impl DocumentView {
         self.grants = Arc::new(grants);
     }
 
-    fn describe_worker(&self, node: NodeId) -> Description {
+    fn describe_worker(&self, node: NodeId) -> MemberSelectionAttributes {
         match self.machines.values().rfind(|machine| machine.node == Some(node)) {
-            Some(machine) => Description {
+            Some(machine) => MemberSelectionAttributes {
                 compute_type: machine.compute_type.clone(),
                 server_type: machine.server_type.clone(),
                 labels: machine.labels.clone(),
             },
-            None => Description { compute_type: ADOPTED.to_owned(), ..Description::default() },
+            None => MemberSelectionAttributes {
+                compute_type: ADOPTED_COMPUTE_TYPE.to_owned(),
+                ..MemberSelectionAttributes::default()
+            },
         }
     }
 

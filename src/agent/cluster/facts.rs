@@ -37,7 +37,7 @@ pub enum Fact {
 /// The kind of a line in a module's health file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Level {
+pub enum ModuleReportLevel {
     Ok,
     /// The line describes data that users would lose with the machine. An empty text means that there is none.
     Data,
@@ -48,7 +48,7 @@ pub enum Level {
 /// One line of the health file that a module writes on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ModuleReport {
-    pub level: Level,
+    pub level: ModuleReportLevel,
     pub module: String,
     pub text: String,
     /// The module's advice for fixing a problem or a warning.
@@ -71,12 +71,12 @@ pub enum ModuleCause {
 }
 
 impl ModuleReport {
-    pub(crate) fn new(level: Level, module: &str, text: &str) -> Self {
+    pub(crate) fn new(level: ModuleReportLevel, module: &str, text: &str) -> Self {
         Self { level, module: module.to_owned(), text: text.to_owned(), remedy: None, cause: None }
     }
 
     /// Converts the report into a problem of `members`, which all have sent this report and have this `role`.
-    pub(crate) fn problem(&self, members: &[Name], role: Role) -> Problem {
+    pub(crate) fn to_problem(&self, members: &[Name], role: Role) -> Problem {
         // A worker chooses the name too, and could blame another member or forge a remedy with it.
         let is_forbidden = |character: char| !character.is_ascii_alphanumeric() && character != '-';
         let module = self.module.replace(is_forbidden, "_");
@@ -106,6 +106,7 @@ impl ModuleReport {
         }
         let subjects =
             members.iter().map(Subject::member).chain([Subject::new(SubjectKind::Module, module)]);
-        Problem::new(reason, subjects, message, remedy).warning_if(self.level == Level::Warning)
+        Problem::new(reason, subjects, message, remedy)
+            .into_warning_if(self.level == ModuleReportLevel::Warning)
     }
 }

@@ -15,7 +15,9 @@ use raptor_model::{Facts, Ipv4Range, Name, Problem, Reason, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-pub(crate) use crate::cluster::faults::wording::{ACCEPT_NOT_APPLIED, CHANGE_RANGE, SEPARATE_COPY};
+pub(crate) use crate::cluster::faults::wording::{
+    ACCEPT_NOT_APPLIED_MESSAGE, CHANGE_RANGE_REMEDY, DUPLICATE_KEY_REMEDY,
+};
 
 /// The key in a member's facts that maps each faulty [`Subsystem`] to its list of [`Fault`]s.
 pub(crate) const FAULTS_KEY: &str = "problems";
@@ -198,7 +200,7 @@ pub enum Fault {
 
 impl Fault {
     /// Returns the fault of [`Subsystem::Machine`] that tells the other members about `problem`, if there is one.
-    pub(crate) fn of_machine(problem: &Problem) -> Option<Self> {
+    pub(crate) fn from_machine_problem(problem: &Problem) -> Option<Self> {
         match problem.reason {
             Reason::ClockSkewed => Some(Self::ClockSkewed),
             Reason::MemberCopied => Some(Self::KeyCopied),
@@ -235,7 +237,7 @@ impl Faults {
         self.0.insert(subsystem, faults.clone()) != Some(faults)
     }
 
-    pub(crate) fn of(&self, subsystem: Subsystem) -> &[Fault] {
+    pub(crate) fn for_subsystem(&self, subsystem: Subsystem) -> &[Fault] {
         self.0.get(&subsystem).map(Vec::as_slice).unwrap_or_default()
     }
 

@@ -10,7 +10,7 @@ use raptor_api::{
     IssuedTicket, MeshGraph, MeshView, MetricFamily, SshInfo, TicketRequest, TicketRow,
     WriteRequest,
 };
-use raptor_model::{AppRecords, Json, Member, NodeId, Stamp};
+use raptor_model::{AppRecords, Json, Member, NodeId, SchedulingStamp};
 use raptor_store::document::{Authorship, Batch, HistoryEntry, SyncRequest, SyncResponse};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
@@ -42,9 +42,9 @@ pub enum Command {
     /// Like [`Command::Write`], but only if the document still has the stamp `expected`.
     WriteIfCurrent {
         request: WriteRequest,
-        expected: Stamp,
+        expected: SchedulingStamp,
         /// The stamp directly after the write, or `None` if the document had changed.
-        reply: ReplySender<Option<Stamp>>,
+        reply: ReplySender<Option<SchedulingStamp>>,
     },
     /// Waits until all earlier writes are on disk and in the view.
     Flush(ReplySender<()>),

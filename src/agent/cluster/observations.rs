@@ -88,7 +88,7 @@ impl FleetObservation {
         self.refutation_time * self.suspicion_slowdowns.get(&node).copied().unwrap_or(1)
     }
 
-    pub fn accept(&self, node: NodeId) -> AcceptConfig {
+    pub fn accept_config_of(&self, node: NodeId) -> AcceptConfig {
         self.accepts.get(&node).copied().unwrap_or_default()
     }
 }
@@ -136,19 +136,19 @@ impl JournalView {
     }
 
     /// Returns the current or former full member that has `key`. Only full members may write events.
-    pub(crate) fn writer(&self, key: &AuthorKey) -> Option<NodeId> {
+    pub(crate) fn writer_with_key(&self, key: &AuthorKey) -> Option<NodeId> {
         let member = self.members.get(key)?;
         if member.role == Role::Full { Some(member.node) } else { None }
     }
 
     /// Returns the time at which the newest of the current members was admitted.
-    pub(crate) fn last_admission(&self) -> Timestamp {
+    pub(crate) fn last_admission_time(&self) -> Timestamp {
         let members = self.members.values().filter(|member| !member.is_evicted);
         members.map(|member| member.added_at).max().unwrap_or_default()
     }
 
     /// Converts a stored event into its API form, which names the author.
-    pub(crate) fn event(&self, signed: SignedEvent) -> Event {
+    pub(crate) fn to_api_event(&self, signed: SignedEvent) -> Event {
         let member = match self.members.get(&signed.header.series.author) {
             Some(author) => author.name.clone(),
             None => Name::from_hostname("unknown"),

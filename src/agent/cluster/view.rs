@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayNetwork;
-use raptor_model::{AppRecords, Name, NodeId, Stamp};
+use raptor_model::{AppRecords, Name, NodeId, SchedulingStamp};
 use tokio::sync::watch;
 
 use crate::cluster::document::DocumentView;
@@ -36,22 +36,22 @@ pub(crate) struct ClusterView {
 /// The latest stamps of this member's document.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct StampHistory {
-    newest_first: VecDeque<Stamp>,
+    newest_first: VecDeque<SchedulingStamp>,
 }
 
 impl StampHistory {
-    pub(crate) fn current(&self) -> Stamp {
+    pub(crate) fn current(&self) -> SchedulingStamp {
         self.newest_first.front().copied().unwrap_or_default()
     }
 
-    pub(crate) fn push(&mut self, stamp: Stamp) {
+    pub(crate) fn push(&mut self, stamp: SchedulingStamp) {
         if self.newest_first.front() != Some(&stamp) {
             self.newest_first.push_front(stamp);
             self.newest_first.truncate(STAMP_HISTORY_LENGTH);
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = Stamp> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = SchedulingStamp> {
         self.newest_first.iter().copied()
     }
 }

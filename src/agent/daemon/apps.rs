@@ -4,7 +4,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
 use raptor_runtime::{Runtimes, TaskError};
@@ -73,9 +73,9 @@ impl AppController {
             vault: Arc::clone(&self.vault),
             term: None,
         };
-        let volumes = self.context.volumes();
+        let volumes = self.context.volume_context();
         tokio::join!(
-            self.context.driver().run(coordinator),
+            self.context.controller_driver().run(coordinator),
             self.manage_tasks(),
             volumes::run(&volumes)
         );
@@ -85,12 +85,12 @@ impl AppController {
         let Self { home, cluster, me, apps, .. } = self;
         let open = || ready(self.open_runtimes());
         let log = |error: TaskError, _| {
-            tracing::error!(error = %chain(&error), "services cannot run on this member");
+            tracing::error!(error = %format_error_chain(&error), "services cannot run on this member");
         };
         let runtimes = retry_forever(Backoff::constant(RETRY_INTERVAL), open, log).await;
 
         let previous_logs = PreviousLogs::new(home.services_directory().join("previous-logs"));
-        if let Err(error) = previous_logs.clean(wall_clock()) {
+        if let Err(error) = previous_logs.prune(wall_clock()) {
             tracing::warn!(%error, "cannot delete the old logs of removed tasks");
         }
 
@@ -128,7 +128,7 @@ impl AppController {
             access_logs: AccessLogs { gateway: home.gateway_directory(), owner: me.to_string() },
         });
 
-        let driver = self.context.driver();
+        let driver = self.context.controller_driver();
         tokio::join!(
             driver.run(TaskManager::new(parts, local, queue)),
             async {
@@ -149,7 +149,8 @@ impl AppController {
     fn open_runtimes(&self) -> Result<Runtimes, TaskError> {
         let host = self.context.host();
         let process = host.open_process_runtime(&self.home)?;
-        let docker = self.context.images().runtime(&docker_settings(host, &self.home, self.me));
+        let docker =
+            self.context.images().docker_runtime(&docker_settings(host, &self.home, self.me));
         Ok(Runtimes { process, docker: Arc::new(docker) })
     }
 }

@@ -31,7 +31,7 @@ pub fn install_boot_firewall(
     home: &Home,
     settings: &InterfaceSettings,
 ) -> Result<usize, AgentFailure> {
-    let (key, file) = initialise::load(home)?;
+    let (key, file) = initialise::load_key_and_machine_file(home)?;
     let own = key.node_id().address();
     let is_alone = file.description.listen.is_some_and(|listen| listen.ip().is_loopback());
     let has_interface = match settings.choice {
@@ -46,7 +46,7 @@ pub fn install_boot_firewall(
     let members = member_addresses(home, file.peers.iter().map(|peer| peer.id.address()));
     let mut protection =
         AddressProtection::new(own, &settings.name).map_err(AgentFailure::System)?;
-    let ProtectedIpv4 { range, own, .. } = storage::load_ipv4(home);
+    let ProtectedIpv4 { range, own, .. } = storage::load_protected_ipv4(home);
     let settings = ProtectionSettings { range, own, ..ProtectionSettings::default() };
     protection.protect(members.iter().copied(), settings).map_err(AgentFailure::System)?;
     Ok(members.len())
@@ -65,12 +65,14 @@ pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     let _ = dns_redirect::remove();
     metadata_filter::remove();
 
-    let (key, file) = initialise::load(home)?;
+    let (key, file) = initialise::load_key_and_machine_file(home)?;
     let own = key.node_id().address();
     let known = member_addresses(home, file.peers.iter().map(|peer| peer.id.address()));
-    let protected: BTreeSet<_> =
-        address_protection::protected().map_err(AgentFailure::System)?.into_iter().collect();
-    let is_held = address_protection::is_filtered(own) || !known.is_disjoint(&protected);
+    let protected: BTreeSet<_> = address_protection::protected_addresses()
+        .map_err(AgentFailure::System)?
+        .into_iter()
+        .collect();
+    let is_held = address_protection::has_packet_filter(own) || !known.is_disjoint(&protected);
     if !is_held {
         return Ok(0);
     }
@@ -80,9 +82,9 @@ pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     let sockets = SOCKETS.map(|path| std::fs::read_to_string(path).unwrap_or_default());
     let open = sockets.iter().map(|sockets| count_connections(sockets, &addresses)).sum();
     if open == 0 {
-        address_protection::release(own, &known).map_err(AgentFailure::System)?;
+        address_protection::remove_protection(own, &known).map_err(AgentFailure::System)?;
         // A gateway that was killed leaves its nftables rules behind.
-        raptor_gateway::network_rules::release();
+        raptor_gateway::network_rules::remove_routes_and_rules();
     }
     Ok(open)
 }
@@ -91,7 +93,7 @@ fn member_addresses(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) ->
     let ipv6 =
         storage::load_peers(home).into_iter().map(|peer| peer.id.address()).chain(introducers);
     ipv6.map(IpAddr::V6)
-        .chain(storage::load_ipv4(home).addresses.into_iter().map(IpAddr::V4))
+        .chain(storage::load_protected_ipv4(home).addresses.into_iter().map(IpAddr::V4))
         .collect()
 }
 

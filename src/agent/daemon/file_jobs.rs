@@ -7,17 +7,17 @@ use serde_json::value::RawValue;
 
 use crate::host::disk_space::MeasureSpace;
 use crate::ingress::hosts_file::SetHosts;
-use crate::process::file_job::{FileJob, FileRequest, JobFailure};
+use crate::process::file_job::{FileJob, FileJobRequest, JobFailure};
 use crate::process::job;
 use crate::tasks::boot_marker::CreateBootMarker;
 use crate::tasks::data_directories::{
     ExchangeDirectories, FindObstructingMount, RemoveDirectory, ReplaceDirectory,
 };
-use crate::tasks::data_guard::{CreatePath, FindMissing};
+use crate::tasks::data_guard::{CreateBindSource, FindMissingPaths};
 use crate::tasks::nested_mounts::request::ClaimRequest;
 use crate::tasks::nested_mounts::{PinMounts, UnpinMounts};
 use crate::tasks::project_directory::{ApplyProject, RemoveCopies};
-use crate::tasks::task_spec::GiveSecrets;
+use crate::tasks::task_spec::ApplySecretPermissions;
 use crate::upgrade::library::{AddRelease, SelectRelease};
 use crate::volumes::local::{ExchangePaths, MeasureDirectories};
 use crate::volumes::project_restore::PruneProject;
@@ -28,21 +28,23 @@ use crate::volumes::project_restore::PruneProject;
 ///
 /// Fails if the request cannot be read.
 pub fn serve_file_work() -> io::Result<()> {
-    job::serve(|request: FileRequest| dispatch(&request).map_err(|error| JobFailure::of(&*error)))
+    job::serve(|request: FileJobRequest| {
+        dispatch(&request).map_err(|error| JobFailure::from_error(&*error))
+    })
 }
 
-fn dispatch(request: &FileRequest) -> anyhow::Result<Value> {
+fn dispatch(request: &FileJobRequest) -> anyhow::Result<Value> {
     let perform = match request.name.as_str() {
         AddRelease::NAME => perform::<AddRelease>,
         ApplyProject::NAME => perform::<ApplyProject>,
         ClaimRequest::NAME => perform::<ClaimRequest>,
         CreateBootMarker::NAME => perform::<CreateBootMarker>,
-        CreatePath::NAME => perform::<CreatePath>,
+        CreateBindSource::NAME => perform::<CreateBindSource>,
         ExchangeDirectories::NAME => perform::<ExchangeDirectories>,
         ExchangePaths::NAME => perform::<ExchangePaths>,
-        FindMissing::NAME => perform::<FindMissing>,
+        FindMissingPaths::NAME => perform::<FindMissingPaths>,
         FindObstructingMount::NAME => perform::<FindObstructingMount>,
-        GiveSecrets::NAME => perform::<GiveSecrets>,
+        ApplySecretPermissions::NAME => perform::<ApplySecretPermissions>,
         MeasureDirectories::NAME => perform::<MeasureDirectories>,
         MeasureSpace::NAME => perform::<MeasureSpace>,
         PinMounts::NAME => perform::<PinMounts>,
@@ -71,7 +73,7 @@ mod tests {
     #[test]
     fn child_performs_an_encoded_job() {
         let directory = tempfile::tempdir().unwrap();
-        let request = FileRequest::new(&RemoveDirectory(directory.path().to_owned())).unwrap();
+        let request = FileJobRequest::new(&RemoveDirectory(directory.path().to_owned())).unwrap();
         let mut encoded = Vec::new();
         write_message(&mut encoded, &request, &[]).unwrap();
         let (request, _) = read_message(&mut encoded.as_slice()).unwrap();

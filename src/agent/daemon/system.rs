@@ -19,11 +19,11 @@ use raptor_mesh::interfaces::{self, AddressWatch, InterfacesError, LocalEndpoint
 use raptor_mesh::socket::data_socket::DataSocket;
 use raptor_mesh::socket::{MeshSocket, SocketCounters, SocketError};
 use raptor_model::{ClusterId, NodeId, TaskSpec};
-use raptor_planner::services::survey::Found;
+use raptor_planner::services::survey::FoundContents;
 use raptor_runtime::process::running_tasks;
 use raptor_runtime::{ProcessRuntime, ProcessSettings, TaskError, TaskRuntime};
 use raptor_snapshots::SnapshotError;
-use raptor_sys::clock::ClockWatch;
+use raptor_sys::clock::ClockJumpDetector;
 use raptor_sys::files::OWN_BINARY;
 use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use crate::host::copier::{CopierHandler, CopierJob};
 use crate::host::gateway::Gateway;
 use crate::host::webhook::{self, WebhookRequest};
-use crate::host::{Host, HostEvent, Socket, Subscription};
+use crate::host::{Host, HostEvent, HostSubscription, Socket};
 use crate::ingress::gateway::LocalGateway;
 use crate::process::program::{self, ProcessEvent, is_systemd_unit};
 use crate::volumes::failover::fence;
@@ -40,26 +40,26 @@ use crate::volumes::{self, survey};
 
 /// The machine on which this process runs.
 #[derive(Debug, Clone, Copy)]
-pub struct System;
+pub struct SystemHost;
 
 #[async_trait]
-impl Host for System {
+impl Host for SystemHost {
     fn bind(&self, listen: Option<SocketAddr>) -> Result<Box<dyn Socket>, SocketError> {
         Ok(Box::new(MeshSocket::bind(listen)?))
     }
 
-    fn subscribe(&self) -> io::Result<Subscription> {
-        let watches = Watches {
+    fn subscribe(&self) -> io::Result<HostSubscription> {
+        let watches = HostEventSources {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             addresses: AddressWatch::open(),
-            clock: ClockWatch::open()?,
+            clock: ClockJumpDetector::open()?,
         };
 
         let reports_addresses = watches.addresses.is_open();
         let events =
             unfold(watches, |mut watches| async move { Some((watches.next().await, watches)) });
-        Ok(Subscription { events: events.boxed(), reports_addresses })
+        Ok(HostSubscription { events: events.boxed(), reports_addresses })
     }
 
     fn has_firewall(&self) -> bool {
@@ -86,7 +86,7 @@ impl Host for System {
 
     async fn running_processes(&self, home: &Home) -> Result<Vec<(TaskSpec, i32)>, AgentError> {
         let tasks = tasks_directory(home);
-        volumes::blocking(move || running_tasks(&tasks)).await
+        volumes::run_blocking_io(move || running_tasks(&tasks)).await
     }
 
     fn gateway(&self, home: &Home, cluster: ClusterId, me: NodeId) -> Arc<dyn Gateway> {
@@ -111,7 +111,7 @@ impl Host for System {
     async fn inspect_paths(
         &self,
         paths: BTreeSet<String>,
-    ) -> Result<BTreeMap<String, Found>, AgentError> {
+    ) -> Result<BTreeMap<String, FoundContents>, AgentError> {
         survey::inspect_paths(paths).await
     }
 
@@ -137,20 +137,20 @@ fn tasks_directory(home: &Home) -> PathBuf {
 }
 
 /// The sources of [`HostEvent`]s: signals, address changes and clock jumps.
-struct Watches {
+struct HostEventSources {
     terminate: Signal,
     interrupt: Signal,
     addresses: AddressWatch,
-    clock: ClockWatch,
+    clock: ClockJumpDetector,
 }
 
-impl Watches {
+impl HostEventSources {
     async fn next(&mut self) -> HostEvent {
         tokio::select! {
             _ = self.terminate.recv() => HostEvent::Terminate,
             _ = self.interrupt.recv() => HostEvent::Terminate,
             () = self.addresses.changed() => HostEvent::AddressesChanged,
-            jump = self.clock.jumped() => HostEvent::ClockJumped(jump),
+            jump = self.clock.wait_for_jump() => HostEvent::ClockJumped(jump),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raptor_api::request::{GetDocumentLog, GetSshInfo, WatchApps};
 use raptor_api::{AdmitRequest, AgentError, ApiClient, TicketRequest, WriteRequest};
-use raptor_machines::machine_file::{InitRequest, MachineDescription, NewCluster};
+use raptor_machines::machine_file::{AgentInitRequest, MachineDescription, NewCluster};
 use raptor_model::identity::testing::key;
 use raptor_model::{FieldChange, NodeId, Role, Status};
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::*;
 use crate::cluster::handle::Command;
-use crate::daemon::system::System;
+use crate::daemon::system::SystemHost;
 use crate::node::join::{Ticket, check_ticket, join_with_ticket};
 use crate::server::routes;
 
@@ -48,7 +48,7 @@ impl Machine {
     fn new(name: &str, founds: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let cluster = "default".parse().unwrap();
-        let request = InitRequest {
+        let request = AgentInitRequest {
             description: MachineDescription {
                 name: name.parse().unwrap(),
                 compute_type: "local".to_owned(),
@@ -80,7 +80,7 @@ impl Machine {
     }
 
     async fn start_with(&mut self, settings: AgentSettings) {
-        let started = start(Arc::new(System), self.home(), settings).await.unwrap();
+        let started = start(Arc::new(SystemHost), self.home(), settings).await.unwrap();
         self.context = Some(started.context.clone());
         self.task =
             Some(tokio::spawn(async move { Box::pin(started.run(false)).await.1.map(drop) }));
@@ -94,7 +94,7 @@ impl Machine {
     }
 
     fn handle(&self) -> &EventLoopHandle {
-        self.context.as_ref().unwrap().handle()
+        self.context.as_ref().unwrap().event_loop()
     }
 
     /// Stops the agent as a power failure would, without telling other members or finishing any work.
@@ -228,7 +228,7 @@ async fn evicted_member_stops_and_can_join_again() {
     let evicted = second.node.to_string();
     first.handle().ask(|reply| Command::Evict(evicted, reply)).await.unwrap();
     assert!(matches!(second.ended().await, Err(AgentFailure::Evicted(_))));
-    let again = start(Arc::new(System), second.home(), AgentSettings::default()).await;
+    let again = start(Arc::new(SystemHost), second.home(), AgentSettings::default()).await;
     assert!(matches!(again.err(), Some(AgentFailure::Evicted(_))));
 
     let source = second.node;
@@ -311,7 +311,7 @@ async fn copy_of_a_member_stops_and_the_original_keeps_running() {
     copy.start_with(short_timers).await;
     let ended = copy.ended().await;
     assert!(matches!(&ended, Err(AgentFailure::Copied(name)) if name == "m2"), "{ended:?}");
-    let again = start(Arc::new(System), copy.home(), AgentSettings::default()).await;
+    let again = start(Arc::new(SystemHost), copy.home(), AgentSettings::default()).await;
     assert!(matches!(again.err(), Some(AgentFailure::Copied(_))));
     for machine in &machines {
         until("the members are alive", async || machine.alive().await == 3).await;
@@ -333,7 +333,7 @@ async fn single_use_ticket_admits_one_machine_even_if_it_asks_twice() {
     // The mesh learns the ticket's key a moment after the write.
     let newcomers = [Machine::new("a", false), Machine::new("b", false)];
     let join = async |machine: &Machine| {
-        let (key, file) = initialise::load(&machine.home()).unwrap();
+        let (key, file) = initialise::load_key_and_machine_file(&machine.home()).unwrap();
         join_with_ticket(ticket.clone(), &key, file.description.name).await
     };
     let (left, right) = tokio::join!(join(&newcomers[0]), join(&newcomers[1]));
@@ -373,7 +373,7 @@ async fn requests_get_the_same_answers_over_the_socket_the_mesh_and_in_the_proce
             1
         );
         assert_eq!(client.call(&GetSshInfo { node: node.to_string() }).await.unwrap().node, node);
-        assert_eq!(client.run(node, vec!["false".to_owned()]).await, Ok(Some(1)));
+        assert_eq!(client.run_on_member(node, vec!["false".to_owned()]).await, Ok(Some(1)));
         let error = AgentError::from(client.force_evict("a/b &c").await.unwrap_err());
         assert!(matches!(&error, AgentError::NotFound(why) if why.contains("a/b &c")), "{error}");
     }
@@ -400,7 +400,7 @@ async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_me
         let is_reported = |apps: Vec<raptor_api::AppStatus>| {
             if json!(apps[0].revision) == "0123abcd" { Some(()) } else { None }
         };
-        timeout(TIMEOUT, client.wait_until(None, Duration::ZERO, is_reported))
+        timeout(TIMEOUT, client.watch_apps_until(None, Duration::ZERO, is_reported))
             .await
             .unwrap()
             .unwrap();

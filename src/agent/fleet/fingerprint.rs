@@ -49,7 +49,7 @@ impl DriverFingerprints {
     }
 
     /// Cancels the running check and makes a new check due immediately. Call this when the configuration changes.
-    pub(crate) fn restart(&mut self, now: Moment) {
+    pub(crate) fn restart_check(&mut self, now: Moment) {
         self.running_check = JoinSet::new();
         self.due_at = now;
     }
@@ -117,14 +117,14 @@ async fn check_drivers(
     while let Some((name, scope)) = results.next().await {
         let is_unchanged = match scope {
             Some(scope) => {
-                is_published &= runner.publish_key(name).await;
+                is_published &= runner.publish_ssh_key(name).await;
                 available.insert(name.clone(), scope.clone()) == Some(scope)
             }
             None => available.remove(name.as_str()).is_none(),
         };
         if !is_unchanged || results.is_empty() {
             let fact = Fact::Drives { scopes: available.clone(), is_complete: results.is_empty() };
-            cluster.announce(fact).await;
+            cluster.announce_fact(fact).await;
         }
     }
     FingerprintResult { available, is_published }
@@ -140,9 +140,9 @@ async fn check(cluster: &Cluster, runner: &StepRunner, name: &str) -> Option<Str
     }
 
     // The planner must know this before it may use the driver.
-    let lacks =
-        driver.makes_containers().await && !executor.allows_nesting(runner.genesis.cluster_id());
-    cluster.announce(Fact::LacksConsent { compute_type: name.to_owned(), lacks }).await;
+    let lacks = driver.makes_containers().await
+        && !executor.allows_privileged_containers(runner.genesis.cluster_id());
+    cluster.announce_fact(Fact::LacksConsent { compute_type: name.to_owned(), lacks }).await;
 
     Some(driver.scope().await.unwrap_or_default())
 }

@@ -81,8 +81,9 @@ impl StepRunner {
             return;
         }
 
-        let machine = machine.map(|(request_id, record)| hooks::machine(request_id, record));
-        self.hooks.notify(event, json!({"machine": machine}));
+        let machine =
+            machine.map(|(request_id, record)| hooks::machine_payload(request_id, record));
+        self.hooks.enqueue(event, json!({"machine": machine}));
     }
 }
 
@@ -107,7 +108,7 @@ mod tests {
                 labels: BTreeMap::new(),
                 driver_scopes: None,
                 is_restarting: false,
-                capacity: raptor_planner::machines::Capacity::default(),
+                capacity: raptor_planner::machines::MachineHostingCapacity::default(),
             };
             (key(number).node_id(), seen)
         };

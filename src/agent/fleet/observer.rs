@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_machines::config::usable::of_document;
+use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::config::{Config, Modules};
 use raptor_machines::needs::source_settings;
 use raptor_model::{
@@ -15,7 +15,7 @@ use raptor_model::{
     RemovalMark, RequestId, ScalingRules, Status, Timestamp,
 };
 use raptor_planner::machines::{
-    Capacity, DriverListing, FleetView, ListedMachine, SeenMember, SourceSettings,
+    DriverListing, FleetView, ListedMachine, MachineHostingCapacity, SeenMember, SourceSettings,
 };
 use raptor_store::document::MemberRecord;
 use serde_json::Value;
@@ -50,7 +50,7 @@ pub fn seen_member(
         server_type: String::new(),
         labels: Labels::new(),
         driver_scopes: None,
-        capacity: Capacity::default(),
+        capacity: MachineHostingCapacity::default(),
         is_restarting: false,
     }
 }
@@ -123,7 +123,7 @@ impl FleetObserver {
         if !Arc::ptr_eq(layer, &self.config) && *layer != self.config {
             self.config_changed = true;
             // Only the document counts, so that all members follow the same rules.
-            let config = of_document(layer, &["rules", "fleet"]);
+            let config = config_from_sections(layer, &["rules", "fleet"]);
             self.rules = config.rules;
             self.limits = config.fleet;
         }

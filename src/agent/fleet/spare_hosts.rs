@@ -26,11 +26,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(150);
 /// Runs one background task for each spare host, which checks the host's state.
 #[derive(Default)]
 pub(crate) struct SpareHostMonitor {
-    watches: BTreeMap<String, Watch>,
+    watches: BTreeMap<String, WatchedHost>,
     tasks: JoinSet<()>,
 }
 
-struct Watch {
+struct WatchedHost {
     host: SpareHost,
     is_used: bool,
     task: AbortHandle,
@@ -49,7 +49,7 @@ impl SpareHostMonitor {
 
         let hosts = &view.sources.spare_hosts;
         let is_used = |name: &str| machine_on(&view.machines, name).is_some();
-        let is_outdated = |name: &String, watch: &mut Watch| {
+        let is_outdated = |name: &String, watch: &mut WatchedHost| {
             hosts.get(name) != Some(&watch.host) || is_used(name) != watch.is_used
         };
         for (name, watch) in self.watches.extract_if(.., is_outdated) {
@@ -69,9 +69,10 @@ impl SpareHostMonitor {
         for (name, host) in hosts {
             if !self.watches.contains_key(name) {
                 let is_used = is_used(name);
-                let pool = runner.executor().pool();
+                let pool = runner.executor().pool_driver();
                 let task = self.tasks.spawn(watch(pool, name.clone(), is_used, cluster.clone()));
-                self.watches.insert(name.clone(), Watch { host: host.clone(), is_used, task });
+                self.watches
+                    .insert(name.clone(), WatchedHost { host: host.clone(), is_used, task });
             }
         }
     }
@@ -84,14 +85,14 @@ async fn watch(pool: PoolDriver, name: String, is_used: bool, cluster: Cluster) 
     if is_used {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if pool.keyring().is_ok_and(|keyring| keyring.has_older_keys()) {
-                pool.visit(&name, cluster.id(), VisitPurpose::Check).await;
+            if pool.decrypt_keyring().is_ok_and(|keyring| keyring.has_older_keys()) {
+                pool.visit_host(&name, cluster.id(), VisitPurpose::Check).await;
             }
         }
     }
 
     let mut retries = 0;
-    while let Some(finding) = pool.visit(&name, cluster.id(), VisitPurpose::Check).await {
+    while let Some(finding) = pool.visit_host(&name, cluster.id(), VisitPurpose::Check).await {
         tracing::debug!(host = name, state = %finding.state, finding.detail, "checked a spare host");
         publish(&cluster, &name, Some(finding.state)).await;
 
@@ -107,5 +108,5 @@ async fn watch(pool: PoolDriver, name: String, is_used: bool, cluster: Cluster) 
 }
 
 async fn publish(cluster: &Cluster, name: &str, state: Option<SpareState>) {
-    cluster.announce(Fact::SpareHost { name: name.to_owned(), state }).await;
+    cluster.announce_fact(Fact::SpareHost { name: name.to_owned(), state }).await;
 }

@@ -72,7 +72,7 @@ struct StepSummary {
 
 /// The consecutive failures of one kind of step. All fields except `count` describe the last failure.
 #[derive(Debug)]
-struct Streak {
+struct FailureStreak {
     count: u32,
     at: Moment,
     reason: String,
@@ -87,11 +87,11 @@ pub(crate) struct StepEvents {
     /// of the key, because it may differ between attempts.
     failures: BTreeMap<(&'static str, String), Moment>,
     /// The consecutive failures of each kind of step, for each compute type.
-    streaks: BTreeMap<(StepKind, String), Streak>,
+    streaks: BTreeMap<(StepKind, String), FailureStreak>,
 }
 
 impl StepEvents {
-    pub(crate) fn started(&mut self, id: OperationId, step: &FleetStep, view: &FleetView) {
+    pub(crate) fn record_start(&mut self, id: OperationId, step: &FleetStep, view: &FleetView) {
         if let Some(summary) = summarise(step, view) {
             self.running.insert(id, summary);
         }
@@ -99,7 +99,7 @@ impl StepEvents {
 
     /// Records the outcome of a step, and returns the event for the journal, if any.
     /// `was_needless` is `true` if the machine or member that the step should remove was already gone.
-    pub(crate) fn finished(
+    pub(crate) fn record_outcome(
         &mut self,
         now: Moment,
         id: OperationId,
@@ -119,7 +119,7 @@ impl StepEvents {
             return Some(NewEvent { detail: kind.detail(), ..machine_event(machine, text) });
         };
 
-        self.streaks.insert(step, Streak { count, at: now, reason: error.clone(), removes });
+        self.streaks.insert(step, FailureStreak { count, at: now, reason: error.clone(), removes });
         self.failures.retain(|_, written| now.since(*written) < FAILURE_INTERVAL);
         let verb = kind.verb();
         let key = (verb, compute_type);
@@ -149,7 +149,7 @@ impl StepEvents {
     }
 
     /// Returns a fault for the first step that keeps failing, if there is one.
-    pub(crate) fn failing(&self, now: Moment) -> Option<Fault> {
+    pub(crate) fn repeated_failure_fault(&self, now: Moment) -> Option<Fault> {
         let ((kind, compute_type), streak) = self.streaks.iter().find(|(_, streak)| {
             streak.count >= FAILURE_THRESHOLD && now.since(streak.at) < STREAK_TTL
         })?;
@@ -232,7 +232,7 @@ mod tests {
             1,
             StepSummary { machine, compute_type, kind, details: String::new(), removes: None },
         );
-        events.finished(Moment::at(Duration::from_secs(minute * 60)), 1, outcome, false)
+        events.record_outcome(Moment::at(Duration::from_secs(minute * 60)), 1, outcome, false)
     }
 
     #[test]
@@ -246,10 +246,10 @@ mod tests {
         assert_eq!(written[0].error.as_deref(), Some("no quota"));
         let at = |minute: u64| Moment::at(Duration::from_secs(minute * 60));
         let failing = "every attempt to create a machine of compute type hetzner fails: no quota";
-        assert_eq!(events.failing(at(20)).unwrap().to_string(), failing);
-        assert_eq!(events.failing(at(30)), None);
+        assert_eq!(events.repeated_failure_fault(at(20)).unwrap().to_string(), failing);
+        assert_eq!(events.repeated_failure_fault(at(30)), None);
         let done = finish(&mut events, 20, &StepOutcome::Done);
-        assert_eq!(events.failing(at(20)), None);
+        assert_eq!(events.repeated_failure_fault(at(20)), None);
         let created = machine_event("web-20".to_owned(), "created web-20".to_owned());
         assert_eq!(done, Some(NewEvent { detail: Some(EventDetail::MachineCreated), ..created }));
     }

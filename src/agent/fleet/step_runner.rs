@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use raptor_api::deploy::leave_data;
+use raptor_api::deploy::leftover_data_change;
 use raptor_api::request::Evict;
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, WriteRequest};
@@ -20,7 +20,7 @@ use raptor_machines::executor::{
     destroy_instance, may_have_data, open_agent,
 };
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{
     FieldChange, FieldPath, Genesis, HookEvent, Machine, MachineAccess, MachineRecord, MachineSpec,
     Member, Name, NodeId, RequestId, Status,
@@ -78,7 +78,7 @@ impl StepRunner {
     }
 
     /// Publishes this member's SSH key for a compute type whose machines have SSH access. Returns `true` on success.
-    pub(crate) async fn publish_key(&self, compute_type: &str) -> bool {
+    pub(crate) async fn publish_ssh_key(&self, compute_type: &str) -> bool {
         let result = self.executor.publish_key(compute_type, &self.client).await;
         result.inspect_err(|error| tracing::debug!("{}", executor::error_text(error))).is_ok()
     }
@@ -147,7 +147,7 @@ impl StepRunner {
             may_have_data(compute.as_ref(), request_id, check, &self.client, &OnceCell::new())
                 .await;
         // A spare host that did not wake up must not stay reserved. Releasing a host never deletes a volume.
-        if found.is_err() && record.compute_type == POOL && record.node.is_none() {
+        if found.is_err() && record.compute_type == POOL_COMPUTE_TYPE && record.node.is_none() {
             return Ok(());
         }
         if found? {
@@ -193,7 +193,7 @@ impl StepRunner {
         Err(ClientError::Rejected(AgentError::Conflict(format!(
             "{name} is not removed, because that would lose {}; run `raptor destroy {name}` to see how to \
              save the data",
-            plan.remaining_data().join(", "),
+            plan.data_at_risk().join(", "),
             name = member.name
         ))))
     }
@@ -209,7 +209,7 @@ impl StepRunner {
         for loss in losses {
             if loss.member == member.name && loss.reason == LossReason::Unused && loss.app.is_none()
             {
-                changes.extend(leave_data(&records, member.id, &loss.data, NO_APP));
+                changes.extend(leftover_data_change(&records, member.id, &loss.data, NO_APP));
             }
         }
         if changes.is_empty() {
@@ -217,7 +217,7 @@ impl StepRunner {
         }
 
         let note = format!("keep the unused volumes of {}", member.name);
-        self.client.write(&WriteRequest { note, changes }).await
+        self.client.write_document(&WriteRequest { note, changes }).await
     }
 
     async fn write(&self, edits: ChangeSet) -> Result<()> {
@@ -230,14 +230,15 @@ impl StepRunner {
             });
         }
         let request = WriteRequest { note: edits.note, changes };
-        Ok(self.client.write(&request).await?)
+        Ok(self.client.write_document(&request).await?)
     }
 
     async fn create(&self, request_id: RequestId, record: &MachineRecord) -> Result<()> {
         let compute_type = &record.compute_type;
         let compute = self.executor.driver(compute_type)?;
         let keys = self.executor.authorized_keys(compute_type, Some(&self.client)).await;
-        let needs = self.executor.grant_to(compute.as_ref(), record, self.genesis.cluster_id());
+        let needs =
+            self.executor.rights_to_grant(compute.as_ref(), record, self.genesis.cluster_id());
         let spec = MachineSpec {
             request_id,
             cluster: self.genesis.cluster_id(),
@@ -293,7 +294,7 @@ impl StepRunner {
 
     /// Destroys this member's own machine. A separate process does the work, because it stops the agent.
     fn destroy_own_machine(&self, name: &Name) -> Result<()> {
-        create::destroy_from_outside(self.executor.home(), &self.own_home, name)
+        create::spawn_detached_destroy(self.executor.home(), &self.own_home, name)
     }
 
     async fn list(&self, compute_type: &str) -> Result<Vec<Machine>> {

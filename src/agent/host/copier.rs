@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use raptor_api::AgentError;
-use raptor_snapshots::{FileKind, Privileges, SnapshotRequest};
+use raptor_snapshots::{FileKind, PrivilegePolicy, SnapshotRequest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -18,26 +18,26 @@ use serde_json::Value;
 #[derive(Serialize, Deserialize)]
 pub enum CopierJob {
     /// Takes a snapshot of volumes.
-    Take(TakeJob),
+    Take(TakeSnapshotJob),
     /// Unpacks one volume of a snapshot into a directory.
-    Unpack(UnpackJob),
+    Unpack(UnpackVolumeJob),
     /// Resumes writers that an interrupted snapshot has left paused.
-    Resume(ResumeJob),
+    Resume(ResumeWritersJob),
     /// Creates an empty repository.
-    Create(CreateJob),
+    Create(CreateRepositoryJob),
     /// Copies snapshots to a repository with a new key.
     Rekey(RekeyJob),
     /// Deletes unneeded snapshots and data from a repository.
     Prune(PruneJob),
     /// Finds the damaged snapshots in a repository.
-    Check(CheckJob),
+    Check(CheckSnapshotsJob),
     /// Performs a job with limited memory, because a worker may have forged its repository.
     Untrusted(Box<CopierJob>),
 }
 
 /// Takes a snapshot, and writes it to the repository of the [`CopierHandler`].
 #[derive(Serialize, Deserialize)]
-pub struct TakeJob {
+pub struct TakeSnapshotJob {
     /// The password with which the repository is encrypted.
     pub password: String,
     /// The volumes to include, and the other parameters of the snapshot.
@@ -48,7 +48,7 @@ pub struct TakeJob {
 
 /// Unpacks one volume of a snapshot from the repository of the [`CopierHandler`].
 #[derive(Serialize, Deserialize)]
-pub struct UnpackJob {
+pub struct UnpackVolumeJob {
     /// The password with which the repository is encrypted.
     pub password: String,
     /// The directory for the repository's cache, which is locked during the job.
@@ -62,19 +62,19 @@ pub struct UnpackJob {
     /// The directory into which the volume is unpacked.
     pub directory: PathBuf,
     /// Whether the unpacked files keep their privileges. They are dropped for an untrusted snapshot.
-    pub privileges: Privileges,
+    pub privileges: PrivilegePolicy,
 }
 
 /// Resumes the tasks that were paused for a snapshot, if the guard process that should resume them was killed.
 #[derive(Serialize, Deserialize)]
-pub struct ResumeJob {
-    /// The scratch directory of the interrupted [`TakeJob`].
+pub struct ResumeWritersJob {
+    /// The scratch directory of the interrupted [`TakeSnapshotJob`].
     pub scratch: PathBuf,
 }
 
 /// Creates an empty repository.
 #[derive(Serialize, Deserialize)]
-pub struct CreateJob {
+pub struct CreateRepositoryJob {
     /// The password with which the new repository is encrypted.
     pub password: String,
     /// The directory in which the repository is created.
@@ -111,7 +111,7 @@ pub struct PruneJob {
 
 /// Finds out which of the `kept` snapshots in a repository are damaged.
 #[derive(Serialize, Deserialize)]
-pub struct CheckJob {
+pub struct CheckSnapshotsJob {
     /// The password with which the repository is encrypted.
     pub password: String,
     /// The directory of the repository.
@@ -136,19 +136,19 @@ pub enum CopierRequest {
 }
 
 /// The agent's response to a [`CopierRequest`]: a JSON value, and any binary content.
-pub type Answer = Result<(Value, Bytes), AgentError>;
+pub type CopierResponse = Result<(Value, Bytes), AgentError>;
 
 /// Serves the requests of a copier on behalf of the agent.
 #[async_trait]
 pub trait CopierHandler: Send {
     /// Responds to one request. `content` is the file's data for [`CopierRequest::Write`].
-    async fn answer(&mut self, call: CopierRequest, content: Bytes) -> Answer;
+    async fn answer(&mut self, call: CopierRequest, content: Bytes) -> CopierResponse;
 }
 
 /// A handler that rejects all requests, for jobs that need only local files.
 #[async_trait]
 impl CopierHandler for () {
-    async fn answer(&mut self, _: CopierRequest, _: Bytes) -> Answer {
+    async fn answer(&mut self, _: CopierRequest, _: Bytes) -> CopierResponse {
         Err(AgentError::Bug("this job has no session".to_owned()))
     }
 }

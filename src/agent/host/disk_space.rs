@@ -12,7 +12,7 @@ const FREE_FILES_MIN: u64 = 16;
 
 /// Returns the free and the total bytes of the file system that contains `path`, or `None` if the agent cannot see
 /// the path. A file system that has run out of inodes counts as full.
-pub(crate) async fn space(path: &Path) -> Option<(u64, u64)> {
+pub(crate) async fn free_and_total_bytes(path: &Path) -> Option<(u64, u64)> {
     let path = path.to_owned();
     spawn_blocking(move || read_space(&path)).await.ok()?
 }

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use raptor_gateway::client::GatewayClientError;
 use raptor_machines::config::GatewayConfig;
 use raptor_model::gateway::{
-    ContainerNames, GatewayNetwork, GatewayStatus, Listener, ListenerReport, WorkerAccess,
+    GatewayNetwork, GatewayStatus, Listener, ListenerReport, ResolvableServiceNames, WorkerAccess,
 };
 use raptor_model::{NodeId, TaskId};
 
@@ -24,7 +24,7 @@ pub struct GatewayTable {
     /// The cluster's gateway settings.
     pub config: GatewayConfig,
     /// The service names that each running container resolves to the gateway.
-    pub containers: Vec<ContainerNames>,
+    pub containers: Vec<ResolvableServiceNames>,
     /// The tasks that open host ports themselves. The table changes when such a task is removed, which makes the
     /// gateway retry a port that was in use immediately.
     pub port_owners: BTreeSet<TaskId>,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raptor_api::notify::DeliveryError;
-use raptor_model::root_cause::innermost;
+use raptor_model::root_cause::innermost_message;
 use reqwest::{Method, Url};
 
 /// How long a target may take to respond, including the time to connect.
@@ -32,8 +32,8 @@ pub struct WebhookRequest {
 /// Fails unless the response has a status from 200 to 299.
 pub(crate) async fn send(request: WebhookRequest) -> Result<(), DeliveryError> {
     let not_sent =
-        |error: &dyn std::error::Error| DeliveryError::NotSent { cause: innermost(error) };
-    let builder = raptor_sys::http::client(raptor_sys::http::is_loopback(&request.url));
+        |error: &dyn std::error::Error| DeliveryError::NotSent { cause: innermost_message(error) };
+    let builder = raptor_sys::http::client_builder(raptor_sys::http::is_loopback(&request.url));
     let builder = builder.map_err(|error| not_sent(&error))?;
     let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT);
     let client = builder.build().map_err(|error| not_sent(&error))?;
@@ -48,6 +48,6 @@ pub(crate) async fn send(request: WebhookRequest) -> Result<(), DeliveryError> {
         Ok(response) if response.status().is_success() => Ok(()),
         Ok(response) => Err(DeliveryError::Rejected { status: response.status().as_u16() }),
         Err(error) if error.is_connect() || error.is_builder() => Err(not_sent(&error)),
-        Err(error) => Err(DeliveryError::NoResponse { cause: innermost(&error) }),
+        Err(error) => Err(DeliveryError::NoResponse { cause: innermost_message(&error) }),
     }
 }

@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::{AppStatus, CertificateStatus, MetricFamily, MetricKind};
 use raptor_gateway::check_certificate;
 use raptor_machines::config::{CertificatesConfig, Home, load};
-use raptor_machines::executor::create::sibling_home;
-use raptor_model::certificate::secret_name;
+use raptor_machines::executor::create::home_for_new_machines;
+use raptor_model::certificate::private_key_secret_name;
 use raptor_model::gateway::{HTTPS_PORT, PrivateKeyPem, TlsCertificate};
-use raptor_model::service::OwnCertificate;
+use raptor_model::service::UserCertificate;
 use raptor_model::{
     AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Problem, Reason,
     SecretRecords, ServiceSpec, Subject, SubjectKind,
@@ -36,7 +36,7 @@ use crate::cluster::document::DocumentView;
 use crate::cluster::view::ViewReader;
 use crate::secrets::{SecretReadError, Vault};
 
-pub use raptor_model::secret::ROOT_SECRET;
+pub use raptor_model::secret::ROOT_CA_SECRET;
 
 /// The minimum interval between two runs of a certificate controller, so that changes are batched.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
@@ -72,7 +72,7 @@ impl CertificateInput {
 
 /// Gives the certificate controllers access to the latest hosts, secrets and settings.
 /// A snapshot would not do, because an order takes a long time and depends on its own earlier writes.
-struct Sources {
+struct CertificateSources {
     home: Home,
     vault: Arc<Vault>,
     view: ViewReader,
@@ -80,10 +80,15 @@ struct Sources {
     settings: Option<(Value, CertificatesConfig)>,
 }
 
-impl Sources {
+impl CertificateSources {
     fn new(home: &Home, cluster: &Cluster, vault: Arc<Vault>) -> Self {
         // `local` machines share the configuration file of their host.
-        Self { home: sibling_home(home), vault, view: cluster.view().clone(), settings: None }
+        Self {
+            home: home_for_new_machines(home),
+            vault,
+            view: cluster.view().clone(),
+            settings: None,
+        }
     }
 
     /// Returns the host names that are published as `https`, each with the port that clients connect to.
@@ -91,7 +96,7 @@ impl Sources {
         https_hosts(&self.view.apps())
     }
 
-    fn own_certificates(&self) -> BTreeMap<String, OwnCertificate> {
+    fn own_certificates(&self) -> BTreeMap<String, UserCertificate> {
         own_certificates(&self.view.apps())
     }
 
@@ -150,7 +155,7 @@ fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
 
 /// Returns the certificates that users provide in their Compose files, keyed by host name.
 /// raptor orders no certificates for these hosts.
-fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
+fn own_certificates(apps: &AppRecords) -> BTreeMap<String, UserCertificate> {
     let mut hosts = BTreeMap::new();
     for app in apps.values() {
         let is_rolled_back = app.observed.failed.contains_key(&app.intent.desired)
@@ -169,7 +174,7 @@ fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
 
 /// The reason why a certificate from a Compose file cannot be served.
 #[derive(Debug, thiserror::Error)]
-enum OwnCertificateError {
+enum CustomCertificateError {
     #[error("the secret {name}: {error}")]
     Secret { name: String, error: SecretReadError },
     /// The certificate fails the gateway's validation.
@@ -181,14 +186,14 @@ enum OwnCertificateError {
 fn open_own_certificate(
     vault: &Vault,
     host: &str,
-    own: &OwnCertificate,
-) -> Result<TlsCertificate, OwnCertificateError> {
+    own: &UserCertificate,
+) -> Result<TlsCertificate, CustomCertificateError> {
     // The chain and the key must come from the same state of the document.
     let secrets = vault.records();
     let open = |name: &str| {
         vault
-            .open_in(&secrets, name)
-            .map_err(|error| OwnCertificateError::Secret { name: name.to_owned(), error })
+            .decrypt_from_records(&secrets, name)
+            .map_err(|error| CustomCertificateError::Secret { name: name.to_owned(), error })
     };
     let pem = open(&own.chain)?.to_string();
     let key = open(&own.key)?.to_string();
@@ -201,11 +206,11 @@ fn open_own_certificate(
     });
     let certificate = TlsCertificate { chain: chain.collect(), key: PrivateKeyPem::new(key) };
     check_certificate(host, &certificate)
-        .map_err(|reason| OwnCertificateError::Rejected { reason })?;
+        .map_err(|reason| CustomCertificateError::Rejected { reason })?;
     Ok(certificate)
 }
 
-fn own_certificate_status(vault: &Vault, host: String, own: &OwnCertificate) -> CertificateStatus {
+fn own_certificate_status(vault: &Vault, host: String, own: &UserCertificate) -> CertificateStatus {
     let opened = open_own_certificate(vault, &host, own);
     let validity =
         opened.as_ref().ok().and_then(|certificate| Validity::of_pem(&certificate.chain));
@@ -218,7 +223,7 @@ fn own_certificate_status(vault: &Vault, host: String, own: &OwnCertificate) -> 
         Ok(_) if expires_soon => Some("you supplied this certificate; deploy a new one".into()),
         Ok(_) => None,
     };
-    let issuer = CertificateStatus::OWN.to_owned();
+    let issuer = CertificateStatus::USER_SUPPLIED_ISSUER.to_owned();
     CertificateStatus { host, issuer, expires_at, renews_at: None, error }
 }
 
@@ -227,11 +232,11 @@ fn stored_certificate<'s>(
     secrets: &'s SecretRecords,
     host: &str,
 ) -> Option<(HeldCertificate, &'s EncryptedValue)> {
-    let name = secret_name(host);
+    let name = private_key_secret_name(host);
     let record = secrets.get(name.as_str()).filter(|record| record.is_managed(&name))?;
     let (_, value) = record.current()?;
     let validity = Validity::of_pem(value.public.as_deref()?)?;
-    let is_exposed = !record.to_rotate().is_empty();
+    let is_exposed = !record.current_value_exposures().is_empty();
     Some((HeldCertificate { validity, set_at: value.set_at, is_exposed }, value))
 }
 
@@ -264,7 +269,8 @@ pub(crate) fn metrics(document: &DocumentView, vault: &Vault) -> Option<MetricFa
     let mut is_empty = true;
     for status in statuses(document, vault) {
         let Some(end) = status.expires_at else { continue };
-        family = family.with(&[("host", &status.host)], count(end.as_millis() / 1_000));
+        family = family
+            .with_sample(&[("host", &status.host)], count_to_sample_value(end.as_millis() / 1_000));
         is_empty = false;
     }
     if is_empty { None } else { Some(family) }
@@ -276,7 +282,7 @@ pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
         statuses(document, vault).into_iter().filter(|certificate| certificate.error.is_some());
     let problem = |certificate: CertificateStatus| {
         let effect = match certificate.issuer.as_str() {
-            CertificateStatus::OWN => "shows more",
+            CertificateStatus::USER_SUPPLIED_ISSUER => "shows more",
             _ => "shows more; check that the name resolves to a member and that port 80 is open",
         };
         let text = certificate.problem()?;
@@ -293,7 +299,7 @@ pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
 }
 
 /// Appends the certificate problems of each service's hosts to the service's note.
-pub(crate) fn add_notes(apps: &mut [AppStatus], certificates: &[CertificateStatus]) {
+pub(crate) fn add_problems_to_notes(apps: &mut [AppStatus], certificates: &[CertificateStatus]) {
     for service in apps.iter_mut().flat_map(|app| &mut app.services) {
         for url in &service.published {
             let Some(authority) = url.strip_prefix("https://") else { continue };

@@ -27,7 +27,7 @@ pub(crate) struct Firewall {
 
 impl Firewall {
     /// Polls the rules file, and notifies `wake` whenever it changes. Never returns.
-    pub(crate) async fn follow(self, wake: Arc<Notify>) {
+    pub(crate) async fn watch_rules_file(self, wake: Arc<Notify>) {
         loop {
             let bytes = files::read_bounded(Path::new(RULES_FILE), FILE_SIZE_MAX).ok();
             let rules = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
@@ -40,7 +40,7 @@ impl Firewall {
 
     /// Returns the published ports that the firewall blocks.
     /// Ports that serve only loopback or the mesh are never blocked, because the firewall allows that traffic.
-    pub(crate) fn blocked<'a>(
+    pub(crate) fn blocked_ports<'a>(
         &self,
         outcomes: impl Iterator<Item = (&'a Listener, &'a ListenerReport)>,
     ) -> Vec<BlockedPort> {

@@ -14,12 +14,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::{GatewayConfig, Home};
-use raptor_model::gateway::{GatewayPart, GatewayStatus, Listener, ListenerReport};
+use raptor_model::gateway::{GatewayStatus, Listener, ListenerReport, RoutingTablePart};
 use raptor_model::version::is_newer;
-use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
+use raptor_model::{ClusterId, NodeId, RELEASE_VERSION, TaskId};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{OWN_BINARY, build_id, create_directory, installed_binary, outermost_home};
 use raptor_sys::retry::{Backoff, Retryable as _};
@@ -59,7 +59,7 @@ const UNIT: &str = "raptor-gateway";
 
 /// The outcome of sending a table of listeners to the gateway.
 #[derive(Debug, Default)]
-pub(crate) struct Published {
+pub(crate) struct PublishOutcome {
     /// The sequence number of the table, or 0 if no table has been sent yet.
     pub(crate) table: u64,
     pub(crate) listeners: Vec<Listener>,
@@ -71,7 +71,7 @@ pub(crate) struct Published {
     pub(crate) error: Option<String>,
 }
 
-impl Published {
+impl PublishOutcome {
     /// Pairs each listener with the gateway's report. Yields nothing if the gateway has not accepted the table.
     pub(crate) fn outcomes(&self) -> impl Iterator<Item = (&Listener, &ListenerReport)> {
         self.listeners.iter().zip(self.reports.iter().flatten())
@@ -84,7 +84,7 @@ pub(crate) struct GatewayLink {
     gateway: Arc<dyn Gateway>,
     /// The sequence number and the content of the latest table. The first table has number 1.
     wanted: watch::Sender<(u64, GatewayTable)>,
-    published: watch::Sender<Arc<Published>>,
+    published: watch::Sender<Arc<PublishOutcome>>,
     problem: watch::Sender<Option<String>>,
     is_root: watch::Sender<bool>,
 }
@@ -135,7 +135,7 @@ impl GatewayLink {
         self.wanted.borrow().0
     }
 
-    pub(crate) fn published(&self) -> Arc<Published> {
+    pub(crate) fn last_publish_outcome(&self) -> Arc<PublishOutcome> {
         Arc::clone(&self.published.borrow())
     }
 
@@ -151,7 +151,7 @@ impl GatewayLink {
 
     /// Pings the gateway while this member has listeners, and notifies `wake` when its state changes. Never returns.
     /// Only a ping detects a hanging gateway, because its sockets stay open.
-    pub(crate) async fn ping(self, wake: Arc<Notify>) {
+    pub(crate) async fn ping_periodically(self, wake: Arc<Notify>) {
         let mut failing_since: Option<Instant> = None;
         loop {
             sleep(PING_INTERVAL).await;
@@ -159,8 +159,8 @@ impl GatewayLink {
             let status = if is_needed { Some(self.gateway.status().await) } else { None };
             let is_root = matches!(status, Some(Ok(GatewayStatus { is_root: true, .. })));
             let error = status.and_then(|status| match status {
-                Ok(_) => self.published().error.clone(),
-                Err(error) => Some(chain(&error)),
+                Ok(_) => self.last_publish_outcome().error.clone(),
+                Err(error) => Some(format_error_chain(&error)),
             });
 
             if error.is_some() {
@@ -182,7 +182,7 @@ impl GatewayLink {
 
     /// Waits until the gateway has no open `traffic` to `task`.
     /// `table` is the number of the first table that marks the task as draining.
-    pub(crate) async fn drained(&self, table: u64, task: &TaskId, traffic: OpenTraffic) {
+    pub(crate) async fn wait_until_drained(&self, table: u64, task: &TaskId, traffic: OpenTraffic) {
         let mut published = self.published.subscribe();
         loop {
             // Until the gateway has that table, the task may get new requests. Waiting cannot fail, because `self`
@@ -192,7 +192,7 @@ impl GatewayLink {
                     .wait_for(|latest| latest.table >= table && latest.reports.is_some())
                     .await,
             );
-            if self.published().listeners.is_empty()
+            if self.last_publish_outcome().listeners.is_empty()
                 || self
                     .gateway
                     .status()
@@ -215,10 +215,10 @@ impl GatewayLink {
             let response = self.gateway.put(&table).await;
             let mut failure = None;
             if let Err(error) = &response {
-                tracing::warn!(error = %chain(error), "ports are not published");
-                failure = Some(chain(error));
+                tracing::warn!(error = %format_error_chain(error), "ports are not published");
+                failure = Some(format_error_chain(error));
             }
-            let published = Arc::new(Published {
+            let published = Arc::new(PublishOutcome {
                 table: number,
                 listeners: table.listeners,
                 port_owners: table.port_owners,
@@ -235,7 +235,7 @@ impl GatewayLink {
     }
 
     /// Waits until an unchanged table must be sent again: after a failure, a port conflict or the gateway's exit.
-    async fn wait_until_resend_is_due(&self, published: &Published) {
+    async fn wait_until_resend_is_due(&self, published: &PublishOutcome) {
         if published.reports.is_none() {
             return sleep(RETRY_INTERVAL).await;
         }
@@ -283,7 +283,7 @@ impl Gateway for LocalGateway {
 
         // The old gateway keeps running during the trial of an upgrade, so that a rollback does not affect it.
         let replace = running.as_ref().is_ok_and(|status| {
-            !is_checked && !supervisor::is_trial() && is_outdated(&self.home, status)
+            !is_checked && !supervisor::is_upgrade_trial() && is_outdated(&self.home, status)
         });
         if (running.is_err() || replace)
             && let Err(error) = start_gateway(&self.home, replace)
@@ -295,7 +295,7 @@ impl Gateway for LocalGateway {
             table.clone();
         let GatewayConfig { trusted_proxies, proxy_protocol_ports } = config;
         let owner = self.me.to_string();
-        let part = GatewayPart {
+        let part = RoutingTablePart {
             cluster: self.cluster.to_string(),
             listeners,
             dead,
@@ -306,8 +306,8 @@ impl Gateway for LocalGateway {
             workers,
         };
 
-        let reports = (|| self.client.put(&owner, &part))
-            .retry(Backoff::constant(START_INTERVAL).until(START_TIMEOUT))
+        let reports = (|| self.client.put_part(&owner, &part))
+            .retry(Backoff::constant(START_INTERVAL).delays_within(START_TIMEOUT))
             .when(|error| matches!(error, GatewayClientError::Unreachable { .. }))
             .await?;
         warn_of_missing_names(&part.listeners, &reports);
@@ -337,7 +337,7 @@ fn warn_of_missing_names(listeners: &[Listener], reports: &[ListenerReport]) {
 /// `local` members share one gateway, and never replace a newer version.
 pub(crate) fn is_outdated(home: &Home, gateway: &GatewayStatus) -> bool {
     let is_shared = outermost_home(home.root()) != home.root();
-    gateway.build_id != build_id() && !(is_shared && is_newer(&gateway.build, BUILD))
+    gateway.build_id != build_id() && !(is_shared && is_newer(&gateway.build, RELEASE_VERSION))
 }
 
 /// Starts a gateway process. Unless `replace` is set, it replaces a running gateway only if that is an older version.

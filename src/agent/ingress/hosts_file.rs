@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_model::TaskId;
 use raptor_runtime::TaskRuntime;
 use raptor_sys::files::{self, FileError};
@@ -24,9 +24,9 @@ pub(crate) type Hosts = BTreeMap<String, IpAddr>;
 const FILE_SIZE_MAX: u64 = 1024 * 1024;
 
 /// Adds `hosts` to the hosts file of a task's container. Logs a warning if that fails.
-pub(super) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Hosts) {
+pub(super) async fn add_hosts_entries(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Hosts) {
     let updating = async {
-        let found = docker.hosts_file(&task).await.map_err(|error| chain(&error))?;
+        let found = docker.hosts_file(&task).await.map_err(|error| format_error_chain(&error))?;
         let Some(path) = found else { return Ok(()) };
         // Usually nothing is missing, and reading needs no process outside the sandbox.
         let file = path.clone();
@@ -36,7 +36,7 @@ pub(super) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Ho
         if is_complete.await.unwrap_or(false) {
             return Ok(());
         }
-        SetHosts { path, hosts }.run().await.map_err(|error| chain(&error))
+        SetHosts { path, hosts }.run().await.map_err(|error| format_error_chain(&error))
     };
     if let Err(error) = updating.await {
         tracing::warn!(%task, %error, "cannot add the names of newer services to a container");

@@ -28,7 +28,7 @@ pub(crate) fn block(bridges: &BTreeSet<String>) -> io::Result<()> {
     }
 
     // After a reset, libraries that look for a cloud give up at once. But `reject` needs a kernel module.
-    let install = |verdict| Nftables::open()?.replace(&table(bridges, verdict));
+    let install = |verdict| Nftables::open()?.replace_table(&table(bridges, verdict));
     install(&Expr::RejectWithTcpReset).or_else(|_| install(&Expr::Drop))
 }
 
@@ -38,13 +38,13 @@ pub(crate) fn is_intact(bridges: &BTreeSet<String>) -> bool {
         return true;
     }
     let Ok(mut nftables) = Nftables::open() else { return false };
-    nftables.is_intact(&table(bridges, &Expr::Drop)).unwrap_or(false)
+    nftables.is_table_intact(&table(bridges, &Expr::Drop)).unwrap_or(false)
 }
 
 /// Removes the rules. A process that may not use nftables has not installed any, so errors are ignored.
 pub(crate) fn remove() {
     if let Ok(mut nftables) = Nftables::open() {
-        let _ = nftables.delete(&table_id());
+        let _ = nftables.delete_table(&table_id());
     }
 }
 
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn metadata_table_has_the_recorded_bytes() {
         let bridges = ["br-0123456789ab".to_owned(), "docker0".to_owned()].into();
-        let encode = |verdict| Batch::replacing(&table(&bridges, verdict)).to_hex();
+        let encode = |verdict| Batch::replacing_table(&table(&bridges, verdict)).to_hex();
 
         insta::assert_snapshot!("metadata_reject", encode(&Expr::RejectWithTcpReset));
         insta::assert_snapshot!("metadata_drop", encode(&Expr::Drop));

@@ -6,16 +6,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use raptor_api::ANY_ADDRESS;
-use raptor_model::exposure::{Access, MemberNetwork, Scope, is_public};
+use raptor_model::exposure::{MemberNetwork, RouteAccess, Scope, is_public};
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, EVERY_PORT, HTTP_PORT, HTTPS_PORT, Hashing, Listener,
-    MemberPort, Protocol, Replica, Route, service_port,
+    Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, HashBalancing, HashReplica,
+    Listener, MemberPort, Protocol, Route, SAME_PORT_AS_CLIENT, service_port_name,
 };
 use raptor_model::route_options::{BasicAuth, RouteOptions};
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
 use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, TaskId};
-use raptor_planner::services::Traffic;
-use raptor_planner::services::exposure::Site;
+use raptor_planner::services::DrainState;
+use raptor_planner::services::exposure::ExposureContext;
 use raptor_planner::workers::task_protocol;
 use raptor_runtime::RuntimeKind;
 
@@ -62,16 +62,24 @@ impl fmt::Display for ListenerKey<'_> {
                 Ok(())
             }
             Self::Internal { app, service, port, protocol } => {
-                formatter.write_str(&service_port(app, service, port, protocol))
+                formatter.write_str(&service_port_name(app, service, port, protocol))
             }
             Self::Running { app, service, port, protocol } => {
-                write!(formatter, "{}/running", service_port(app, service, port, protocol))
+                write!(formatter, "{}/running", service_port_name(app, service, port, protocol))
             }
             Self::Slot { app, service, port, slot } => {
-                write!(formatter, "{}/{slot}", service_port(app, service, port, Protocol::Http))
+                write!(
+                    formatter,
+                    "{}/{slot}",
+                    service_port_name(app, service, port, Protocol::Http)
+                )
             }
             Self::Named { app, service, network, port, protocol } => {
-                write!(formatter, "{} in {network}", service_port(app, service, port, protocol))
+                write!(
+                    formatter,
+                    "{} in {network}",
+                    service_port_name(app, service, port, protocol)
+                )
             }
         }
     }
@@ -80,7 +88,7 @@ impl fmt::Display for ListenerKey<'_> {
 /// The state of a local task that determines how traffic is routed to it.
 pub(crate) struct RoutedTask {
     pub(crate) id: TaskId,
-    pub(crate) traffic: Traffic,
+    pub(crate) traffic: DrainState,
     pub(crate) is_running: bool,
     pub(crate) is_ready: bool,
     /// The ports that the task's own revision publishes.
@@ -90,7 +98,7 @@ pub(crate) struct RoutedTask {
 }
 
 /// The inputs for building the listeners and routes of one app.
-pub(crate) struct Publisher<'a> {
+pub(crate) struct RouteBuilder<'a> {
     pub(crate) app: &'a AppSpec,
     /// The tasks on this member, sorted by ID.
     pub(crate) tasks: &'a [RoutedTask],
@@ -106,7 +114,7 @@ pub(crate) struct Publisher<'a> {
 ///
 /// Each published port gets a listener that routes to the local tasks and to the other members with tasks. Each port
 /// that other members connect to gets an internal listener that routes only to the local tasks.
-pub(crate) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
+pub(crate) fn listeners(publisher: &RouteBuilder<'_>) -> Vec<Listener> {
     let app = publisher.app.name.as_str();
     let mut listeners = Vec::new();
     for (name, service) in &publisher.app.services {
@@ -208,7 +216,7 @@ pub(crate) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
         if let Some(same) = new.iter_mut().find(is_same) {
             // The service may have a new name or target port. The backends of both revisions serve the route.
             for (route, old) in same.routes.iter_mut().zip(listener.routes) {
-                route.options.restrict_like(&old.options);
+                route.options.inherit_restrictions(&old.options);
                 for backend in old.backends {
                     if !route.backends.contains(&backend) {
                         route.backends.push(backend);
@@ -245,7 +253,7 @@ fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
         if same.clone().all(|route| route.options.is_restricted())
             && let Some(route) = same.next()
         {
-            old.options.restrict_like(&route.options);
+            old.options.inherit_restrictions(&route.options);
         }
     }
 }
@@ -255,11 +263,11 @@ fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
 pub(crate) fn add_basic_auth_digests(listeners: &mut [Listener], vault: &Vault) {
     let routes = listeners.iter_mut().flat_map(|listener| &mut listener.routes);
     for auth in routes.filter_map(|route| route.options.basic_auth.as_mut()) {
-        let Ok(text) = vault.open(&auth.secret) else { continue };
+        let Ok(text) = vault.decrypt(&auth.secret) else { continue };
         // The version of a secret makes a good salt, because it is random and the same on all members.
         auth.salt = vault.version(&auth.secret).unwrap_or_default();
-        let logins = BasicAuth::logins(&text).unwrap_or_default();
-        auth.digests = logins.iter().map(|login| auth.digest(login.as_bytes())).collect();
+        let logins = BasicAuth::parse_logins(&text).unwrap_or_default();
+        auth.digests = logins.iter().map(|login| auth.hash_login(login.as_bytes())).collect();
     }
 }
 
@@ -273,7 +281,7 @@ pub(super) fn discovery_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)
     }
     if RuntimeKind::of(service) == RuntimeKind::Docker {
         let proxied = service.ports.iter().filter(|port| port.proxy_protocol);
-        let every = [(EVERY_PORT, Protocol::Tcp), (EVERY_PORT, Protocol::Udp)];
+        let every = [(SAME_PORT_AS_CLIENT, Protocol::Tcp), (SAME_PORT_AS_CLIENT, Protocol::Udp)];
         return proxied.map(|port| (port.target, Protocol::Tcp)).chain(every).collect();
     }
     let published = service.ports.iter().map(|port| match port.protocol {
@@ -283,7 +291,7 @@ pub(super) fn discovery_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)
     published.chain(service.expose.iter().map(|port| (*port, Protocol::Tcp))).collect()
 }
 
-impl Publisher<'_> {
+impl RouteBuilder<'_> {
     /// Returns the route to a service's tasks on all members.
     /// If `or_running` is set and no task is ready, the route leads to the tasks that are running.
     pub(crate) fn route(
@@ -327,7 +335,7 @@ impl Publisher<'_> {
             service,
             backends,
             hashing: None,
-            access: Access::default(),
+            access: RouteAccess::default(),
             options: RouteOptions::default(),
         }
     }
@@ -352,13 +360,13 @@ impl Publisher<'_> {
     ///
     /// Hash keys are assigned to a slot, which outlives its tasks and moves with them. For a global service they are
     /// assigned to a member instead, because two members may use the same slot after a network partition.
-    fn hashing(&self, service: &str, port: u16) -> Option<Hashing> {
+    fn hashing(&self, service: &str, port: u16) -> Option<HashBalancing> {
         let spec = self.app.services.get(service)?;
         let key = spec.hash_key.clone()?;
         let replica = |slot: u32, node: NodeId, backend| {
             let is_global = spec.replicas == Replicas::Global;
             let name = if is_global { node.to_string() } else { slot.to_string() };
-            Replica { name, node, backend }
+            HashReplica { name, node, backend }
         };
 
         let mut replicas = Vec::new();
@@ -372,15 +380,15 @@ impl Publisher<'_> {
             let name = ListenerKey::Slot { app: &self.app.name, service, port, slot }.to_string();
             replicas.push(replica(slot, node, member_backend(node, &name, self.socket)));
         }
-        Some(Hashing { key, replicas })
+        Some(HashBalancing { key, replicas })
     }
 
     /// Returns the listener for a published port, or `None` if this member does not open the port.
     fn published(&self, service: &str, port: &PublishedPort) -> Option<Listener> {
-        let mut site = Site::of(self.record, service, self.me, self.network);
+        let mut site = ExposureContext::of(self.record, service, self.me, self.network);
         // The document records a task only after the task has started.
         site.runs_service |= self.tasks.iter().any(|task| task.id.service() == service);
-        let scope = site.opening(port)?.scope;
+        let scope = site.port_reach(port)?.scope;
         let protocol = task_protocol(port);
 
         // If no task is ready, traffic goes to running tasks, unless the Compose file defines a health check.
@@ -400,8 +408,11 @@ impl Publisher<'_> {
                 hashing.replicas.retain(|replica| replica.node == self.me);
             }
         }
-        route.access =
-            Access { scope, mesh: self.network.mesh.clone(), is_ipv6_only: port.is_ipv6_only() };
+        route.access = RouteAccess {
+            scope,
+            mesh: self.network.mesh.clone(),
+            is_ipv6_only: port.is_ipv6_only(),
+        };
 
         Some(Listener {
             name: ListenerKey::Published { app: &self.app.name, service, port }.to_string(),
@@ -480,10 +491,12 @@ fn task_port(task: &RoutedTask, published: &[PublishedPort], port: u16) -> u16 {
 
 fn task_backend(task: &RoutedTask, port: u16, includes_running: bool) -> Option<Backend> {
     let state = match task.traffic {
-        Traffic::Open if task.is_ready => BackendState::Ready,
-        Traffic::Open if includes_running && task.is_running => BackendState::Ready,
-        Traffic::Open => return None,
-        Traffic::DrainPending | Traffic::Draining | Traffic::Drained => BackendState::Draining,
+        DrainState::Open if task.is_ready => BackendState::Ready,
+        DrainState::Open if includes_running && task.is_running => BackendState::Ready,
+        DrainState::Open => return None,
+        DrainState::DrainPending | DrainState::Draining | DrainState::Drained => {
+            BackendState::Draining
+        }
     };
     let address = *task.addresses.get(&port)?;
     let address = if task.ports.iter().any(|own| own.target == port && own.proxy_protocol) {
@@ -575,7 +588,7 @@ mod tests {
             unnamed_volumes: BTreeMap::new(),
             namespace: None,
         };
-        let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status).routed(now)];
+        let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status).routing_state(now)];
         let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);
         let record = &AppRecord {
             observed: AppObservations { nodes, ..AppObservations::default() },
@@ -584,7 +597,7 @@ mod tests {
         let app = &app(port);
         let socket = Path::new("/agent.sock");
         let network = &MemberNetwork::default();
-        let found = listeners(&Publisher { app, tasks: &tasks, record, me, network, socket });
+        let found = listeners(&RouteBuilder { app, tasks: &tasks, record, me, network, socket });
         let backends = |listener: &Listener| {
             let backends = listener.routes[0].backends.iter();
             backends.map(|backend| backend.address.to_string()).collect()
@@ -659,7 +672,7 @@ mod tests {
         let app = &app(port);
         let record = &AppRecord::default();
         let socket = Path::new("/agent.sock");
-        listeners(&Publisher {
+        listeners(&RouteBuilder {
             app,
             tasks: &[],
             record,

@@ -20,12 +20,12 @@ pub struct PublishedPorts {
     /// The ports that every member publishes.
     pub everywhere: BTreeSet<Port>,
     /// The ports that only some members publish. On the other members, any process may use the same port number.
-    limited: Vec<LimitedPort>,
+    limited: Vec<MemberSpecificPort>,
 }
 
 /// A port that only some members publish, because the port has `x-machines` or `mode: host`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct LimitedPort {
+struct MemberSpecificPort {
     port: Port,
     /// The names of the members that may publish the port. An empty set allows every member.
     names: BTreeSet<String>,
@@ -62,7 +62,7 @@ impl PublishedPorts {
                     };
 
                     let nodes = record.observed.nodes.get(service).into_iter().flatten().copied();
-                    let entry = LimitedPort {
+                    let entry = MemberSpecificPort {
                         port: (if port.protocol == PortProtocol::Udp { UDP } else { TCP }, number),
                         names: port.limits.members.clone(),
                         nodes: port.limits.is_host_mode.then(|| nodes.collect()),
@@ -85,8 +85,8 @@ impl PublishedPorts {
     }
 
     /// Returns the ports that the given member publishes in addition to [`Self::everywhere`].
-    pub fn only_at(&self, node: NodeId, name: &str) -> impl Iterator<Item = Port> {
-        let opens = move |limited: &&LimitedPort| {
+    pub fn extra_ports_of(&self, node: NodeId, name: &str) -> impl Iterator<Item = Port> {
+        let opens = move |limited: &&MemberSpecificPort| {
             (limited.names.is_empty() || limited.names.contains(name))
                 && limited.nodes.as_ref().is_none_or(|nodes| nodes.contains(&node))
         };

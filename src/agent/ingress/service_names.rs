@@ -10,16 +10,16 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raptor_api::error::chain;
-use raptor_model::gateway::{ContainerNetwork, EVERY_PORT, Listener};
+use raptor_api::error::format_error_chain;
+use raptor_model::gateway::{ContainerNetwork, Listener, SAME_PORT_AS_CLIENT};
 use raptor_model::{AppSpec, ClusterId, ServiceSpec, TaskId};
 use raptor_runtime::{RuntimeKind, TaskRuntime};
 use raptor_sys::files::{self, FileError};
 use tokio::task::{self, JoinSet};
 
-use crate::ingress::gateway::Published;
+use crate::ingress::gateway::PublishOutcome;
 use crate::ingress::hosts_file::{self, Hosts};
-use crate::ingress::publish::{ListenerKey, Publisher, discovery_ports};
+use crate::ingress::publish::{ListenerKey, RouteBuilder, discovery_ports};
 use crate::process::program::is_installed;
 
 /// The sysfs directory that lists the machine's network devices.
@@ -73,13 +73,13 @@ impl ServiceNames {
     }
 
     /// Makes [`Self::find_networks`] check all apps again. Call this when an app or its tasks have changed.
-    pub(crate) fn check_networks(&mut self) {
+    pub(crate) fn request_recheck(&mut self) {
         self.checked.clear();
     }
 
     /// Makes [`Self::find_networks`] check the apps without a call in flight again, in case the engine has restarted.
     /// Repeating calls in flight would keep tasks that wait for a slow engine from ever starting.
-    pub(crate) fn check_idle_networks(&mut self) {
+    pub(crate) fn request_idle_recheck(&mut self) {
         self.checked.retain(|app| self.busy.contains_key(app));
     }
 
@@ -112,7 +112,7 @@ impl ServiceNames {
                         Ok(Some(network)) => found.push((network_id(&spec, &key), network)),
                         Ok(None) => {}
                         Err(error) => {
-                            tracing::debug!(error = %chain(&error), "no names for services");
+                            tracing::debug!(error = %format_error_chain(&error), "no names for services");
                         }
                     }
                 }
@@ -163,7 +163,7 @@ impl ServiceNames {
         let name = app.to_owned();
         let call = self.calls.spawn(async move {
             if let Err(error) = docker.remove_networks(cluster, &name).await {
-                tracing::warn!(error = %chain(&error), app = name, "cannot remove the networks of an app");
+                tracing::warn!(error = %format_error_chain(&error), app = name, "cannot remove the networks of an app");
             }
             Vec::new()
         });
@@ -172,7 +172,7 @@ impl ServiceNames {
     }
 
     /// Waits for a call to the container engine to finish, and stores the networks that it found. Cancel safe.
-    pub(crate) async fn next_result(&mut self) {
+    pub(crate) async fn store_next_found_networks(&mut self) {
         let Some(result) = self.calls.join_next_with_id().await else { return pending().await };
         let (call, found) = result.unwrap_or_else(|error| (error.id(), Vec::new()));
         let Some((app, _)) = self.busy.extract_if(.., |_, id| *id == call).next() else { return };
@@ -198,7 +198,7 @@ impl ServiceNames {
     /// the networks that it shares with other apps.
     pub(crate) fn listeners(
         &mut self,
-        publisher: &Publisher<'_>,
+        publisher: &RouteBuilder<'_>,
         has_tasks: bool,
     ) -> Vec<Listener> {
         let app = publisher.app;
@@ -211,7 +211,8 @@ impl ServiceNames {
                 }
                 let Some(network) = self.network(app, key).cloned() else { continue };
                 let number = self.number(&network.bridge, &service_key(app, name));
-                let Some(address) = number.and_then(|number| network.address(number)) else {
+                let Some(address) = number.and_then(|number| network.gateway_address(number))
+                else {
                     continue;
                 };
                 // A stopped service gets no listener, because its clients would wait for a task.
@@ -229,7 +230,7 @@ impl ServiceNames {
                         }
                         .to_string(),
                         address: address.into(),
-                        port: Some(port).filter(|port| *port != EVERY_PORT),
+                        port: Some(port).filter(|port| *port != SAME_PORT_AS_CLIENT),
                         protocol,
                         routes: vec![publisher.route(name, port, protocol, true)],
                         is_internal: false,
@@ -245,12 +246,12 @@ impl ServiceNames {
     ///
     /// They name the other services of its app, and the services of the `others` apps in shared networks. If two
     /// services have the same name, the service of the task's own app wins.
-    pub(crate) fn hosts(
+    pub(crate) fn hosts_file_entries(
         &self,
         app: &AppSpec,
         service: &str,
         others: &[&AppSpec],
-        published: &Published,
+        published: &PublishOutcome,
     ) -> Hosts {
         let mut hosts = Hosts::new();
         let Some(own) = app.services.get(service) else { return hosts };
@@ -313,14 +314,14 @@ impl ServiceNames {
         let turn = Arc::clone(&self.hosts_lock);
         self.hosts_updates.spawn(async move {
             let _turn = turn.lock().await;
-            hosts_file::update(docker, task, hosts).await;
+            hosts_file::add_hosts_entries(docker, task, hosts).await;
         });
     }
 
     /// Returns the stable address of a service in one of its networks, or `None` if none has been assigned yet.
     fn address(&self, app: &AppSpec, service: &str, network: &ContainerNetwork) -> Option<IpAddr> {
         let number = self.numbers.get(&network.bridge)?.get(&service_key(app, service))?;
-        network.address(*number).map(IpAddr::from)
+        network.gateway_address(*number).map(IpAddr::from)
     }
 
     /// Returns a service's address number in a network, and assigns one if necessary.
@@ -330,7 +331,7 @@ impl ServiceNames {
         known.or_else(|| match self.assign(bridge, service) {
             Ok(number) => Some(number),
             Err(error) => {
-                tracing::warn!(error = %chain(&error), service, "a service has no address");
+                tracing::warn!(error = %format_error_chain(&error), service, "a service has no address");
                 None
             }
         })
@@ -453,11 +454,12 @@ mod tests {
                 names.number("br-0", &service_key(owner, service));
             }
         }
-        let hosts = names.hosts(&shop, "web", &[&blog], &Published::default());
+        let hosts = names.hosts_file_entries(&shop, "web", &[&blog], &PublishOutcome::default());
         assert_eq!(hosts["db"], hosts["postgres"]);
         assert_eq!(hosts["db.shared"], hosts["postgres"]);
         assert!(hosts.contains_key("cache"));
-        let hosts = names.hosts(&shop, "postgres", &[&blog], &Published::default());
+        let hosts =
+            names.hosts_file_entries(&shop, "postgres", &[&blog], &PublishOutcome::default());
         assert!(!hosts.contains_key("db") && !hosts.contains_key("db.shared"), "{hosts:?}");
     }
 
@@ -485,7 +487,7 @@ mod tests {
         let record = &AppRecord::default();
         let me = key(1).node_id();
         let socket = Path::new("/agent.sock");
-        let publisher = Publisher {
+        let publisher = RouteBuilder {
             app: &app,
             tasks: &[],
             record,
@@ -507,16 +509,16 @@ mod tests {
             };
             let report =
                 ListenerReport { name: String::new(), address: address.parse().ok(), error: None };
-            Published {
+            PublishOutcome {
                 table: 1,
                 listeners: vec![listener],
                 reports: Some(vec![report]),
-                ..Published::default()
+                ..PublishOutcome::default()
             }
         };
         let reports = outcome("front", "172.18.128.2:80");
         let found = |name, reports| {
-            let hosts = names.hosts(&app, name, &[], reports);
+            let hosts = names.hosts_file_entries(&app, name, &[], reports);
             hosts.into_keys().collect::<Vec<String>>().join(" ")
         };
         assert_eq!(found("web", &reports), "api api.shop_front other.shop_front");

@@ -57,7 +57,7 @@ impl JournalHandle {
         let id = event.content.id.clone();
         self.with_store(move |_, store| Ok(store.mark_handled(&id)?)).await?;
 
-        let Event { time, member, content } = view.event(event);
+        let Event { time, member, content } = view.to_api_event(event);
         let details = json!({
             "id": content.id,
             "name": content.subject,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use raptor_api::AgentError;
 use raptor_model::{NodeId, Role};
-use raptor_store::journal::{EventError, SignedEvent, pack};
+use raptor_store::journal::{EventError, SignedEvent, encode_events};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::sync::mpsc;
@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use crate::cluster::observations::JournalView;
 use crate::journal::JournalHandle;
 use crate::peers::PeerRequest;
-use crate::peers::client::{EXCHANGE_TIMEOUT, read, with_timeout, write};
+use crate::peers::client::{EXCHANGE_TIMEOUT, read_body_frame, with_timeout, write_body_frame};
 
 /// The maximum size of a message with events, in bytes.
 pub(crate) const MESSAGE_SIZE_MAX: usize = 512 * 1024;
@@ -51,7 +51,7 @@ impl JournalHandle {
     }
 
     /// Compares the journal `digest` of `node` with this member's, and schedules a pull if they differ.
-    pub(crate) fn compare(&self, node: NodeId, digest: u64) {
+    pub(crate) fn pull_if_digest_differs(&self, node: NodeId, digest: u64) {
         if digest == self.digest() {
             self.update(|state| state.is_damaged = false);
         } else {
@@ -70,7 +70,7 @@ impl JournalHandle {
         if events.is_empty() {
             return;
         }
-        let message = pack(events);
+        let message = encode_events(events);
         self.update_outboxes(view, source, |role, outbox| {
             if outbox.is_hint || outbox.message.len() + message.len() > OUTBOX_SIZE_MAX {
                 *outbox = Outbox { is_hint: true, ..Outbox::default() };
@@ -109,9 +109,9 @@ impl JournalHandle {
         while let Some(outbox) = self.take_outbox(node) {
             let pushing = with_timeout(EXCHANGE_TIMEOUT, async {
                 let request = PeerRequest::PushEvents;
-                let (mut send, mut receive) = self.0.client.open(node, &request).await?;
-                write(&mut send, &outbox.message).await?;
-                read(&mut receive).await
+                let (mut send, mut receive) = self.0.client.open_stream(node, &request).await?;
+                write_body_frame(&mut send, &outbox.message).await?;
+                read_body_frame(&mut receive).await
             });
             match pushing.await {
                 Ok(response) if response == STORED => {
@@ -138,7 +138,7 @@ impl JournalHandle {
     }
 
     /// Handles events that `source` has pushed, and returns the response. An empty message is a hint to pull.
-    pub(crate) async fn pushed(
+    pub(crate) async fn handle_pushed_events(
         &self,
         source: NodeId,
         message: Bytes,
@@ -162,20 +162,22 @@ impl JournalHandle {
         let view = self.view().await?;
         if !view.members.contains_key(source.as_bytes()) {
             // The next document sync will trigger a pull of these events.
-            return Err(crate::cluster::not_synced());
+            return Err(crate::cluster::not_synced_error());
         }
         // An evicted member could backdate its events, so only current members may send any.
         if view.role(source) != Some(Role::Full) {
-            return Err(self.refuse(EventError::Unauthorized));
+            return Err(self.reject_event(EventError::Unauthorized));
         }
         self.with_store(move |this, store| {
             let journal = store.journal();
             let (new, rejections) =
-                journal
-                    .verify_events(&message, this.0.cluster, view.cutoff, |key| view.writer(key));
+                journal.verify_events(&message, this.0.cluster, view.cutoff, |key| {
+                    view.writer_with_key(key)
+                });
 
             // Every rejection is counted, but only the first is logged.
-            let errors: Vec<_> = rejections.into_iter().map(|error| this.refuse(error)).collect();
+            let errors: Vec<_> =
+                rejections.into_iter().map(|error| this.reject_event(error)).collect();
             if let Some(error) = errors.first() {
                 tracing::warn!(node = %source.short(), %error, "an event was rejected");
             }
@@ -233,23 +235,25 @@ impl JournalHandle {
         }
         let request = PeerRequest::PullEvents { digest: self.digest() };
         let (mut send, mut receive) =
-            with_timeout(EXCHANGE_TIMEOUT, self.0.client.open(node, &request)).await?;
-        let summary = with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+            with_timeout(EXCHANGE_TIMEOUT, self.0.client.open_stream(node, &request)).await?;
+        let summary = with_timeout(EXCHANGE_TIMEOUT, read_body_frame(&mut receive)).await?;
         if summary.is_empty() {
             self.update(|state| state.is_damaged = false);
             return Ok(());
         }
         let request = self.with_store(move |_, store| {
-            Ok(store.journal().request(&summary, view.cutoff, |key| view.writer(key)))
+            Ok(store
+                .journal()
+                .build_sync_request(&summary, view.cutoff, |key| view.writer_with_key(key)))
         });
-        write(&mut send, &request.await?.ok_or_else(malformed)?).await?;
+        write_body_frame(&mut send, &request.await?.ok_or_else(malformed)?).await?;
         loop {
-            let message = with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+            let message = with_timeout(EXCHANGE_TIMEOUT, read_body_frame(&mut receive)).await?;
             if message.is_empty() {
                 return Ok(());
             }
             if message.len() > MESSAGE_SIZE_MAX {
-                return Err(self.refuse(EventError::Oversized));
+                return Err(self.reject_event(EventError::Oversized));
             }
             *new += self.receive(node, message, false).await?.unwrap_or(0);
         }
@@ -264,22 +268,27 @@ impl JournalHandle {
     ) -> Result<(), AgentError> {
         let summary = self.with_store(move |_, store| {
             let journal = store.journal();
-            if journal.digest() == digest { Ok(None) } else { Ok(Some(journal.summary())) }
+            if journal.digest() == digest {
+                Ok(None)
+            } else {
+                Ok(Some(journal.build_sync_summary()))
+            }
         });
-        let Some(summary) = summary.await? else { return write(send, &[]).await };
-        write(send, &summary).await?;
+        let Some(summary) = summary.await? else { return write_body_frame(send, &[]).await };
+        write_body_frame(send, &summary).await?;
 
-        let request = read(receive).await?;
+        let request = read_body_frame(receive).await?;
         let keys =
             self.with_store(move |_, store| Ok(store.journal().missing_events(&request))).await?;
         for keys in keys.ok_or_else(malformed)?.chunks(EVENTS_PER_MESSAGE) {
             let keys = keys.to_vec();
-            let message = self.with_store(move |_, store| Ok(pack(&store.read(&keys)?))).await?;
+            let message =
+                self.with_store(move |_, store| Ok(encode_events(&store.read(&keys)?))).await?;
             if !message.is_empty() {
-                write(send, &message).await?;
+                write_body_frame(send, &message).await?;
             }
         }
-        write(send, &[]).await
+        write_body_frame(send, &[]).await
     }
 }
 

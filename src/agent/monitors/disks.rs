@@ -13,7 +13,7 @@ use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::facts::Fact;
 use crate::cluster::faults::{Disk, Fault, Subsystem};
 use crate::cluster::view::ClusterView;
-use crate::host::disk_space::{MeasureSpace, space};
+use crate::host::disk_space::{MeasureSpace, free_and_total_bytes};
 use crate::process::file_job::FileJob;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -58,7 +58,7 @@ impl FillLevel {
 }
 
 async fn measure(path: &Path, before: FillLevel) -> FillLevel {
-    space(path)
+    free_and_total_bytes(path)
         .await
         .map_or(FillLevel::Normal, |(free, size)| FillLevel::classify(free, size, before))
 }
@@ -99,7 +99,7 @@ impl DiskMonitor {
         }
         let Some(root) = &self.docker_root else { return FillLevel::Normal };
 
-        let visible_space = space(root).await;
+        let visible_space = free_and_total_bytes(root).await;
         if visible_space.is_none() && Instant::now() >= self.next_hidden_check {
             self.next_hidden_check = Instant::now() + HIDDEN_INTERVAL;
             self.hidden_space = MeasureSpace(root.clone()).run().await.unwrap_or(self.hidden_space);
@@ -126,7 +126,7 @@ impl DiskMonitor {
             ),
         ] {
             let faults = if has_fault { vec![fault] } else { Vec::new() };
-            self.cluster.announce(Fact::Faults(subsystem, faults)).await;
+            self.cluster.announce_fact(Fact::Faults(subsystem, faults)).await;
         }
     }
 }
@@ -142,7 +142,7 @@ impl Controller for DiskMonitor {
         let mut home_fill = measure(&self.home, self.home_fill).await;
         if home_fill != FillLevel::Normal {
             let age = if home_fill == FillLevel::Full { CHECK_INTERVAL } else { TRANSFER_TIME };
-            self.images.free_layers(&[], age);
+            self.images.delete_exported_layers(&[], age);
             home_fill = measure(&self.home, self.home_fill).await;
         }
 

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
-use crate::cluster::facts::{Fact, Level, ModuleCause, ModuleReport};
+use crate::cluster::facts::{Fact, ModuleCause, ModuleReport, ModuleReportLevel};
 use crate::cluster::view::ClusterView;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,22 +28,22 @@ const SUMMARY_SIZE_MAX: usize = 2048;
 
 /// The syntax of the report lines of one level.
 struct LineFormat {
-    level: Level,
+    level: ModuleReportLevel,
     prefix: &'static str,
     /// The most characters of a line's text that are kept.
     length_max: usize,
 }
 
 const PROBLEM_FORMAT: LineFormat =
-    LineFormat { level: Level::Problem, prefix: "problem:", length_max: 380 };
+    LineFormat { level: ModuleReportLevel::Problem, prefix: "problem:", length_max: 380 };
 
 /// The formats of all levels. A summary that is too long is cut from the end, so the limits of the first levels
 /// leave space for a problem.
 const LINE_FORMATS: [LineFormat; 4] = [
-    LineFormat { level: Level::Ok, prefix: "ok:", length_max: 70 },
-    LineFormat { level: Level::Data, prefix: "data:", length_max: 20 },
+    LineFormat { level: ModuleReportLevel::Ok, prefix: "ok:", length_max: 70 },
+    LineFormat { level: ModuleReportLevel::Data, prefix: "data:", length_max: 20 },
     PROBLEM_FORMAT,
-    LineFormat { level: Level::Warning, prefix: "warning:", length_max: 380 },
+    LineFormat { level: ModuleReportLevel::Warning, prefix: "warning:", length_max: 380 },
 ];
 
 /// A module begins a problem with these words if Docker is at fault. See "Report health" in `docs/guides/modules.md`.
@@ -74,7 +74,7 @@ impl Controller for ModuleMonitor {
         let reports = spawn_blocking(move || summarise(&read_reports(&directory))).await?;
         if reports != self.announced {
             self.announced.clone_from(&reports);
-            self.cluster.announce(Fact::ModuleReports(reports)).await;
+            self.cluster.announce_fact(Fact::ModuleReports(reports)).await;
         }
         Ok(Requeue::After(CHECK_INTERVAL))
     }
@@ -107,7 +107,10 @@ fn summarise(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
     for (module, report) in reports {
         let Some(report) = report else {
             let cause = Some(ModuleCause::Silent);
-            lines.push(ModuleReport { cause, ..ModuleReport::new(Level::Problem, module, "") });
+            lines.push(ModuleReport {
+                cause,
+                ..ModuleReport::new(ModuleReportLevel::Problem, module, "")
+            });
             continue;
         };
         let written = report.lines().filter(|line| !line.is_empty());
@@ -133,7 +136,7 @@ fn parse_line(module: &str, line: &str) -> ModuleReport {
     let text: String = text.trim().chars().take(format.length_max).collect();
 
     let mut report = ModuleReport::new(level, module, &text);
-    if matches!(level, Level::Problem | Level::Warning) {
+    if matches!(level, ModuleReportLevel::Problem | ModuleReportLevel::Warning) {
         if let Some((cause, remedy)) = text.split_once("; ") {
             cause.clone_into(&mut report.text);
             report.remedy = Some(remedy.to_owned());
@@ -160,14 +163,14 @@ mod tests {
 
     #[test]
     fn advice_of_a_module_on_a_worker_is_marked() {
-        let problem =
-            parse_line("db", "problem: it is slow; run reboot").problem(&members(), Role::Worker);
+        let problem = parse_line("db", "problem: it is slow; run reboot")
+            .to_problem(&members(), Role::Worker);
         assert_eq!(problem.remedy, format!("{WORKER_MARK}run reboot"));
         assert_eq!(problem.command, None);
 
         // A worker need not split its line.
-        let unsplit = ModuleReport::new(Level::Problem, "db", "it is slow; run reboot");
-        let problem = unsplit.problem(&members(), Role::Worker);
+        let unsplit = ModuleReport::new(ModuleReportLevel::Problem, "db", "it is slow; run reboot");
+        let problem = unsplit.to_problem(&members(), Role::Worker);
         assert_eq!(problem.message, format!("db on a, b: it is slow; {WORKER_MARK}run reboot"));
         assert_eq!(problem.remedy, "see the module's log there");
     }
@@ -176,7 +179,7 @@ mod tests {
     fn module_can_blame_docker() {
         let report =
             parse_line("nomad", "problem: Docker does not answer, so it runs nothing; wait");
-        assert_eq!(report.problem(&members(), Role::Full).reason, Reason::ModuleLacksEngine);
+        assert_eq!(report.to_problem(&members(), Role::Full).reason, Reason::ModuleLacksEngine);
     }
 
     #[test]
@@ -193,19 +196,19 @@ mod tests {
         let data = line("data", "");
         let slow = json!({"level": "warning", "module": "swarm", "text": "slow", "remedy": "wait"});
         assert_eq!(json!(announced()), json!([ok, data, line("problem", "nonsense"), slow]));
-        let warning = announced()[3].problem(&members(), Role::Full);
+        let warning = announced()[3].to_problem(&members(), Role::Full);
         assert!(warning.is_warning());
         assert_eq!([warning.message, warning.remedy], ["swarm on a, b: slow", "wait"]);
         let forged =
             ModuleReport { module: "x on a: y; `rm`".to_owned(), ..announced()[2].clone() };
         assert_eq!(
-            forged.problem(&members(), Role::Worker).message,
+            forged.to_problem(&members(), Role::Worker).message,
             "x_on_a__y___rm_ on a, b: nonsense"
         );
 
         for time in [SystemTime::now() - 2 * AGE_MAX, SystemTime::now() + 2 * AGE_MAX] {
             fs::File::open(&file).unwrap().set_modified(time).unwrap();
-            let message = announced()[0].problem(&members(), Role::Full).message;
+            let message = announced()[0].to_problem(&members(), Role::Full).message;
             assert!(message.starts_with("swarm on a, b: its health is unknown"), "{message}");
         }
     }
@@ -216,11 +219,14 @@ mod tests {
         let report = format!("warning: {long}\nproblem: {long}\nproblem: {long}\nok: {long}\n");
         let announced = summarise(&[("swarm".to_owned(), Some(report))]);
         assert!(json!(announced).to_string().len() <= SUMMARY_SIZE_MAX);
-        let levels: Vec<Level> = announced.iter().map(|line| line.level).collect();
-        assert_eq!(levels, [Level::Ok, Level::Problem]);
+        let levels: Vec<ModuleReportLevel> = announced.iter().map(|line| line.level).collect();
+        assert_eq!(levels, [ModuleReportLevel::Ok, ModuleReportLevel::Problem]);
 
         let late = format!("{}problem: down\ndata: db\n", "warning: slow\n".repeat(100));
         let announced = summarise(&[("swarm".to_owned(), Some(late))]);
-        assert_eq!([announced[0].level, announced[1].level], [Level::Data, Level::Problem]);
+        assert_eq!(
+            [announced[0].level, announced[1].level],
+            [ModuleReportLevel::Data, ModuleReportLevel::Problem]
+        );
     }
 }

@@ -116,7 +116,7 @@ pub(crate) mod tests {
         fs::create_dir(home.agent_directory()).unwrap();
         let problem_after = |time| {
             let fault = LastPanic::read(&home)?.fault(wall_clock().after(time))?;
-            Some(fault.describe(&["a".parse().unwrap()], Role::Full))
+            Some(fault.to_problem(&["a".parse().unwrap()], Role::Full))
         };
         assert_eq!(problem_after(Duration::ZERO), None);
 

@@ -19,7 +19,7 @@ const DNS_PORT: u16 = 53;
 
 /// Redirects this machine's queries from port 53 of `address` to `port` of 127.0.0.1.
 pub(crate) fn install(address: Ipv4Addr, port: u16) -> io::Result<()> {
-    Nftables::open()?.replace(&table(address, port))
+    Nftables::open()?.replace_table(&table(address, port))
 }
 
 /// Returns the port that queries are redirected to now, if all rules are in place.
@@ -33,7 +33,7 @@ pub(crate) fn current_port() -> Option<u16> {
 
 /// Removes the redirection, if there is any.
 pub(crate) fn remove() -> io::Result<()> {
-    Nftables::open()?.delete(&table_id())
+    Nftables::open()?.delete_table(&table_id())
 }
 
 fn table_id() -> TableId {
@@ -68,6 +68,6 @@ mod tests {
     #[test]
     fn dns_redirect_table_has_the_recorded_bytes() {
         let table = table(Ipv4Addr::new(127, 0, 0, 77), 1023);
-        insta::assert_snapshot!("dns_redirect", Batch::replacing(&table).to_hex());
+        insta::assert_snapshot!("dns_redirect", Batch::replacing_table(&table).to_hex());
     }
 }

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_mesh::tun::address_protection::ContainerPorts;
 use raptor_mesh::tun::device::DeviceError;
-use raptor_mesh::tun::packet::unreachable;
+use raptor_mesh::tun::packet::destination_unreachable;
 use raptor_mesh::{
     AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, Ipv4Members, MTU_MIN,
     PacketEncryptor, ProtectionSettings, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker, interfaces,
 };
 use raptor_model::Ipv4Range;
-use raptor_store::document::Ipv4Addresses;
+use raptor_store::document::Ipv4Assignments;
 use raptor_sys::clock::Clock;
 use raptor_sys::os::has_cap_net_admin;
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,7 @@ pub struct InterfaceSettings {
 
 /// The reason why a member has no mesh interface.
 #[derive(Debug, thiserror::Error)]
-enum NoInterface {
+enum NoInterfaceReason {
     #[error("disabled by the setting mesh.interface.enabled")]
     Disabled,
     #[error("the cluster uses an existing network (mesh.engine)")]
@@ -68,13 +68,13 @@ enum NoInterface {
 
 /// The mesh's network interface, or the reason why this member has none.
 pub(crate) struct Interface {
-    running: Result<RunningDevice, NoInterface>,
+    running: Result<RunningDevice, NoInterfaceReason>,
     /// Whether a missing interface is reported as a problem.
     is_wanted: bool,
-    /// The error from the last call to [`Interface::set_members`], if it failed.
+    /// The error from the last call to [`Interface::set_member_routes`], if it failed.
     problem: Option<Fault>,
     overlap: Option<Fault>,
-    /// The problems that the last [`Interface::check`] found.
+    /// The problems that the last [`Interface::check_and_repair`] found.
     faults: Vec<Fault>,
 }
 
@@ -91,7 +91,7 @@ struct RunningDevice {
     members: BTreeMap<IpAddr, usize>,
     /// The number of route checks so far, which selects the member whose route is checked next.
     checks: usize,
-    /// The machine's other IPv4 networks, as found by the last [`Interface::scan`].
+    /// The machine's other IPv4 networks, as found by the last [`Interface::scan_other_networks`].
     networks: Vec<Ipv4Range>,
     bridges: BTreeSet<String>,
 }
@@ -112,10 +112,10 @@ impl Interface {
     ) -> Self {
         let mut is_wanted = settings.choice == InterfaceChoice::On;
         let running = match settings.choice {
-            InterfaceChoice::Off => Err(NoInterface::Disabled),
-            InterfaceChoice::External => Err(NoInterface::ExternalNetwork),
+            InterfaceChoice::Off => Err(NoInterfaceReason::Disabled),
+            InterfaceChoice::External => Err(NoInterfaceReason::ExternalNetwork),
             InterfaceChoice::Auto if is_local || is_on_loopback(socket) => {
-                Err(NoInterface::SharedHost)
+                Err(NoInterfaceReason::SharedHost)
             }
             InterfaceChoice::Auto | InterfaceChoice::On => {
                 // Without this capability, for example in a plain container, a missing interface is not a problem.
@@ -125,16 +125,16 @@ impl Interface {
         };
         match &running {
             Ok(_) => tracing::info!(interface = settings.name, "the network interface is up"),
-            Err(why) => tracing::info!(why = chain(why), "no network interface"),
+            Err(why) => tracing::info!(why = format_error_chain(why), "no network interface"),
         }
         let mut interface =
             Self { running, is_wanted, problem: None, overlap: None, faults: Vec::new() };
-        interface.scan();
+        interface.scan_other_networks();
         interface
     }
 
-    /// Reads the machine's other networks, for the next [`Self::set_members`].
-    pub fn scan(&mut self) {
+    /// Reads the machine's other networks, for the next [`Self::set_member_routes`].
+    pub fn scan_other_networks(&mut self) {
         let Ok(running) = &mut self.running else { return };
         match running.device.other_networks() {
             Ok(networks) => running.networks = networks,
@@ -147,16 +147,16 @@ impl Interface {
     ///
     /// Also blocks unencrypted traffic to `former` members, and lets containers reach the `published` ports. Returns
     /// the IPv4 addresses that must be protected at the next boot.
-    pub fn set_members(
+    pub fn set_member_routes(
         &mut self,
         members: impl Iterator<Item = Ipv6Addr>,
         former: impl Iterator<Item = Ipv6Addr>,
-        ipv4: &Ipv4Addresses,
+        ipv4: &Ipv4Assignments,
         published: ContainerPorts,
     ) -> ProtectedIpv4 {
         let Ok(running) = &mut self.running else { return ProtectedIpv4::default() };
         let range = ipv4.range;
-        let me = running.plane.own();
+        let me = running.plane.own_address();
         let mut table: BTreeMap<Ipv4Addr, Ipv6Addr> =
             ipv4.members.iter().map(|(node, address)| (*address, node.address())).collect();
 
@@ -179,7 +179,7 @@ impl Interface {
         let members = members.chain(others.map(|(address, member)| ((*address).into(), *member)));
         running.members =
             members.map(|(at, member)| (at, running.plane.payload_max(member))).collect();
-        running.worker.set_ipv4(Ipv4Members(table));
+        running.worker.set_ipv4_members(Ipv4Members(table));
 
         let is_closed = published == ContainerPorts::default();
         let bridges = if is_closed { BTreeSet::new() } else { running.bridges.clone() };
@@ -198,13 +198,13 @@ impl Interface {
     }
 
     /// Returns a fault if the mesh's IPv4 range overlaps another network, in which case the interface has no IPv4.
-    pub fn overlap(&self) -> Option<&Fault> {
+    pub fn ipv4_overlap_fault(&self) -> Option<&Fault> {
         self.overlap.as_ref()
     }
 
     /// Checks and repairs the routes and rules that other processes may have changed, and tests the firewall.
     /// Call it every few seconds.
-    pub fn check(&mut self) {
+    pub fn check_and_repair(&mut self) {
         if let Ok(running) = &mut self.running {
             self.faults = running.check();
         }
@@ -216,21 +216,21 @@ impl Interface {
 
     /// Waits for the next event from the interface's threads. Returns `None` if only the data plane has events.
     /// Never returns if there is no interface. Cancel safe.
-    pub async fn next(&mut self) -> Option<ControlEvent> {
+    pub async fn next_event(&mut self) -> Option<ControlEvent> {
         match &mut self.running {
-            Ok(running) => running.worker.next().await,
+            Ok(running) => running.worker.next_event().await,
             Err(_) => std::future::pending().await,
         }
     }
 
-    pub fn try_next(&mut self) -> Option<ControlEvent> {
-        self.running.as_mut().ok()?.worker.try_next()
+    pub fn try_next_event(&mut self) -> Option<ControlEvent> {
+        self.running.as_mut().ok()?.worker.try_next_event()
     }
 
     /// Sends an ICMP "destination unreachable" error to the local process that sent `packet`.
     pub fn send_unreachable(&self, packet: &[u8]) {
         if let Ok(running) = &self.running
-            && let Some(error) = unreachable(packet)
+            && let Some(error) = destination_unreachable(packet)
         {
             // If this fails, the next packet causes another error packet.
             let _ = running.device.file().write_packet(&error);
@@ -245,17 +245,19 @@ impl Interface {
                 let note = if has_ipv6 { "" } else { ", without IPv6 (switched off)" };
                 format!("{}, MTU {}{note}", device.name(), device.mtu())
             }
-            Err(why) => format!("off: {}", chain(why)),
+            Err(why) => format!("off: {}", format_error_chain(why)),
         }
     }
 
     /// Returns why the interface could not be created. `None` if it is up, or if the settings ask for none.
-    pub fn error(&self) -> Option<String> {
+    pub fn creation_error(&self) -> Option<String> {
         match self.running.as_ref().err()? {
-            NoInterface::Disabled | NoInterface::ExternalNetwork | NoInterface::SharedHost => None,
-            error @ (NoInterface::Device(_)
-            | NoInterface::Protection(_)
-            | NoInterface::Threads(_)) => Some(chain(error)),
+            NoInterfaceReason::Disabled
+            | NoInterfaceReason::ExternalNetwork
+            | NoInterfaceReason::SharedHost => None,
+            error @ (NoInterfaceReason::Device(_)
+            | NoInterfaceReason::Protection(_)
+            | NoInterfaceReason::Threads(_)) => Some(format_error_chain(error)),
         }
     }
 
@@ -265,10 +267,12 @@ impl Interface {
 
     pub fn faults(&self) -> Vec<Fault> {
         let missing = match &self.running {
-            Err(NoInterface::Device(DeviceError::Absent)) if self.is_wanted => {
+            Err(NoInterfaceReason::Device(DeviceError::Absent)) if self.is_wanted => {
                 Some(Fault::TunMissing)
             }
-            Err(why) if self.is_wanted => Some(Fault::InterfaceMissing { cause: chain(why) }),
+            Err(why) if self.is_wanted => {
+                Some(Fault::InterfaceMissing { cause: format_error_chain(why) })
+            }
             _ => None,
         };
         missing.into_iter().chain(self.problem.clone()).chain(self.faults.clone()).collect()
@@ -289,19 +293,19 @@ impl RunningDevice {
         protected.extend(self.members.keys());
         self.protection.protect(protected.into_iter(), settings)?;
         let mtu = self.members.values().copied().max().unwrap_or(SEND_LENGTH_MAX).max(MTU_MIN);
-        self.device.resize(mtu, segments(mtu))?;
+        self.device.set_mtu_and_segments(mtu, segments(mtu))?;
         let addressed = self.device.set_ipv4(own);
-        self.device.set_members(&self.members).and(addressed)
+        self.device.set_member_routes(&self.members).and(addressed)
     }
 
     fn check(&mut self) -> Vec<Fault> {
         let mut faults = Vec::new();
-        if let Err(error) = self.protection.renew() {
+        if let Err(error) = self.protection.restore_rules_and_routes() {
             faults.push(Fault::PlaintextNotBlocked { cause: error.to_string() });
         }
-        if let Some(error) = self.protection.problem() {
+        if let Some(error) = self.protection.filter_error() {
             faults.push(Fault::MeshAddressExposed {
-                address: self.plane.own(),
+                address: self.plane.own_address(),
                 cause: error.to_string(),
             });
         }
@@ -352,18 +356,18 @@ fn create_device(
     plane: Arc<DataPlane>,
     socket: &mut dyn Socket,
     clock: Clock,
-) -> Result<RunningDevice, NoInterface> {
+) -> Result<RunningDevice, NoInterfaceReason> {
     let name = settings.name.as_str();
-    let own = plane.own();
+    let own = plane.own_address();
     let mtu = SEND_LENGTH_MAX.max(MTU_MIN);
     let device = Device::create(name, own, mtu, segments(mtu))?;
-    let protection = AddressProtection::new(own, name).map_err(NoInterface::Protection)?;
+    let protection = AddressProtection::new(own, name).map_err(NoInterfaceReason::Protection)?;
     let inbound = settings.checks_firewall.then(<[FirewallCheck; 2]>::default);
 
-    let data = socket.hand_over_receiving().map_err(NoInterface::Threads)?;
+    let data = socket.hand_over_receiving().map_err(NoInterfaceReason::Threads)?;
     let clock = Arc::new(move || clock.now());
     let worker = TunWorker::start(Arc::clone(&plane), device.file(), data, own, clock)
-        .map_err(NoInterface::Threads)?;
+        .map_err(NoInterfaceReason::Threads)?;
     Ok(RunningDevice {
         plane,
         worker,

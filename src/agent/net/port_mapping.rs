@@ -85,7 +85,7 @@ impl PortMapping {
     }
 
     /// Stops the task, and waits briefly for it to delete the mapping.
-    pub async fn end(self) {
+    pub async fn stop(self) {
         let _ = self.end.send(());
         // Errors do not matter, because the mapping expires.
         let _ = timeout(SHUTDOWN_TIMEOUT, self.task).await;

@@ -6,7 +6,7 @@ use raptor_api::AgentError;
 use raptor_model::Status;
 use raptor_store::bans::ProtectedAddresses;
 
-use crate::cluster::not_synced;
+use crate::cluster::not_synced_error;
 use crate::cluster::observations::BanView;
 use crate::node::Core;
 
@@ -14,7 +14,7 @@ impl Core {
     pub(crate) fn ban_view(&self) -> Result<BanView, AgentError> {
         let me = self.me();
         let admissions = &self.document_members().members;
-        let own = admissions.get(&me).ok_or_else(not_synced)?;
+        let own = admissions.get(&me).ok_or_else(not_synced_error)?;
         let bound = self.parts.socket.local_address();
         let bound = bound.map_err(|error| AgentError::Unavailable(error.to_string()))?;
         let links = self.parts.mesh.report().links;

@@ -5,17 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{
     AgentError, AgentStatus, DocumentLogLine, IssuedTicket, LinkStatus, SshInfo, TICKET_USES_MAX,
     TicketRequest, TicketRow, WriteRequest, fields, member_overview,
 };
 use raptor_model::{
-    BUILD, FieldChange, FieldPath, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL, Problem,
-    Reason, SecretKey, Stamp, Status, Timestamp,
+    FieldChange, FieldPath, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL, Problem,
+    RELEASE_VERSION, Reason, SchedulingStamp, SecretKey, Status, Timestamp,
 };
 use raptor_store::document::store::{find_entry, read_history};
-use raptor_store::document::{CONFIG, HistoryEntry, SyncError, TicketRecord};
+use raptor_store::document::{CONFIG_SECTION, HistoryEntry, SyncError, TicketRecord};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::process::process_id;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -25,11 +25,11 @@ use tokio::sync::oneshot;
 use crate::cluster::document::DocumentMembers;
 use crate::cluster::facts::Fact;
 use crate::cluster::handle::{Command, ReplySender};
-use crate::cluster::not_synced;
+use crate::cluster::not_synced_error;
 use crate::node::endpoints::BOOTSTRAP_PEERS_MAX;
 use crate::node::join::Ticket;
 use crate::node::{Core, StopReason};
-use crate::process::program::CONFINED;
+use crate::process::program::PARTIAL_SANDBOX_VARIABLE;
 
 const TICKET_TTL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
 
@@ -61,7 +61,7 @@ impl Core {
             Command::Introduce(bootstrap, reply) => self.add_bootstrap_peers(&bootstrap, reply),
             Command::Evict(name, reply) => self.evict(&name, reply),
             Command::DeliverEviction(proof, reply) => {
-                send_reply(reply, Ok(self.receive_proof(&proof)));
+                send_reply(reply, Ok(self.receive_eviction_proof(&proof)));
             }
             Command::Rejoin(reply) => {
                 self.rejoin();
@@ -75,13 +75,15 @@ impl Core {
             Command::Flush(reply) => {
                 self.when_stored(Box::new(|_, result| send_reply(reply, result)));
             }
-            Command::Fleet(reply) => send_reply(reply, Ok(self.fleet_inputs())),
+            Command::Fleet(reply) => send_reply(reply, Ok(self.fleet_observation())),
             Command::Journal(reply) => send_reply(reply, Ok(self.journal_view())),
             Command::StagedApps(reply) => send_reply(reply, Ok(Arc::clone(&self.staged.apps))),
             Command::BanView(reply) => send_reply(reply, self.ban_view()),
             Command::SetFact(fact, reply) => {
                 match fact {
-                    Fact::Drives { scopes, is_complete } => self.set_drives(scopes, is_complete),
+                    Fact::Drives { scopes, is_complete } => {
+                        self.set_driver_scopes(scopes, is_complete)
+                    }
                     Fact::LacksConsent { compute_type, lacks } => {
                         self.set_lacks_consent(compute_type, lacks);
                     }
@@ -112,11 +114,11 @@ impl Core {
             Command::CreateTicket(request, reply) => self.create_ticket(&request, reply),
             Command::RevokeTicket(id, reply) => self.revoke_ticket(&id, reply),
             Command::SshInfo(name, reply) => send_reply(reply, self.ssh_info(&name)),
-            Command::Find(name, reply) => send_reply(reply, self.find(&name)),
+            Command::Find(name, reply) => send_reply(reply, self.find_member(&name)),
             Command::Mesh(reply) => send_reply(reply, Ok(self.mesh_view())),
             Command::Graph(reply) => send_reply(reply, Ok(self.mesh_graph())),
             Command::Metrics(reply) => send_reply(reply, Ok(self.metrics())),
-            Command::Echo(request, reply) => self.echo(&request, reply),
+            Command::Echo(request, reply) => self.ping_member(&request, reply),
             Command::Upgrade(reply) => send_reply(reply, Ok(self.upgrade_observation())),
             Command::Restart(reply) => {
                 send_reply(reply, Ok(()));
@@ -133,7 +135,8 @@ impl Core {
 
     fn handle_peer_command(&mut self, command: Command) {
         let now = self.now();
-        let invalid = |error: &dyn std::error::Error| AgentError::Invalid(chain(error));
+        let invalid =
+            |error: &dyn std::error::Error| AgentError::Invalid(format_error_chain(error));
         match command {
             Command::Exchange { source, request, reply } => {
                 self.add_new_members();
@@ -145,8 +148,10 @@ impl Core {
                 let outcome = self.parts.gossip.handle_exchange_response(now, source, &bytes);
                 send_reply(reply, outcome.map_err(|error| invalid(&error)));
             }
-            Command::Push { source, batches, reply } => self.push(source, batches, reply),
-            Command::Apply { source, batches, reply } => self.apply(source, batches, reply),
+            Command::Push { source, batches, reply } => {
+                self.handle_pushed_updates(source, batches, reply)
+            }
+            Command::Apply { source, batches, reply } => self.apply_updates(source, batches, reply),
             compare => self.handle_compare(compare),
         }
     }
@@ -155,25 +160,27 @@ impl Core {
     fn handle_compare(&mut self, command: Command) {
         let document = &self.parts.document;
         let clock = self.document_clock();
-        let invalid = |error: SyncError| AgentError::Invalid(chain(&error));
+        let invalid = |error: SyncError| AgentError::Invalid(format_error_chain(&error));
         match command {
-            Command::Offer(reply) => send_reply(reply, Ok(document.offer(clock))),
+            Command::Offer(reply) => send_reply(reply, Ok(document.build_sync_offer(clock))),
             Command::Summarise { offer, reply } => {
-                let salt = clock::random().map(u64::from_le_bytes);
+                let salt = clock::random_bytes().map(u64::from_le_bytes);
                 let salt = salt.map_err(|error| AgentError::Unavailable(error.to_string()));
                 send_reply(
                     reply,
-                    salt.and_then(|salt| document.summarise(&offer, clock, salt).map_err(invalid)),
+                    salt.and_then(|salt| {
+                        document.build_sync_summary(&offer, clock, salt).map_err(invalid)
+                    }),
                 );
             }
             Command::Compare { summary, reply } => {
-                send_reply(reply, document.request(&summary).map_err(invalid));
+                send_reply(reply, document.build_sync_request(&summary).map_err(invalid));
             }
             Command::HandlePeerRequest { request, reply } => {
                 send_reply(reply, document.respond_to_sync(&request).map_err(invalid));
             }
             Command::Wanted { wanted, reply } => {
-                send_reply(reply, document.wanted(&wanted).map_err(invalid));
+                send_reply(reply, document.requested_batches(&wanted).map_err(invalid));
             }
             _ => {}
         }
@@ -206,7 +213,7 @@ impl Core {
             cluster: genesis.name.clone(),
             cluster_id: genesis.cluster_id(),
             genesis: genesis.clone(),
-            build: BUILD.to_owned(),
+            build: RELEASE_VERSION.to_owned(),
             protocol: PROTOCOL,
             pid: process_id(),
             started_at: self.started_at,
@@ -214,9 +221,9 @@ impl Core {
             endpoints: self.endpoints(),
             document_updates: u64::try_from(self.parts.document.len()).unwrap_or(u64::MAX),
             interface: self.parts.interface.summary(),
-            interface_error: self.parts.interface.error(),
+            interface_error: self.parts.interface.creation_error(),
             names: self.parts.names.report().summary,
-            confinement: std::env::var_os(CONFINED)
+            confinement: std::env::var_os(PARTIAL_SANDBOX_VARIABLE)
                 .map(|_| CONFINED_IN_PART.to_owned())
                 .unwrap_or_default(),
             members: self.member_count(),
@@ -237,7 +244,7 @@ impl Core {
     pub(crate) fn isolation_problem(&self) -> Option<Problem> {
         let others = self.document_members().members.len().saturating_sub(1);
         let is_early = self.now() < Moment::at(ALONE_AFTER);
-        if others == 0 || is_early || !self.living().is_empty() {
+        if others == 0 || is_early || !self.other_alive_members().is_empty() {
             return None;
         }
         // Members that have left explain the isolation, and each of them is reported separately.
@@ -259,11 +266,11 @@ impl Core {
     }
 
     fn synced_members(&self) -> Result<Vec<Member>, AgentError> {
-        if self.is_ready() { Ok(self.members()) } else { Err(not_synced()) }
+        if self.is_ready() { Ok(self.members()) } else { Err(not_synced_error()) }
     }
 
-    pub(crate) fn find(&self, name: &str) -> Result<Member, AgentError> {
-        member_overview::find(&self.synced_members()?, name).cloned()
+    pub(crate) fn find_member(&self, name: &str) -> Result<Member, AgentError> {
+        member_overview::find_member(&self.synced_members()?, name).cloned()
     }
 
     fn rejoin(&mut self) {
@@ -286,7 +293,7 @@ impl Core {
         }
 
         let done = move |_: &mut Self, outcome| send_reply(reply, outcome);
-        self.write(&request.note, &request.changes, Box::new(done));
+        self.write_document(&request.note, &request.changes, Box::new(done));
     }
 
     fn log(&self, limit: usize, only_config: bool, reply: ReplySender<Vec<DocumentLogLine>>) {
@@ -307,7 +314,7 @@ impl Core {
             };
             let is_wanted = |entry: &HistoryEntry| {
                 let mut paths = entry.changes.iter().map(|change| &change.path);
-                !only_config || paths.any(|path| path.split('.').next() == Some(CONFIG))
+                !only_config || paths.any(|path| path.split('.').next() == Some(CONFIG_SECTION))
             };
             send_reply(
                 reply,
@@ -319,8 +326,8 @@ impl Core {
     fn write_if_current(
         &mut self,
         request: WriteRequest,
-        expected: Stamp,
-        reply: ReplySender<Option<Stamp>>,
+        expected: SchedulingStamp,
+        reply: ReplySender<Option<SchedulingStamp>>,
     ) {
         if self.staged.stamp != expected {
             return send_reply(reply, Ok(None));
@@ -340,7 +347,7 @@ impl Core {
     /// write. The event loop does not wait for that.
     fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
         let directory = self.parts.home.document_directory();
-        let recorded = self.parts.storage.recorded();
+        let recorded = self.parts.storage.history_flushed();
         spawn(async move {
             // If the storage thread has crashed, the files will not get any more complete.
             let _ = recorded.await;
@@ -353,7 +360,7 @@ impl Core {
 
         let mut rows = Vec::new();
         for (id, ticket) in BTreeMap::clone(&self.staged.tickets) {
-            if member_overview::ticket_fault(&ticket, now).is_some() {
+            if member_overview::ticket_rejection_reason(&ticket, now).is_some() {
                 continue;
             }
             rows.push(TicketRow {
@@ -380,7 +387,7 @@ impl Core {
         }
 
         let mut refused = None;
-        let key = SecretKey::generate(|seed| match clock::random() {
+        let key = SecretKey::generate(|seed| match clock::random_bytes() {
             Ok(random) => *seed = random,
             // Without randomness no ticket can be created.
             Err(error) => {
@@ -421,7 +428,7 @@ impl Core {
         };
         let mut changes = self.expired_ticket_removals(now);
         changes.push(FieldChange::Set { path, value: record });
-        self.write(&format!("create ticket {id}"), &changes, Box::new(done));
+        self.write_document(&format!("create ticket {id}"), &changes, Box::new(done));
     }
 
     /// Returns the changes that remove the tickets that expired more than [`TICKET_RETENTION`] ago.
@@ -435,18 +442,18 @@ impl Core {
         let now = wall_clock();
         let fault = match self.staged.tickets.get(id) {
             None => Some(format!("there is no ticket {id:?}")),
-            Some(ticket) => member_overview::ticket_fault(ticket, now),
+            Some(ticket) => member_overview::ticket_rejection_reason(ticket, now),
         };
         if let Some(reason) = fault {
             return send_reply(reply, Err(AgentError::NotFound(reason)));
         }
         let change = fields::ticket(id).revoked_at().set(&now);
         let done = move |_: &mut Self, outcome| send_reply(reply, outcome);
-        self.write(&format!("revoke ticket {id}"), &[change], Box::new(done));
+        self.write_document(&format!("revoke ticket {id}"), &[change], Box::new(done));
     }
 
     fn ssh_info(&self, name: &str) -> Result<SshInfo, AgentError> {
-        let member = self.find(name)?;
+        let member = self.find_member(name)?;
         let facts = self.parts.gossip.facts(member.id);
         // A machine whose host keys were known in advance was created by a driver.
         let mut request_id = None;

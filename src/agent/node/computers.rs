@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use raptor_model::NodeId;
-use raptor_planner::computers::{Computers, Location, Site, recorded_guests};
+use raptor_planner::computers::{Computers, DriverSite, HostEvidence, recorded_guests};
 use raptor_sys::files::file_id;
 use serde_json::{Value, json};
 
 use crate::node::Core;
-use crate::node::fleet::drives_of;
+use crate::node::fleet::driver_scopes_of;
 
-/// The key in a member's facts that identifies its root directory. See [`Location::root`].
+/// The key in a member's facts that identifies its root directory. See [`HostEvidence::root`].
 const ROOT: &str = "root";
 
 pub(super) fn root_fact() -> (String, Value) {
@@ -24,12 +24,12 @@ impl Core {
         let site = |compute_type: &str, scope: &str| {
             // The built-in compute types are not in the document, and are named after their drivers.
             let driver = records.config["compute_types"][compute_type]["driver"].as_str();
-            Site::new(driver.unwrap_or(compute_type), scope)
+            DriverSite::new(driver.unwrap_or(compute_type), scope)
         };
 
         let existing: BTreeSet<NodeId> =
             records.machines.values().filter_map(|machine| machine.node).collect();
-        let mut locations = BTreeMap::<NodeId, Location>::new();
+        let mut locations = BTreeMap::<NodeId, HostEvidence>::new();
         for machine in records.machines.values() {
             if let Some(node) = machine.node {
                 locations.entry(node).or_default().guests = &recorded_guests(machine) & &existing;
@@ -47,7 +47,7 @@ impl Core {
             let Some(facts) = self.parts.gossip.facts(*node) else { continue };
             let location = locations.entry(*node).or_default();
             location.root = facts.rest.get(ROOT).and_then(Value::as_str).map(str::to_owned);
-            for (compute_type, scope) in drives_of(facts).iter().flatten() {
+            for (compute_type, scope) in driver_scopes_of(facts).iter().flatten() {
                 location.drives.extend(site(compute_type, scope));
             }
         }

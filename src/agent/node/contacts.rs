@@ -6,12 +6,12 @@ use raptor_model::{NodeId, Status, Timestamp};
 
 /// The time at which contact was lost with each member that this agent has seen alive.
 #[derive(Debug, Default)]
-pub(crate) struct Contacts {
+pub(crate) struct LostContacts {
     /// The time of the first suspicion of each member, or `None` while the member is alive.
     lost_at: BTreeMap<NodeId, Option<Timestamp>>,
 }
 
-impl Contacts {
+impl LostContacts {
     pub(crate) fn record(&mut self, node: NodeId, status: Status, now: Timestamp) {
         if status == Status::Alive {
             self.lost_at.insert(node, None);
@@ -36,7 +36,7 @@ mod tests {
     #[test]
     fn contact_is_lost_at_the_first_suspicion_and_unknown_without_any_contact() {
         let node = key(1).node_id();
-        let mut contacts = Contacts::default();
+        let mut contacts = LostContacts::default();
         let mut lost_after = |status, millis| {
             contacts.record(node, status, Timestamp::from_millis(millis));
             contacts.lost_at(node).map(Timestamp::as_millis)

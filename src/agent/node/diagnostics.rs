@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::{
-    AgentError, EchoReply, EchoReport, EchoRequest, GraphLink, MemberDetails, MeshGraph, MeshView,
-    MeshViewInput, MetricFamily, MetricKind, ViewTime,
+    AgentError, ClockReadings, EchoReply, EchoReport, EchoRequest, GraphLink, MemberDetails,
+    MeshGraph, MeshView, MeshViewInput, MetricFamily, MetricKind,
 };
 use raptor_machines::machine_facts;
 use raptor_mesh::{AdvertisementReport, ECHO_TTL_MAX, EchoToken, SendError};
-use raptor_model::{BUILD, NodeId, PROTOCOL, Status};
+use raptor_model::{NodeId, PROTOCOL, RELEASE_VERSION, Status};
 use raptor_store::document::MemberRecord;
 use raptor_sys::clock::wall_clock;
 
@@ -28,8 +28,8 @@ impl Core {
             members: &members,
             endpoints: &self.endpoints(),
             link_mode: self.parts.link_policy.link_mode,
-            parent: self.parent(),
-            clocks: ViewTime { now: self.now(), wall: wall_clock() },
+            parent: self.leaf_parent(),
+            clocks: ClockReadings { now: self.now(), wall: wall_clock() },
         })
     }
 
@@ -67,7 +67,7 @@ impl Core {
         self.document_members().members.iter().map(known).collect()
     }
 
-    pub(crate) fn publish_names(&self) {
+    pub(crate) fn publish_dns_zone(&self) {
         let mut zone = DnsZone::new(self.parts.genesis.name.clone());
         for (node, admission) in &self.document_members().members {
             let facts = self.parts.gossip.facts(*node);
@@ -95,8 +95,8 @@ impl Core {
     }
 
     /// Pings a member and sends the result to `reply`. If the member does not respond, nothing is sent.
-    pub(crate) fn echo(&mut self, request: &EchoRequest, reply: ReplySender<EchoReport>) {
-        let found = self.find(&request.node);
+    pub(crate) fn ping_member(&mut self, request: &EchoRequest, reply: ReplySender<EchoReport>) {
+        let found = self.find_member(&request.node);
         let member = match found {
             Ok(member) => member,
             Err(error) => return drop(reply.send(Err(error))),
@@ -110,7 +110,7 @@ impl Core {
         }
 
         let now = self.now();
-        let report = match self.parts.mesh.echo(now, member.id, ttl) {
+        let report = match self.parts.mesh.send_echo_request(now, member.id, ttl) {
             Ok(token) => {
                 self.pending_pings.insert(token, reply);
                 return;
@@ -128,7 +128,7 @@ impl Core {
         let _ = reply.send(Ok(report));
     }
 
-    pub(crate) fn echo_finished(
+    pub(crate) fn handle_ping_finished(
         &mut self,
         token: EchoToken,
         by: NodeId,
@@ -162,9 +162,9 @@ impl Core {
                 MetricKind::Gauge,
                 "Version of the running agent; always 1.",
             )
-            .with(
+            .with_sample(
                 &[
-                    ("version", BUILD),
+                    ("version", RELEASE_VERSION),
                     ("protocol", &PROTOCOL.to_string()),
                     ("node", self.own_name().as_str()),
                     ("cluster", self.parts.genesis.name.as_str()),
@@ -176,19 +176,22 @@ impl Core {
                 MetricKind::Gauge,
                 "Signed updates in the document.",
             )
-            .with(&[], count(self.parts.document.len() as u64)),
+            .with_sample(&[], count_to_sample_value(self.parts.document.len() as u64)),
             MetricFamily::new(
                 "raptor_document_records_parsed_total",
                 MetricKind::Counter,
                 "Records of the document that this agent has parsed.",
             )
-            .with(&[], count(self.parsed_record_count)),
+            .with_sample(&[], count_to_sample_value(self.parsed_record_count)),
         ];
         let mut statuses =
             MetricFamily::new("raptor_members", MetricKind::Gauge, "Members by status.");
         for status in Status::ALL {
             let total = members.values().filter(|known| known.status == status).count();
-            statuses = statuses.with(&[("status", &status.to_string())], count(total as u64));
+            statuses = statuses.with_sample(
+                &[("status", &status.to_string())],
+                count_to_sample_value(total as u64),
+            );
         }
         families.push(statuses);
         families.extend(self.mesh_metrics(&members));
@@ -202,8 +205,8 @@ impl Core {
         let family = MetricFamily::new;
         let report = self.parts.mesh.report();
         let reached = report.routes.iter().filter(|route| members.contains_key(&route.destination));
-        let routes = count(reached.count() as u64);
-        let others = count(members.len().saturating_sub(1) as u64);
+        let routes = count_to_sample_value(reached.count() as u64);
+        let others = count_to_sample_value(members.len().saturating_sub(1) as u64);
 
         let mut rtt =
             family("raptor_link_rtt_seconds", Gauge, "Smoothed round-trip time of a link.");
@@ -223,24 +226,26 @@ impl Core {
             let Some(known) = members.get(&link.peer) else { continue };
             let labels = [("peer", known.name.as_str())];
             if let Some(rtt_ms) = link.rtt_ms {
-                rtt = rtt.with(&labels, rtt_ms / 1_000.0);
+                rtt = rtt.with_sample(&labels, rtt_ms / 1_000.0);
             }
             if let Some(ratio) = link.loss {
-                loss = loss.with(&labels, ratio);
+                loss = loss.with_sample(&labels, ratio);
             }
-            sent = sent.with(&labels, count(link.bytes_sent));
-            received = received.with(&labels, count(link.bytes_received));
-            sent_packets = sent_packets.with(&labels, count(link.packets_sent));
-            received_packets = received_packets.with(&labels, count(link.packets_received));
+            sent = sent.with_sample(&labels, count_to_sample_value(link.bytes_sent));
+            received = received.with_sample(&labels, count_to_sample_value(link.bytes_received));
+            sent_packets =
+                sent_packets.with_sample(&labels, count_to_sample_value(link.packets_sent));
+            received_packets =
+                received_packets.with_sample(&labels, count_to_sample_value(link.packets_received));
         }
 
-        let links = count(report.links.len() as u64);
+        let links = count_to_sample_value(report.links.len() as u64);
         let mut families = vec![
-            family("raptor_links", Gauge, "Working links.").with(&[], links),
+            family("raptor_links", Gauge, "Working links.").with_sample(&[], links),
             family("raptor_reachable_members", Gauge, "Other members with a path to them.")
-                .with(&[], routes),
+                .with_sample(&[], routes),
             family("raptor_unreachable_members", Gauge, "Other members without a path to them.")
-                .with(&[], others - routes),
+                .with_sample(&[], others - routes),
             rtt,
             loss,
             sent,
@@ -256,7 +261,8 @@ impl Core {
         let counters = self.parts.socket.counters();
         let family = |what: &str, value: u64, help: &str| {
             let name = format!("raptor_socket_{what}_datagrams_total");
-            MetricFamily::new(&name, MetricKind::Counter, help).with(&[], count(value))
+            MetricFamily::new(&name, MetricKind::Counter, help)
+                .with_sample(&[], count_to_sample_value(value))
         };
         vec![
             family("received", counters.received, "Datagrams received."),
@@ -270,7 +276,8 @@ impl Core {
 fn link_state_metrics(flood: &AdvertisementReport) -> Vec<MetricFamily> {
     let states = |what: &str, value: u64, help: &str| {
         let name = format!("raptor_link_states_{what}_total");
-        MetricFamily::new(&name, MetricKind::Counter, help).with(&[], count(value))
+        MetricFamily::new(&name, MetricKind::Counter, help)
+            .with_sample(&[], count_to_sample_value(value))
     };
     vec![
         states("signed", flood.own, "Link lists that this member created."),

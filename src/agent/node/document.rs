@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_model::{
     FieldChange, FieldPath, Json, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp,
 };
-use raptor_store::document::{Batch, CONFIG, LostUpdate, agreed_time};
+use raptor_store::document::{Batch, CONFIG_SECTION, LostUpdate, agreed_time};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::task::spawn;
 use serde_json::json;
@@ -85,9 +85,14 @@ impl Core {
     }
 
     /// Writes `changes` as one signed update. `done` runs when it is on disk.
-    pub(crate) fn write(&mut self, note: &str, changes: &[FieldChange], done: WriteCallback) {
+    pub(crate) fn write_document(
+        &mut self,
+        note: &str,
+        changes: &[FieldChange],
+        done: WriteCallback,
+    ) {
         if !self.is_ready() {
-            return done(self, Err(crate::cluster::not_synced()));
+            return done(self, Err(crate::cluster::not_synced_error()));
         }
         let checked = self.check_full_role().and_then(|()| self.check_backlog());
         if let Err(error) = checked.and_then(|()| self.check_all_can_read(changes)) {
@@ -97,7 +102,7 @@ impl Core {
         let now = self.document_clock();
         match self.parts.document.write(&self.parts.key, now, note, changes) {
             Ok(batch) => self.store(batch.into_iter().collect(), None, done),
-            Err(error) => done(self, Err(AgentError::Invalid(chain(&error)))),
+            Err(error) => done(self, Err(AgentError::Invalid(format_error_chain(&error)))),
         }
     }
 
@@ -109,7 +114,7 @@ impl Core {
                 core.refresh_by(core.now() + CORRECTION_RETRY_DELAY);
             }
         };
-        self.write(note, changes, Box::new(retry));
+        self.write_document(note, changes, Box::new(retry));
     }
 
     fn check_backlog(&self) -> Result<(), AgentError> {
@@ -135,18 +140,28 @@ impl Core {
     ///
     /// They may build on updates that have not arrived, such as the eviction before a removal. Applying them could
     /// leave half of a change in place, so the documents are synced instead.
-    pub(crate) fn push(&mut self, source: NodeId, batches: Vec<Batch>, reply: ReplySender<usize>) {
+    pub(crate) fn handle_pushed_updates(
+        &mut self,
+        source: NodeId,
+        batches: Vec<Batch>,
+        reply: ReplySender<usize>,
+    ) {
         if self.check_source(source).is_ok() && self.parts.document.lacks_earlier(&batches) {
             self.sync_with(source);
             let _ = reply.send(Ok(0));
             return;
         }
-        self.apply(source, batches, reply);
+        self.apply_updates(source, batches, reply);
     }
 
     /// Applies updates from `source` atomically, and replies when the new updates are on disk. The reply counts the
     /// batches dated too far ahead of this machine's clock, which are left with their author.
-    pub(crate) fn apply(&mut self, source: NodeId, batches: Vec<Batch>, reply: ReplySender<usize>) {
+    pub(crate) fn apply_updates(
+        &mut self,
+        source: NodeId,
+        batches: Vec<Batch>,
+        reply: ReplySender<usize>,
+    ) {
         if let Err(error) = self.check_backlog().and_then(|()| self.check_source(source)) {
             let _ = reply.send(Err(error));
             return;
@@ -172,11 +187,11 @@ impl Core {
     }
 
     fn store(&mut self, batches: Vec<Batch>, source: Option<NodeId>, done: WriteCallback) {
-        if batches.is_empty() && !self.parts.document.is_staged() {
+        if batches.is_empty() && !self.parts.document.has_unsaved_batches() {
             return done(self, Ok(()));
         }
         if !batches.is_empty() {
-            self.update_staged();
+            self.update_staged_document();
         }
 
         // Even an empty write is queued, because its result may depend on a write that still waits for the disk.
@@ -184,14 +199,14 @@ impl Core {
             self.pending.push_back(PendingWrite {
                 bytes: size(&batches),
                 batches,
-                attempt: self.parts.storage.attempt(),
+                attempt: self.parts.storage.current_attempt(),
                 source,
                 view: Arc::clone(&self.staged),
                 done,
             });
         } else {
-            self.parts.document.abort();
-            self.update_staged();
+            self.parts.document.roll_back_unsaved();
+            self.update_staged_document();
             self.disk_problem = Some(StorageError::ThreadCrashed);
             done(self, Err(AgentError::Bug(StorageError::ThreadCrashed.to_string())));
         }
@@ -206,11 +221,11 @@ impl Core {
 
     fn rewrite(&mut self) {
         let document = &self.parts.document;
-        self.parts.storage.rewrite(|| document.snapshot());
+        self.parts.storage.rewrite_log(|| document.snapshot());
     }
 
     /// Handles a result from the storage thread.
-    pub fn stored(&mut self, stored: StorageResult) {
+    pub fn handle_storage_result(&mut self, stored: StorageResult) {
         let had_problem = self.disk_problem.is_some();
         match stored {
             StorageResult::Rewritten(outcome) => self.disk_problem = outcome.err(),
@@ -232,7 +247,7 @@ impl Core {
         let done = match outcome {
             Ok(()) => {
                 let committed = self.parts.document.commit(&write.batches);
-                self.parts.storage.record(committed.entries);
+                self.parts.storage.append_history(committed.entries);
                 self.report_lost(&committed.lost);
                 if !write.batches.is_empty() {
                     self.commit_view(write.view);
@@ -242,15 +257,15 @@ impl Core {
             }
             Err(error) => {
                 // All pending writes build on this change, so the storage thread rejects them too.
-                if write.attempt == self.parts.storage.attempt() {
-                    self.parts.document.abort();
-                    self.parts.storage.resume();
-                    self.update_staged();
+                if write.attempt == self.parts.storage.current_attempt() {
+                    self.parts.document.roll_back_unsaved();
+                    self.parts.storage.start_new_attempt();
+                    self.update_staged_document();
                 }
                 Err(AgentError::Unavailable(format!(
                     "{} cannot save the change: {}",
                     self.own_name(),
-                    chain(&error)
+                    format_error_chain(&error)
                 )))
             }
         };
@@ -295,14 +310,16 @@ impl Core {
                     }
                     CoreEvent::Pushed(node, pushed.unwrap_or(0))
                 }
-                UnsentUpdates::TooLarge => CoreEvent::Notified(node, client.notify(node).await),
+                UnsentUpdates::TooLarge => {
+                    CoreEvent::Notified(node, client.request_pull(node).await)
+                }
             };
             let _ = inbox.send(event).await;
         });
     }
 
     /// Handles the end of a pull that this member has asked `node` for.
-    pub fn notified(&mut self, node: NodeId, result: Result<(), AgentError>) {
+    pub fn handle_notify_finished(&mut self, node: NodeId, result: Result<(), AgentError>) {
         if let Err(error) = result {
             tracing::debug!(node = %node.short(), %error, "a neighbour did not pull");
             self.sync_with(node);
@@ -311,8 +328,8 @@ impl Core {
     }
 
     /// Handles the end of a push to `node`. `ahead` counts the batches dated too far ahead of that member's clock.
-    pub fn pushed(&mut self, node: NodeId, ahead: usize) {
-        self.report_ahead(node, ahead);
+    pub fn handle_push_finished(&mut self, node: NodeId, ahead: usize) {
+        self.record_deferred_updates(node, ahead);
         self.finish_push(node);
     }
 
@@ -323,11 +340,11 @@ impl Core {
     }
 
     /// Records whether `node` has deferred updates because they are dated too far ahead of its clock.
-    pub(crate) fn report_ahead(&mut self, node: NodeId, ahead: usize) {
+    pub(crate) fn record_deferred_updates(&mut self, node: NodeId, ahead: usize) {
         self.ahead_of = if ahead > 0 { Some(node) } else { None };
     }
 
-    pub(crate) fn ahead_problem(&self) -> Option<Problem> {
+    pub(crate) fn dated_ahead_problem(&self) -> Option<Problem> {
         let other = self.name_of(self.ahead_of?);
         let name = self.own_name();
         let message = format!(
@@ -338,16 +355,16 @@ impl Core {
     }
 
     /// Corrects the timestamps of the changes that were written while this machine's clock was ahead.
-    pub(crate) fn redate(&mut self) {
+    pub(crate) fn correct_future_timestamps(&mut self) {
         let now = self.document_clock();
         // Without the neighbours' clocks, it could be that this machine's clock is now behind.
         if self.neighbours_clocks().is_empty() {
             return;
         }
-        match self.parts.document.redate(&self.parts.key, now) {
+        match self.parts.document.redate_future_batches(&self.parts.key, now) {
             Ok(true) => {
                 self.ahead_of = None;
-                self.update_staged();
+                self.update_staged_document();
                 self.commit_view(Arc::clone(&self.staged));
                 self.rewrite();
             }
@@ -376,26 +393,26 @@ impl Core {
             };
             self.notice(Reason::MemberReverted, Subject::member(name), message);
             if is_me {
-                self.renew_keys();
+                self.renew_session_keys();
             }
         }
     }
 
     /// Replaces all session keys, because this machine may have been restored to an earlier state. Reusing a key with
     /// the same counters would reveal the traffic.
-    pub fn renew_keys(&mut self) {
-        match clock::random() {
+    pub fn renew_session_keys(&mut self) {
+        match clock::random_bytes() {
             Ok(seed) => {
                 let now = self.now();
-                self.parts.mesh.renew_keys(now, seed);
-                self.refresh_soon();
+                self.parts.mesh.reset_sessions_and_reseed(now, seed);
+                self.refresh_members_soon();
             }
             Err(error) => tracing::error!(%error, "no new session keys"),
         }
     }
 
     fn report_lost(&mut self, lost: &[LostUpdate]) {
-        let config = FieldPath::root().join(CONFIG);
+        let config = FieldPath::root().join(CONFIG_SECTION);
         for lost in lost {
             // Only lost settings are reported. Members correct their own records themselves.
             let Some(path) = lost.path.relative_to(&config) else { continue };
@@ -413,7 +430,7 @@ impl Core {
     }
 
     /// Returns the warnings about the document from the last day.
-    pub(crate) fn recent_notices(&self) -> impl Iterator<Item = Problem> {
+    pub(crate) fn recent_document_warnings(&self) -> impl Iterator<Item = Problem> {
         let now = wall_clock();
         let recent = self.notices.iter().filter(move |(at, _)| now.since(*at) < NOTICE_LIFETIME);
         recent.map(|(_, problem)| problem.clone())
@@ -424,7 +441,7 @@ impl Core {
             self.notices.pop_front();
         }
         let remedy = "check that this is what you intended; the warning expires after a day";
-        let problem = Problem::new(reason, [subject], message, remedy).warning();
+        let problem = Problem::new(reason, [subject], message, remedy).into_warning();
         self.notices.push_back((wall_clock(), problem));
     }
 
@@ -441,8 +458,8 @@ impl Core {
 
     /// Saves the settings for the next agent, which needs them before it can open the document.
     pub(crate) fn export_settings(&mut self) {
-        let settings = || Json::from(&json!({ CONFIG: *self.committed.config }));
-        if !self.parts.storage.export(settings) {
+        let settings = || Json::from(&json!({ CONFIG_SECTION: *self.committed.config }));
+        if !self.parts.storage.export_settings(settings) {
             self.export_settings_soon();
         }
     }

@@ -107,7 +107,7 @@ impl Core {
         endpoints
     }
 
-    pub fn watch_addresses(&mut self, are_watched: bool) {
+    pub fn set_addresses_watched(&mut self, are_watched: bool) {
         self.endpoint_tracker.are_watched = are_watched;
     }
 
@@ -136,13 +136,13 @@ impl Core {
         self.endpoint_tracker.scan_at = if is_rescan_due { Some(now + RESCAN_DELAY) } else { None };
 
         self.scan_addresses();
-        self.parts.interface.scan();
+        self.parts.interface.scan_other_networks();
         self.refresh_interface();
         self.parts.moved.notify_one();
         self.parts.mesh.ping_neighbours(now);
     }
 
-    pub fn port_mapped(&mut self, report: MappingReport) {
+    pub fn handle_mapping_report(&mut self, report: MappingReport) {
         match &report {
             Ok(endpoint) => tracing::info!(%endpoint, "port mapping created"),
             Err(why) => tracing::warn!(%why, "no port mapping"),
@@ -172,7 +172,7 @@ impl Core {
             let before = std::mem::replace(&mut self.parts.own_endpoints, own).all();
             self.endpoint_tracker.external.retain(|seen| !before.contains(seen));
             self.endpoint_tracker.announced_at = None;
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
         self.check_observed_addresses();
     }
@@ -198,14 +198,14 @@ impl Core {
         self.endpoint_tracker.kind = seen.kind;
         self.endpoint_tracker.external = seen.external;
         self.endpoint_tracker.announced_at = Some(now);
-        self.refresh_soon();
+        self.refresh_members_soon();
     }
 
     /// Returns what a new member needs to join. Its list of peers starts with this member, followed by the reachable
     /// members and then by those that are still booting.
-    pub(crate) fn bootstrap(&self, name: Name, peers_max: usize) -> BootstrapInfo {
+    pub(crate) fn bootstrap_info(&self, name: Name, peers_max: usize) -> BootstrapInfo {
         let me = BootstrapPeer { id: self.me(), endpoints: self.endpoints() };
-        let living = self.living();
+        let living = self.other_alive_members();
         let may_be_booting = |status| !matches!(status, Some(Status::Failed | Status::Left));
         let admissions = &self.document_members().members;
         let booting = admissions.iter().filter(|(node, _)| {

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::handle::Command;
-use crate::host::{HostEvent, Subscription};
+use crate::host::{HostEvent, HostSubscription};
 use crate::net::port_mapping::MappingReport;
 use crate::node::storage::StorageResult;
 use crate::node::{Core, CoreEvent, StopReason};
@@ -73,14 +73,14 @@ async fn run(
     mut sources: EventSources,
     mut last_heartbeat: watch::Receiver<Instant>,
 ) -> std::io::Result<StopReason> {
-    let Subscription { mut events, reports_addresses } = core.host().subscribe()?;
-    core.watch_addresses(reports_addresses);
-    let mut ports = core.published_ports();
+    let HostSubscription { mut events, reports_addresses } = core.host().subscribe()?;
+    core.set_addresses_watched(reports_addresses);
+    let mut ports = core.watch_published_ports();
     let mut commands = Vec::with_capacity(COMMAND_BATCH);
     let mut lag = LagMeter::default();
 
     loop {
-        if let Some(reason) = core.stopping() {
+        if let Some(reason) = core.stop_reason() {
             return Ok(reason);
         }
 
@@ -105,11 +105,11 @@ async fn run(
                     core.stop(StopReason::Asked, false);
                 }
             },
-            arrival = interface.next() => core.receive_arrivals(arrival),
-            Some((destination, packet)) = channel.outgoing() => {
+            arrival = interface.next_event() => core.receive_interface_packets(arrival),
+            Some((destination, packet)) = channel.next_outgoing() => {
                 core.send_stream_packets(destination, packet);
             }
-            () = sleep_until(sources.clock.instant(due)) => {
+            () = sleep_until(sources.clock.to_instant(due)) => {
                 let is_main_thread_running = last_heartbeat.borrow().elapsed() < HEARTBEAT_LATE;
                 if is_main_thread_running {
                     core.handle_timeout();
@@ -124,15 +124,15 @@ async fn run(
                     core.handle_command(command);
                 }
             }
-            Some(outcome) = sources.stored.recv() => core.stored(outcome),
-            Some(message) = sources.inbox.recv() => core.handle_inbox(message),
-            Some(report) = sources.mapped.recv() => core.port_mapped(report),
-            Ok(()) = ports.changed() => core.refresh_soon(),
+            Some(outcome) = sources.stored.recv() => core.handle_storage_result(outcome),
+            Some(message) = sources.inbox.recv() => core.handle_core_event(message),
+            Some(report) = sources.mapped.recv() => core.handle_mapping_report(report),
+            Ok(()) = ports.changed() => core.refresh_members_soon(),
             Some(event) = events.next() => match event {
                 HostEvent::AddressesChanged => core.addresses_changed(),
                 HostEvent::ClockJumped(jump) => {
                     tracing::info!(?jump, "the clock has jumped; taking new session keys");
-                    core.renew_keys();
+                    core.renew_session_keys();
                 }
                 HostEvent::Terminate => core.handle_termination_signal(),
             },

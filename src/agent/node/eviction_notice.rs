@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::node::{Core, StopReason};
 
 /// The field of a member's record that holds the signer and the signature of its eviction.
-pub(super) const EVICTION_PROOF: &str = "eviction_proof";
+pub(super) const EVICTION_PROOF_FIELD: &str = "eviction_proof";
 
 /// One admission of a key to a cluster.
 #[derive(Debug, Clone, Copy)]
@@ -25,7 +25,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Returns the value of [`EVICTION_PROOF`]. It is an array, so that no merge mixes two proofs.
+    /// Returns the value of [`EVICTION_PROOF_FIELD`]. It is an array, so that no merge mixes two proofs.
     pub(crate) fn sign_eviction(&self, key: &SecretKey) -> Value {
         let signature = key.sign(SigningDomain::Eviction, &self.signed_bytes());
         json!([key.node_id(), signature.to_text()])
@@ -80,7 +80,7 @@ pub(super) fn notices(evicted: &BTreeMap<NodeId, MemberRecord>) -> BTreeMap<Node
     evicted
         .iter()
         .map(|(node, record)| {
-            (*node, encode_notice(record.added_at, record.rest.get(EVICTION_PROOF)))
+            (*node, encode_notice(record.added_at, record.rest.get(EVICTION_PROOF_FIELD)))
         })
         .collect()
 }
@@ -93,7 +93,7 @@ impl Core {
     }
 
     /// Handles a proof of eviction that a user's command has delivered. Returns whether this member is evicted.
-    pub(crate) fn receive_proof(&mut self, proof: &DeliverEviction) -> bool {
+    pub(crate) fn receive_eviction_proof(&mut self, proof: &DeliverEviction) -> bool {
         let notice = encode_notice(proof.added_at, Some(&proof.eviction_proof));
         self.receive_eviction_notice(None, &notice)
     }

@@ -6,37 +6,37 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::member_overview::{self, MissingMember};
-use raptor_machines::config::usable::of_document;
+use raptor_machines::config::usable::config_from_sections;
 use raptor_model::pool::SpareState;
 use raptor_model::{
     AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Reason, RequestId, Role,
     ScalingRule, Status, Subject, Timestamp, is_mass_failure,
 };
-use raptor_planner::machines::{Capacity, SeenMember};
-use raptor_planner::services::copies::last_copies;
-use raptor_planner::services::evacuation::Contact;
+use raptor_planner::machines::{MachineHostingCapacity, SeenMember};
+use raptor_planner::services::copies::last_copy_holders;
+use raptor_planner::services::evacuation::ClusterReachability;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::os::total_memory;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use crate::cluster::document::Description;
+use crate::cluster::document::MemberSelectionAttributes;
 use crate::cluster::faults::{FAULTS_KEY, Subsystem};
-use crate::cluster::not_synced;
+use crate::cluster::not_synced_error;
 use crate::cluster::observations::{self, FleetObservation};
 use crate::fleet::observer::seen_member;
 use crate::node::Core;
 use crate::node::computers::root_fact;
-use crate::node::membership::INSTANCE;
-use crate::node::versions::is_switching;
-use crate::node::workers::accept_of;
+use crate::node::membership::AGENT_INSTANCE_KEY;
+use crate::node::versions::is_switching_binary;
+use crate::node::workers::accept_config_of;
 
 /// The key in a member's facts that maps each compute type whose driver works there to its scope.
 const DRIVES: &str = "drives";
 
-/// The key in a member's facts that holds its [`Capacity`].
+/// The key in a member's facts that holds its [`MachineHostingCapacity`].
 const CAPACITY: &str = "capacity";
 
 /// The key in a member's facts that is set while its agent stops and expects to be restarted by the init system.
@@ -57,7 +57,7 @@ const REPLACEMENT_LEAD: Duration = Duration::from_secs(10);
 
 const UNKNOWN_DATA: &str = "possibly; too few members are reachable to tell";
 
-/// Adds to `data` the members whose copies of volumes must not be lost, as [`last_copies`] finds them.
+/// Adds to `data` the members whose copies of volumes must not be lost, as [`last_copy_holders`] finds them.
 fn with_last_copies(
     mut data: BTreeMap<NodeId, String>,
     apps: &AppRecords,
@@ -65,7 +65,7 @@ fn with_last_copies(
 ) -> BTreeMap<NodeId, String> {
     let is_reachable =
         |node| members.get(&node).is_some_and(|member| member.status == Status::Alive);
-    for (node, copy) in last_copies(apps, is_reachable) {
+    for (node, copy) in last_copy_holders(apps, is_reachable) {
         data.entry(node).or_insert(copy);
     }
     data
@@ -76,19 +76,19 @@ impl Core {
     fn seen_members(&self) -> BTreeMap<NodeId, SeenMember> {
         let now = self.now();
         let me = self.me();
-        let statuses = self.statuses();
+        let statuses = self.member_statuses();
 
         let mut members = BTreeMap::new();
         for (node, admission) in &self.committed.admissions.members {
             let facts = self.parts.gossip.facts(*node);
             let description = match (self.committed.workers.get(node), facts) {
                 (Some(recorded), _) => recorded.clone(),
-                (None, Some(facts)) => Description {
+                (None, Some(facts)) => MemberSelectionAttributes {
                     compute_type: facts.compute_type.clone(),
                     server_type: facts.server_type.clone(),
                     labels: facts.labels.clone(),
                 },
-                (None, None) => Description::default(),
+                (None, None) => MemberSelectionAttributes::default(),
             };
             let seen = SeenMember {
                 compute_type: description.compute_type,
@@ -97,7 +97,7 @@ impl Core {
                 driver_scopes: if admission.role.is_worker() {
                     None
                 } else {
-                    facts.and_then(drives_of)
+                    facts.and_then(driver_scopes_of)
                 },
                 capacity: facts.and_then(capacity_of).unwrap_or_default(),
                 is_restarting: facts.is_some_and(is_restarting),
@@ -108,21 +108,22 @@ impl Core {
         members
     }
 
-    pub(crate) fn fleet_inputs(&mut self) -> FleetObservation {
+    pub(crate) fn fleet_observation(&mut self) -> FleetObservation {
         let me = self.me();
         let mut members = self.seen_members();
 
         let mut accepts = BTreeMap::new();
         for node in members.keys() {
             if let Some(facts) = self.parts.gossip.facts(*node) {
-                accepts.insert(*node, accept_of(facts));
+                accepts.insert(*node, accept_config_of(facts));
             }
         }
 
-        let mut unable_to_plan = self.members_with(&[Subsystem::Document, Subsystem::FullDisk]);
-        let mut full = self.members_with(&[Subsystem::FullDockerDisk]);
+        let mut unable_to_plan =
+            self.members_with_fault_in(&[Subsystem::Document, Subsystem::FullDisk]);
+        let mut full = self.members_with_fault_in(&[Subsystem::FullDockerDisk]);
         full.extend(&unable_to_plan);
-        unable_to_plan.extend(self.members_with(&[Subsystem::Unreadable]));
+        unable_to_plan.extend(self.members_with_fault_in(&[Subsystem::Unreadable]));
         let can_plan = |(node, seen): (&NodeId, &SeenMember)| {
             seen.status == Status::Alive
                 && seen.role == Role::Full
@@ -157,7 +158,7 @@ impl Core {
         let alive = members.iter().filter(|(_, member)| member.status == Status::Alive);
         let reachable: BTreeSet<NodeId> = alive.map(|(node, _)| *node).collect();
         let unobserved = self.unobserved_members(&members, &reachable);
-        let contact = Contact {
+        let contact = ClusterReachability {
             members: members.iter().map(|(node, member)| (*node, member.role)).collect(),
             reachable: &reachable,
             unobserved: &unobserved,
@@ -184,7 +185,7 @@ impl Core {
             data,
             unobserved,
             just_started: started_now,
-            flapping: self.members_with(&[Subsystem::Flapping]),
+            flapping: self.members_with_fault_in(&[Subsystem::Flapping]),
             slowdown: self.parts.gossip.slowdown(),
             suspicion_slowdowns: self.parts.gossip.suspicion_slowdowns().clone(),
             pauses: self.suspension.pauses(self.read_clocks()),
@@ -232,12 +233,12 @@ impl Core {
         self.is_ready()
             && members.contains_key(&self.me())
             && (self.initial_sync.is_over(self.suspension.running_time(self.now()), members)
-                || has_facts && self.initial_sync.has_asked_all(self.me(), members))
+                || has_facts && self.initial_sync.has_synced_with_all(self.me(), members))
     }
 
     /// Returns the members whose facts report a fault in one of `subsystems`. This member is judged by its published
     /// facts too, so that all members agree.
-    pub(crate) fn members_with(&self, subsystems: &[Subsystem]) -> BTreeSet<NodeId> {
+    pub(crate) fn members_with_fault_in(&self, subsystems: &[Subsystem]) -> BTreeSet<NodeId> {
         let has_fault =
             |facts: &Facts| subsystems.iter().any(|subsystem| subsystem.has_fault(facts));
         let members = self.document_members().members.keys().copied();
@@ -246,10 +247,10 @@ impl Core {
 
     fn not_synced_reason(&mut self, members: &BTreeMap<NodeId, SeenMember>) -> Option<String> {
         if !self.is_ready() || !members.contains_key(&self.me()) {
-            return Some(not_synced().to_string());
+            return Some(not_synced_error().to_string());
         }
         if let Some(error) = &self.disk_problem {
-            return Some(format!("changes cannot be saved to disk: {}", chain(error)));
+            return Some(format!("changes cannot be saved to disk: {}", format_error_chain(error)));
         }
 
         let running_for = self.suspension.running_time(self.now());
@@ -270,7 +271,7 @@ impl Core {
         // The controller ignores single invalid rules, so the others still replace members.
         let mut rules = BTreeMap::new();
         if config.get("rules").is_some() && !members.is_empty() {
-            rules = of_document(config, &["rules", "fleet"]).rules;
+            rules = config_from_sections(config, &["rules", "fleet"]).rules;
         }
 
         let statuses = self.parts.gossip.statuses();
@@ -304,7 +305,7 @@ impl Core {
     }
 
     /// Returns an error if the requested machine cannot join because it has been destroyed in the meantime.
-    pub(crate) fn withdrawn(&self, request_id: RequestId) -> Option<AgentError> {
+    pub(crate) fn withdrawn_machine_error(&self, request_id: RequestId) -> Option<AgentError> {
         let tombstone = self.committed.tombstones.get(&request_id)?;
         Some(AgentError::Conflict(format!(
             "{} was destroyed: {}",
@@ -312,13 +313,17 @@ impl Core {
         )))
     }
 
-    pub(crate) fn set_drives(&mut self, drives: BTreeMap<String, String>, is_complete: bool) {
+    pub(crate) fn set_driver_scopes(
+        &mut self,
+        drives: BTreeMap<String, String>,
+        is_complete: bool,
+    ) {
         let is_checking = !is_complete;
         if self.drives.as_ref() != Some(&drives) || self.capacity.is_checking_drivers != is_checking
         {
             self.drives = Some(drives);
             self.capacity.is_checking_drivers = is_checking;
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
     }
 
@@ -327,7 +332,7 @@ impl Core {
         let has_changed =
             if lacks { types.insert(compute_type) } else { types.remove(&compute_type) };
         if has_changed {
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
     }
 
@@ -337,7 +342,7 @@ impl Core {
             None => self.capacity.spare_hosts.remove(&name),
         };
         if previous != state {
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
     }
 
@@ -357,15 +362,16 @@ impl Core {
             facts.insert(FAULTS_KEY.to_owned(), faults);
         }
 
-        let optional_facts = [self.module_facts(), self.family_facts(), self.accept_facts()];
+        let optional_facts =
+            [self.module_facts(), self.missing_ip_family_facts(), self.accept_facts()];
         facts.extend(optional_facts.into_iter().flatten());
-        facts.insert(INSTANCE.to_owned(), json!(self.instance));
+        facts.insert(AGENT_INSTANCE_KEY.to_owned(), json!(self.instance));
         facts.extend([root_fact(), self.upgrade_facts()]);
         facts
     }
 
     /// Passes the wall clock to the mesh, because it may have been changed.
-    pub(crate) fn report_clock(&mut self) {
+    pub(crate) fn update_mesh_clock(&mut self) {
         let now = self.now();
         self.parts.mesh.set_clock(now, wall_clock());
     }
@@ -392,24 +398,24 @@ fn members_running_jobs(app: &AppRecord) -> impl Iterator<Item = NodeId> {
 }
 
 pub(super) fn is_restarting(facts: &Facts) -> bool {
-    facts.rest.get(IS_RESTARTING) == Some(&Value::Bool(true)) || is_switching(facts)
+    facts.rest.get(IS_RESTARTING) == Some(&Value::Bool(true)) || is_switching_binary(facts)
 }
 
 /// Returns the capacity before any driver is checked. Guests may use half of the memory, so that the other half is
 /// left for the member's own tasks.
-pub(super) fn initial_capacity() -> Capacity {
-    Capacity {
+pub(super) fn initial_capacity() -> MachineHostingCapacity {
+    MachineHostingCapacity {
         guest_memory_bytes: total_memory().map_or(0, |bytes| bytes / 2),
-        ..Capacity::default()
+        ..MachineHostingCapacity::default()
     }
 }
 
-fn capacity_of(facts: &Facts) -> Option<Capacity> {
-    Capacity::deserialize(facts.rest.get(CAPACITY)?).ok()
+fn capacity_of(facts: &Facts) -> Option<MachineHostingCapacity> {
+    MachineHostingCapacity::deserialize(facts.rest.get(CAPACITY)?).ok()
 }
 
 /// Returns the scope of each compute type that a member can drive, or `None` if its facts have no valid list.
-pub(super) fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
+pub(super) fn driver_scopes_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
     let drives = facts.rest.get(DRIVES)?.as_object()?;
 
     let mut scopes = BTreeMap::new();

@@ -21,14 +21,14 @@ pub struct InitialSync {
 }
 
 impl InitialSync {
-    pub fn note_comparison(&mut self, node: NodeId) {
+    pub fn record_sync_with(&mut self, node: NodeId) {
         if !self.is_over {
             self.compared.insert(node);
         }
     }
 
     /// Returns whether all other members are alive and synced, so that waiting longer would bring nothing new.
-    pub fn has_asked_all(&self, me: NodeId, members: &BTreeMap<NodeId, SeenMember>) -> bool {
+    pub fn has_synced_with_all(&self, me: NodeId, members: &BTreeMap<NodeId, SeenMember>) -> bool {
         let mut others = members.iter().filter(|(node, _)| **node != me);
         others.all(|(node, member)| member.status == Status::Alive && self.compared.contains(node))
     }
@@ -72,11 +72,11 @@ mod tests {
         let all = members(&[Status::Alive; 3]);
         let me = key(1).node_id();
         let mut sync = InitialSync::default();
-        sync.note_comparison(key(2).node_id());
-        assert!(!sync.has_asked_all(me, &all));
-        sync.note_comparison(key(3).node_id());
-        assert!(sync.has_asked_all(me, &all));
-        assert!(!sync.has_asked_all(me, &members(&[Status::Alive, Status::Suspect])));
+        sync.record_sync_with(key(2).node_id());
+        assert!(!sync.has_synced_with_all(me, &all));
+        sync.record_sync_with(key(3).node_id());
+        assert!(sync.has_synced_with_all(me, &all));
+        assert!(!sync.has_synced_with_all(me, &members(&[Status::Alive, Status::Suspect])));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use raptor_model::{NodeId, Problem, Reason, Role, Subject};
 use serde_json::{Value, json};
 
-use crate::cluster::faults::{CHANGE_RANGE, abridged_names};
+use crate::cluster::faults::{CHANGE_RANGE_REMEDY, abridged_names};
 use crate::node::Core;
 
 /// The key in a member's facts that lists the address families that its interface cannot use.
@@ -24,7 +24,7 @@ impl Core {
         let may_write = |node: &NodeId| {
             document.members.get(node).is_some_and(|member| member.role == Role::Full)
         };
-        if self.living().into_iter().chain([me]).filter(may_write).min() == Some(me) {
+        if self.other_alive_members().into_iter().chain([me]).filter(may_write).min() == Some(me) {
             let changes = document.ipv4.corrections.clone();
             self.write_correction("give IPv4 addresses to members", &changes);
         }
@@ -42,14 +42,15 @@ impl Core {
         let range = document.ipv4.range;
         let names = abridged_names(&names);
         let message = format!("the range {range} is used up, so {names} got no IPv4 address");
-        let remedy = format!("{CHANGE_RANGE}; in a wider range, the members keep their addresses");
-        Some(Problem::new(Reason::Ipv4RangeExhausted, subjects, message, remedy).warning())
+        let remedy =
+            format!("{CHANGE_RANGE_REMEDY}; in a wider range, the members keep their addresses");
+        Some(Problem::new(Reason::Ipv4RangeExhausted, subjects, message, remedy).into_warning())
     }
 
-    pub(crate) fn family_facts(&self) -> Option<(String, Value)> {
+    pub(crate) fn missing_ip_family_facts(&self) -> Option<(String, Value)> {
         let interface = &self.parts.interface;
         let mut missing = Vec::new();
-        if interface.overlap().is_some() {
+        if interface.ipv4_overlap_fault().is_some() {
             missing.push("ipv4");
         }
         if interface.is_up() && !interface.addresses().iter().any(IpAddr::is_ipv6) {

@@ -78,13 +78,13 @@ impl JoinRequest {
         Self { node: key.node_id(), name, endpoints, proof: proof.to_text() }
     }
 
-    pub fn write(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         // Encoding cannot fail, and an empty request would be rejected.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// Decodes a request and checks its signature.
-    pub fn read(
+    pub fn decode(
         bytes: &[u8],
         cluster: &ClusterId,
         invitation: NodeId,
@@ -100,21 +100,21 @@ impl JoinRequest {
 }
 
 impl TicketCheck {
-    pub fn write(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    pub fn read(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 }
 
 impl JoinResponse {
-    pub fn write(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    pub fn read(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 }
@@ -174,7 +174,7 @@ pub async fn join_with_ticket(
 ) -> Result<BootstrapInfo, JoinError> {
     let request =
         JoinRequest::new(key, name, Vec::new(), &ticket.genesis.cluster_id(), ticket.id());
-    match send_to_issuer(&ticket, key, request.write()).await? {
+    match send_to_issuer(&ticket, key, request.encode()).await? {
         JoinResponse::Admitted(bootstrap) if bootstrap.genesis == ticket.genesis => Ok(bootstrap),
         JoinResponse::Admitted(_) | JoinResponse::Holds => {
             Err(refused(&ticket, "it responded for another cluster".to_owned()))
@@ -191,7 +191,7 @@ pub async fn join_with_ticket(
 /// Fails if the ticket has expired, is used up or was revoked, or if its issuer is unreachable.
 pub async fn check_ticket(ticket: &Ticket, newcomer: Option<NodeId>) -> Result<(), JoinError> {
     let check = TicketCheck { newcomer };
-    match send_to_issuer(ticket, &ticket.key, check.write()).await? {
+    match send_to_issuer(ticket, &ticket.key, check.encode()).await? {
         // An older version cannot parse the check, and rejects it as malformed.
         JoinResponse::Refused(JoinRefusal::Malformed)
         | JoinResponse::Holds
@@ -210,7 +210,7 @@ async fn send_to_issuer(
     key: &SecretKey,
     request: Vec<u8>,
 ) -> Result<JoinResponse, JoinError> {
-    ticket.check_time(wall_clock())?;
+    ticket.check_not_expired(wall_clock())?;
 
     let clock = Clock::start();
     let mut socket = MeshSocket::bind(None)?;
@@ -218,7 +218,7 @@ async fn send_to_issuer(
         key.clone(),
         ticket.genesis.cluster_id(),
         MeshSettings::default(),
-        clock::random()?,
+        clock::random_bytes()?,
         clock.now(),
         wall_clock(),
     );
@@ -252,7 +252,7 @@ async fn wait_for_response(
                     socket.send(destination, &datagram);
                 }
                 MeshOutput::JoinAnswered { response } => {
-                    if let Some(response) = JoinResponse::read(&response) {
+                    if let Some(response) = JoinResponse::decode(&response) {
                         return Ok(response);
                     }
                 }
@@ -261,7 +261,7 @@ async fn wait_for_response(
         }
         socket.flush();
 
-        let due = mesh.poll_timeout().map(|due| clock.instant(due));
+        let due = mesh.poll_timeout().map(|due| clock.to_instant(due));
         tokio::select! {
             ready = socket.ready() => {
                 ready?;
@@ -358,7 +358,7 @@ impl Ticket {
     /// # Errors
     ///
     /// Fails with [`InvalidTicket::Expired`] if `now` is after the expiry time.
-    pub fn check_time(&self, now: Timestamp) -> Result<(), InvalidTicket> {
+    pub fn check_not_expired(&self, now: Timestamp) -> Result<(), InvalidTicket> {
         let at = self.expires_at;
         if now > at { Err(InvalidTicket::Expired { at, now }) } else { Ok(()) }
     }
@@ -429,14 +429,17 @@ mod tests {
         let cluster =
             Genesis { founder: other.node_id(), nonce: 1, name: name.clone() }.cluster_id();
         let request = JoinRequest::new(&newcomer, name, Vec::new(), &cluster, ticket);
-        assert_eq!(JoinRequest::read(&request.write(), &cluster, ticket).unwrap(), request);
-        assert_eq!(TicketCheck::read(&request.write()), None);
+        assert_eq!(JoinRequest::decode(&request.encode(), &cluster, ticket).unwrap(), request);
+        assert_eq!(TicketCheck::decode(&request.encode()), None);
         assert_eq!(
-            JoinRequest::read(&request.write(), &cluster, other.node_id()),
+            JoinRequest::decode(&request.encode(), &cluster, other.node_id()),
             Err(JoinRefusal::Forged)
         );
         let stolen = JoinRequest { node: other.node_id(), ..request };
-        assert_eq!(JoinRequest::read(&stolen.write(), &cluster, ticket), Err(JoinRefusal::Forged));
+        assert_eq!(
+            JoinRequest::decode(&stolen.encode(), &cluster, ticket),
+            Err(JoinRefusal::Forged)
+        );
     }
 
     #[test]
@@ -445,8 +448,8 @@ mod tests {
         for refusal in [JoinRefusal::Malformed, JoinRefusal::Forged, other] {
             let sent = serde_json::json!({"refused": refusal.to_string()}).to_string();
             let response = JoinResponse::Refused(refusal);
-            assert_eq!(response.write(), sent.as_bytes());
-            assert_eq!(JoinResponse::read(sent.as_bytes()), Some(response));
+            assert_eq!(response.encode(), sent.as_bytes());
+            assert_eq!(JoinResponse::decode(sent.as_bytes()), Some(response));
         }
     }
 
@@ -456,9 +459,9 @@ mod tests {
             .cluster_id();
         let ticket = key(3).node_id();
         bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
-            let _ = JoinRequest::read(bytes, &cluster, ticket);
-            let _ = JoinResponse::read(bytes);
-            let _ = TicketCheck::read(bytes);
+            let _ = JoinRequest::decode(bytes, &cluster, ticket);
+            let _ = JoinResponse::decode(bytes);
+            let _ = TicketCheck::decode(bytes);
         });
     }
 
@@ -484,9 +487,9 @@ mod tests {
         assert_eq!(read.id(), ticket.id());
         assert_eq!(read.genesis, ticket.genesis);
         assert_eq!(read.endpoints, ticket.endpoints);
-        assert_eq!(read.check_time(Timestamp::from_millis(1_000)), Ok(()));
+        assert_eq!(read.check_not_expired(Timestamp::from_millis(1_000)), Ok(()));
         assert_eq!(
-            read.check_time(Timestamp::from_millis(1_001)),
+            read.check_not_expired(Timestamp::from_millis(1_001)),
             Err(InvalidTicket::Expired {
                 at: Timestamp::from_millis(1_000),
                 now: Timestamp::from_millis(1_001)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raptor_model::Timestamp;
 use raptor_store::document::MemberRecord;
-use raptor_store::journal::cutoff;
+use raptor_store::journal::retention_cutoff;
 use raptor_sys::clock::wall_clock;
 
 use crate::cluster::document::DocumentMembers;
@@ -42,6 +42,6 @@ impl Core {
     /// Returns the time before which events expire. Both this machine's clock and the neighbours' clocks must agree
     /// that an event is that old.
     fn journal_cutoff(&self) -> Timestamp {
-        cutoff(self.document_clock().min(wall_clock()))
+        retention_cutoff(self.document_clock().min(wall_clock()))
     }
 }

@@ -23,11 +23,11 @@ use raptor_sys::task::spawn;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::cluster::document::{Description, DocumentMembers};
+use crate::cluster::document::{DocumentMembers, MemberSelectionAttributes};
 use crate::cluster::faults::Subsystem;
 use crate::cluster::handle::ReplySender;
 use crate::node::endpoints::JOIN_PEERS_MAX;
-use crate::node::eviction_notice::{self, EVICTION_PROOF};
+use crate::node::eviction_notice::{self, EVICTION_PROOF_FIELD};
 use crate::node::fleet::is_restarting;
 use crate::node::join::{JoinRefusal, JoinRequest, JoinResponse, TicketCheck};
 use crate::node::{Core, CoreEvent, StopReason};
@@ -52,7 +52,7 @@ const LEASE_RELEASE_TIME: Duration = Duration::from_secs(7);
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The key in a member's facts that holds its [`AgentInstance`].
-pub(super) const INSTANCE: &str = "instance";
+pub(super) const AGENT_INSTANCE_KEY: &str = "instance";
 
 impl Core {
     /// Updates mesh, gossip and streams with the members and their facts.
@@ -122,24 +122,24 @@ impl Core {
         self.update_peer_cache();
         self.parts.gossip.set_members(now, &roles.keys().copied().collect());
         let peers = peers.into_iter().map(|(id, announced)| self.peer(id, &announced)).collect();
-        self.parts.mesh.set_parent(now, self.parent());
+        self.parts.mesh.set_parent(now, self.leaf_parent());
         self.parts.mesh.set_peers(now, peers);
         self.parts.mesh.set_invitations(invitations);
         let notices = eviction_notice::notices(&self.committed.admissions.evicted);
         self.parts.mesh.set_eviction_notices(notices);
         self.publish_workers();
         self.parts.gossip.set_workers(self.staged.workers.keys().copied());
-        let flapping = self.members_with(&[Subsystem::Flapping]);
+        let flapping = self.members_with_fault_in(&[Subsystem::Flapping]);
         self.parts.gossip.set_flapping_members(&flapping);
         self.parts.peer_table.replace(roles);
         self.parts.streams.drop_untrusted();
 
         self.refresh_interface();
-        self.publish_names();
+        self.publish_dns_zone();
         self.correct_ipv4_addresses();
         self.refresh_secrets();
         self.record_module_data();
-        self.await_restarts();
+        self.record_upgrade_restarts();
         self.drain_outputs();
     }
 
@@ -192,7 +192,7 @@ impl Core {
     }
 
     /// Returns the only member that this machine links to in the link mode `leaf`. It is never this machine itself.
-    pub(crate) fn parent(&self) -> Option<NodeId> {
+    pub(crate) fn leaf_parent(&self) -> Option<NodeId> {
         let me = self.me();
         self.parts
             .link_policy
@@ -209,7 +209,7 @@ impl Core {
             node: me,
             version: self.facts_version,
             name: self.own_name(),
-            build: raptor_model::BUILD.to_owned(),
+            build: raptor_model::RELEASE_VERSION.to_owned(),
             protocol: PROTOCOL,
             compute_type: description.compute_type.clone(),
             server_type: description.server_type.clone(),
@@ -217,7 +217,7 @@ impl Core {
             endpoints: self.endpoints(),
             nat: self.endpoint_tracker.kind,
             link_mode: self.parts.link_policy.link_mode,
-            parent: self.parent(),
+            parent: self.leaf_parent(),
             ssh_port: description.ssh_port,
             ssh_user: description.ssh_user.clone(),
             os: self.os.clone(),
@@ -244,7 +244,7 @@ impl Core {
     }
 
     /// Returns the other members that gossip considers alive.
-    pub(crate) fn living(&self) -> Vec<NodeId> {
+    pub(crate) fn other_alive_members(&self) -> Vec<NodeId> {
         let me = self.me();
         self.parts
             .gossip
@@ -311,10 +311,12 @@ impl Core {
                         .and_then(|host| Some(admissions.get(&host)?.name.clone())),
                     stand_in: self.committed.stand_ins.contains(node),
                     drained: self.committed.drained.contains(node),
-                    ..member_overview::member(*node, cluster, &admitted, &observed, &names)
+                    ..member_overview::build_member_row(
+                        *node, cluster, &admitted, &observed, &names,
+                    )
                 };
                 match self.staged.workers.get(node).cloned() {
-                    Some(Description { compute_type, server_type, labels }) => {
+                    Some(MemberSelectionAttributes { compute_type, server_type, labels }) => {
                         let joined_at = admission.added_at;
                         Member { compute_type, server_type, labels, joined_at, ..member }
                     }
@@ -347,7 +349,8 @@ impl Core {
         peers_max: usize,
         reply: ReplySender<BootstrapInfo>,
     ) {
-        let withdrawn = request.request_id.and_then(|request_id| self.withdrawn(request_id));
+        let withdrawn =
+            request.request_id.and_then(|request_id| self.withdrawn_machine_error(request_id));
         if let Some(refusal) = withdrawn.or_else(|| self.role_conflict(request)) {
             let _ = reply.send(Err(refusal));
             return;
@@ -391,9 +394,9 @@ impl Core {
             changes.push(fields::machine(request_id).node().set(&Some(request.node)));
         }
 
-        let bootstrap = self.bootstrap(name.clone(), peers_max);
+        let bootstrap = self.bootstrap_info(name.clone(), peers_max);
         let note = format!("admit {name}");
-        self.write(
+        self.write_document(
             &note,
             &changes,
             Box::new(move |_, outcome| {
@@ -453,7 +456,7 @@ impl Core {
         let records = &self.committed;
         let limits = FleetLimits::deserialize(&records.config["fleet"]).unwrap_or_default();
         let is_unreachable = may_run_unseen(evicted.id, evicted.status, &records.machines);
-        let since = self.statuses().get(&evicted.id).map_or(self.now(), |(_, since)| *since);
+        let since = self.member_statuses().get(&evicted.id).map_or(self.now(), |(_, since)| *since);
         let unreachable =
             UnreachableMember { node: evicted.id, unreachable_for: self.now().since(since) };
 
@@ -474,7 +477,7 @@ impl Core {
 
     /// Marks a member as evicted in the document, and informs it.
     pub(crate) fn evict(&mut self, name_or_id: &str, reply: ReplySender<Member>) {
-        let member = match self.check_full_role().and_then(|()| self.find(name_or_id)) {
+        let member = match self.check_full_role().and_then(|()| self.find_member(name_or_id)) {
             Ok(member) => member,
             Err(error) => {
                 let _ = reply.send(Err(error));
@@ -491,18 +494,19 @@ impl Core {
         let mut changes = vec![record.evicted().set(&true)];
         if let Some(admission) = self.admission_of(member.id) {
             let value = admission.sign_eviction(&self.parts.key);
-            changes.push(FieldChange::Set { path: record.path().join(EVICTION_PROOF), value });
+            changes
+                .push(FieldChange::Set { path: record.path().join(EVICTION_PROOF_FIELD), value });
         }
         // The member's facts disappear with it, but a later `destroy` must know which guests run inside its machine.
         if let Some((machine, guests)) =
-            self.computers().unrecorded_guests(member.id, &self.committed.machines)
+            self.computers().guest_record_update(member.id, &self.committed.machines)
         {
             changes.push(fields::machine(machine).guests().set(&guests));
         }
         changes.extend(self.unknown_data_marks(&member));
 
         let note = format!("evict {}", member.name);
-        self.write(
+        self.write_document(
             &note,
             &changes,
             Box::new(move |core, outcome| {
@@ -529,10 +533,10 @@ impl Core {
             return self.refuse_join_request(join_request, refusal);
         };
 
-        if let Some(TicketCheck { newcomer }) = TicketCheck::read(request) {
+        if let Some(TicketCheck { newcomer }) = TicketCheck::decode(request) {
             let is_member =
                 newcomer.is_some_and(|node| self.document_members().members.contains_key(&node));
-            let response = match member_overview::ticket_fault(&ticket, wall_clock()) {
+            let response = match member_overview::ticket_rejection_reason(&ticket, wall_clock()) {
                 Some(reason) if !is_member => JoinResponse::Refused(JoinRefusal::Other(reason)),
                 _ => JoinResponse::Holds,
             };
@@ -540,12 +544,12 @@ impl Core {
         }
 
         let verified =
-            match JoinRequest::read(request, &self.parts.genesis.cluster_id(), invitation) {
+            match JoinRequest::decode(request, &self.parts.genesis.cluster_id(), invitation) {
                 Ok(verified) => verified,
                 Err(refusal) => return self.refuse_join_request(join_request, refusal),
             };
         let is_member = self.document_members().members.contains_key(&verified.node);
-        if let Some(reason) = member_overview::ticket_fault(&ticket, wall_clock())
+        if let Some(reason) = member_overview::ticket_rejection_reason(&ticket, wall_clock())
             && !is_member
         {
             return self.refuse_join_request(join_request, JoinRefusal::Other(reason));
@@ -585,7 +589,7 @@ impl Core {
         response: &JoinResponse,
     ) {
         let now = self.now();
-        self.parts.mesh.respond_to_join(now, join_request, response.write());
+        self.parts.mesh.respond_to_join(now, join_request, response.encode());
         self.flush_mesh();
     }
 }
@@ -640,7 +644,7 @@ impl Core {
         for node in neighbours {
             self.sync_with(node);
         }
-        self.check_leave();
+        self.finish_leave_if_ready();
     }
 
     /// Returns whether only this member can still release the lease of a neighbour. Without a release, the
@@ -683,7 +687,7 @@ impl Core {
             && !self.parts.file.description.is_local()
     }
 
-    pub(crate) fn exchanged(&mut self, node: NodeId) {
+    pub(crate) fn handle_exchange_finished(&mut self, node: NodeId) {
         self.exchanging.remove(&node);
         if !self.syncing.contains_key(&node) {
             self.send_last_facts(node);
@@ -702,8 +706,8 @@ impl Core {
         }
     }
 
-    /// Returns when [`Self::check_leave`] is next due, or `None` unless a graceful stop is in progress.
-    pub(crate) fn leave_check(&self) -> Option<Moment> {
+    /// Returns when [`Self::finish_leave_if_ready`] is next due, or `None` unless a graceful stop is in progress.
+    pub(crate) fn next_leave_check_at(&self) -> Option<Moment> {
         if self.stopping.is_some() {
             return None;
         }
@@ -712,7 +716,7 @@ impl Core {
 
     /// Finishes a graceful stop once the neighbours have all state or the deadline has passed. Neighbours that have
     /// left are ignored.
-    pub(crate) fn check_leave(&mut self) {
+    pub(crate) fn finish_leave_if_ready(&mut self) {
         if self.stopping.is_some() {
             return;
         }
@@ -774,9 +778,12 @@ impl AgentInstance {
 impl Core {
     /// Handles facts that are signed with this machine's key, but are not the latest facts of this run. They come from
     /// an earlier run or from a copy of this machine.
-    pub(crate) fn meet_own_facts(&mut self, facts: &Facts) {
-        let instance =
-            facts.rest.get(INSTANCE).cloned().map(serde_json::from_value::<AgentInstance>);
+    pub(crate) fn handle_facts_with_own_key(&mut self, facts: &Facts) {
+        let instance = facts
+            .rest
+            .get(AGENT_INSTANCE_KEY)
+            .cloned()
+            .map(serde_json::from_value::<AgentInstance>);
         let other = instance.and_then(Result::ok).filter(|other| other.id != self.instance.id);
         let answered = self.instance.answers;
         // Earlier runs of this machine never acknowledge this run.
@@ -800,7 +807,7 @@ impl Core {
         if facts.version >= self.facts_version || self.instance.answers != answered {
             self.facts_version = self.facts_version.max(facts.version);
             self.facts_outdated = true;
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
     }
 }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use raptor_api::ModuleHealth;
 use raptor_api::fields::{self, Field};
 use raptor_model::{FieldChange, Name, NodeId, Problem, Role};
-use raptor_planner::services::volumes::MODULE_DATA;
+use raptor_planner::services::volumes::MODULE_DATA_KEY;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use crate::cluster::facts::{Level, ModuleReport};
+use crate::cluster::facts::{ModuleReport, ModuleReportLevel};
 use crate::node::Core;
 
 /// The key in a member's facts that holds its list of [`ModuleReport`]s.
@@ -21,7 +21,7 @@ const REPORTS_MAX: usize = 32;
 impl Core {
     pub(crate) fn set_module_reports(&mut self, reports: Vec<ModuleReport>) {
         self.module_reports = reports;
-        self.refresh_soon();
+        self.refresh_members_soon();
     }
 
     pub(crate) fn module_facts(&self) -> Option<(String, Value)> {
@@ -34,7 +34,7 @@ impl Core {
     /// Returns the module reports of this member and of all reachable members.
     fn reports_by_member(&self) -> BTreeMap<NodeId, Vec<ModuleReport>> {
         let mut by_member = BTreeMap::new();
-        for node in self.living() {
+        for node in self.other_alive_members() {
             let facts = self.parts.gossip.facts(node);
             let Some(list) = facts.and_then(|facts| facts.rest.get(MODULES)?.as_array()) else {
                 continue;
@@ -63,7 +63,7 @@ impl Core {
         for ((report, role), mut members) in members_by_report {
             match report.level {
                 // A worker must not attract the clients of a module.
-                Level::Ok if !role.is_worker() => {
+                ModuleReportLevel::Ok if !role.is_worker() => {
                     members.sort();
                     health.push(ModuleHealth {
                         module: report.module,
@@ -71,8 +71,10 @@ impl Core {
                         members,
                     });
                 }
-                Level::Problem | Level::Warning => problems.push(report.problem(&members, role)),
-                Level::Ok | Level::Data => {}
+                ModuleReportLevel::Problem | ModuleReportLevel::Warning => {
+                    problems.push(report.to_problem(&members, role))
+                }
+                ModuleReportLevel::Ok | ModuleReportLevel::Data => {}
             }
         }
         (health, problems)
@@ -100,8 +102,8 @@ impl Core {
             if writer != Some(me) {
                 continue;
             }
-            let field = fields::machine(*id).module_data();
-            let recorded = machine.rest.get(MODULE_DATA).and_then(Value::as_str);
+            let field = fields::machine(*id).module_with_data();
+            let recorded = machine.rest.get(MODULE_DATA_KEY).and_then(Value::as_str);
             changes.extend(data_change(&field, recorded, reports, is_full));
         }
 
@@ -121,7 +123,7 @@ fn data_change(
     reports: &[ModuleReport],
     is_full_member: bool,
 ) -> Option<FieldChange> {
-    let mut data_reports = reports.iter().filter(|report| report.level == Level::Data);
+    let mut data_reports = reports.iter().filter(|report| report.level == ModuleReportLevel::Data);
     if let Some(module) = recorded {
         let is_gone = data_reports.any(|report| report.module == module && report.text.is_empty());
         return if is_gone && is_full_member { Some(field.unset()) } else { None };
@@ -137,8 +139,8 @@ mod tests {
     #[test]
     fn data_of_a_module_is_recorded_until_a_full_member_says_that_it_is_gone() {
         // Any field with a string will do.
-        let field = fields::recovery_saved();
-        let says = |text: &str| [ModuleReport::new(Level::Data, "swarm", text)];
+        let field = fields::saved_recovery_key();
+        let says = |text: &str| [ModuleReport::new(ModuleReportLevel::Data, "swarm", text)];
         let set = field.set("swarm");
         assert_eq!(data_change(&field, None, &says("shop_db"), false), Some(set));
         assert_eq!(data_change(&field, None, &says(""), true), None);

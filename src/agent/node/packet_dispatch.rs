@@ -31,7 +31,7 @@ impl Core {
 
     /// Handles the packets that the interface's threads have passed on. `first` is `None` if only the data plane has
     /// events.
-    pub fn receive_arrivals(&mut self, first: Option<ControlEvent>) {
+    pub fn receive_interface_packets(&mut self, first: Option<ControlEvent>) {
         /// The maximum number of packets per call, so that other work is not delayed.
         const BATCH: usize = 256;
         let now = self.now();
@@ -58,7 +58,7 @@ impl Core {
                 }
                 None => {}
             }
-            next = self.parts.interface.try_next();
+            next = self.parts.interface.try_next_event();
             if next.is_none() {
                 break;
             }
@@ -84,17 +84,18 @@ impl Core {
         let mut limited = BTreeSet::new();
         for (node, member) in &document.members {
             let ipv4 = document.ipv4.members.get(node).copied().map(IpAddr::V4);
-            for port in published.only_at(*node, member.name.as_str()) {
+            for port in published.extra_ports_of(*node, member.name.as_str()) {
                 let addresses = ipv4.into_iter().chain([node.address().into()]);
                 limited.extend(addresses.map(|address| (address, port)));
             }
         }
         let ports = ContainerPorts { everywhere: published.everywhere, limited };
 
-        let before = (self.parts.interface.addresses(), self.family_facts());
-        let protected = self.parts.interface.set_members(members, former, &document.ipv4, ports);
-        if before != (self.parts.interface.addresses(), self.family_facts()) {
-            self.refresh_soon();
+        let before = (self.parts.interface.addresses(), self.missing_ip_family_facts());
+        let protected =
+            self.parts.interface.set_member_routes(members, former, &document.ipv4, ports);
+        if before != (self.parts.interface.addresses(), self.missing_ip_family_facts()) {
+            self.refresh_members_soon();
         }
         self.publish_gateway_machine();
         if protected != self.protected_ipv4 {
@@ -105,12 +106,12 @@ impl Core {
 
     /// Adapts the interface to network changes that other software has made, such as disabling IPv6.
     pub(crate) fn check_interface(&mut self) {
-        self.parts.interface.scan();
+        self.parts.interface.scan_other_networks();
         self.refresh_interface();
         let before = self.parts.interface.addresses();
-        self.parts.interface.check();
+        self.parts.interface.check_and_repair();
         if before != self.parts.interface.addresses() {
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
     }
 
@@ -125,7 +126,7 @@ impl Core {
             if let Some(node) = self.parts.peer_table.node_at(address) {
                 let _ = self.parts.mesh.send(now, node, AgentProtocol::Stream, &packet);
             }
-            next = self.parts.packet_channel.try_outgoing();
+            next = self.parts.packet_channel.try_next_outgoing();
         }
         self.flush_mesh();
     }
@@ -163,13 +164,13 @@ impl Core {
                 MeshOutput::LinkDown(node) => {
                     tracing::info!(node = %node.short(), "link down");
                     if self.recently_evicted.remove(&node).is_some() {
-                        self.refresh_soon();
+                        self.refresh_members_soon();
                     }
                     self.check_observed_addresses();
                 }
                 MeshOutput::ObservedAddress(_) => self.check_observed_addresses(),
                 MeshOutput::Echoed { token, by, is_end, hops, rtt } => {
-                    self.echo_finished(token, by, is_end, hops, rtt);
+                    self.handle_ping_finished(token, by, is_end, hops, rtt);
                 }
                 MeshOutput::RoutesChanged | MeshOutput::MtuChanged => {
                     self.refresh_interface();
@@ -200,7 +201,7 @@ impl Core {
                 let now = self.now();
                 self.parts.gossip.handle_packet(now, source, &payload);
             }
-            AgentProtocol::Stream => self.parts.packet_channel.incoming(source, payload),
+            AgentProtocol::Stream => self.parts.packet_channel.deliver_incoming(source, payload),
         }
     }
 
@@ -218,16 +219,16 @@ impl Core {
                 GossipOutput::StatusChanged { node, status } => {
                     tracing::info!(node = %node.short(), %status, "status");
                     self.contacts.record(node, status, wall_clock());
-                    self.refresh_soon();
+                    self.refresh_members_soon();
                 }
                 GossipOutput::FactsChanged { node, has_restarted } => {
                     // Without a link to it, the next request would be the first to find the connection dead.
                     if has_restarted {
                         self.client.replace_connection(node);
                     }
-                    self.refresh_soon();
+                    self.refresh_members_soon();
                 }
-                GossipOutput::OwnFacts(facts) => self.meet_own_facts(&facts),
+                GossipOutput::OwnFacts(facts) => self.handle_facts_with_own_key(&facts),
                 GossipOutput::BeganToFlap => self.publish_problems(),
                 GossipOutput::WantExchange { with } => self.exchange_with(with),
             }
@@ -238,7 +239,7 @@ impl Core {
     fn link_up(&mut self, node: NodeId) {
         tracing::info!(node = %node.short(), "link up");
         let now = self.now();
-        self.parts.gossip.announce(now, node);
+        self.parts.gossip.contact_member(now, node);
         // An exchange over the previous link gets no response, and its timeout is long.
         self.exchanging.remove(&node);
         self.client.replace_connection(node);
@@ -256,7 +257,7 @@ impl Core {
         let client = self.client.clone();
         let inbox = self.inbox.clone();
         spawn(async move {
-            if let Err(error) = client.exchange(node, request).await {
+            if let Err(error) = client.exchange_gossip(node, request).await {
                 tracing::debug!(node = %node.short(), %error, "an exchange failed");
             }
             let _ = inbox.send(CoreEvent::Exchanged(node)).await;
@@ -264,7 +265,7 @@ impl Core {
     }
 
     pub(crate) fn sync_with_random_member(&mut self) {
-        let living = self.living();
+        let living = self.other_alive_members();
         if living.is_empty() {
             return;
         }
@@ -293,16 +294,16 @@ impl Core {
         });
     }
 
-    pub(crate) fn synced(&mut self, node: NodeId, synced: Option<SyncResult>) {
+    pub(crate) fn handle_sync_finished(&mut self, node: NodeId, synced: Option<SyncResult>) {
         if let Some(synced) = synced {
-            self.initial_sync.note_comparison(node);
-            self.report_ahead(node, synced.ahead);
+            self.initial_sync.record_sync_with(node);
+            self.record_deferred_updates(node, synced.ahead);
             if let Some(digest) = synced.journal {
-                self.parts.features.journal.compare(node, digest);
+                self.parts.features.journal.pull_if_digest_differs(node, digest);
             }
             if synced.is_equal && !self.parts.repairs.is_empty() {
                 self.parts.repairs.clear();
-                self.parts.storage.forget_damage();
+                self.parts.storage.remove_damaged_copies();
             }
         }
 

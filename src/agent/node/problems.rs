@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use raptor_api::{fields, member_overview};
-use raptor_model::root_cause::innermost;
+use raptor_model::root_cause::innermost_message;
 use raptor_model::{Name, NodeId, Problem, Reason, Role, Subject};
 use raptor_planner::services::deletions::deletion_problems;
 use raptor_planner::services::forks::{FormerOwner, leftover_problems, lost_fork_problems};
 use raptor_store::document::store::RepairNote;
 use raptor_sys::clock::wall_clock;
 
-use crate::cluster::faults::{FAULTS_KEY, Fault, Faults, SEPARATE_COPY, Subsystem};
+use crate::cluster::faults::{DUPLICATE_KEY_REMEDY, FAULTS_KEY, Fault, Faults, Subsystem};
 use crate::ingress::certificates;
 use crate::net::port_mapping::MappingError;
 use crate::node::Core;
@@ -25,7 +25,7 @@ impl Core {
         faults: impl IntoIterator<Item = Fault>,
     ) {
         if self.faults.set(subsystem, faults) {
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
     }
 
@@ -34,7 +34,7 @@ impl Core {
         let facts = self.parts.gossip.facts(self.me());
         let published = facts.and_then(|facts| facts.rest.get(FAULTS_KEY));
         if published != self.published_faults().to_json().as_ref() {
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
     }
 
@@ -42,7 +42,7 @@ impl Core {
     pub(crate) fn published_faults(&self) -> Faults {
         let mut faults = self.own_faults();
         let problems = self.machine_problems();
-        faults.set(Subsystem::Machine, problems.iter().filter_map(Fault::of_machine));
+        faults.set(Subsystem::Machine, problems.iter().filter_map(Fault::from_machine_problem));
         faults
     }
 
@@ -51,11 +51,11 @@ impl Core {
         let mut faults = self.faults.clone();
 
         // Only the root cause: the names of files differ each time, and new facts go to all members.
-        let cause = self.disk_problem.as_ref().map(|error| innermost(error));
+        let cause = self.disk_problem.as_ref().map(|error| innermost_message(error));
         faults.set(Subsystem::Document, cause.map(|cause| Fault::ChangesNotSaved { cause }));
 
         faults.set(Subsystem::Interface, self.parts.interface.faults());
-        faults.set(Subsystem::Ipv4, self.parts.interface.overlap().cloned());
+        faults.set(Subsystem::Ipv4, self.parts.interface.ipv4_overlap_fault().cloned());
         faults.set(Subsystem::Names, self.parts.names.report().problem);
         faults.set(Subsystem::Https, self.parts.features.https_problems.borrow().clone());
         faults.set(
@@ -79,7 +79,9 @@ impl Core {
             members_by_fault.entry((fault, Role::Full)).or_default().push(self.own_name());
         }
 
-        for facts in self.living().into_iter().filter_map(|node| self.parts.gossip.facts(node)) {
+        for facts in
+            self.other_alive_members().into_iter().filter_map(|node| self.parts.gossip.facts(node))
+        {
             // Use the name from the document. With the name in its facts, a member could blame another member.
             let Some(member) = self.document_members().members.get(&facts.node) else { continue };
             let Some(faults) = facts.rest.get(FAULTS_KEY) else { continue };
@@ -91,7 +93,10 @@ impl Core {
             }
         }
 
-        members_by_fault.iter().map(|((fault, role), names)| fault.describe(names, *role)).collect()
+        members_by_fault
+            .iter()
+            .map(|((fault, role), names)| fault.to_problem(names, *role))
+            .collect()
     }
 
     /// Returns the problems of volumes that no app uses any more. They follow from the document alone, so they are
@@ -101,7 +106,7 @@ impl Core {
         let find_member = |node: NodeId| {
             Some(FormerOwner {
                 name: name_of(node)?,
-                is_reachable: node == self.me() || self.living().contains(&node),
+                is_reachable: node == self.me() || self.other_alive_members().contains(&node),
             })
         };
         let apps = &self.committed.apps_with_removed;
@@ -113,7 +118,8 @@ impl Core {
     }
 
     fn restore_problem(&self) -> Option<Problem> {
-        let backup = self.parts.document.get(&fields::restoring().path().join("backup"))?;
+        let backup =
+            self.parts.document.get(&fields::restore_in_progress().path().join("backup"))?;
         Some(Problem::new(
             Reason::RestoreUnfinished,
             [],
@@ -125,7 +131,8 @@ impl Core {
     fn mute_warning(&self) -> Option<Problem> {
         let now = wall_clock();
         let until = self.committed.notify.muted_until.filter(|until| *until > now)?;
-        let message = format!("notifications are muted until {}", until.minute_of_day(now));
+        let message =
+            format!("notifications are muted until {}", until.format_hour_and_minute(now));
         let warning = Problem::with_command(
             Reason::NotificationsMuted,
             [],
@@ -133,7 +140,7 @@ impl Core {
             "notify mute off",
             "unmutes them",
         );
-        Some(warning.warning())
+        Some(warning.into_warning())
     }
 
     /// Returns a problem whose only subject is this member.
@@ -150,7 +157,7 @@ impl Core {
             let message = format!(
                 "another machine uses {name}'s key, probably on a copy of its disk, and was told to stop"
             );
-            problems.push(self.own_problem(Reason::MemberCopied, message, SEPARATE_COPY));
+            problems.push(self.own_problem(Reason::MemberCopied, message, DUPLICATE_KEY_REMEDY));
         }
 
         let link_mode =
@@ -177,10 +184,10 @@ impl Core {
             let message = format!("{name} has not received the cluster's document yet");
             problems.push(self.own_problem(Reason::DocumentNotReceived, message, WAIT_FOR_MEMBER));
         }
-        problems.extend(self.ahead_problem());
+        problems.extend(self.dated_ahead_problem());
         problems.extend(self.parts.repairs.iter().map(|repair| self.repair_problem(repair)));
         problems.extend(self.parts.features.journal.problems(&name));
-        problems.extend(self.recent_notices());
+        problems.extend(self.recent_document_warnings());
         problems.extend(self.mapping_problem());
         problems.extend(self.no_full_member_problem());
         problems
@@ -200,7 +207,7 @@ impl Core {
         let message =
             format!("others may not be able to reach {name}: {reason} (mesh.port_mapping)");
         let remedy = "forward the agent's UDP port in the router";
-        Some(self.own_problem(Reason::PortNotMapped, message, remedy).warning())
+        Some(self.own_problem(Reason::PortNotMapped, message, remedy).into_warning())
     }
 
     /// Returns all problems for `raptor status`, except those of the apps, the modules and the fleet plan.
@@ -221,7 +228,8 @@ impl Core {
         problems.extend(certificates::problems(&self.committed, &features.vault));
 
         let evicted = &self.document_members().evicted;
-        problems.extend(member_overview::evicted_machines(&self.committed.machines, evicted));
+        problems
+            .extend(member_overview::evicted_machine_warnings(&self.committed.machines, evicted));
         problems.extend(self.fault_problems());
         problems
     }

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::cluster_key;
 use raptor_machines::ssh::InstallPaths;
 use raptor_model::{FieldChange, Member, NodeId, SecretRecords};
 use raptor_planner::machines::{RecipientCandidate, Recipients, Rewrap, is_existing_host};
-use raptor_planner::secret_recipients::{assigned_member, due_rewraps};
+use raptor_planner::secret_recipients::{choose_rewrap_writer, due_rewraps};
 use raptor_store::secrets::{AgeRecipient, Decryptor, SealError, seal_key};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::task::spawn;
@@ -52,7 +52,7 @@ impl Core {
                     self.write_correction(&note, &changes);
                 }
                 Err(error) => {
-                    let error = chain(&error);
+                    let error = format_error_chain(&error);
                     tracing::warn!(secret = %rewrap.secret, error, "cannot encrypt a secret");
                 }
             }
@@ -112,13 +112,13 @@ impl Core {
             recovery: self.staged.recovery_keys.clone(),
         };
 
-        let mut living: BTreeSet<NodeId> = self.living().into_iter().collect();
+        let mut living: BTreeSet<NodeId> = self.other_alive_members().into_iter().collect();
         living.insert(me);
         let mut due = due_rewraps(secrets, &recipients);
         due.retain(|rewrap| {
             let value = secrets.get(&rewrap.secret).and_then(|record| record.current());
-            let assigned =
-                value.and_then(|(_, value)| assigned_member(rewrap, value, &recipients, &living));
+            let assigned = value
+                .and_then(|(_, value)| choose_rewrap_writer(rewrap, value, &recipients, &living));
             assigned == Some(me)
         });
         due
@@ -137,13 +137,13 @@ impl Core {
             && rewrap.needs_decryption()
             && value.keys.contains_key(&me)
         {
-            let key = Decryptor::member(&self.parts.key).value_key(value)?;
+            let key = Decryptor::member(&self.parts.key).decrypt_value_key(value)?;
             for node in &rewrap.add {
-                let sealed = seal_key(&key, AgeRecipient::of(*node), &clock::random()?)?;
+                let sealed = seal_key(&key, AgeRecipient::of(*node), &clock::random_bytes()?)?;
                 rewrapped.members.insert(*node, sealed);
             }
             for public in &rewrap.add_recovery {
-                let sealed = seal_key(&key, public.parse()?, &clock::random()?)?;
+                let sealed = seal_key(&key, public.parse()?, &clock::random_bytes()?)?;
                 rewrapped.recovery.insert(public.clone(), sealed);
             }
         }
@@ -164,8 +164,10 @@ impl Core {
             return;
         }
 
-        let known = secrets.get(cluster_key::CLUSTER_KEY);
-        let Some(line) = known.and_then(|record| cluster_key::public(record)) else { return };
+        let known = secrets.get(cluster_key::CLUSTER_SSH_KEY_SECRET);
+        let Some(line) = known.and_then(|record| cluster_key::public_key_in_record(record)) else {
+            return;
+        };
         let revoked = self
             .staged
             .revoked_ssh_keys
@@ -181,7 +183,7 @@ impl Core {
 
         let inbox = self.inbox.clone();
         spawn(async move {
-            if let Err(why) = secrets::keep_authorized(&user, &line, &revoked).await {
+            if let Err(why) = secrets::update_authorized_keys(&user, &line, &revoked).await {
                 tracing::warn!(user, %why, "the cluster's SSH key cannot log in here");
                 let _ = inbox.send(CoreEvent::NotAuthorized).await;
             }

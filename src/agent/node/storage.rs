@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raptor_api::BootstrapPeer;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_model::{Json, Timestamp};
 use raptor_store::document::store::{self, HistoryLimits, HistoryWriter};
@@ -41,7 +41,7 @@ pub(crate) fn load_peers(home: &Home) -> Vec<BootstrapPeer> {
     load(home).peers
 }
 
-pub(crate) fn load_ipv4(home: &Home) -> ProtectedIpv4 {
+pub(crate) fn load_protected_ipv4(home: &Home) -> ProtectedIpv4 {
     load(home).ipv4
 }
 
@@ -172,24 +172,24 @@ impl Storage {
     }
 
     /// Returns the current attempt. If an append fails, all later appends of the same attempt fail too.
-    pub fn attempt(&self) -> u64 {
+    pub fn current_attempt(&self) -> u64 {
         self.attempt
     }
 
     /// Starts a new attempt after a failed append. The jobs that are already queued still fail.
-    pub fn resume(&mut self) {
+    pub fn start_new_attempt(&mut self) {
         self.attempt += 1;
     }
 
     /// Replaces the document's log with a snapshot, unless such a job is already queued.
-    pub fn rewrite(&self, snapshot: impl FnOnce() -> Snapshot) {
+    pub fn rewrite_log(&self, snapshot: impl FnOnce() -> Snapshot) {
         if !self.waiting.rewrite.swap(true, Ordering::AcqRel) {
             self.queue(StorageJob::Rewrite { snapshot: snapshot(), attempt: self.attempt });
         }
     }
 
     /// Appends entries to the document's history. Call this at most once per append, so that the queue stays bounded.
-    pub fn record(&self, entries: Vec<HistoryEntry>) {
+    pub fn append_history(&self, entries: Vec<HistoryEntry>) {
         if !entries.is_empty() {
             self.queue(StorageJob::Record(entries));
         }
@@ -197,19 +197,19 @@ impl Storage {
 
     /// Returns a receiver that completes when all history recorded so far is on disk, or when the thread has crashed.
     /// Writes are acknowledged before their history is on disk.
-    pub fn recorded(&self) -> oneshot::Receiver<()> {
+    pub fn history_flushed(&self) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.queue(StorageJob::Confirm(sender));
         receiver
     }
 
     /// Removes the copies of damaged files.
-    pub fn forget_damage(&self) {
+    pub fn remove_damaged_copies(&self) {
         self.queue(StorageJob::ForgetDamage);
     }
 
     /// Writes a copy of the document's settings. Returns false if an earlier copy is still queued.
-    pub fn export(&self, json: impl FnOnce() -> Json) -> bool {
+    pub fn export_settings(&self, json: impl FnOnce() -> Json) -> bool {
         !self.waiting.export.swap(true, Ordering::AcqRel) && self.queue(StorageJob::Export(json()))
     }
 
@@ -275,7 +275,7 @@ impl StorageWorker {
             }
             StorageJob::Export(json) => {
                 self.waiting.export.store(false, Ordering::Release);
-                let written = store::export(&json, &self.home.export_file());
+                let written = store::write_pretty_json(&json, &self.home.exported_settings_file());
                 log_failure("copy of the settings", written);
             }
             StorageJob::Peers(PeerCache { peers, ipv4 }) => {
@@ -283,7 +283,7 @@ impl StorageWorker {
                 let saved = save_peers(&self.home, peers, ipv4);
                 log_failure("list of members' endpoints", saved);
             }
-            StorageJob::ForgetDamage => self.store.forget_damage(),
+            StorageJob::ForgetDamage => self.store.remove_damaged_copies(),
         }
     }
 
@@ -339,7 +339,7 @@ impl StorageWorker {
 /// Logs the failure of a job that nobody waits for. The next job of the same kind makes up for it.
 fn log_failure(what: &str, done: Result<(), impl std::error::Error>) {
     if let Err(error) = done {
-        tracing::warn!(error = %chain(&error), "the {what} could not be written");
+        tracing::warn!(error = %format_error_chain(&error), "the {what} could not be written");
     }
 }
 

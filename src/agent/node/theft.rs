@@ -2,7 +2,7 @@
 
 use raptor_api::deploy::running_spec;
 use raptor_api::fields;
-use raptor_model::secret::{CLUSTER_KEY, POOL_KEY, PROOF_SECRET};
+use raptor_model::secret::{BACKUP_MAC_KEY_SECRET, CLUSTER_SSH_KEY_SECRET, POOL_SSH_KEY_SECRET};
 use raptor_model::{Name, NodeId, Problem, Reason, SecretRecord, Subject, SubjectKind};
 use raptor_store::document::Authorship;
 
@@ -11,14 +11,14 @@ use crate::node::Core;
 
 impl Core {
     pub(crate) fn authorship(&self) -> Authorship {
-        Authorship { changes: self.parts.document.authored(|_| true) }
+        Authorship { changes: self.parts.document.changes_by_authors(|_| true) }
     }
 
     pub(crate) fn theft_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         let DocumentMembers { members, evicted, .. } = self.document_members();
         for (node, member) in evicted.iter().filter(|(_, member)| member.stolen) {
-            let mut changes = self.parts.document.authored(|author| author == node);
+            let mut changes = self.parts.document.changes_by_authors(|author| author == node);
             changes.retain(|change| !member.reviewed.contains(&change.id));
             let Some(last) = changes.last() else { continue };
 
@@ -44,8 +44,11 @@ impl Core {
         let is_hidden = |node: &NodeId| !members.contains_key(node) && !evicted.contains_key(node);
         let is_recorded =
             |node: &NodeId| self.parts.document.get(fields::member(*node).path()).is_some();
-        if let Some(change) =
-            self.parts.document.authored(|author| is_hidden(author) && is_recorded(author)).first()
+        if let Some(change) = self
+            .parts
+            .document
+            .changes_by_authors(|author| is_hidden(author) && is_recorded(author))
+            .first()
         {
             let node = change.author.short();
             let message = format!(
@@ -87,7 +90,7 @@ impl Core {
                 "secret recovery",
                 effect,
             )
-            .warning(),
+            .into_warning(),
         )
     }
 
@@ -101,7 +104,9 @@ impl Core {
             Problem::with_command(Reason::SecretStolen, subjects.clone(), &message, command, effect)
         };
 
-        if [CLUSTER_KEY, POOL_KEY, PROOF_SECRET].contains(&name.as_str()) {
+        if [CLUSTER_SSH_KEY_SECRET, POOL_SSH_KEY_SECRET, BACKUP_MAC_KEY_SECRET]
+            .contains(&name.as_str())
+        {
             return Some(with_command(&format!("evict --stolen {thief}"), "replaces it"));
         }
         if record.is_managed(name.as_str()) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_machines::binary;
 use raptor_model::display::printable_prefix;
-use raptor_model::version::{ADDITIONS, PROTOCOL_MIN};
+use raptor_model::version::{PROTOCOL_ADDITIONS, PROTOCOL_MIN};
 use raptor_model::{Facts, FieldChange, Moment, NodeId, Role, Status, is_mass_failure};
 use raptor_planner::upgrade::{UpgradeMember, UpgradeProgress, UpgradeView};
 use raptor_planner::workers::mark_worker_text;
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::cluster::faults::Subsystem;
 use crate::cluster::observations::UpgradeObservation;
 use crate::node::Core;
-use crate::node::workers::accept_of;
+use crate::node::workers::accept_config_of;
 
 /// The key in a member's facts that holds its [`UpgradeProgress`].
 const UPGRADE: &str = "upgrade";
@@ -37,7 +37,7 @@ impl Core {
         let progress = UpgradeProgress { reason: sanitize(&progress.reason), ..progress };
         if self.upgrade_progress != progress {
             self.upgrade_progress = progress;
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
     }
 
@@ -60,10 +60,10 @@ impl Core {
                 status: status.unwrap_or(Status::Booting),
                 build: facts.map(|facts| sanitize(&facts.build)).unwrap_or_default(),
                 architecture: facts
-                    .map(|facts| sanitize(binary::architecture(&facts.arch)))
+                    .map(|facts| sanitize(binary::normalise_architecture(&facts.arch)))
                     .unwrap_or_default(),
                 protocol: facts.map_or(0, |facts| facts.protocol),
-                takes_upgrades: facts.is_none_or(|facts| accept_of(facts).takes_upgrades()),
+                takes_upgrades: facts.is_none_or(|facts| accept_config_of(facts).takes_upgrades()),
                 progress,
             });
         }
@@ -80,7 +80,7 @@ impl Core {
         for subsystem in
             [Subsystem::Document, Subsystem::Interface, Subsystem::Names, Subsystem::Unreadable]
         {
-            if let Some(fault) = own_faults.of(subsystem).last() {
+            if let Some(fault) = own_faults.for_subsystem(subsystem).last() {
                 faults.insert(subsystem.key(), fault.to_string());
             }
         }
@@ -91,12 +91,12 @@ impl Core {
             view: self.upgrade_view(),
             faults,
             is_cut_off: is_mass_failure(count.all.saturating_sub(count.alive), count.all),
-            is_settled: self.fleet_inputs().is_settled,
+            is_settled: self.fleet_observation().is_settled,
         }
     }
 
     /// Records which failed members are only restarting for an upgrade, so that they count as suspect for a while.
-    pub(crate) fn await_restarts(&mut self) {
+    pub(crate) fn record_upgrade_restarts(&mut self) {
         let now = self.now();
         let gossip = &self.parts.gossip;
         self.awaited_restarts.clear();
@@ -106,7 +106,7 @@ impl Core {
         for (node, (status, since)) in gossip.statuses() {
             if status == Status::Failed
                 && now.since(since) < RESTART_GRACE
-                && gossip.facts(node).is_some_and(is_switching)
+                && gossip.facts(node).is_some_and(is_switching_binary)
             {
                 self.awaited_restarts.insert(node);
             }
@@ -117,7 +117,7 @@ impl Core {
     }
 
     /// Returns each member's gossip status and when it began. Members that restart for an upgrade count as suspect.
-    pub(crate) fn statuses(&self) -> BTreeMap<NodeId, (Status, Moment)> {
+    pub(crate) fn member_statuses(&self) -> BTreeMap<NodeId, (Status, Moment)> {
         let mut statuses = self.parts.gossip.statuses();
         for node in &self.awaited_restarts {
             statuses.entry(*node).and_modify(|(status, _)| *status = Status::Suspect);
@@ -127,8 +127,9 @@ impl Core {
 
     /// Rejects changes that a full member could not read.
     pub(crate) fn check_all_can_read(&self, changes: &[FieldChange]) -> Result<(), AgentError> {
-        let used =
-            ADDITIONS.iter().filter(|addition| changes.iter().any(|change| addition.is_in(change)));
+        let used = PROTOCOL_ADDITIONS
+            .iter()
+            .filter(|addition| changes.iter().any(|change| addition.is_written_by(change)));
         let Some(newest) = used.max_by_key(|addition| addition.protocol) else { return Ok(()) };
         for (node, member) in &self.document_members().members {
             if blocks_protocol(member.role, self.parts.gossip.facts(*node), newest.protocol) {
@@ -150,7 +151,7 @@ fn blocks_protocol(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
     }
 
     // A member that is unknown, or may still roll its upgrade back, counts as the oldest version.
-    let settled = facts.filter(|facts| !is_switching(facts));
+    let settled = facts.filter(|facts| !is_switching_binary(facts));
     settled.map_or(PROTOCOL_MIN, |facts| facts.protocol) < protocol
 }
 
@@ -163,7 +164,7 @@ fn progress_of(facts: &Facts) -> Option<UpgradeProgress> {
     Some(UpgradeProgress { reason: sanitize(&progress.reason), ..progress })
 }
 
-pub(super) fn is_switching(facts: &Facts) -> bool {
+pub(super) fn is_switching_binary(facts: &Facts) -> bool {
     progress_of(facts).is_some_and(|progress| progress.phase.is_switching())
 }
 

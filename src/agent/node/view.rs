@@ -23,14 +23,14 @@ impl Core {
     }
 
     /// Parses what has changed in the document, and makes the result the staged state.
-    pub(crate) fn update_staged(&mut self) {
+    pub(crate) fn update_staged_document(&mut self) {
         let changes = self.parts.document.take_changes();
         self.parsed_record_count += self.records.update(&self.parts.document, &changes);
 
         let mut next = DocumentView::clone(&self.staged);
         next.update(&self.parts.document, &self.records, &changes);
         if affects_membership(&self.staged, &next) {
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
         self.staged = Arc::new(next);
     }
@@ -40,7 +40,7 @@ impl Core {
         let previous = std::mem::replace(&mut self.committed, document);
         let has_new_members = affects_membership(&previous, &self.committed);
         if has_new_members {
-            self.refresh_soon();
+            self.refresh_members_soon();
         }
         if has_new_members || previous.grants != self.committed.grants {
             self.publish_workers();
@@ -48,7 +48,7 @@ impl Core {
         if previous.apps != self.committed.apps
             && !service_names(&previous).eq(service_names(&self.committed))
         {
-            self.publish_names();
+            self.publish_dns_zone();
         }
 
         self.parts.features.vault.replace(Arc::clone(&self.committed.secrets));
@@ -73,7 +73,7 @@ impl Core {
     pub(crate) fn publish_membership(&self) {
         // An announced restart makes no difference: other members reach its tasks only through its agent.
         let mut dead_members = BTreeSet::new();
-        for (node, (status, _)) in self.statuses() {
+        for (node, (status, _)) in self.member_statuses() {
             if status == Status::Failed {
                 dead_members.insert(node);
             }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use raptor_api::AgentError;
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::{AcceptConfig, load};
-use raptor_machines::executor::create::sibling_home;
-use raptor_model::shell::hint_argument;
+use raptor_machines::executor::create::home_for_new_machines;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{Facts, MemberAttributes, NodeId, Problem, Reason, Role, Status, Timestamp};
 use raptor_planner::workers::Worker;
 use serde_json::{Value, json};
 
-use crate::cluster::faults::ACCEPT_NOT_APPLIED;
+use crate::cluster::faults::ACCEPT_NOT_APPLIED_MESSAGE;
 use crate::node::Core;
-use crate::peers::table::RecordedMembers;
+use crate::peers::table::MemberTrust;
 
 /// The key in a member's facts that lists its `accept` settings that are false. It is absent if all are true.
 const ACCEPT: &str = "accept";
@@ -36,7 +36,7 @@ impl Core {
     /// when they are on disk.
     pub(crate) fn publish_workers(&self) {
         let document = self.document_members();
-        let mut recorded = RecordedMembers::default();
+        let mut recorded = MemberTrust::default();
         for (&id, description) in self.staged.workers.iter() {
             let member = MemberAttributes {
                 id,
@@ -54,7 +54,7 @@ impl Core {
             }
         }
 
-        self.parts.peer_table.set_recorded(recorded);
+        self.parts.peer_table.set_trust(recorded);
     }
 
     /// Returns the current time on the neighbours' clocks. Workers are excluded, because a single neighbour can move
@@ -80,12 +80,16 @@ impl Core {
     pub(crate) fn accept_problem(&self) -> Option<Problem> {
         let home = &self.parts.home;
         let in_force = self.parts.features.tasks.accept;
-        if in_force.and(load::accept(home)).and(load::accept(&sibling_home(home))) == in_force {
+        if in_force
+            .intersection(load::read_accept_section(home))
+            .intersection(load::read_accept_section(&home_for_new_machines(home)))
+            == in_force
+        {
             return None;
         }
 
-        let message = format!("on {}: {ACCEPT_NOT_APPLIED}", self.own_name());
-        let raptor = format!("raptor --home {}", hint_argument(home.root().display()));
+        let message = format!("on {}: {ACCEPT_NOT_APPLIED_MESSAGE}", self.own_name());
+        let raptor = format!("raptor --home {}", quote_for_hint(home.root().display()));
         let remedy = format!("restart its agent: `{raptor} agent stop; {raptor} agent start`");
         Some(self.own_problem(Reason::AcceptNotApplied, message, &remedy))
     }
@@ -113,7 +117,7 @@ pub(crate) fn worker_refusal(name: &impl std::fmt::Display) -> AgentError {
     AgentError::Forbidden(format!("{name} is a worker; only full members may do that"))
 }
 
-pub(super) fn accept_of(facts: &Facts) -> AcceptConfig {
+pub(super) fn accept_config_of(facts: &Facts) -> AcceptConfig {
     // Read each key separately, because a newer version may have more keys.
     let accepts = |key: &str| facts.rest.get(ACCEPT).is_none_or(|accept| accept[key] != false);
     let [commands, hooks, tasks, upgrades] =

@@ -48,7 +48,7 @@ impl MemberApi {
     /// # Errors
     ///
     /// Also fails with [`AgentError::Unavailable`] if the response takes longer than `limit`.
-    pub(crate) async fn call_within<R>(
+    pub(crate) async fn call_with_timeout<R>(
         &self,
         limit: Duration,
         node: NodeId,
@@ -79,7 +79,7 @@ impl MemberApi {
             return Err(AgentError::Unavailable(format!("{} is unreachable", member.name)));
         }
         let response = self.client(node).call(request).await;
-        response.map_err(|error| match unnamed_error(error) {
+        response.map_err(|error| match error_without_member_name(error) {
             AgentError::Unavailable(reason) => {
                 AgentError::Unavailable(format!("{}: {reason}", member.name))
             }
@@ -89,7 +89,7 @@ impl MemberApi {
 }
 
 /// Converts the error of a request to a member, for a message that already names that member.
-pub(crate) fn unnamed_error(error: ClientError) -> AgentError {
+pub(crate) fn error_without_member_name(error: ClientError) -> AgentError {
     match error {
         ClientError::MemberUnreachable { cause, .. } => {
             AgentError::Unavailable(cause.describe("it"))

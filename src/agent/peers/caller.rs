@@ -2,10 +2,10 @@
 
 use raptor_model::NodeId;
 
-pub(crate) const REFUSES_COMMANDS: &str =
+pub(crate) const COMMANDS_REFUSED_MESSAGE: &str =
     "that machine refuses commands: `accept.commands` is false in its configuration file";
 
-pub(crate) const REFUSES_TASKS: &str =
+pub(crate) const TASKS_REFUSED_MESSAGE: &str =
     "that machine refuses tasks: `accept.tasks` is false in its configuration file";
 
 /// The sender of an API request, classified by its rights.

@@ -19,11 +19,11 @@ use raptor_api::{AgentError, ApiClient, ClientError, Duplex, Transport};
 use raptor_mesh::stream::endpoint::Lane;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
 use raptor_mesh::{KeepAlive, StreamEndpoint, StreamError};
-use raptor_model::root_cause::innermost;
+use raptor_model::root_cause::innermost_message;
 use raptor_model::{NodeId, Role};
 use raptor_planner::workers::mark_worker_text;
 use raptor_snapshots::LocalRepository;
-use raptor_store::document::{Batch, BatchReceiver, frames};
+use raptor_store::document::{Batch, BatchReceiver, encode_batch_frames};
 use raptor_sys::task::spawn;
 use tokio::io::{AsyncRead, join};
 use tokio::time::timeout;
@@ -65,12 +65,12 @@ impl PeerClient {
         &self.table
     }
 
-    /// Makes new requests to `node` use a new connection. See [`StreamEndpoint::replace`].
+    /// Makes new requests to `node` use a new connection. See [`StreamEndpoint::force_reconnect`].
     pub fn replace_connection(&self, node: NodeId) {
-        self.endpoint.replace(node);
+        self.endpoint.force_reconnect(node);
     }
 
-    pub(crate) async fn open(
+    pub(crate) async fn open_stream(
         &self,
         node: NodeId,
         request: &PeerRequest,
@@ -86,7 +86,7 @@ impl PeerClient {
         request: &PeerRequest,
     ) -> Result<Box<dyn Duplex>, ClientError> {
         let opened = timeout(EXCHANGE_TIMEOUT, self.open_on(node, request)).await;
-        let (send, receive, connection) = opened.map_err(|_| no_response(node))??;
+        let (send, receive, connection) = opened.map_err(|_| no_response_error(node))??;
         Ok(Box::new(GuardedStream::new(join(receive, send), KeepAlive::new(&connection))))
     }
 
@@ -126,13 +126,13 @@ impl PeerClient {
     }
 
     /// Performs one gossip push-pull with `node`. `request` is the first message.
-    pub async fn exchange(&self, node: NodeId, request: Vec<u8>) -> Result<(), AgentError> {
+    pub async fn exchange_gossip(&self, node: NodeId, request: Vec<u8>) -> Result<(), AgentError> {
         with_timeout(EXCHANGE_TIMEOUT, async {
-            let (mut send, mut receive) = self.open(node, &PeerRequest::Exchange).await?;
+            let (mut send, mut receive) = self.open_stream(node, &PeerRequest::Exchange).await?;
             let mut next = Some(request);
             while let Some(request) = next {
-                write(&mut send, &request).await?;
-                let answer = read(&mut receive).await?;
+                write_body_frame(&mut send, &request).await?;
+                let answer = read_body_frame(&mut receive).await?;
                 next = self
                     .handle
                     .ask(|reply| Command::ExchangeAnswer { source: node, answer, reply })
@@ -148,7 +148,7 @@ impl PeerClient {
     pub async fn sync(&self, node: NodeId, journal: u64) -> Result<SyncResult, AgentError> {
         let (result, mut receive) = self.exchange_batches(node, Some(journal)).await?;
         if !result.is_equal {
-            with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+            with_timeout(EXCHANGE_TIMEOUT, read_body_frame(&mut receive)).await?;
         }
         Ok(SyncResult { journal: read_digest(&mut receive).await, ..result })
     }
@@ -169,16 +169,16 @@ impl PeerClient {
         let offer = self.handle.ask(Command::Offer).await?;
         let request = PeerRequest::Sync { journal };
         let (mut send, mut receive) =
-            with_timeout(EXCHANGE_TIMEOUT, self.open(node, &request)).await?;
-        write(&mut send, &offer).await?;
-        let summary = with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+            with_timeout(EXCHANGE_TIMEOUT, self.open_stream(node, &request)).await?;
+        write_body_frame(&mut send, &offer).await?;
+        let summary = with_timeout(EXCHANGE_TIMEOUT, read_body_frame(&mut receive)).await?;
         if summary.is_empty() {
             return Ok((SyncResult { is_equal: true, ahead: 0, journal: None }, receive));
         }
 
         let request = self.handle.ask(|reply| Command::Compare { summary, reply }).await?;
-        write(&mut send, &request.message).await?;
-        let wanted = with_timeout(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+        write_body_frame(&mut send, &request.message).await?;
+        let wanted = with_timeout(EXCHANGE_TIMEOUT, read_body_frame(&mut receive)).await?;
         let theirs = read_batches(&mut receive).await?;
 
         let ours = self.handle.ask(|reply| Command::Wanted { wanted, reply }).await?;
@@ -194,9 +194,9 @@ impl PeerClient {
     /// timestamps are too far ahead of its clock.
     pub async fn push(&self, node: NodeId, batches: &[Batch]) -> Result<usize, AgentError> {
         with_timeout(EXCHANGE_TIMEOUT, async {
-            let (mut send, mut receive) = self.open(node, &PeerRequest::Push).await?;
+            let (mut send, mut receive) = self.open_stream(node, &PeerRequest::Push).await?;
             send_batches(&mut send, batches).await?;
-            let response = read(&mut receive).await?;
+            let response = read_body_frame(&mut receive).await?;
             let ahead = response.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
             Ok(usize::try_from(ahead).unwrap_or(usize::MAX))
         })
@@ -205,13 +205,13 @@ impl PeerClient {
 
     /// Asks `node` to pull this member's updates, and waits until it has done so. A pull over a slow link may take
     /// minutes, so only its steps have timeouts.
-    pub async fn notify(&self, node: NodeId) -> Result<(), AgentError> {
+    pub async fn request_pull(&self, node: NodeId) -> Result<(), AgentError> {
         let mut stream = self.open_duplex(node, &PeerRequest::Notify).await?;
-        read(&mut stream).await.map(drop)
+        read_body_frame(&mut stream).await.map(drop)
     }
 
     /// Opens a stream to the gateway of `node`. The stream closes at once if `node` runs no gateway.
-    pub async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
+    pub async fn open_gateway_stream(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
         Ok(self.open_duplex(node, &PeerRequest::Gateway).await?)
     }
 
@@ -234,7 +234,7 @@ impl MeshTransport {
             return Ok(None);
         }
 
-        let Some(worker) = table.worker(self.node) else {
+        let Some(worker) = table.worker_record(self.node) else {
             // Only full members grant leases. An evicted grantor may release its lease during its grace
             // period, which a stolen member does not get.
             if request.is::<RequestLease>() && table.role(self.node).is_some() {
@@ -293,14 +293,14 @@ async fn send_over(
 }
 
 /// Returns the error for a member that has not responded within [`EXCHANGE_TIMEOUT`].
-pub(crate) fn no_response(node: NodeId) -> ClientError {
+pub(crate) fn no_response_error(node: NodeId) -> ClientError {
     let cause = UnreachableCause::Timeout { limit: EXCHANGE_TIMEOUT };
     ClientError::MemberUnreachable { node, cause }
 }
 
 fn connection_failed(node: NodeId, error: &dyn std::error::Error) -> ClientError {
     // The error may quote the reason with which a worker has closed the connection.
-    let why = mark_worker_text(&innermost(error));
+    let why = mark_worker_text(&innermost_message(error));
     ClientError::MemberUnreachable { node, cause: UnreachableCause::ConnectionFailed { why } }
 }
 
@@ -323,7 +323,9 @@ pub(crate) fn unavailable(error: &dyn std::fmt::Display) -> AgentError {
     AgentError::Unavailable(error.to_string())
 }
 
-pub(crate) async fn read(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, AgentError> {
+pub(crate) async fn read_body_frame(
+    receive: &mut (impl AsyncRead + Unpin),
+) -> Result<Bytes, AgentError> {
     read_frame(receive, BODY_SIZE_MAX)
         .await
         .map_err(|error| unavailable(&error))?
@@ -331,11 +333,14 @@ pub(crate) async fn read(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes
 }
 
 async fn read_digest(receive: &mut RecvStream) -> Option<u64> {
-    let frame = with_timeout(EXCHANGE_TIMEOUT, read(receive)).await.ok()?;
+    let frame = with_timeout(EXCHANGE_TIMEOUT, read_body_frame(receive)).await.ok()?;
     frame.first_chunk().map(|digest| u64::from_le_bytes(*digest))
 }
 
-pub(crate) async fn write(send: &mut SendStream, bytes: &[u8]) -> Result<(), AgentError> {
+pub(crate) async fn write_body_frame(
+    send: &mut SendStream,
+    bytes: &[u8],
+) -> Result<(), AgentError> {
     write_frame(send, bytes).await.map_err(|error| unavailable(&error))
 }
 
@@ -344,8 +349,8 @@ pub(crate) async fn send_batches(
     send: &mut SendStream,
     batches: &[Batch],
 ) -> Result<(), AgentError> {
-    for frame in frames(batches) {
-        with_timeout(EXCHANGE_TIMEOUT, write(send, &frame)).await?;
+    for frame in encode_batch_frames(batches) {
+        with_timeout(EXCHANGE_TIMEOUT, write_body_frame(send, &frame)).await?;
     }
     Ok(())
 }
@@ -353,7 +358,7 @@ pub(crate) async fn send_batches(
 pub(crate) async fn read_batches(receive: &mut RecvStream) -> Result<Vec<Batch>, AgentError> {
     let mut incoming = BatchReceiver::default();
     loop {
-        let frame = with_timeout(EXCHANGE_TIMEOUT, read(receive)).await?;
+        let frame = with_timeout(EXCHANGE_TIMEOUT, read_body_frame(receive)).await?;
         if !incoming.add(&frame).map_err(|error| unavailable(&error))? {
             return Ok(incoming.into_batches());
         }

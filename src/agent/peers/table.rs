@@ -13,12 +13,12 @@ use raptor_sys::sync::lock;
 #[derive(Debug, Default)]
 pub struct PeerTable {
     members: RwLock<PeerEntries>,
-    recorded: Mutex<RecordedMembers>,
+    recorded: Mutex<MemberTrust>,
 }
 
 /// How far the document lets this member trust data from each of the others.
 #[derive(Debug, Default)]
-pub(crate) struct RecordedMembers {
+pub(crate) struct MemberTrust {
     pub(crate) workers: BTreeMap<NodeId, Arc<Worker>>,
     /// The present and former full members, except those that were stolen.
     pub(crate) trusted_authors: BTreeSet<NodeId>,
@@ -37,12 +37,12 @@ impl PeerTable {
         *members = PeerEntries { roles, addresses };
     }
 
-    pub(crate) fn set_recorded(&self, recorded: RecordedMembers) {
+    pub(crate) fn set_trust(&self, recorded: MemberTrust) {
         *lock(&self.recorded) = recorded;
     }
 
     /// Returns the record of the worker `node`, or `None` for a full member or a peer that the document lacks.
-    pub(crate) fn worker(&self, node: NodeId) -> Option<Arc<Worker>> {
+    pub(crate) fn worker_record(&self, node: NodeId) -> Option<Arc<Worker>> {
         lock(&self.recorded).workers.get(&node).cloned()
     }
 

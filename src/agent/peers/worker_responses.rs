@@ -19,7 +19,7 @@ use raptor_api::request::{
     RemoveOwnVolume, RunCommand, SurveyMember,
 };
 use raptor_api::snapshots::{
-    GetEngineId, RefuseData, RestoreSnapshots, Restored, SuspendFailover, TakeSnapshot,
+    GetEngineId, RefuseData, RestoreSnapshots, SuspendFailover, TakeSnapshot, VolumeRestoreResult,
 };
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
@@ -28,8 +28,8 @@ use raptor_api::{
     MetricFamily, PrefetchImage, Request, VolumeReport,
 };
 use raptor_model::TaskId;
-use raptor_model::manifest::{is_plain, location};
-use raptor_model::root_cause::innermost;
+use raptor_model::manifest::{is_normal_relative_path, path_in_app_directory};
+use raptor_model::root_cause::innermost_message;
 use raptor_model::snapshot::{is_plain_name, is_valid_name};
 use raptor_planner::services::survey::{Inventory, Survey};
 use raptor_planner::workers::{Worker, mark_worker_advice, mark_worker_text};
@@ -53,11 +53,11 @@ type Rule = Box<dyn Fn(&Worker, Value) -> serde_json::Result<Option<Value>> + Se
 pub(crate) struct ResponseFilter {
     worker: Arc<Worker>,
     path: String,
-    expected: Expected,
+    expected: ExpectedResponse,
 }
 
 /// The form of a successful response.
-enum Expected {
+enum ExpectedResponse {
     Json(Rule),
     /// The bytes of a terminal or a port, which are passed on unchanged, as `ssh` does.
     Upgrade,
@@ -72,9 +72,9 @@ impl ResponseFilter {
     pub(crate) fn new(worker: Arc<Worker>, request: &RawRequest) -> Result<Self, AgentError> {
         let path = request.path().to_owned();
         let expected = if request.is::<OpenOwnTerminal>() || request.is::<OpenOwnPort>() {
-            Some(Expected::Upgrade)
+            Some(ExpectedResponse::Upgrade)
         } else {
-            rule_for(request).map(Expected::Json)
+            rule_for(request).map(ExpectedResponse::Json)
         };
 
         let Some(expected) = expected else {
@@ -96,12 +96,12 @@ impl ResponseFilter {
         is_stream: bool,
     ) -> Result<RawResponse, ClientError> {
         let is_success = match self.expected {
-            Expected::Json(_) => response.status().is_success(),
-            Expected::Upgrade if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+            ExpectedResponse::Json(_) => response.status().is_success(),
+            ExpectedResponse::Upgrade if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 return Ok(response);
             }
             // The client reads any other response to an upgrade as an error, even if its status is 200.
-            Expected::Upgrade => false,
+            ExpectedResponse::Upgrade => false,
         };
 
         let response = response.map(mark_errors);
@@ -111,7 +111,7 @@ impl ResponseFilter {
 
         let (head, body) = response.into_parts();
         let body = body.collect().await;
-        let bytes = body.map_err(|error| ClientError::broken_off(&self.path, &error))?.to_bytes();
+        let bytes = body.map_err(|error| ClientError::disconnected(&self.path, &error))?.to_bytes();
         let parsed = serde_json::from_slice::<Value>(&bytes);
 
         let checked = if is_success {
@@ -139,7 +139,7 @@ impl ResponseFilter {
     }
 
     fn check(&self, value: Value) -> Result<Option<Value>, ClientError> {
-        let Expected::Json(rule) = &self.expected else { return Err(self.malformed()) };
+        let ExpectedResponse::Json(rule) = &self.expected else { return Err(self.malformed()) };
         rule(&self.worker, value).map_err(|_| self.malformed())
     }
 
@@ -152,7 +152,9 @@ impl ResponseFilter {
 
 /// Marks the errors of `body`, which may quote the reason with which the worker has closed the connection.
 fn mark_errors(body: Body) -> Body {
-    Body::wrap(body.map_err(|error| std::io::Error::other(mark_worker_text(&innermost(&error)))))
+    Body::wrap(
+        body.map_err(|error| std::io::Error::other(mark_worker_text(&innermost_message(&error)))),
+    )
 }
 
 /// Lists every request with a JSON response that a worker gets, with the rule for its response.
@@ -365,7 +367,7 @@ fn bind_volumes(worker: &Worker, volumes: &mut Vec<VolumeReport>) {
     }
 }
 
-fn bind_restored(worker: &Worker, asked: &RestoreSnapshots, restored: &mut Restored) {
+fn bind_restored(worker: &Worker, asked: &RestoreSnapshots, restored: &mut VolumeRestoreResult) {
     // The previous owner keeps no copy of a volume that both members share.
     restored
         .shared
@@ -379,7 +381,8 @@ fn bind_inventory(worker: &Worker, asked: &Survey, inventory: &mut Inventory) {
     }
     inventory.docker_architecture.take_if(|architecture| !is_valid_name(architecture));
 
-    let is_project_path = |key: &str| key.starts_with('.') && is_plain(&location(key));
+    let is_project_path =
+        |key: &str| key.starts_with('.') && is_normal_relative_path(&path_in_app_directory(key));
     inventory.found.retain(|key, _| asked.data.contains_key(key) || is_project_path(key));
     inventory.projects.retain(|project| is_valid_name(&project.name));
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fmt, io};
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_sys::files::{OWN_BINARY, installed_binary};
 use raptor_sys::task::{spawn, spawn_blocking};
 use serde::de::DeserializeOwned;
@@ -49,29 +49,30 @@ pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
     async fn run_with_rights(self, needs_rights: bool) -> Result<Self::Output, FileJobError> {
         if !needs_rights || !is_systemd_unit() {
             let result = spawn_blocking(move || self.perform()).await?;
-            return result.map_err(|error| JobError::Failed(JobFailure::of(&*error)));
+            return result.map_err(|error| JobError::Failed(JobFailure::from_error(&*error)));
         }
 
-        let encode = Box::new(move || FileRequest::new(&self));
+        let encode = Box::new(move || FileJobRequest::new(&self));
         let output = spawn(run_in_child(encode, Self::TIMEOUT)).await??;
-        serde_json::from_value(output).map_err(|error| JobError::Failed(JobFailure::of(&error)))
+        serde_json::from_value(output)
+            .map_err(|error| JobError::Failed(JobFailure::from_error(&error)))
     }
 }
 
 /// A serialised [`FileJob`], as the agent sends it to the child process.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct FileRequest {
+pub(crate) struct FileJobRequest {
     pub(crate) name: String,
     pub(crate) job: Box<RawValue>,
 }
 
-impl FileRequest {
+impl FileJobRequest {
     pub(crate) fn new<J: FileJob>(job: &J) -> serde_json::Result<Self> {
         Ok(Self { name: J::NAME.to_owned(), job: to_raw_value(job)? })
     }
 }
 
-impl JobRequest for FileRequest {
+impl JobRequest for FileJobRequest {
     const MODE: &'static str = "files";
     type Call = NoCall;
     type Error = JobFailure;
@@ -87,8 +88,8 @@ pub(crate) enum NoCall {}
 pub(crate) struct JobFailure(String);
 
 impl JobFailure {
-    pub(crate) fn of(error: &dyn std::error::Error) -> Self {
-        Self(chain(error))
+    pub(crate) fn from_error(error: &dyn std::error::Error) -> Self {
+        Self(format_error_chain(error))
     }
 }
 
@@ -123,7 +124,7 @@ impl From<JoinError> for FileJobError {
 }
 
 async fn run_in_child(
-    encode: Box<dyn FnOnce() -> serde_json::Result<FileRequest> + Send>,
+    encode: Box<dyn FnOnce() -> serde_json::Result<FileJobRequest> + Send>,
     limit: Duration,
 ) -> Result<Value, FileJobError> {
     // Serialise on a blocking thread, because a request with a manifest can be large.
@@ -133,7 +134,7 @@ async fn run_in_child(
     let (binary, request) = prepared.await?.map_err(JobError::NotStarted)?;
 
     let mut process = JobProcess::spawn(&binary)?;
-    let Ok(event) = timeout(limit, process.begin(&request)).await else {
+    let Ok(event) = timeout(limit, process.send_request(&request)).await else {
         process.terminate().await;
         return Err(JobError::TimedOut(limit));
     };

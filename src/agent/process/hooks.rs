@@ -40,7 +40,7 @@ pub struct HookRun {
 }
 
 /// Returns the JSON object that describes a machine to a hook, including how to reach the machine.
-pub fn machine(request_id: RequestId, record: &MachineRecord) -> Value {
+pub fn machine_payload(request_id: RequestId, record: &MachineRecord) -> Value {
     json!({
         "request_id": request_id,
         "name": record.name,
@@ -124,7 +124,7 @@ async fn run_shell(
         argv.push(format!("PATH={}", path.display()));
     }
     argv.extend(["sh", "-c", command_line].map(str::to_owned));
-    program::output(&argv, input, limit, OUTPUT_LENGTH_MAX).await
+    program::run_and_capture(&argv, input, limit, OUTPUT_LENGTH_MAX).await
 }
 
 #[cfg(test)]

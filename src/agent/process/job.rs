@@ -154,7 +154,7 @@ struct RunningChild {
 }
 
 impl<R: JobRequest> JobProcess<R> {
-    /// Starts `binary` outside the agent's sandbox. The child waits for [`Self::begin`].
+    /// Starts `binary` outside the agent's sandbox. The child waits for [`Self::send_request`].
     ///
     /// # Errors
     ///
@@ -181,7 +181,7 @@ impl<R: JobRequest> JobProcess<R> {
     /// # Errors
     ///
     /// Fails if the job fails, or if the child panics or exits without a result.
-    pub(crate) async fn begin(&mut self, request: &R) -> JobProgress<R> {
+    pub(crate) async fn send_request(&mut self, request: &R) -> JobProgress<R> {
         self.exchange(request, &[]).await
     }
 
@@ -189,7 +189,7 @@ impl<R: JobRequest> JobProcess<R> {
     ///
     /// # Errors
     ///
-    /// Fails as [`Self::begin`] does.
+    /// Fails as [`Self::send_request`] does.
     pub(crate) async fn respond(
         &mut self,
         response: &(impl Serialize + Sync),
@@ -276,7 +276,7 @@ impl<R> JobProcess<R> {
     /// Closes the pipes and kills the child, but not the processes that the child has started.
     fn release(&mut self) {
         if let Some(running) = self.running.take() {
-            running.program.release();
+            running.program.detach();
         }
     }
 }
@@ -295,7 +295,7 @@ static CALL_LOCK: Mutex<()> = Mutex::new(());
 /// # Errors
 ///
 /// Fails if the agent is gone, or if its response is not a `T`.
-pub(crate) fn call<R: JobRequest, T: DeserializeOwned>(
+pub(crate) fn call_agent<R: JobRequest, T: DeserializeOwned>(
     call: &R::Call,
     content: &[u8],
 ) -> io::Result<(T, Bytes)> {
@@ -368,7 +368,7 @@ mod tests {
     }
 
     async fn error_of(script: &str) -> JobError<u32> {
-        child(script).begin(&Request).await.err().unwrap()
+        child(script).send_request(&Request).await.err().unwrap()
     }
 
     #[tokio::test]
@@ -377,7 +377,9 @@ mod tests {
         let done = sends(&Message::Done(Ok(json!(7))), "");
         let mut job = child(&format!("read request; {call}; read response && {done}"));
 
-        let Ok(JobEvent::Call { call, content }) = job.begin(&Request).await else { panic!() };
+        let Ok(JobEvent::Call { call, content }) = job.send_request(&Request).await else {
+            panic!()
+        };
         assert_eq!((call.as_str(), &content[..]), ("read", &b"abc"[..]));
 
         assert!(matches!(job.respond(&(), &[]).await, Ok(JobEvent::Done(output)) if output == 7));
@@ -409,7 +411,7 @@ mod tests {
         let panic = sends(&Message::Panicked("at a.rs:\nbad index".to_owned()), "");
         let mut job = child(&format!("exec <&-; {call}; {panic}"));
 
-        assert!(matches!(job.begin(&Request).await, Ok(JobEvent::Call { .. })));
+        assert!(matches!(job.send_request(&Request).await, Ok(JobEvent::Call { .. })));
 
         let error = job.respond(&(), &[]).await.err().unwrap();
         assert!(matches!(&error, JobError::Panicked(text) if text == "at a.rs: bad index"));

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 const CHUNK_SIZE: usize = 16 * 1024;
 
 /// The capacity of a queue of [`ProcessEvent`]s. When a slow reader fills the queue, the command has to wait.
-pub(crate) const EVENT_QUEUE: usize = 32;
+pub(crate) const EVENT_QUEUE_CAPACITY: usize = 32;
 
 /// How long a process has to exit after SIGTERM, before it gets SIGKILL.
 const KILL_GRACE: Duration = Duration::from_secs(2);
@@ -131,7 +131,7 @@ async fn run_with(
 
     if result.is_ok() {
         // Background processes of the command keep running.
-        group.release();
+        group.detach();
     } else {
         group.terminate().await;
     }
@@ -143,13 +143,13 @@ async fn run_with(
 /// # Errors
 ///
 /// Fails if the command cannot be started, or does not exit within `limit`.
-pub(crate) async fn output(
+pub(crate) async fn run_and_capture(
     argv: &[String],
     input: Stdio,
     limit: Duration,
     length_max: usize,
 ) -> Result<ProgramOutput, ProgramError> {
-    let (sender, mut events) = mpsc::channel(EVENT_QUEUE);
+    let (sender, mut events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
     let run = async move { run_with(argv, input, Variables::new(), limit, &sender).await };
 
     let mut output = Vec::new();
@@ -245,7 +245,7 @@ impl ChildGroup {
         argv: &[String],
         configure: impl FnOnce(&mut Command),
     ) -> std::io::Result<Self> {
-        let launch = outside_sandbox(argv, UnitStdio::Pipes)?;
+        let launch = command_outside_sandbox(argv, UnitStdio::Pipes)?;
         let (program, arguments) =
             launch.argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
@@ -282,11 +282,11 @@ impl ChildGroup {
         // Send SIGKILL even if the leader has exited, because other processes may remain in its group.
         self.signal(Signal::KILL);
         let _ = self.child.wait().await;
-        self.release();
+        self.detach();
     }
 
     /// Gives up the process group without killing it, so that the command's background processes keep running.
-    pub(crate) fn release(mut self) {
+    pub(crate) fn detach(mut self) {
         self.id = None;
     }
 }
@@ -342,7 +342,7 @@ pub(crate) fn exit_code(status: ExitStatus) -> i32 {
 const RUN_THROUGH: &str = "RAPTOR_RUN_THROUGH";
 
 /// The environment variable that is set if systemd could set up only a part of the agent's sandbox.
-pub(crate) const CONFINED: &str = "RAPTOR_CONFINED";
+pub(crate) const PARTIAL_SANDBOX_VARIABLE: &str = "RAPTOR_CONFINED";
 
 /// The value of [`RUN_THROUGH`] if user commands run in systemd units.
 const SYSTEMD: &str = "systemd";
@@ -373,7 +373,7 @@ pub(crate) fn is_systemd_unit() -> bool {
 }
 
 /// Returns the command line that runs `argv` outside the agent's sandbox. Without a sandbox, this is `argv` itself.
-pub(super) fn outside_sandbox(
+pub(super) fn command_outside_sandbox(
     argv: &[String],
     channel: UnitStdio<'_>,
 ) -> std::io::Result<LaunchCommand> {
@@ -384,7 +384,7 @@ pub(super) fn outside_sandbox(
         return Err(std::io::ErrorKind::NotFound.into());
     }
 
-    let number = clock::random::<8>().map_err(std::io::Error::other)?;
+    let number = clock::random_bytes::<8>().map_err(std::io::Error::other)?;
     let unit = format!("raptor-run-{}.service", HEXLOWER.encode(&number));
     let mut argv = argv.to_vec();
     if let Some(program) = argv.first_mut().filter(|program| **program == OWN_BINARY) {
@@ -452,7 +452,7 @@ mod tests {
 
     async fn collect(argv: &[&str], limit: Duration) -> Vec<ProcessEvent> {
         let argv: Vec<String> = argv.iter().map(|&word| word.to_owned()).collect();
-        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
+        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let running =
             tokio::spawn(async move { run(&Home::new("/h"), &argv, b"", limit, sender).await });
         let mut events = Vec::new();
@@ -476,7 +476,7 @@ mod tests {
 
     #[tokio::test]
     async fn program_receives_all_of_its_input() {
-        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
+        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let argv = ["cat".to_owned()];
         tokio::spawn(async move { run(&Home::new("/h"), &argv, b"hello", LONG, sender).await });
         assert_eq!(receiver.recv().await, Some(ProcessEvent::Started));
@@ -502,7 +502,7 @@ mod tests {
 
     #[tokio::test]
     async fn program_that_exceeds_its_time_limit_is_killed_with_its_children() {
-        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
+        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
         // Let the timeout expire only once the command has started its child, however long that takes.
         let child = read_printed_pid(&mut receiver).await;
@@ -543,7 +543,7 @@ mod tests {
 
     #[tokio::test]
     async fn program_is_killed_with_its_children_when_nobody_reads_its_output() {
-        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
+        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let running =
             tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
         let child = read_printed_pid(&mut receiver).await;
@@ -554,7 +554,7 @@ mod tests {
 
     #[tokio::test]
     async fn program_is_killed_with_its_children_when_its_run_is_cancelled() {
-        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
+        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let running =
             tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
         let child = read_printed_pid(&mut receiver).await;
@@ -614,7 +614,7 @@ mod tests {
     #[test]
     fn unconfined_agent_starts_programs_without_systemd() {
         let argv = ["no-such-program-anywhere".to_owned()];
-        let launch = outside_sandbox(&argv, UnitStdio::Pipes).unwrap();
+        let launch = command_outside_sandbox(&argv, UnitStdio::Pipes).unwrap();
         assert_eq!(launch, LaunchCommand { argv: argv.to_vec(), unit: None });
     }
 }

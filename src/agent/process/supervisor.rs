@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_sys::files::{OWN_BINARY, copy_and_truncate_log};
 use raptor_sys::retry::{Backoff, retry_forever};
 use rustix::process::{Pid, Signal, getppid, kill_process};
@@ -22,7 +22,7 @@ pub const EXIT_NO_RESTART: i32 = 78;
 pub const EXIT_RESTART: i32 = 75;
 
 /// The environment variable in which the supervisor passes its process id to the agent.
-pub(crate) const SUPERVISOR: &str = "RAPTOR_SUPERVISOR";
+pub(crate) const SUPERVISOR_PID_VARIABLE: &str = "RAPTOR_SUPERVISOR";
 
 /// The shortest delay before a restart. The delay doubles after each early crash.
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(100);
@@ -70,7 +70,7 @@ where
 {
     let log = |error: E, delay: Duration| {
         tracing::warn!(
-            why = chain(&error),
+            why = format_error_chain(&error),
             pause_ms = delay.as_millis(),
             "cannot start yet; trying again"
         );
@@ -85,13 +85,13 @@ async fn restart_after_crashes(arguments: &[String]) -> io::Result<i32> {
     loop {
         let started = Instant::now();
         let mut command = Command::new(OWN_BINARY);
-        command.env(SUPERVISOR, std::process::id().to_string());
+        command.env(SUPERVISOR_PID_VARIABLE, std::process::id().to_string());
         let why = match command.arg0("raptor").args(arguments).kill_on_drop(true).spawn() {
             Ok(mut child) => {
                 let status = tokio::select! {
                     status = child.wait() => status?,
-                    _ = terminate.recv() => return end(child).await,
-                    _ = interrupt.recv() => return end(child).await,
+                    _ = terminate.recv() => return terminate_child(child).await,
+                    _ = interrupt.recv() => return terminate_child(child).await,
                 };
                 if matches!(status.code(), Some(0 | EXIT_NO_RESTART | EXIT_RESTART)) {
                     return Ok(status.code().unwrap_or_default());
@@ -118,7 +118,7 @@ fn next_restart_delay(delay: Duration, run_time: Duration) -> Duration {
 
 /// Terminates `child` with SIGTERM, or with SIGKILL after a grace period. Returns the child's exit code, or 0 if it
 /// was killed or has asked for a restart.
-pub(crate) async fn end(mut child: Child) -> io::Result<i32> {
+pub(crate) async fn terminate_child(mut child: Child) -> io::Result<i32> {
     let process = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(process) = process {
         let _ = kill_process(process, Signal::TERM);
@@ -133,7 +133,7 @@ pub(crate) async fn end(mut child: Child) -> io::Result<i32> {
 
 /// The action that the process takes after its agent has stopped without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum ExitAction {
     /// The process exits, and the agent stays stopped.
     Stop,
     /// The agent is started again, for example to run a new binary.
@@ -141,7 +141,7 @@ pub enum Ending {
 }
 
 /// The environment variable in which the old binary passes its process id to the new binary during an upgrade.
-pub(crate) const TRIAL: &str = "RAPTOR_UPGRADE_TRIAL";
+pub(crate) const TRIAL_PARENT_PID_VARIABLE: &str = "RAPTOR_UPGRADE_TRIAL";
 
 /// Returns whether the environment variable `variable` contains the id of this process's parent. It is not enough
 /// that the variable is set, because it is inherited.
@@ -151,8 +151,8 @@ pub(crate) fn is_child_of(variable: &str) -> bool {
 }
 
 /// Returns whether this process is the trial run of a new binary during an upgrade.
-pub(crate) fn is_trial() -> bool {
-    is_child_of(TRIAL)
+pub(crate) fn is_upgrade_trial() -> bool {
+    is_child_of(TRIAL_PARENT_PID_VARIABLE)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
 use raptor_machines::config::Home;
-use raptor_sys::files::{OWN_BINARY, OWN_HOME};
+use raptor_sys::files::{OWN_BINARY, OWN_HOME_PLACEHOLDER};
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, join, split,
 };
@@ -50,11 +50,11 @@ pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalReques
     }
 }
 
-/// Replaces the placeholder [`OWN_HOME`] with `home` in the options of a request that runs raptor itself.
+/// Replaces the placeholder [`OWN_HOME_PLACEHOLDER`] with `home` in the options of a request that runs raptor itself.
 fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
     if request.argv.first().is_some_and(|program| program == OWN_BINARY) {
         for word in request.argv.iter_mut().take_while(|word| *word != "--") {
-            if word == OWN_HOME {
+            if word == OWN_HOME_PLACEHOLDER {
                 *word = home.display().to_string();
             }
         }
@@ -113,7 +113,7 @@ fn open(request: &TerminalRequest, home: &Home) -> Result<TerminalSession, pty_p
 
     let (pty, pts) = pty_process::open()?;
     pty.resize(pty_process::Size::new(request.rows, request.columns))?;
-    let launch = program::outside_sandbox(argv, UnitStdio::Terminal(&request.term))?;
+    let launch = program::command_outside_sandbox(argv, UnitStdio::Terminal(&request.term))?;
     let (program, arguments) =
         launch.argv.split_first().ok_or(std::io::Error::from(std::io::ErrorKind::InvalidInput))?;
     let mut command = pty_process::Command::new(program).args(arguments);
@@ -175,7 +175,7 @@ async fn relay(
         () = forward_input(reader, input) => None,
     };
     if status.is_some() {
-        group.release();
+        group.detach();
     } else if needs_cleanup_time {
         let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, group.child.wait()).await;
     }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::{
-    AppReport, MemberReport, MemberTask, ReportedState, ServiceKind, ServiceReport, TaskCounts,
-    TaskReport, UnpublishedPort,
+    AppReport, MemberReport, MemberTask, ServiceKind, ServiceReport, TaskCounts, TaskReport,
+    TaskStateSummary, UnpublishedPort,
 };
 use raptor_model::exposure::OpenPorts;
 use raptor_model::gateway::ListenerError;
@@ -14,7 +14,7 @@ use raptor_model::{
     AppRecord, JobRun, JobState, Name, NodeId, Problem, Reason, ServiceSpec, Subject, TaskId,
     Timestamp,
 };
-use raptor_planner::services::exposure::{self, Site};
+use raptor_planner::services::exposure::{self, ExposureContext};
 use raptor_planner::services::plan::{FetchView, HostResource};
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView};
 use raptor_sys::clock::wall_clock;
@@ -25,7 +25,7 @@ use crate::tasks::known_app::KnownApp;
 
 impl KnownApp {
     /// Builds the planner's view of the app `name` from its record and the members' reports.
-    pub(crate) fn view(
+    pub(crate) fn planner_view(
         &self,
         name: &str,
         members: &KnownReports,
@@ -55,11 +55,11 @@ impl KnownApp {
                 .map(|(service, _)| service.clone())
                 .collect(),
             job_triggers: jobs::triggers(&self.record, wall_clock()),
-            job_runs: jobs::runs(&self.record),
+            job_runs: jobs::last_runs(&self.record),
             desired: self.record.intent.desired.clone(),
             last_good: self.record.observed.last_good.clone(),
             failed: self.record.observed.failed.keys().cloned().collect(),
-            revisions: self.targets().clone(),
+            revisions: self.service_targets().clone(),
             tasks: tasks.collect(),
             fetches: fetches_of(name, members),
         }
@@ -68,7 +68,8 @@ impl KnownApp {
     fn task(&self, node: NodeId, member: &KnownReport, task: &MemberTask) -> TaskView {
         let TaskReport { id, revision, problem, .. } = &task.report;
         let revision = self.revision_of_task(revision);
-        let target = self.targets().get(revision).and_then(|targets| targets.get(id.service()));
+        let target =
+            self.service_targets().get(revision).and_then(|targets| targets.get(id.service()));
         // The time since the engine's last confirmation does not count. A busy engine may not respond for seconds, and
         // the task may have crashed meanwhile.
         let state = match (task.condition, task.confirmed_for) {
@@ -118,7 +119,7 @@ impl KnownApp {
             attempt: self.record.intent.desired.clone(),
             is_complete: plan.is_complete
                 && tasks_of(name, members)
-                    .all(|(.., task)| task.report.state != ReportedState::Unknown),
+                    .all(|(.., task)| task.report.state != TaskStateSummary::Unknown),
             is_settled: plan.is_settled,
             services: services.into_iter().map(report).collect(),
             log: Vec::new(),
@@ -131,7 +132,7 @@ impl KnownApp {
     fn releases_ports(&self, task: &TaskReport) -> bool {
         let spec = self.specs.get(&task.revision);
         let service = spec.and_then(|spec| spec.services.get(task.id.service()));
-        matches!(task.state, ReportedState::Draining | ReportedState::Stopping)
+        matches!(task.state, TaskStateSummary::Draining | TaskStateSummary::Stopping)
             && service.is_none_or(ServiceSpec::may_open_host_ports)
     }
 
@@ -157,7 +158,7 @@ impl KnownApp {
                 &format!("logs {name}"),
                 "usually says why",
             );
-            warnings.push(problem.warning());
+            warnings.push(problem.into_warning());
         }
         warnings
     }
@@ -171,7 +172,8 @@ impl KnownApp {
         now: Timestamp,
     ) -> ServiceReport {
         let AppTasks { app, members, .. } = *app_tasks;
-        let target = self.targets().get(&plan.revision).and_then(|services| services.get(service));
+        let target =
+            self.service_targets().get(&plan.revision).and_then(|services| services.get(service));
         let has_ports = target.is_some_and(|target| target.has_ports);
         let is_ready = |task: &MemberTask| match task.condition {
             TaskState::Ready { .. } => true,
@@ -191,7 +193,7 @@ impl KnownApp {
                 // The task is listed, but says nothing about the revision that is being deployed.
                 continue;
             }
-            if is_ready(task) && task.report.state != ReportedState::Unknown {
+            if is_ready(task) && task.report.state != TaskStateSummary::Unknown {
                 ready += 1;
             } else if !task.report.problem.is_empty() {
                 problem.get_or_insert_with(|| task.report.problem.clone());
@@ -201,7 +203,7 @@ impl KnownApp {
         let replicas = plan.replicas.get(service).copied().unwrap_or_default();
         let is_job = target.is_none_or(|target| target.job.is_some());
         let job = if is_job {
-            Some(jobs::report(&self.record, service, spec, plan, members, now))
+            Some(jobs::last_run_report(&self.record, service, spec, plan, members, now))
         } else {
             None
         };
@@ -217,7 +219,9 @@ impl KnownApp {
         }
 
         let kind = match ServiceKind::of(spec) {
-            ServiceKind::Free if target.is_some_and(ServiceTarget::is_bound) => ServiceKind::Pinned,
+            ServiceKind::Free if target.is_some_and(ServiceTarget::is_pinned_to_member) => {
+                ServiceKind::Pinned
+            }
             kind => kind,
         };
         let PortStatus { published, open, mut unpublished } =
@@ -348,7 +352,7 @@ fn aged(state: TaskState, age: Duration) -> TaskState {
 }
 
 /// Builds the report for an app that was removed from the document, but still has tasks.
-pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
+pub(super) fn removed_app_report(app: &str, members: &KnownReports) -> AppReport {
     let tasks = AppTasks::new(app, members);
     let report = |service: &str| ServiceReport {
         service: service.to_owned(),
@@ -399,15 +403,16 @@ fn engine_problems(
         );
     }
 
-    let problem =
-        |member: &KnownReport| Some(member.report.docker_problem.as_ref()?.of_engine(&member.name));
+    let problem = |member: &KnownReport| {
+        Some(member.report.docker_problem.as_ref()?.to_engine_problem(&member.name))
+    };
     affected.into_iter().filter_map(problem).collect()
 }
 
 /// Returns whether `task` is still in its health check's start period. See [`TaskReport::is_in_start_period`].
 fn is_in_start_period(member: &KnownReport, task: &MemberTask, spec: &ServiceSpec) -> bool {
     let start_period = Duration::from_millis(spec.healthcheck.start_period_ms.unwrap_or(0));
-    task.report.state == ReportedState::Starting
+    task.report.state == TaskStateSummary::Starting
         && task.failures == 0
         && !task.report.id.is_one_off()
         && task.age + member.age < start_period
@@ -449,10 +454,10 @@ fn port_status(
         });
         // A member reports a port of the last revision until it has heard of this one.
         let reports = reports.filter_map(|(node, member, report)| {
-            let mut site = Site::of(record, service, node, &member.report.network);
+            let mut site = ExposureContext::of(record, service, node, &member.report.network);
             let is_own = |id: &TaskId| id.app() == app && id.service() == service;
             site.runs_service |= member.report.tasks.iter().any(|task| is_own(&task.report.id));
-            site.opening(port).map(|_| (site, member, report))
+            site.port_reach(port).map(|_| (site, member, report))
         });
 
         let is_open = reports.clone().any(|(.., report)| report.address.is_some());
@@ -460,7 +465,7 @@ fn port_status(
         for (site, member, report) in reports {
             let network = &member.report.network;
             // All members try an address, because it may move between them.
-            let is_elsewhere = is_open && port.host_ip.is_some_and(|ip| !network.has(ip));
+            let is_elsewhere = is_open && port.host_ip.is_some_and(|ip| !network.can_listen_on(ip));
             match &report.error {
                 Some(ListenerError::Failed { .. }) if is_elsewhere => {}
                 Some(error) => {
@@ -492,7 +497,7 @@ fn port_status(
     };
     PortStatus {
         published: places,
-        open: exposure::open_ports(open),
+        open: exposure::summarise_open_ports(open),
         unpublished: problems.into_iter().map(unpublished).collect(),
     }
 }

@@ -20,10 +20,12 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use raptor_api::request::PerformActions;
 use raptor_api::{AgentError, AppReport, AppReports, MemberReport, TaskAction, WriteRequest};
-use raptor_model::snapshot::CopyStatus;
+use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppRecords, ClusterId, HookEvent, NodeId, Status};
 use raptor_planner::services::plan::MemberViews;
-use raptor_planner::services::plan::round::{Order, Round, RoundInput, plan_round, plan_spares};
+use raptor_planner::services::plan::round::{
+    Round, RoundInput, StepDispatch, plan_round, plan_spares,
+};
 use raptor_planner::services::{AppView, ServicePlan, Step};
 use raptor_planner::workers::Grant;
 use raptor_sys::clock::{Clock, wall_clock};
@@ -34,22 +36,22 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::{ClusterView, StampHistory, ViewReader, send_if_changed};
 use crate::hooks::HookQueue;
-use crate::scheduler::app_status::{KnownReports, apps_with_tasks, removed_app};
-use crate::scheduler::copy_records::{assess_copies, changed_standbys, checked_leftovers};
-use crate::scheduler::data_records::changed_data;
+use crate::scheduler::app_status::{KnownReports, apps_with_tasks, removed_app_report};
+use crate::scheduler::copy_records::{assess_copies, leftover_check_changes, standby_changes};
+use crate::scheduler::data_records::reported_data_changes;
 use crate::scheduler::decisions::{
-    Decisions, JournalEvent, RolloutId, acceptance_changes, changed_slots, changed_unready,
-    placement_changes, serving_nodes,
+    Decisions, JournalEvent, RolloutId, acceptance_changes, hash_slot_changes, placement_changes,
+    serving_nodes, unready_mark_changes,
 };
 use crate::scheduler::handle::SchedulerHandle;
 use crate::scheduler::member_link::MemberLink;
 use crate::scheduler::member_trouble::{
-    firewall_warning, gateway_problem, note_full_members, note_unreachable_members,
-    plugin_warnings, privilege_warnings, process_runtime_problem, protection_warnings,
+    add_full_disk_notes, firewall_warning, gateway_problem, note_unreachable_members,
+    plugin_warnings, privilege_warnings, process_runtime_problem, security_warnings,
 };
 use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::scheduler::term::{
-    Failure, OrderRequest, RESPONSE_TIMEOUT, RETRY_INTERVAL, Term, read_failure_log,
+    DeployFailure, OrderRequest, RESPONSE_TIMEOUT, RETRY_INTERVAL, Term, read_failure_log,
 };
 use crate::scheduler::{jobs, worker_reports};
 use crate::secrets::Vault;
@@ -114,7 +116,7 @@ impl Controller for Coordinator {
     }
 
     async fn reconcile(&mut self, input: &Self::Input) -> ReconcileResult {
-        self.scheduler.deploy_arrivals.note(&input.apps);
+        self.scheduler.deploy_arrivals.record_new_attempts(&input.apps);
         if input.apps.is_empty() && !self.scheduler.has_had_apps() {
             return Ok(Requeue::OnChange);
         }
@@ -203,8 +205,9 @@ impl Coordinator {
             let grant = grants.get(node).cloned().unwrap_or_default();
             self.check_worker(term, *node, &grant, records, &mut known.report);
         }
-        term.read_apps(records, &self.vault, &reports);
-        let (views, members) = term.views(now, seen, &reports, &self.scheduler.deploy_arrivals);
+        term.update_apps(records, &self.vault, &reports);
+        let (views, members) =
+            term.planner_views(now, seen, &reports, &self.scheduler.deploy_arrivals);
         if !awaited.is_empty() {
             self.report_wait(term, seen);
             self.start_spares(term, seen, &views, &members).await?;
@@ -215,8 +218,8 @@ impl Coordinator {
         let Round { plans, orders, is_changing } = plan_round(&RoundInput {
             views: &views,
             members: &members,
-            conditions: term.conditions(self.me, now, seen, &reports),
-            brake: term.brake_input(now, seen),
+            conditions: term.plan_conditions(self.me, now, seen, &reports),
+            brake: term.start_rate_limit_input(now, seen),
             starts_in_flight: term.starts_in_flight(),
         });
 
@@ -229,9 +232,9 @@ impl Coordinator {
         for (name, plan) in &plans {
             let record = &term.known[name].record;
             let view = &views[name];
-            let standbys = changed_standbys(record, view, &members, seen, &reports);
+            let standbys = standby_changes(record, view, &members, seen, &reports);
             decisions.add(format!("choose the standbys of {name}"), standbys);
-            let checks = checked_leftovers(name, record, &reports);
+            let checks = leftover_check_changes(name, record, &reports);
             decisions.add(format!("former owners have checked their volumes of {name}"), checks);
             if !plan.steps.is_empty() || term.failures.contains_key(name) {
                 term.busy_at.insert(name.clone(), now);
@@ -255,7 +258,7 @@ impl Coordinator {
 
         let (views, members) = planned.as_ref();
         for (name, _) in plans.iter().filter(|(_, plan)| plan.is_complete) {
-            term.prefetch(name, views, members, &self.link);
+            term.prefetch_spare_images(name, views, members, &self.link);
         }
         written.map(|_| wait)
     }
@@ -278,7 +281,8 @@ impl Coordinator {
             decisions.add(format!("place {app}"), changes);
         }
 
-        let orders = plan_spares(views, members, &term.brake_input(self.clock.now(), seen));
+        let orders =
+            plan_spares(views, members, &term.start_rate_limit_input(self.clock.now(), seen));
         self.order(term, seen, &orders).await;
         self.write(term, decisions).await
     }
@@ -293,7 +297,8 @@ impl Coordinator {
         report: &mut MemberReport,
     ) {
         let Some(member) = term.members.get_mut(&node) else { return };
-        let strays = member.tasks.check(self.cluster, node, grant, records, report);
+        let strays =
+            member.tasks.remove_strays_from_report(self.cluster, node, grant, records, report);
 
         // No round waits for this order, because a worker could respond slowly on purpose.
         if !strays.is_empty()
@@ -302,7 +307,7 @@ impl Coordinator {
         {
             let actions = strays.into_iter().map(|task| TaskAction::Stop { task }).collect();
             let request =
-                PerformActions { actions, stamps: member.stamps.covered_by(&term.stamps) };
+                PerformActions { actions, stamps: member.stamps.covered_stamps(&term.stamps) };
             let link = Arc::clone(&self.link);
             let order =
                 async move { drop(timeout(RESPONSE_TIMEOUT, link.order(node, request)).await) };
@@ -324,7 +329,7 @@ impl Coordinator {
         let known = &term.known[app];
         let mut changes =
             placement_changes(app, &known.record, &plan.volumes, &serving_nodes(view));
-        changes.extend(changed_slots(known, view));
+        changes.extend(hash_slot_changes(known, view));
         let may_recover = |service: &str| {
             let rollout = RolloutId {
                 app: app.clone(),
@@ -337,10 +342,10 @@ impl Coordinator {
             }
             is_allowed
         };
-        changes.extend(changed_unready(&known.record, view, may_recover));
-        changes.extend(changed_data(app, known, reports));
+        changes.extend(unready_mark_changes(&known.record, view, may_recover));
+        changes.extend(reported_data_changes(app, known, reports));
         let grants = Arc::clone(&self.view.document().grants);
-        changes.extend(worker_reports::changed_slots(
+        changes.extend(worker_reports::worker_slot_changes(
             app,
             &known.record,
             &plan.steps,
@@ -348,8 +353,10 @@ impl Coordinator {
             reports,
         ));
         decisions.add(format!("place {app}"), changes);
-        decisions
-            .add(format!("jobs of {app}"), jobs::changes(known, view, plan, self.me, wall_clock()));
+        decisions.add(
+            format!("jobs of {app}"),
+            jobs::job_record_changes(known, view, plan, self.me, wall_clock()),
+        );
         for (service, outcome) in &plan.ended_moves {
             decisions.end_move(app, service, outcome);
         }
@@ -369,7 +376,7 @@ impl Coordinator {
                     // Without a task there is no log to wait for.
                     let lines = if task.is_none() { Some(Vec::new()) } else { None };
                     let failure =
-                        Failure { attempt: attempt.clone(), cause: failure.clone(), lines };
+                        DeployFailure { attempt: attempt.clone(), cause: failure.clone(), lines };
                     term.failures.insert(app.clone(), failure);
                     if let Some((task, node)) = task.clone() {
                         let link = Arc::clone(&self.link);
@@ -389,7 +396,7 @@ impl Coordinator {
 
         // A failure is recorded only once the task's log has been read.
         if term.failures.get(app).is_some_and(|failure| failure.lines.is_some())
-            && let Some(Failure { attempt, cause, lines }) = term.failures.remove(app)
+            && let Some(DeployFailure { attempt, cause, lines }) = term.failures.remove(app)
         {
             term.failure_logs.insert(app.clone(), lines.unwrap_or_default());
             decisions.add_failure(view, &attempt, &cause);
@@ -408,7 +415,7 @@ impl Coordinator {
     ) {
         let mut reports: BTreeMap<String, AppReport> = BTreeMap::new();
         for app in apps_with_tasks(members).into_iter().filter(|app| !plans.contains_key(*app)) {
-            reports.insert(app.to_owned(), removed_app(app, members));
+            reports.insert(app.to_owned(), removed_app_report(app, members));
         }
 
         let member_problems = term.member_problems(self.clock.now(), seen);
@@ -432,7 +439,7 @@ impl Coordinator {
             );
             report.problems.extend(problems);
             report.problems.extend(member_problems.iter().cloned().chain(gateways).chain(spares));
-            report.problems.extend(members.values().flat_map(protection_warnings));
+            report.problems.extend(members.values().flat_map(security_warnings));
             if let Some(app) = term.known[name].target_spec() {
                 report
                     .problems
@@ -442,7 +449,7 @@ impl Coordinator {
                     .extend(members.values().filter_map(|member| firewall_warning(app, member)));
                 report.problems.extend(plugin_warnings(app, record, members));
             }
-            note_full_members(&mut report, plan, seen);
+            add_full_disk_notes(&mut report, plan, seen);
             note_unreachable_members(&mut report, record, seen, members);
             reports.insert(name.clone(), report);
         }
@@ -472,16 +479,18 @@ impl Coordinator {
     }
 
     /// Runs the hooks for each volume whose copy is late now, but was not late in the previous report.
-    fn notify_late(&self, app: &str, volumes: &[CopyStatus]) {
+    fn notify_late(&self, app: &str, volumes: &[VolumeProtectionStatus]) {
         let last = self.scheduler.reports.borrow();
         let last = last.as_ref().and_then(|reports| reports.by_app.get(app));
-        for CopyStatus { volume, copied_at, .. } in volumes.iter().filter(|status| status.is_late) {
+        for VolumeProtectionStatus { volume, copied_at, .. } in
+            volumes.iter().filter(|status| status.is_late)
+        {
             let was_late = last.is_some_and(|last| {
                 last.volumes.iter().any(|status| status.volume == *volume && status.is_late)
             });
             if !was_late {
                 let details = json!({"app": app, "volume": volume, "copied_at": copied_at});
-                self.hooks.notify(HookEvent::CopyLate, details);
+                self.hooks.enqueue(HookEvent::CopyLate, details);
             }
         }
     }
@@ -510,17 +519,18 @@ impl Coordinator {
             self.link.record(kind, &app, text, error);
         }
         for (event, details) in hooks {
-            self.hooks.notify(event, details);
+            self.hooks.enqueue(event, details);
         }
         Ok(WriteOutcome::Stored)
     }
 
     /// Sends each member its orders in one request. A member that does not respond gets them again in the next round.
-    async fn order(&self, term: &mut Term, seen: &Membership, orders: &[Order]) {
+    async fn order(&self, term: &mut Term, seen: &Membership, orders: &[StepDispatch]) {
         term.note_starts(self.clock.now(), orders);
 
         let mut by_member: BTreeMap<NodeId, Vec<TaskAction>> = BTreeMap::new();
-        for (node, action) in orders.iter().filter_map(|order| term.action(&order.app, &order.step))
+        for (node, action) in
+            orders.iter().filter_map(|order| term.order_for_step(&order.app, &order.step))
         {
             by_member.entry(node).or_default().push(action);
         }
@@ -533,36 +543,42 @@ impl Coordinator {
                 continue;
             }
 
-            let order = PerformActions { actions, stamps: member.stamps.covered_by(&term.stamps) };
+            let order =
+                PerformActions { actions, stamps: member.stamps.covered_stamps(&term.stamps) };
             let is_worker = seen.members.get(&node).is_some_and(|member| member.role.is_worker());
             deliveries.push(async move { (node, self.deliver(node, order, is_worker).await) });
         }
 
         for (node, delivery) in join_all(deliveries).await {
             match delivery {
-                Delivery::Confirmed(report) => {
+                OrderDeliveryResult::Confirmed(report) => {
                     term.note_report(self.clock.now(), node, *report, requested_at);
                 }
-                Delivery::Failed => {}
-                Delivery::Late(request) => {
+                OrderDeliveryResult::Failed => {}
+                OrderDeliveryResult::Late(request) => {
                     term.follow_late_order(node, orders, request, requested_at);
                 }
             }
         }
     }
 
-    async fn deliver(&self, node: NodeId, order: PerformActions, is_worker: bool) -> Delivery {
+    async fn deliver(
+        &self,
+        node: NodeId,
+        order: PerformActions,
+        is_worker: bool,
+    ) -> OrderDeliveryResult {
         let mut request = send_order(Arc::clone(&self.link), node, order).boxed();
         tokio::select! {
             biased;
-            report = &mut request => report.map_or(Delivery::Failed, Delivery::Confirmed),
-            () = sleep(WORKER_WAIT), if is_worker => Delivery::Late(request),
+            report = &mut request => report.map_or(OrderDeliveryResult::Failed, OrderDeliveryResult::Confirmed),
+            () = sleep(WORKER_WAIT), if is_worker => OrderDeliveryResult::Late(request),
         }
     }
 }
 
 /// The result of sending orders to one member.
-enum Delivery {
+enum OrderDeliveryResult {
     /// The member has responded with a report that shows the effect of the orders.
     Confirmed(Box<MemberReport>),
     Failed,
@@ -591,7 +607,7 @@ mod tests {
 
     use super::*;
     use crate::scheduler::decisions::RECOVERIES_MAX;
-    use crate::scheduler::decisions::Recoveries;
+    use crate::scheduler::decisions::RecoveryRateLimiter;
 
     #[test]
     fn task_that_flaps_causes_few_writes() {
@@ -602,7 +618,7 @@ mod tests {
             },
             ..AppRecord::default()
         };
-        let mut recoveries = Recoveries::default();
+        let mut recoveries = RecoveryRateLimiter::default();
         let mut writes = |seconds: u64, attempt: &str| {
             let now = Moment::at(Duration::from_secs(seconds));
             let rollout = RolloutId {
@@ -610,9 +626,10 @@ mod tests {
                 service: "web".to_owned(),
                 attempt: attempt.into(),
             };
-            let count =
-                changed_unready(&record, &AppView::default(), |_| recoveries.allows(now, &rollout))
-                    .len();
+            let count = unready_mark_changes(&record, &AppView::default(), |_| {
+                recoveries.allows(now, &rollout)
+            })
+            .len();
             recoveries.record(now, vec![rollout; count]);
             count
         };

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::app_fields::OwnershipFields;
-use raptor_api::volume_history::HistoryWriter;
+use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_model::lease::Grantors;
-use raptor_model::snapshot::CopyStatus;
+use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppRecord, FieldChange, NodeId, Problem, Status, Timestamp};
 use raptor_planner::services::AppView;
-use raptor_planner::services::copies::{self, CopyMember, may_fail_over, volume_groups};
+use raptor_planner::services::copies::{self, MemberWithCopyReport, may_fail_over, volume_groups};
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
 
@@ -29,7 +29,7 @@ const SYNC_TIME: Duration = Duration::from_secs(3);
 
 /// Returns the document changes that update an app's standbys, its lease grantors, and the list of members that
 /// keep its named snapshots.
-pub(super) fn changed_standbys(
+pub(super) fn standby_changes(
     record: &AppRecord,
     view: &AppView,
     members: &MemberViews,
@@ -105,11 +105,13 @@ pub(super) fn changed_standbys(
         }
     }
 
-    changes.extend(OwnershipFields(app).grantors().update(&record.ownership.grantors, &grantors));
+    changes.extend(
+        OwnershipFields(app).grantors().diff_changes(&record.ownership.grantors, &grantors),
+    );
     changes.extend(
         OwnershipFields(app)
             .outgoing_grantors()
-            .update(&record.ownership.outgoing_grantors, &outgoing),
+            .diff_changes(&record.ownership.outgoing_grantors, &outgoing),
     );
     changes
 }
@@ -184,7 +186,7 @@ fn snapshot_members_change(
 
 /// Returns the changes that record which former owners have compared their old volumes with the current data. A
 /// member's report counts only for its own files.
-pub(super) fn checked_leftovers(
+pub(super) fn leftover_check_changes(
     app: &str,
     record: &AppRecord,
     reports: &KnownReports,
@@ -196,7 +198,7 @@ pub(super) fn checked_leftovers(
         if let Some(check) = report.fork_checks.get(leftover.key)
             && check.compared_with == leftover.current.id()
         {
-            changes.push(HistoryWriter { app, record }.set_check(
+            changes.push(HistoryChangeBuilder { app, record }.set_fork_check(
                 leftover.key,
                 leftover.generation,
                 check,
@@ -236,14 +238,14 @@ pub(super) fn assess_copies(
     reports: &KnownReports,
     silent_since: &BTreeMap<NodeId, Timestamp>,
     now: Timestamp,
-) -> (Vec<CopyStatus>, Vec<Problem>) {
+) -> (Vec<VolumeProtectionStatus>, Vec<Problem>) {
     let mut members = BTreeMap::new();
     for (node, member) in &seen.members {
         let report = reports.get(node).map(|known| &known.report.copies);
         let silent_since = silent_since.get(node).copied();
         members.insert(
             *node,
-            CopyMember { name: &member.name, report, unreachable_since: silent_since },
+            MemberWithCopyReport { name: &member.name, report, unreachable_since: silent_since },
         );
     }
 

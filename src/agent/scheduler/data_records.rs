@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_api::MemberTask;
 use raptor_api::app_fields::{ObservedFields, OwnershipFields};
-use raptor_api::volume_history::HistoryWriter;
+use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_model::service::Replicas;
 use raptor_model::{FieldChange, NodeId, UnnamedVolume};
 use raptor_planner::services::TaskState;
@@ -21,7 +21,7 @@ use crate::tasks::known_app::KnownApp;
 const SERVER_AGE: Duration = Duration::from_secs(10);
 
 /// Returns the document changes that record the unnamed volumes, global data and servers that the app's tasks report.
-pub(super) fn changed_data(
+pub(super) fn reported_data_changes(
     app: &str,
     known: &KnownApp,
     reports: &KnownReports,
@@ -85,7 +85,7 @@ fn unnamed_changes(
                 recorded.push(volume);
                 changes.push(OwnershipFields(app).unnamed_volumes().entry(name).set(volume));
                 if volume.slot != 0 && !record.ownership.volumes.contains_key(name) {
-                    changes.extend(HistoryWriter { app, record }.set_owner(name, *node));
+                    changes.extend(HistoryChangeBuilder { app, record }.set_owner(name, *node));
                 }
             }
         }

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::app_fields::{IntentFields, ObservedFields};
-use raptor_api::deploy::accept;
-use raptor_api::volume_history::HistoryWriter;
+use raptor_api::deploy::acceptance_change;
+use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_model::service::FailureAction;
 use raptor_model::{
     AppRecord, Attempt, AttemptFailure, EventKind, FieldChange, HookEvent, Moment, NodeId, Revision,
 };
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::plan::{MoveOutcome, ProgramState};
-use raptor_planner::services::{AppView, TaskState, TaskView, Traffic};
+use raptor_planner::services::{AppView, DrainState, TaskState, TaskView};
 use serde_json::Value;
 
 use crate::scheduler::jobs;
@@ -38,7 +38,7 @@ pub(crate) struct RolloutId {
 
 /// Limits how often a service is recorded as ready again.
 #[derive(Default)]
-pub(crate) struct Recoveries {
+pub(crate) struct RecoveryRateLimiter {
     recent: Vec<Recovery>,
 }
 
@@ -47,7 +47,7 @@ struct Recovery {
     rollout: RolloutId,
 }
 
-impl Recoveries {
+impl RecoveryRateLimiter {
     /// Returns whether `rollout` is below its rate limit, so that another recovery may be recorded.
     pub(crate) fn allows(&mut self, now: Moment, rollout: &RolloutId) -> bool {
         self.recent.retain(|recovery| now.since(recovery.at) < RECOVERIES_WINDOW);
@@ -78,7 +78,7 @@ pub(crate) struct Decisions {
     pub(crate) events: Vec<JournalEvent>,
     /// The hooks to run once the changes are written, each with its details.
     pub(crate) hooks: Vec<(HookEvent, Value)>,
-    /// The services that were failing and are now ready. [`Recoveries`] counts them once the changes are written.
+    /// The services that were failing and are now ready. [`RecoveryRateLimiter`] counts them once the changes are written.
     pub(crate) recovered: Vec<RolloutId>,
 }
 
@@ -145,7 +145,8 @@ impl Decisions {
 /// Returns the members on which each service has a live task that is not draining, keyed by service name.
 pub(crate) fn serving_nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>> {
     let mut nodes: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
-    for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == Traffic::Open) {
+    for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == DrainState::Open)
+    {
         nodes.entry(task.service.clone()).or_default().insert(task.node);
     }
     nodes
@@ -161,7 +162,7 @@ pub(super) fn placement_changes(
 ) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for (key, node) in volumes {
-        changes.extend(HistoryWriter { app, record }.set_owner(key, *node));
+        changes.extend(HistoryChangeBuilder { app, record }.set_owner(key, *node));
     }
 
     // A service without tasks keeps its last known members, because its requests wait there.
@@ -175,7 +176,7 @@ pub(super) fn placement_changes(
 
 /// Returns the changes that mark each service as unready whose tasks run while none is ready. The mark of any other
 /// service is removed if `may_recover` returns `true` for the service's name.
-pub(crate) fn changed_unready(
+pub(crate) fn unready_mark_changes(
     record: &AppRecord,
     view: &AppView,
     mut may_recover: impl FnMut(&str) -> bool,
@@ -206,13 +207,13 @@ pub(crate) fn changed_unready(
 
 /// Returns the changes that record which member runs each slot of the services with `balance: hash`. The slots of other
 /// services are not recorded, which saves writes.
-pub(crate) fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<FieldChange> {
+pub(crate) fn hash_slot_changes(app: &KnownApp, view: &AppView) -> Vec<FieldChange> {
     let Some(spec) = app.target_spec() else { return Vec::new() };
     let is_hashed =
         |name: &str| spec.services.get(name).is_some_and(|service| service.hash_key.is_some());
     let mut slots: BTreeMap<&str, BTreeSet<(u32, NodeId)>> = BTreeMap::new();
     for task in &view.tasks {
-        if task.is_alive() && task.traffic == Traffic::Open && is_hashed(&task.service) {
+        if task.is_alive() && task.traffic == DrainState::Open && is_hashed(&task.service) {
             slots.entry(&task.service).or_default().insert((task.slot, task.node));
         }
     }
@@ -236,7 +237,7 @@ pub(super) fn acceptance_changes(
     record: &AppRecord,
     revision: &Revision,
 ) -> Vec<FieldChange> {
-    let mut changes = vec![accept(app, record, revision)];
+    let mut changes = vec![acceptance_change(app, record, revision)];
     changes.extend(jobs::delete_obsolete_triggers(app, record, revision));
 
     let has_service = |name: &&String| {

@@ -23,7 +23,7 @@ struct Arrival {
 
 impl DeployArrivals {
     /// Records the current time for each desired attempt in `records` that is new, and forgets all other attempts.
-    pub(crate) fn note(&self, records: &AppRecords) {
+    pub(crate) fn record_new_attempts(&self, records: &AppRecords) {
         let mut by_app = lock(&self.by_app);
         by_app.retain(|app, arrival| {
             records.get(app).is_some_and(|record| record.intent.desired == arrival.attempt)

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use raptor_api::AgentError;
-use raptor_api::fleet::{Forecast, PlanWithout};
+use raptor_api::fleet::{FailureForecast, PlanWithout};
 use raptor_model::NodeId;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_planner::machines::FleetView;
-use raptor_planner::machines::fleet::forecast::machines_without;
+use raptor_planner::machines::fleet::forecast::forecast_machines_without;
 use raptor_planner::services::plan::MemberViews;
 use raptor_planner::services::plan::forecast::{AppForecast, Outage};
 use tokio::time::timeout;
@@ -34,7 +34,7 @@ pub(crate) async fn forecast(
     agent: &ForecastContext,
     view: FleetView,
     request: &PlanWithout,
-) -> Result<Forecast, AgentError> {
+) -> Result<FailureForecast, AgentError> {
     if let Some(reason) = &view.not_synced {
         return Err(AgentError::Unavailable(reason.clone()));
     }
@@ -47,7 +47,7 @@ pub(crate) async fn forecast(
     let without =
         dead.iter().filter_map(|node| Some(view.members.get(node)?.name.clone())).collect();
     let apps = apps_without(agent, &dead).await?;
-    Ok(Forecast { without, machines: machines_without(view, &dead), apps })
+    Ok(FailureForecast { without, machines: forecast_machines_without(view, &dead), apps })
 }
 
 async fn apps_without(
@@ -59,7 +59,7 @@ async fn apps_without(
         return Ok(AppForecast::default());
     }
 
-    let planned = agent.scheduler.recent_views()?;
+    let planned = agent.scheduler.last_plan_input()?;
     let (views, members) = planned.as_ref();
     if records.iter().any(|(app, record)| !record.is_removed() && !views.contains_key(app)) {
         return Err(AgentError::Unavailable(
@@ -69,7 +69,7 @@ async fn apps_without(
 
     // The coordinator is idle if only the data of removed apps is left.
     let members = if members.is_empty() {
-        &agent.link.membership().await?.possible_members()
+        &agent.link.membership().await?.assumed_member_views()
     } else {
         members
     };

@@ -9,7 +9,7 @@ use raptor_api::snapshots::PlanMoves;
 use raptor_api::{AgentError, AppReports, PlanRequest};
 use raptor_model::{AppRecord, AppRecords, Attempt, JobTrigger};
 use raptor_planner::services::plan::{
-    MemberViews, MovePlan, MovePlanner, forecast_drain, place_one_off, with_load,
+    MemberViews, MovePlan, MovePlanner, forecast_drain, members_with_load, place_one_off,
 };
 use raptor_planner::services::{AppView, Step, dry_run};
 use raptor_sys::clock::wall_clock;
@@ -22,7 +22,7 @@ use crate::secrets::Vault;
 use crate::tasks::known_app::KnownApp;
 
 /// The error message that users see while [`AppReports::is_outdated`] is true.
-pub(crate) const COORDINATOR_WAITS: &str =
+pub(crate) const OUTDATED_REPORTS_MESSAGE: &str =
     "the coordinator is waiting for another member; run `raptor doctor` to check the members";
 
 /// Keeps a caller from acting on reports that no longer show the tasks.
@@ -30,9 +30,9 @@ pub(crate) const COORDINATOR_WAITS: &str =
 /// # Errors
 ///
 /// Fails if the coordinator has been waiting for a member for some seconds.
-pub(crate) fn check_current(reports: &AppReports) -> Result<(), AgentError> {
+pub(crate) fn check_reports_current(reports: &AppReports) -> Result<(), AgentError> {
     if reports.is_outdated {
-        return Err(AgentError::Unavailable(COORDINATOR_WAITS.to_owned()));
+        return Err(AgentError::Unavailable(OUTDATED_REPORTS_MESSAGE.to_owned()));
     }
     Ok(())
 }
@@ -61,9 +61,9 @@ impl SchedulerHandle {
     /// # Errors
     ///
     /// Fails if that input is outdated, because planning has been waiting for a member.
-    pub(crate) fn recent_views(&self) -> Result<AppViews, AgentError> {
+    pub(crate) fn last_plan_input(&self) -> Result<AppViews, AgentError> {
         if let Some(reports) = &*self.reports.borrow() {
-            check_current(reports)?;
+            check_reports_current(reports)?;
         }
         Ok(self.views.borrow().clone())
     }
@@ -99,14 +99,14 @@ impl SchedulerHandle {
             return Err(AgentError::Invalid("this member cannot read the revision".to_owned()));
         }
 
-        let views = self.recent_views()?;
+        let views = self.last_plan_input()?;
         let (views, members) = views.as_ref();
-        let mut view = known.view(app, &BTreeMap::new(), false);
+        let mut view = known.planner_view(app, &BTreeMap::new(), false);
         view.tasks = views.get(app).map(|view| view.tasks.clone()).unwrap_or_default();
         let possible = if members.is_empty() {
-            Membership::of(seen).possible_members()
+            Membership::from_observation(seen).assumed_member_views()
         } else {
-            with_load(members, views.values().filter(|other| other.name != app))
+            members_with_load(members, views.values().filter(|other| other.name != app))
         };
         Ok(dry_run(view, &possible))
     }
@@ -119,7 +119,7 @@ impl SchedulerHandle {
         request: &PlanMoves,
     ) -> Result<MovePlan, AgentError> {
         let mut plan = MovePlan::default();
-        let views = self.recent_views()?;
+        let views = self.last_plan_input()?;
         let (views, members) = views.as_ref();
         for (name, record) in apps {
             let is_concerned = match request {
@@ -147,7 +147,7 @@ impl SchedulerHandle {
             let failed = record.observed.failed.keys().cloned().collect();
 
             let mut members =
-                with_load(members, views.values().filter(|other| other.name != *name));
+                members_with_load(members, views.values().filter(|other| other.name != *name));
             match request {
                 PlanMoves::Service { target, .. } => {
                     members.entry(*target).and_modify(|member| member.is_drained = false);
@@ -192,7 +192,7 @@ impl SchedulerHandle {
 
     /// Chooses the member for a one-off task of `service run`. Call this on the coordinator, which alone knows all
     /// tasks. The caller must record [`RunPlace::volumes`] in the document.
-    pub(crate) fn place_run(
+    pub(crate) fn place_one_off_task(
         &self,
         records: &AppRecords,
         PlaceRun { app, service }: &PlaceRun,
@@ -200,7 +200,7 @@ impl SchedulerHandle {
         let refusal =
             |reason: &str| AgentError::Conflict(format!("{app}/{service} cannot run: {reason}"));
 
-        let views = self.recent_views()?;
+        let views = self.last_plan_input()?;
         let (views, members) = views.as_ref();
         let record = records.get(app);
         // A deploy command finishes as soon as the document says so, which may be just before the views are updated.

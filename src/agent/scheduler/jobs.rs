@@ -26,7 +26,7 @@ pub(super) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<String, J
 }
 
 /// Returns the last run of each replica of each job, in the form that the planner uses.
-pub(super) fn runs(record: &AppRecord) -> JobRuns {
+pub(super) fn last_runs(record: &AppRecord) -> JobRuns {
     let mut runs = JobRuns::new();
     for (service, slots) in &record.observed.job_runs {
         let slots = slots.iter().filter_map(|(slot, run)| Some((slot.parse().ok()?, *run)));
@@ -36,7 +36,7 @@ pub(super) fn runs(record: &AppRecord) -> JobRuns {
 }
 
 /// Returns the document changes that record what `plan` has decided about jobs, and that trigger the jobs that are due.
-pub(super) fn changes(
+pub(super) fn job_record_changes(
     app: &KnownApp,
     view: &AppView,
     plan: &ServicePlan,
@@ -79,7 +79,7 @@ fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<Fie
         }
 
         let previous = app.record.intent.job_triggers.get(service);
-        let answered = runs_of(&app.record, service).filter_map(|run| run.trigger).max();
+        let answered = last_runs_of(&app.record, service).filter_map(|run| run.trigger).max();
         if let Some(trigger) =
             JobTrigger::next_scheduled(schedule, now, revision, previous, answered)
         {
@@ -102,7 +102,7 @@ pub(super) fn delete_obsolete_triggers(
     for (service, trigger) in &record.intent.job_triggers {
         let schedule = spec.services.get(service).and_then(|service| service.schedule.as_ref());
         let is_in_schedule =
-            schedule.is_some_and(|schedule| schedule.due(trigger.at, None).is_some());
+            schedule.is_some_and(|schedule| schedule.due_minute(trigger.at, None).is_some());
         if trigger.is_scheduled && !is_in_schedule {
             changes.push(IntentFields(app).job_triggers().entry(service).unset());
         }
@@ -111,7 +111,7 @@ pub(super) fn delete_obsolete_triggers(
 }
 
 /// Returns the last run of each replica of a job.
-pub(super) fn runs_of<'a>(
+pub(super) fn last_runs_of<'a>(
     record: &'a AppRecord,
     service: &str,
 ) -> impl Iterator<Item = &'a JobRun> + use<'a> {
@@ -137,14 +137,14 @@ fn changed_runs(
         let recorded = recorded.cloned().unwrap_or_default();
         if recorded.latest() != Some(run) {
             let runs = ObservedFields(&view.name).recorded_runs().entry(&service).entry(&slot);
-            changes.push(runs.of_coordinator(coordinator).set(&recorded.entry_for(run)));
+            changes.push(runs.of_coordinator(coordinator).set(&recorded.next_entry(run)));
         }
     }
     changes
 }
 
 /// Describes the last run of a job. If the job has several replicas, the one that needs the most attention is reported.
-pub(super) fn report(
+pub(super) fn last_run_report(
     record: &AppRecord,
     service: &str,
     spec: &ServiceSpec,
@@ -156,7 +156,7 @@ pub(super) fn report(
         let is_lost = run.state.is_active() && !members.contains_key(&run.node);
         if is_lost { JobState::Unknown } else { run.state }
     };
-    let last = runs_of(record, service).max_by_key(|run| {
+    let last = last_runs_of(record, service).max_by_key(|run| {
         let state = state_of(run);
         (run.trigger, state.is_active(), state != JobState::Succeeded)
     });
@@ -175,7 +175,8 @@ pub(super) fn report(
     let mut recorded =
         record.observed.recorded_runs.get(service).into_iter().flat_map(BTreeMap::values);
     let has_failure = recorded.any(RecordedRuns::is_retry)
-        || runs_of(record, service).any(|run| run.trigger == at && run.state == JobState::Failed);
+        || last_runs_of(record, service)
+            .any(|run| run.trigger == at && run.state == JobState::Failed);
 
     JobReport {
         state,

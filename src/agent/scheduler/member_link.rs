@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use raptor_api::request::{GetLastLines, GetMemberReport, PerformActions};
 use raptor_api::{AgentError, FetchOrder, MemberReport, PrefetchImage, TaskAction, WriteRequest};
-use raptor_model::{EventKind, NodeId, Stamp};
+use raptor_model::{EventKind, NodeId, SchedulingStamp};
 use raptor_planner::services::plan::FetchState;
 use tokio::time::{Instant, sleep};
 
@@ -29,8 +29,8 @@ pub(crate) trait MemberLink: Send + Sync {
     async fn write_if_current(
         &self,
         request: WriteRequest,
-        expected: Stamp,
-    ) -> Result<Option<Stamp>, AgentError>;
+        expected: SchedulingStamp,
+    ) -> Result<Option<SchedulingStamp>, AgentError>;
 
     /// Pulls the document of `node`, and returns once the view has every write that `node` had at the time of the call.
     async fn pull(&self, node: NodeId) -> Result<(), AgentError>;
@@ -66,14 +66,14 @@ pub(crate) struct AgentLink {
 #[async_trait]
 impl MemberLink for AgentLink {
     async fn membership(&self) -> Result<Membership, AgentError> {
-        Ok(Membership::of(&self.cluster.observe().await?))
+        Ok(Membership::from_observation(&self.cluster.observe_fleet().await?))
     }
 
     async fn write_if_current(
         &self,
         request: WriteRequest,
-        expected: Stamp,
-    ) -> Result<Option<Stamp>, AgentError> {
+        expected: SchedulingStamp,
+    ) -> Result<Option<SchedulingStamp>, AgentError> {
         self.cluster.write_if_current(request, expected).await
     }
 
@@ -85,7 +85,7 @@ impl MemberLink for AgentLink {
     }
 
     fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>) {
-        self.journal.record(kind, app, text, error);
+        self.journal.record_agent_action(kind, app, text, error);
     }
 
     async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError> {
@@ -104,7 +104,7 @@ impl MemberLink for AgentLink {
 
     async fn last_lines(&self, node: NodeId, task: &str) -> Result<Vec<String>, AgentError> {
         if node == self.cluster.me() {
-            return Ok(self.tasks.last_lines(task).await);
+            return Ok(self.tasks.last_log_lines(task).await);
         }
         self.api.call(node, &GetLastLines { task: task.to_owned() }).await
     }

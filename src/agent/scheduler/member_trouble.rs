@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState, RuntimeProblem};
+use raptor_api::{AppReport, MemberReport, MemberTask, RuntimeProblem, TaskStateSummary};
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
 use raptor_model::{AppRecord, AppSpec, Name, NodeId, Problem, Reason, Subject};
@@ -19,8 +19,10 @@ use crate::scheduler::membership::Membership;
 pub(super) fn with_member_name(report: &MemberReport, name: &Name) -> MemberReport {
     let mut named = report.clone();
     for MemberTask { report: task, .. } in &mut named.tasks {
-        let is_waiting = task.is_container && task.state == ReportedState::Starting;
-        if task.state == ReportedState::Unknown || (is_waiting && report.docker_problem.is_some()) {
+        let is_waiting = task.is_container && task.state == TaskStateSummary::Starting;
+        if task.state == TaskStateSummary::Unknown
+            || (is_waiting && report.docker_problem.is_some())
+        {
             task.problem = format!("Docker is not responding on {name}");
         } else if mentions_full_disk(&task.problem) {
             task.problem = format!("the disk of {name} is full: {}", task.problem);
@@ -39,7 +41,7 @@ pub(super) fn note_unreachable_members(
     for service in &mut report.services {
         let last_seen_on: Vec<NodeId> = if service.job.is_some() {
             // A run that has finished does not need its member.
-            let runs = jobs::runs_of(record, &service.service);
+            let runs = jobs::last_runs_of(record, &service.service);
             runs.filter(|run| run.state.is_active()).map(|run| run.node).collect()
         } else {
             record.observed.nodes.get(&service.service).into_iter().flatten().copied().collect()
@@ -50,7 +52,7 @@ pub(super) fn note_unreachable_members(
             .filter_map(|node| Some(seen.members.get(node)?.name.clone()))
             .collect();
 
-        if service.replicas() == Some(0)
+        if service.desired_replicas() == Some(0)
             && service.note.is_empty()
             && !service.unreachable_nodes.is_empty()
         {
@@ -105,7 +107,7 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
                   again, or set `x-scope: mesh`";
     let message = format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name);
     let subjects = [Subject::member(&member.name), Subject::app(&app.name)];
-    Some(Problem::new(Reason::FirewallBlocksPort, subjects, message, remedy).warning())
+    Some(Problem::new(Reason::FirewallBlocksPort, subjects, message, remedy).into_warning())
 }
 
 /// Warns of members that lack the runtime plug-in of a service, although they run it or are its standby.
@@ -139,17 +141,19 @@ pub(super) fn plugin_warnings(
             );
             let remedy = format!("install raptor-runtime-{plugin} there");
             let subjects = [Subject::service(&app.name, name), Subject::member(&member.name)];
-            warnings.push(Problem::new(Reason::PluginMissing, subjects, message, remedy).warning());
+            warnings.push(
+                Problem::new(Reason::PluginMissing, subjects, message, remedy).into_warning(),
+            );
         }
     }
     warnings
 }
 
 /// Warns of each security measure that `member` could not set up. Its services work without them.
-pub(super) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
+pub(super) fn security_warnings(member: &KnownReport) -> Vec<Problem> {
     let KnownReport { name, report, .. } = member;
     let warning = |reason, message: String, remedy: &str| {
-        Problem::new(reason, [Subject::member(name)], message, remedy).warning()
+        Problem::new(reason, [Subject::member(name)], message, remedy).into_warning()
     };
 
     let mut warnings = Vec::new();
@@ -196,7 +200,7 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
         let mut warn = |reason, lack: &str| {
             let subjects = [Subject::service(&app.name, service), Subject::member(name)];
             let message = format!("{}/{service} on {name} {lack}", app.name);
-            warnings.push(Problem::new(reason, subjects, message, remedy).warning());
+            warnings.push(Problem::new(reason, subjects, message, remedy).into_warning());
         };
 
         let is_container = spec.runtime != Runtime::Process;
@@ -218,7 +222,7 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
 
 /// Adds a note to each service that should start on a member whose disk is full. Such a member cannot store the
 /// revision and ignores the order, so it has no task that could report the problem.
-pub(super) fn note_full_members(report: &mut AppReport, plan: &ServicePlan, seen: &Membership) {
+pub(super) fn add_full_disk_notes(report: &mut AppReport, plan: &ServicePlan, seen: &Membership) {
     for step in &plan.steps {
         if let Step::Start { service, node, .. } = step
             && let Some(member) = seen.members.get(node).filter(|member| member.is_full)
@@ -241,7 +245,7 @@ mod tests {
         let warnings = |report| {
             let name = "vps".parse().unwrap();
             let report = from_value(report).unwrap();
-            let found = protection_warnings(&KnownReport {
+            let found = security_warnings(&KnownReport {
                 may_be_ahead: false,
                 name,
                 report,

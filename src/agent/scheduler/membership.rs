@@ -6,12 +6,12 @@ use std::time::Duration;
 use raptor_api::MemberReport;
 use raptor_model::{Labels, Name, NodeId, Role, Status};
 use raptor_planner::computers::Computers;
-use raptor_planner::machines::fleet::assign::choose;
+use raptor_planner::machines::fleet::assign::choose_responsible_member;
 use raptor_planner::services::plan::{MemberView, MemberViews};
 
 use crate::cluster::observations::{FleetObservation, PauseHistory};
 
-/// The subject that is passed to [`choose`], so that all members elect the same coordinator.
+/// The subject that is passed to [`choose_responsible_member`], so that all members elect the same coordinator.
 const SUBJECT: &str = "apps";
 
 /// How long to wait for the first report of a reachable member, unless this member is overloaded.
@@ -38,7 +38,10 @@ pub(crate) fn elect_coordinator(seen: &FleetObservation) -> Option<NodeId> {
     let drawbacks =
         |node: &NodeId| (seen.just_started.contains(node), seen.flapping.contains(node));
     let least = candidates.iter().map(drawbacks).min()?;
-    choose(SUBJECT, candidates.into_iter().filter(|node| drawbacks(node) == least))
+    choose_responsible_member(
+        SUBJECT,
+        candidates.into_iter().filter(|node| drawbacks(node) == least),
+    )
 }
 
 /// The state of all members, as this member sees it.
@@ -86,7 +89,7 @@ impl ClusterMember {
 
     /// Builds the planner's view of this member, without the load of its tasks, which the planner adds. A member
     /// without a `report` does not count as alive.
-    pub(crate) fn view(&self, report: Option<&MemberReport>) -> MemberView {
+    pub(crate) fn planner_view(&self, report: Option<&MemberReport>) -> MemberView {
         MemberView {
             name: self.name.clone(),
             labels: self.labels.clone(),
@@ -110,7 +113,7 @@ impl ClusterMember {
 }
 
 impl Membership {
-    pub(crate) fn of(seen: &FleetObservation) -> Self {
+    pub(crate) fn from_observation(seen: &FleetObservation) -> Self {
         let mut members = BTreeMap::new();
         for (node, member) in &seen.members {
             let machine = member.request_id.and_then(|request_id| seen.machines.get(&request_id));
@@ -120,7 +123,7 @@ impl Membership {
                 role: member.role,
                 computer: seen.computers.representative(*node),
                 is_stand_in: machine.is_some_and(|machine| machine.lifecycle.stand_in),
-                refuses_tasks: !seen.accept(*node).tasks,
+                refuses_tasks: !seen.accept_config_of(*node).tasks,
                 status: member.status,
                 status_for: member.status_for,
                 is_restarting: member.is_restarting && member.status == Status::Suspect,
@@ -156,8 +159,11 @@ impl Membership {
     }
 
     /// Returns views of all members for use before they have reported. Every member is assumed to have Docker.
-    pub(crate) fn possible_members(&self) -> MemberViews {
+    pub(crate) fn assumed_member_views(&self) -> MemberViews {
         let report = MemberReport { has_docker: true, ..MemberReport::default() };
-        self.members.iter().map(|(node, member)| (*node, member.view(Some(&report)))).collect()
+        self.members
+            .iter()
+            .map(|(node, member)| (*node, member.planner_view(Some(&report))))
+            .collect()
     }
 }

@@ -11,7 +11,7 @@ use raptor_model::service::Runtime;
 use raptor_model::time::backoff;
 use raptor_model::{AppSpec, NodeId, Problem, Reason, Subject};
 use raptor_planner::services::AppView;
-use raptor_planner::services::plan::{MemberViews, successor};
+use raptor_planner::services::plan::{MemberViews, fallback_member};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -43,7 +43,7 @@ struct LoneImage {
 impl SpareImages {
     /// Starts keeping spare copies of the app's images. `nodes` are the members that run each service, keyed by service
     /// name. The app's `standbys` get all its images, because one of them may be the only survivor.
-    pub(crate) fn keep(
+    pub(crate) fn maintain_copies(
         spec: &AppSpec,
         view: &AppView,
         nodes: &BTreeMap<String, BTreeSet<NodeId>>,
@@ -69,7 +69,9 @@ impl SpareImages {
                 });
                 other.map(|(node, _)| *node)
             };
-            let Some(node) = successor(view, members, name).or_else(any_other) else { continue };
+            let Some(node) = fallback_member(view, members, name).or_else(any_other) else {
+                continue;
+            };
 
             let runs_it =
                 |other: &NodeId| nodes.get(name).is_some_and(|nodes| nodes.contains(other));
@@ -107,7 +109,7 @@ impl SpareImages {
                 "image ls",
                 effect,
             );
-            Some(problem.warning())
+            Some(problem.into_warning())
         })
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::{Moment, Stamp};
+use raptor_model::{Moment, SchedulingStamp};
 
 use crate::cluster::view::StampHistory;
 
@@ -22,9 +22,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(crate) struct MemberStamps {
     /// The last stamp of the member that the coordinator's document covers.
-    covered: Option<Stamp>,
+    covered: Option<SchedulingStamp>,
     /// The stamp that the member had reported before its document was last pulled.
-    pulled: Option<Stamp>,
+    pulled: Option<SchedulingStamp>,
     /// When the member began to report stamps that are not covered, or `None` if its last stamp is covered.
     ahead_since: Option<Moment>,
     /// When the two documents last had the same stamp.
@@ -33,7 +33,7 @@ pub(crate) struct MemberStamps {
 
 impl MemberStamps {
     /// Compares the stamp that the member has `reported` with the coordinator's `own` stamps, and records the result.
-    pub(crate) fn compare(&mut self, now: Moment, reported: Stamp, own: &StampHistory) {
+    pub(crate) fn compare(&mut self, now: Moment, reported: SchedulingStamp, own: &StampHistory) {
         // A pull leaves out writes whose time is far ahead of this member's clock.
         let has_pulled_all =
             self.pulled == Some(reported) && reported.newest_write <= own.current().newest_write;
@@ -53,7 +53,7 @@ impl MemberStamps {
     }
 
     /// Records that the member's document was pulled after the member had reported `stamp`.
-    pub(crate) fn note_pulled(&mut self, stamp: Stamp) {
+    pub(crate) fn note_pulled(&mut self, stamp: SchedulingStamp) {
         self.pulled = Some(stamp);
     }
 
@@ -80,7 +80,7 @@ impl MemberStamps {
 
     /// Returns the stamps that the coordinator's document covers. The member obeys an order only if its own stamp is
     /// among them.
-    pub(crate) fn covered_by(&self, own: &StampHistory) -> BTreeSet<Stamp> {
+    pub(crate) fn covered_stamps(&self, own: &StampHistory) -> BTreeSet<SchedulingStamp> {
         own.iter().chain(self.covered).collect()
     }
 }
@@ -89,8 +89,8 @@ impl MemberStamps {
 mod tests {
     use super::*;
 
-    fn stamp(hash: u64) -> Stamp {
-        Stamp { hash, newest_write: 0 }
+    fn stamp(hash: u64) -> SchedulingStamp {
+        SchedulingStamp { hash, newest_write: 0 }
     }
 
     #[test]
@@ -102,7 +102,7 @@ mod tests {
             member.compare(Moment::at(Duration::from_secs(number)), stamp(0), &own);
         }
 
-        assert!(!member.may_be_ahead() && member.covered_by(&own).contains(&stamp(0)));
+        assert!(!member.may_be_ahead() && member.covered_stamps(&own).contains(&stamp(0)));
         assert!(member.has_writes_until(Moment::START));
         assert!(!member.has_writes_until(Moment::at(Duration::from_secs(1))));
     }
@@ -117,13 +117,13 @@ mod tests {
         let late = Moment::at(CATCH_UP_TIMEOUT);
         member.compare(late, stamp(2), &own);
         assert!(!member.holds_up_plans(late) && member.needs_pull(late));
-        assert!(member.covered_by(&own).is_empty());
+        assert!(member.covered_stamps(&own).is_empty());
 
         member.note_pulled(stamp(2));
         member.compare(late, stamp(2), &own);
         assert!(!member.may_be_ahead());
 
-        let from_the_future = Stamp { hash: 3, newest_write: 1 };
+        let from_the_future = SchedulingStamp { hash: 3, newest_write: 1 };
         member.note_pulled(from_the_future);
         member.compare(late, from_the_future, &own);
         assert!(member.may_be_ahead());

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use raptor_api::problems::unreported_tasks;
+use raptor_api::problems::unreported_tasks_problem;
 use raptor_api::{MemberReport, RuntimeProblem, TaskAction};
 use raptor_model::{
-    AppRecords, Attempt, AttemptFailure, Moment, NodeId, Problem, Reason, Revision, Stamp, Status,
-    Subject, Timestamp,
+    AppRecords, Attempt, AttemptFailure, Moment, NodeId, Problem, Reason, Revision,
+    SchedulingStamp, Status, Subject, Timestamp,
 };
 use raptor_planner::services::plan::round::{
-    AppConditions, Order, RescheduleLimitInput, ServiceSlot, TaskStart,
+    AppConditions, RescheduleLimitInput, ServiceSlot, StepDispatch, TaskStart,
 };
-use raptor_planner::services::plan::{MemberViews, with_load};
+use raptor_planner::services::plan::{MemberViews, members_with_load};
 use raptor_planner::services::{AppView, Step};
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::mpsc;
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::view::StampHistory;
 use crate::scheduler::app_status::{KnownReport, KnownReports};
 use crate::scheduler::copy_records::awaits_sync_after_boot;
-use crate::scheduler::decisions::{Recoveries, serving_nodes};
+use crate::scheduler::decisions::{RecoveryRateLimiter, serving_nodes};
 use crate::scheduler::deploy_arrivals::DeployArrivals;
 use crate::scheduler::member_link::MemberLink;
 use crate::scheduler::member_trouble::with_member_name;
@@ -84,14 +84,14 @@ pub(crate) struct Term {
     pub(crate) known: KnownApps,
     serials: Serials,
     /// The failed deploy attempts that are not recorded in the document yet, keyed by app name.
-    pub(crate) failures: BTreeMap<String, Failure>,
+    pub(crate) failures: BTreeMap<String, DeployFailure>,
     /// The last log lines of the task that made each app's last attempt fail, keyed by app name.
     pub(crate) failure_logs: BTreeMap<String, Vec<String>>,
     /// The spare images of each app, keyed by app name.
-    pub(crate) prefetches: BTreeMap<String, Prefetch>,
+    pub(crate) prefetches: BTreeMap<String, SpareImagePlacement>,
     /// When the plan for each app last had steps, keyed by app name.
     pub(crate) busy_at: BTreeMap<String, Moment>,
-    pub(crate) recoveries: Recoveries,
+    pub(crate) recoveries: RecoveryRateLimiter,
     pending_jobs: BTreeMap<ServiceSlot, PendingJob>,
     /// The tasks that the last round told members to start. Rounds repeat an order until the task exists, and the value
     /// is the time of the first order.
@@ -157,7 +157,7 @@ impl WatchedMember {
 }
 
 /// A failed deploy attempt that is not recorded in the document yet.
-pub(crate) struct Failure {
+pub(crate) struct DeployFailure {
     pub(crate) attempt: Attempt,
     pub(crate) cause: AttemptFailure,
     /// The last log lines of the failed task, or `None` while they are being read.
@@ -166,7 +166,7 @@ pub(crate) struct Failure {
 
 /// The spare images of one app, together with the inputs from which their members were chosen. The members are chosen
 /// again only when one of these inputs changes.
-pub(crate) struct Prefetch {
+pub(crate) struct SpareImagePlacement {
     revision: Revision,
     members: BTreeSet<NodeId>,
     nodes: BTreeMap<String, BTreeSet<NodeId>>,
@@ -184,8 +184,8 @@ pub(crate) enum TermEvent {
     /// An order that continued in the background has succeeded, failed or timed out. This member can get new orders.
     LateOrderFinished(NodeId),
     /// The coordinator's document now has every write that the member had when it reported this stamp.
-    Pulled(NodeId, Stamp),
-    /// The last log lines for the [`Failure`] of the named app, or `None` if the task's member did not respond.
+    Pulled(NodeId, SchedulingStamp),
+    /// The last log lines for the [`DeployFailure`] of the named app, or `None` if the task's member did not respond.
     FailureLog(String, Option<Vec<String>>),
 }
 
@@ -206,7 +206,7 @@ impl Term {
             failure_logs: BTreeMap::new(),
             prefetches: BTreeMap::new(),
             busy_at: BTreeMap::new(),
-            recoveries: Recoveries::default(),
+            recoveries: RecoveryRateLimiter::default(),
             pending_jobs: BTreeMap::new(),
             ordered_starts: BTreeMap::new(),
             silent_since: BTreeMap::new(),
@@ -262,7 +262,7 @@ impl Term {
     }
 
     /// Builds the planner's input: the view of each app, keyed by name, and the views of the members.
-    pub(crate) fn views(
+    pub(crate) fn planner_views(
         &self,
         now: Moment,
         seen: &Membership,
@@ -271,7 +271,8 @@ impl Term {
     ) -> (BTreeMap<String, AppView>, MemberViews) {
         let mut members = MemberViews::new();
         for (node, member) in &seen.members {
-            members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
+            members
+                .insert(*node, member.planner_view(reports.get(node).map(|known| &known.report)));
         }
 
         let hangs =
@@ -283,7 +284,7 @@ impl Term {
 
         let mut views = BTreeMap::new();
         for (name, app) in &self.known {
-            let mut view = app.view(name, reports, is_member_missing(app, seen));
+            let mut view = app.planner_view(name, reports, is_member_missing(app, seen));
             view.outdated_reports.clone_from(&outdated_reports);
             view.unconfirmed_reports.clone_from(&unconfirmed_reports);
             view.ignore_suspects(&members);
@@ -346,7 +347,7 @@ impl Term {
             };
 
             if is_silent {
-                problems.push(unreported_tasks(name));
+                problems.push(unreported_tasks_problem(name));
             } else if member.stamps.stays_ahead(now) {
                 let message = format!(
                     "{name} ignores the coordinator's orders, because the coordinator cannot fetch its changes"
@@ -424,7 +425,7 @@ impl Term {
     pub(crate) fn follow_late_order(
         &mut self,
         node: NodeId,
-        orders: &[Order],
+        orders: &[StepDispatch],
         request: OrderRequest,
         requested_at: Instant,
     ) {
@@ -553,7 +554,7 @@ impl Term {
     }
 
     /// Returns the conditions that restrict the plan of each app, such as its leases, keyed by app name.
-    pub(crate) fn conditions<'a>(
+    pub(crate) fn plan_conditions<'a>(
         &'a self,
         me: NodeId,
         now: Moment,
@@ -578,7 +579,11 @@ impl Term {
 
     /// Returns the ages of recent member losses and of pending starts, from which the planner limits the rate of
     /// starts.
-    pub(crate) fn brake_input(&self, now: Moment, seen: &Membership) -> RescheduleLimitInput {
+    pub(crate) fn start_rate_limit_input(
+        &self,
+        now: Moment,
+        seen: &Membership,
+    ) -> RescheduleLimitInput {
         let order_ages =
             self.ordered_starts.iter().map(|(start, at)| (start.clone(), now.since(*at)));
         RescheduleLimitInput { loss_ages: seen.loss_ages(), order_ages: order_ages.collect() }
@@ -591,7 +596,7 @@ impl Term {
     }
 
     /// Remembers the starts among the orders of a round, and forgets all other starts.
-    pub(crate) fn note_starts(&mut self, now: Moment, orders: &[Order]) {
+    pub(crate) fn note_starts(&mut self, now: Moment, orders: &[StepDispatch]) {
         let earlier = std::mem::take(&mut self.ordered_starts);
         for order in orders {
             if let Some(start) = TaskStart::of(&order.app, &order.step) {
@@ -606,9 +611,9 @@ impl Term {
         &mut self,
         now: Moment,
         seen: &Membership,
-        orders: Vec<Order>,
+        orders: Vec<StepDispatch>,
         is_written: bool,
-    ) -> Vec<Order> {
+    ) -> Vec<StepDispatch> {
         // After a pause, a member that looks dead may be healthy, and may have run the job meanwhile.
         let is_reconnecting = seen.pauses.has_resumed_within(REPLICATION_TIMEOUT)
             && seen
@@ -660,7 +665,7 @@ impl Term {
 
     /// Updates the parsed apps from `records`, remembers the serial numbers of the reported tasks, and forgets all
     /// state of removed apps.
-    pub(crate) fn read_apps(
+    pub(crate) fn update_apps(
         &mut self,
         records: &AppRecords,
         vault: &Vault,
@@ -680,7 +685,7 @@ impl Term {
 
     /// Translates a step of a plan into the member that must act and its order. Returns `None` if the step is no order
     /// for a member, or names an unknown app or an invalid task.
-    pub(crate) fn action(&self, app: &str, step: &Step) -> Option<(NodeId, TaskAction)> {
+    pub(crate) fn order_for_step(&self, app: &str, step: &Step) -> Option<(NodeId, TaskAction)> {
         match step {
             Step::Fetch { service, slot, revision, node } => {
                 let order = self.known.get(app)?.fetch_order(app, revision, service, *slot);
@@ -714,7 +719,7 @@ impl Term {
     }
 
     /// Makes the member that would take over each service of `app` download its image, so that it can start at once.
-    pub(crate) fn prefetch(
+    pub(crate) fn prefetch_spare_images(
         &mut self,
         app: &str,
         views: &BTreeMap<String, AppView>,
@@ -738,7 +743,7 @@ impl Term {
             .copied()
             .collect();
 
-        let is_same = |last: &Prefetch| {
+        let is_same = |last: &SpareImagePlacement| {
             last.revision == revision
                 && last.members == open
                 && last.nodes == nodes
@@ -747,11 +752,13 @@ impl Term {
         if let Some(spec) = self.known[app].target_spec()
             && !self.prefetches.get(app).is_some_and(is_same)
         {
-            let members = with_load(members, views.values().filter(|other| other.name != app));
-            let spares = SpareImages::keep(spec, view, &nodes, &standbys, &members, link);
+            let members =
+                members_with_load(members, views.values().filter(|other| other.name != app));
+            let spares =
+                SpareImages::maintain_copies(spec, view, &nodes, &standbys, &members, link);
             self.prefetches.insert(
                 app.to_owned(),
-                Prefetch { revision, members: open, nodes, standbys, spares },
+                SpareImagePlacement { revision, members: open, nodes, standbys, spares },
             );
         }
     }
@@ -785,7 +792,7 @@ async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, events: mpsc::Sen
 async fn pull_document(
     link: Arc<dyn MemberLink>,
     node: NodeId,
-    stamp: Stamp,
+    stamp: SchedulingStamp,
     events: mpsc::Sender<TermEvent>,
 ) {
     match link.pull(node).await {

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::request::PerformActions;
-use raptor_api::volume_history::HistoryWriter;
-use raptor_api::{AgentError, MemberReport, ReportedState, WriteRequest};
+use raptor_api::volume_history::HistoryChangeBuilder;
+use raptor_api::{AgentError, MemberReport, TaskStateSummary, WriteRequest};
 use raptor_gateway::client::GatewayClientError;
 use raptor_machines::config::{AcceptConfig, Home};
 use raptor_model::gateway::{
@@ -19,11 +19,11 @@ use raptor_model::gateway::{
 use raptor_model::identity::testing::key;
 use raptor_model::{
     AppRecord, AppSpec, ClusterId, EventKind, FieldChange, Health, Labels, LogLine, LogQuery,
-    LogStream, MemberAttributes, NodeId, Role, ServiceSpec, Stamp, Status, TaskExit, TaskId,
-    TaskPhase, TaskSpec, TaskStatus, Timestamp,
+    LogStream, MemberAttributes, NodeId, Role, SchedulingStamp, ServiceSpec, Status, TaskExit,
+    TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
 use raptor_planner::workers::Grant;
-use raptor_runtime::{Runtimes, Stage, TaskError, TaskRuntime};
+use raptor_runtime::{ProgressCallback, Runtimes, TaskError, TaskRuntime};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::sync::lock;
 use serde_json::{Value, json};
@@ -179,7 +179,7 @@ impl FakeRuntime {
 #[async_trait]
 impl TaskRuntime for FakeRuntime {
     /// Fails if the task's `WORD` is `missing`.
-    async fn fetch(&self, spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskError> {
+    async fn fetch(&self, spec: &TaskSpec, stage: ProgressCallback<'_>) -> Result<(), TaskError> {
         stage("pulling");
         self.enter(Call::Fetch).await?;
         if spec.environment.get("WORD").is_some_and(|word| word == "missing") {
@@ -425,7 +425,7 @@ impl Member {
     pub(crate) fn states(&self) -> Vec<String> {
         let apps = self.apps();
         let report = apps.own.borrow().report(apps.clock.now());
-        let state = |id, state: ReportedState| format!("{id} {}", state.name());
+        let state = |id, state: TaskStateSummary| format!("{id} {}", state.name());
         report.tasks.into_iter().map(|task| state(task.report.id, task.report.state)).collect()
     }
 
@@ -482,7 +482,7 @@ impl Cluster {
         let member = &self.members[index];
         member.view.update(|view| {
             view.has_document = true;
-            view.stamps.push(Stamp::default());
+            view.stamps.push(SchedulingStamp::default());
             view.machine.may_change_network = true;
         });
         let apps = TasksHandle::new(member.view.reader(), AcceptConfig::default());
@@ -574,7 +574,7 @@ impl Cluster {
         let mut document = lock(&self.document);
         change(&mut document);
         for member in &self.members {
-            let records = records(&document);
+            let records = deployed_app_records(&document);
             let all = (0..self.members.len()).map(|index| self.attributes(index));
             let workers = all.filter(|member| member.role.is_worker());
             let grants = workers.map(|worker| (worker.id, Grant::of(&worker, &records)));
@@ -590,12 +590,15 @@ impl Cluster {
 
     /// Makes a member the owner of the volume `shop_data`.
     pub(crate) async fn give_volume_to(&self, index: usize) {
-        let record = records(&lock(&self.document)).remove("shop").unwrap_or_default();
-        let history = HistoryWriter { app: "shop", record: &record };
+        let record = deployed_app_records(&lock(&self.document)).remove("shop").unwrap_or_default();
+        let history = HistoryChangeBuilder { app: "shop", record: &record };
         let changes = Vec::from_iter(history.set_owner("shop_data", self.members[index].id));
-        self.write_if_current(WriteRequest { note: String::new(), changes }, Stamp::default())
-            .await
-            .unwrap();
+        self.write_if_current(
+            WriteRequest { note: String::new(), changes },
+            SchedulingStamp::default(),
+        )
+        .await
+        .unwrap();
     }
 
     pub(crate) fn make_worker(&self, index: usize) {
@@ -635,7 +638,7 @@ impl Cluster {
     }
 
     pub(crate) fn record(&self, app: &str) -> Arc<AppRecord> {
-        records(&lock(&self.document))[app].clone()
+        deployed_app_records(&lock(&self.document))[app].clone()
     }
 
     pub(crate) fn is_deployed(&self, app: &str) -> bool {
@@ -694,8 +697,8 @@ impl MemberLink for Cluster {
     async fn write_if_current(
         &self,
         request: WriteRequest,
-        expected: Stamp,
-    ) -> Result<Option<Stamp>, AgentError> {
+        expected: SchedulingStamp,
+    ) -> Result<Option<SchedulingStamp>, AgentError> {
         self.edit_document(|document| {
             for change in request.changes {
                 let (path, value) = match change {
@@ -736,7 +739,7 @@ impl MemberLink for Cluster {
     }
 
     async fn last_lines(&self, node: NodeId, task: &str) -> Result<Vec<String>, AgentError> {
-        Ok(self.member(node).link()?.last_lines(task).await)
+        Ok(self.member(node).link()?.last_log_lines(task).await)
     }
 
     async fn prefetch(&self, node: NodeId, _image: &str) -> Result<(), AgentError> {

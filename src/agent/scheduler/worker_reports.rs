@@ -11,7 +11,7 @@ use raptor_api::{MemberReport, MemberTask};
 use raptor_model::{AppRecord, AppRecords, ClusterId, FieldChange, NodeId, TaskId};
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::unnamed_volume_name;
-use raptor_planner::services::{Step, Traffic};
+use raptor_planner::services::{DrainState, Step};
 use raptor_planner::workers::{Grant, Grants};
 
 use crate::scheduler::app_status::KnownReports;
@@ -30,7 +30,7 @@ pub(crate) struct WorkerTasks {
 impl WorkerTasks {
     /// Removes the tasks and unnamed volumes that do not count from `report`. Returns the tasks that the worker must
     /// stop. Even an honest worker may have started a task just when it lost the slot.
-    pub(crate) fn check(
+    pub(crate) fn remove_strays_from_report(
         &mut self,
         cluster: ClusterId,
         node: NodeId,
@@ -49,7 +49,7 @@ impl WorkerTasks {
                 .and_then(|services| services.get(id.service()));
             // A task of an earlier revision may still finish its requests.
             let counts = slots.is_some_and(|slots| slots.contains(&id.slot()))
-                && (grant.runs(id.app(), id.service()) || task.traffic != Traffic::Open);
+                && (grant.runs(id.app(), id.service()) || task.traffic != DrainState::Open);
             if !counts && !id.is_one_off() {
                 strays.push(id);
             }
@@ -79,7 +79,7 @@ fn keep_own_volumes(cluster: ClusterId, record: &AppRecord, task: &mut MemberTas
 ///
 /// An unreachable worker keeps its slots, because its tasks may still be running. So does a worker that may be ahead of
 /// its report.
-pub(super) fn changed_slots(
+pub(super) fn worker_slot_changes(
     app: &str,
     record: &AppRecord,
     steps: &[Step],
@@ -104,5 +104,5 @@ pub(super) fn changed_slots(
         let services: &mut BTreeMap<_, _> = wanted.entry(node).or_default();
         services.entry(service.to_owned()).or_default().insert(slot);
     }
-    ObservedFields(app).worker_slots().update(&record.observed.worker_slots, &wanted)
+    ObservedFields(app).worker_slots().diff_changes(&record.observed.worker_slots, &wanted)
 }

@@ -34,7 +34,7 @@ use raptor_model::{NodeId, Role};
 use crate::blobs::project_fetcher::PackList;
 use crate::node::workers::worker_refusal;
 use crate::peers::PeerRequest;
-use crate::peers::caller::{Caller, REFUSES_COMMANDS, REFUSES_TASKS};
+use crate::peers::caller::{COMMANDS_REFUSED_MESSAGE, Caller, TASKS_REFUSED_MESSAGE};
 use crate::server::context::AgentContext;
 
 macro_rules! routes_of {
@@ -131,7 +131,11 @@ pub(super) fn caller_of(node: NodeId, role: Option<Role>, accept: AcceptConfig) 
 /// # Errors
 ///
 /// Fails with [`AgentError::Forbidden`] if it may not.
-pub(super) fn check(agent: &AgentContext, method: &Method, path: &str) -> Result<(), AgentError> {
+pub(super) fn authorize_route(
+    agent: &AgentContext,
+    method: &Method,
+    path: &str,
+) -> Result<(), AgentError> {
     check_route(agent.caller(), agent.tasks().accept, method, path)
 }
 
@@ -151,14 +155,15 @@ fn check_route(
         Caller::Worker(_) => Err(worker_refusal(&"this machine")),
         Caller::FullMember if has(MEMBER_ROUTES) || (has(TASK_ROUTES) && accept.tasks) => Ok(()),
         Caller::FullMember => {
-            let reason = if has(TASK_ROUTES) { REFUSES_TASKS } else { REFUSES_COMMANDS };
+            let reason =
+                if has(TASK_ROUTES) { TASKS_REFUSED_MESSAGE } else { COMMANDS_REFUSED_MESSAGE };
             Err(AgentError::Forbidden(reason.to_owned()))
         }
     }
 }
 
 /// Returns whether `caller` may open this kind of stream.
-pub(super) fn may_open(caller: Caller, request: &PeerRequest) -> bool {
+pub(super) fn may_open_stream(caller: Caller, request: &PeerRequest) -> bool {
     match request {
         PeerRequest::PushEvents => !matches!(caller, Caller::Worker(_)),
         // The updates that a worker passes on are signed by their authors. The gateway and the API check each request.

@@ -28,7 +28,9 @@ const SORTING_INTERVAL: Duration = Duration::from_millis(25);
 const SORTED_MAX: usize = 100_000;
 
 /// Builds the response to [`GetOwnLogs`]. A `None` item separates the existing lines from the new lines.
-pub(super) fn own(events: mpsc::Receiver<LogEvent>) -> impl Stream<Item = Option<LogRecord>> {
+pub(super) fn own_log_stream(
+    events: mpsc::Receiver<LogEvent>,
+) -> impl Stream<Item = Option<LogRecord>> {
     stream_of(events).map(|event| match event {
         LogEvent::Line(record) => Some(record),
         LogEvent::Past => None,
@@ -36,7 +38,7 @@ pub(super) fn own(events: mpsc::Receiver<LogEvent>) -> impl Stream<Item = Option
 }
 
 /// Returns the log lines that match `query` on `nodes`. When following, members that get tasks later are added.
-pub(super) fn merged(
+pub(super) fn merged_log_stream(
     agent: AgentContext,
     query: LogsRequest,
     nodes: BTreeSet<NodeId>,
@@ -161,7 +163,7 @@ fn open(agent: &AgentContext, node: NodeId, query: &LogsRequest) -> mpsc::Receiv
     let client = agent.api().client(node);
     let request = GetOwnLogs(query.clone());
     let read = async move {
-        let mut lines = client.lines(&request).await?;
+        let mut lines = client.stream_json_lines(&request).await?;
         while let Some(line) = lines.next().await? {
             if sender.send(line.map_or(LogEvent::Past, LogEvent::Line)).await.is_err() {
                 break;

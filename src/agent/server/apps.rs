@@ -11,32 +11,32 @@ use std::time::Duration;
 use futures_util::Stream;
 use futures_util::future::join_all;
 use futures_util::stream::unfold;
-use raptor_api::fleet::{Forecast, PlanWithout};
+use raptor_api::fleet::{FailureForecast, PlanWithout};
 use raptor_api::request::{
     GetAppReports, GetAppSecrets, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
-    ListApps, ListCertificates, PerformActions, PollTasks, PolledMember, Versioned, WATCH_TIME,
-    WatchApps,
+    LONG_POLL_DURATION, ListApps, ListCertificates, PerformActions, PollTasks, PolledMember,
+    VersionedApps, WatchApps,
 };
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{
     AgentError, AppReport, AppReports, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
-    PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskCommand, TaskReport,
+    PlanRequest, ServiceKind, ServiceReport, TaskCommand, TaskReport, TaskStateSummary,
 };
-use raptor_model::shell::hint_argument;
-use raptor_model::snapshot::CopyStatus;
+use raptor_model::shell::quote_for_hint;
+use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, Reason, ServiceSpec, Status,
     Subject, SubjectKind,
 };
 use raptor_planner::services::Step;
-use raptor_planner::services::desired::with_jobs;
+use raptor_planner::services::desired::with_pre_start_jobs;
 use raptor_planner::services::plan::MovePlan;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::ingress::certificates::add_notes;
+use crate::ingress::certificates::add_problems_to_notes;
 use crate::peers::caller::Caller;
-use crate::scheduler::handle::{COORDINATOR_WAITS, check_current};
+use crate::scheduler::handle::{OUTDATED_REPORTS_MESSAGE, check_reports_current};
 use crate::scheduler::membership::elect_coordinator;
 use crate::server::app_logs;
 use crate::server::context::AgentContext;
@@ -81,11 +81,11 @@ pub(super) fn routes(routes: Routes) -> Routes {
                 .await
                 .map_err(|error| AgentError::Unavailable(error.to_string()))
         })
-        .lines(one_off::run)
+        .json_lines(one_off::run)
         .json(one_off::place)
-        .lines(one_off::start)
-        .lines(logs)
-        .json(|agent, ListCertificates| async move { Ok(agent.certificates()) })
+        .json_lines(one_off::start)
+        .json_lines(logs)
+        .json(|agent, ListCertificates| async move { Ok(agent.certificate_statuses()) })
         .json(reports)
         .json(|agent, GetMemberReport { after }| async move {
             Ok(agent.tasks().own_report(after).await)
@@ -93,12 +93,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, order: PerformActions| async move {
             agent.tasks().perform_coordinator_orders(order).await
         })
-        .json(
-            |agent, GetLastLines { task }| async move { Ok(agent.tasks().last_lines(&task).await) },
-        )
+        .json(|agent, GetLastLines { task }| async move {
+            Ok(agent.tasks().last_log_lines(&task).await)
+        })
         .json(|agent, GetOwnCommand(request)| async move { own_command(&agent, &request).await })
-        .lines(|agent, GetOwnLogs(query)| async move {
-            Ok(app_logs::own(agent.tasks().logs(&query.app, &query)))
+        .json_lines(|agent, GetOwnLogs(query)| async move {
+            Ok(app_logs::own_log_stream(agent.tasks().logs(&query.app, &query)))
         })
 }
 
@@ -129,15 +129,15 @@ async fn poll_member(agent: &AgentContext, member: Member) -> PolledMember {
     PolledMember { name: member.name, tasks }
 }
 
-/// Returns the status of the apps once it differs from the version in `request`, or after [`WATCH_TIME`].
+/// Returns the status of the apps once it differs from the version in `request`, or after [`LONG_POLL_DURATION`].
 ///
 /// The status has two sources, this member's document and the coordinator's reports. No change is missed, because
 /// the apps are compared with those that were read last, and the reports are requested by version.
 async fn watch(
     agent: AgentContext,
     request: WatchApps,
-) -> Result<Versioned<Vec<AppStatus>>, AgentError> {
-    let deadline = Instant::now() + WATCH_TIME;
+) -> Result<VersionedApps<Vec<AppStatus>>, AgentError> {
+    let deadline = Instant::now() + LONG_POLL_DURATION;
     let app = request.app.as_deref();
     let mut reports_version = None;
     let mut may_wait_for_log = true;
@@ -160,9 +160,9 @@ async fn watch(
         if reports.apps.is_outdated && Instant::now() < deadline {
             continue;
         }
-        check_current(&reports.apps)?;
+        check_reports_current(&reports.apps)?;
 
-        let response = Versioned::new(statuses(&agent, &records, Some(&reports.apps)));
+        let response = VersionedApps::new(statuses(&agent, &records, Some(&reports.apps)));
         if may_wait_for_log && response.apps.iter().any(lacks_failure_log) {
             may_wait_for_log = false;
         } else if request.after.as_ref() != Some(&response.version) || Instant::now() >= deadline {
@@ -179,7 +179,9 @@ fn select<T: Clone>(by_app: &BTreeMap<String, T>, app: Option<&str>) -> BTreeMap
 
 /// Streams the status of all apps, first at once and then after each change. While no coordinator responds, the apps
 /// are reported as unreachable.
-pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> + Send {
+pub(super) fn follow_app_statuses(
+    agent: AgentContext,
+) -> impl Stream<Item = Vec<AppStatus>> + Send {
     unfold((agent, None, None), |(agent, mut reports, sent)| async move {
         loop {
             let is_idle = agent.cluster().apps().is_empty() && !agent.scheduler().has_had_apps();
@@ -205,8 +207,8 @@ pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> 
 /// coordinator does not respond.
 async fn next_reports(
     agent: &AgentContext,
-    known: Option<Versioned<AppReports>>,
-) -> Option<Versioned<AppReports>> {
+    known: Option<VersionedApps<AppReports>>,
+) -> Option<VersionedApps<AppReports>> {
     let after = known.as_ref().map(|known| known.version.clone());
     let request = GetAppReports { app: None, after, omits_known: true };
     let response =
@@ -229,11 +231,11 @@ fn lacks_failure_log(app: &AppStatus) -> bool {
 async fn reports(
     agent: AgentContext,
     request: GetAppReports,
-) -> Result<Versioned<AppReports>, AgentError> {
+) -> Result<VersionedApps<AppReports>, AgentError> {
     let deadline = Instant::now() + HOLD_TIME;
     let mut changes = agent.scheduler().reports.subscribe();
     loop {
-        let mut reports = Versioned::new(own_reports(&agent, request.app.as_deref())?);
+        let mut reports = VersionedApps::new(own_reports(&agent, request.app.as_deref())?);
         if request.after.as_ref() != Some(&reports.version) {
             return Ok(reports);
         }
@@ -277,12 +279,12 @@ fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<AppReports, Ag
 async fn all_reports(
     agent: &AgentContext,
     request: GetAppReports,
-) -> Result<Versioned<AppReports>, AgentError> {
+) -> Result<VersionedApps<AppReports>, AgentError> {
     let limit =
         if request.after.is_some() { HOLD_TIME + RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
     retry_while_unavailable(|| async {
         match other_coordinator(agent).await? {
-            Some(node) => agent.api().call_within(limit, node, &request).await,
+            Some(node) => agent.api().call_with_timeout(limit, node, &request).await,
             None => reports(agent.clone(), request.clone()).await,
         }
     })
@@ -293,13 +295,13 @@ async fn all_reports(
 async fn current_report(agent: &AgentContext, app: &str) -> Result<Option<AppReport>, AgentError> {
     let request = GetAppReports { app: Some(app.to_owned()), ..GetAppReports::default() };
     let mut reports = all_reports(agent, request).await?.apps;
-    check_current(&reports)?;
+    check_reports_current(&reports)?;
     Ok(reports.by_app.remove(app))
 }
 
 /// Returns the elected coordinator, or `None` if that is this member or there is none.
 async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, AgentError> {
-    let seen = agent.cluster().observe().await?;
+    let seen = agent.cluster().observe_fleet().await?;
     Ok(elect_coordinator(&seen).filter(|node| *node != agent.me()))
 }
 
@@ -309,17 +311,20 @@ pub(super) async fn plan_moves(
 ) -> Result<MovePlan, AgentError> {
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
-            Some(node) => agent.api().call_within(RESPONSE_TIMEOUT, node, &request).await,
+            Some(node) => agent.api().call_with_timeout(RESPONSE_TIMEOUT, node, &request).await,
             None => agent.scheduler().plan_moves(&agent.cluster().apps(), &request),
         }
     })
     .await
 }
 
-async fn plan_without(agent: AgentContext, request: PlanWithout) -> Result<Forecast, AgentError> {
+async fn plan_without(
+    agent: AgentContext,
+    request: PlanWithout,
+) -> Result<FailureForecast, AgentError> {
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
-            Some(node) => agent.api().call_within(FORECAST_TIMEOUT, node, &request).await,
+            Some(node) => agent.api().call_with_timeout(FORECAST_TIMEOUT, node, &request).await,
             None => agent.forecast(&request).await,
         }
     })
@@ -362,7 +367,7 @@ fn statuses(
         }
     }
 
-    add_notes(&mut apps, &agent.certificates());
+    add_problems_to_notes(&mut apps, &agent.certificate_statuses());
     let backups = &agent.cluster().document().backups;
     for app in &mut apps {
         for status in &mut app.volumes {
@@ -374,23 +379,23 @@ fn statuses(
 }
 
 /// Returns a warning if a volume's replication is late and a backup target has newer data than any member.
-fn newer_backup_problem(status: &CopyStatus) -> Option<Problem> {
+fn newer_backup_problem(status: &VolumeProtectionStatus) -> Option<Problem> {
     let (target, at) = status.newer_backup()?;
     if !status.is_late {
         return None;
     }
 
     let volume = &status.volume;
-    let time = at.time_of_day(wall_clock());
+    let time = at.format_time_of_day(wall_clock());
     let message =
         format!("{volume}: {target} has a copy from {time}, newer than that of any member");
     let subjects = [Subject::volume(volume), Subject::new(SubjectKind::BackupTarget, target)];
-    let target = hint_argument(target);
+    let target = quote_for_hint(target);
     let remedy = format!(
         "if its owner will not return, `raptor volume recover {volume} --from {target}` continues from the \
          backup of {time}, without the later writes"
     );
-    Some(Problem::new(Reason::BackupIsNewer, subjects, message, remedy).warning())
+    Some(Problem::new(Reason::BackupIsNewer, subjects, message, remedy).into_warning())
 }
 
 fn nodes(report: &AppReport) -> Vec<Name> {
@@ -419,7 +424,7 @@ fn status(
                     .to_owned();
             (AppState::Unreachable, Some(error))
         }
-        _ if is_outdated => (AppState::Unreachable, Some(COORDINATOR_WAITS.to_owned())),
+        _ if is_outdated => (AppState::Unreachable, Some(OUTDATED_REPORTS_MESSAGE.to_owned())),
         Some(failure) if record.observed.last_good.is_none() => {
             (AppState::Failed, Some(failure.to_string()))
         }
@@ -485,7 +490,7 @@ fn unattended_deploy_problem(
 
 /// Returns placeholder reports for the services of an app whose state is unknown.
 fn services_in_unknown_state(record: &AppRecord) -> Vec<ServiceReport> {
-    let spec = record.spec(record.intent.desired.revision()).map(with_jobs);
+    let spec = record.spec(record.intent.desired.revision()).map(with_pre_start_jobs);
     let service = |(name, spec): (String, ServiceSpec)| ServiceReport {
         service: name,
         counts: None,
@@ -524,7 +529,7 @@ fn removal_status(app: &str, report: &AppReport, reports: &AppReports) -> AppSta
     };
     if reports.is_outdated {
         status.state = AppState::Unreachable;
-        status.error = Some(COORDINATOR_WAITS.to_owned());
+        status.error = Some(OUTDATED_REPORTS_MESSAGE.to_owned());
         status.services.clear();
     }
     status
@@ -533,11 +538,11 @@ fn removal_status(app: &str, report: &AppReport, reports: &AppReports) -> AppSta
 async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, AgentError> {
     retry_while_unavailable(|| async {
         if let Some(node) = other_coordinator(&agent).await? {
-            return agent.api().call_within(RESPONSE_TIMEOUT, node, &request).await;
+            return agent.api().call_with_timeout(RESPONSE_TIMEOUT, node, &request).await;
         }
         own_reports(&agent, Some(&request.app))?;
         let records = agent.cluster().apps();
-        let seen = agent.cluster().observe().await?;
+        let seen = agent.cluster().observe_fleet().await?;
         agent.dry_run(&request.app, records.get(&request.app).map(AsRef::as_ref), &request, &seen)
     })
     .await
@@ -548,7 +553,7 @@ async fn own_command(
     request: &CommandRequest,
 ) -> Result<Vec<String>, AgentError> {
     // If the pause lasts longer, the command is tried anyway, and Docker explains why it fails.
-    let _ = timeout(PAUSE_TIMEOUT, agent.tasks().gates.pass(&request.app)).await;
+    let _ = timeout(PAUSE_TIMEOUT, agent.tasks().gates.wait_and_hold_open(&request.app)).await;
     agent.tasks().exec_command(&request.app, request)
 }
 
@@ -566,7 +571,7 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
         task.id.service() == request.target || task.id.to_string() == request.target
     };
     let mut tasks: Vec<&TaskReport> = tasks.filter(is_target).collect();
-    tasks.sort_by_key(|task| task.state != ReportedState::Ready);
+    tasks.sort_by_key(|task| task.state != TaskStateSummary::Ready);
     for task in &tasks {
         let Some(name) = task.node.as_ref().map(ToString::to_string) else { continue };
         let member = agent.cluster().find_member(name).await?;
@@ -578,7 +583,7 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
 
     let reason = match tasks.first() {
         None => "has no task".to_owned(),
-        Some(task) if task.state == ReportedState::Ended => {
+        Some(task) if task.state == TaskStateSummary::Ended => {
             format!("has exited ({})", task.problem)
         }
         Some(task) if task.restarts > 0 => format!("is restarting ({})", task.problem),
@@ -611,7 +616,7 @@ async fn logs(
             || ((query.previous || query.access) && member.status == Status::Alive && has_app)
     };
     let nodes: BTreeSet<NodeId> = members.iter().filter(is_asked).map(|member| member.id).collect();
-    Ok(app_logs::merged(agent, query, nodes))
+    Ok(app_logs::merged_log_stream(agent, query, nodes))
 }
 
 #[cfg(test)]
@@ -659,7 +664,7 @@ mod tests {
         let is_unattended = |age: Duration, planned: &str| {
             // The command began long ago, as after a slow upload.
             let at = raptor_model::Timestamp::default();
-            let deploy = raptor_model::Deploy::new(String::new(), at, None);
+            let deploy = raptor_model::DeployRecord::new(String::new(), at, None);
             let deploys = [("a".into(), deploy.clone()), ("b".into(), deploy)].into();
             let record = AppRecord {
                 intent: AppIntent { desired: "b".into(), deploys, ..AppIntent::default() },
@@ -700,7 +705,7 @@ mod tests {
         let view = ViewWriter::new(me, "web".parse().unwrap());
         let cluster = Cluster::new(genesis, view.reader(), handle.clone());
         let (agent, _queue) = AgentContext::new(
-            Arc::new(crate::daemon::system::System),
+            Arc::new(crate::daemon::system::SystemHost),
             &key(1),
             handle,
             cluster,
@@ -719,7 +724,7 @@ mod tests {
     #[test]
     fn outdated_report_makes_the_state_unknown() {
         let report = AppReport { is_complete: true, ..AppReport::default() };
-        let silent_member = raptor_api::problems::unreported_tasks(&"web".parse().unwrap());
+        let silent_member = raptor_api::problems::unreported_tasks_problem(&"web".parse().unwrap());
         let reports = AppReports {
             by_app: [("shop".to_owned(), report.clone())].into(),
             is_outdated: true,
@@ -733,6 +738,6 @@ mod tests {
             assert_eq!(status.problems, reports.wait_problems);
         }
         assert!(!removal_status("shop", &report, &reports).has_known_tasks());
-        assert!(check_current(&reports).is_err());
+        assert!(check_reports_current(&reports).is_err());
     }
 }

@@ -1,7 +1,9 @@
 //! Routes the requests about banned addresses to their handlers.
 
 use crate::bans::BanContext;
-use crate::bans::requests::{add, check, compare, list, push, remove};
+use crate::bans::requests::{
+    add, check_protected_addresses, compare_digest, list, merge_pushed_entries, remove,
+};
 use crate::server::routes::Routes;
 
 pub(super) fn routes(routes: Routes<BanContext>) -> Routes<BanContext> {
@@ -9,10 +11,10 @@ pub(super) fn routes(routes: Routes<BanContext>) -> Routes<BanContext> {
         .json(list)
         .json(add)
         .json(remove)
-        .json(check)
+        .json(check_protected_addresses)
         .json(|agent, request| async move {
-            push(&agent.bans, request);
+            merge_pushed_entries(&agent.bans, request);
             Ok(())
         })
-        .json(|agent, request| async move { Ok(compare(&agent.bans, &request)) })
+        .json(|agent, request| async move { Ok(compare_digest(&agent.bans, &request)) })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use raptor_api::blobs::BlobKind;
-use raptor_api::fleet::{Forecast, PlanWithout};
+use raptor_api::fleet::{FailureForecast, PlanWithout};
 use raptor_api::transport::{RawRequest, RawResponse, Transport};
 use raptor_api::{
     AgentError, CertificateStatus, ClientError, Duplex, EchoReport, EchoRequest, MetricFamily,
@@ -19,7 +19,7 @@ use raptor_planner::services::Step;
 use raptor_store::secrets::Decryptor;
 use tokio::sync::watch;
 
-use crate::alerts::delivery::{Failures, Notifier};
+use crate::alerts::delivery::{FailureByTarget, Notifier};
 use crate::bans::{BanContext, Bans};
 use crate::blobs::artefact_fetcher::DownloadErrors;
 use crate::blobs::fetch::Blobs;
@@ -43,7 +43,7 @@ use crate::scheduler::member_link::{AgentLink, MemberLink};
 use crate::secrets::Vault;
 use crate::server::peer_limit::PeerLimit;
 use crate::server::presence::PresenceTable;
-use crate::server::routes::dispatch;
+use crate::server::routes::dispatch_in_process;
 use crate::tasks::data_guard::DataGuard;
 use crate::tasks::handle::TasksHandle;
 use crate::upgrade::UpgradeContext;
@@ -85,7 +85,7 @@ struct AgentParts {
     api: MemberApi,
     scheduler: SchedulerHandle,
     download_errors: DownloadErrors,
-    notify_failures: Failures,
+    notify_failures: FailureByTarget,
     port_connections: PeerLimit,
     usage: UsageMeter,
 }
@@ -126,7 +126,7 @@ impl AgentContext {
             api: MemberApi::new(
                 cluster.clone(),
                 client.clone(),
-                Arc::new(InProcess(Weak::clone(parts))),
+                Arc::new(InProcessTransport(Weak::clone(parts))),
             ),
             host,
             me,
@@ -145,14 +145,14 @@ impl AgentContext {
             presence: Mutex::default(),
             scheduler: SchedulerHandle::default(),
             download_errors: DownloadErrors::default(),
-            notify_failures: Failures::default(),
+            notify_failures: FailureByTarget::default(),
             port_connections: PeerLimit::new(PORT_CONNECTIONS_PER_PEER_MAX),
             usage,
         });
         (Self { parts, caller: Caller::Owner, peer: None }, queue)
     }
 
-    pub(crate) fn bans(&self) -> BanContext {
+    pub(crate) fn ban_context(&self) -> BanContext {
         BanContext {
             bans: Arc::clone(&self.parts.bans),
             cluster: self.cluster().clone(),
@@ -170,7 +170,7 @@ impl AgentContext {
         }
     }
 
-    pub(crate) fn ring(&self) -> RingContext {
+    pub(crate) fn ring_context(&self) -> RingContext {
         RingContext {
             ring: Arc::clone(&self.parts.ring),
             cluster: self.cluster().clone(),
@@ -178,7 +178,7 @@ impl AgentContext {
         }
     }
 
-    pub(crate) fn upgrade(&self) -> UpgradeContext {
+    pub(crate) fn upgrade_context(&self) -> UpgradeContext {
         UpgradeContext {
             cluster: self.cluster().clone(),
             tasks: self.tasks().clone(),
@@ -187,7 +187,7 @@ impl AgentContext {
         }
     }
 
-    pub(crate) fn volumes(&self) -> VolumeContext {
+    pub(crate) fn volume_context(&self) -> VolumeContext {
         VolumeContext {
             copies: Arc::clone(&self.parts.copies),
             host: Arc::clone(&self.parts.host),
@@ -196,7 +196,7 @@ impl AgentContext {
             data_guard: self.data_guard().clone(),
             home: self.home().clone(),
             cluster: self.cluster().clone(),
-            driver: self.driver().clone(),
+            driver: self.controller_driver().clone(),
             api: self.api().clone(),
             peers: self.peers().clone(),
             tasks: self.tasks().clone(),
@@ -219,13 +219,16 @@ impl AgentContext {
     }
 
     /// Predicts what would happen to the apps without some members. This works only on the coordinator.
-    pub(crate) async fn forecast(&self, request: &PlanWithout) -> Result<Forecast, AgentError> {
+    pub(crate) async fn forecast(
+        &self,
+        request: &PlanWithout,
+    ) -> Result<FailureForecast, AgentError> {
         let context = ForecastContext {
             cluster: self.cluster().clone(),
             scheduler: self.scheduler().clone(),
             link: self.member_link(),
         };
-        forecast(&context, self.fleet().await?.view, request).await
+        forecast(&context, self.fleet_snapshot().await?.view, request).await
     }
 
     pub(crate) fn api(&self) -> &MemberApi {
@@ -252,12 +255,12 @@ impl AgentContext {
         &self.parts.cluster
     }
 
-    pub(crate) fn driver(&self) -> &ControllerDriver {
+    pub(crate) fn controller_driver(&self) -> &ControllerDriver {
         &self.parts.driver
     }
 
     /// Returns the context for a request of the member `peer`, which has the rights of `caller`.
-    pub(super) fn called_by(&self, peer: NodeId, caller: Caller) -> Self {
+    pub(super) fn with_caller(&self, peer: NodeId, caller: Caller) -> Self {
         Self { parts: Arc::clone(&self.parts), caller, peer: Some(peer) }
     }
 
@@ -266,7 +269,7 @@ impl AgentContext {
     }
 
     /// Returns the per-member limit on connections to ports of this machine.
-    pub(super) fn port_connections(&self) -> &PeerLimit {
+    pub(super) fn port_connection_limit(&self) -> &PeerLimit {
         &self.parts.port_connections
     }
 
@@ -318,7 +321,7 @@ impl AgentContext {
     }
 
     /// Returns a receiver that is signalled when the document, the members or the routes change.
-    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+    pub(crate) fn watch_changes(&self) -> watch::Receiver<()> {
         self.parts.features.watchers.subscribe()
     }
 
@@ -340,8 +343,8 @@ impl AgentContext {
 
     pub(crate) async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
         let mut families = self.parts.handle.ask(Command::Metrics).await?;
-        let computers = self.parts.cluster.observe().await?.computers;
-        let protects = |standby| !computers.is_shared(standby, self.me());
+        let computers = self.parts.cluster.observe_fleet().await?.computers;
+        let protects = |standby| !computers.are_on_same_host(standby, self.me());
         families.extend(self.parts.features.tasks.metrics(protects).await);
         families.extend(certificates::metrics(&self.parts.cluster.document(), self.vault()));
         families.extend(self.usage().metrics().await?);
@@ -362,48 +365,52 @@ impl AgentContext {
     }
 
     /// Returns the certificate status of every hostname that is published over HTTPS.
-    pub(crate) fn certificates(&self) -> Vec<CertificateStatus> {
+    pub(crate) fn certificate_statuses(&self) -> Vec<CertificateStatus> {
         certificates::statuses(&self.parts.cluster.document(), self.vault())
     }
 
     /// Returns a transport that calls this agent's API without a socket, with the rights of the machine's owner.
-    pub fn transport(&self) -> Arc<dyn Transport> {
-        Arc::new(InProcess(Arc::downgrade(&self.parts)))
+    pub fn in_process_transport(&self) -> Arc<dyn Transport> {
+        Arc::new(InProcessTransport(Arc::downgrade(&self.parts)))
     }
 
     /// Returns the machines that the cluster will create and destroy next, as this member plans it.
-    pub(crate) async fn plan(&self) -> Result<FleetPlan, AgentError> {
-        Ok(plan_with_replacements(&self.fleet().await?.view))
+    pub(crate) async fn fleet_plan(&self) -> Result<FleetPlan, AgentError> {
+        Ok(plan_with_replacements(&self.fleet_snapshot().await?.view))
     }
 
-    pub(crate) async fn fleet(&self) -> Result<FleetSnapshot, AgentError> {
+    pub(crate) async fn fleet_snapshot(&self) -> Result<FleetSnapshot, AgentError> {
         self.parts.features.fleet.snapshot().await.ok_or_else(AgentError::stopping)
     }
 
-    pub(crate) fn handle(&self) -> &EventLoopHandle {
+    pub(crate) fn event_loop(&self) -> &EventLoopHandle {
         &self.parts.handle
     }
 
     /// Pings a member and waits for the response. The report is empty if the request's timeout expires first.
-    pub(crate) async fn echo(&self, request: EchoRequest) -> Result<EchoReport, AgentError> {
+    pub(crate) async fn ping_member(&self, request: EchoRequest) -> Result<EchoReport, AgentError> {
         let limit = Duration::from_millis(request.timeout_ms).min(ECHO_TIMEOUT_MAX);
         let ping = self.parts.handle.ask(|reply| Command::Echo(request, reply));
         let no_response = Ok(EchoReport { answer: None, error: None });
         tokio::time::timeout(limit, ping).await.unwrap_or(no_response)
     }
 
-    pub(crate) async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
-        self.parts.client.gateway(node).await
+    pub(crate) async fn open_gateway_stream(
+        &self,
+        node: NodeId,
+    ) -> Result<Box<dyn Duplex>, AgentError> {
+        self.parts.client.open_gateway_stream(node).await
     }
 }
 
 /// Passes requests to the handlers without a connection. The reference is weak, because the agent owns its transport.
-struct InProcess(Weak<AgentParts>);
+struct InProcessTransport(Weak<AgentParts>);
 
 #[async_trait]
-impl Transport for InProcess {
+impl Transport for InProcessTransport {
     async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
         let parts = self.0.upgrade().ok_or_else(AgentError::stopping)?;
-        dispatch(AgentContext { parts, caller: Caller::Owner, peer: None }, request).await
+        dispatch_in_process(AgentContext { parts, caller: Caller::Owner, peer: None }, request)
+            .await
     }
 }

@@ -13,7 +13,9 @@ use raptor_api::snapshots::{
 };
 use raptor_api::{AgentError, VolumeReport};
 use raptor_model::{Member, Name, NodeId, Status};
-use raptor_planner::services::evacuation::{Contact, Departure, EvacuationPlan, VolumeListing};
+use raptor_planner::services::evacuation::{
+    ClusterReachability, Departure, EvacuationPlan, VolumeListing,
+};
 use tokio::time::timeout;
 
 use crate::cluster::handle::Command;
@@ -23,7 +25,7 @@ use crate::server::apps::plan_moves;
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 use crate::volumes::local::engine_id;
-use crate::volumes::recovery::list_all;
+use crate::volumes::recovery::list_all_repositories;
 use crate::volumes::refusal::{REFUSAL_TIME, refuse_data};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,16 +36,18 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(evict)
         .json(evict_self)
         .json(|agent, GetEngineId| async move { Ok(engine_id(agent.host()).await) })
-        .json(|agent, RefuseData { node }| async move { refuse_data(&agent.volumes(), node).await })
+        .json(|agent, RefuseData { node }| async move {
+            refuse_data(&agent.volume_context(), node).await
+        })
         .json(|agent, GetDataRefusal| async move {
             Ok(agent.tasks().gates.rejects_data_until().is_some())
         })
-        .json(|agent, GetHosts| async move { Ok(agent.cluster().observe().await?.computers) })
+        .json(|agent, GetHosts| async move { Ok(agent.cluster().observe_fleet().await?.computers) })
 }
 
 async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError> {
     if request.force {
-        return agent.handle().ask(|reply| Command::Evict(request.node, reply)).await;
+        return agent.event_loop().ask(|reply| Command::Evict(request.node, reply)).await;
     }
 
     let Member { id, name, .. } = agent.cluster().find_member(request.node).await?;
@@ -58,13 +62,13 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
 
     let planned = planned?;
     if !planned.is_complete() {
-        let data = planned.remaining_data().join(", ");
+        let data = planned.data_at_risk().join(", ");
         let data = if data.is_empty() { "an exclusive service" } else { data.as_str() };
         return Err(AgentError::Conflict(format!(
             "{name} was not evicted, because that would lose {data}; run `raptor evict {name}` to make a new plan"
         )));
     }
-    agent.handle().ask(|reply| Command::Evict(id.to_string(), reply)).await
+    agent.event_loop().ask(|reply| Command::Evict(id.to_string(), reply)).await
 }
 
 async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), AgentError> {
@@ -100,7 +104,7 @@ async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), Agent
 }
 
 async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<EvacuationPlan, AgentError> {
-    let seen = agent.cluster().observe().await?;
+    let seen = agent.cluster().observe_fleet().await?;
     if let Some(me) = seen.members.get(&agent.me()).filter(|me| me.role.is_worker()) {
         return Err(worker_refusal(&me.name));
     }
@@ -109,12 +113,12 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     let mut departure = Departure { leaving, ..Departure::default() };
     let mut objection = None;
     if request.is_final {
-        let volumes = agent.volumes();
+        let volumes = agent.volume_context();
         let refusals = departure.leaving.keys().map(|node| refuse_data(&volumes, *node));
         objection = join_all(refusals).await.into_iter().find_map(Result::err);
     }
 
-    let snapshots = list_all(&agent.volumes()).await?;
+    let snapshots = list_all_repositories(&agent.volume_context()).await?;
     let mut sources = BTreeSet::new();
     let mut targets = BTreeSet::new();
     let mut workers = BTreeSet::new();
@@ -170,7 +174,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     // The document is read last, because data may have arrived while the members were being asked.
     departure.apps.clone_from(&agent.cluster().apps_with_removed());
     departure.machines.clone_from(&agent.cluster().document().machines);
-    let contact = Contact {
+    let contact = ClusterReachability {
         members: seen.members.iter().map(|(node, member)| (*node, member.role)).collect(),
         reachable: &departure.reachable,
         unobserved: &seen.unobserved,
@@ -285,7 +289,7 @@ async fn list_volumes(
 ) -> BTreeMap<NodeId, VolumeListing> {
     let requests = nodes.iter().map(|node| async move {
         match timeout(LIST_TIMEOUT, agent.api().call(*node, &ListOwnVolumes)).await {
-            Ok(Ok(reports)) => (*node, VolumeReport::listing(&reports)),
+            Ok(Ok(reports)) => (*node, VolumeReport::to_removal_listing(&reports)),
             _ => (*node, VolumeListing { may_hide_unused: true, ..VolumeListing::default() }),
         }
     });
@@ -302,9 +306,10 @@ mod tests {
     fn unavailable_engine_hides_volumes_only_if_the_member_has_used_it() {
         let failure = VolumeReport::named("", VolumeDriver::Docker);
 
-        assert!(VolumeReport::listing([&failure]).may_hide_unused);
+        assert!(VolumeReport::to_removal_listing([&failure]).may_hide_unused);
         assert!(
-            !VolumeReport::listing(&[VolumeReport { is_empty: true, ..failure }]).may_hide_unused
+            !VolumeReport::to_removal_listing(&[VolumeReport { is_empty: true, ..failure }])
+                .may_hide_unused
         );
     }
 }

@@ -15,15 +15,15 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
 use crate::cluster::Cluster;
-use crate::peers::api::unnamed_error;
+use crate::peers::api::error_without_member_name;
 use crate::process::program::{self, ProcessEvent};
 use crate::server::context::AgentContext;
 use crate::server::routes::{Routes, stream_of};
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
-        .lines(|agent, request| async move { agent.exec(request).await.map(stream_of) })
-        .lines(|agent, request| async move { run_program(agent, request) })
+        .json_lines(|agent, request| async move { agent.exec(request).await.map(stream_of) })
+        .json_lines(|agent, request| async move { run_program(agent, request) })
 }
 
 /// The reason why the result of a command on a member is unknown.
@@ -43,7 +43,7 @@ impl From<ClientError> for ExecError {
     fn from(error: ClientError) -> Self {
         match error {
             ClientError::Disconnected { .. } => Self::ConnectionLost,
-            other => Self::Request(unnamed_error(other)),
+            other => Self::Request(error_without_member_name(other)),
         }
     }
 }
@@ -55,7 +55,7 @@ fn run_program(
 ) -> Result<impl Stream<Item = CommandEvent>, AgentError> {
     let input = decode_input(&request.input)?;
     let limit = Duration::from_millis(request.timeout_ms);
-    let (sender, events) = mpsc::channel(program::EVENT_QUEUE);
+    let (sender, events) = mpsc::channel(program::EVENT_QUEUE_CAPACITY);
 
     // A separate tokio task stops the process cleanly even if the caller disconnects.
     spawn(async move {
@@ -87,8 +87,8 @@ impl AgentContext {
         decode_input(&request.input)?;
 
         let mut members = self.cluster().members().await?;
-        if let Some(name) = request.on.unknown(&members) {
-            let reason = match member_overview::find(&members, name) {
+        if let Some(name) = request.on.first_unmatched_name(&members) {
+            let reason = match member_overview::find_member(&members, name) {
                 Err(error) => error.to_string(),
                 Ok(_) => format!("no member {name:?}"),
             };
@@ -186,7 +186,7 @@ async fn relay_events(
     events: &mpsc::Sender<ExecEvent>,
     is_started: &AtomicBool,
 ) -> Result<ExecEvent, ExecError> {
-    let mut lines = client.lines(program).await?;
+    let mut lines = client.stream_json_lines(program).await?;
     while let Some(event) = lines.next().await? {
         is_started.store(true, Ordering::Relaxed);
 

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use raptor_api::blobs::{GetBlob, PutBlob};
 use raptor_api::compression::{compressed_body, decompressed};
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::request::{ListImages, ListProjectFiles};
 use raptor_api::transport::file_body;
 use raptor_api::{AgentError, ExportImage, FindImages, PrefetchImage};
@@ -26,7 +26,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .raw(|agent, request, _| send_blob(agent, request))
         .raw(|agent, request, http| receive_blob(agent, request, http.into_body()))
         .json(|agent, ListProjectFiles| async move {
-            let names = agent.project_files().sizes().into_keys();
+            let names = agent.project_files().file_sizes().into_keys();
             Ok(names.filter(|name| !name.starts_with('.')).collect::<BTreeSet<String>>())
         })
         .json(|agent, ListImages| async move { agent.images().list().await })
@@ -34,13 +34,13 @@ pub(super) fn routes(routes: Routes) -> Routes {
             images.retain(|image| may_have_image(&agent, image));
             Ok(agent.images().find(&images).await)
         })
-        .json(|agent, pin| async move { agent.images().pin(&pin).await })
-        .json(|agent, find| async move { agent.images().find_layers(&find).await })
+        .json(|agent, pin| async move { agent.images().resolve_digest(&pin).await })
+        .json(|agent, find| async move { agent.images().count_layers_in_engine(&find).await })
         .json(|agent, PrefetchImage { image }| {
-            detached(async move { agent.images().prefetch(&image).await })
+            run_detached(async move { agent.images().prefetch(&image).await })
         })
         .json(|agent, export: ExportImage| {
-            detached(async move {
+            run_detached(async move {
                 if !may_have_image(&agent, &export.image) {
                     let reason =
                         format!("no service of this worker has the image {}", export.image);
@@ -49,12 +49,14 @@ pub(super) fn routes(routes: Routes) -> Routes {
                 agent.images().export(&export).await
             })
         })
-        .json(|agent, content| detached(async move { agent.images().load(&content).await }))
-        .json(|agent, bring| detached(async move { agent.images().load_from_member(&bring).await }))
+        .json(|agent, content| run_detached(async move { agent.images().load(&content).await }))
+        .json(|agent, bring| {
+            run_detached(async move { agent.images().load_from_member(&bring).await })
+        })
 }
 
 /// Runs `work` in its own tokio task, so that it finishes even if the caller disconnects.
-pub(super) async fn detached<T: Send + 'static>(
+pub(super) async fn run_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, AgentError>> + Send + 'static,
 ) -> Result<T, AgentError> {
     spawn(work).await.map_err(|error| AgentError::Bug(error.to_string()))?
@@ -92,11 +94,14 @@ async fn receive_blob(
     }
 
     let to_agent_error = |error: ArtefactError| match error {
-        ArtefactError::File(_) => AgentError::Unavailable(chain(&error)),
+        ArtefactError::File(_) => AgentError::Unavailable(format_error_chain(&error)),
         other => AgentError::Invalid(other.to_string()),
     };
-    let mut incoming =
-        agent.blobs().artefacts(request.kind).begin(&request.digest).map_err(to_agent_error)?;
+    let mut incoming = agent
+        .blobs()
+        .artefacts(request.kind)
+        .begin_write(&request.digest)
+        .map_err(to_agent_error)?;
     let mut chunks = body.into_data_stream();
     while let Some(chunk) = chunks.next().await {
         match chunk {

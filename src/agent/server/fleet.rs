@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::fleet::{
     ChangePoolKey, DestroyMachine, SpareReport, SpareReports, VisitPurpose, VisitSpareHosts,
 };
@@ -11,14 +11,14 @@ use raptor_api::request::GetDocument;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_machines::compute::pool::keyring::{Keyring, public_key};
 use raptor_machines::executor::{MachineExecutor, destroy_instance, error_text};
-use raptor_model::secret::POOL_KEY;
+use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::{NodeId, Role, Status};
 use raptor_sys::retry::retry_until;
 use tokio::time::timeout;
 
 use crate::cluster::facts::Fact;
 use crate::fleet::FleetSnapshot;
-use crate::peers::caller::REFUSES_COMMANDS;
+use crate::peers::caller::COMMANDS_REFUSED_MESSAGE;
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 
@@ -39,7 +39,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 fn executor(fleet: &FleetSnapshot) -> Result<&MachineExecutor, AgentError> {
     match &fleet.executor {
         Some(executor) if executor.config().accept.commands => Ok(executor),
-        Some(_) => Err(AgentError::Conflict(REFUSES_COMMANDS.to_owned())),
+        Some(_) => Err(AgentError::Conflict(COMMANDS_REFUSED_MESSAGE.to_owned())),
         None => {
             Err(AgentError::Unavailable("that member's configuration file is invalid".to_owned()))
         }
@@ -47,8 +47,8 @@ fn executor(fleet: &FleetSnapshot) -> Result<&MachineExecutor, AgentError> {
 }
 
 async fn change_key(agent: AgentContext, request: ChangePoolKey) -> Result<String, AgentError> {
-    let failed = |error: &dyn std::error::Error| AgentError::Unavailable(chain(error));
-    let cluster = agent.fleet().await?.cluster;
+    let failed = |error: &dyn std::error::Error| AgentError::Unavailable(format_error_chain(error));
+    let cluster = agent.fleet_snapshot().await?.cluster;
     let document = agent.api().call(agent.me(), &GetDocument::default()).await?;
     if request == ChangePoolKey::Create
         && let Some(key) = public_key(&document)
@@ -56,14 +56,15 @@ async fn change_key(agent: AgentContext, request: ChangePoolKey) -> Result<Strin
         return Ok(key);
     }
 
-    let previous = agent.vault().open(POOL_KEY).ok().and_then(|text| Keyring::parse(&text));
+    let previous =
+        agent.vault().decrypt(POOL_SSH_KEY_SECRET).ok().and_then(|text| Keyring::parse(&text));
     let keyring = match (request, previous) {
         (
             ChangePoolKey::Rotate { after_theft: false } | ChangePoolKey::ForgetOlder { .. },
             None,
         ) => {
             return Err(AgentError::Unavailable(format!(
-                "this member cannot read the secret {POOL_KEY}"
+                "this member cannot read the secret {POOL_SSH_KEY_SECRET}"
             )));
         }
         (ChangePoolKey::ForgetOlder { current }, Some(mut keyring)) => {
@@ -78,7 +79,7 @@ async fn change_key(agent: AgentContext, request: ChangePoolKey) -> Result<Strin
         }
     };
 
-    let changes = keyring.changes(&document).map_err(|error| failed(&error))?;
+    let changes = keyring.document_changes(&document).map_err(|error| failed(&error))?;
     let write = WriteRequest { note: "change the pool's SSH keys".to_owned(), changes };
     agent.cluster().write(write).await?;
     Ok(keyring.public_key())
@@ -107,7 +108,7 @@ async fn visit(
     }
 
     let mut visits = Vec::new();
-    for (node, member) in agent.fleet().await?.view.members {
+    for (node, member) in agent.fleet_snapshot().await?.view.members {
         let has_visited = node == agent.me() && request.purpose != VisitPurpose::Check;
         if member.status == Status::Alive && member.role == Role::Full && !has_visited {
             visits.push(visit_from(&agent, node, &request));
@@ -136,21 +137,23 @@ async fn visit_from(
 /// Visits the pool hosts from this member. The result is empty if this member cannot use the pool.
 async fn visit_from_here(agent: &AgentContext, request: &VisitSpareHosts) -> SpareReports {
     let synced = retry_until(SYNC_TIMEOUT, SYNC_INTERVAL, || async {
-        let fleet = agent.fleet().await.ok()?;
-        let has_key =
-            fleet.executor.as_ref()?.pool().keyring().ok()?.public_key() == request.public_key;
+        let fleet = agent.fleet_snapshot().await.ok()?;
+        let has_key = fleet.executor.as_ref()?.pool_driver().decrypt_keyring().ok()?.public_key()
+            == request.public_key;
         let has_hosts =
             request.hosts.iter().all(|name| fleet.view.sources.spare_hosts.contains_key(name));
         if has_key && has_hosts { Some(fleet) } else { None }
     });
     let Some(fleet) = synced.await else { return SpareReports::new() };
-    let Ok(pool) = executor(&fleet).map(MachineExecutor::pool) else { return SpareReports::new() };
+    let Ok(pool) = executor(&fleet).map(MachineExecutor::pool_driver) else {
+        return SpareReports::new();
+    };
 
     let visits = request.hosts.iter().map(|name| async {
-        let finding = pool.visit(name, fleet.cluster, request.purpose).await?;
+        let finding = pool.visit_host(name, fleet.cluster, request.purpose).await?;
         if request.purpose == VisitPurpose::Check {
             let fact = Fact::SpareHost { name: name.clone(), state: Some(finding.state) };
-            agent.cluster().announce(fact).await;
+            agent.cluster().announce_fact(fact).await;
         }
         Some((
             name.clone(),
@@ -161,7 +164,7 @@ async fn visit_from_here(agent: &AgentContext, request: &VisitSpareHosts) -> Spa
 }
 
 async fn destroy(agent: AgentContext, request: DestroyMachine) -> Result<(), AgentError> {
-    let fleet = agent.fleet().await?;
+    let fleet = agent.fleet_snapshot().await?;
     let view = &fleet.view;
     let request_id = request.request_id;
     let Some(record) = view.machines.get(&request_id) else {
@@ -175,7 +178,7 @@ async fn destroy(agent: AgentContext, request: DestroyMachine) -> Result<(), Age
         let driver = executor(&fleet)?.driver(&record.compute_type);
         let driver = driver.map_err(|error| AgentError::Invalid(error_text(&error)))?;
         let destroyed = destroy_instance(driver.as_ref(), request_id, Some(fleet.cluster)).await;
-        destroyed.map(drop).map_err(|error| AgentError::Conflict(chain(&error)))
+        destroyed.map(drop).map_err(|error| AgentError::Conflict(format_error_chain(&error)))
     };
     if request.is_forwarded {
         return destroy_here().await;
@@ -186,7 +189,7 @@ async fn destroy(agent: AgentContext, request: DestroyMachine) -> Result<(), Age
 
     // The other members may be leaving too, so this member tries first.
     let scope = record.lifecycle.driver_scope.as_deref();
-    let mut drivers: Vec<NodeId> = view.drivers(&record.compute_type, scope).collect();
+    let mut drivers: Vec<NodeId> = view.members_with_driver(&record.compute_type, scope).collect();
     drivers.sort_by_key(|node| *node != view.me);
 
     let unreachable =

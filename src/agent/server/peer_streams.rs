@@ -24,7 +24,9 @@ use crate::journal::JournalHandle;
 use crate::journal::replication::{MESSAGE_SIZE_MAX, PULL_TIMEOUT};
 use crate::net::tcp_forward::copy_bidirectional;
 use crate::peers::caller::Caller;
-use crate::peers::client::{read_batches, send_batches, unavailable, with_timeout, write};
+use crate::peers::client::{
+    read_batches, send_batches, unavailable, with_timeout, write_body_frame,
+};
 use crate::peers::guarded_stream::GuardedStream;
 use crate::peers::table::PeerTable;
 use crate::peers::{BODY_SIZE_MAX, HEADER_SIZE_MAX, PeerRequest};
@@ -80,7 +82,7 @@ impl PeerServer {
     pub fn new(agent: AgentContext, peer_table: Arc<PeerTable>, home: &Home) -> Self {
         Self {
             me: agent.me(),
-            handle: agent.handle().clone(),
+            handle: agent.event_loop().clone(),
             journal: agent.journal().clone(),
             agent,
             peer_table,
@@ -133,9 +135,10 @@ impl PeerServer {
         self.wait_for_role(node, &request).await;
 
         let caller = access::caller_of(node, self.peer_table.role(node), self.agent.tasks().accept);
-        let Some(caller) = caller.filter(|caller| access::may_open(*caller, &request)) else {
+        let Some(caller) = caller.filter(|caller| access::may_open_stream(*caller, &request))
+        else {
             if request == PeerRequest::PushEvents {
-                return Err(self.journal.refuse(EventError::Unauthorized));
+                return Err(self.journal.reject_event(EventError::Unauthorized));
             }
             let reason = format!("{}: only full members may do that", node.short());
             return Err(AgentError::Forbidden(reason));
@@ -155,12 +158,12 @@ impl PeerServer {
             }
             PeerRequest::Notify => {
                 self.pull_document(node, caller).await?;
-                write(&mut send, &[]).await
+                write_body_frame(&mut send, &[]).await
             }
             PeerRequest::Api => {
                 // A terminal or a forwarded port outlives its HTTP request, and must still be counted.
                 let stream = GuardedStream::new(join(receive, send), permits);
-                let served = routes::serve_peer(self.agent.called_by(node, caller), stream).await;
+                let served = routes::serve_peer(self.agent.with_caller(node, caller), stream).await;
                 served.map_err(|error| unavailable(&error))
             }
             PeerRequest::Gateway => {
@@ -213,7 +216,7 @@ impl PeerServer {
         while let Some(request) = read_optional(receive, BODY_SIZE_MAX).await? {
             let response =
                 self.handle.ask(|reply| Command::Exchange { source: node, request, reply }).await?;
-            write(send, &response).await?;
+            write_body_frame(send, &response).await?;
         }
         Ok(())
     }
@@ -225,7 +228,7 @@ impl PeerServer {
         mut receive: RecvStream,
     ) -> Result<(), AgentError> {
         let events = with_timeout(BODY_TIMEOUT, read(&mut receive, MESSAGE_SIZE_MAX)).await?;
-        write(&mut send, self.journal.pushed(node, events).await?).await
+        write_body_frame(&mut send, self.journal.handle_pushed_events(node, events).await?).await
     }
 
     async fn pull_events(
@@ -250,9 +253,9 @@ impl PeerServer {
     ) -> Result<(), AgentError> {
         self.sync_document(node, &mut send, &mut receive).await?;
         if let Some(digest) = journal {
-            self.journal.compare(node, digest);
+            self.journal.pull_if_digest_differs(node, digest);
         }
-        write(&mut send, &self.journal.digest().to_le_bytes()).await
+        write_body_frame(&mut send, &self.journal.digest().to_le_bytes()).await
     }
 
     async fn sync_document(
@@ -263,17 +266,17 @@ impl PeerServer {
     ) -> Result<(), AgentError> {
         let offer = with_timeout(HEADER_TIMEOUT, read(receive, HEADER_SIZE_MAX)).await?;
         let summary = self.handle.ask(|reply| Command::Summarise { offer, reply }).await?;
-        write(send, &summary).await?;
+        write_body_frame(send, &summary).await?;
         if summary.is_empty() {
             return Ok(());
         }
         let request = with_timeout(BODY_TIMEOUT, read(receive, BODY_SIZE_MAX)).await?;
         let response =
             self.handle.ask(|reply| Command::HandlePeerRequest { request, reply }).await?;
-        write(send, &response.wanted).await?;
+        write_body_frame(send, &response.wanted).await?;
         send_batches(send, &response.batches).await?;
         self.apply(node, read_batches(receive).await?).await?;
-        write(send, &[]).await
+        write_body_frame(send, &[]).await
     }
 
     async fn push(
@@ -286,7 +289,7 @@ impl PeerServer {
         let batches = read_batches(receive).await?;
         let ahead = self.handle.ask(|reply| Command::Push { source, batches, reply }).await?;
         let response = (ahead as u64).to_le_bytes();
-        write(send, if ahead > 0 { &response } else { &[] }).await
+        write_body_frame(send, if ahead > 0 { &response } else { &[] }).await
     }
 
     /// Pulls the document from `node`, after earlier pulls have finished. All neighbours announce the same updates,

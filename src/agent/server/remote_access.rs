@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::request::{
     GetMesh, GetOwnMesh, OpenOwnPort, OpenOwnTerminal, OpenPort, OpenTerminal,
 };
@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use crate::cluster::handle::Command;
 use crate::net::tcp_forward::{DialError, dial};
-use crate::peers::api::unnamed_error;
-use crate::peers::client::{EXCHANGE_TIMEOUT, no_response};
+use crate::peers::api::error_without_member_name;
+use crate::peers::client::{EXCHANGE_TIMEOUT, no_response_error};
 use crate::peers::guarded_stream::GuardedStream;
 use crate::process::terminal;
 use crate::server::context::{AgentContext, PORT_CONNECTIONS_PER_PEER_MAX};
@@ -33,7 +33,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .json(mesh)
-        .command(|GetOwnMesh, reply| Command::Mesh(reply))
+        .event_loop_command(|GetOwnMesh, reply| Command::Mesh(reply))
         .upgrade(open_terminal)
         .upgrade(|agent, request: OpenOwnTerminal| async move {
             let terminal = request.into_terminal().map_err(|error| invalid_argv(&error))?;
@@ -49,11 +49,11 @@ async fn mesh(agent: AgentContext, request: GetMesh) -> Result<MeshView, AgentEr
         if member.id != agent.me() {
             let client = agent.api().client(member.id);
             let response = timeout(EXCHANGE_TIMEOUT, client.call(&GetOwnMesh)).await;
-            let response = response.unwrap_or_else(|_| Err(no_response(member.id)));
+            let response = response.unwrap_or_else(|_| Err(no_response_error(member.id)));
             return response.map_err(|error| not_reached(&member, error));
         }
     }
-    agent.handle().ask(Command::Mesh).await
+    agent.event_loop().ask(Command::Mesh).await
 }
 
 async fn open_terminal(
@@ -94,7 +94,7 @@ async fn open_port(agent: AgentContext, request: OpenPort) -> Result<UpgradedStr
     } else {
         let client = agent.api().client(member.id);
         let opened = timeout(EXCHANGE_TIMEOUT, client.upgrade(&OpenOwnPort { port })).await;
-        opened.unwrap_or_else(|_| Err(no_response(member.id)))
+        opened.unwrap_or_else(|_| Err(no_response_error(member.id)))
     };
 
     let name = &member.name;
@@ -113,7 +113,7 @@ async fn open_port(agent: AgentContext, request: OpenPort) -> Result<UpgradedStr
 async fn open_own_port(agent: &AgentContext, port: u16) -> Result<UpgradedStream, AgentError> {
     let mut permit = None;
     if let Some(peer) = agent.peer() {
-        permit = agent.port_connections().try_acquire(peer);
+        permit = agent.port_connection_limit().try_acquire(peer);
         if permit.is_none() {
             let reason = format!(
                 "it already serves {PORT_CONNECTIONS_PER_PEER_MAX} connections of this machine"
@@ -125,7 +125,7 @@ async fn open_own_port(agent: &AgentContext, port: u16) -> Result<UpgradedStream
     match dial(agent.me().address(), port).await {
         Ok(socket) => Ok(Box::new(GuardedStream::new(socket, permit))),
         Err(error @ DialError::Refused { .. }) => Err(AgentError::Refused(error.to_string())),
-        Err(error) => Err(AgentError::Unavailable(chain(&error))),
+        Err(error) => Err(AgentError::Unavailable(format_error_chain(&error))),
     }
 }
 
@@ -134,5 +134,9 @@ fn invalid_argv(error: &serde_json::Error) -> AgentError {
 }
 
 fn not_reached(member: &Member, error: ClientError) -> AgentError {
-    AgentError::Unavailable(format!("{} cannot be reached: {}", member.name, unnamed_error(error)))
+    AgentError::Unavailable(format!(
+        "{} cannot be reached: {}",
+        member.name,
+        error_without_member_name(error)
+    ))
 }

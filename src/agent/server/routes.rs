@@ -33,7 +33,7 @@ use raptor_api::{
     AgentError, BODY_SIZE_MAX, ClientError, JsonLines, Request, UpgradedStream, metrics,
 };
 use raptor_machines::config::Home;
-use raptor_sys::files::{SocketPath, give_to_owner};
+use raptor_sys::files::{SocketPath, chown_to_parent_owner};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use serde::Serialize;
@@ -102,7 +102,7 @@ pub fn listen(home: &Home) -> std::io::Result<UnixListener> {
     let short = SocketPath::new(&path)?;
     let listener = UnixListener::bind(short.as_path())?;
     std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
-    give_to_owner(&path);
+    chown_to_parent_owner(&path);
     Ok(listener)
 }
 
@@ -138,7 +138,7 @@ pub(super) async fn serve_peer(
 }
 
 /// Handles a request from this process. There is no connection that could be upgraded.
-pub(super) async fn dispatch(
+pub(super) async fn dispatch_in_process(
     agent: AgentContext,
     request: RawRequest,
 ) -> Result<RawResponse, ClientError> {
@@ -150,46 +150,46 @@ pub(super) async fn dispatch(
 
 fn feature_routes(routes: Routes) -> Routes {
     routes
-        .feature(AgentContext::bans, bans::routes)
+        .feature(AgentContext::ban_context, bans::routes)
         .feature(AgentContext::notifier, notify_routes)
-        .feature(AgentContext::ring, ring_routes)
-        .feature(AgentContext::volumes, volumes::routes)
-        .feature(AgentContext::volumes, snapshots::routes)
+        .feature(AgentContext::ring_context, ring_routes)
+        .feature(AgentContext::volume_context, volumes::routes)
+        .feature(AgentContext::volume_context, snapshots::routes)
 }
 
 fn notify_routes(routes: Routes<Notifier>) -> Routes<Notifier> {
-    routes.json(delivery::call_target).json(delivery::test_target)
+    routes.json(delivery::send_to_target).json(delivery::send_test_message)
 }
 
 fn ring_routes(routes: Routes<RingContext>) -> Routes<RingContext> {
     routes
-        .lines(ring::watch)
+        .json_lines(ring::watch_laps)
         .json(ring::next_lap)
         .json(|agent, OfferToken| async move { Ok(agent.ring.challenge()) })
-        .json(ring::receive)
+        .json(ring::receive_token)
 }
 
 fn event_loop_routes(routes: Routes) -> Routes {
     routes
-        .command(|GetStatus, reply| Command::Status(reply))
-        .command(|StopAgent { leave }, reply| Command::Stop { leave, reply })
-        .command(|ListMembers, reply| Command::Members(reply))
-        .command(Command::Admit)
-        .command(Command::DeliverEviction)
-        .command(Command::Introduce)
-        .command(|Rejoin, reply| Command::Rejoin(reply))
-        .command(|ListTickets, reply| Command::Tickets(reply))
-        .command(Command::CreateTicket)
-        .command(|RevokeTicket { id }, reply| Command::RevokeTicket(id, reply))
-        .command(Command::Write)
-        .command(|GetDocumentLog { limit, only_config }, reply| Command::Log {
+        .event_loop_command(|GetStatus, reply| Command::Status(reply))
+        .event_loop_command(|StopAgent { leave }, reply| Command::Stop { leave, reply })
+        .event_loop_command(|ListMembers, reply| Command::Members(reply))
+        .event_loop_command(Command::Admit)
+        .event_loop_command(Command::DeliverEviction)
+        .event_loop_command(Command::Introduce)
+        .event_loop_command(|Rejoin, reply| Command::Rejoin(reply))
+        .event_loop_command(|ListTickets, reply| Command::Tickets(reply))
+        .event_loop_command(Command::CreateTicket)
+        .event_loop_command(|RevokeTicket { id }, reply| Command::RevokeTicket(id, reply))
+        .event_loop_command(Command::Write)
+        .event_loop_command(|GetDocumentLog { limit, only_config }, reply| Command::Log {
             limit: limit.unwrap_or(LOG_LIMIT) as usize,
             only_config,
             reply,
         })
-        .command(|GetDocumentEntry { id }, reply| Command::Entry(id, reply))
-        .command(|GetAuthorship, reply| Command::Authorship(reply))
-        .command(|GetSshInfo { node }, reply| Command::SshInfo(node, reply))
+        .event_loop_command(|GetDocumentEntry { id }, reply| Command::Entry(id, reply))
+        .event_loop_command(|GetAuthorship, reply| Command::Authorship(reply))
+        .event_loop_command(|GetSshInfo { node }, reply| Command::SshInfo(node, reply))
 }
 
 fn routes(routes: Routes) -> Routes {
@@ -197,32 +197,33 @@ fn routes(routes: Routes) -> Routes {
         .raw(|agent, GetDocument { sections }, _| async move {
             let sections = sections.map(|names| names.split(',').map(str::to_owned).collect());
             // The document is sent as text, because a JSON value would round long numbers.
-            let text = agent.handle().ask(|reply| Command::DocumentText(sections, reply)).await?;
+            let text =
+                agent.event_loop().ask(|reply| Command::DocumentText(sections, reply)).await?;
             Ok(([(CONTENT_TYPE, "application/json")], text.as_str().to_owned()).into_response())
         })
-        .json(|agent, GetFleetPlan| async move { agent.plan().await })
-        .json(
-            |agent, GetUpgrade| async move { Ok(agent.handle().ask(Command::Upgrade).await?.view) },
-        )
-        .json(|agent, echo| async move { agent.echo(echo).await })
+        .json(|agent, GetFleetPlan| async move { agent.fleet_plan().await })
+        .json(|agent, GetUpgrade| async move {
+            Ok(agent.event_loop().ask(Command::Upgrade).await?.view)
+        })
+        .json(|agent, echo| async move { agent.ping_member(echo).await })
         .json(|agent, GetMetrics| async move { agent.metrics().await })
-        .json(|agent, ListControllers| async move { Ok(agent.driver().statuses()) })
+        .json(|agent, ListControllers| async move { Ok(agent.controller_driver().statuses()) })
         .json(|agent, events| async move { agent.journal().list(events).await })
         .json(|agent, event| async move { agent.journal().append(event).await })
         .json(|agent, renewal: RenewPresence| async move {
             Ok(lock(agent.presence()).renew(renewal, Instant::now()))
         })
-        .plain("/metrics", get(prometheus))
-        .upgrade(|agent, OpenGateway { node }| async move { agent.gateway(node).await })
+        .untyped("/metrics", get(prometheus))
+        .upgrade(|agent, OpenGateway { node }| async move { agent.open_gateway_stream(node).await })
         .upgrade(|agent, OpenRelay { node }| async move {
-            let stream = udp_over_stream::open(agent.handle().clone(), node).await?;
+            let stream = udp_over_stream::open(agent.event_loop().clone(), node).await?;
             Ok(Box::new(stream) as UpgradedStream)
         })
 }
 
 async fn prometheus(Extension(agent): Extension<AgentContext>) -> Response {
     let families = async {
-        access::check(&agent, &Method::GET, "/metrics")?;
+        access::authorize_route(&agent, &Method::GET, "/metrics")?;
         agent.metrics().await
     };
     match families.await {
@@ -346,19 +347,22 @@ impl Routes {
     }
 
     /// Adds a route whose requests `command` turns into commands for the event loop.
-    pub(crate) fn command<R>(self, command: fn(R, ReplySender<R::Response>) -> Command) -> Self
+    pub(crate) fn event_loop_command<R>(
+        self,
+        command: fn(R, ReplySender<R::Response>) -> Command,
+    ) -> Self
     where
         R: Request<Response: Serialize + Send>,
     {
         self.json(move |agent, request: R| async move {
-            agent.handle().ask(|reply| command(request, reply)).await
+            agent.event_loop().ask(|reply| command(request, reply)).await
         })
     }
 }
 
 impl<C: Send + 'static> Routes<C> {
     /// Adds a route that is not part of the typed API.
-    pub(crate) fn plain(self, path: &str, route: MethodRouter) -> Self {
+    pub(crate) fn untyped(self, path: &str, route: MethodRouter) -> Self {
         Self { router: self.router.route(path, route), ..self }
     }
 
@@ -378,7 +382,7 @@ impl<C: Send + 'static> Routes<C> {
     }
 
     /// Adds a route that responds with one line of JSON for each item of the handler's stream.
-    pub(crate) fn lines<R, T, S, F>(
+    pub(crate) fn json_lines<R, T, S, F>(
         self,
         handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
     ) -> Self
@@ -441,7 +445,7 @@ impl<C: Send + 'static> Routes<C> {
                           in_path: RawPathParams,
                           mut http: HttpRequest| async move {
             let response = async move {
-                access::check(&agent, &method, path)?;
+                access::authorize_route(&agent, &method, path)?;
                 let fields = if uses_query {
                     fields_as_query(&in_path, &http).into_bytes()
                 } else if matches!(agent.caller(), Caller::Worker(_)) {
@@ -453,6 +457,6 @@ impl<C: Send + 'static> Routes<C> {
             };
             response.await.unwrap_or_else(error_response)
         };
-        self.plain(path, on(filter, route))
+        self.untyped(path, on(filter, route))
     }
 }

@@ -9,23 +9,23 @@ use axum::response::IntoResponse;
 use raptor_api::snapshots::{
     BackUpVolumes, CheckRepository, CloseRepository, DrainMember, FetchAppFiles, ForgetSnapshot,
     GetRepositoryFile, ListBackedUpSnapshots, ListOwnSnapshots, ListRepositoryFiles, ListSnapshots,
-    MoveData, Moved, PutRepositoryFile, RecoverVolume, RestoreSnapshots, RestoreVolumes, Restored,
-    SuspendFailover, TakeSnapshot,
+    MoveData, PutRepositoryFile, RecoverVolume, RestoreSnapshots, RestoreVolumes, SuspendFailover,
+    TakeSnapshot, VolumeMoveResult, VolumeRestoreResult,
 };
 use raptor_api::volume_history::restore_changes;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_snapshots::{FileKind, LocalRepository, RepositoryFiles as _};
 use tokio::sync::OwnedMutexGuard;
 
-use crate::server::files::detached;
+use crate::server::files::run_detached;
 use crate::server::routes::Routes;
-use crate::volumes::failover::lease_holder::suspend_for_removal;
+use crate::volumes::failover::lease_holder::suspend_failover_for_removal;
 use crate::volumes::moves::move_data;
 use crate::volumes::offsite::{self, download};
-use crate::volumes::owner::take_now;
-use crate::volumes::recovery::{list_all, recover};
+use crate::volumes::owner::take_requested_snapshot;
+use crate::volumes::recovery::{list_all_repositories, recover};
 use crate::volumes::restore::restore;
-use crate::volumes::{VolumeContext, blocking};
+use crate::volumes::{VolumeContext, run_blocking_io};
 
 /// The size of the chunks in which a file is sent to a worker, in bytes.
 const PIECE_SIZE: usize = 64 * 1024;
@@ -34,45 +34,49 @@ const PIECE_SIZE: usize = 64 * 1024;
 /// restore is left half done.
 pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     lease_routes(backup_routes(repository_routes(routes)))
-        .json(|agent, ListSnapshots| async move { list_all(&agent).await })
+        .json(|agent, ListSnapshots| async move { list_all_repositories(&agent).await })
         .json(|agent, ListOwnSnapshots| async move {
             agent.copies.repositories.list(agent.cluster.me()).await
         })
         .json(|agent, request: RecoverVolume| {
-            detached(async move { recover(&agent, &request).await })
+            run_detached(async move { recover(&agent, &request).await })
         })
         .json(|agent, request: TakeSnapshot| async move {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
-            take_now(&agent, &request).await
+            take_requested_snapshot(&agent, &request).await
         })
         .json(|agent, request: RestoreSnapshots| async move {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
-            detached(async move { restore(&agent, &request).await }).await
+            run_detached(async move { restore(&agent, &request).await }).await
         })
-        .json(|agent, request: RestoreVolumes| detached(restore_and_record(agent, request)))
+        .json(|agent, request: RestoreVolumes| run_detached(restore_and_record(agent, request)))
         .json(|agent, request: MoveData| async move {
             if request.0.source != agent.cluster.me() {
                 return agent.api.call_member(request.0.source, &request).await;
             }
             move_data(agent, request.0).await
         })
-        .json(|agent, request: DrainMember| detached(drain(agent, request)))
+        .json(|agent, request: DrainMember| run_detached(drain(agent, request)))
         .json(|agent, request: ForgetSnapshot| async move {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
-            agent.copies.repositories.forget(&agent, &request.repository, &request.id).await
+            agent
+                .copies
+                .repositories
+                .forget_snapshot(&agent, &request.repository, &request.id)
+                .await
         })
         .json(|agent, request: CheckRepository| async move {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
             let CheckRepository { repository, only_locates, .. } = request;
-            detached(async move {
+            run_detached(async move {
                 agent.copies.repositories.check_now(&agent, &repository, only_locates).await
             })
             .await
@@ -82,7 +86,7 @@ pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
 async fn drain(
     agent: VolumeContext,
     request: DrainMember,
-) -> Result<Vec<Result<Moved, AgentError>>, AgentError> {
+) -> Result<Vec<Result<VolumeMoveResult, AgentError>>, AgentError> {
     let DrainMember { mark, moves } = request;
     agent.cluster.write(mark).await?;
 
@@ -104,7 +108,7 @@ async fn drain(
 async fn restore_and_record(
     agent: VolumeContext,
     request: RestoreVolumes,
-) -> Result<Restored, AgentError> {
+) -> Result<VolumeRestoreResult, AgentError> {
     let node = request.restore.node;
     let restored = if node == agent.cluster.me() {
         restore(&agent, &request.restore).await?
@@ -130,27 +134,29 @@ async fn restore_and_record(
 fn lease_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
         .json(|agent, request| {
-            detached(async move { agent.copies.granted.handle_request(&agent, request).await })
+            run_detached(async move { agent.copies.granted.handle_request(&agent, request).await })
         })
         .json(|agent, request| {
-            detached(async move { agent.copies.granted.revoke(&agent, request).await })
+            run_detached(async move { agent.copies.granted.revoke(&agent, request).await })
         })
         .json(|agent, request: SuspendFailover| async move {
             if request.node != agent.cluster.me() {
                 return agent.api.call_member(request.node, &request).await;
             }
             if request.repository.owner == agent.cluster.me() {
-                return suspend_for_removal(&agent, &request.repository.app).await;
+                return suspend_failover_for_removal(&agent, &request.repository.app).await;
             }
-            detached(async move { agent.copies.granted.release(&agent, &request.repository).await })
-                .await
+            run_detached(
+                async move { agent.copies.granted.release(&agent, &request.repository).await },
+            )
+            .await
         })
 }
 
 fn backup_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
         .json(|agent, request: BackUpVolumes| {
-            detached(async move { offsite::back_up_now(&agent, &request).await })
+            run_detached(async move { offsite::back_up_now(&agent, &request).await })
         })
         .json(|agent, ListBackedUpSnapshots { target }| async move {
             download::list(&agent, &target).await
@@ -162,37 +168,39 @@ fn backup_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
 
 fn repository_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
-        .json(|agent, request| async move { agent.copies.repositories.open(&agent, request).await })
+        .json(|agent, request| async move {
+            agent.copies.repositories.open_session(&agent, request).await
+        })
         .json(|agent, CloseRepository { session, outcome }| {
-            detached(
-                async move { agent.copies.repositories.close(&agent, &session, outcome).await },
-            )
+            run_detached(async move {
+                agent.copies.repositories.close_session(&agent, &session, outcome).await
+            })
         })
         .raw(|agent, ListRepositoryFiles { session, kind }, _| async move {
             let kind = parse(kind)?;
             let repositories = &agent.copies.repositories;
-            let turn = repositories.transfer_turn(&agent, &session).await?;
+            let turn = repositories.acquire_transfer_lock(&agent, &session).await?;
             let files = repositories.repository_of_session(&agent, &session)?;
 
             let list = move || -> std::io::Result<Body> {
                 let json = serde_json::to_vec(&files.list(kind)?)?;
                 Ok(file_body(json.into(), turn))
             };
-            Ok(([(CONTENT_TYPE, "application/json")], blocking(list).await?).into_response())
+            Ok(([(CONTENT_TYPE, "application/json")], run_blocking_io(list).await?).into_response())
         })
         .raw(|agent, GetRepositoryFile { session, kind, id }, _| async move {
             let kind = parse(kind)?;
             let repositories = &agent.copies.repositories;
-            let turn = repositories.transfer_turn(&agent, &session).await?;
+            let turn = repositories.acquire_transfer_lock(&agent, &session).await?;
             let files = repositories.repository_of_session(&agent, &session)?;
 
             let read = move || files.read(kind, &id).map(|content| file_body(content, turn));
-            Ok(blocking(read).await?.into_response())
+            Ok(run_blocking_io(read).await?.into_response())
         })
         .raw(|agent, PutRepositoryFile(GetRepositoryFile { session, kind, id }), http| async move {
             let kind = parse(kind)?;
             let repositories = &agent.copies.repositories;
-            let turn = repositories.transfer_turn(&agent, &session).await?;
+            let turn = repositories.acquire_transfer_lock(&agent, &session).await?;
             if matches!(kind, FileKind::Config | FileKind::Key) {
                 return Err(AgentError::Forbidden(
                     "the key of a repository cannot be replaced".to_owned(),
@@ -208,7 +216,7 @@ fn repository_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
                 let _turn = turn;
                 files.write(kind, &id, content)
             };
-            Ok(Json(blocking(write).await?).into_response())
+            Ok(Json(run_blocking_io(write).await?).into_response())
         })
 }
 

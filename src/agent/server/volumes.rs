@@ -11,7 +11,7 @@ use raptor_api::request::{
 use raptor_api::volume_history::DeletedVolume;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_model::{EventKind, MachineAccess, Member, NodeId, Status};
-use raptor_planner::machines::ADOPTED;
+use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use raptor_planner::services::volumes::app_volumes;
 use raptor_sys::task::spawn;
 use tokio::time::timeout;
@@ -149,19 +149,21 @@ async fn check_unused_on_engine(
     name: &str,
     node: NodeId,
 ) -> Result<(), AgentError> {
-    let fleet = agent.cluster.observe().await?;
+    let fleet = agent.cluster.observe_fleet().await?;
     // A container or a virtual machine shares its host, but has its own Docker engine.
     let has_own_engine = |member: NodeId| {
         fleet.machines.values().any(|machine| {
             let is_local = matches!(machine.access, Some(MachineAccess::Local { .. }));
-            machine.node == Some(member) && !is_local && machine.compute_type != ADOPTED
+            machine.node == Some(member)
+                && !is_local
+                && machine.compute_type != ADOPTED_COMPUTE_TYPE
         })
     };
 
     let apps = agent.cluster.apps();
     for volume in app_volumes(&apps) {
         let Some(owner) = volume.node.filter(|owner| *owner != node) else { continue };
-        let shares_engine = fleet.computers.is_shared(owner, node)
+        let shares_engine = fleet.computers.are_on_same_host(owner, node)
             && !has_own_engine(owner)
             && !has_own_engine(node);
         if volume.name == name && volume.is_docker_volume && shares_engine {
@@ -182,13 +184,14 @@ async fn remove_own(agent: VolumeContext, request: RemoveOwnVolume) -> Result<()
 }
 
 async fn record_removal(agent: &VolumeContext, name: &str, node: NodeId) -> Result<(), AgentError> {
-    let fleet = agent.cluster.observe().await?;
+    let fleet = agent.cluster.observe_fleet().await?;
     let member = member_name(&fleet, node);
     let summary = format!("deleted the volume {name} on {member}");
-    agent.journal.record(EventKind::Volume, name, summary.clone(), None);
+    agent.journal.record_agent_action(EventKind::Volume, name, summary.clone(), None);
 
     let apps = agent.cluster.apps_with_removed();
-    let changes = DeletedVolume { name, node, had_files: true }.changes(&apps, &fleet.machines);
+    let changes =
+        DeletedVolume { name, node, had_files: true }.document_changes(&apps, &fleet.machines);
     if changes.is_empty() {
         return Ok(());
     }

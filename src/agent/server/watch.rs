@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::stream::{BoxStream, select_all, unfold};
 use futures_util::{Stream, StreamExt as _};
 use raptor_api::watch::HEARTBEAT_INTERVAL;
-use raptor_api::{AgentError, Update, WatchRequest};
+use raptor_api::{AgentError, WatchRequest, WatchUpdate};
 use raptor_planner::machines::BlockReason;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -29,10 +29,10 @@ const MEASUREMENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const MEASUREMENT_BYTES_PER_SECOND: u64 = 200;
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.lines(|agent, request: WatchRequest| async move { Ok(updates(&agent, &request)) })
+    routes.json_lines(|agent, request: WatchRequest| async move { Ok(updates(&agent, &request)) })
 }
 
-fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, Update> {
+fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, WatchUpdate> {
     let sampled = [
         (request.members, SampledTopic::Members),
         (request.status, SampledTopic::Status),
@@ -42,10 +42,10 @@ fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, U
     let sampled = sampled.into_iter().filter(|(is_wanted, _)| *is_wanted);
     let mut topics: Vec<_> = sampled.map(|(_, topic)| sample(agent.clone(), topic)).collect();
     if request.apps {
-        topics.push(apps::follow(agent.clone()).map(Update::Apps).boxed());
+        topics.push(apps::follow_app_statuses(agent.clone()).map(WatchUpdate::Apps).boxed());
     }
     if let Some(latest) = request.events {
-        topics.push(agent.journal().follow(latest).map(Update::Events).boxed());
+        topics.push(agent.journal().follow(latest).map(WatchUpdate::Events).boxed());
     }
     let me = match (request.operator.clone(), request.activity.clone()) {
         (Some(operator), Some(activity)) => Some(presence::LocalOperator { operator, activity }),
@@ -54,18 +54,20 @@ fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, U
     if request.presence || me.is_some() {
         let is_wanted = request.presence;
         let people = presence::follow(agent, me).filter(move |_| std::future::ready(is_wanted));
-        topics.push(people.map(Update::Presence).boxed());
+        topics.push(people.map(WatchUpdate::Presence).boxed());
     }
-    let handle = agent.handle().clone();
+    let handle = agent.event_loop().clone();
     with_heartbeats(select_all(topics)).take_until(async move { handle.stopped().await }).boxed()
 }
 
 /// Inserts a heartbeat whenever `updates` is idle. The result never ends, because a client may subscribe to no topic
 /// and connect only to be listed as present.
-fn with_heartbeats(updates: impl Stream<Item = Update> + Unpin) -> impl Stream<Item = Update> {
+fn with_heartbeats(
+    updates: impl Stream<Item = WatchUpdate> + Unpin,
+) -> impl Stream<Item = WatchUpdate> {
     unfold(updates.chain(futures_util::stream::pending()), |mut updates| async move {
         let update = timeout(HEARTBEAT_INTERVAL, updates.next()).await.ok().flatten();
-        Some((update.unwrap_or(Update::Heartbeat), updates))
+        Some((update.unwrap_or(WatchUpdate::Heartbeat), updates))
     })
 }
 
@@ -78,18 +80,20 @@ enum SampledTopic {
 }
 
 impl SampledTopic {
-    async fn read(self, agent: &AgentContext) -> Result<Update, AgentError> {
+    async fn read(self, agent: &AgentContext) -> Result<WatchUpdate, AgentError> {
         Ok(match self {
-            Self::Members => Update::Members(agent.cluster().members().await?),
-            Self::Status => Update::Status(Box::new(agent.handle().ask(Command::Status).await?)),
-            Self::Plan => Update::Plan(agent.plan().await?),
-            Self::Graph => Update::Graph(agent.handle().ask(Command::Graph).await?),
+            Self::Members => WatchUpdate::Members(agent.cluster().members().await?),
+            Self::Status => {
+                WatchUpdate::Status(Box::new(agent.event_loop().ask(Command::Status).await?))
+            }
+            Self::Plan => WatchUpdate::Plan(agent.fleet_plan().await?),
+            Self::Graph => WatchUpdate::Graph(agent.event_loop().ask(Command::Graph).await?),
         })
     }
 }
 
-fn sample(agent: AgentContext, topic: SampledTopic) -> BoxStream<'static, Update> {
-    let mut changes = agent.changes();
+fn sample(agent: AgentContext, topic: SampledTopic) -> BoxStream<'static, WatchUpdate> {
+    let mut changes = agent.watch_changes();
     changes.mark_changed();
     let start = (agent, changes, Throttle::default(), Duration::ZERO);
     let updates = unfold(start, move |(agent, mut changes, mut throttle, mut pause)| async move {
@@ -111,11 +115,11 @@ fn sample(agent: AgentContext, topic: SampledTopic) -> BoxStream<'static, Update
 #[derive(Debug, Default)]
 struct Throttle {
     /// The last value that was sent, and the earliest time to send a value that differs only in measurements.
-    sent: Option<(Update, Instant)>,
+    sent: Option<(WatchUpdate, Instant)>,
 }
 
 impl Throttle {
-    fn admits(&mut self, now: Instant, update: &Update) -> bool {
+    fn admits(&mut self, now: Instant, update: &WatchUpdate) -> bool {
         let is_due = self.sent.as_ref().is_none_or(|(sent, measurements_at)| {
             sent != update
                 && (now >= *measurements_at
@@ -131,27 +135,27 @@ impl Throttle {
 }
 
 /// Returns a copy of `update` without the values that change constantly even in an idle cluster.
-fn without_measurements(update: &Update) -> Update {
+fn without_measurements(update: &WatchUpdate) -> WatchUpdate {
     let mut update = update.clone();
     match &mut update {
-        Update::Members(members) => {
+        WatchUpdate::Members(members) => {
             for member in members {
                 member.rtt_ms = member.rtt_ms.and(Some(0.0));
                 member.restarting_for_ms = member.restarting_for_ms.and(Some(0));
             }
         }
-        Update::Status(status) => {
+        WatchUpdate::Status(status) => {
             status.document_updates = status.document_updates.min(1);
             for link in &mut status.links {
                 link.rtt_ms = None;
             }
         }
-        Update::Plan(plan) => {
+        WatchUpdate::Plan(plan) => {
             for wait in plan.waits.iter_mut().filter(|wait| wait.why == BlockReason::NotExpiring) {
                 wait.message.clear();
             }
         }
-        Update::Graph(graph) => {
+        WatchUpdate::Graph(graph) => {
             for link in &mut graph.links {
                 link.rtt_ms = None;
             }
@@ -167,9 +171,9 @@ mod tests {
 
     use super::*;
 
-    fn graph(links: usize, rtt_ms: f64, suspect: bool) -> Update {
+    fn graph(links: usize, rtt_ms: f64, suspect: bool) -> WatchUpdate {
         let link = |a| GraphLink { a, b: a + 1, rtt_ms: Some(rtt_ms), suspect };
-        Update::Graph(MeshGraph { ring: Vec::new(), links: (0..links).map(link).collect() })
+        WatchUpdate::Graph(MeshGraph { ring: Vec::new(), links: (0..links).map(link).collect() })
     }
 
     #[test]
@@ -207,7 +211,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn heartbeats_follow_when_nothing_else_does() {
         let updates = with_heartbeats(futures_util::stream::iter([graph(1, 1.0, false)]));
-        let lines: Vec<Update> = updates.take(3).collect().await;
-        assert_eq!(lines, [graph(1, 1.0, false), Update::Heartbeat, Update::Heartbeat]);
+        let lines: Vec<WatchUpdate> = updates.take(3).collect().await;
+        assert_eq!(lines, [graph(1, 1.0, false), WatchUpdate::Heartbeat, WatchUpdate::Heartbeat]);
     }
 }

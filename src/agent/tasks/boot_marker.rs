@@ -28,7 +28,7 @@ pub(super) async fn mount_option(spec: &TaskSpec, is_job: bool) -> Option<String
     // With an SELinux label, the engine would replace a missing pin with an empty directory.
     let has_pins = spec.carried.values().any(|path| path.starts_with(PINS_DIRECTORY));
     let must_wait =
-        (is_job || !service.depends_on.is_empty() || service.has_own_volume() || has_pins)
+        (is_job || !service.depends_on.is_empty() || service.has_recoverable_data() || has_pins)
             && service.runtime != Runtime::Process
             && service.restart.condition != RestartCondition::Never;
     if !must_wait {

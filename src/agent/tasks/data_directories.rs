@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raptor_sys::disk::{Flush, flush};
+use raptor_sys::disk::{FlushScope, flush};
 use raptor_sys::files::{FileError, sync_directory};
 use raptor_sys::mount_table::MountTable;
 use raptor_sys::untrusted_files::remove_tree;
@@ -28,7 +28,7 @@ fn remove_directory(directory: &Path) -> Result<bool, FileError> {
 fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     refuse_mounts_in(old)?;
     let Ok(directory) = File::open(new) else { return Ok(false) };
-    flush(&directory, Flush::FileSystem).map_err(FileError::new("write", new))?;
+    flush(&directory, FlushScope::FileSystem).map_err(FileError::new("write", new))?;
     match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
         Ok(()) => sync_directory(old.parent().unwrap_or(old)).map(|()| true),
         Err(Errno::ACCESS | Errno::PERM | Errno::XDEV | Errno::INVAL | Errno::BUSY) => Ok(false),
@@ -55,16 +55,16 @@ pub(super) fn refuse_mounts_in(directory: &Path) -> Result<(), FileError> {
 pub(crate) fn obstructing_mount(old: &Path, new: &Path) -> Option<PathBuf> {
     let old = old.canonicalize().ok()?;
     let new = new.canonicalize().ok()?;
-    MountTable::read().mount_points().find(|point| obstructs(point, &old, &new))
+    MountTable::read().mount_points().find(|point| mount_prevents_swap(point, &old, &new))
 }
 
 /// Returns whether a mount prevents swapping two directories, because it is inside `old` or contains only `old`.
-pub(crate) fn obstructs(mount_point: &Path, old: &Path, new: &Path) -> bool {
+pub(crate) fn mount_prevents_swap(mount_point: &Path, old: &Path, new: &Path) -> bool {
     mount_point.starts_with(old) || (old.starts_with(mount_point) && !new.starts_with(mount_point))
 }
 
 /// Swaps two directories with three renames, for file systems that cannot swap atomically. `old` may be missing.
-pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
+pub(super) fn swap_with_renames(old: &Path, new: &Path) -> Result<(), FileError> {
     refuse_mounts_in(old)?;
     let aside = new.with_added_extension("old");
     let rename =
@@ -140,6 +140,6 @@ impl FileJob for ReplaceDirectory {
     type Output = ();
 
     fn perform(self) -> anyhow::Result<Self::Output> {
-        Ok(replace(&self.old, &self.new)?)
+        Ok(swap_with_renames(&self.old, &self.new)?)
     }
 }

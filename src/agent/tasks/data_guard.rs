@@ -16,10 +16,10 @@ use raptor_api::VolumeDriver;
 use raptor_machines::config::Home;
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{AppRecord, Labels, TaskSpec, Timestamp};
 use raptor_planner::services::volumes::{
-    driver_change_error, name_unnamed_volumes, project_volume, restore_marker,
+    driver_change_error, name_unnamed_volumes, project_volume_name, restore_marker_name,
 };
 use raptor_runtime::{TaskError, TaskRuntime};
 use raptor_sys::async_fs;
@@ -29,10 +29,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 
 use crate::process::file_job::{FileJob, FileJobError};
-use crate::tasks::runtime_watch::explain;
+use crate::tasks::runtime_watch::format_runtime_error;
 use crate::tasks::task_directories::TaskDirectories;
 
-/// The file that [`DataGuard::note_engine_use`] creates.
+/// The file that [`DataGuard::record_engine_use`] creates.
 const ENGINE_MARKER: &str = "has-docker-volumes";
 
 /// The mode that Docker gives to the missing source directory of a bind mount.
@@ -44,7 +44,7 @@ pub(crate) enum DataError {
     #[error(
         "a restore of the volume {volume} has not finished: run `raptor volume restore` again, or accept \
          the current data with `raptor volume rm {}`",
-        restore_marker(volume)
+        restore_marker_name(volume)
     )]
     UnfinishedRestore { volume: String },
     #[error(
@@ -58,12 +58,12 @@ pub(crate) enum DataError {
     #[error(
         "{path} is missing on its member: restore it, or start with an empty directory by running `mkdir \
          -p {}` there",
-        hint_argument(path)
+        quote_for_hint(path)
     )]
     PathLost { path: String },
     #[error("{path} does not exist on its member: mount or create it there")]
     PathNotCreated { path: String },
-    #[error("{}", explain(.0))]
+    #[error("{}", format_runtime_error(.0))]
     Runtime(TaskError),
     #[error(transparent)]
     File(#[from] FileError),
@@ -95,7 +95,7 @@ impl DataGuard {
     /// Checks that the volumes and host paths of a task still hold its data, and creates new host paths.
     ///
     /// This also names the unnamed volumes in `spec`, so the task's image must already be on this member.
-    pub(crate) async fn admit(
+    pub(crate) async fn verify_task_data(
         &self,
         runtime: &dyn TaskRuntime,
         record: &AppRecord,
@@ -104,8 +104,8 @@ impl DataGuard {
         let image_volumes = runtime.image_volumes(spec).await.map_err(DataError::Runtime)?;
         name_unnamed_volumes(spec, record, &image_volumes);
 
-        for (driver, key, name) in volumes(spec) {
-            let marker = restore_marker(&name);
+        for (driver, key, name) in mounted_volumes(spec) {
+            let marker = restore_marker_name(&name);
             if self.identity(runtime, driver, &marker).await?.is_some() {
                 return Err(DataError::UnfinishedRestore { volume: name });
             }
@@ -120,13 +120,13 @@ impl DataGuard {
 
             // The document learns of an unnamed volume only when it exists. The notes do not cover a
             // volume that an earlier app of this name has left.
-            let is_inherited = record.ownership.data.is_inherited(&name)
+            let is_inherited = record.ownership.data.predates_app_removal(&name)
                 && spec.service.replicas != Replicas::Global;
             let is_recorded = is_inherited
                 || (record.ownership.unnamed_volumes.contains_key(&name)
                     && record.ownership.volumes.contains_key(&name));
             let found = self.identity(runtime, driver, &name).await?;
-            let key = self.key(driver, &name);
+            let key = self.volume_key(driver, &name);
             if (is_recorded && found.is_none())
                 || self.is_lost(&key, spec.id.app(), record, found.as_deref()).await
             {
@@ -155,8 +155,8 @@ impl DataGuard {
         record: &AppRecord,
     ) -> Result<(), DataError> {
         let wants_docker = driver == VolumeDriver::Docker;
-        let own_note = self.note_path(&self.key(driver, name), app, record);
-        let other_note = self.note_path(&self.key(other_driver(driver), name), app, record);
+        let own_note = self.note_path(&self.volume_key(driver, name), app, record);
+        let other_note = self.note_path(&self.volume_key(other_driver(driver), name), app, record);
 
         if exists(&other_note).await && !exists(&own_note).await {
             return Err(DataError::DriverChanged { volume: name.to_owned(), wants_docker });
@@ -181,38 +181,39 @@ impl DataGuard {
         if !is_new || mount.options.iter().any(|option| option == "nocreate") {
             return Err(DataError::PathNotCreated { path: path.to_owned() });
         }
-        CreatePath { home: self.home.clone(), path: path.into() }.run().await?;
-        self.note(path, spec.id.app(), record, String::new()).await
+        CreateBindSource { home: self.home.clone(), path: path.into() }.run().await?;
+        self.record_data(path, spec.id.app(), record, String::new()).await
     }
 
     /// Records the volumes and host paths of a task that has been created, but has not started yet.
-    pub(crate) async fn note_task(
+    pub(crate) async fn record_task_data(
         &self,
         runtime: &dyn TaskRuntime,
         record: &AppRecord,
         spec: &TaskSpec,
     ) -> Result<(), DataError> {
-        for (driver, _, name) in volumes(spec) {
+        for (driver, _, name) in mounted_volumes(spec) {
             if driver == VolumeDriver::Directory {
                 // The process runtime would create the directory only when it starts the process.
                 create_directory(&self.volumes.join(&name))?;
             }
             if let Some(identity) = self.identity(runtime, driver, &name).await? {
-                self.note(&self.key(driver, &name), spec.id.app(), record, identity).await?;
+                self.record_data(&self.volume_key(driver, &name), spec.id.app(), record, identity)
+                    .await?;
             }
         }
         for mount in &spec.service.mounts {
             if let MountSource::HostPath { path } = &mount.source
                 && mount.is_local_data()
             {
-                self.note(path, spec.id.app(), record, String::new()).await?;
+                self.record_data(path, spec.id.app(), record, String::new()).await?;
             }
         }
         Ok(())
     }
 
     /// Returns the key under which a volume is recorded: the name of a Docker volume, or the path of a directory.
-    pub(crate) fn key(&self, driver: VolumeDriver, name: &str) -> String {
+    pub(crate) fn volume_key(&self, driver: VolumeDriver, name: &str) -> String {
         match driver {
             VolumeDriver::Docker => name.to_owned(),
             VolumeDriver::Directory => self.volumes.join(name).display().to_string(),
@@ -221,7 +222,7 @@ impl DataGuard {
 
     /// Records that `app` has data in the volume or host path `key`. An empty `identity` matches any volume, until
     /// the next task records the real identity.
-    pub(crate) async fn note(
+    pub(crate) async fn record_data(
         &self,
         key: &str,
         app: &str,
@@ -258,10 +259,10 @@ impl DataGuard {
     /// Returns whether apps have used a volume called `name` on this member, and the volume with the identity
     /// `found` is a different volume. Unlike [`Self::is_lost`], this also covers removed apps.
     pub(crate) fn is_replaced(&self, driver: VolumeDriver, name: &str, found: &str) -> bool {
-        let key = self.key(driver, name);
-        let notes = self.notes(&key);
+        let key = self.volume_key(driver, name);
+        let notes = self.note_files(&key);
         if notes.is_empty() {
-            return !self.notes(&self.key(other_driver(driver), name)).is_empty();
+            return !self.note_files(&self.volume_key(other_driver(driver), name)).is_empty();
         }
         notes.iter().all(|note| {
             fs::read_to_string(note).is_ok_and(|noted| self.differs(&key, &noted, found))
@@ -281,7 +282,7 @@ impl DataGuard {
     }
 
     /// Returns the note files that any app has for the volume `key`, including removed apps.
-    pub(crate) fn notes(&self, key: &str) -> Vec<PathBuf> {
+    pub(crate) fn note_files(&self, key: &str) -> Vec<PathBuf> {
         let hash = digest_of(key.as_bytes());
         let entries = fs::read_dir(&self.notes).into_iter().flatten().flatten();
         let notes = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&hash));
@@ -289,7 +290,7 @@ impl DataGuard {
     }
 
     /// Remembers that the Docker engine may have volumes of this member that no app uses.
-    pub(crate) async fn note_engine_use(&self) -> Result<(), DataError> {
+    pub(crate) async fn record_engine_use(&self) -> Result<(), DataError> {
         if self.has_used_engine() {
             return Ok(());
         }
@@ -302,7 +303,7 @@ impl DataGuard {
         .await
     }
 
-    /// Returns whether [`Self::note_engine_use`] has ever been called on this member.
+    /// Returns whether [`Self::record_engine_use`] has ever been called on this member.
     pub(crate) fn has_used_engine(&self) -> bool {
         self.notes.with_file_name(ENGINE_MARKER).exists()
     }
@@ -360,14 +361,18 @@ pub(crate) fn docker_volume_identity(labels: &Labels) -> String {
 
 /// Returns the driver, the key in the Compose file, and the name of each volume that a task mounts. The key of the
 /// volume that holds the project directory is empty.
-pub(crate) fn volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
+pub(crate) fn mounted_volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
     let is_process = spec.service.runtime == Runtime::Process;
     let driver = if is_process { VolumeDriver::Directory } else { VolumeDriver::Docker };
 
     let mut volumes = Vec::new();
     for mount in &spec.service.mounts {
         if let MountSource::Project { is_written: true, .. } = mount.source {
-            volumes.push((VolumeDriver::Directory, String::new(), project_volume(spec.id.app())));
+            volumes.push((
+                VolumeDriver::Directory,
+                String::new(),
+                project_volume_name(spec.id.app()),
+            ));
         } else if let Some(key) = mount.volume() {
             let declared_name = spec.volumes.get(key).and_then(|declared| declared.name.clone());
             let name = declared_name.unwrap_or_else(|| format!("{}_{key}", spec.id.app()));
@@ -388,7 +393,7 @@ async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, DataError> {
             unseen.insert(path.clone());
         }
     }
-    if unseen.is_empty() { Ok(unseen) } else { Ok(FindMissing(unseen).run().await?) }
+    if unseen.is_empty() { Ok(unseen) } else { Ok(FindMissingPaths(unseen).run().await?) }
 }
 
 /// Returns those of `paths` that do not exist. A path that this user cannot access counts as existing, because
@@ -426,9 +431,9 @@ async fn blocking<T: Send + 'static>(
 
 /// A file job that returns those of its paths that do not exist.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct FindMissing(BTreeSet<String>);
+pub(crate) struct FindMissingPaths(BTreeSet<String>);
 
-impl FileJob for FindMissing {
+impl FileJob for FindMissingPaths {
     const NAME: &'static str = "find-missing";
     type Output = BTreeSet<String>;
 
@@ -439,12 +444,12 @@ impl FileJob for FindMissing {
 
 /// Creates the source of a bind mount, as Docker would.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct CreatePath {
+pub(crate) struct CreateBindSource {
     home: PathBuf,
     path: PathBuf,
 }
 
-impl FileJob for CreatePath {
+impl FileJob for CreateBindSource {
     const NAME: &'static str = "create-path";
     type Output = ();
 
@@ -456,7 +461,7 @@ impl FileJob for CreatePath {
 
 #[cfg(test)]
 mod tests {
-    use raptor_api::error::chain;
+    use raptor_api::error::format_error_chain;
     use raptor_model::{AppIntent, ClusterId, HostPathRecord, ServiceSpec};
     use serde_json::json;
 
@@ -479,8 +484,14 @@ mod tests {
             json!({"id": "shop.db.1.1", "cluster": cluster, "revision": "a", "service": service});
         let mut spec: TaskSpec = serde_json::from_value(spec).unwrap();
         let runtime = FakeRuntime::default();
-        guard.admit(&runtime, record, &mut spec).await.map_err(|error| chain(&error))?;
-        guard.note_task(&runtime, record, &spec).await.map_err(|error| chain(&error))
+        guard
+            .verify_task_data(&runtime, record, &mut spec)
+            .await
+            .map_err(|error| format_error_chain(&error))?;
+        guard
+            .record_task_data(&runtime, record, &spec)
+            .await
+            .map_err(|error| format_error_chain(&error))
     }
 
     #[tokio::test]
@@ -533,8 +544,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let guard = DataGuard::new(&Home::new(home.path()));
         let record = AppRecord::default();
-        let key = guard.key(VolumeDriver::Docker, "shop_db");
-        guard.note(&key, "shop", &record, String::new()).await.unwrap();
+        let key = guard.volume_key(VolumeDriver::Docker, "shop_db");
+        guard.record_data(&key, "shop", &record, String::new()).await.unwrap();
 
         let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
         let error = start(&guard, &record, &source, "").await.unwrap_err();
@@ -546,7 +557,7 @@ mod tests {
     async fn volume_that_is_half_restored_stops_the_start() {
         let home = tempfile::tempdir().unwrap();
         let guard = DataGuard::new(&Home::new(home.path()));
-        fs::create_dir_all(guard.volumes.join(restore_marker("shop_db"))).unwrap();
+        fs::create_dir_all(guard.volumes.join(restore_marker_name("shop_db"))).unwrap();
         let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
         let error = start(&guard, &AppRecord::default(), &source, "").await.unwrap_err();
         assert!(error.contains("has not finished"), "{error}");

@@ -51,7 +51,7 @@ impl Fetches {
     }
 
     /// Waits until the runner of any fetch has exited, and removes that fetch. This method is cancel safe.
-    pub(crate) async fn forget_next(&mut self) {
+    pub(crate) async fn remove_next_finished(&mut self) {
         let runner = match self.runners.join_next_with_id().await {
             Some(Ok((runner, ()))) => runner,
             Some(Err(error)) => {

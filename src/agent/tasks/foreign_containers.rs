@@ -113,7 +113,7 @@ impl ForeignContainer {
     }
 
     /// Returns whether this container runs a service of the Compose project that `takeover` replaces.
-    pub(crate) fn is_of(&self, takeover: &Takeover) -> bool {
+    pub(crate) fn is_replaced_by(&self, takeover: &Takeover) -> bool {
         self.is_service && self.project == takeover.project && self.directory == takeover.directory
     }
 }

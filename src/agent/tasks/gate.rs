@@ -17,13 +17,13 @@ const START_TIME: Duration = Duration::from_millis(1500);
 
 /// One gate for each app. While an app's gate is closed, no task or command of that app can start.
 #[derive(Clone, Default)]
-pub(crate) struct Gates {
+pub(crate) struct StartGates {
     /// The gates that are in use, keyed by app name. A write lock closes a gate.
     by_app: Arc<Mutex<BTreeMap<String, Arc<RwLock<()>>>>>,
     refuses_data_until: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Gates {
+impl StartGates {
     fn gate_of(&self, app: &str) -> Arc<RwLock<()>> {
         let mut gates = lock(&self.by_app);
         gates.retain(|_, gate| Arc::strong_count(gate) > 1);
@@ -31,7 +31,7 @@ impl Gates {
     }
 
     /// Waits until the gate of `app` is open, and then keeps the gate open for [`START_TIME`].
-    pub(crate) async fn pass(&self, app: &str) {
+    pub(crate) async fn wait_and_hold_open(&self, app: &str) {
         let open = self.gate_of(app).read_owned().await;
         spawn(async move {
             sleep(START_TIME).await;
@@ -76,7 +76,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refusal_of_data_expires_after_its_last_renewal() {
-        let gates = Gates::default();
+        let gates = StartGates::default();
         let started = Instant::now();
         gates.reject_data_for(Duration::from_secs(60));
 

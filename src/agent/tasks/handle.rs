@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::request::PerformActions;
 use raptor_api::{
-    AgentError, CommandRequest, MemberReport, MetricFamily, MetricKind, ReportedState, TaskAction,
+    AgentError, CommandRequest, MemberReport, MetricFamily, MetricKind, TaskAction,
+    TaskStateSummary,
 };
 use raptor_machines::config::AcceptConfig;
 use raptor_model::gateway::GatewayStatus;
-use raptor_model::snapshot::CopyReport;
-use raptor_model::{AppRecords, ClusterId, LogQuery, Moment, NodeId, Stamp, TaskPhase};
-use raptor_planner::services::{TaskState, Traffic};
+use raptor_model::snapshot::MemberReplicationReport;
+use raptor_model::{AppRecords, ClusterId, LogQuery, Moment, NodeId, SchedulingStamp, TaskPhase};
+use raptor_planner::services::{DrainState, TaskState};
 use raptor_runtime::Runtimes;
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -22,10 +23,10 @@ use tokio::time::timeout;
 use crate::cluster::view::ViewReader;
 use crate::host::gateway::Gateway;
 use crate::ingress::published_ports::PublishedPorts;
-use crate::tasks::gate::Gates;
+use crate::tasks::gate::StartGates;
 use crate::tasks::known_task::OwnTasks;
 use crate::tasks::logs::{AccessLogs, PreviousLogs};
-use crate::tasks::one_off::{OneOff, exec_with_options};
+use crate::tasks::one_off::{OneOffOrder, exec_with_options};
 
 /// How long a request for this member's report waits for the report to change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -43,8 +44,8 @@ pub struct TasksHandle {
     /// The kinds of work that this machine accepts, according to its local configuration file.
     pub accept: AcceptConfig,
     /// The state of this member's volume replication and leases.
-    pub(crate) copies: Arc<watch::Sender<CopyReport>>,
-    pub(crate) gates: Gates,
+    pub(crate) copies: Arc<watch::Sender<MemberReplicationReport>>,
+    pub(crate) gates: StartGates,
     /// The latest state of this member's tasks, as the task manager publishes it.
     pub(crate) own: Arc<watch::Sender<OwnTasks>>,
     /// When a coordinator last requested this member's report.
@@ -70,8 +71,8 @@ pub(crate) struct Orders {
     pub(crate) actions: Vec<TaskAction>,
     /// The document stamps for which the actions are valid; see [`PerformActions::stamps`]. This is `None` for
     /// orders that this member gives itself.
-    pub(crate) stamps: Option<BTreeSet<Stamp>>,
-    pub(crate) one_off: Option<OneOff>,
+    pub(crate) stamps: Option<BTreeSet<SchedulingStamp>>,
+    pub(crate) one_off: Option<OneOffOrder>,
     /// Signalled when this member's report shows the effect of the orders.
     pub(crate) done: oneshot::Sender<()>,
 }
@@ -83,7 +84,7 @@ impl TasksHandle {
             accept,
             published_ports: Arc::default(),
             copies: Arc::default(),
-            gates: Gates::default(),
+            gates: StartGates::default(),
             own: Arc::default(),
             asked_at: Arc::default(),
             local: Arc::default(),
@@ -92,7 +93,7 @@ impl TasksHandle {
     }
 
     /// Returns the apps that the controllers see, or `None` until this member has the document.
-    pub fn records(&self) -> Option<Arc<AppRecords>> {
+    pub fn app_records(&self) -> Option<Arc<AppRecords>> {
         let view = self.view.current();
         view.has_document.then(|| Arc::clone(&view.document.apps))
     }
@@ -118,7 +119,9 @@ impl TasksHandle {
 
         let mut readiness = BTreeMap::new();
         for task in &report.tasks {
-            if task.traffic == Traffic::Open && !matches!(task.condition, TaskState::Ended { .. }) {
+            if task.traffic == DrainState::Open
+                && !matches!(task.condition, TaskState::Ended { .. })
+            {
                 let is_ready = matches!(task.condition, TaskState::Ready { .. });
                 readiness.insert(task.report.id.to_string(), is_ready);
             }
@@ -153,7 +156,7 @@ impl TasksHandle {
     async fn perform(
         &self,
         actions: Vec<TaskAction>,
-        stamps: Option<BTreeSet<Stamp>>,
+        stamps: Option<BTreeSet<SchedulingStamp>>,
     ) -> Result<MemberReport, AgentError> {
         let Some(local) = self.local.get() else {
             return Err(AgentError::Unavailable(
@@ -169,7 +172,7 @@ impl TasksHandle {
     }
 
     /// Returns the last log lines of the task with the id `task`. The list is empty if this member has no such task.
-    pub async fn last_lines(&self, task: &str) -> Vec<String> {
+    pub async fn last_log_lines(&self, task: &str) -> Vec<String> {
         let (Ok(id), Some(local)) = (task.parse(), self.local.get()) else { return Vec::new() };
         let Some(kind) = self.own.borrow().tasks.get(&id).map(|task| task.runtime) else {
             return Vec::new();
@@ -207,7 +210,7 @@ impl TasksHandle {
             .filter(|task| task.id.app() == app && task.phase() == Some(&TaskPhase::Running))
             .filter(|task| {
                 // A deploy finishes while its old tasks are still draining. Skip them, because they are about to stop.
-                let is_current = task.traffic == Traffic::Open && !task.is_stopping;
+                let is_current = task.traffic == DrainState::Open && !task.is_stopping;
                 (is_current && task.id.service() == request.target)
                     || task.id.to_string() == request.target
             })
@@ -249,8 +252,9 @@ impl TasksHandle {
             let id = task.id.to_string();
             let labels =
                 [("app", task.id.app()), ("service", task.id.service()), ("task", id.as_str())];
-            ready = ready.with(&labels, f64::from(u8::from(task.state == ReportedState::Ready)));
-            restarts = restarts.with(&labels, f64::from(task.restarts));
+            ready = ready
+                .with_sample(&labels, f64::from(u8::from(task.state == TaskStateSummary::Ready)));
+            restarts = restarts.with_sample(&labels, f64::from(task.restarts));
         }
 
         let mut ages = MetricFamily::new(
@@ -264,7 +268,7 @@ impl TasksHandle {
             let copies = report.copied_at.iter().filter(|(standby, _)| is_on_other_host(**standby));
             let newest = copies.map(|(_, at)| at).max().or(report.since.values().min());
             let Some(newest) = newest else { continue };
-            ages = ages.with(&[("app", app)], wall_clock().since(*newest).as_secs_f64());
+            ages = ages.with_sample(&[("app", app)], wall_clock().since(*newest).as_secs_f64());
         }
 
         let mut families = vec![ready, restarts];
@@ -299,9 +303,9 @@ fn route_metrics(cluster: &str, status: &GatewayStatus) -> Vec<MetricFamily> {
             ("host", route.host.as_deref().unwrap_or_default()),
             ("path", route.path.as_str()),
         ];
-        requests = requests.with(&labels, count(route.requests));
-        errors = errors.with(&labels, count(route.errors));
-        seconds = seconds.with(&labels, route.seconds);
+        requests = requests.with_sample(&labels, count_to_sample_value(route.requests));
+        errors = errors.with_sample(&labels, count_to_sample_value(route.errors));
+        seconds = seconds.with_sample(&labels, route.seconds);
     }
     vec![requests, errors, seconds]
 }

@@ -24,7 +24,7 @@ pub(super) fn is_held(task: &KnownTask, now: Moment) -> bool {
 
 /// Returns the held tasks that this member may resume by itself. `asked_at` is when a coordinator last requested
 /// this member's report. Without a coordinator, only dependencies on this member are considered.
-pub(super) fn to_resume(tasks: &[KnownTask], now: Moment, asked_at: Moment) -> Vec<TaskId> {
+pub(super) fn resumable_tasks(tasks: &[KnownTask], now: Moment, asked_at: Moment) -> Vec<TaskId> {
     let has_coordinator = now.since(asked_at) < COORDINATOR_TIMEOUT;
 
     let mut resumable = Vec::new();
@@ -34,7 +34,7 @@ pub(super) fn to_resume(tasks: &[KnownTask], now: Moment, asked_at: Moment) -> V
         // Docker would have started this container at boot, if its secret files had existed.
         let lacked_only_secrets = service.depends_on.is_empty()
             && !service.secrets.is_empty()
-            && !service.has_own_volume();
+            && !service.has_recoverable_data();
         if lacked_only_secrets
             || (!has_coordinator && are_dependencies_met(task, service, tasks, now))
         {
@@ -90,6 +90,6 @@ mod tests {
             task.set_app(&app, false);
             task
         };
-        assert_eq!(to_resume(&[task("web"), task("late")], now, now), [task("web").id]);
+        assert_eq!(resumable_tasks(&[task("web"), task("late")], now, now), [task("web").id]);
     }
 }

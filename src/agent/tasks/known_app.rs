@@ -58,7 +58,7 @@ impl KnownApp {
             let cached = earlier.and_then(|app| app.specs.get(revision));
             let spec = match cached {
                 Some(spec) => Ok(Arc::clone(spec)),
-                None => stored.spec().map(desired::with_jobs).map(Arc::new),
+                None => stored.spec().map(desired::with_pre_start_jobs).map(Arc::new),
             };
 
             match spec {
@@ -82,7 +82,7 @@ impl KnownApp {
         self.secret_versions.get(secret).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn targets(&self) -> &Targets {
+    pub(crate) fn service_targets(&self) -> &Targets {
         self.targets.get_or_init(|| {
             let mut targets = Targets::new();
             for (revision, spec) in &self.specs {

@@ -7,19 +7,20 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raptor_api::{
-    BlockedPort, FetchReport, MemberReport, MemberTask, ReportedState, RuntimeProblem, TaskReport,
+    BlockedPort, FetchReport, MemberReport, MemberTask, RuntimeProblem, TaskReport,
+    TaskStateSummary,
 };
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
-use raptor_model::snapshot::CopyReport;
+use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{
-    AppSpec, Fingerprint, Health, Moment, Name, Revision, ServiceSpec, Severity, Stamp, TaskExit,
-    TaskId, TaskPhase, TaskStatus,
+    AppSpec, Fingerprint, Health, Moment, Name, Revision, SchedulingStamp, ServiceSpec, Severity,
+    TaskExit, TaskId, TaskPhase, TaskStatus,
 };
-use raptor_planner::services::desired::watch_time;
+use raptor_planner::services::desired::min_ready_time;
 use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
-use raptor_planner::services::{TaskState, Traffic};
+use raptor_planner::services::{DrainState, TaskState};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::os::total_memory;
 
@@ -91,7 +92,7 @@ pub(crate) struct KnownTask {
     pub(crate) stage: String,
     pub(crate) start_error: Option<String>,
     pub(crate) notices: Vec<String>,
-    pub(crate) traffic: Traffic,
+    pub(crate) traffic: DrainState,
     /// The number of failed attempts to stop the task.
     failed_stops: u32,
     /// The error of the last failed attempt to stop the task.
@@ -145,7 +146,7 @@ impl KnownTask {
             stage: String::new(),
             start_error: None,
             notices: Vec::new(),
-            traffic: Traffic::Open,
+            traffic: DrainState::Open,
             failed_stops: 0,
             last_stop_error: String::new(),
             status: None,
@@ -170,7 +171,7 @@ impl KnownTask {
         task.hosts = Some(BTreeMap::new());
         task.begin_unless_cancelled();
         task.may_resume = true;
-        task.observe(now, status, Duration::ZERO);
+        task.record_status(now, status, Duration::ZERO);
         task
     }
 
@@ -222,7 +223,7 @@ impl KnownTask {
     }
 
     /// Returns the information that the gateway needs to route traffic to this task.
-    pub(crate) fn routed(&self, now: Moment) -> RoutedTask {
+    pub(crate) fn routing_state(&self, now: Moment) -> RoutedTask {
         RoutedTask {
             id: self.id.clone(),
             traffic: self.traffic,
@@ -242,8 +243,8 @@ impl KnownTask {
     }
 
     pub(crate) fn drain(&mut self) {
-        if self.traffic == Traffic::Open {
-            self.traffic = Traffic::Draining;
+        if self.traffic == DrainState::Open {
+            self.traffic = DrainState::Draining;
         }
     }
 
@@ -256,7 +257,7 @@ impl KnownTask {
     }
 
     /// Prevents the task's process from starting. Does nothing if the start has already begun.
-    pub(crate) fn cancel(&mut self) {
+    pub(crate) fn cancel_start(&mut self) {
         if self.unconfirmed_program == ProgramState::NotBegun {
             self.unconfirmed_program = ProgramState::Cancelled;
         }
@@ -274,7 +275,7 @@ impl KnownTask {
 
     /// Records a status that may be as old as `delay`. That time counts neither as ready nor as unready, because the
     /// task may have crashed or recovered in it.
-    pub(crate) fn observe(&mut self, now: Moment, status: TaskStatus, delay: Duration) {
+    pub(crate) fn record_status(&mut self, now: Moment, status: TaskStatus, delay: Duration) {
         let observed_at = Moment::at(now.elapsed().saturating_sub(delay));
         let is_ready = status.phase == TaskPhase::Running && status.health == Health::Healthy;
         let restarts = self.status.as_ref().map(|status| status.restarts);
@@ -288,7 +289,7 @@ impl KnownTask {
         self.is_ready = is_ready;
 
         // The service of an adopted task is unknown at first.
-        let watch_time = self.service().map_or(SETTLING_TIME, watch_time);
+        let watch_time = self.service().map_or(SETTLING_TIME, min_ready_time);
         let lasted = observed_at.since(self.since);
         self.confirmed_for = if is_ready && lasted < watch_time {
             Some(Duration::from_secs(lasted.as_secs()))
@@ -311,12 +312,12 @@ impl KnownTask {
             self.start_error = None;
         }
         self.status = Some(status);
-        self.count_unready_time(observed_at);
+        self.update_unready_time(observed_at);
     }
 
     /// Updates how long the task has been unready. Call this only when the runtime has responded or failed, because
     /// a busy Docker engine can take seconds to respond, and the task may have become ready meanwhile.
-    pub(crate) fn count_unready_time(&mut self, now: Moment) {
+    pub(crate) fn update_unready_time(&mut self, now: Moment) {
         if !matches!(self.state(now), TaskState::Ended { .. } | TaskState::Starting) {
             let seconds = if self.is_ready { 0 } else { now.since(self.since).as_secs() };
             self.unready_for = Duration::from_secs(seconds);
@@ -338,15 +339,15 @@ impl KnownTask {
     }
 
     /// Returns how often the task has restarted since it last stayed ready.
-    pub(crate) fn failures(&self) -> u32 {
+    pub(crate) fn restarts_since_stable(&self) -> u32 {
         let restarts = self.status.as_ref().map_or(0, |status| status.restarts);
         restarts.saturating_sub(self.restarts_when_ready)
     }
 
     /// Returns `true` once each time that the task starts to crash repeatedly, even if it is ready between crashes.
-    pub(crate) fn begins_to_fail(&mut self) -> bool {
-        let is_failing = self.failures() >= FAILING_RESTARTS
-            || self.recent_restarts.last_burst() >= FAILING_RESTARTS as usize;
+    pub(crate) fn detect_new_crash_loop(&mut self) -> bool {
+        let is_failing = self.restarts_since_stable() >= FAILING_RESTARTS
+            || self.recent_restarts.count_in_last_burst() >= FAILING_RESTARTS as usize;
         let was_notified = std::mem::replace(&mut self.is_failure_notified, is_failing);
         is_failing && !was_notified
     }
@@ -364,7 +365,7 @@ impl KnownTask {
     }
 
     /// Returns why the task's process last exited, or "unknown".
-    pub(crate) fn last_reason(&self) -> String {
+    pub(crate) fn last_exit_reason(&self) -> String {
         self.last_exit.as_ref().map_or_else(|| "unknown".to_owned(), describe_exit)
     }
 
@@ -388,10 +389,10 @@ impl KnownTask {
         let has_restarted = self.status.as_ref().is_some_and(|status| status.restarts > 0);
         match self.recent_restarts.summary(now) {
             Some((severity, text)) => {
-                (Some(severity), format!("{text}, last: {}", self.last_reason()))
+                (Some(severity), format!("{text}, last: {}", self.last_exit_reason()))
             }
             None if has_restarted && self.last_exit.is_some() => {
-                (None, format!("last restart: {}", self.last_reason()))
+                (None, format!("last restart: {}", self.last_exit_reason()))
             }
             None => (None, String::new()),
         }
@@ -475,7 +476,7 @@ impl KnownTask {
             report: TaskReport {
                 id: self.id.clone(),
                 node: None,
-                state: ReportedState::of(state, self.traffic),
+                state: TaskStateSummary::of(state, self.traffic),
                 is_container: self.runtime == RuntimeKind::Docker,
                 revision: self.revision.clone(),
                 restarts: status.map_or(0, |status| status.restarts),
@@ -495,7 +496,7 @@ impl KnownTask {
             is_listening: status.is_some_and(|status| status.is_listening),
             age: now.since(self.created),
             traffic: self.traffic,
-            failures: self.failures(),
+            failures: self.restarts_since_stable(),
             unnamed_volumes: status
                 .map(|status| status.unnamed_volumes.clone())
                 .unwrap_or_default(),
@@ -511,7 +512,7 @@ impl KnownTask {
         match &status.phase {
             TaskPhase::Restarting { exit } | TaskPhase::Exited { exit } => describe_exit(exit),
             TaskPhase::Running if self.is_ready => String::new(),
-            _ if self.failures() > 0 && self.last_exit.is_some() => {
+            _ if self.restarts_since_stable() > 0 && self.last_exit.is_some() => {
                 self.last_exit.as_ref().map(describe_exit).unwrap_or_default()
             }
             TaskPhase::Starting => "starting".to_owned(),
@@ -571,8 +572,8 @@ pub(crate) struct OwnTasks {
     pub(crate) fetches: Vec<FetchReport>,
     pub(crate) listeners: Vec<ListenerReport>,
     pub(crate) network: MemberNetwork,
-    pub(crate) copies: CopyReport,
-    pub(crate) stamp: Stamp,
+    pub(crate) copies: MemberReplicationReport,
+    pub(crate) stamp: SchedulingStamp,
 }
 
 impl OwnTasks {
@@ -591,9 +592,10 @@ impl OwnTasks {
     pub(crate) fn report(&self, now: Moment) -> MemberReport {
         let mut tasks: Vec<MemberTask> = self.tasks.values().map(|task| task.report(now)).collect();
         for MemberTask { report, .. } in &mut tasks {
-            let is_live = matches!(report.state, ReportedState::Ready | ReportedState::Unhealthy);
+            let is_live =
+                matches!(report.state, TaskStateSummary::Ready | TaskStateSummary::Unhealthy);
             if is_live && report.is_container && self.docker_problem.is_some() {
-                report.state = ReportedState::Unknown;
+                report.state = TaskStateSummary::Unknown;
             }
         }
         MemberReport {
@@ -708,7 +710,7 @@ pub(crate) mod tests {
         };
         let mut task = new_task(at(0));
         let mut observe = |seconds, phase| {
-            task.observe(
+            task.record_status(
                 at(seconds),
                 TaskStatus { health: Health::Starting, ..status(0, phase) },
                 Duration::ZERO,
@@ -727,15 +729,19 @@ pub(crate) mod tests {
         let mut task = new_task(at(0));
         for restarts in 0..5 {
             let seconds = u64::from(restarts) * 10;
-            task.observe(at(seconds), status(restarts, TaskPhase::Running), Duration::ZERO);
-            task.observe(at(seconds + 9), status(restarts, TaskPhase::Running), Duration::ZERO);
-            assert_eq!(task.failures(), restarts);
+            task.record_status(at(seconds), status(restarts, TaskPhase::Running), Duration::ZERO);
+            task.record_status(
+                at(seconds + 9),
+                status(restarts, TaskPhase::Running),
+                Duration::ZERO,
+            );
+            assert_eq!(task.restarts_since_stable(), restarts);
         }
-        task.observe(at(60), status(5, TaskPhase::Restarting { exit }), Duration::ZERO);
-        assert!(task.begins_to_fail());
-        task.observe(at(61), status(5, TaskPhase::Running), Duration::ZERO);
-        task.observe(at(71), status(5, TaskPhase::Running), Duration::ZERO);
-        assert_eq!((task.failures(), task.begins_to_fail()), (0, false));
+        task.record_status(at(60), status(5, TaskPhase::Restarting { exit }), Duration::ZERO);
+        assert!(task.detect_new_crash_loop());
+        task.record_status(at(61), status(5, TaskPhase::Running), Duration::ZERO);
+        task.record_status(at(71), status(5, TaskPhase::Running), Duration::ZERO);
+        assert_eq!((task.restarts_since_stable(), task.detect_new_crash_loop()), (0, false));
     }
 
     #[test]
@@ -747,13 +753,13 @@ pub(crate) mod tests {
         for restarts in 0..=7 {
             for seconds in [0, 25] {
                 let now = at(u64::from(restarts) * 30 + seconds);
-                task.observe(now, status(restarts, TaskPhase::Running), Duration::ZERO);
+                task.record_status(now, status(restarts, TaskPhase::Running), Duration::ZERO);
                 task.note_exit(Some(TaskExit {
                     reason: reason.clone(),
                     is_out_of_memory: true,
                     ..TaskExit::default()
                 }));
-                if task.begins_to_fail() {
+                if task.detect_new_crash_loop() {
                     hooks.push(restarts);
                 }
             }
@@ -761,7 +767,7 @@ pub(crate) mod tests {
         let report = task.report(at(235)).report;
         assert_eq!(
             (report.state, report.severity),
-            (ReportedState::Ready, Some(Severity::Problem))
+            (TaskStateSummary::Ready, Some(Severity::Problem))
         );
         assert_eq!(report.note, "restarted 7 times in 4 minutes, last: it ran out of memory");
         assert_eq!(hooks, [5]);
@@ -777,8 +783,12 @@ pub(crate) mod tests {
     fn task_that_starts_again_still_tells_why_it_ended() {
         let exit = TaskExit { code: Some(3), ..TaskExit::default() };
         let mut task = new_task(Moment::START);
-        task.observe(Moment::START, status(1, TaskPhase::Restarting { exit }), Duration::ZERO);
-        task.observe(Moment::START, status(1, TaskPhase::Starting), Duration::ZERO);
+        task.record_status(
+            Moment::START,
+            status(1, TaskPhase::Restarting { exit }),
+            Duration::ZERO,
+        );
+        task.record_status(Moment::START, status(1, TaskPhase::Starting), Duration::ZERO);
         assert_eq!(task.problem(), "exited 3");
     }
 
@@ -786,9 +796,9 @@ pub(crate) mod tests {
     fn health_check_is_not_blamed_before_it_can_have_answered() {
         let mut task = new_task(Moment::START);
         let unready = TaskStatus { health: Health::Starting, ..status(0, TaskPhase::Running) };
-        task.observe(Moment::START, unready.clone(), Duration::ZERO);
+        task.record_status(Moment::START, unready.clone(), Duration::ZERO);
         assert_eq!(task.problem(), "starting");
-        task.observe(Moment::at(FIRST_CHECK_TIME), unready, Duration::ZERO);
+        task.record_status(Moment::at(FIRST_CHECK_TIME), unready, Duration::ZERO);
         assert_eq!(task.problem(), "its health check has not passed yet");
     }
 
@@ -797,7 +807,7 @@ pub(crate) mod tests {
         let exit = TaskExit { code: Some(128), ..TaskExit::default() };
         let now = Moment::START;
         let mut task = new_task(now);
-        task.observe(now, status(0, TaskPhase::Exited { exit }), Duration::ZERO);
+        task.record_status(now, status(0, TaskPhase::Exited { exit }), Duration::ZERO);
         assert_eq!(task.state(now), TaskState::Ended { exit_code: 128 });
         task.unlimited_restart = RestartCondition::OnFailure;
         assert!(matches!(task.state(now), TaskState::Unready { has_failed: true, .. }));
@@ -815,12 +825,12 @@ pub(crate) mod tests {
         task.set_app(&Arc::new(app), false);
 
         for seconds in [0, 100] {
-            task.observe(at(seconds), status(0, TaskPhase::Running), Duration::ZERO);
+            task.record_status(at(seconds), status(0, TaskPhase::Running), Duration::ZERO);
         }
         assert_eq!(task.confirmed_for, Some(Duration::from_secs(100)));
         assert!(task.poll_interval(at(130)).is_some());
 
-        task.observe(at(130), status(0, TaskPhase::Running), Duration::ZERO);
+        task.record_status(at(130), status(0, TaskPhase::Running), Duration::ZERO);
         assert_eq!(task.confirmed_for, None);
         assert_eq!(task.poll_interval(at(130)), None);
     }
@@ -830,7 +840,7 @@ pub(crate) mod tests {
         let late = Moment::at(Duration::from_secs(100));
         let observe_twice = |status: TaskStatus| {
             let mut task = KnownTask::adopted(Moment::START, RuntimeKind::Process, status.clone());
-            task.observe(late, status, Duration::from_secs(99));
+            task.record_status(late, status, Duration::from_secs(99));
             task
         };
 

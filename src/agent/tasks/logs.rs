@@ -8,12 +8,12 @@ use std::{fs, io};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream, SelectAll};
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{LogRecord, LogsRequest};
 use raptor_gateway::access_log;
 use raptor_model::{LogLine, LogQuery, TaskId, Timestamp};
 use raptor_runtime::TaskRuntime;
-use raptor_runtime::process::read_log;
+use raptor_runtime::process::stream_endless_log;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_directory, write_atomic};
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -248,7 +248,7 @@ fn read(source: LogSource<'_>, id: &TaskId, query: LogQuery) -> BoxStream<'stati
         LogSource::Task(runtime) => runtime.logs(id, query),
         LogSource::Gateway(AccessLogs { gateway, owner }) => {
             let service = format!("{}/{}", id.app(), id.service());
-            read_log(access_log::directory(gateway, owner, &service), query)
+            stream_endless_log(access_log::service_log_directory(gateway, owner, &service), query)
         }
     };
     let task = id.clone();
@@ -311,7 +311,7 @@ impl PreviousLogs {
     }
 
     /// Saves the last log lines of a task that has exited and is about to be removed.
-    pub(crate) async fn keep(&self, runtime: &dyn TaskRuntime, id: &TaskId) {
+    pub(crate) async fn save(&self, runtime: &dyn TaskRuntime, id: &TaskId) {
         let query = LogQuery { tail: Some(LINES_MAX), ..LogQuery::default() };
         let mut lines = runtime.logs(id, query);
         let mut text = Vec::new();
@@ -340,7 +340,7 @@ impl PreviousLogs {
         let id = id.clone();
         let written = spawn_blocking(move || logs.write(&id, &text, wall_clock()));
         if let Ok(Err(error)) = written.await {
-            tracing::warn!(error = %chain(&error), "the log of a removed task is lost");
+            tracing::warn!(error = %format_error_chain(&error), "the log of a removed task is lost");
         }
     }
 
@@ -350,11 +350,11 @@ impl PreviousLogs {
         // This may cut the first line, which the reader then skips.
         let path = self.directory.join(format!("{}-{id}", now.as_millis()));
         write_atomic(&path, &text[start..]).map_err(|error| error.source)?;
-        self.clean(now)
+        self.prune(now)
     }
 
     /// Deletes the logs that are older than [`KEPT_FOR`], and the oldest logs beyond [`TASKS_MAX`].
-    pub(crate) fn clean(&self, now: Timestamp) -> io::Result<()> {
+    pub(crate) fn prune(&self, now: Timestamp) -> io::Result<()> {
         let files = self.files();
         let surplus = files.len().saturating_sub(TASKS_MAX);
         for (index, file) in files.iter().enumerate() {

@@ -14,18 +14,18 @@ use futures_util::FutureExt as _;
 use raptor_api::{FetchOrder, TaskAction};
 use raptor_machines::config::GatewayConfig;
 use raptor_model::exposure::MemberNetwork;
-use raptor_model::gateway::{ContainerNames, GatewayNetwork};
+use raptor_model::gateway::{GatewayNetwork, ResolvableServiceNames};
 use raptor_model::service::Mount;
-use raptor_model::snapshot::CopyReport;
+use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{
     AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, Name, NodeId, Revision,
-    ServiceSpec, Stamp, TaskId, TaskPhase, TaskStatus, Timestamp,
+    SchedulingStamp, ServiceSpec, TaskId, TaskPhase, TaskStatus, Timestamp,
 };
-use raptor_planner::services::{TaskState, Traffic};
+use raptor_planner::services::{DrainState, TaskState};
 use raptor_planner::workers::Grants;
 use raptor_runtime::RuntimeKind;
 use raptor_runtime::process::enabled_plugins;
-use raptor_sys::clock::{random, wall_clock};
+use raptor_sys::clock::{random_bytes, wall_clock};
 use serde_json::json;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{self, JoinError, JoinSet};
@@ -40,7 +40,8 @@ use crate::ingress::firewall::Firewall;
 use crate::ingress::gateway::GatewayLink;
 use crate::ingress::hosts_file::Hosts;
 use crate::ingress::publish::{
-    Publisher, RoutedTask, add_basic_auth_digests, listeners, merge_listeners, release_task_ports,
+    RouteBuilder, RoutedTask, add_basic_auth_digests, listeners, merge_listeners,
+    release_task_ports,
 };
 use crate::ingress::published_ports::PublishedPorts;
 use crate::ingress::service_names::ServiceNames;
@@ -52,7 +53,7 @@ use crate::tasks::held_tasks;
 use crate::tasks::known_app::{KnownApp, KnownApps};
 use crate::tasks::known_task::{KnownTask, OwnTasks, Serials};
 use crate::tasks::nested_mounts::claims::MountClaims;
-use crate::tasks::one_off::OneOff;
+use crate::tasks::one_off::OneOffOrder;
 use crate::tasks::runner::{RunnerContext, TaskRunner};
 use crate::tasks::runtime_watch::{
     IDLE_POLL_INTERVAL, Listing, RuntimeWatch, listing_file, watch_plugins,
@@ -88,7 +89,7 @@ pub(crate) struct ManagerParts {
 pub(crate) struct ManagerInput {
     apps: Arc<AppRecords>,
     /// The stamp of the document, which also changes when a secret changes.
-    stamp: Stamp,
+    stamp: SchedulingStamp,
     grants: Arc<Grants>,
     gateway: GatewayConfig,
     dead_members: BTreeSet<NodeId>,
@@ -110,7 +111,7 @@ pub(crate) struct TaskManager {
     /// The input from which `known` was read.
     input: ManagerInput,
     orders: mpsc::Receiver<Orders>,
-    copies: watch::Receiver<CopyReport>,
+    copies: watch::Receiver<MemberReplicationReport>,
     /// The futures that watch the runtimes, the gateway and the firewall. The first reconciliation starts them.
     watchers: JoinSet<()>,
     /// A random number that identifies this run of the agent; see [`raptor_api::MemberReport::instance`].
@@ -146,7 +147,7 @@ struct ManagedTask {
     runner: task::Id,
     /// The number of the first routing table in which the task is ready, or `None` while it is not ready.
     ready_table: Option<u64>,
-    /// Whether the task was ordered before its runtime's first listing; see [`TaskRunner::run_premature`].
+    /// Whether the task was ordered before its runtime's first listing; see [`TaskRunner::run_placeholder`].
     is_premature: bool,
     hosts: Option<AssignedHosts>,
 }
@@ -154,7 +155,7 @@ struct ManagedTask {
 impl ManagedTask {
     /// Returns the service names that this container resolves to the gateway. Returns `None` if the task is not a
     /// running container, or has no such names.
-    fn names(&self) -> Option<ContainerNames> {
+    fn names(&self) -> Option<ResolvableServiceNames> {
         let known = self.known.borrow();
         let status = known.status.as_ref().filter(|status| status.phase == TaskPhase::Running)?;
         let hosts = self.hosts.as_ref().map(|given| &given.hosts).or(known.hosts.as_ref())?;
@@ -162,8 +163,10 @@ impl ManagedTask {
             IpAddr::V4(address) => Some((name.clone(), *address)),
             IpAddr::V6(_) => None,
         });
-        let names =
-            ContainerNames { namespace: status.namespace.clone()?, addresses: addresses.collect() };
+        let names = ResolvableServiceNames {
+            namespace: status.namespace.clone()?,
+            addresses: addresses.collect(),
+        };
         if names.addresses.is_empty() { None } else { Some(names) }
     }
 }
@@ -215,8 +218,8 @@ impl Controller for TaskManager {
             () = self.context.wake.notified() => {}
             Ok(()) = self.copies.changed() => {}
             Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
-            () = self.fetches.forget_next() => {}
-            () = self.names.next_result() => {}
+            () = self.fetches.remove_next_finished() => {}
+            () = self.names.store_next_found_networks() => {}
             Some(orders) = self.orders.recv(), if has_reported => self.perform_orders(orders),
         }
     }
@@ -270,7 +273,7 @@ impl TaskManager {
             orders,
             watchers: JoinSet::new(),
             // This cannot fail in practice, because the agent does not start without a source of randomness.
-            instance: random().map_or(0, u32::from_le_bytes),
+            instance: random_bytes().map_or(0, u32::from_le_bytes),
             tasks: BTreeMap::new(),
             serials: Serials::default(),
             runners: JoinSet::new(),
@@ -286,7 +289,7 @@ impl TaskManager {
         for (kind, runtime) in &self.runtimes {
             let file = listing_file(&preparer.home.services_directory(), *kind);
             watchers.spawn(runtime.watch.clone().run(file, Arc::clone(wake)).boxed());
-            watchers.spawn(runtime.watch.clone().ping(Arc::clone(wake)).boxed());
+            watchers.spawn(runtime.watch.clone().ping_periodically(Arc::clone(wake)).boxed());
             if *kind == RuntimeKind::Docker {
                 let watch = runtime.watch.clone();
                 let has_containers = move || match &*watch.listing() {
@@ -297,8 +300,8 @@ impl TaskManager {
             }
         }
         watchers.spawn(gateway.clone().run(Arc::clone(wake)).boxed());
-        watchers.spawn(gateway.clone().ping(Arc::clone(wake)).boxed());
-        watchers.spawn(self.firewall.clone().follow(Arc::clone(wake)).boxed());
+        watchers.spawn(gateway.clone().ping_periodically(Arc::clone(wake)).boxed());
+        watchers.spawn(self.firewall.clone().watch_rules_file(Arc::clone(wake)).boxed());
 
         // The first report must list the plug-ins, or the planner would move their tasks away after each restart.
         let home = preparer.home.root().to_owned();
@@ -333,7 +336,7 @@ impl TaskManager {
         let table = self.publish();
         self.notify_tasks_of_table(table);
         self.update_hosts(table);
-        if !self.is_starting_up() || self.context.gateway.published().table >= table {
+        if !self.is_starting_up() || self.context.gateway.last_publish_outcome().table >= table {
             self.report();
         }
     }
@@ -347,7 +350,7 @@ impl TaskManager {
             return false;
         }
         let tasks: Vec<KnownTask> = known().map(|task| task.clone()).collect();
-        for id in held_tasks::to_resume(&tasks, now, *self.apps.asked_at.borrow()) {
+        for id in held_tasks::resumable_tasks(&tasks, now, *self.apps.asked_at.borrow()) {
             self.update_task(&id, KnownTask::resume);
         }
         true
@@ -374,11 +377,11 @@ impl TaskManager {
         }
 
         self.fetches.cancel_if(|order| !self.is_wanted(order));
-        self.names.check_networks();
+        self.names.request_recheck();
         for (kind, runtime) in &self.runtimes {
             // The runtime may have been installed for this deploy.
             if runtime.has_failed() && self.is_needed(*kind) {
-                runtime.watch.refresh();
+                runtime.watch.request_listing();
             }
         }
     }
@@ -409,7 +412,7 @@ impl TaskManager {
                 }
                 // Otherwise a rolling update would wait forever for a member whose Docker engine has died.
                 for task in self.tasks.values().filter(|task| task.known.borrow().runtime == kind) {
-                    task.known.send_modify(|task| task.count_unready_time(now));
+                    task.known.send_modify(|task| task.update_unready_time(now));
                 }
                 return;
             }
@@ -423,18 +426,18 @@ impl TaskManager {
                 continue;
             };
             task.known.send_modify(|task| {
-                task.observe(now, status.clone(), listing.age());
+                task.record_status(now, status.clone(), listing.age());
                 task.note_exit(runtime.last_exit(&status.id));
-                if task.begins_to_fail() {
+                if task.detect_new_crash_loop() {
                     let id = &task.id;
-                    let reason = task.last_reason();
+                    let reason = task.last_exit_reason();
                     let details =
                         json!({"app": id.app(), "service": id.service(), "task": id, "reason": reason});
-                    self.hooks.notify(HookEvent::TaskFailing, details);
+                    self.hooks.enqueue(HookEvent::TaskFailing, details);
                 }
             });
         }
-        self.names.check_idle_networks();
+        self.names.request_idle_recheck();
 
         if is_first_listing {
             // An earlier agent may have died before it created a task, or missed the task's removal.
@@ -469,7 +472,7 @@ impl TaskManager {
             id,
             ManagedTask { known, runner, ready_table: None, is_premature: false, hosts: None },
         );
-        self.names.check_networks();
+        self.names.request_recheck();
     }
 
     /// Removes the task whose runner has exited. No other code removes a task from the manager.
@@ -520,7 +523,7 @@ impl TaskManager {
                 TaskAction::Resume { task } => self.update_task(&task, KnownTask::resume),
                 TaskAction::Drain { task } => self.update_task(&task, KnownTask::drain),
                 TaskAction::Stop { task } => self.update_task(&task, KnownTask::stop),
-                TaskAction::Cancel { task } => self.update_task(&task, KnownTask::cancel),
+                TaskAction::Cancel { task } => self.update_task(&task, KnownTask::cancel_start),
             }
         }
         self.update_tasks();
@@ -567,8 +570,8 @@ impl TaskManager {
             .is_some_and(|revision| app.fingerprint(revision, &order.service) == order.fingerprint)
     }
 
-    fn start_one_off(&mut self, mut order: OneOff) {
-        order.app = self.context.preparer.vault.open_service(&order.app, &order.service);
+    fn start_one_off(&mut self, mut order: OneOffOrder) {
+        order.app = self.context.preparer.vault.decrypt_service(&order.app, &order.service);
         // No coordinator numbers one-off tasks. Using the time keeps their ids unique across restarts of the agent.
         let id = self.serials.next_id(&order.app.name, &order.service, 0, wall_clock().as_millis());
         let kind = order.app.services.get(&order.service).map(RuntimeKind::of);
@@ -604,7 +607,7 @@ impl TaskManager {
             let task = task.known.borrow();
             (id.app(), id.service(), id.slot()) == (app, service, slot)
                 && task.fingerprint == *fingerprint
-                && task.traffic == Traffic::Open
+                && task.traffic == DrainState::Open
                 && !task.is_stopping
         });
         if is_repeated {
@@ -637,13 +640,15 @@ impl TaskManager {
         let files_key = if mounts_project { spec.files_key.as_deref() } else { None };
         let mut logins =
             service_spec.images().map(|image| ImageReference::parse(image).login_secret());
-        let is_awaited =
-            service_spec.task_secrets().chain(files_key).any(|name| vault.is_awaited(app, name))
-                || logins.any(|name| vault.is_awaited(app, &name));
+        let is_awaited = service_spec
+            .task_secrets()
+            .chain(files_key)
+            .any(|name| vault.is_key_pending(app, name))
+            || logins.any(|name| vault.is_key_pending(app, &name));
         if is_awaited {
             return None;
         }
-        Some(vault.open_service(spec, service))
+        Some(vault.decrypt_service(spec, service))
     }
 
     fn start(
@@ -666,7 +671,7 @@ impl TaskManager {
             self.spawn_runner(task, |runner| runner.run_new(app));
         } else {
             let id = task.id.clone();
-            self.spawn_runner(task, TaskRunner::run_premature);
+            self.spawn_runner(task, TaskRunner::run_placeholder);
             self.tasks.entry(id).and_modify(|task| task.is_premature = true);
         }
     }
@@ -678,7 +683,7 @@ impl TaskManager {
         for (id, task) in self.tasks.iter().filter(|(id, _)| !self.known.contains_key(id.app())) {
             self.removed.insert(id.app().to_owned());
             task.known.send_modify(|task| match (task.state(now), task.traffic) {
-                (TaskState::Ready { .. }, Traffic::Open | Traffic::Draining) => task.drain(),
+                (TaskState::Ready { .. }, DrainState::Open | DrainState::Draining) => task.drain(),
                 _ => task.stop(),
             });
         }
@@ -713,7 +718,7 @@ impl TaskManager {
         let mut by_app: BTreeMap<&str, Vec<RoutedTask>> = BTreeMap::new();
         // A one-off task can reach services, but receives no requests.
         for (id, task) in self.tasks.iter().filter(|(id, _)| !id.is_one_off()) {
-            by_app.entry(id.app()).or_default().push(task.known.borrow().routed(now));
+            by_app.entry(id.app()).or_default().push(task.known.borrow().routing_state(now));
         }
 
         let mut table = Vec::new();
@@ -724,7 +729,7 @@ impl TaskManager {
         for (name, known) in by_age {
             let Some(app) = known.target_spec() else { continue };
             let tasks = by_app.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-            let publisher = Publisher {
+            let publisher = RouteBuilder {
                 app,
                 tasks,
                 record: &known.record,
@@ -732,14 +737,14 @@ impl TaskManager {
                 network,
                 socket: &self.socket,
             };
-            let mut listeners_of = |publisher: &Publisher<'_>| {
+            let mut listeners_of = |publisher: &RouteBuilder<'_>| {
                 let mut found = listeners(publisher);
                 found.extend(self.names.listeners(publisher, has_tasks(&self.tasks, name)));
                 found
             };
             let new = listeners_of(&publisher);
             let old = known.replaced_spec().map(|old| {
-                let mut found = listeners_of(&Publisher { app: old, ..publisher });
+                let mut found = listeners_of(&RouteBuilder { app: old, ..publisher });
                 release_task_ports(&mut found, old, app);
                 found
             });
@@ -770,7 +775,7 @@ impl TaskManager {
     /// Unblocks the tasks that wait for the routing table with the number `table` in order to start or drain.
     fn notify_tasks_of_table(&mut self, table: u64) {
         let now = self.apps.clock.now();
-        let published = self.context.gateway.published();
+        let published = self.context.gateway.last_publish_outcome();
         let apps: Vec<&AppSpec> =
             self.known.values().filter_map(|app| app.target_spec().map(|spec| &**spec)).collect();
         if published.reports.is_some() {
@@ -787,16 +792,16 @@ impl TaskManager {
             task.ready_table =
                 if is_ready { Some(task.ready_table.unwrap_or(table)) } else { None };
             task.known.send_if_modified(|task| {
-                if task.traffic == Traffic::Draining && task.drain_table.is_none() {
+                if task.traffic == DrainState::Draining && task.drain_table.is_none() {
                     task.drain_table = Some(table);
                     return true;
                 }
                 // The gateway must already listen on the addresses of the names that a container gets.
                 let are_names_open = published.table >= table && !self.names.is_busy_with(id.app());
                 if task.is_starting && task.hosts.is_none() && are_names_open {
-                    task.hosts = task
-                        .app()
-                        .map(|app| self.names.hosts(app, id.service(), &apps, &published));
+                    task.hosts = task.app().map(|app| {
+                        self.names.hosts_file_entries(app, id.service(), &apps, &published)
+                    });
                     return true;
                 }
                 false
@@ -806,7 +811,7 @@ impl TaskManager {
 
     /// Adds the names of services that were deployed after a container started to that container's hosts.
     fn update_hosts(&mut self, table: u64) {
-        let published = self.context.gateway.published();
+        let published = self.context.gateway.last_publish_outcome();
         if published.table < table || self.names.is_busy() {
             return;
         }
@@ -827,7 +832,7 @@ impl TaskManager {
             if last.is_some_and(|last| last.table == table) {
                 continue;
             }
-            let hosts = self.names.hosts(app, id.service(), &apps, &published);
+            let hosts = self.names.hosts_file_entries(app, id.service(), &apps, &published);
             if !hosts.is_empty()
                 && last.map(|last| &last.hosts).or(known.hosts.as_ref()) != Some(&hosts)
             {
@@ -866,7 +871,7 @@ impl TaskManager {
     /// Publishes the state of the tasks for the coordinator and for this member's API.
     fn report(&self) {
         let now = self.apps.clock.now();
-        let published = self.context.gateway.published();
+        let published = self.context.gateway.last_publish_outcome();
         self.apps.own.send_if_modified(|own| {
             // Keep reporting a removed task that may still hold a host port. A deploy waits for such a task to
             // disappear, and then asks for that port.
@@ -891,10 +896,10 @@ impl TaskManager {
                 }
 
                 // A deploy finishes once its old tasks are draining, so the gateway must have stopped routing to them.
-                if known.traffic == Traffic::Draining
+                if known.traffic == DrainState::Draining
                     && known.drain_table.is_none_or(|table| table > published.table)
                 {
-                    known.traffic = Traffic::DrainPending;
+                    known.traffic = DrainState::DrainPending;
                 }
                 tasks.insert(id.clone(), known);
             }
@@ -905,7 +910,7 @@ impl TaskManager {
                 has_docker: docker_problem.is_none(),
                 plugins: self.plugins.borrow().clone(),
                 docker_problem,
-                blocked_ports: self.firewall.blocked(published.outcomes()),
+                blocked_ports: self.firewall.blocked_ports(published.outcomes()),
                 process_problem: self.runtimes[&RuntimeKind::Process].watch.problem(),
                 gateway_problem: self.context.gateway.problem(),
                 is_unprivileged: !self.input.machine.may_change_network,
@@ -938,7 +943,7 @@ fn attach_app(task: &mut KnownTask, known: &KnownApps, vault: &Vault) {
         && let Some(spec) = app.specs.get(app.revision_of_task(&task.revision))
     {
         task.set_app(
-            &vault.open_service(spec, task.id.service()),
+            &vault.decrypt_service(spec, task.id.service()),
             app.is_job(app.revision_of_task(&task.revision), task.id.service()),
         );
     }

@@ -32,7 +32,10 @@ pub(crate) enum PinError {
 
 /// Bind-mounts each source that the task's claim lists as pinned at a path that no task can replace. The task must
 /// not be running. Returns the path of each pin, keyed by the target of its mount.
-pub(super) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, PathBuf>, PinError> {
+pub(super) async fn pin_mounts(
+    home: &Home,
+    task: &TaskId,
+) -> Result<BTreeMap<String, PathBuf>, PinError> {
     let pinned = match MountClaims::of(home).get(task).map_err(PinError::UnreadableClaim)? {
         Some(claim) if !claim.pinned.is_empty() => claim.pinned,
         _ => return Ok(BTreeMap::new()),
@@ -43,7 +46,11 @@ pub(super) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, P
     let work = PinMounts { home: home.root().to_owned(), pins: pins.clone(), sources };
     work.run().await.map_err(PinError::Mount)?;
 
-    Ok(pinned.into_keys().enumerate().map(|(index, target)| (target, pins.path(index))).collect())
+    Ok(pinned
+        .into_keys()
+        .enumerate()
+        .map(|(index, target)| (target, pins.pinned_path(index)))
+        .collect())
 }
 
 /// Resolves `sources` and bind-mounts them as `pins`. This must run outside the agent's sandbox.
@@ -57,12 +64,12 @@ fn create_pins(home: &Path, pins: &MountPins, sources: &[PathBuf]) -> io::Result
 }
 
 /// Removes the mount claim and the pinned mounts of a task that no longer exists.
-pub(super) async fn release(home: &Home, task: &TaskId) {
+pub(super) async fn release_claim_and_pins(home: &Home, task: &TaskId) {
     MountClaims::of(home).remove(task);
-    unpin(MountPins::of_task(home.root(), &task.to_string())).await;
+    unpin_mounts(MountPins::of_task(home.root(), &task.to_string())).await;
 }
 
-pub(super) async fn unpin(pins: MountPins) {
+pub(super) async fn unpin_mounts(pins: MountPins) {
     if pins.exist()
         && let Err(error) = UnpinMounts(pins.clone()).run().await
     {

@@ -12,14 +12,14 @@ use raptor_runtime::RuntimeKind;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use crate::peers::caller::REFUSES_TASKS;
+use crate::peers::caller::TASKS_REFUSED_MESSAGE;
 use crate::tasks::handle::{Orders, TasksHandle};
 
 /// How long to wait for the coordinator's change of the document to reach this member.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An order to start a one-off task.
-pub(crate) struct OneOff {
+pub(crate) struct OneOffOrder {
     /// The app's definition, with the service modified for this run.
     pub(crate) app: Arc<AppSpec>,
     pub(crate) service: String,
@@ -35,12 +35,12 @@ impl TasksHandle {
     ///
     /// Fails if this member does not accept tasks or does not receive the revision in time, if the service does not
     /// exist or does not support the options, or if the agent is stopping.
-    pub async fn start_run(
+    pub async fn start_one_off(
         &self,
         StartRun { run, place }: StartRun,
     ) -> Result<watch::Receiver<RunProgress>, AgentError> {
         if !self.accept.tasks {
-            return Err(AgentError::Forbidden(REFUSES_TASKS.to_owned()));
+            return Err(AgentError::Forbidden(TASKS_REFUSED_MESSAGE.to_owned()));
         }
 
         let RunPlace { node, name, revision, volumes } = place;
@@ -52,7 +52,7 @@ impl TasksHandle {
             if !has_data {
                 return None;
             }
-            record.spec(&revision).map(desired::with_jobs)
+            record.spec(&revision).map(desired::with_pre_start_jobs)
         };
         let _ = timeout(
             ARRIVAL_TIMEOUT,
@@ -70,7 +70,8 @@ impl TasksHandle {
 
         let (updates, receiver) = watch::channel(RunProgress::default());
         let (done, is_done) = oneshot::channel();
-        let one_off = OneOff { app: Arc::new(spec), service: target.clone(), revision, updates };
+        let one_off =
+            OneOffOrder { app: Arc::new(spec), service: target.clone(), revision, updates };
         let orders = Orders { stamps: None, actions: Vec::new(), one_off: Some(one_off), done };
         local.orders.send(orders).await.map_err(|_| AgentError::stopping())?;
         is_done.await.map_err(|_| AgentError::stopping())?;

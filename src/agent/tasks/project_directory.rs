@@ -17,12 +17,12 @@ use std::time::Duration;
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::{ArtefactDirectory, Home};
 use raptor_model::manifest::{
-    COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, ProjectPath, Tree, is_plain, is_within,
-    location, project_paths, subtree,
+    COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, ProjectPath, Tree, is_normal_relative_path,
+    is_within, path_in_app_directory, project_paths, subtree,
 };
 use raptor_model::service::{Mount, MountSource};
 use raptor_model::{AppRecord, AppRecords, AppSpec, TaskSpec};
-use raptor_planner::services::volumes::{AppVolume, project_volume};
+use raptor_planner::services::volumes::{AppVolume, project_volume_name};
 use raptor_runtime::NamedLocks;
 use raptor_store::secrets::AppKey;
 use raptor_sys::file_lock::wait_for_directory;
@@ -38,7 +38,7 @@ use crate::process::file_job::{FileJob, FileJobError, LONG_TIMEOUT};
 use crate::secrets::{AppSecretError, Vault};
 use crate::tasks::handle::TasksHandle;
 use crate::tasks::known_task::OwnTasks;
-use crate::tasks::project_merge::{Changes, Merge, changes, set_attributes};
+use crate::tasks::project_merge::{Changes, Merge, diff_trees, set_attributes};
 
 /// How long a task waits for its files while the download makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,12 +47,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most conflicting files that a task's notices list for one mount.
 const NOTICES_MAX: usize = 10;
 
-/// The file that stores [`Applied`]. It is next to the directory `files`, where no mount can reach it.
+/// The file that stores [`MergeBase`]. It is next to the directory `files`, where no mount can reach it.
 const STATE_FILE: &str = "applied.json";
 
 /// The reason why the project files of a task are not available on this member.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ArrivalError {
+pub(crate) enum FilesUnavailableError {
     #[error(
         "its files have not arrived: this member's disk is full, or no reachable member has them; run \
          `raptor deploy` to send them again"
@@ -95,7 +95,7 @@ pub(crate) struct TaskFiles {
 
 /// The files that deploys have merged into the written paths of an app. This is the base of the next three-way merge.
 #[derive(Default, Serialize, Deserialize)]
-struct Applied {
+struct MergeBase {
     entries: Tree,
     /// The digest with which each path was last mounted, keyed by the path's location in the volume.
     digests: BTreeMap<String, String>,
@@ -125,7 +125,7 @@ impl ProjectDirectories {
         service: &str,
         vault: &Vault,
         stage: &(dyn Fn(&str) + Sync),
-    ) -> Result<Manifest, ArrivalError> {
+    ) -> Result<Manifest, FilesUnavailableError> {
         let mounts: Vec<ProjectPath<'_>> =
             app.services.get(service).into_iter().flat_map(project_paths).collect();
         let Some(digest) = app.manifest.as_deref() else { return Ok(Manifest::default()) };
@@ -134,8 +134,8 @@ impl ProjectDirectories {
         }
 
         let path = self.wait_for_blob(digest, "waits for its files", stage).await?;
-        let key = app.files_key.as_deref().map(|name| vault.open_for(&app.name, name));
-        let key = key.transpose().map_err(ArrivalError::Key)?;
+        let key = app.files_key.as_deref().map(|name| vault.decrypt_for_app(&app.name, name));
+        let key = key.transpose().map_err(FilesUnavailableError::Key)?;
 
         let read = spawn_blocking(move || -> Result<Manifest, Box<dyn Error + Send + Sync>> {
             let bytes = read_bounded(&path, MANIFEST_BYTES_MAX)?;
@@ -145,7 +145,7 @@ impl ProjectDirectories {
             }
         });
         let read = read.await.unwrap_or_else(|error| Err(error.into()));
-        let manifest = read.map_err(ArrivalError::Manifest)?;
+        let manifest = read.map_err(FilesUnavailableError::Manifest)?;
 
         let packs = packs_of(&manifest, &mounts);
         for (index, pack) in packs.iter().enumerate() {
@@ -161,13 +161,13 @@ impl ProjectDirectories {
         digest: &str,
         text: &str,
         stage: &(dyn Fn(&str) + Sync),
-    ) -> Result<PathBuf, ArrivalError> {
+    ) -> Result<PathBuf, FilesUnavailableError> {
         if let Some(path) = self.artefacts.find(digest) {
             return Ok(path);
         }
 
         stage(text);
-        let mut sizes = self.artefacts.sizes();
+        let mut sizes = self.artefacts.file_sizes();
         let mut checked_at = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
@@ -178,9 +178,9 @@ impl ProjectDirectories {
             if checked_at.elapsed() < STALL_TIMEOUT {
                 continue;
             }
-            let previous_sizes = std::mem::replace(&mut sizes, self.artefacts.sizes());
+            let previous_sizes = std::mem::replace(&mut sizes, self.artefacts.file_sizes());
             if previous_sizes == sizes {
-                return Err(ArrivalError::Stalled);
+                return Err(FilesUnavailableError::Stalled);
             }
             checked_at = Instant::now();
         }
@@ -212,7 +212,7 @@ impl ProjectDirectories {
     /// Prepares the source of each project mount in `mounts`. This method blocks.
     ///
     /// Each directory is locked, because the file job of an earlier agent may still be running.
-    pub(crate) fn apply(
+    pub(crate) fn prepare_mount_sources(
         &self,
         app: &str,
         mounts: &[Mount],
@@ -271,8 +271,8 @@ impl ProjectDirectories {
             let tree = tree.ok_or_else(|| io::Error::other("the revision does not list them"))?;
             let merge = Merge::new(&staging, manifest, &self.artefacts);
             let mut applied = Tree::new();
-            merge.run(&changes(&applied, tree, COPY_ROOT), &mut applied)?;
-            merge.make_path(COPY_ROOT)?;
+            merge.run(&diff_trees(&applied, tree, COPY_ROOT), &mut applied)?;
+            merge.create_directories(COPY_ROOT)?;
         }
 
         sync_directory(&staging).map_err(io::Error::other)?;
@@ -291,16 +291,16 @@ impl ProjectDirectories {
         record: &AppRecord,
         notices: &mut Vec<String>,
     ) -> io::Result<PathBuf> {
-        let root = self.volumes.join(project_volume(app));
-        let top = location(mount.path);
-        if !is_plain(&top) {
+        let root = self.volumes.join(project_volume_name(app));
+        let top = path_in_app_directory(mount.path);
+        if !is_normal_relative_path(&top) {
             return Err(io::Error::other(format!("{} points outside its directory", mount.path)));
         }
         let _lock = wait_for_directory(&root).map_err(io::Error::other)?;
         self.protect_root(&root)?;
         let merge = Merge::new(&root, manifest, &self.artefacts);
 
-        let mut applied = Applied::read(&root)?;
+        let mut applied = MergeBase::read(&root)?;
         let is_lost = |place: &PathBuf| {
             place.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
         };
@@ -310,7 +310,7 @@ impl ProjectDirectories {
                 "{} is missing on its member: run `raptor volume restore {} --at TIME` to restore it; to \
                  start without its data, create it there with `mkdir -p` or `touch`",
                 lost.display(),
-                project_volume(app)
+                project_volume_name(app)
             )));
         }
 
@@ -319,17 +319,17 @@ impl ProjectDirectories {
         let has_forgotten = applied.forget_unconfirmed(&top, &manifest.written, record);
         let mut is_changed = is_interrupted || has_forgotten;
         if let Some((above, _)) = top.rsplit_once('/') {
-            merge.make_path(above)?;
+            merge.create_directories(above)?;
         }
 
-        applied.pending = changes(&applied.entries, &manifest.written, &top);
+        applied.pending = diff_trees(&applied.entries, &manifest.written, &top);
         if !applied.pending.is_empty() {
             applied.write(&root)?;
             let kept = merge.run(&std::mem::take(&mut applied.pending), &mut applied.entries)?;
             notices.extend(kept.iter().take(NOTICES_MAX).map(|entry| {
                 format!(
                     "{} was also changed on the member; that version is kept",
-                    mount.show(entry)
+                    mount.display_path(entry)
                 )
             }));
             if kept.len() > NOTICES_MAX {
@@ -342,7 +342,7 @@ impl ProjectDirectories {
             is_changed = true;
         }
 
-        merge.make_path(&top)?;
+        merge.create_directories(&top)?;
         is_changed |= !mount.read_only && applied.written.insert(mount.path.to_owned());
         // Record the digest only now that the path exists. A recorded path that is missing counts as lost.
         let digest = applied.digests.insert(top.clone(), mount.digest.to_owned());
@@ -390,7 +390,7 @@ impl ProjectDirectories {
     }
 }
 
-impl Applied {
+impl MergeBase {
     /// Reads the state file of the project volume `root`. If the state is lost, an empty state is returned, so that
     /// all existing files count as written by the services.
     ///
@@ -410,7 +410,9 @@ impl Applied {
             Err(error) if error.is_io() => return Err(failed(error.into())),
             Err(_) => Self::default(),
         };
-        applied.written.retain(|path| path.starts_with('.') && is_plain(&location(path)));
+        applied.written.retain(|path| {
+            path.starts_with('.') && is_normal_relative_path(&path_in_app_directory(path))
+        });
         Ok(applied)
     }
 
@@ -428,7 +430,7 @@ impl Applied {
         let known: Vec<String> = services
             .flat_map(project_paths)
             .filter(|mount| mount.is_written && new.contains_key(top))
-            .map(|mount| (location(mount.path), mount.digest))
+            .map(|mount| (path_in_app_directory(mount.path), mount.digest))
             .filter(|(place, digest)| self.digests.get(place).map(String::as_str) == Some(*digest))
             .map(|(place, _)| place)
             .collect();
@@ -444,7 +446,7 @@ impl Applied {
 
 /// Returns the project paths that services have mounted writable in the project volume `root`.
 pub(crate) async fn written_paths(root: PathBuf) -> io::Result<BTreeSet<String>> {
-    Ok(spawn_blocking(move || Applied::read(&root)).await.map_err(io::Error::other)??.written)
+    Ok(spawn_blocking(move || MergeBase::read(&root)).await.map_err(io::Error::other)??.written)
 }
 
 /// Returns whether the volume `root` is a project directory from which a written path has vanished. If services mount
@@ -457,7 +459,7 @@ pub(crate) async fn has_lost_path(root: PathBuf, mounted: Option<&AppVolume>) ->
     let mounted_paths = mounted.map(|volume| volume.ownership_keys.clone());
     let check = spawn_blocking(move || {
         let is_absent = |path: &String| {
-            let found = root.join(location(path)).symlink_metadata();
+            let found = root.join(path_in_app_directory(path)).symlink_metadata();
             found.is_err_and(|error| error.kind() == ErrorKind::NotFound)
         };
         // This runs before every snapshot, and the state file can be large.
@@ -465,7 +467,7 @@ pub(crate) async fn has_lost_path(root: PathBuf, mounted: Option<&AppVolume>) ->
             return false;
         }
 
-        let Ok(Applied { written, .. }) = Applied::read(&root) else { return true };
+        let Ok(MergeBase { written, .. }) = MergeBase::read(&root) else { return true };
         let paths = mounted_paths.map_or_else(|| written.clone(), |paths| &paths & &written);
         paths.iter().filter(|path| is_absent(path)).any(|path| {
             // A service may delete whatever is inside its own path.
@@ -483,12 +485,13 @@ fn packs_of(manifest: &Manifest, mounts: &[ProjectPath<'_>]) -> BTreeSet<String>
     let mut packs = BTreeSet::new();
     for mount in mounts {
         let (tree, top) = if mount.is_written {
-            (Some(&manifest.written), location(mount.path))
+            (Some(&manifest.written), path_in_app_directory(mount.path))
         } else {
             (manifest.copies.get(mount.digest), COPY_ROOT.to_owned())
         };
         let Some(tree) = tree else { continue };
-        let files = subtree(tree, &top).map(|(_, entry)| entry).filter_map(Entry::file);
+        let files =
+            subtree(tree, &top).map(|(_, entry)| entry).filter_map(Entry::file_digest_and_size);
         let pieces = files.filter_map(|(sha256, _)| manifest.pieces.get(sha256));
         packs.extend(pieces.map(|piece| piece.pack.clone()));
     }
@@ -625,7 +628,7 @@ impl FileJob for ApplyProject {
 
     fn perform(self) -> anyhow::Result<Self::Output> {
         let projects = ProjectDirectories::new(&Home::new(self.home));
-        Ok(projects.apply(&self.app, &self.mounts, &self.manifest, &self.record)?)
+        Ok(projects.prepare_mount_sources(&self.app, &self.mounts, &self.manifest, &self.record)?)
     }
 }
 

@@ -12,11 +12,13 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, lchow
 use std::path::{Path, PathBuf};
 
 use raptor_machines::config::ArtefactDirectory;
-use raptor_model::manifest::{Content, Entry, Manifest, Tree, is_plain, subtree};
+use raptor_model::manifest::{
+    Entry, EntryContent, Manifest, Tree, is_normal_relative_path, subtree,
+};
 use raptor_store::secrets::AppKey;
-use raptor_sys::files::{FileError, sha256, sha256_of_copy};
+use raptor_sys::files::{FileError, copy_with_sha256, sha256};
 use raptor_sys::os::{O_PATH, syncfs};
-use raptor_sys::untrusted_files::{path_of, remove_tree};
+use raptor_sys::untrusted_files::{proc_fd_path, remove_tree};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, openat, readlinkat, utimensat};
 use rustix::io::Errno;
 
@@ -31,7 +33,7 @@ const FEW_CHANGES: usize = 64;
 pub(crate) type Changes = BTreeMap<String, Option<Entry>>;
 
 /// Returns the changes within the path `top` that turn the tree `applied` into `new`.
-pub(super) fn changes(applied: &Tree, new: &Tree, top: &str) -> Changes {
+pub(super) fn diff_trees(applied: &Tree, new: &Tree, top: &str) -> Changes {
     let gone = subtree(applied, top).filter(|(path, _)| !new.contains_key(*path));
     subtree(new, top)
         .filter(|(path, entry)| !applied.get(*path).is_some_and(|old| old.is_same(entry)))
@@ -175,9 +177,9 @@ impl<'m> Merge<'m> {
             return Ok(());
         }
         match &new.content {
-            Content::Directory => fs::create_dir(staged)?,
-            Content::Link(target) => symlink(target, staged)?,
-            Content::File { sha256, size } => {
+            EntryContent::Directory => fs::create_dir(staged)?,
+            EntryContent::Link(target) => symlink(target, staged)?,
+            EntryContent::File { sha256, size } => {
                 let missing = || io::Error::other("its content is not on this member");
                 let piece = self.manifest.pieces.get(sha256).ok_or_else(missing)?;
                 let mut pack = File::open(self.artefacts.find(&piece.pack).ok_or_else(missing)?)?;
@@ -187,12 +189,12 @@ impl<'m> Merge<'m> {
                 if piece.is_sealed
                     && let Some(key) = AppKey::from_text(&self.manifest.key)
                 {
-                    let mut opener = key.opener(sha256, write);
-                    sha256_of_copy(pack.take(AppKey::sealed_size(*size)), |bytes| {
+                    let mut opener = key.file_decryptor(sha256, write);
+                    copy_with_sha256(pack.take(AppKey::sealed_size(*size)), |bytes| {
                         opener.push(bytes)
                     })?;
                     opener.finish()?;
-                } else if sha256_of_copy(pack.take(*size), write)? != *sha256 {
+                } else if copy_with_sha256(pack.take(*size), write)? != *sha256 {
                     return Err(io::Error::other(format!("the pack {} is damaged", piece.pack)));
                 }
                 if sync {
@@ -232,7 +234,7 @@ impl<'m> Merge<'m> {
 
         // A container must not obtain a setuid executable of another user.
         let safe_mode = mode & (new.mode | 0o1777);
-        let is_link = matches!(new.content, Content::Link(_));
+        let is_link = matches!(new.content, EntryContent::Link(_));
         if step == Step::Keep
             && let Some(found) =
                 same_kind.filter(|found| !is_link && found.attributes() != (mode, owner))
@@ -279,7 +281,7 @@ impl<'m> Merge<'m> {
 
     /// Creates the missing directories of `path`, as Docker would. Fails if the path leads through a symbolic link,
     /// which Docker would follow to anywhere on the host.
-    pub(crate) fn make_path(&self, path: &str) -> io::Result<()> {
+    pub(crate) fn create_directories(&self, path: &str) -> io::Result<()> {
         let mut directory = EntryHandle::open(CWD, self.root, OFlags::DIRECTORY)?;
         for name in path.split('/') {
             let is_new = directory.child(name)?.is_none();
@@ -303,7 +305,7 @@ impl<'m> Merge<'m> {
     /// parent is missing or is not a directory.
     fn open_parent<'p>(&self, path: &'p str) -> io::Result<Option<(EntryHandle, &'p str)>> {
         // The list of applied paths is part of snapshots, so an untrusted worker may have written it.
-        if !is_plain(path) {
+        if !is_normal_relative_path(path) {
             return Ok(None);
         }
 
@@ -332,7 +334,9 @@ fn decide(old: Option<&Entry>, new: &Entry, found: Option<&EntryHandle>) -> io::
     let is_as_applied = match found {
         Some(found) if found.has_content(&new.content)? => return Ok(Step::Keep),
         // A directory that no deploy has created was created for a mount. It is replaced only if it is empty.
-        Some(found) => found.has_content(old.map_or(&Content::Directory, |old| &old.content))?,
+        Some(found) => {
+            found.has_content(old.map_or(&EntryContent::Directory, |old| &old.content))?
+        }
         // A crash may have happened between the two steps in which a directory and a file replace each other.
         None => old.is_none_or(|old| old.is_directory() != new.is_directory()),
     };
@@ -381,7 +385,7 @@ impl EntryHandle {
     }
 
     fn path(&self) -> PathBuf {
-        path_of(&self.file)
+        proc_fd_path(&self.file)
     }
 
     /// Returns the mode, and the user and group ids of the owner.
@@ -389,22 +393,22 @@ impl EntryHandle {
         (self.metadata.mode() & 0o7777, (self.metadata.uid(), self.metadata.gid()))
     }
 
-    fn is_kind_of(&self, content: &Content) -> bool {
+    fn is_kind_of(&self, content: &EntryContent) -> bool {
         match content {
-            Content::Directory => self.metadata.is_dir(),
-            Content::Link(_) => self.metadata.is_symlink(),
-            Content::File { .. } => self.metadata.is_file(),
+            EntryContent::Directory => self.metadata.is_dir(),
+            EntryContent::Link(_) => self.metadata.is_symlink(),
+            EntryContent::File { .. } => self.metadata.is_file(),
         }
     }
 
-    fn has_content(&self, content: &Content) -> io::Result<bool> {
+    fn has_content(&self, content: &EntryContent) -> io::Result<bool> {
         Ok(self.is_kind_of(content)
             && match content {
-                Content::Directory => true,
-                Content::Link(target) => {
+                EntryContent::Directory => true,
+                EntryContent::Link(target) => {
                     readlinkat(&self.file, "", Vec::new())?.as_bytes() == target.as_bytes()
                 }
-                Content::File { sha256: digest, size } => {
+                EntryContent::File { sha256: digest, size } => {
                     self.metadata.len() == *size && sha256(File::open(self.path())?)? == *digest
                 }
             })

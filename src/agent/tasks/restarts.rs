@@ -34,7 +34,7 @@ impl Restarts {
     }
 
     /// Returns the number of restarts within [`BURST_TIME`] up to and including the latest restart.
-    pub(crate) fn last_burst(&self) -> usize {
+    pub(crate) fn count_in_last_burst(&self) -> usize {
         self.0.back().map_or(0, |last| self.within(*last, BURST_TIME).count())
     }
 
@@ -86,9 +86,9 @@ mod tests {
         );
         let later = summary(Severity::Warning, "restarted 4 times in 20 minutes");
         assert_eq!(restarts.summary(at(20)), later);
-        assert_eq!((restarts.summary(at(63)), restarts.last_burst()), (None, 4));
+        assert_eq!((restarts.summary(at(63)), restarts.count_in_last_burst()), (None, 4));
         restarts.add(at(63), u32::MAX);
-        assert_eq!(restarts.last_burst(), KEPT_MAX);
+        assert_eq!(restarts.count_in_last_burst(), KEPT_MAX);
     }
 
     #[test]

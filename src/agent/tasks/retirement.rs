@@ -8,10 +8,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
-use raptor_runtime::{DockerRuntime, RuntimeKind, STOP_GRACE, TaskError, TaskRuntime};
+use raptor_runtime::{DEFAULT_STOP_GRACE, DockerRuntime, RuntimeKind, TaskError, TaskRuntime};
 use raptor_sys::pinned_mounts::MountPins;
 use tokio::time::{sleep, timeout};
 
@@ -50,7 +50,7 @@ pub(crate) async fn retire_tasks(
     }
 
     if let Err(error) = host.gateway(home, cluster, me).put(&GatewayTable::default()).await {
-        tracing::warn!(error = %chain(&error), "the published ports could not be closed");
+        tracing::warn!(error = %format_error_chain(&error), "the published ports could not be closed");
     }
 
     let docker = DockerRuntime::new(&docker_settings(host, home, me));
@@ -62,7 +62,7 @@ pub(crate) async fn retire_tasks(
         remove_all_tasks(&docker, RuntimeKind::Docker, &services)
     );
     for pins in MountPins::of_home(home.root()) {
-        nested_mounts::unpin(pins).await;
+        nested_mounts::unpin_mounts(pins).await;
     }
     processes.and(containers)?;
 
@@ -92,7 +92,7 @@ async fn remove_all_tasks(
 
             let removals = tasks.iter().map(|task| async {
                 // The removal kills a task that does not stop.
-                let _ = runtime.stop(&task.id, STOP_GRACE).await;
+                let _ = runtime.stop(&task.id, DEFAULT_STOP_GRACE).await;
                 runtime.remove(&task.id).await
             });
             for removal in join_all(removals).await {

@@ -14,17 +14,17 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
 use raptor_model::service::{LifecycleCommand, Mount, Replicas, RestartCondition, Runtime};
-use raptor_model::snapshot::CopyReport;
+use raptor_model::snapshot::MemberReplicationReport;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, TaskId, TaskPhase, TaskSpec};
-use raptor_planner::services::Traffic;
-use raptor_planner::services::copies::{is_given_away, needs_lease};
+use raptor_planner::services::DrainState;
+use raptor_planner::services::copies::{has_volume_moved_away, needs_lease};
 use raptor_planner::services::desired::{owning_service, stops_first};
 use raptor_planner::services::volumes::name_unnamed_volumes;
-use raptor_runtime::{STOP_GRACE, TaskCause, TaskError};
+use raptor_runtime::{DEFAULT_STOP_GRACE, TaskError, TaskErrorCause};
 use raptor_sys::lease_file;
 use raptor_sys::retry::retry_until;
 use raptor_sys::task::spawn_blocking;
@@ -35,15 +35,15 @@ use crate::cluster::view::ViewReader;
 use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::gateway::{GatewayLink, OpenTraffic};
 use crate::process::program::{self, ProgramOutput};
-use crate::tasks::data_guard::{DataGuard, volumes};
-use crate::tasks::gate::{Gates, lease_path};
+use crate::tasks::data_guard::{DataGuard, mounted_volumes};
+use crate::tasks::gate::{StartGates, lease_path};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::logs::PreviousLogs;
 use crate::tasks::project_directory::TaskFiles;
 use crate::tasks::runner::error::{StartError, StepAbort};
-use crate::tasks::runtime_watch::{RuntimeWatch, explain};
+use crate::tasks::runtime_watch::{RuntimeWatch, format_runtime_error};
 use crate::tasks::takeover::Takeovers;
-use crate::tasks::task_spec::{TaskPreparer, protect_secrets};
+use crate::tasks::task_spec::{TaskPreparer, apply_secret_permissions};
 use crate::tasks::{boot_marker, nested_mounts};
 
 /// How long a task that could not be started reports its error, before it disappears to allow another attempt.
@@ -87,8 +87,8 @@ pub(crate) struct RunnerContext {
     pub(crate) gateway: GatewayLink,
     pub(crate) view: ViewReader,
     pub(crate) takeovers: Arc<Takeovers>,
-    pub(crate) gates: Gates,
-    pub(crate) copies: Arc<watch::Sender<CopyReport>>,
+    pub(crate) gates: StartGates,
+    pub(crate) copies: Arc<watch::Sender<MemberReplicationReport>>,
     /// Wakes the task manager, so that it updates the routing table and the report.
     pub(crate) wake: Arc<Notify>,
 }
@@ -103,7 +103,7 @@ pub(crate) struct TaskRunner {
 }
 
 /// A task whose image, files and secrets are on this member.
-struct Fetched {
+struct FetchedTask {
     spec: TaskSpec,
     manifest: Manifest,
 }
@@ -116,16 +116,18 @@ impl TaskRunner {
             Ok(spec) => self.run_prepared(&spec).await,
             Err(StepAbort::Stopped) => {}
             // The task was never created, and the runtime may not be installed, so a stop must not call the runtime.
-            Err(StepAbort::Failed(error)) => drop(self.report_failure(chain(&error)).await),
+            Err(StepAbort::Failed(error)) => {
+                drop(self.report_failure(format_error_chain(&error)).await)
+            }
         }
-        self.context.preparer.forget(&self.id).await;
+        self.context.preparer.remove_task_files(&self.id).await;
     }
 
     /// Runs a placeholder for a task that was ordered before the runtime's first listing.
     ///
     /// The runtime may have a task with the same volume that the coordinator does not know, so the placeholder never
     /// starts. It exits once the runtime has responded, and the coordinator then plans again.
-    pub(crate) async fn run_premature(self) {
+    pub(crate) async fn run_placeholder(self) {
         self.update(|task| "waits for its runtime to respond".clone_into(&mut task.stage));
         if let Ok(Err(reason)) = self.unless_stopped(self.watch.check_available()).await {
             drop(self.report_failure(reason.to_string()).await);
@@ -146,13 +148,13 @@ impl TaskRunner {
         if self.unless_stopped(supervision).await.is_err() {
             self.remove().await;
         }
-        self.context.preparer.forget(&self.id).await;
+        self.context.preparer.remove_task_files(&self.id).await;
     }
 
     /// Downloads the image and files of a task without starting it, and reports the outcome for a while.
     pub(crate) async fn run_fetch(self, app: Arc<AppSpec>) {
         let outcome = self.fetch_and_inspect(app).await;
-        self.context.preparer.forget(&self.id).await;
+        self.context.preparer.remove_task_files(&self.id).await;
 
         let report_time = match outcome {
             Ok(()) => {
@@ -160,7 +162,7 @@ impl TaskRunner {
                 FETCH_VALIDITY
             }
             Err(StepAbort::Failed(error)) => {
-                self.update(|task| task.start_error = Some(chain(&error)));
+                self.update(|task| task.start_error = Some(format_error_chain(&error)));
                 START_RETRY_DELAY
             }
             Err(StepAbort::Stopped) => return,
@@ -170,7 +172,7 @@ impl TaskRunner {
 
     /// Downloads what the task needs, and records whether the task would have unnamed volumes.
     async fn fetch_and_inspect(&self, app: Arc<AppSpec>) -> Result<(), StepAbort> {
-        let Fetched { mut spec, .. } = self.fetch(app).await?;
+        let FetchedTask { mut spec, .. } = self.fetch(app).await?;
 
         let image_volumes = self.unless_stopped(self.watch.runtime.image_volumes(&spec)).await??;
         name_unnamed_volumes(&mut spec, &self.record(), &image_volumes);
@@ -180,7 +182,7 @@ impl TaskRunner {
 
     /// Downloads the task's project files and image, and writes its secrets. This touches no data, so the task's
     /// predecessor may still be running.
-    async fn fetch(&self, app: Arc<AppSpec>) -> Result<Fetched, StepAbort> {
+    async fn fetch(&self, app: Arc<AppSpec>) -> Result<FetchedTask, StepAbort> {
         let preparer = self.context.preparer.clone();
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         let arrival =
@@ -190,7 +192,7 @@ impl TaskRunner {
         // A stop must wait for this thread. It cannot be cancelled, and would write secrets after their removal.
         let task = self.task.borrow().clone();
         let mut spec = spawn_blocking(move || preparer.prepare(&task, &app)).await??;
-        protect_secrets(&spec).await?;
+        apply_secret_permissions(&spec).await?;
 
         // A job is restarted only if its Compose file asks for a restart on failure.
         if self.task.borrow().is_job
@@ -200,24 +202,24 @@ impl TaskRunner {
         }
 
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
-        Ok(Fetched { spec, manifest })
+        Ok(FetchedTask { spec, manifest })
     }
 
     /// Performs all steps that come before the task is created in its runtime. An order to stop aborts them
     /// immediately, even in the middle of an image pull.
     async fn prepare(&self, revision: Arc<AppSpec>) -> Result<TaskSpec, StepAbort> {
-        let Fetched { mut spec, manifest } = self.fetch(Arc::clone(&revision)).await?;
+        let FetchedTask { mut spec, manifest } = self.fetch(Arc::clone(&revision)).await?;
         self.pass_gate(&spec).await?;
         let runtime = self.watch.runtime.as_ref();
         let record = self.record();
-        let admitted = self.context.guard.admit(runtime, &record, &mut spec);
+        let admitted = self.context.guard.verify_task_data(runtime, &record, &mut spec);
         self.unless_stopped(admitted).await??;
 
-        if needs_lease(&revision, &spec.service) && !volumes(&spec).is_empty() {
+        if needs_lease(&revision, &spec.service) && !mounted_volumes(&spec).is_empty() {
             self.update(|task| task.needs_lease = true);
             spec.lease = Some(self.unless_stopped(self.await_lease()).await??);
         }
-        if spec.lease.is_none() && spec.service.has_own_volume() {
+        if spec.lease.is_none() && spec.service.has_recoverable_data() {
             self.unless_stopped(self.await_lease_release()).await??;
         }
 
@@ -228,7 +230,7 @@ impl TaskRunner {
         takeovers.stop_compose_writers(&revision, self.id.service()).await?;
         self.apply_files(&mut spec, manifest).await?;
 
-        let pinned = nested_mounts::pin(&self.context.preparer.home, &self.id).await;
+        let pinned = nested_mounts::pin_mounts(&self.context.preparer.home, &self.id).await;
         spec.carried.extend(pinned?);
         Ok(spec)
     }
@@ -240,7 +242,8 @@ impl TaskRunner {
     async fn pass_gate(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         let app = self.id.app();
         let service = owning_service(self.id.service());
-        let mut names: Vec<String> = volumes(spec).into_iter().map(|(.., name)| name).collect();
+        let mut names: Vec<String> =
+            mounted_volumes(spec).into_iter().map(|(.., name)| name).collect();
         if spec.service.replicas == Replicas::Global {
             // Each member has its own volumes of a global service, regardless of who owned them before.
             names.clear();
@@ -248,7 +251,7 @@ impl TaskRunner {
         let is_here = |apps: &AppRecords| {
             let record = apps.get(app);
             !record.is_some_and(|record| {
-                is_given_away((app, record), (service, &names), self.context.me)
+                has_volume_moved_away((app, record), (service, &names), self.context.me)
             })
         };
 
@@ -258,7 +261,7 @@ impl TaskRunner {
                 if spec.service.mounts.iter().any(Mount::is_local_data) {
                     self.context.gates.wait_until_data_is_accepted().await;
                 }
-                self.context.gates.pass(app).await;
+                self.context.gates.wait_and_hold_open(app).await;
                 if is_here(&view.apps()) {
                     return Ok(());
                 }
@@ -288,7 +291,7 @@ impl TaskRunner {
     /// `failover`, so it must not start while that lease exists.
     async fn await_lease_release(&self) -> Result<(), StartError> {
         let mut copies = self.context.copies.subscribe();
-        let is_over = |report: &CopyReport| {
+        let is_over = |report: &MemberReplicationReport| {
             report.leases.get(self.id.app()).is_none_or(|lease| lease.grantors.is_none())
         };
         let waited = timeout(OWNER_TIMEOUT, copies.wait_for(is_over)).await;
@@ -324,7 +327,7 @@ impl TaskRunner {
     async fn run_prepared(&self, spec: &TaskSpec) {
         let ended = match self.start(spec).await {
             Ok(()) => self.unless_stopped(self.supervise(&spec.service.post_start)).await,
-            Err(StepAbort::Failed(error)) => self.report_failure(chain(&error)).await,
+            Err(StepAbort::Failed(error)) => self.report_failure(format_error_chain(&error)).await,
             Err(StepAbort::Stopped) => Err(StepAbort::Stopped),
         };
         if ended.is_err() {
@@ -354,7 +357,7 @@ impl TaskRunner {
         }
         let runtime = self.watch.runtime.as_ref();
         let record = self.record();
-        let noted = self.context.guard.note_task(runtime, &record, spec);
+        let noted = self.context.guard.record_task_data(runtime, &record, spec);
         Ok(self.unless_stopped(noted).await??)
     }
 
@@ -365,7 +368,7 @@ impl TaskRunner {
             marked.service.engine_options.push(option);
             match self.watch.runtime.create(&marked).await {
                 // Docker sees a different file system than the agent, as with Docker Desktop. Go on without the marker.
-                Err(error) if matches!(*error.cause, TaskCause::BootMarkerHidden(_)) => {}
+                Err(error) if matches!(*error.cause, TaskErrorCause::BootMarkerHidden(_)) => {}
                 created => return created,
             }
         }
@@ -376,7 +379,7 @@ impl TaskRunner {
     async fn resume(&self) {
         self.wait_for(|task| (task.must_resume || task.service().is_some()).then_some(())).await;
         if let Err(error) = self.restore_secrets().await {
-            self.update(|task| task.start_error = Some(chain(&error)));
+            self.update(|task| task.start_error = Some(format_error_chain(&error)));
         }
         loop {
             self.wait_for(|task| task.must_resume.then_some(())).await;
@@ -384,9 +387,9 @@ impl TaskRunner {
                 drop(self.await_lease().await);
             }
             boot_marker::ensure().await;
-            self.context.gates.pass(self.id.app()).await;
-            let error = self.start_again().await.err().map(|error| chain(&error));
-            self.watch.status(&self.id).await;
+            self.context.gates.wait_and_hold_open(self.id.app()).await;
+            let error = self.start_again().await.err().map(|error| format_error_chain(&error));
+            self.watch.fresh_task_status(&self.id).await;
             self.update(|task| {
                 task.must_resume = false;
                 task.may_resume = false;
@@ -398,7 +401,7 @@ impl TaskRunner {
     /// Restores the secrets and pinned mounts that a reboot has removed, and starts the task's container.
     async fn start_again(&self) -> Result<(), StartError> {
         self.restore_secrets().await?;
-        nested_mounts::pin(&self.context.preparer.home, &self.id).await?;
+        nested_mounts::pin_mounts(&self.context.preparer.home, &self.id).await?;
         Ok(self.watch.runtime.resume(&self.id).await?)
     }
 
@@ -416,7 +419,7 @@ impl TaskRunner {
             task.is_starting = false;
             task.start_error = Some(reason);
         });
-        self.watch.refresh();
+        self.watch.request_listing();
         let next_try = async {
             sleep(START_RETRY_DELAY).await;
             self.watch.wait_until_removed(&self.id).await;
@@ -443,7 +446,7 @@ impl TaskRunner {
         let has_begun =
             |task: &KnownTask| (task.phase() != Some(&TaskPhase::Starting)).then_some(());
         if timeout(ADOPTED_START_TIMEOUT, self.wait_for(has_begun)).await.is_err() {
-            let status = self.watch.status(&self.id).await;
+            let status = self.watch.fresh_task_status(&self.id).await;
             if status.is_some_and(|status| status.phase == TaskPhase::Starting) {
                 self.update(|task| task.is_stopping = true);
             }
@@ -455,7 +458,7 @@ impl TaskRunner {
     async fn supervise(&self, post_start: &[LifecycleCommand]) {
         let begin = async {
             // Wait for a fresh status. Otherwise a slow Docker engine would count as time in which the task is unready.
-            self.watch.status(&self.id).await;
+            self.watch.fresh_task_status(&self.id).await;
             self.update(|task| task.is_starting = false);
             self.run_commands("post_start", post_start, POST_START_WAIT).await;
         };
@@ -472,11 +475,11 @@ impl TaskRunner {
     async fn drain(&self) {
         let table = self.wait_for(|task| task.drain_table).await;
         let gateway = &self.context.gateway;
-        let all_closed = gateway.drained(table, &self.id, OpenTraffic::All);
+        let all_closed = gateway.wait_until_drained(table, &self.id, OpenTraffic::All);
 
         // Requests that take longer are left to the task, which receives its stop signal next.
         if self.successor_waits() {
-            let requests_done = gateway.drained(table, &self.id, OpenTraffic::Requests);
+            let requests_done = gateway.wait_until_drained(table, &self.id, OpenTraffic::Requests);
             let _ = tokio::join!(
                 timeout(STOP_FIRST_CONNECTION_TIMEOUT, all_closed),
                 timeout(STOP_FIRST_REQUEST_TIMEOUT, requests_done),
@@ -484,7 +487,7 @@ impl TaskRunner {
         } else {
             let _ = timeout(DRAIN_TIMEOUT, all_closed).await;
         }
-        self.update(|task| task.traffic = Traffic::Drained);
+        self.update(|task| task.traffic = DrainState::Drained);
     }
 
     /// Returns whether the task's successor cannot start until this task has stopped, according to the task's own
@@ -504,15 +507,15 @@ impl TaskRunner {
         let service = self.task.borrow().service().cloned().unwrap_or_default();
         self.context.preparer.note_stopping(&self.id, true);
         self.run_commands("pre_stop", &service.pre_stop, PRE_STOP_WAIT).await;
-        let grace = service.stop_grace_ms.map_or(STOP_GRACE, Duration::from_millis);
+        let grace = service.stop_grace_ms.map_or(DEFAULT_STOP_GRACE, Duration::from_millis);
         loop {
             match self.try_remove(grace).await {
-                Ok(()) if self.watch.status(&self.id).await.is_none() => return,
+                Ok(()) if self.watch.fresh_task_status(&self.id).await.is_none() => return,
                 // Docker is still removing the container.
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::warn!(task = %self.id, error = %explain(&error), "a task could not be stopped");
-                    self.update(|task| task.note_failed_stop(explain(&error)));
+                    tracing::warn!(task = %self.id, error = %format_runtime_error(&error), "a task could not be stopped");
+                    self.update(|task| task.note_failed_stop(format_runtime_error(&error)));
                 }
             }
             sleep(STOP_RETRY_DELAY).await;
@@ -523,7 +526,7 @@ impl TaskRunner {
         let runtime = self.watch.runtime.as_ref();
         runtime.stop(&self.id, grace).await?;
         if !self.id.is_one_off() {
-            self.context.previous_logs.keep(runtime, &self.id).await;
+            self.context.previous_logs.save(runtime, &self.id).await;
         }
         runtime.remove(&self.id).await
     }
@@ -543,7 +546,14 @@ impl TaskRunner {
         let id = &self.id;
         for command in commands {
             let argv = self.watch.runtime.lifecycle_command(id, command);
-            match program::output(&argv, Stdio::null(), COMMAND_TIMEOUT, COMMAND_OUTPUT_MAX).await {
+            match program::run_and_capture(
+                &argv,
+                Stdio::null(),
+                COMMAND_TIMEOUT,
+                COMMAND_OUTPUT_MAX,
+            )
+            .await
+            {
                 Ok(ProgramOutput { status: 0, .. }) => {}
                 Ok(ProgramOutput { status, text }) => {
                     tracing::warn!(task = %id, moment, status, output = text.trim(), "a command failed");

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::RuntimeProblem;
-use raptor_api::error::chain;
-use raptor_model::{Failure, Health, Name, TaskId, TaskStatus};
+use raptor_api::error::format_error_chain;
+use raptor_model::{ErrorWithAdvice, Health, Name, TaskId, TaskStatus};
 use raptor_runtime::process::enabled_plugins;
 use raptor_runtime::{RuntimeKind, TaskError, TaskRuntime};
 use raptor_sys::process::boot_id;
@@ -44,13 +44,13 @@ pub(crate) enum Listing {
     Remembered(Vec<TaskStatus>),
     Listed {
         tasks: Vec<TaskStatus>,
-        /// The number of the last [`RuntimeWatch::refresh`] call before this listing began.
+        /// The number of the last [`RuntimeWatch::request_listing`] call before this listing began.
         request: u64,
         /// When the listing began. A slow response may describe that moment.
         requested_at: Instant,
     },
     /// The runtime is not installed or has failed to respond. Its tasks may still be running.
-    Failed { reason: Failure, request: u64 },
+    Failed { reason: ErrorWithAdvice, request: u64 },
 }
 
 impl Listing {
@@ -101,7 +101,7 @@ impl RuntimeWatch {
     }
 
     /// Requests a new listing, and returns the sequence number of this request.
-    pub(crate) fn refresh(&self) -> u64 {
+    pub(crate) fn request_listing(&self) -> u64 {
         self.requests.send_modify(|request| *request += 1);
         *self.requests.borrow()
     }
@@ -111,7 +111,7 @@ impl RuntimeWatch {
     }
 
     /// Requests a new listing, and waits for it. Returns the runtime's failure if it cannot list its tasks.
-    pub(crate) async fn check_available(&self) -> Result<(), Failure> {
+    pub(crate) async fn check_available(&self) -> Result<(), ErrorWithAdvice> {
         self.wait_for(|listing| match listing {
             Listing::Listed { .. } => Some(Ok(())),
             Listing::Failed { reason, .. } => Some(Err(reason.clone())),
@@ -122,7 +122,7 @@ impl RuntimeWatch {
 
     /// Returns the status of a task from a new listing, or `None` if the runtime does not have the task. This waits
     /// for as long as the runtime is unavailable.
-    pub(crate) async fn status(&self, id: &TaskId) -> Option<TaskStatus> {
+    pub(crate) async fn fresh_task_status(&self, id: &TaskId) -> Option<TaskStatus> {
         self.wait_for(|listing| match listing {
             Listing::Listed { tasks, .. } => {
                 Some(tasks.iter().find(|task| task.id == *id).cloned())
@@ -144,7 +144,7 @@ impl RuntimeWatch {
     /// Waits for a new listing for which `find` returns a value. A listing that is already in progress does not
     /// count, because it may not reflect what the caller has just done.
     async fn wait_for<T>(&self, find: impl Fn(&Listing) -> Option<T>) -> T {
-        let wanted = self.refresh();
+        let wanted = self.request_listing();
         let mut listings = self.listing.subscribe();
         loop {
             let listing = Arc::clone(&listings.borrow_and_update());
@@ -160,7 +160,7 @@ impl RuntimeWatch {
     }
 
     /// Pings the runtime periodically, to detect a hang even while no event causes a listing. Never returns.
-    pub(crate) async fn ping(self, wake: Arc<Notify>) {
+    pub(crate) async fn ping_periodically(self, wake: Arc<Notify>) {
         loop {
             sleep(PING_INTERVAL).await;
             if matches!(*self.listing(), Listing::Pending | Listing::Failed { .. }) {
@@ -172,7 +172,7 @@ impl RuntimeWatch {
                 wake.notify_one();
             }
             if !matches!(response, Ok(Ok(()))) {
-                self.refresh();
+                self.request_listing();
             }
         }
     }
@@ -301,12 +301,15 @@ fn save_listing(file: &Path, tasks: &[TaskStatus]) {
 }
 
 /// Formats a runtime error with its causes and its hint.
-pub(super) fn explain(error: &TaskError) -> String {
+pub(super) fn format_runtime_error(error: &TaskError) -> String {
     failure(error).to_string()
 }
 
-fn failure(error: &TaskError) -> Failure {
-    Failure { cause: chain(error), remedy: Some(error.hint()).filter(|hint| !hint.is_empty()) }
+fn failure(error: &TaskError) -> ErrorWithAdvice {
+    ErrorWithAdvice {
+        cause: format_error_chain(error),
+        remedy: Some(error.hint()).filter(|hint| !hint.is_empty()),
+    }
 }
 
 #[cfg(test)]

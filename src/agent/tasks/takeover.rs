@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_model::service::Runtime;
 use raptor_model::{AppRecord, AppRecords, AppSpec, ClusterId, NodeId, Takeover};
-use raptor_planner::services::survey::written_data;
-use raptor_runtime::STOP_GRACE;
+use raptor_planner::services::survey::written_data_keys;
+use raptor_runtime::DEFAULT_STOP_GRACE;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::{FileError, create_directory, read_bounded, write_atomic};
@@ -47,7 +47,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The saved state of one app's takeover on this member. It is kept even after `service rm`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Note {
+pub(crate) struct SavedTakeover {
     pub(crate) takeover: Takeover,
     /// Whether the deploy has succeeded, so that Compose's containers will not be restarted.
     pub(crate) was_accepted: bool,
@@ -79,13 +79,13 @@ pub(crate) enum TakeoverError {
     StillWritten { container: String, data: String },
     #[error("cannot stop Compose's containers: {0}")]
     NotStopped(Box<Self>),
-    #[error("{container}: {}", chain(error))]
+    #[error("{container}: {}", format_error_chain(error))]
     NotChanged { container: String, error: DockerError },
-    #[error("{}", chain(.0))]
+    #[error("{}", format_error_chain(.0))]
     Engine(DockerError),
     #[error("{path} is damaged: {error}; remove it")]
     DamagedNotes { path: PathBuf, error: serde_json::Error },
-    #[error("{}", chain(.0))]
+    #[error("{}", format_error_chain(.0))]
     NotesFile(FileError),
     #[error("{0}")]
     EncodeNotes(serde_json::Error),
@@ -94,10 +94,10 @@ pub(crate) enum TakeoverError {
 }
 
 /// The saved takeovers, keyed by app name.
-type Notes = BTreeMap<String, Note>;
+type Notes = BTreeMap<String, SavedTakeover>;
 
 /// Reads the saved takeovers from `directory`. The result is empty if none has been saved.
-pub(crate) fn read_notes(directory: &Path) -> Result<Notes, TakeoverError> {
+pub(crate) fn read_saved_takeovers(directory: &Path) -> Result<Notes, TakeoverError> {
     let path = directory.join(NOTES_FILE);
     match read_bounded(&path, NOTES_SIZE_MAX) {
         Ok(text) => serde_json::from_slice(&text)
@@ -137,7 +137,7 @@ impl Controller for TakeoverController {
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
         // A task that has not seen the failure yet may be about to write its first note.
         let lock = self.takeovers.lock.lock().await;
-        let notes = read_notes(&self.takeovers.directory);
+        let notes = read_saved_takeovers(&self.takeovers.directory);
         drop(lock);
 
         let mut requeue = Requeue::OnChange;
@@ -153,7 +153,7 @@ impl Controller for TakeoverController {
         }
 
         let texts: Vec<String> = problems.iter().map(ToString::to_string).collect();
-        self.cluster.announce(Fact::Faults(Subsystem::Takeover, problems)).await;
+        self.cluster.announce_fact(Fact::Faults(Subsystem::Takeover, problems)).await;
         if texts.is_empty() { Ok(requeue) } else { Err(anyhow::Error::msg(texts.join("; "))) }
     }
 }
@@ -216,7 +216,7 @@ impl Takeovers {
         }
 
         let records = self.apps.view.apps();
-        let data = records.get(&app.name).map(|record| written_data(app, record, service));
+        let data = records.get(&app.name).map(|record| written_data_keys(app, record, service));
         let Some(data) = data.filter(|data| !data.is_empty()) else { return Ok(()) };
 
         let docker = &self.docker;
@@ -230,8 +230,8 @@ impl Takeovers {
     /// Saves the state of the project's containers, and stops them in reverse dependency order. Calling this again
     /// is harmless, and finishes what a crash has interrupted.
     async fn stop_project(&self, app: &AppSpec, takeover: &Takeover) -> Result<(), TakeoverError> {
-        let before = read_notes(&self.directory)?.remove(&app.name);
-        let mut note = Note {
+        let before = read_saved_takeovers(&self.directory)?.remove(&app.name);
+        let mut note = SavedTakeover {
             takeover: takeover.clone(),
             was_accepted: before
                 .as_ref()
@@ -243,7 +243,7 @@ impl Takeovers {
         let engine = self.docker.engine().await.map_err(TakeoverError::Engine)?;
         for found in self.list().await? {
             let container = &found.container;
-            if !found.is_of(takeover)
+            if !found.is_replaced_by(takeover)
                 || note.stopped.iter().any(|stopped| stopped.id == container.id)
             {
                 continue;
@@ -256,7 +256,9 @@ impl Takeovers {
                 name: container.name.clone(),
                 restart_policy: details["HostConfig"]["RestartPolicy"].clone(),
                 was_running: container.is_running,
-                grace_seconds: grace.unwrap_or(STOP_GRACE.as_secs()).min(u64::from(u32::MAX)),
+                grace_seconds: grace
+                    .unwrap_or(DEFAULT_STOP_GRACE.as_secs())
+                    .min(u64::from(u32::MAX)),
                 depth: depths.get(&container.service).copied().unwrap_or_default(),
             });
         }
@@ -299,7 +301,11 @@ impl Takeovers {
             if let Some(action) = action {
                 let path = format!("/containers/{id}/{action}");
                 let grace = Duration::from_secs(*grace_seconds);
-                engine.call_within(grace, Method::POST, &path).await?.into_body(action).await?;
+                engine
+                    .call_with_extra_timeout(grace, Method::POST, &path)
+                    .await?
+                    .into_body(action)
+                    .await?;
             }
             Ok::<(), DockerError>(())
         };
@@ -314,9 +320,9 @@ impl Takeovers {
         foreign_containers::list(engine, self.cluster).await.map_err(TakeoverError::Engine)
     }
 
-    async fn save(&self, app: &str, note: &Note) -> Result<(), TakeoverError> {
+    async fn save(&self, app: &str, note: &SavedTakeover) -> Result<(), TakeoverError> {
         let directory = self.directory.clone();
-        let mut notes = read_notes(&self.directory)?;
+        let mut notes = read_saved_takeovers(&self.directory)?;
         notes.insert(app.to_owned(), note.clone());
         let text = serde_json::to_vec(&notes).map_err(TakeoverError::EncodeNotes)?;
         let write = move || {
@@ -331,7 +337,8 @@ impl Takeovers {
     /// again. The error is shown by `raptor status`.
     async fn reconcile_app(&self, app: &str) -> Result<Requeue, Fault> {
         let lock = self.lock.lock().await;
-        let mut notes = read_notes(&self.directory).map_err(|error| takeover_failed(&error))?;
+        let mut notes =
+            read_saved_takeovers(&self.directory).map_err(|error| takeover_failed(&error))?;
         let Some(mut note) = notes.remove(app) else {
             return Ok(Requeue::OnChange);
         };
@@ -371,7 +378,11 @@ impl Takeovers {
 
     /// Restores the restart policies of Compose's containers, and starts those that were running. A container that
     /// fails stays in the note, and does not prevent the others from starting.
-    async fn restore_containers(&self, app: &str, mut note: Note) -> Result<(), TakeoverError> {
+    async fn restore_containers(
+        &self,
+        app: &str,
+        mut note: SavedTakeover,
+    ) -> Result<(), TakeoverError> {
         let mut outcome = Ok(());
         let count = note.stopped.len();
         for container in std::mem::take(&mut note.stopped).into_iter().rev() {
@@ -401,7 +412,7 @@ impl Takeovers {
         running.retain(|found| {
             let shares_data =
                 record.ownership.volumes.keys().any(|key| found.container.writes(key));
-            (found.container.is_running && found.is_of(takeover))
+            (found.container.is_running && found.is_replaced_by(takeover))
                 || (found.project == takeover.project && shares_data)
         });
         if running.is_empty() {
@@ -498,8 +509,10 @@ mod tests {
     #[test]
     fn damaged_notes_are_not_taken_for_none() {
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(read_notes(directory.path()).unwrap(), Notes::new());
+        assert_eq!(read_saved_takeovers(directory.path()).unwrap(), Notes::new());
         std::fs::write(directory.path().join(NOTES_FILE), "{").unwrap();
-        assert!(read_notes(directory.path()).unwrap_err().to_string().contains("is damaged"));
+        assert!(
+            read_saved_takeovers(directory.path()).unwrap_err().to_string().contains("is damaged")
+        );
     }
 }

@@ -14,7 +14,7 @@ use raptor_sys::files::{outermost_home, write_atomic};
 use raptor_sys::mount_table::MountTable;
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use raptor_sys::untrusted_files::{
-    LocateError, ResolvedPath, UntrustedPath, locate_below, resolve,
+    LocateError, ResolvedPath, UntrustedPath, locate_below, resolve_trusted_links,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ impl WriteAccess {
         }
 
         let mut paths: BTreeSet<PathBuf> =
-            directories.iter().flat_map(|directory| table.aliases(directory)).collect();
+            directories.iter().flat_map(|directory| table.paths_exposing(directory)).collect();
         paths.extend(directories);
         paths.retain(|path| !is_system_directory(&path.to_string_lossy()));
         paths
@@ -66,13 +66,15 @@ impl TaskDirectories {
         Ok(Self { written: remembered_access(home)?.paths(&MountTable::read()) })
     }
 
-    /// Resolves the links in `path`, but stops at the first directory that a task could write; see [`resolve`].
+    /// Resolves the links in `path`, but stops at the first directory that a task could write; see [`resolve_trusted_links`].
     ///
     /// # Errors
     ///
     /// Fails if the path cannot be resolved.
     pub fn resolve(&self, path: &Path) -> io::Result<ResolvedPath> {
-        resolve(path, |directory| self.written.contains(directory) || is_made_for_tasks(directory))
+        resolve_trusted_links(path, |directory| {
+            self.written.contains(directory) || is_made_for_tasks(directory)
+        })
     }
 
     /// Fails if `path` leads through a link in a directory that a task could write. The path need not exist.

@@ -29,7 +29,7 @@ use crate::tasks::{hidden_home, nested_mounts};
 static MEMORY_DIRECTORY_LOCK: Mutex<()> = Mutex::new(());
 
 /// Creates the in-memory directory `services/memory`, and calls `write` while that directory cannot be removed.
-pub(crate) fn in_memory_directory(
+pub(crate) fn with_memory_directory(
     services: &Path,
     write: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
@@ -83,7 +83,7 @@ impl TaskPreparer {
     ) -> Result<TaskSpec, SecretsError> {
         let mut service = app.services.get(task.id.service()).cloned().unwrap_or_default();
         if let Some(name) = &service.sealed {
-            self.vault.open_for(&app.name, name).map_err(SecretsError::Vault)?;
+            self.vault.decrypt_for_app(&app.name, name).map_err(SecretsError::Vault)?;
             return Err(SecretsError::Incomplete { secret: name.clone() });
         }
         hidden_home::hide_with_repositories(self.home.root(), app, &mut service);
@@ -111,8 +111,8 @@ impl TaskPreparer {
     }
 
     /// Removes the mount claim, the secrets and the remaining files of a task that no longer exists.
-    pub(crate) async fn forget(&self, id: &TaskId) {
-        nested_mounts::release(&self.home, id).await;
+    pub(crate) async fn remove_task_files(&self, id: &TaskId) {
+        nested_mounts::release_claim_and_pins(&self.home, id).await;
         self.remove_secrets(id);
         self.note_stopping(id, false);
         let remains =
@@ -213,7 +213,7 @@ impl TaskPreparer {
     }
 
     fn secret(&self, app: &str, name: &str) -> Result<String, SecretsError> {
-        let text = self.vault.open_for(app, name).map_err(SecretsError::Vault)?;
+        let text = self.vault.decrypt_for_app(app, name).map_err(SecretsError::Vault)?;
         Ok(text.to_string())
     }
 
@@ -260,7 +260,7 @@ impl TaskPreparer {
         }
 
         let path = self.variables_file(id);
-        let written = in_memory_directory(&self.home.services_directory(), || {
+        let written = with_memory_directory(&self.home.services_directory(), || {
             write_atomic(&path, &serde_json::to_vec(&variables)?).map_err(|error| error.source)
         });
         written.map_err(|source| SecretsError::WriteVariables { path: path.clone(), source })?;
@@ -303,7 +303,7 @@ impl TaskPreparer {
         service: &ServiceSpec,
     ) -> Result<Option<PathBuf>, SecretsError> {
         let Runtime::Docker { image, .. } = &service.runtime else { return Ok(None) };
-        let Some(login) = RegistryLogin::of(&self.vault, image) else { return Ok(None) };
+        let Some(login) = RegistryLogin::for_image(&self.vault, image) else { return Ok(None) };
         let directory = self.memory_path("logins", id);
         self.create_private_directory(&directory)?;
         let path = directory.join("config.json");
@@ -326,7 +326,7 @@ impl TaskPreparer {
 }
 
 /// Sets the owners and modes of a prepared task's secret files.
-pub(super) async fn protect_secrets(spec: &TaskSpec) -> Result<(), SecretsError> {
+pub(super) async fn apply_secret_permissions(spec: &TaskSpec) -> Result<(), SecretsError> {
     let Some(directory) = spec.secrets.clone() else { return Ok(()) };
     protect_directory(directory, &spec.service).await
 }
@@ -338,7 +338,7 @@ async fn protect_directory(directory: PathBuf, service: &ServiceSpec) -> Result<
         mount.mode > 0o777 || owners.into_iter().flatten().any(|id| id != 0)
     });
     let service = Box::new(service.clone());
-    Ok(GiveSecrets { directory, service }.run_with_rights(needs_rights).await?)
+    Ok(ApplySecretPermissions { directory, service }.run_with_rights(needs_rights).await?)
 }
 
 fn set_secret_permissions(directory: &Path, service: &ServiceSpec) -> Result<(), FileError> {
@@ -382,12 +382,12 @@ fn ensure_plain(path: &Path) -> io::Result<()> {
 
 /// Sets the owners and modes of a task's secret files, as its service specifies them.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct GiveSecrets {
+pub(crate) struct ApplySecretPermissions {
     directory: PathBuf,
     service: Box<ServiceSpec>,
 }
 
-impl FileJob for GiveSecrets {
+impl FileJob for ApplySecretPermissions {
     const NAME: &'static str = "give-secrets";
     type Output = ();
 

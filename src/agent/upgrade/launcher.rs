@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_sys::files::OWN_BINARY;
 use raptor_sys::task::spawn;
@@ -20,9 +20,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::process::file_job::{FileJob, FileJobError};
 use crate::process::supervisor::{
-    self, EXIT_RESTART, Ending, SUPERVISOR, TRIAL, is_child_of, is_trial,
+    self, EXIT_RESTART, ExitAction, SUPERVISOR_PID_VARIABLE, TRIAL_PARENT_PID_VARIABLE,
+    is_child_of, is_upgrade_trial,
 };
-use crate::upgrade::library::{Library, SelectRelease, own_binary};
+use crate::upgrade::library::{ReleaseLibrary, SelectRelease, own_binary};
 use crate::upgrade::state::{Trial, UpgradeState};
 
 /// The exit status of an agent on trial that was told to stop. It is not 0, because a broken binary might exit with
@@ -64,11 +65,11 @@ enum TrialError {
 /// Returns if that binary is already running or cannot be executed, during a trial, and for a system-wide
 /// installation, where the init system already starts the current binary.
 pub fn exec_upgraded_binary(home: &Home) {
-    let library = Library::of(home);
-    let current = library.current().filter(|current| *current != own_binary());
+    let library = ReleaseLibrary::of(home);
+    let current = library.current_binary().filter(|current| *current != own_binary());
     if let Some(binary) = current
         && !library.is_installed
-        && !is_trial()
+        && !is_upgrade_trial()
     {
         let error = execute(&binary);
         tracing::warn!(%error, binary = %binary.display(), "the upgraded binary does not start");
@@ -78,7 +79,7 @@ pub fn exec_upgraded_binary(home: &Home) {
 /// Replaces this process with the currently selected binary, or with its own binary as a fallback.
 /// Returns only if both fail.
 pub fn restart(home: &Home) -> io::Error {
-    if let Some(binary) = Library::of(home).current() {
+    if let Some(binary) = ReleaseLibrary::of(home).current_binary() {
         let error = execute(&binary);
         tracing::warn!(%error, binary = %binary.display(), "the current binary does not start");
     }
@@ -104,26 +105,28 @@ fn execute(binary: &Path) -> io::Error {
 /// # Errors
 ///
 /// Fails if this process must restart itself and no binary can be executed.
-pub fn end(home: &Home, ending: Ending) -> io::Result<i32> {
+pub fn exit_status_or_restart(home: &Home, ending: ExitAction) -> io::Result<i32> {
     match ending {
-        Ending::Stop => Ok(if is_trial() { EXIT_STOPPED } else { 0 }),
-        Ending::Restart if is_trial() || is_child_of(SUPERVISOR) => Ok(EXIT_RESTART),
-        Ending::Restart => Err(restart(home)),
+        ExitAction::Stop => Ok(if is_upgrade_trial() { EXIT_STOPPED } else { 0 }),
+        ExitAction::Restart if is_upgrade_trial() || is_child_of(SUPERVISOR_PID_VARIABLE) => {
+            Ok(EXIT_RESTART)
+        }
+        ExitAction::Restart => Err(restart(home)),
     }
 }
 
 /// Runs the pending trial of a new binary, and selects that binary if it passes.
 ///
 /// Returns whether this process must then stop or restart. Returns `None` if this process should run the agent itself.
-pub async fn run_pending_trial(home: &Home) -> Option<Ending> {
-    if is_trial() {
+pub async fn run_pending_trial(home: &Home) -> Option<ExitAction> {
+    if is_upgrade_trial() {
         // Exit together with the parent, because only the parent restarts this agent after its trial.
-        let _ = raptor_sys::os::end_with_parent();
+        let _ = raptor_sys::os::kill_on_parent_exit();
         return None;
     }
 
     let mut state = UpgradeState::load(home);
-    let library = Library::of(home);
+    let library = ReleaseLibrary::of(home);
     let trial = state.trial.as_mut()?;
     let binary = library.binary_path(&trial.release);
     if std::fs::canonicalize(&binary).is_ok_and(|binary| binary == own_binary()) {
@@ -134,14 +137,14 @@ pub async fn run_pending_trial(home: &Home) -> Option<Ending> {
     let trial = trial.clone();
     // If the count cannot be saved, for example on a full disk, the trial could repeat for ever.
     if let Err(error) = state.save(home) {
-        tracing::warn!(error = chain(&error), "cannot try the new binary");
+        tracing::warn!(error = format_error_chain(&error), "cannot try the new binary");
         return None;
     }
 
     tracing::info!(release = trial.release, "trying the new binary");
     let failure = match run_trial(home, &binary, &trial).await {
-        Ok(Ending::Stop) => return Some(Ending::Stop),
-        Ok(Ending::Restart) => SelectRelease { library, release: trial.release }
+        Ok(ExitAction::Stop) => return Some(ExitAction::Stop),
+        Ok(ExitAction::Restart) => SelectRelease { library, release: trial.release }
             .run()
             .await
             .err()
@@ -151,12 +154,12 @@ pub async fn run_pending_trial(home: &Home) -> Option<Ending> {
     if let Some(failure) = failure {
         tracing::warn!(%failure, "rolling back to the old binary");
         let failure = format!("it rolled back to its old binary, because {failure}");
-        UpgradeState::ended(&state.progress.upgrade, Some(failure)).save(home).ok()?;
+        UpgradeState::finished(&state.progress.upgrade, Some(failure)).save(home).ok()?;
     }
-    Some(Ending::Restart)
+    Some(ExitAction::Restart)
 }
 
-async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<Ending, TrialError> {
+async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<ExitAction, TrialError> {
     if trial.starts > STARTS_MAX {
         return Err(TrialError::TooManyStarts);
     }
@@ -164,7 +167,10 @@ async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<Ending, 
     let mut terminate = signal(SignalKind::terminate()).map_err(TrialError::NotStarted)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(TrialError::NotStarted)?;
     let mut command = Command::from(command_with_same_arguments(binary));
-    command.env(TRIAL, std::process::id().to_string()).stderr(Stdio::piped()).kill_on_drop(true);
+    command
+        .env(TRIAL_PARENT_PID_VARIABLE, std::process::id().to_string())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
     let mut child = command.spawn().map_err(TrialError::NotStarted)?;
     let output = spawn(forward_stderr(child.stderr.take()));
 
@@ -173,8 +179,8 @@ async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<Ending, 
         status = child.wait() => {
             let status = status.map_err(TrialError::NotStarted)?;
             return match status.code() {
-                Some(EXIT_RESTART) => Ok(Ending::Restart),
-                Some(EXIT_STOPPED) => Ok(Ending::Stop),
+                Some(EXIT_RESTART) => Ok(ExitAction::Restart),
+                Some(EXIT_STOPPED) => Ok(ExitAction::Stop),
                 _ => {
                     let output = timeout(OUTPUT_TIMEOUT, output).await.ok().and_then(Result::ok);
                     Err(TrialError::Exited { status, log: output.unwrap_or_default() })
@@ -186,9 +192,9 @@ async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<Ending, 
         _ = interrupt.recv() => false,
     };
 
-    supervisor::end(child).await.map_err(TrialError::NotStarted)?;
+    supervisor::terminate_child(child).await.map_err(TrialError::NotStarted)?;
     if !has_timed_out {
-        return Ok(Ending::Stop);
+        return Ok(ExitAction::Stop);
     }
     let fault = UpgradeState::load(home).trial.and_then(|trial| trial.fault);
     Err(TrialError::Unhealthy { limit, fault })

@@ -9,7 +9,8 @@ use std::time::Duration;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::InstallPaths;
 use raptor_sys::files::{
-    FileError, OWN_BINARY, give_to_owner, installed_binary, sha256_of_copy, sync_directory,
+    FileError, OWN_BINARY, chown_to_parent_owner, copy_with_sha256, installed_binary,
+    sync_directory,
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,14 +18,14 @@ use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 
 /// The directory that holds a member's releases of raptor, and selects the current release.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Library {
+pub(crate) struct ReleaseLibrary {
     directory: PathBuf,
     /// Whether this is the system-wide directory that `raptor slave` created, from which the init system starts
     /// the agent.
     pub(crate) is_installed: bool,
 }
 
-impl Library {
+impl ReleaseLibrary {
     /// Returns the library of the member in `home`.
     ///
     /// A member that runs from a user's own binary gets a library in its home directory, because raptor must not
@@ -33,7 +34,8 @@ impl Library {
         let path = home.root().display().to_string();
         let own = own_binary();
         let root = path.strip_suffix(&InstallPaths::default().home());
-        let installed = root.map(|root| PathBuf::from(InstallPaths::below(root).library()));
+        let installed =
+            root.map(|root| PathBuf::from(InstallPaths::below(root).install_directory()));
         match installed
             .filter(|directory| fs::canonicalize(directory).is_ok_and(|real| own.starts_with(real)))
         {
@@ -43,7 +45,7 @@ impl Library {
     }
 
     /// Returns the real path of the selected binary, or `None` if no release is selected.
-    pub(crate) fn current(&self) -> Option<PathBuf> {
+    pub(crate) fn current_binary(&self) -> Option<PathBuf> {
         fs::canonicalize(self.directory.join("current/raptor")).ok()
     }
 
@@ -56,7 +58,7 @@ impl Library {
     /// All releases except the current and the running one are deleted first, to save space on a small disk.
     pub(crate) fn add(&self, release: &str, file: &Path, sha256: &str) -> Result<(), FileError> {
         let releases = self.directory.join("releases");
-        let current = self.current();
+        let current = self.current_binary();
         for old in fs::read_dir(&releases).into_iter().flatten().flatten().map(|entry| entry.path())
         {
             let binary = fs::canonicalize(old.join("raptor")).ok();
@@ -75,10 +77,10 @@ impl Library {
             // The agent's umask would keep other users from running the `raptor` command.
             for path in [&self.directory, &releases, &directory] {
                 fs::set_permissions(path, Permissions::from_mode(0o755))?;
-                give_to_owner(path);
+                chown_to_parent_owner(path);
             }
             let mut copy = File::create(&staging)?;
-            if sha256_of_copy(File::open(file)?, |bytes| copy.write_all(bytes))? != sha256 {
+            if copy_with_sha256(File::open(file)?, |bytes| copy.write_all(bytes))? != sha256 {
                 // Deleting the damaged file makes the agent download it again.
                 fs::remove_file(file)?;
                 return Err(io::Error::other("the downloaded file has the wrong SHA-256 checksum"));
@@ -115,7 +117,7 @@ pub(super) fn own_binary() -> PathBuf {
 /// A file job that copies a binary into the library.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AddRelease {
-    pub(crate) library: Library,
+    pub(crate) library: ReleaseLibrary,
     pub(crate) release: String,
     pub(crate) file: PathBuf,
     pub(crate) sha256: String,
@@ -134,7 +136,7 @@ impl FileJob for AddRelease {
 /// A file job that selects a release of the library as the current one.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SelectRelease {
-    pub(crate) library: Library,
+    pub(crate) library: ReleaseLibrary,
     pub(crate) release: String,
 }
 
@@ -156,18 +158,18 @@ mod tests {
     #[test]
     fn only_a_sound_binary_is_added_and_the_current_one_always_stays() {
         let directory = tempfile::tempdir().unwrap();
-        let library = Library::of(&Home::new(directory.path()));
+        let library = ReleaseLibrary::of(&Home::new(directory.path()));
         let file = directory.path().join("file");
         let add = |release: &str, content: &[u8]| {
             fs::write(&file, content).unwrap();
             library.add(release, &file, &digest_of(release.as_bytes()))
         };
         add("one", b"one").unwrap();
-        assert_eq!(library.current(), None);
+        assert_eq!(library.current_binary(), None);
         library.select("one").unwrap();
         add("two", b"two").unwrap();
         assert!(add("three", b"damaged").is_err() && !file.exists());
         assert!(library.select("three").is_err() && !library.binary_path("two").exists());
-        assert_eq!(fs::read(library.current().unwrap()).unwrap(), b"one");
+        assert_eq!(fs::read(library.current_binary().unwrap()).unwrap(), b"one");
     }
 }

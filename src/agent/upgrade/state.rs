@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_planner::upgrade::{UpgradePhase, UpgradeProgress};
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
@@ -50,7 +50,7 @@ impl UpgradeState {
             return Self::default();
         }
 
-        let text = read_bounded(&path, SIZE_MAX).map_err(|error| chain(&error));
+        let text = read_bounded(&path, SIZE_MAX).map_err(|error| format_error_chain(&error));
         let state =
             text.and_then(|text| serde_json::from_slice(&text).map_err(|error| error.to_string()));
         state.unwrap_or_else(|error| {
@@ -67,7 +67,7 @@ impl UpgradeState {
     }
 
     /// Returns the state of a finished upgrade. `failure` is the error message if the upgrade has failed.
-    pub(crate) fn ended(upgrade: &str, failure: Option<String>) -> Self {
+    pub(crate) fn finished(upgrade: &str, failure: Option<String>) -> Self {
         let phase = if failure.is_some() { UpgradePhase::Failed } else { UpgradePhase::Done };
         let progress = UpgradeProgress {
             upgrade: upgrade.to_owned(),
@@ -79,7 +79,7 @@ impl UpgradeState {
 
     /// Returns the state of a finished upgrade to the binary that this member was already running.
     pub(crate) fn unchanged(upgrade: &str) -> Self {
-        let mut state = Self::ended(upgrade, None);
+        let mut state = Self::finished(upgrade, None);
         "it already had this binary".clone_into(&mut state.progress.reason);
         state
     }

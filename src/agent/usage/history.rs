@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::usage::{
     MACHINE_STEP_S, OwnUsage, RETENTION_S, SERVICE_STEP_S, SERVICES_MAX, ServiceHistory, Usage,
     UsageHistory, UsageSeries, round_bytes, round_percent,
@@ -24,12 +24,12 @@ impl Sample {
     fn new(usage: &Usage, disk_free_bytes: Option<u64>) -> Self {
         Self([
             usage.cpu_percent,
-            usage.memory_bytes.map(count),
-            usage.disk_read_bytes_per_s.map(count),
-            usage.disk_written_bytes_per_s.map(count),
-            usage.network_received_bytes_per_s.map(count),
-            usage.network_sent_bytes_per_s.map(count),
-            disk_free_bytes.map(count),
+            usage.memory_bytes.map(count_to_sample_value),
+            usage.disk_read_bytes_per_s.map(count_to_sample_value),
+            usage.disk_written_bytes_per_s.map(count_to_sample_value),
+            usage.network_received_bytes_per_s.map(count_to_sample_value),
+            usage.network_sent_bytes_per_s.map(count_to_sample_value),
+            disk_free_bytes.map(count_to_sample_value),
         ])
     }
 
@@ -49,7 +49,7 @@ type Point = [f32; COLUMN_COUNT];
 /// A ring buffer of averages over consecutive intervals. Intervals are numbered from the Unix epoch, so they align
 /// across members.
 #[derive(Debug)]
-struct Ring {
+struct AverageRingBuffer {
     step_s: u64,
     /// The averages of each interval, oldest first.
     points: VecDeque<Point>,
@@ -59,7 +59,7 @@ struct Ring {
     sample_counts: [u16; COLUMN_COUNT],
 }
 
-impl Ring {
+impl AverageRingBuffer {
     fn new(step_s: u64) -> Self {
         let points = VecDeque::with_capacity(Self::capacity(step_s));
         Self { step_s, points, end: 0, sample_counts: [0; COLUMN_COUNT] }
@@ -153,8 +153,8 @@ struct ServiceKey {
 /// tasks.
 #[derive(Debug)]
 pub(super) struct History {
-    machine: Ring,
-    services: BTreeMap<ServiceKey, Ring>,
+    machine: AverageRingBuffer,
+    services: BTreeMap<ServiceKey, AverageRingBuffer>,
     /// The services of the latest sample, including those that did not fit.
     running: BTreeSet<ServiceKey>,
 }
@@ -162,7 +162,7 @@ pub(super) struct History {
 impl History {
     pub(super) fn new() -> Self {
         Self {
-            machine: Ring::new(MACHINE_STEP_S),
+            machine: AverageRingBuffer::new(MACHINE_STEP_S),
             services: BTreeMap::new(),
             running: BTreeSet::new(),
         }
@@ -181,7 +181,7 @@ impl History {
         for (key, sample) in &running {
             if self.services.contains_key(key) || self.make_space(&running) {
                 let ring = self.services.entry(key.clone());
-                ring.or_insert_with(|| Ring::new(SERVICE_STEP_S)).record(now, *sample);
+                ring.or_insert_with(|| AverageRingBuffer::new(SERVICE_STEP_S)).record(now, *sample);
             }
         }
         self.running = running.into_keys().collect();

@@ -1,6 +1,6 @@
 //! Converts the kernel's counters to metrics for Prometheus. Unknown values are omitted.
 
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::{MetricFamily, MetricKind};
 use raptor_sys::usage::Counters;
 
@@ -31,37 +31,37 @@ const METRICS: [Metric; 8] = [
         suffix: "memory_bytes",
         kind: MetricKind::Gauge,
         help: "Memory in use, without the page cache that can be reclaimed.",
-        value: |counters| counters.memory_bytes.map(count),
+        value: |counters| counters.memory_bytes.map(count_to_sample_value),
     },
     Metric {
         suffix: "memory_limit_bytes",
         kind: MetricKind::Gauge,
         help: "Memory that may be used.",
-        value: |counters| counters.memory_limit_bytes.map(count),
+        value: |counters| counters.memory_limit_bytes.map(count_to_sample_value),
     },
     Metric {
         suffix: "disk_read_bytes_total",
         kind: MetricKind::Counter,
         help: "Bytes read from disks.",
-        value: |counters| Some(count(counters.disk?.in_bytes)),
+        value: |counters| Some(count_to_sample_value(counters.disk?.in_bytes)),
     },
     Metric {
         suffix: "disk_written_bytes_total",
         kind: MetricKind::Counter,
         help: "Bytes written to disks.",
-        value: |counters| Some(count(counters.disk?.out_bytes)),
+        value: |counters| Some(count_to_sample_value(counters.disk?.out_bytes)),
     },
     Metric {
         suffix: "network_received_bytes_total",
         kind: MetricKind::Counter,
         help: "Bytes received from the network.",
-        value: |counters| Some(count(counters.network?.in_bytes)),
+        value: |counters| Some(count_to_sample_value(counters.network?.in_bytes)),
     },
     Metric {
         suffix: "network_sent_bytes_total",
         kind: MetricKind::Counter,
         help: "Bytes sent to the network.",
-        value: |counters| Some(count(counters.network?.out_bytes)),
+        value: |counters| Some(count_to_sample_value(counters.network?.out_bytes)),
     },
 ];
 
@@ -71,7 +71,7 @@ pub(super) fn families(sample: &CounterSample) -> Vec<MetricFamily> {
     for Metric { suffix, kind, help, value } in METRICS {
         let mut member = MetricFamily::new(&format!("raptor_member_{suffix}"), kind, help);
         if let Some(value) = value(&sample.machine) {
-            member = member.with(&[], value);
+            member = member.with_sample(&[], value);
         }
 
         let mut tasks = MetricFamily::new(&format!("raptor_task_{suffix}"), kind, help);
@@ -79,14 +79,15 @@ pub(super) fn families(sample: &CounterSample) -> Vec<MetricFamily> {
             let Some(value) = value(&task.counters) else { continue };
             let name = id.to_string();
             let labels = [("app", id.app()), ("service", id.service()), ("task", name.as_str())];
-            tasks = tasks.with(&labels, value);
+            tasks = tasks.with_sample(&labels, value);
         }
         families.extend([member, tasks]);
     }
 
     if let Some(disk) = sample.disk {
         let gauge = |name, help, bytes| {
-            MetricFamily::new(name, MetricKind::Gauge, help).with(&[], count(bytes))
+            MetricFamily::new(name, MetricKind::Gauge, help)
+                .with_sample(&[], count_to_sample_value(bytes))
         };
         families.push(gauge(
             "raptor_member_disk_free_bytes",

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_sys::usage::{Counters, Transfer};
+use raptor_sys::usage::{Counters, IoBytes};
 
 /// The totals of each running process task, keyed by its process group.
 #[derive(Debug, Default)]
@@ -14,19 +14,19 @@ pub(super) struct ProcessTotals(BTreeMap<i32, Totals>);
 
 #[derive(Debug, Default)]
 struct Totals {
-    cpu_millis: Total,
-    read_bytes: Total,
-    written_bytes: Total,
+    cpu_millis: MonotonicCounter,
+    read_bytes: MonotonicCounter,
+    written_bytes: MonotonicCounter,
 }
 
 /// A monotonic counter that adds up the increases of a sum which may also decrease.
 #[derive(Debug, Default)]
-struct Total {
+struct MonotonicCounter {
     last_sum: u64,
     total: u64,
 }
 
-impl Total {
+impl MonotonicCounter {
     fn update(&mut self, sum: u64) -> u64 {
         self.total = self.total.saturating_add(sum.saturating_sub(self.last_sum));
         self.last_sum = sum;
@@ -41,7 +41,7 @@ impl ProcessTotals {
         let cpu_time = sums.cpu_time.map(|time| {
             Duration::from_millis(totals.cpu_millis.update(raptor_model::time::millis(time)))
         });
-        let disk = sums.disk.map(|disk| Transfer {
+        let disk = sums.disk.map(|disk| IoBytes {
             in_bytes: totals.read_bytes.update(disk.in_bytes),
             out_bytes: totals.written_bytes.update(disk.out_bytes),
         });

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_api::usage::{MachineUsage, OwnTaskUsage, OwnUsage, Usage, round_bytes, round_percent};
 use raptor_model::{Moment, TaskId};
 use raptor_sys::disk::DiskSpace;
@@ -67,16 +67,24 @@ fn usage_between(before: &Counters, after: &Counters, elapsed: Duration) -> Usag
         cpu_limit_percent: after.cpu_limit_cores.map(percent),
         memory_bytes: after.memory_bytes,
         memory_limit_bytes: after.memory_limit_bytes,
-        disk_read_bytes_per_s: byte_rate(|counters| Some(count(counters.disk?.in_bytes))),
-        disk_written_bytes_per_s: byte_rate(|counters| Some(count(counters.disk?.out_bytes))),
-        network_received_bytes_per_s: byte_rate(|counters| Some(count(counters.network?.in_bytes))),
-        network_sent_bytes_per_s: byte_rate(|counters| Some(count(counters.network?.out_bytes))),
+        disk_read_bytes_per_s: byte_rate(|counters| {
+            Some(count_to_sample_value(counters.disk?.in_bytes))
+        }),
+        disk_written_bytes_per_s: byte_rate(|counters| {
+            Some(count_to_sample_value(counters.disk?.out_bytes))
+        }),
+        network_received_bytes_per_s: byte_rate(|counters| {
+            Some(count_to_sample_value(counters.network?.in_bytes))
+        }),
+        network_sent_bytes_per_s: byte_rate(|counters| {
+            Some(count_to_sample_value(counters.network?.out_bytes))
+        }),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use raptor_sys::usage::Transfer;
+    use raptor_sys::usage::IoBytes;
 
     use super::*;
 
@@ -85,7 +93,7 @@ mod tests {
         let counters = Counters {
             cpu_time: Some(Duration::from_millis(total)),
             memory_bytes: Some(4096),
-            network: Some(Transfer { in_bytes: total, out_bytes: 0 }),
+            network: Some(IoBytes { in_bytes: total, out_bytes: 0 }),
             ..Counters::default()
         };
         CounterSample {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_snapshots::{
-    FileKind, LocalRepository, Pause, Privileges, RepositoryFiles, SnapshotError,
+    FileKind, LocalRepository, PauseOutcome, PrivilegePolicy, RepositoryFiles, SnapshotError,
     SnapshotRepository, TakenSnapshot, Writers, take_snapshot,
 };
 use raptor_sys::file_lock::wait_for_directory;
@@ -25,8 +25,8 @@ use serde_json::Value;
 
 use crate::host::Host;
 use crate::host::copier::{
-    CheckJob, CopierHandler, CopierJob, CopierRequest, CreateJob, PruneJob, RekeyJob, ResumeJob,
-    TakeJob, UnpackJob,
+    CheckSnapshotsJob, CopierHandler, CopierJob, CopierRequest, CreateRepositoryJob, PruneJob,
+    RekeyJob, ResumeWritersJob, TakeSnapshotJob, UnpackVolumeJob,
 };
 use crate::process::job::{self, JobError, JobEvent, JobProcess, JobRequest};
 use crate::volumes::guard::{PauseGuard, WriterList};
@@ -84,7 +84,7 @@ impl CopierJob {
         handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError> {
         let mut process = JobProcess::spawn(binary).map_err(snapshot_error)?;
-        let mut event = process.begin(&self).await;
+        let mut event = process.send_request(&self).await;
         loop {
             let (call, content) = match event.map_err(snapshot_error)? {
                 JobEvent::Done(output) => return Ok(output),
@@ -112,12 +112,12 @@ fn snapshot_error(error: JobError<SnapshotError>) -> SnapshotError {
 }
 
 /// The copier's connection to the agent, through which it reaches the repository.
-struct Agent;
+struct AgentConnection;
 
-impl Agent {
+impl AgentConnection {
     /// Sends a request with `content` to the agent, and returns the response with its content.
     fn call<T: DeserializeOwned>(call: &CopierRequest, content: &[u8]) -> io::Result<(T, Bytes)> {
-        match job::call::<CopierJob, Result<T, AgentError>>(call, content)? {
+        match job::call_agent::<CopierJob, Result<T, AgentError>>(call, content)? {
             (Ok(response), content) => Ok((response, content)),
             (Err(AgentError::NotFound(_)), _) if matches!(call, CopierRequest::Read(..)) => {
                 Err(io::ErrorKind::NotFound.into())
@@ -127,7 +127,7 @@ impl Agent {
     }
 }
 
-impl RepositoryFiles for Agent {
+impl RepositoryFiles for AgentConnection {
     fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
         Ok(Self::call(&CopierRequest::List(kind), &[])?.0)
     }
@@ -150,12 +150,12 @@ struct GuardedWriters<'a> {
 }
 
 fn snapshot_unavailable(error: &dyn std::error::Error) -> SnapshotError {
-    SnapshotError::Unavailable(raptor_api::error::chain(error))
+    SnapshotError::Unavailable(raptor_api::error::format_error_chain(error))
 }
 
 impl Writers for GuardedWriters<'_> {
     fn pause(&mut self) -> Result<(), SnapshotError> {
-        let (writers, _) = Agent::call(&CopierRequest::FindWriters, &[])
+        let (writers, _) = AgentConnection::call(&CopierRequest::FindWriters, &[])
             .map_err(|error| snapshot_unavailable(&error))?;
         if writers != WriterList::default() {
             self.guard = Some(PauseGuard::pause(writers, self.limit, self.scratch)?);
@@ -167,16 +167,18 @@ impl Writers for GuardedWriters<'_> {
         self.guard.as_ref()?.processes.clone()
     }
 
-    fn resume(&mut self) -> Result<Pause, SnapshotError> {
-        let pause =
-            self.guard.take().map_or(Ok(Pause::Lasted(Duration::ZERO)), PauseGuard::resume)?;
-        Agent::call::<()>(&CopierRequest::Resumed, &[])
+    fn resume(&mut self) -> Result<PauseOutcome, SnapshotError> {
+        let pause = self
+            .guard
+            .take()
+            .map_or(Ok(PauseOutcome::Lasted(Duration::ZERO)), PauseGuard::resume)?;
+        AgentConnection::call::<()>(&CopierRequest::Resumed, &[])
             .map_err(|error| snapshot_unavailable(&error))?;
         Ok(pause)
     }
 }
 
-impl CopyJob for TakeJob {
+impl CopyJob for TakeSnapshotJob {
     type Output = TakenSnapshot;
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Take;
 
@@ -185,33 +187,36 @@ impl CopyJob for TakeJob {
         let _lock = wait_for_directory(scratch).map_err(|error| snapshot_unavailable(&error))?;
 
         let repository =
-            SnapshotRepository::new(Agent, &self.password, Some(&scratch.join("cache")));
+            SnapshotRepository::new(AgentConnection, &self.password, Some(&scratch.join("cache")));
         let mut writers = GuardedWriters { limit: self.pause_max, scratch, guard: None };
         take_snapshot(&repository, &self.request, &mut writers)
     }
 }
 
-impl CopyJob for UnpackJob {
+impl CopyJob for UnpackVolumeJob {
     /// Warnings about owners and attributes that could not be restored.
     type Output = Vec<String>;
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Unpack;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        if self.privileges == Privileges::Drop {
+        if self.privileges == PrivilegePolicy::Drop {
             memory_limit::enforce().map_err(|error| snapshot_unavailable(&error))?;
         }
         let _lock =
             wait_for_directory(&self.scratch).map_err(|error| snapshot_unavailable(&error))?;
 
-        let repository =
-            SnapshotRepository::new(Agent, &self.password, Some(&self.scratch.join("cache")));
+        let repository = SnapshotRepository::new(
+            AgentConnection,
+            &self.password,
+            Some(&self.scratch.join("cache")),
+        );
         let base = self.base.as_deref();
         repository.unpack_over(base, &self.snapshot, &self.volume, &self.directory, self.privileges)
     }
 }
 
-impl CopyJob for ResumeJob {
-    type Output = Pause;
+impl CopyJob for ResumeWritersJob {
+    type Output = PauseOutcome;
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Resume;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
@@ -221,7 +226,7 @@ impl CopyJob for ResumeJob {
     }
 }
 
-impl CopyJob for CreateJob {
+impl CopyJob for CreateRepositoryJob {
     type Output = ();
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Create;
 
@@ -255,15 +260,15 @@ impl CopyJob for PruneJob {
     }
 }
 
-impl CopyJob for CheckJob {
-    /// The damaged snapshots, as [`LocalRepository::check`] returns them.
+impl CopyJob for CheckSnapshotsJob {
+    /// The damaged snapshots, as [`LocalRepository::verify_and_remove_damaged`] returns them.
     type Output = BTreeMap<String, Option<String>>;
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Check;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
         let _lock =
             wait_for_directory(&self.directory).map_err(|error| snapshot_unavailable(&error))?;
-        LocalRepository(self.directory).check(&self.password, &self.kept)
+        LocalRepository(self.directory).verify_and_remove_damaged(&self.password, &self.kept)
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_model::snapshot::{LeftOut, RepositoryReport, SnapshotKind};
+use raptor_model::snapshot::{OmissionReason, RepositoryReport, SnapshotKind};
 use raptor_model::volume_history::ForkCheck;
 use raptor_model::{AppRecord, AppRecords, EventKind, Name, NodeId};
 use raptor_planner::services::forks::{Leftover, leftovers_on};
@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::faults::Fault;
 use crate::scheduler::membership::ClusterMember;
-use crate::volumes::guard::check_unwritten;
+use crate::volumes::guard::check_no_writers;
 use crate::volumes::owner::SnapshotPlan;
-use crate::volumes::restore::tasks_with;
+use crate::volumes::restore::tasks_using_volumes;
 use crate::volumes::{VolumeContext, write_json};
 
 /// How long one attempt waits for the coordinator to stop the old tasks.
@@ -33,19 +33,19 @@ pub(super) fn own_leftovers<'a>(
     me: NodeId,
 ) -> Vec<Leftover<'a>> {
     let mut own = leftovers_on(app, record, me);
-    own.retain(|leftover| leftover.copied_volume().is_some());
+    own.retain(|leftover| leftover.current_replicated_volume().is_some());
     own
 }
 
 /// The saved result of comparing one old volume (a [`Leftover`]) with the current data.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct StoredCheck {
+struct StoredLeftoverCheck {
     check: ForkCheck,
     /// The id of the generation that wrote the files.
     generation: String,
 }
 
-impl StoredCheck {
+impl StoredLeftoverCheck {
     /// Returns the check to report for the files of `generation`, or `None` if they must be compared with
     /// `current` again. Both arguments are ids of generations.
     ///
@@ -73,7 +73,7 @@ struct SavedFork {
     /// The member that keeps the fork, or `None` if the files had no writes that the current data lacks.
     holder: Option<NodeId>,
     /// The volumes that are absent or were saved only in part, keyed by name, each with the reason.
-    left_out: BTreeMap<String, LeftOut>,
+    left_out: BTreeMap<String, OmissionReason>,
 }
 
 /// Compares this member's leftovers with the current data, and saves a fork if they differ. Returns the
@@ -86,7 +86,8 @@ pub(super) async fn check_leftovers(
     // If the file is missing or damaged, the leftovers are merely checked again.
     let path = agent.copies.scratch(app).join("fork-checks.json");
     let json = async_fs::read(&path).await.unwrap_or_default();
-    let on_disk: BTreeMap<String, StoredCheck> = serde_json::from_slice(&json).unwrap_or_default();
+    let on_disk: BTreeMap<String, StoredLeftoverCheck> =
+        serde_json::from_slice(&json).unwrap_or_default();
     let mut checks = on_disk.clone();
 
     let members = agent.link.membership().await?.members;
@@ -109,11 +110,11 @@ pub(super) async fn check_leftovers(
             let reason = fork.left_out.get(&leftover.name);
             let check = ForkCheck {
                 compared_with: leftover.current.id(),
-                had_files: reason != Some(&LeftOut::NotCreated),
-                is_partial: matches!(reason, Some(LeftOut::Incomplete { .. })),
+                had_files: reason != Some(&OmissionReason::NotCreated),
+                is_partial: matches!(reason, Some(OmissionReason::Incomplete { .. })),
                 fork_holder: fork.holder,
             };
-            let stored = StoredCheck { check, generation: leftover.generation.id() };
+            let stored = StoredLeftoverCheck { check, generation: leftover.generation.id() };
             checks.insert(leftover.key.clone(), stored);
         }
     }
@@ -126,7 +127,7 @@ pub(super) async fn check_leftovers(
 
 /// Returns the name of a fork that `member` saves now.
 pub(super) fn fork_name(member: &Name) -> String {
-    format!("fork-{member}-{}", wall_clock().compact())
+    format!("fork-{member}-{}", wall_clock().format_compact())
 }
 
 /// Takes one snapshot of `leftovers`. The files stay, so a fork has two copies.
@@ -139,9 +140,9 @@ async fn save_fork(
     let mut volumes = Vec::<AppVolume>::new();
     let mut known_contents = BTreeSet::new();
     for leftover in leftovers {
-        known_contents.extend(leftover.history.earlier_contents().cloned());
+        known_contents.extend(leftover.history.earlier_content_hashes().cloned());
         if volumes.iter().all(|volume| volume.name != leftover.name) {
-            volumes.extend(leftover.copied_volume());
+            volumes.extend(leftover.current_replicated_volume());
         }
     }
 
@@ -155,23 +156,23 @@ async fn save_fork(
     };
 
     // The old tasks may write until they are gone, and may even start again.
-    let (sources, _) = plan.sources(agent).await?;
+    let (sources, _) = plan.partition_copyable_volumes(agent).await?;
     let have_stopped = || async {
-        if !tasks_with(agent, &volumes).is_empty() {
+        if !tasks_using_volumes(agent, &volumes).is_empty() {
             return None;
         }
-        check_unwritten(agent, &sources).await.ok()
+        check_no_writers(agent, &sources).await.ok()
     };
     retry_until(STOP_TIMEOUT, STOP_POLL_INTERVAL, have_stopped).await;
 
     // The fork goes to the new owner first, whose repository usually has most of the data.
     let _app_lock = agent.copies.work.lock(app).await;
     let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
-    check_complete(&plan.sources(agent).await?.1)?;
+    check_complete(&plan.partition_copyable_volumes(agent).await?.1)?;
     let (holder, outcome) = plan.take_anywhere(agent, owners).await?;
     if outcome.is_added {
         let text = format!("kept the newer writes of {app} on {me} as {name}");
-        agent.journal.record(EventKind::Volume, app, text, None);
+        agent.journal.record_agent_action(EventKind::Volume, app, text, None);
     }
 
     check_complete(&outcome.left_out)?;
@@ -180,9 +181,12 @@ async fn save_fork(
 
 /// Fails if a volume that exists cannot be part of the fork. A volume that lacks only some paths passes,
 /// because another attempt would lack them too. Its check is partial, which protects the old volume.
-pub(super) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
-    let is_final =
-        |reason: &LeftOut| matches!(reason, LeftOut::NotCreated | LeftOut::Incomplete { .. });
+pub(super) fn check_complete(
+    left_out: &BTreeMap<String, OmissionReason>,
+) -> Result<(), AgentError> {
+    let is_final = |reason: &OmissionReason| {
+        matches!(reason, OmissionReason::NotCreated | OmissionReason::Incomplete { .. })
+    };
     match left_out.iter().find(|(_, reason)| !is_final(reason)) {
         Some((name, reason)) => Err(AgentError::Unavailable(format!("{name}: {reason}"))),
         None => Ok(()),
@@ -190,7 +194,7 @@ pub(super) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(),
 }
 
 /// Returns a fault for the first fork in `repositories` whose app is not among `deployed`.
-pub(super) fn fork_of_removed_app(
+pub(super) fn removed_app_fork_fault(
     repositories: &[RepositoryReport],
     deployed: &AppRecords,
 ) -> Option<Fault> {
@@ -223,14 +227,14 @@ mod tests {
 
     #[test]
     fn path_that_no_snapshot_can_hold_does_not_block_the_check() {
-        let deep = LeftOut::Incomplete { path: "deep".to_owned() };
+        let deep = OmissionReason::Incomplete { path: "deep".to_owned() };
         assert!(check_complete(&[("db".to_owned(), deep)].into()).is_ok());
-        assert!(check_complete(&[("db".to_owned(), LeftOut::Unreadable)].into()).is_err());
+        assert!(check_complete(&[("db".to_owned(), OmissionReason::Unreadable)].into()).is_err());
     }
 
     #[test]
     fn second_recovery_reuses_a_check_only_if_its_fork_is_reachable() {
-        let forked = StoredCheck { check: check("1-b"), generation: "0-a".to_owned() };
+        let forked = StoredLeftoverCheck { check: check("1-b"), generation: "0-a".to_owned() };
         assert_eq!(forked.reuse("0-a", "1-b", |_| false), Some(check("1-b")));
         assert_eq!(forked.reuse("0-a", "2-c", |_| true), Some(check("2-c")));
         assert_eq!(forked.reuse("0-a", "2-c", |_| false), None);

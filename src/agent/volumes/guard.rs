@@ -11,7 +11,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use raptor_api::AgentError;
-use raptor_snapshots::{Pause, SnapshotError, SourceVolume};
+use raptor_snapshots::{PauseOutcome, SnapshotError, SourceVolume};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::OWN_BINARY;
@@ -65,8 +65,9 @@ pub(super) async fn find_writers(
 
     let mut processes = agent.host.running_processes(&agent.home).await?;
     let is_source = |name: &str| sources.iter().any(|source| source.name == name);
-    processes
-        .retain(|(spec, _)| data_guard::volumes(spec).iter().any(|volume| is_source(&volume.2)));
+    processes.retain(|(spec, _)| {
+        data_guard::mounted_volumes(spec).iter().any(|volume| is_source(&volume.2))
+    });
 
     let client = DockerClient::new(agent.host.docker_binary());
     let listed = async { client.engine().await?.get::<Vec<Container>>("/containers/json").await };
@@ -91,7 +92,7 @@ pub(super) async fn find_writers(
 }
 
 /// Fails with a conflict if a running container or process can write to one of `sources`.
-pub(super) async fn check_unwritten(
+pub(super) async fn check_no_writers(
     agent: &VolumeContext,
     sources: &[SourceVolume],
 ) -> Result<(), AgentError> {
@@ -176,7 +177,7 @@ impl PauseGuard {
     }
 
     /// Resumes the writers. Returns how long the pause lasted, or that it had already expired.
-    pub(crate) fn resume(mut self) -> Result<Pause, SnapshotError> {
+    pub(crate) fn resume(mut self) -> Result<PauseOutcome, SnapshotError> {
         drop(self.child.stdin.take());
         self.read_response()
     }
@@ -251,8 +252,8 @@ pub fn serve_pause_guard() -> io::Result<()> {
     let lasted = started.elapsed();
     fs::remove_file(&note)?;
     report(&match (is_in_time, has_held) {
-        (false, _) => Ok(Pause::Expired),
-        (true, true) => Ok(Pause::Lasted(lasted)),
+        (false, _) => Ok(PauseOutcome::Expired),
+        (true, true) => Ok(PauseOutcome::Lasted(lasted)),
         (true, false) => Err(&PauseError::Interrupted),
     });
     Ok(())
@@ -296,7 +297,7 @@ impl KernelWriters {
             for container in &self.containers {
                 container.set_frozen(true)?;
             }
-            signal(&all, Signal::STOP);
+            signal_processes(&all, Signal::STOP);
             std::thread::sleep(HALT_POLL_INTERVAL);
             stopped = all.into_iter().filter(|pid| is_stopped(*pid)).collect();
         }
@@ -313,7 +314,7 @@ impl KernelWriters {
             }
         }
 
-        signal(&self.processes(), Signal::CONT);
+        signal_processes(&self.processes(), Signal::CONT);
         first_error.map_or(Ok(()), Err)
     }
 
@@ -335,7 +336,7 @@ impl KernelWriters {
     }
 }
 
-pub(super) fn signal(pids: &BTreeSet<i32>, signal: Signal) {
+pub(super) fn signal_processes(pids: &BTreeSet<i32>, signal: Signal) {
     for pid in pids.iter().filter_map(|pid| Pid::from_raw(*pid)) {
         // The process may have exited already.
         let _ = kill_process(pid, signal);

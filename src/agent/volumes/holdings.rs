@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use raptor_api::volume_history::HistoryWriter;
+use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_api::{AgentError, WriteRequest, fields};
 use raptor_machines::data_notes;
 use raptor_model::data_note::DataMarker;
@@ -12,11 +12,11 @@ use raptor_model::snapshot::{RepositoryId, RepositoryReport};
 use raptor_model::volume_history::KeptSnapshots;
 use raptor_model::{AppRecords, FieldChange, NodeId};
 
-use crate::volumes::{VolumeContext, blocking};
+use crate::volumes::{VolumeContext, run_blocking_io};
 
 /// Records this member's guests and its snapshots of removed apps. Call this after the repositories were published.
 /// After a failure, the next upkeep tries again.
-pub(super) async fn record(agent: &VolumeContext) {
+pub(super) async fn record_guests_and_snapshots(agent: &VolumeContext) {
     if let Err(error) = write_changes(agent).await {
         tracing::debug!(%error, "cannot record what this member holds");
     }
@@ -27,7 +27,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
     // A machine is in the document before its note is written, so the notes must be read first.
     let mut noted = read_notes(agent).await?;
     noted.retain(|note| matches!(note, DataMarker::Guest(_)));
-    let fleet = agent.cluster.observe().await?;
+    let fleet = agent.cluster.observe_fleet().await?;
 
     let nested = fleet.computers.nested_in(me);
     let mut guests = BTreeSet::new();
@@ -45,7 +45,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
 
     let apps = agent.cluster.apps_with_removed();
     let mut changes = changed_snapshots(me, &apps, &agent.tasks.copies.borrow().repositories);
-    if let Some((machine, guests)) = fleet.computers.unrecorded_guests(me, &fleet.machines) {
+    if let Some((machine, guests)) = fleet.computers.guest_record_update(me, &fleet.machines) {
         changes.push(fields::machine(machine).guests().set(&guests));
     }
     if changes.is_empty() {
@@ -57,7 +57,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
 }
 
 /// Updates the data notes on disk so that they match this member's `repositories`.
-pub(super) async fn note_snapshots(
+pub(super) async fn update_snapshot_notes(
     agent: &VolumeContext,
     repositories: &[RepositoryReport],
 ) -> Result<(), AgentError> {
@@ -85,13 +85,13 @@ pub(super) async fn note_snapshots(
 fn is_of_former_owner(repository: &RepositoryId, apps: &AppRecords) -> bool {
     let Some(record) = apps.get(&repository.app) else { return false };
     let histories = || record.ownership.data.histories.values();
-    histories().any(|history| history.has_been_on(repository.owner))
+    histories().any(|history| history.was_ever_owned_by(repository.owner))
         && histories().all(|history| history.owner() != Some(repository.owner))
 }
 
 async fn read_notes(agent: &VolumeContext) -> Result<BTreeSet<DataMarker>, AgentError> {
     let home = agent.home.clone();
-    blocking(move || data_notes::list(&home).map_err(io::Error::other)).await
+    run_blocking_io(move || data_notes::list(&home).map_err(io::Error::other)).await
 }
 
 async fn replace_notes(
@@ -100,7 +100,7 @@ async fn replace_notes(
     new: BTreeSet<DataMarker>,
 ) -> Result<(), AgentError> {
     let home = agent.home.clone();
-    blocking(move || data_notes::replace(&home, &old, &new).map_err(io::Error::other)).await
+    run_blocking_io(move || data_notes::replace(&home, &old, &new).map_err(io::Error::other)).await
 }
 
 fn changed_snapshots(
@@ -115,7 +115,7 @@ fn changed_snapshots(
             && let Some(kept) = kept_snapshots(app, repositories)
             && kept != recorded.cloned().unwrap_or_default()
         {
-            changes.push(HistoryWriter { app, record }.set_kept_snapshots(me, &kept));
+            changes.push(HistoryChangeBuilder { app, record }.set_kept_snapshots(me, &kept));
         }
     }
     changes

@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport};
 use raptor_model::sealed::SEALED_REFERENCE;
 use raptor_model::snapshot::is_plain_name;
 use raptor_model::{AppRecord, AppRecords, ClusterId, NodeId};
 use raptor_planner::services::volumes::{
-    AppVolume, app_volumes, is_working_volume, restore_marker,
+    AppVolume, app_volumes, is_internal_volume, restore_marker_name,
 };
-use raptor_snapshots::data_bytes;
+use raptor_snapshots::size_without_holes;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::create_directory;
@@ -112,7 +112,7 @@ impl OwnVolumes {
                 used.iter().find(|volume| volume.name == name && volume.node == Some(self.me));
             let lacks_data = self.guard.is_replaced(VolumeDriver::Directory, &name, &identity)
                 || has_lost_path(entry.path(), mounted).await;
-            identities.insert(self.guard.key(VolumeDriver::Directory, &name), identity);
+            identities.insert(self.guard.volume_key(VolumeDriver::Directory, &name), identity);
 
             let named = VolumeReport::named(&name, VolumeDriver::Directory);
             reports.push(VolumeReport {
@@ -128,7 +128,7 @@ impl OwnVolumes {
             Ok(Err(DockerError::System(SystemError::ProgramMissing { .. }))) => {
                 (None, Vec::new(), None)
             }
-            Ok(Err(error)) => (None, Vec::new(), Some(chain(&error))),
+            Ok(Err(error)) => (None, Vec::new(), Some(format_error_chain(&error))),
             Err(_) => (None, Vec::new(), Some("its Docker engine is not responding".to_owned())),
         };
         for EngineVolume { name, mountpoint, labels, .. } in volumes {
@@ -139,7 +139,7 @@ impl OwnVolumes {
                 && labels.get("raptor.cluster").is_none_or(|owner| *owner == cluster.to_string());
             if is_ours
                 || used.iter().any(|volume| volume.name == name)
-                || !self.guard.notes(&name).is_empty()
+                || !self.guard.note_files(&name).is_empty()
             {
                 let named = VolumeReport::named(&name, VolumeDriver::Docker);
                 let lacks_data =
@@ -159,7 +159,7 @@ impl OwnVolumes {
                 .iter_mut()
                 .find(|report| report.name == volume.name && report.driver == driver);
             if let Some(report) = found {
-                let key = self.guard.key(driver, &volume.name);
+                let key = self.guard.volume_key(driver, &volume.name);
                 let identity = Some(identities.get(&key).map_or("", String::as_str));
                 if self.guard.is_lost(&key, &volume.app, &self.apps[&volume.app], identity).await {
                     report.error =
@@ -194,15 +194,16 @@ impl OwnVolumes {
         let uses = self.uses(driver, name);
         if driver == VolumeDriver::Directory {
             create_directory(&self.directory.join(name))
-                .map_err(|error| AgentError::Unavailable(chain(&error)))?;
-        } else if self.find(driver, name).await?.is_none() {
+                .map_err(|error| AgentError::Unavailable(format_error_chain(&error)))?;
+        } else if self.locate_files(driver, name).await?.is_none() {
             let declared = uses.iter().find_map(|volume| {
                 self.apps
                     .get(&volume.app)?
                     .current_specs()
                     .find(|spec| spec.volumes.contains_key(&volume.key))
                     .map(|spec| {
-                        self.vault.open_all_services(&Arc::new(spec.clone())).volumes[&volume.key]
+                        self.vault.decrypt_all_services(&Arc::new(spec.clone())).volumes
+                            [&volume.key]
                             .clone()
                     })
             });
@@ -224,7 +225,7 @@ impl OwnVolumes {
             );
             let options: Vec<&str> = options.iter().map(String::as_str).collect();
 
-            self.guard.note_engine_use().await.map_err(|error| volumes::unavailable(&error))?;
+            self.guard.record_engine_use().await.map_err(|error| volumes::unavailable(&error))?;
             self.docker(&[&["volume", "create"], options.as_slice(), &["--", name]].concat())
                 .await?;
         }
@@ -233,26 +234,26 @@ impl OwnVolumes {
 
     /// Records the identity of the volume `name` with the [`DataGuard`], so that the apps that use it may start.
     async fn accept(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
-        let key = self.guard.key(driver, name);
+        let key = self.guard.volume_key(driver, name);
         let uses = self.uses(driver, name);
         // The project directory of a removed app has the name of a working volume, but it has notes.
-        if uses.is_empty() && is_working_volume(name) && self.guard.notes(&key).is_empty() {
+        if uses.is_empty() && is_internal_volume(name) && self.guard.note_files(&key).is_empty() {
             return Ok(());
         }
 
-        let identity = match self.find(driver, name).await? {
-            Some(Content::Directory(_, identity)) => identity,
-            Some(Content::Elsewhere) | None => String::new(),
+        let identity = match self.locate_files(driver, name).await? {
+            Some(VolumeLocation::Directory(_, identity)) => identity,
+            Some(VolumeLocation::Elsewhere) | None => String::new(),
         };
         if uses.is_empty() {
             // The note keeps the machine from being destroyed while it is unreachable.
-            let noted = self.guard.note(&key, "", &AppRecord::default(), identity).await;
+            let noted = self.guard.record_data(&key, "", &AppRecord::default(), identity).await;
             return noted.map_err(|error| volumes::unavailable(&error));
         }
 
         for volume in uses {
             let Some(record) = self.apps.get(&volume.app) else { continue };
-            let noted = self.guard.note(&key, &volume.app, record, identity.clone()).await;
+            let noted = self.guard.record_data(&key, &volume.app, record, identity.clone()).await;
             noted.map_err(|error| volumes::unavailable(&error))?;
         }
         Ok(())
@@ -277,14 +278,14 @@ impl OwnVolumes {
             },
             VolumeDriver::Docker => {
                 let removed = self.docker(&["volume", "rm", "--", name]).await;
-                if removed.is_err() && matches!(self.find(driver, name).await, Ok(None)) {
+                if removed.is_err() && matches!(self.locate_files(driver, name).await, Ok(None)) {
                     return Err(AgentError::NotFound(format!("there is no volume {name}")));
                 }
                 removed.map(drop)
             }
         }?;
 
-        for note in self.guard.notes(&self.guard.key(driver, name)) {
+        for note in self.guard.note_files(&self.guard.volume_key(driver, name)) {
             // If a note cannot be removed, a later start merely asks for `volume create`.
             let _ = fs::remove_file(note);
         }
@@ -304,7 +305,7 @@ impl OwnVolumes {
     /// Atomically exchanges the contents of the volumes `name` and `with`, and creates `name` if it is missing.
     ///
     /// Returns `false` if an atomic exchange is not possible. No task then starts with `name` until its
-    /// [`restore_marker`] is removed.
+    /// [`restore_marker_name`] is removed.
     async fn swap(&self, driver: VolumeDriver, name: &str, with: &str) -> Result<bool, AgentError> {
         check_name(name).and(check_name(with))?;
         if driver == VolumeDriver::Docker {
@@ -317,17 +318,17 @@ impl OwnVolumes {
             self.remove_empty_replacement(name).await?;
         }
 
-        let marker = restore_marker(name);
-        if self.find(driver, name).await?.is_none() {
+        let marker = restore_marker_name(name);
+        if self.locate_files(driver, name).await?.is_none() {
             // The marker comes first, so that no task starts on the empty volume.
             self.create(driver, &marker).await?;
             self.create(driver, name).await?;
         }
 
-        let old = self.find(driver, name).await?;
-        let new = self.find(driver, with).await?;
+        let old = self.locate_files(driver, name).await?;
+        let new = self.locate_files(driver, with).await?;
         let is_swapped = match (old, new) {
-            (Some(Content::Directory(old, _)), Some(Content::Directory(new, _))) => {
+            (Some(VolumeLocation::Directory(old, _)), Some(VolumeLocation::Directory(new, _))) => {
                 ExchangeDirectories { old, new }
                     .run()
                     .await
@@ -339,7 +340,7 @@ impl OwnVolumes {
 
         if !is_swapped {
             self.create(driver, &marker).await?;
-        } else if self.find(driver, &marker).await?.is_some() {
+        } else if self.locate_files(driver, &marker).await?.is_some() {
             self.remove(driver, &marker).await?;
         }
         self.accept(driver, name).await?;
@@ -349,8 +350,8 @@ impl OwnVolumes {
     /// Removes an empty Docker volume that was created by hand in the place of a lost one. It has no labels, so
     /// if it received the data, raptor could not tell it from the next replacement.
     async fn remove_empty_replacement(&self, name: &str) -> Result<(), AgentError> {
-        if let Some(Content::Directory(directory, identity)) =
-            self.find(VolumeDriver::Docker, name).await?
+        if let Some(VolumeLocation::Directory(directory, identity)) =
+            self.locate_files(VolumeDriver::Docker, name).await?
             && self.guard.is_replaced(VolumeDriver::Docker, name, &identity)
             && fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
             && let Err(error) = self.docker(&["volume", "rm", "--", name]).await
@@ -363,7 +364,7 @@ impl OwnVolumes {
 
     /// Gives the volume `name` the content of the volume `with`. With a `selection`, only those paths of a project
     /// directory are exchanged.
-    pub(crate) async fn replace(
+    pub(crate) async fn replace_content(
         &self,
         driver: VolumeDriver,
         name: &str,
@@ -382,7 +383,7 @@ impl OwnVolumes {
                 .await
                 .map_err(|error| volumes::unavailable(&error))?;
             self.accept(driver, name).await?;
-            return self.remove(driver, &restore_marker(name)).await;
+            return self.remove(driver, &restore_marker_name(name)).await;
         };
         ExchangePaths { old, new, selection }
             .run()
@@ -396,8 +397,8 @@ impl OwnVolumes {
         driver: VolumeDriver,
         name: &str,
     ) -> Result<PathBuf, AgentError> {
-        match self.find(driver, name).await? {
-            Some(Content::Directory(directory, _)) => Ok(directory),
+        match self.locate_files(driver, name).await? {
+            Some(VolumeLocation::Directory(directory, _)) => Ok(directory),
             _ => Err(AgentError::Conflict(format!(
                 "the volume {name} is not a directory on this member"
             ))),
@@ -405,15 +406,17 @@ impl OwnVolumes {
     }
 
     /// Returns where the files of a volume are, or `None` if there is no such volume.
-    pub(crate) async fn find(
+    pub(crate) async fn locate_files(
         &self,
         driver: VolumeDriver,
         name: &str,
-    ) -> Result<Option<Content>, AgentError> {
+    ) -> Result<Option<VolumeLocation>, AgentError> {
         if driver == VolumeDriver::Directory {
             let directory = self.directory.join(name);
             let identity = directory_identity(&directory);
-            return Ok(directory.exists().then_some(Content::Directory(directory, identity)));
+            return Ok(directory
+                .exists()
+                .then_some(VolumeLocation::Directory(directory, identity)));
         }
 
         let (_, volumes) =
@@ -423,9 +426,9 @@ impl OwnVolumes {
                 volume.driver == "local" && volume.options.unwrap_or_default().is_empty();
             let identity = docker_volume_identity(&volume.labels.unwrap_or_default());
             if is_plain {
-                Content::Directory(volume.mountpoint.into(), identity)
+                VolumeLocation::Directory(volume.mountpoint.into(), identity)
             } else {
-                Content::Elsewhere
+                VolumeLocation::Elsewhere
             }
         }))
     }
@@ -440,7 +443,7 @@ impl OwnVolumes {
 
     async fn docker(&self, arguments: &[&str]) -> Result<String, AgentError> {
         DockerClient::new(self.docker_binary)
-            .text(arguments)
+            .run_for_text(arguments)
             .await
             .map_err(|error| unavailable(&error))
     }
@@ -454,7 +457,7 @@ impl OwnVolumes {
 }
 
 /// The location of a volume's files.
-pub(crate) enum Content {
+pub(crate) enum VolumeLocation {
     /// The files are in a directory on this host. The string is the identity by which the [`DataGuard`] knows it.
     Directory(PathBuf, String),
     /// Only the Docker engine can reach the files, because the volume has another driver or driver options.
@@ -492,25 +495,25 @@ async fn engine_volumes(
     let client = DockerClient::new(docker_binary);
     let engine = client.engine().await?;
     let listed = engine.get::<EngineVolumes>("/volumes").await?;
-    let socket = fs::metadata(engine.host().trim_start_matches("unix://")).ok();
+    let socket = fs::metadata(engine.docker_host().trim_start_matches("unix://")).ok();
     let id = socket.map(|socket| format!("{}-{}-{}", boot_id(), socket.dev(), socket.ino()));
     Ok((id, listed.and_then(|listed| listed.volumes).unwrap_or_default()))
 }
 
 /// The fields of a [`VolumeReport`] that need access to the files.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Measurement {
+pub(crate) struct VolumeMeasurement {
     size_bytes: Option<u64>,
     is_empty: bool,
 }
 
-fn measure(directory: &Path) -> Measurement {
+fn measure(directory: &Path) -> VolumeMeasurement {
     let size_bytes = size(directory);
     // Links, empty files and files that are stored in their inodes have no size, but they are data.
     let mut entries = walkdir::WalkDir::new(directory).into_iter();
     let is_empty = size_bytes == Some(0)
         && entries.all(|entry| entry.is_ok_and(|entry| entry.file_type().is_dir()));
-    Measurement { size_bytes, is_empty }
+    VolumeMeasurement { size_bytes, is_empty }
 }
 
 /// Returns the total size in bytes of the files in a directory, without holes and with hard links counted once.
@@ -521,7 +524,7 @@ fn size(directory: &Path) -> Option<u64> {
     for (count, entry) in walkdir::WalkDir::new(directory).into_iter().enumerate() {
         let metadata = entry.ok()?.metadata().ok()?;
         if metadata.is_file() && (metadata.nlink() == 1 || inodes.insert(metadata.ino())) {
-            size += data_bytes(metadata.len(), metadata.blocks());
+            size += size_without_holes(metadata.len(), metadata.blocks());
         }
         if count > FILES_MAX {
             return None;
@@ -541,9 +544,9 @@ pub(super) fn check_name(name: &str) -> Result<(), AgentError> {
 }
 
 fn unavailable(error: &DockerError) -> AgentError {
-    AgentError::Unavailable(match error.refusal() {
+    AgentError::Unavailable(match error.rejection_message() {
         Some(message) => format!("docker: {message}"),
-        None => chain(error),
+        None => format_error_chain(error),
     })
 }
 
@@ -571,7 +574,7 @@ pub(crate) struct MeasureDirectories(Vec<String>);
 
 impl FileJob for MeasureDirectories {
     const NAME: &'static str = "measure-directories";
-    type Output = Vec<Measurement>;
+    type Output = Vec<VolumeMeasurement>;
 
     fn perform(self) -> anyhow::Result<Self::Output> {
         Ok(self.0.iter().map(|directory| measure(Path::new(directory))).collect())
@@ -583,8 +586,8 @@ mod tests {
     use std::fs::File;
 
     use super::*;
+    use crate::tasks::data_directories::mount_prevents_swap;
     use crate::tasks::data_directories::obstructing_mount;
-    use crate::tasks::data_directories::obstructs;
 
     #[tokio::test]
     async fn swap_exchanges_the_content_and_creates_a_missing_volume() {
@@ -607,7 +610,7 @@ mod tests {
             assert_eq!(fs::read_to_string(directory.join("db/word")).unwrap(), word);
         }
         assert_eq!(fs::read_to_string(directory.join("next/word")).unwrap(), "old");
-        assert!(!directory.join(restore_marker("db")).exists());
+        assert!(!directory.join(restore_marker_name("db")).exists());
         assert!(own.swap(VolumeDriver::Directory, "db", "none").await.is_err());
     }
 
@@ -615,10 +618,10 @@ mod tests {
     fn only_a_mount_of_or_in_the_volume_itself_obstructs_a_restore() {
         let [old, new] = ["/volumes/db/_data", "/volumes/db.next/_data"].map(Path::new);
         for point in ["/volumes/db", "/volumes/db/_data", "/volumes/db/_data/films"] {
-            assert!(obstructs(point.as_ref(), old, new), "{point}");
+            assert!(mount_prevents_swap(point.as_ref(), old, new), "{point}");
         }
         for point in ["/", "/volumes", "/volumes/d", "/volumes/db2"] {
-            assert!(!obstructs(point.as_ref(), old, new), "{point}");
+            assert!(!mount_prevents_swap(point.as_ref(), old, new), "{point}");
         }
         assert_eq!(obstructing_mount("/proc/self".as_ref(), "/".as_ref()), Some("/proc".into()));
     }

@@ -9,24 +9,24 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::snapshots::{Moved, RestoreMode, RestoreSnapshots, VolumeRestore};
-use raptor_api::volume_history::HistoryWriter;
+use raptor_api::snapshots::{RestoreMode, RestoreSnapshots, VolumeMoveResult, VolumeRestore};
+use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
-use raptor_model::manifest::{is_within, location};
-use raptor_model::snapshot::{LeftOut, RepositoryId, Snapshot};
+use raptor_model::manifest::{is_within, path_in_app_directory};
+use raptor_model::snapshot::{OmissionReason, RepositoryId, Snapshot};
 use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, EventKind, TaskPhase};
-use raptor_planner::services::Traffic;
+use raptor_planner::services::DrainState;
 use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::plan::DataMove;
-use raptor_planner::services::volumes::{AppVolume, data_name, project_volume};
-use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume};
+use raptor_planner::services::volumes::{AppVolume, data_name, project_volume_name};
+use raptor_snapshots::{ConsistencyMethod, SnapshotRequest, SourceVolume};
 use raptor_sys::task::spawn;
 use tokio::sync::{OwnedMutexGuard, OwnedRwLockWriteGuard, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::host::copier::TakeJob;
+use crate::host::copier::TakeSnapshotJob;
 use crate::scheduler::member_link::fetch_on;
 use crate::scheduler::membership::ClusterMember;
 use crate::tasks::known_app::KnownApp;
@@ -34,11 +34,11 @@ use crate::tasks::known_task::{KnownTask, OwnTasks};
 use crate::tasks::project_directory::written_paths;
 use crate::tasks::runner::STOP_FIRST_REQUEST_TIMEOUT;
 use crate::volumes::VolumeContext;
-use crate::volumes::failover::lease_holder::suspend;
-use crate::volumes::guard::check_unwritten;
+use crate::volumes::failover::lease_holder::suspend_failover;
+use crate::volumes::guard::check_no_writers;
 use crate::volumes::local::OwnVolumes;
-use crate::volumes::owner::{SnapshotPlan, computer, standbys};
-use crate::volumes::restore::{is_needed_here, stop_tasks, tasks_with};
+use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
+use crate::volumes::restore::{is_needed_here, stop_tasks, tasks_using_volumes};
 use crate::volumes::session::Session;
 
 /// A draft that is sent within this time is the last draft, because little data is left to send while the tasks are
@@ -56,7 +56,10 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Moves the volumes in `plan` from this member to the target, and records the outcome in the journal. Dropping the
 /// future cancels the move, unless the tasks have begun to stop.
-pub(crate) async fn move_data(agent: VolumeContext, plan: DataMove) -> Result<Moved, AgentError> {
+pub(crate) async fn move_data(
+    agent: VolumeContext,
+    plan: DataMove,
+) -> Result<VolumeMoveResult, AgentError> {
     let (_caller, hang_up) = oneshot::channel::<()>();
     let moving = spawn(async move {
         let _one_move = agent.copies.work.lock(&format!("{}/move", plan.app)).await;
@@ -68,7 +71,7 @@ pub(crate) async fn move_data(agent: VolumeContext, plan: DataMove) -> Result<Mo
         let verb = if moved.is_ok() { "moved" } else { "could not move" };
         let text = format!("{verb} {} from {source_name} to {target_name}", volumes.join(", "));
         let error = moved.as_ref().err().map(ToString::to_string);
-        agent.journal.record(EventKind::Volume, app, text, error);
+        agent.journal.record_agent_action(EventKind::Volume, app, text, error);
         moved
     });
     moving.await.map_err(|error| AgentError::Bug(error.to_string()))?
@@ -79,12 +82,12 @@ async fn run(
     agent: &VolumeContext,
     plan: &DataMove,
     hang_up: oneshot::Receiver<()>,
-) -> Result<Moved, AgentError> {
+) -> Result<VolumeMoveResult, AgentError> {
     let (record, volumes) = current(agent, plan).await?;
 
     // A worker keeps no repository. It reads the drafts from its own repository on this member, which holds no other
     // data.
-    let is_to_worker = agent.peers.table().worker(plan.target).is_some();
+    let is_to_worker = agent.peers.table().worker_record(plan.target).is_some();
     let holder = if is_to_worker { agent.cluster.me() } else { plan.target };
     let owner = if is_to_worker { plan.target } else { agent.cluster.me() };
     let repository = RepositoryId { app: plan.app.clone(), owner };
@@ -93,7 +96,7 @@ async fn run(
 
     // The volumes are deleted here afterwards, so the first round reads every file. An earlier snapshot can lack
     // a write whose timestamps a power cut has lost.
-    let mut transfer = Transfer {
+    let mut transfer = MoveInProgress {
         agent,
         plan,
         record,
@@ -101,7 +104,7 @@ async fn run(
         repository,
         session,
         parent: None,
-        moved: Moved::default(),
+        moved: VolumeMoveResult::default(),
     };
     let last_round = tokio::select! {
         biased;
@@ -138,7 +141,7 @@ async fn current(
 }
 
 /// The state of a move in progress, on the member that the data leaves.
-struct Transfer<'a> {
+struct MoveInProgress<'a> {
     agent: &'a VolumeContext,
     plan: &'a DataMove,
     /// The app's record from before the move.
@@ -148,10 +151,10 @@ struct Transfer<'a> {
     session: Session<'a>,
     /// The last snapshot that was sent for the target. The snapshots of a move are in no catalog.
     parent: Option<Snapshot>,
-    moved: Moved,
+    moved: VolumeMoveResult,
 }
 
-impl Transfer<'_> {
+impl MoveInProgress<'_> {
     /// Waits until the target has the images and the files of all services that move.
     async fn fetch_services(&mut self) -> Result<(), AgentError> {
         let DataMove { app, services, target, target_name, .. } = self.plan;
@@ -160,7 +163,8 @@ impl Transfer<'_> {
 
         for service in services {
             let order = known.fetch_order(app, revision, service, 1);
-            let fetched = self.session.during(fetch_on(&*self.agent.link, *target, order)).await;
+            let fetched =
+                self.session.keep_open_during(fetch_on(&*self.agent.link, *target, order)).await;
             fetched.map_err(|error| {
                 AgentError::Unavailable(format!(
                     "{target_name} cannot prepare the new task of {service}: {error}"
@@ -178,7 +182,7 @@ impl Transfer<'_> {
         for _ in 0..ROUNDS_MAX {
             let started = Instant::now();
             let app_lock = self.agent.copies.lock_app(&self.plan.app).await;
-            let volumes = self.send(Consistency::Draft).await?;
+            let volumes = self.send(ConsistencyMethod::Draft).await?;
             drop(app_lock);
             self.unpack(RestoreMode::Stage, volumes).await?;
 
@@ -194,16 +198,16 @@ impl Transfer<'_> {
     /// Returns all moving volumes that exist, without a size limit. Fails if a volume is missing or cannot be read.
     async fn sources(&self) -> Result<Vec<SourceVolume>, AgentError> {
         let plan = SnapshotPlan::new(&self.plan.app, &self.record, &self.volumes);
-        let (sources, left_out) = plan.sources(self.agent).await?;
+        let (sources, left_out) = plan.partition_copyable_volumes(self.agent).await?;
         for (name, reason) in left_out {
             return Err(AgentError::Conflict(match reason {
-                LeftOut::NotCreated | LeftOut::TooLarge => continue,
-                LeftOut::Missing => {
+                OmissionReason::NotCreated | OmissionReason::TooLarge => continue,
+                OmissionReason::Missing => {
                     format!(
                         "the volume {name} is missing; run `raptor volume recover {name}` to restore it"
                     )
                 }
-                LeftOut::Unreadable => {
+                OmissionReason::Unreadable => {
                     format!("only root can read {name}, and the agent is not root")
                 }
                 reason => format!("cannot move {name}: {reason}"),
@@ -213,10 +217,13 @@ impl Transfer<'_> {
     }
 
     /// Takes a snapshot into the repository of the move, and returns what the target must unpack.
-    async fn send(&mut self, consistency: Consistency) -> Result<Vec<VolumeRestore>, AgentError> {
+    async fn send(
+        &mut self,
+        consistency: ConsistencyMethod,
+    ) -> Result<Vec<VolumeRestore>, AgentError> {
         let sources = self.sources().await?;
-        if consistency == Consistency::Stopped {
-            check_unwritten(self.agent, &sources).await?;
+        if consistency == ConsistencyMethod::Stopped {
+            check_no_writers(self.agent, &sources).await?;
         }
 
         let request = SnapshotRequest {
@@ -232,8 +239,8 @@ impl Transfer<'_> {
             tag: "move".to_owned(),
         };
         let password = self.session.repository.password.clone();
-        let job = TakeJob { password, request, pause_max: Duration::ZERO };
-        let taken = self.session.run(job).await?;
+        let job = TakeSnapshotJob { password, request, pause_max: Duration::ZERO };
+        let taken = self.session.run_copier_job(job).await?;
         if let Some((name, reason)) = taken.left_out.first_key_value() {
             return Err(AgentError::Conflict(format!("cannot move {name}: {reason}")));
         }
@@ -258,7 +265,7 @@ impl Transfer<'_> {
             source: volume.name.clone(),
             keys: keys_of(volume),
             kept_paths: BTreeSet::new(),
-            computer: computer(),
+            computer: host_id(),
         };
         Ok(sent.map(restore).collect())
     }
@@ -280,8 +287,10 @@ impl Transfer<'_> {
         volumes: Vec<VolumeRestore>,
     ) -> Result<(), AgentError> {
         let request = self.request(mode, volumes);
-        let mut new =
-            self.session.during(self.agent.api.call_member(request.node, &request)).await?;
+        let mut new = self
+            .session
+            .keep_open_during(self.agent.api.call_member(request.node, &request))
+            .await?;
         new.warnings.retain(|warning| !self.moved.restored.warnings.contains(warning));
         new.warnings.append(&mut self.moved.restored.warnings);
         new.saved_as.append(&mut self.moved.restored.saved_as);
@@ -294,15 +303,16 @@ impl Transfer<'_> {
     async fn hand_over(&mut self, last_round: Duration) -> Result<(), AgentError> {
         let agent = self.agent;
         let plan = self.plan;
-        let (_app_lock, gate) = self.session.during(close_gate(agent, plan, &self.volumes)).await?;
+        let (_app_lock, gate) =
+            self.session.keep_open_during(close_gate(agent, plan, &self.volumes)).await?;
         let started = Instant::now();
         current(agent, plan).await?;
-        self.session.during(drain_and_stop(agent, &self.volumes)).await?;
+        self.session.keep_open_during(drain_and_stop(agent, &self.volumes)).await?;
         let stopped_at = Instant::now();
 
         let limit = HANDOVER_TIMEOUT + 3 * last_round;
         let rest = async {
-            let volumes = self.send(Consistency::Stopped).await?;
+            let volumes = self.send(ConsistencyMethod::Stopped).await?;
             self.unpack(RestoreMode::BecomeOwner, volumes).await
         };
         let late = format!("the last changes did not arrive in {} s", limit.as_secs());
@@ -336,14 +346,14 @@ impl Transfer<'_> {
             return Err(AgentError::Conflict(format!("{} has left the cluster", plan.target_name)));
         }
 
-        let _no_failover = suspend(agent, app).await?;
+        let _no_failover = suspend_failover(agent, app).await?;
         let (record, _) = current(agent, plan).await?;
         let sent =
             self.parent.as_ref().map(|snapshot| snapshot.volumes.clone()).unwrap_or_default();
-        let history = HistoryWriter { app, record: &record };
+        let history = HistoryChangeBuilder { app, record: &record };
         let changes = plan.keys.iter().map(|key| {
             let name = data_name(app, key);
-            let parent = history.current_id(key);
+            let parent = history.current_generation_id(key);
             let origin = if self.moved.restored.shared.contains(&name) {
                 DataOrigin::SameVolume { parent }
             } else {
@@ -371,7 +381,7 @@ impl Transfer<'_> {
     /// Returns whether `name` is a project directory in which tasks may have written a path that has no owner. The
     /// target has dropped such a path, so its files exist only on this member.
     async fn has_unrecorded_paths(&self, own: &OwnVolumes, name: &str) -> bool {
-        if name != project_volume(&self.plan.app) {
+        if name != project_volume_name(&self.plan.app) {
             return false;
         }
         let Ok(written) = written_paths(own.directory.join(name)).await else { return true };
@@ -379,7 +389,7 @@ impl Transfer<'_> {
         let is_recorded = |path: &String| {
             let mut recorded =
                 self.record.ownership.volumes.keys().filter(|key| key.starts_with('.'));
-            recorded.any(|key| is_within(&location(path), &location(key)))
+            recorded.any(|key| is_within(&path_in_app_directory(path), &path_in_app_directory(key)))
         };
         !written.iter().all(is_recorded)
     }
@@ -434,7 +444,7 @@ async fn close_gate(
     volumes: &[AppVolume],
 ) -> Result<(OwnedMutexGuard<()>, OwnedRwLockWriteGuard<()>), AgentError> {
     let running_job = || {
-        let users = tasks_with(agent, volumes);
+        let users = tasks_using_volumes(agent, volumes);
         let own = agent.tasks.own.borrow();
         let has_ended = |task: &KnownTask| matches!(task.phase(), Some(TaskPhase::Exited { .. }));
         users.into_iter().find(|id| {
@@ -475,7 +485,7 @@ pub(super) async fn drain_and_stop(
     volumes: &[AppVolume],
 ) -> Result<(), AgentError> {
     let mut own = agent.tasks.own.subscribe();
-    let mut tasks = tasks_with(agent, volumes);
+    let mut tasks = tasks_using_volumes(agent, volumes);
     if tasks.is_empty() {
         return Ok(());
     }
@@ -487,7 +497,9 @@ pub(super) async fn drain_and_stop(
         .perform_own_actions(tasks.iter().cloned().map(|task| TaskAction::Drain { task }).collect())
         .await?;
     let are_drained = |own: &OwnTasks| {
-        tasks.iter().all(|id| own.tasks.get(id).is_none_or(|task| task.traffic == Traffic::Drained))
+        tasks
+            .iter()
+            .all(|id| own.tasks.get(id).is_none_or(|task| task.traffic == DrainState::Drained))
     };
     let _ = timeout(STOP_FIRST_REQUEST_TIMEOUT, own.wait_for(are_drained)).await;
     stop_tasks(agent, volumes).await

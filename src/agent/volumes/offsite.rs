@@ -12,14 +12,14 @@ mod upload;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::snapshots::{BackUpVolumes, VolumesBackedUp};
+use raptor_api::snapshots::{BackUpVolumes, VolumeBackupResult};
 use raptor_api::{AgentError, WriteRequest};
 use raptor_model::display::abridged_list;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::retry_until;
 
 use crate::backups::scheduler::backup_member;
-use crate::cluster::backups::{BackupState, LastBackup, volumes_record};
+use crate::cluster::backups::{BackupState, LastBackup, volumes_record_key};
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ClusterView;
@@ -64,15 +64,15 @@ impl Controller for VolumeBackups {
 
     fn lasting_failure(&self) -> Option<String> {
         let state = &self.agent.cluster.document().backups;
-        state
-            .volume_targets()
-            .find_map(|target| Some(format!("{target}: {}", state.volumes(target).error?)))
+        state.volume_targets().find_map(|target| {
+            Some(format!("{target}: {}", state.last_volume_backup(target).error?))
+        })
     }
 }
 
 /// Fails unless this member is the one that writes the cluster's backups.
 async fn check_responsible(agent: &VolumeContext) -> Result<(), AgentError> {
-    let fleet = agent.cluster.observe().await?;
+    let fleet = agent.cluster.observe_fleet().await?;
     if backup_member(&fleet) != Some(fleet.me) {
         return Err(AgentError::Unavailable("another member writes the backups now".to_owned()));
     }
@@ -83,10 +83,11 @@ async fn check_responsible(agent: &VolumeContext) -> Result<(), AgentError> {
 pub(crate) async fn back_up_now(
     agent: &VolumeContext,
     request: &BackUpVolumes,
-) -> Result<VolumesBackedUp, AgentError> {
+) -> Result<VolumeBackupResult, AgentError> {
     // A member that has just started does not know its cluster yet.
-    let find =
-        || async { agent.cluster.observe().await.map(|fleet| backup_member(&fleet)).transpose() };
+    let find = || async {
+        agent.cluster.observe_fleet().await.map(|fleet| backup_member(&fleet)).transpose()
+    };
     let member = retry_until(INITIAL_SYNC_MAX, POLL_INTERVAL / 20, find).await.transpose()?;
     match member {
         Some(node) if node == agent.cluster.me() => back_up(agent, &request.target).await,
@@ -96,8 +97,8 @@ pub(crate) async fn back_up_now(
 }
 
 /// Backs up all volumes to `target`, and records the result in the document.
-async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
-    let name = volumes_record(target);
+async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumeBackupResult, AgentError> {
+    let name = volumes_record_key(target);
     let _target_lock = agent.copies.work.lock(&name).await;
     let started = wall_clock();
     let state = Arc::clone(&agent.cluster.document().backups);
@@ -107,13 +108,13 @@ async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumesBackedUp,
         )));
     }
 
-    let result = upload::all(agent, target).await;
+    let result = upload::upload_all_apps(agent, target).await;
     // If another member has taken over the backups meanwhile, that member has the newer result.
     check_responsible(agent).await?;
 
-    let before = state.volumes(target);
+    let before = state.last_volume_backup(target);
     // The clock of the member that wrote the archive may be ahead.
-    let tried_at = Some(started).max(state.record(target).at);
+    let tried_at = Some(started).max(state.last_backup(target).at);
     let mut record = LastBackup {
         tried_at,
         by: Some(agent.cluster.me()),
@@ -121,7 +122,7 @@ async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumesBackedUp,
         ..before.clone()
     };
     match &result {
-        Ok(VolumesBackedUp { volumes, errors, left, .. }) => {
+        Ok(VolumeBackupResult { volumes, errors, left, .. }) => {
             record.volumes.clone_from(volumes);
             record.left.clone_from(left);
             record.error = Some(abridged_list(errors, ERRORS_MAX)).filter(|text| !text.is_empty());
@@ -132,7 +133,7 @@ async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumesBackedUp,
 
     let request = WriteRequest {
         note: "backup".to_owned(),
-        changes: record.changes(&name, &agent.cluster.document().backups.record(&name)),
+        changes: record.changes(&name, &agent.cluster.document().backups.last_backup(&name)),
     };
     if let Err(error) = agent.cluster.write(request).await {
         tracing::warn!(%error, "the result of a backup could not be recorded");

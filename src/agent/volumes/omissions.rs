@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_model::snapshot::{LeftOut, OwnerReport};
+use raptor_model::snapshot::{OmissionReason, OwnerReplicationReport};
 use raptor_model::{NodeId, Timestamp};
 
 /// How long a former standby counts as too small. Without this memory, two small members would take turns.
@@ -11,26 +11,26 @@ const TOO_SMALL_FOR: Duration = Duration::from_secs(6 * 3600);
 
 /// The volumes that the last snapshot for each standby has left out, keyed by standby and then by volume name.
 #[derive(Default)]
-pub(crate) struct Omissions(BTreeMap<NodeId, BTreeMap<String, LeftOut>>);
+pub(crate) struct Omissions(BTreeMap<NodeId, BTreeMap<String, OmissionReason>>);
 
 impl Omissions {
     /// Records a snapshot for `standby`. A volume stays in `report` as long as any present standby lacks it.
     pub(crate) fn record(
         &mut self,
-        report: &mut OwnerReport,
+        report: &mut OwnerReplicationReport,
         standby: NodeId,
-        left_out: BTreeMap<String, LeftOut>,
+        left_out: BTreeMap<String, OmissionReason>,
         now: Timestamp,
     ) {
         report.too_small.retain(|node, at| *node != standby && now.since(*at) < TOO_SMALL_FOR);
-        if left_out.values().any(|reason| matches!(reason, LeftOut::DoesNotFit { .. })) {
+        if left_out.values().any(|reason| matches!(reason, OmissionReason::DoesNotFit { .. })) {
             report.too_small.insert(standby, now);
         }
 
         // Only the lack of space differs between standbys. For the rest, the latest snapshot is right.
         self.0.retain(|node, _| report.since.contains_key(node));
         for earlier in self.0.values_mut() {
-            earlier.retain(|_, reason| matches!(reason, LeftOut::DoesNotFit { .. }));
+            earlier.retain(|_, reason| matches!(reason, OmissionReason::DoesNotFit { .. }));
         }
         self.0.insert(standby, left_out);
         report.left_out = self.0.values().flat_map(Clone::clone).collect();
@@ -48,11 +48,13 @@ mod tests {
         let small = key(1).node_id();
         let large = key(2).node_id();
         let now = Timestamp::from_millis(1);
-        let mut report =
-            OwnerReport { since: [(small, now), (large, now)].into(), ..OwnerReport::default() };
+        let mut report = OwnerReplicationReport {
+            since: [(small, now), (large, now)].into(),
+            ..OwnerReplicationReport::default()
+        };
         let mut omissions = Omissions::default();
 
-        let reason = LeftOut::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
+        let reason = OmissionReason::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
         omissions.record(&mut report, small, [("media".to_owned(), reason)].into(), now);
         omissions.record(&mut report, large, BTreeMap::new(), now);
         assert!(report.left_out.contains_key("media"));

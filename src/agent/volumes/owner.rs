@@ -11,16 +11,17 @@ use futures_util::future::join_all;
 use raptor_api::snapshots::{SessionOutcome, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{AgentError, VolumeDriver};
 use raptor_model::snapshot::{
-    AUTO_COPY_SIZE_MAX, DataName, LeftOut, OwnerReport, RepositoryId, Snapshot, SnapshotKind,
+    AUTO_COPY_SIZE_MAX, DataName, OmissionReason, OwnerReplicationReport, RepositoryId, Snapshot,
+    SnapshotKind,
 };
 use raptor_model::time::backoff;
 use raptor_model::{AppRecord, AppRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::{
     VolumeGroup, copy_policy, current_epoch, destinations_for_workers, volume_group,
 };
-use raptor_planner::services::volumes::{AppVolume, restore_marker};
+use raptor_planner::services::volumes::{AppVolume, restore_marker_name};
 use raptor_snapshots::{
-    Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, is_low_on_space,
+    ConsistencyMethod, SnapshotRequest, SourceVolume, TakenSnapshot, is_low_on_space,
 };
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::file_id;
@@ -29,14 +30,14 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::host::copier::TakeJob;
+use crate::host::copier::TakeSnapshotJob;
 use crate::tasks::project_directory::has_lost_path;
-use crate::volumes::guard::check_unwritten;
-use crate::volumes::local::{Content, OwnVolumes};
+use crate::volumes::guard::check_no_writers;
+use crate::volumes::local::{OwnVolumes, VolumeLocation};
 use crate::volumes::omissions::Omissions;
-use crate::volumes::restore::clean_up;
+use crate::volumes::restore::remove_staged_volumes;
 use crate::volumes::session::{Session, resume_writers};
-use crate::volumes::{VolumeContext, blocking, forks};
+use crate::volumes::{VolumeContext, forks, run_blocking_io};
 
 /// The delay of the first snapshot after a deploy, a restore or the agent's start, which lets the tasks settle.
 const FIRST_DELAY: Duration = Duration::from_secs(3);
@@ -72,7 +73,7 @@ pub(crate) struct SnapshotPlan<'a> {
 #[derive(Default)]
 pub(crate) struct SnapshotOutcome {
     /// The volumes that the snapshot lacks in whole or in part, keyed by name, each with the reason.
-    pub(crate) left_out: BTreeMap<String, LeftOut>,
+    pub(crate) left_out: BTreeMap<String, OmissionReason>,
     /// Whether the repository has gained a snapshot. This is `false` if the data was unchanged, for example.
     pub(crate) is_added: bool,
     /// The age of the data that the repository now has, or `None` if this attempt has saved or confirmed nothing.
@@ -84,7 +85,7 @@ pub(crate) struct SnapshotOutcome {
 impl SnapshotOutcome {
     /// Returns [`Self::age`], or `None` if the repository lacks some of the data.
     fn age_of_whole_copy(&self) -> Option<Duration> {
-        let is_whole = self.left_out.values().all(|reason| *reason == LeftOut::NotCreated);
+        let is_whole = self.left_out.values().all(|reason| *reason == OmissionReason::NotCreated);
         if is_whole { self.age } else { None }
     }
 }
@@ -116,36 +117,38 @@ impl<'a> SnapshotPlan<'a> {
     }
 
     /// Returns the volumes that can be copied, and the reason why each other volume cannot, keyed by its name.
-    pub(crate) async fn sources(
+    pub(crate) async fn partition_copyable_volumes(
         &self,
         agent: &VolumeContext,
-    ) -> Result<(Vec<SourceVolume>, BTreeMap<String, LeftOut>), AgentError> {
+    ) -> Result<(Vec<SourceVolume>, BTreeMap<String, OmissionReason>), AgentError> {
         let own = OwnVolumes::of(agent);
         let mut sources = Vec::new();
         let mut left_out = BTreeMap::new();
         for volume in self.volumes {
             let driver = VolumeDriver::of(volume);
             let name = &volume.name;
-            let (directory, identity) = match own.find(driver, name).await? {
-                Some(Content::Directory(directory, identity)) => (Some(directory), Some(identity)),
+            let (directory, identity) = match own.locate_files(driver, name).await? {
+                Some(VolumeLocation::Directory(directory, identity)) => {
+                    (Some(directory), Some(identity))
+                }
                 _ => (None, None),
             };
-            let key = own.guard.key(driver, name);
+            let key = own.guard.volume_key(driver, name);
             let is_live = self.kind.is_of_live_data();
             let is_lost = is_live
                 && (own.guard.is_lost(&key, self.app, self.record, identity.as_deref()).await
-                    || own.find(driver, &restore_marker(name)).await?.is_some());
+                    || own.locate_files(driver, &restore_marker_name(name)).await?.is_some());
 
             let reason = match directory {
-                _ if is_lost => LeftOut::Missing,
-                None => LeftOut::NotCreated,
+                _ if is_lost => OmissionReason::Missing,
+                None => OmissionReason::NotCreated,
                 Some(directory)
                     if is_live && has_lost_path(directory.clone(), Some(volume)).await =>
                 {
-                    LeftOut::PathMissing
+                    OmissionReason::PathMissing
                 }
                 Some(directory) if is_unreadable(&directory) && volume.is_docker_volume => {
-                    LeftOut::Unreadable
+                    OmissionReason::Unreadable
                 }
                 Some(directory) => {
                     let size_max = self.size_max(volume);
@@ -159,7 +162,7 @@ impl<'a> SnapshotPlan<'a> {
         if let Some(name) = self.required
             && sources.iter().all(|source| source.name != name)
         {
-            let reason = left_out.get(name).unwrap_or(&LeftOut::Missing);
+            let reason = left_out.get(name).unwrap_or(&OmissionReason::Missing);
             return Err(AgentError::Conflict(format!(
                 "cannot take a snapshot of {name}: {reason}"
             )));
@@ -168,11 +171,14 @@ impl<'a> SnapshotPlan<'a> {
     }
 
     /// Fails if the volume that the operator has named is among `left_out`.
-    fn check_required(&self, left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
+    fn check_required(
+        &self,
+        left_out: &BTreeMap<String, OmissionReason>,
+    ) -> Result<(), AgentError> {
         if let Some(name) = self.required
             && let Some(reason) = left_out.get(name)
         {
-            let reason = reason.with_remedy();
+            let reason = reason.describe_with_remedy();
             return Err(AgentError::Conflict(format!(
                 "cannot take a snapshot of {name}: {reason}"
             )));
@@ -180,12 +186,12 @@ impl<'a> SnapshotPlan<'a> {
         Ok(())
     }
 
-    /// Fails if a written path has vanished since [`Self::sources`], because the new snapshot may lack it.
+    /// Fails if a written path has vanished since [`Self::partition_copyable_volumes`], because the new snapshot may lack it.
     async fn check_paths_remain(&self, sources: &[SourceVolume]) -> Result<(), AgentError> {
         for SourceVolume { name, directory, .. } in sources {
             let volume = self.volumes.iter().find(|volume| volume.name == *name);
             if self.kind.is_of_live_data() && has_lost_path(directory.clone(), volume).await {
-                let reason = LeftOut::PathMissing;
+                let reason = OmissionReason::PathMissing;
                 return Err(AgentError::Conflict(format!(
                     "cannot take a snapshot of {name}: {reason}"
                 )));
@@ -198,19 +204,23 @@ impl<'a> SnapshotPlan<'a> {
     ///
     /// A pause needs free space for a shadow copy. Volumes without writers need no pause, so an operator or a restore
     /// can save a volume that has filled its disk.
-    async fn consistency(&self, agent: &VolumeContext, sources: &[SourceVolume]) -> Consistency {
+    async fn consistency(
+        &self,
+        agent: &VolumeContext,
+        sources: &[SourceVolume],
+    ) -> ConsistencyMethod {
         if self.stopped_at.is_some() || self.kind == SnapshotKind::BeforeRestore {
-            return Consistency::Stopped;
+            return ConsistencyMethod::Stopped;
         }
 
         // A task that starts meanwhile fails such a snapshot, so a pause is better while there is space.
         if self.required.is_some()
             && is_low_on_space(&agent.copies.scratch(self.app))
-            && check_unwritten(agent, sources).await.is_ok()
+            && check_no_writers(agent, sources).await.is_ok()
         {
-            return Consistency::Stopped;
+            return ConsistencyMethod::Stopped;
         }
-        Consistency::Pause
+        ConsistencyMethod::Pause
     }
 
     /// Takes the snapshot into this member's repository on `holder`. The caller must hold the app's lock.
@@ -219,12 +229,12 @@ impl<'a> SnapshotPlan<'a> {
         agent: &VolumeContext,
         holder: NodeId,
     ) -> Result<SnapshotOutcome, AgentError> {
-        let (sources, mut left_out) = self.sources(agent).await?;
+        let (sources, mut left_out) = self.partition_copyable_volumes(agent).await?;
         if sources.is_empty() {
             return Ok(SnapshotOutcome { left_out, ..SnapshotOutcome::default() });
         }
         if !self.kind.is_of_live_data() {
-            check_unwritten(agent, &sources).await?;
+            check_no_writers(agent, &sources).await?;
         }
 
         let repository = RepositoryId { app: self.app.to_owned(), owner: agent.cluster.me() };
@@ -265,20 +275,21 @@ impl<'a> SnapshotPlan<'a> {
         let count = sources.len();
         session.sources = sources;
         session.closes_gate = self.kind != SnapshotKind::BeforeRestore;
-        let TakenSnapshot { snapshot, age, left_out: omitted } =
-            session.run(TakeJob { password, request, pause_max: self.pause_max }).await?;
+        let TakenSnapshot { snapshot, age, left_out: omitted } = session
+            .run_copier_job(TakeSnapshotJob { password, request, pause_max: self.pause_max })
+            .await?;
         // Only closing the session adds the snapshot, so a failed command leaves none behind.
         self.check_required(&omitted)?;
         self.check_paths_remain(&session.sources).await?;
 
         let absent =
-            omitted.values().filter(|reason| !matches!(reason, LeftOut::Incomplete { .. }));
+            omitted.values().filter(|reason| !matches!(reason, OmissionReason::Incomplete { .. }));
         let has_volumes = absent.count() < count;
         // An error lets the caller try another member's repository.
         if !has_volumes
             && self.kind != SnapshotKind::Scheduled
             && let Some((name, reason)) =
-                omitted.iter().find(|(_, reason)| **reason != LeftOut::TooLarge)
+                omitted.iter().find(|(_, reason)| **reason != OmissionReason::TooLarge)
         {
             return Err(AgentError::Unavailable(format!(
                 "cannot take a snapshot of {name}: {reason}"
@@ -315,9 +326,12 @@ impl<'a> SnapshotPlan<'a> {
     /// Adds the metadata that the copier does not know to `snapshot`: the host, and the epoch and type of each volume.
     fn describe(&self, agent: &VolumeContext, mut snapshot: Snapshot) -> Snapshot {
         // The standby would remove a remote worker's host, and its snapshots would never seem unchanged.
-        let may_share_host =
-            agent.peers.table().worker(agent.cluster.me()).is_none_or(|worker| worker.is_local);
-        snapshot.computer = if may_share_host { computer() } else { None };
+        let may_share_host = agent
+            .peers
+            .table()
+            .worker_record(agent.cluster.me())
+            .is_none_or(|worker| worker.is_local);
+        snapshot.computer = if may_share_host { host_id() } else { None };
         if self.kind == SnapshotKind::Manual {
             snapshot.requested_at = Some(self.requested_at);
         }
@@ -337,7 +351,7 @@ impl<'a> SnapshotPlan<'a> {
         agent: &VolumeContext,
         holders: impl IntoIterator<Item = NodeId>,
     ) -> Result<(NodeId, SnapshotOutcome), AgentError> {
-        let is_full = |node: &NodeId| agent.peers.table().worker(*node).is_none();
+        let is_full = |node: &NodeId| agent.peers.table().worker_record(*node).is_none();
         let mut holders: Vec<NodeId> = holders.into_iter().filter(is_full).collect();
         let mut fallback = agent.cluster.me();
         if !is_full(&fallback) {
@@ -357,13 +371,14 @@ impl<'a> SnapshotPlan<'a> {
 
 /// Returns whether snapshots for `holder` have failed repeatedly, for any cause, or a volume is already left out as too
 /// slow. A single slow pause must not separate volumes that belong together, such as a database and its log.
-fn keeps_failing(report: &OwnerReport, holder: NodeId) -> bool {
-    let is_too_slow = |reason: &LeftOut| matches!(reason, LeftOut::PauseTooShort { .. });
+fn keeps_failing(report: &OwnerReplicationReport, holder: NodeId) -> bool {
+    let is_too_slow =
+        |reason: &OmissionReason| matches!(reason, OmissionReason::PauseTooShort { .. });
     report.errors.contains_key(&holder) || report.left_out.values().any(is_too_slow)
 }
 
 /// Returns the identifier of this host. See [`Snapshot::computer`].
-pub(super) fn computer() -> Option<String> {
+pub(super) fn host_id() -> Option<String> {
     file_id("/".as_ref())
 }
 
@@ -377,7 +392,7 @@ pub(super) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId>
 }
 
 /// Takes a snapshot that an operator or a deploy has requested, on each standby or on the requested member.
-pub(crate) async fn take_now(
+pub(crate) async fn take_requested_snapshot(
     agent: &VolumeContext,
     TakeSnapshot { app, kind, name, required, holder, .. }: &TakeSnapshot,
 ) -> Result<SnapshotReceipt, AgentError> {
@@ -447,8 +462,9 @@ pub(super) async fn run(agent: &VolumeContext) {
     join_all(apps_with_scratch(agent).iter().map(|app| resume_writers(agent, app))).await;
     agent.cluster.view().wait_for(|view| view.has_document).await;
 
-    let cleanups =
-        apps_with_scratch(agent).into_iter().map(|app| clean_up(agent.clone(), app).boxed());
+    let cleanups = apps_with_scratch(agent)
+        .into_iter()
+        .map(|app| remove_staged_volumes(agent.clone(), app).boxed());
     let scheduler = SnapshotScheduler {
         agent: agent.clone(),
         schedules: BTreeMap::new(),
@@ -463,7 +479,7 @@ fn apps_with_scratch(agent: &VolumeContext) -> Vec<String> {
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// Runs a [`Schedule`] for each app that has or has had data here.
+/// Runs a [`AppSnapshotSchedule`] for each app that has or has had data here.
 struct SnapshotScheduler {
     agent: VolumeContext,
     /// The task of each app's schedule.
@@ -494,7 +510,7 @@ impl Controller for SnapshotScheduler {
             agent.tasks.copies.send_modify(|report| drop(report.owned.remove(&app)));
         }
         for app in apps.keys().filter(|app| is_concerned(app)) {
-            let start = || self.tasks.spawn(Schedule::new(agent, app).run().boxed());
+            let start = || self.tasks.spawn(AppSnapshotSchedule::new(agent, app).run().boxed());
             self.schedules.entry(app.clone()).or_insert_with(start);
         }
 
@@ -503,7 +519,7 @@ impl Controller for SnapshotScheduler {
             let scratch = agent.copies.scratch(&app);
             resume_writers(agent, &app).await;
             // If the removal fails, the next reconciliation tries again.
-            let _ = blocking(move || fs::remove_dir_all(scratch)).await;
+            let _ = run_blocking_io(move || fs::remove_dir_all(scratch)).await;
         }
         Ok(Requeue::OnChange)
     }
@@ -543,10 +559,10 @@ impl NextAttempt {
 }
 
 /// Takes the scheduled snapshots of one app's volumes on this member, and saves the forks of its old volumes.
-struct Schedule {
+struct AppSnapshotSchedule {
     agent: VolumeContext,
     app: String,
-    report: OwnerReport,
+    report: OwnerReplicationReport,
     omissions: Omissions,
     /// The next snapshot for each standby.
     due: BTreeMap<NodeId, NextAttempt>,
@@ -556,12 +572,12 @@ struct Schedule {
     fork_due: NextAttempt,
 }
 
-impl Schedule {
+impl AppSnapshotSchedule {
     fn new(agent: &VolumeContext, app: &str) -> Self {
         Self {
             agent: agent.clone(),
             app: app.to_owned(),
-            report: OwnerReport::default(),
+            report: OwnerReplicationReport::default(),
             omissions: Omissions::default(),
             due: BTreeMap::new(),
             basis: None,
@@ -666,12 +682,12 @@ impl Schedule {
         };
 
         // The snapshot of a recovered volume may take minutes. `status` must not advise another recovery meanwhile.
-        if self.report.left_out.values().any(|reason| *reason == LeftOut::Missing)
-            && let Ok((_, left_out)) = plan.sources(&self.agent).await
+        if self.report.left_out.values().any(|reason| *reason == OmissionReason::Missing)
+            && let Ok((_, left_out)) = plan.partition_copyable_volumes(&self.agent).await
         {
-            self.report
-                .left_out
-                .retain(|name, reason| *reason != LeftOut::Missing || left_out.contains_key(name));
+            self.report.left_out.retain(|name, reason| {
+                *reason != OmissionReason::Missing || left_out.contains_key(name)
+            });
             self.publish();
         }
 
@@ -689,8 +705,13 @@ impl Schedule {
                 self.omissions.record(report, standby, round.left_out, wall_clock());
 
                 // A missing volume is looked for more often, so that `status` soon shows when it is back.
-                let is_awaited = |reason: &LeftOut| {
-                    matches!(reason, LeftOut::NotCreated | LeftOut::Missing | LeftOut::PathMissing)
+                let is_awaited = |reason: &OmissionReason| {
+                    matches!(
+                        reason,
+                        OmissionReason::NotCreated
+                            | OmissionReason::Missing
+                            | OmissionReason::PathMissing
+                    )
                 };
                 let wait = if report.left_out.values().any(is_awaited) {
                     interval.min(6 * RETRY_INTERVAL)
@@ -702,8 +723,8 @@ impl Schedule {
             }
             Err(error) => {
                 tracing::warn!(app = self.app, %error, "a snapshot has failed");
-                if let Ok((_, left_out)) = plan.sources(&self.agent).await {
-                    self.report.left_out.retain(|_, reason| *reason == LeftOut::TooLarge);
+                if let Ok((_, left_out)) = plan.partition_copyable_volumes(&self.agent).await {
+                    self.report.left_out.retain(|_, reason| *reason == OmissionReason::TooLarge);
                     self.report.left_out.extend(left_out);
                 }
 
@@ -774,7 +795,7 @@ mod tests {
         let record = AppRecord::default();
         let plan =
             SnapshotPlan { required: Some("media"), ..SnapshotPlan::new("shop", &record, &[]) };
-        let reason = LeftOut::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
+        let reason = OmissionReason::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
 
         assert!(plan.check_required(&[("other".to_owned(), reason.clone())].into()).is_ok());
         assert!(plan.check_required(&[("media".to_owned(), reason)].into()).is_err());
@@ -783,10 +804,10 @@ mod tests {
     #[test]
     fn snapshot_that_lacks_data_does_not_reset_the_age_of_the_copy() {
         let mut round = SnapshotOutcome { age: Some(Duration::ZERO), ..SnapshotOutcome::default() };
-        round.left_out.insert("unused".to_owned(), LeftOut::NotCreated);
+        round.left_out.insert("unused".to_owned(), OmissionReason::NotCreated);
         assert_eq!(round.age_of_whole_copy(), round.age);
 
-        round.left_out.insert("media".to_owned(), LeftOut::TooLarge);
+        round.left_out.insert("media".to_owned(), OmissionReason::TooLarge);
         assert_eq!(round.age_of_whole_copy(), None);
     }
 }

@@ -7,16 +7,16 @@ use std::time::Duration;
 use raptor_api::snapshots::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_api::{AgentError, VolumeDriver};
 use raptor_model::display::{abridged_list, printable_prefix};
-use raptor_model::manifest::{is_within, location};
-use raptor_model::shell::hint_argument;
-use raptor_planner::services::copies::paths_on;
-use raptor_planner::services::volumes::restore_marker;
+use raptor_model::manifest::{is_within, path_in_app_directory};
+use raptor_model::shell::quote_for_hint;
+use raptor_planner::services::copies::written_paths_on;
+use raptor_planner::services::volumes::restore_marker_name;
 use serde::{Deserialize, Serialize};
 
 use crate::process::file_job::{FileJob, LONG_TIMEOUT};
-use crate::tasks::project_directory::parts::{PathSelection, Pruned};
+use crate::tasks::project_directory::parts::{PathSelection, SelectionMismatch};
 use crate::volumes::local::OwnVolumes;
-use crate::volumes::restore::staged;
+use crate::volumes::restore::staging_volume_name;
 use crate::volumes::unavailable;
 
 const PATHS_SHOWN_MAX: usize = 5;
@@ -55,8 +55,8 @@ pub(super) async fn join_parts(
             continue;
         };
         let first = &mut volumes[index];
-        let destination = staged(first);
-        let source = staged(renamed);
+        let destination = staging_volume_name(first);
+        let source = staging_volume_name(renamed);
 
         // The author of either snapshot may have planted a link where the other snapshot's paths belong.
         let taken = requested_paths(own, request, part).taken;
@@ -65,7 +65,8 @@ pub(super) async fn join_parts(
         prune(own, &source, selection.clone()).await?;
 
         first.keys.extend(selection.taken.iter().cloned());
-        own.replace(VolumeDriver::Directory, &destination, &source, Some(selection)).await?;
+        own.replace_content(VolumeDriver::Directory, &destination, &source, Some(selection))
+            .await?;
     }
     Ok(RestoreSnapshots { volumes, ..request.clone() })
 }
@@ -75,7 +76,7 @@ async fn prune(
     own: &OwnVolumes,
     name: &str,
     selection: PathSelection,
-) -> Result<Pruned, AgentError> {
+) -> Result<SelectionMismatch, AgentError> {
     let root = own.directory_of(VolumeDriver::Directory, name).await?;
     PruneProject { root, selection }.run().await.map_err(|error| unavailable(&error))
 }
@@ -94,8 +95,8 @@ pub(super) async fn select_paths(
 
     let name = &volume.name;
     let is_restore = request.mode == RestoreMode::Replace;
-    let is_intact = own.find(VolumeDriver::Directory, name).await?.is_some()
-        && own.find(VolumeDriver::Directory, &restore_marker(name)).await?.is_none();
+    let is_intact = own.locate_files(VolumeDriver::Directory, name).await?.is_some()
+        && own.locate_files(VolumeDriver::Directory, &restore_marker_name(name)).await?.is_none();
 
     let mut selection = requested_paths(own, request, volume);
     let mut expected = volume.keys.clone();
@@ -108,7 +109,7 @@ pub(super) async fn select_paths(
         }
     }
 
-    let pruned = prune(own, &staged(volume), selection.clone()).await?;
+    let pruned = prune(own, &staging_volume_name(volume), selection.clone()).await?;
     if !pruned.dropped.is_empty() {
         let paths = format_paths(&pruned.dropped);
         warnings.push(format!("these paths in the snapshot of {name} were not used: {paths}"));
@@ -116,7 +117,8 @@ pub(super) async fn select_paths(
 
     for path in pruned.missing.intersection(&expected) {
         let mut present = volume.keys.difference(&pruned.missing);
-        let is_nested = present.any(|outer| is_within(&location(path), &location(outer)));
+        let is_nested = present
+            .any(|outer| is_within(&path_in_app_directory(path), &path_in_app_directory(outer)));
         let outcome = if is_restore && is_intact && !is_nested {
             selection.taken.remove(path);
             selection.kept.insert(path.clone());
@@ -148,7 +150,7 @@ fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<String>
     let Some(record) = own.apps.get(app) else { return BTreeSet::new() };
     let uses = own.uses(VolumeDriver::Directory, name);
 
-    let mut paths = paths_on(record, own.me);
+    let mut paths = written_paths_on(record, own.me);
     paths.retain(|path| uses.iter().all(|used| !used.ownership_keys.contains(path)));
     paths
 }
@@ -163,11 +165,11 @@ fn requested_paths(
     let mut kept = volume.kept_paths.clone();
 
     if let Some(record) = own.apps.get(&request.app) {
-        kept.extend(paths_on(record, own.me));
+        kept.extend(written_paths_on(record, own.me));
 
         // Paths that only earlier revisions write come along, because the author may never return.
         let uses = own.uses(VolumeDriver::Directory, &volume.name);
-        for path in paths_on(record, volume.repository.owner) {
+        for path in written_paths_on(record, volume.repository.owner) {
             let is_used = record.ownership.global_volumes.contains_key(&path)
                 || uses.iter().any(|used| used.ownership_keys.contains(&path));
             if request.mode == RestoreMode::BecomeOwner && !is_used && !kept.contains(&path) {
@@ -181,7 +183,7 @@ fn requested_paths(
 }
 
 fn format_paths(paths: &BTreeSet<String>) -> String {
-    let quoted = paths.iter().map(|path| hint_argument(printable_prefix(path, PATH_LENGTH_MAX)));
+    let quoted = paths.iter().map(|path| quote_for_hint(printable_prefix(path, PATH_LENGTH_MAX)));
     abridged_list(quoted, PATHS_SHOWN_MAX)
 }
 
@@ -195,7 +197,7 @@ pub(crate) struct PruneProject {
 impl FileJob for PruneProject {
     const NAME: &'static str = "prune-project";
     const TIMEOUT: Duration = LONG_TIMEOUT;
-    type Output = Pruned;
+    type Output = SelectionMismatch;
 
     fn perform(self) -> anyhow::Result<Self::Output> {
         Ok(self.selection.prune(&self.root)?)

@@ -7,22 +7,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::deploy::leave_data;
+use raptor_api::deploy::leftover_data_change;
 use raptor_api::request::{CreateVolume, ListOwnVolumes};
 use raptor_api::snapshots::{
-    ListOwnSnapshots, RecoverVolume, Recovery, RestoreMode, RestoreSnapshots, Restored,
-    SnapshotList, VolumeRestore,
+    ListOwnSnapshots, RecoverVolume, RestoreMode, RestoreSnapshots, SnapshotList,
+    VolumeRecoveryResult, VolumeRestore, VolumeRestoreResult,
 };
-use raptor_api::volume_history::HistoryWriter;
+use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_api::{AgentError, VolumeDriver, VolumeRequest, WriteRequest};
-use raptor_model::lease::Tenure;
+use raptor_model::lease::OwnerTenure;
 use raptor_model::snapshot::{RepositoryReport, Snapshot};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{
     AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, NewEvent, Status,
 };
 use raptor_planner::services::copies::{
-    RecoveryPlan, accept_later_owners, plan_recovery, plan_resumption, tenure,
+    RecoveryPlan, plan_recovery, plan_recovery_in_place, reattribute_repositories, tenure,
 };
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use tokio::time::timeout;
@@ -34,7 +34,9 @@ use crate::volumes::offsite::download;
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lists the repositories of all full members, and names the members that did not respond. Workers keep none.
-pub(crate) async fn list_all(agent: &VolumeContext) -> Result<SnapshotList, AgentError> {
+pub(crate) async fn list_all_repositories(
+    agent: &VolumeContext,
+) -> Result<SnapshotList, AgentError> {
     let mut members = agent.cluster.members().await?;
     members.retain(|member| !member.role.is_worker());
     let requests = members.iter().map(|member| async {
@@ -58,12 +60,15 @@ pub(crate) async fn list_all(agent: &VolumeContext) -> Result<SnapshotList, Agen
 pub(crate) async fn recover(
     agent: &VolumeContext,
     request: &RecoverVolume,
-) -> Result<Recovery, AgentError> {
+) -> Result<VolumeRecoveryResult, AgentError> {
     let prepared = prepare(agent, request).await?;
     if request.is_dry_run {
-        return Ok(Recovery { plan: prepared.plan, restored: Restored::default() });
+        return Ok(VolumeRecoveryResult {
+            plan: prepared.plan,
+            restored: VolumeRestoreResult::default(),
+        });
     }
-    let restored = unpack(agent, &prepared.plan, request.from.clone()).await?;
+    let restored = unpack_on_new_owner(agent, &prepared.plan, request.from.clone()).await?;
     commit(agent, prepared, restored).await
 }
 
@@ -71,7 +76,7 @@ pub(crate) async fn recover(
 pub(crate) struct PreparedRecovery {
     pub(crate) plan: RecoveryPlan,
     /// The tenure of the previous owner when the plan was made. The recovery fails if that tenure changes.
-    pub(crate) tenure: Tenure,
+    pub(crate) tenure: OwnerTenure,
     seen: FleetObservation,
     /// See [`RecoverVolume::operator`].
     operator: Option<String>,
@@ -82,8 +87,8 @@ pub(super) async fn prepare(
     agent: &VolumeContext,
     request: &RecoverVolume,
 ) -> Result<PreparedRecovery, AgentError> {
-    let mut list = list_all(agent).await?;
-    let seen = agent.cluster.observe().await?;
+    let mut list = list_all_repositories(agent).await?;
+    let seen = agent.cluster.observe_fleet().await?;
     if seen.members.get(&agent.cluster.me()).is_some_and(|me| me.role.is_worker()) {
         return Err(AgentError::Forbidden(
             "this is a worker; run `raptor volume recover` on a full member".to_owned(),
@@ -93,7 +98,7 @@ pub(super) async fn prepare(
     let apps = agent.cluster.apps_with_removed();
     if let Some(target) = &request.from {
         list.repositories = download::list(agent, target).await?.repositories;
-        accept_later_owners(&apps, &mut list.repositories);
+        reattribute_repositories(&apps, &mut list.repositories);
     }
 
     let reachable = seen.members.iter().filter(|(_, member)| {
@@ -118,8 +123,8 @@ pub(super) async fn prepare(
 pub(super) async fn commit(
     agent: &VolumeContext,
     PreparedRecovery { plan, tenure, seen, operator }: PreparedRecovery,
-    restored: Restored,
-) -> Result<Recovery, AgentError> {
+    restored: VolumeRestoreResult,
+) -> Result<VolumeRecoveryResult, AgentError> {
     let app = &plan.app;
     let owner = &plan.owner_name;
     let mut names: Vec<&str> = plan.volumes.iter().map(|volume| volume.name.as_str()).collect();
@@ -127,7 +132,7 @@ pub(super) async fn commit(
     let copies = plan.volumes.iter().filter(|volume| !restored.shared.contains(&volume.name));
     let oldest = copies.filter_map(|volume| Some(volume.copy.as_ref()?.2.current_at)).min();
     let age = oldest
-        .map(|at| format!(", with the data of {} UTC", at.date_and_time()))
+        .map(|at| format!(", with the data of {} UTC", at.format_date_time()))
         .unwrap_or_default();
     let excluded = if plan.fits_placement { "" } else { ", which the app's placement excludes" };
     let note = format!("recovered {} on {owner}{excluded}{age}", names.join(", "));
@@ -141,7 +146,7 @@ pub(super) async fn commit(
 
     let event = NewEvent::new(String::new(), EventKind::Volume, app.clone(), note);
     agent.journal.record_event(NewEvent { operator, ..event });
-    Ok(Recovery { plan, restored })
+    Ok(VolumeRecoveryResult { plan, restored })
 }
 
 /// Chooses the new owner and the copies for a recovery. `members` are the reachable members. An owner among them may
@@ -175,7 +180,7 @@ async fn choose_plan(
         }) && from.is_none()
             && target.is_none_or(|node| node == owner.id)
         {
-            resumption = Some(plan_resumption((app, &apps[app]), owner));
+            resumption = Some(plan_recovery_in_place((app, &apps[app]), owner));
         }
     }
 
@@ -239,13 +244,13 @@ async fn missing_plugin(
 
 /// Asks the new owner to unpack the copies in `plan`, and to create the volumes that have no copy. `from` names a
 /// backup target, or is `None` if the copies are on members.
-pub(super) async fn unpack(
+pub(super) async fn unpack_on_new_owner(
     agent: &VolumeContext,
     plan: &RecoveryPlan,
     from: Option<String>,
-) -> Result<Restored, AgentError> {
+) -> Result<VolumeRestoreResult, AgentError> {
     if plan.is_resumption {
-        return Ok(Restored::default());
+        return Ok(VolumeRestoreResult::default());
     }
 
     let mut volumes: Vec<VolumeRestore> = Vec::new();
@@ -290,8 +295,8 @@ pub(super) async fn unpack(
 /// Fails if a volume's owner has changed, or if the previous owner's tenure is no longer `planned_in`.
 fn ownership_changes(
     plan: &RecoveryPlan,
-    planned_in: Tenure,
-    restored: &Restored,
+    planned_in: OwnerTenure,
+    restored: &VolumeRestoreResult,
     apps: &AppRecords,
     seen: &FleetObservation,
 ) -> Result<Vec<FieldChange>, AgentError> {
@@ -316,8 +321,9 @@ fn ownership_changes(
     };
     let exclusive = plan.services.iter().filter(is_exclusive).filter(is_lost);
 
-    let history = HistoryWriter { app, record };
-    let same_volume = |key: &str| DataOrigin::SameVolume { parent: history.current_id(key) };
+    let history = HistoryChangeBuilder { app, record };
+    let same_volume =
+        |key: &str| DataOrigin::SameVolume { parent: history.current_generation_id(key) };
     let changes_owner = plan.owner != plan.previous_owner;
     let mut changes = Vec::new();
     for volume in &plan.volumes {
@@ -328,7 +334,12 @@ fn ownership_changes(
             changes.push(history.add_generation(key, plan.owner, origin));
         }
         if changes_owner && !keeps_files {
-            changes.extend(leave_data(&seen.machines, plan.previous_owner, &volume.name, app));
+            changes.extend(leftover_data_change(
+                &seen.machines,
+                plan.previous_owner,
+                &volume.name,
+                app,
+            ));
         }
     }
     if changes_owner || plan.is_resumption {

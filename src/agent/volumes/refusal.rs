@@ -8,7 +8,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_api::snapshots::RefuseData;
 use raptor_model::{NodeId, ServiceSpec, Status, TaskId, TaskPhase};
-use raptor_planner::services::volumes::app_data;
+use raptor_planner::services::volumes::app_data_locations;
 use tokio::time::timeout;
 
 use crate::volumes::VolumeContext;
@@ -77,7 +77,7 @@ async fn check_has_no_data(agent: &VolumeContext, node: NodeId) -> Result<(), Ag
     let apps = agent.cluster.apps_with_removed();
     let mut data = apps
         .iter()
-        .flat_map(|(app, record)| app_data(app, record))
+        .flat_map(|(app, record)| app_data_locations(app, record))
         .find(|(owner, _)| *owner == node)
         .map(|(_, name)| name);
     if data.is_none() && node == agent.cluster.me() {
@@ -96,7 +96,7 @@ fn running_writer(agent: &VolumeContext) -> Option<TaskId> {
     let (id, _) = own.tasks.iter().find(|(id, task)| {
         !id.is_one_off()
             && matches!(task.phase(), Some(TaskPhase::Starting | TaskPhase::Running))
-            && task.service().is_some_and(ServiceSpec::has_own_volume)
+            && task.service().is_some_and(ServiceSpec::has_recoverable_data)
     })?;
     Some(id.clone())
 }

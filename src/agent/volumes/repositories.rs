@@ -23,16 +23,16 @@ use raptor_model::snapshot::{
     RepositoryId, RepositoryReport, Snapshot, SnapshotKind, is_plain_name,
 };
 use raptor_model::time::millis;
-use raptor_model::volume_history::DataRecord;
+use raptor_model::volume_history::AppVolumeHistories;
 use raptor_model::{EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{
-    Retention, expire_snapshots, is_past_grace, unreplaced_copies, volume_group,
+    RetentionInput, expire_snapshots, is_past_grace, unreplaced_copies, volume_group,
 };
-use raptor_planner::services::forks::{ForkedUntil, RepositoryReview};
+use raptor_planner::services::forks::{ForkSearch, ForkedUntil};
 use raptor_planner::services::volumes::data_name;
 use raptor_runtime::NamedLocks;
 use raptor_snapshots::{LocalRepository, is_low_on_space};
-use raptor_sys::clock::{random, wall_clock};
+use raptor_sys::clock::{random_bytes, wall_clock};
 use raptor_sys::files::{create_directory, sync_directory, write_atomic};
 use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
@@ -44,14 +44,14 @@ use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Re
 use crate::cluster::facts::Fact;
 use crate::cluster::faults::{Fault, Subsystem};
 use crate::cluster::view::ClusterView;
-use crate::host::copier::{CheckJob, CreateJob, PruneJob};
+use crate::host::copier::{CheckSnapshotsJob, CreateRepositoryJob, PruneJob};
 use crate::peers::caller::Caller;
 use crate::volumes::copier::CopyJob;
-use crate::volumes::forks::fork_of_removed_app;
-use crate::volumes::recovery::list_all;
+use crate::volumes::forks::removed_app_fork_fault;
+use crate::volumes::recovery::list_all_repositories;
 use crate::volumes::repositories::isolation::{WorkerUpkeep, author_role};
-use crate::volumes::repositories::shares::Shares;
-use crate::volumes::{VolumeContext, blocking, holdings, unavailable, worker_access};
+use crate::volumes::repositories::shares::RepositoryDiskUsage;
+use crate::volumes::{VolumeContext, holdings, run_blocking_io, unavailable, worker_access};
 
 /// How long a session stays open without a request.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -140,13 +140,13 @@ pub(crate) struct Repositories {
     catalog_locks: NamedLocks,
     /// One lock per repository id, held during a prune, a check or a key change, and while a session is being opened.
     upkeep_locks: NamedLocks,
-    /// See [`Self::transfer_turn`].
+    /// See [`Self::acquire_transfer_lock`].
     transfer_locks: NamedLocks,
     /// The open sessions, keyed by their random ids.
     sessions: Mutex<BTreeMap<String, OpenSession>>,
     /// For each repository whose upkeep is blocked by sessions, the time of the first blocked attempt.
     busy_since: Mutex<BTreeMap<RepositoryId, Instant>>,
-    shares: Mutex<Shares>,
+    shares: Mutex<RepositoryDiskUsage>,
     changed: Notify,
 }
 
@@ -190,7 +190,7 @@ impl Repositories {
 
     async fn catalog(&self, repository: &RepositoryId) -> Result<Catalog, AgentError> {
         let path = self.path(repository, "catalog.json");
-        let read = blocking(move || Ok(serde_json::from_slice(&fs::read(path)?)?)).await;
+        let read = run_blocking_io(move || Ok(serde_json::from_slice(&fs::read(path)?)?)).await;
         read.map_err(|error| {
             AgentError::Unavailable(format!("cannot read catalog.json of the repository: {error}"))
         })
@@ -198,7 +198,7 @@ impl Repositories {
 
     async fn password(&self, repository: &RepositoryId) -> Result<String, AgentError> {
         let path = self.path(repository, "password");
-        blocking(move || fs::read_to_string(path)).await
+        run_blocking_io(move || fs::read_to_string(path)).await
     }
 
     /// Applies `change` to a repository's catalog, and returns once the result is on disk. Nothing is written if
@@ -220,7 +220,7 @@ impl Repositories {
                 let _exclusive_lock = exclusive_lock;
                 write_atomic(&path, &serde_json::to_vec(&catalog)?).map_err(io::Error::other)
             };
-            blocking(write).await?;
+            run_blocking_io(write).await?;
         }
         Ok(result)
     }
@@ -263,15 +263,18 @@ impl Repositories {
             .err()
             .map(|error| Fault::RepositoriesUnreadable { cause: error.to_string() });
         let mut repositories = listed.unwrap_or_default();
-        let fork = fork_of_removed_app(&repositories, &agent.cluster.apps());
+        let fork = removed_app_fork_fault(&repositories, &agent.cluster.apps());
         agent
             .cluster
-            .announce(Fact::Faults(Subsystem::Repositories, Vec::from_iter(failure)))
+            .announce_fact(Fact::Faults(Subsystem::Repositories, Vec::from_iter(failure)))
             .await;
-        agent.cluster.announce(Fact::Faults(Subsystem::Forks, Vec::from_iter(fork))).await;
+        agent.cluster.announce_fact(Fact::Faults(Subsystem::Forks, Vec::from_iter(fork))).await;
 
-        let noted =
-            if is_complete { holdings::note_snapshots(agent, &repositories).await } else { Ok(()) };
+        let noted = if is_complete {
+            holdings::update_snapshot_notes(agent, &repositories).await
+        } else {
+            Ok(())
+        };
 
         for RepositoryReport { snapshots, .. } in &mut repositories {
             *snapshots = snapshots_to_report(std::mem::take(snapshots));
@@ -291,12 +294,12 @@ impl Repositories {
 
     /// Opens a session with a repository, after waiting for any upkeep. With `may_create`, a missing or broken
     /// repository is created anew.
-    pub(crate) async fn open(
+    pub(crate) async fn open_session(
         &self,
         agent: &VolumeContext,
         OpenRepository { repository, may_create }: OpenRepository,
     ) -> Result<RepositorySession, AgentError> {
-        worker_access::check_open(agent, &repository, may_create)?;
+        worker_access::check_may_open_repository(agent, &repository, may_create)?;
         let _no_upkeep = self.upkeep_locks.lock(&repository.to_string()).await;
         if may_create {
             let notice = self.set_aside_if_broken(&repository).await?;
@@ -311,7 +314,7 @@ impl Repositories {
         let whole = catalog.snapshots.into_iter().filter(|snapshot| !snapshot.is_damaged);
         let latest = whole.max_by_key(|snapshot| snapshot.kind.is_of_live_data());
         let space = if may_create {
-            self.space_for(&repository, author_role(agent, &repository)).await?
+            self.upload_allowance(&repository, author_role(agent, &repository)).await?
         } else {
             None
         };
@@ -344,7 +347,7 @@ impl Repositories {
         let name = format!("broken.{}.{repository}", wall_clock().as_millis());
         let place = self.path(repository, "");
         let aside = self.directory.join(name);
-        blocking(move || {
+        run_blocking_io(move || {
             let read = |name: &str| match fs::read(place.join(name)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
                 read => read,
@@ -377,9 +380,10 @@ impl Repositories {
         let now = wall_clock();
         let notice = notice.map(|text| Notice::new(now, text));
         let catalog = Catalog { pruned_at: now, checked_at: now, notice, ..Catalog::default() };
-        let job = CreateJob { password: password.clone(), directory: new.join("repository") };
+        let job =
+            CreateRepositoryJob { password: password.clone(), directory: new.join("repository") };
 
-        blocking(move || {
+        run_blocking_io(move || {
             // An agent that died may have left a partial directory.
             let _ = fs::remove_dir_all(&directory);
             let catalog = serde_json::to_vec(&catalog)?;
@@ -391,7 +395,7 @@ impl Repositories {
         .await?;
         job.run(&*agent.host, &mut ()).await.map_err(|error| unavailable(&error))?;
 
-        blocking(move || {
+        run_blocking_io(move || {
             fs::rename(&new, place)?;
             new.ancestors().skip(1).take(2).try_for_each(sync_directory).map_err(io::Error::other)
         })
@@ -452,7 +456,7 @@ impl Repositories {
 
     /// Lets a worker transfer one file per repository at a time, because each file is held in memory. The turn
     /// lasts until the guard is dropped. Other callers do not wait, and get no guard.
-    pub(crate) async fn transfer_turn(
+    pub(crate) async fn acquire_transfer_lock(
         &self,
         agent: &VolumeContext,
         session: &str,
@@ -472,7 +476,7 @@ impl Repositories {
 
     /// Closes a session, and records its `outcome` in the catalog. Returns an estimate of the bytes that the repository
     /// receives per day, or `None` if there is no estimate yet.
-    pub(crate) async fn close(
+    pub(crate) async fn close_session(
         &self,
         agent: &VolumeContext,
         session: &str,
@@ -483,7 +487,7 @@ impl Repositories {
         let adds_snapshot = matches!(outcome, SessionOutcome::Added { .. });
         let close = |catalog: &mut Catalog| {
             let age = opened_at.elapsed();
-            worker_access::check_outcome(
+            worker_access::sanitize_session_outcome(
                 agent,
                 &repository,
                 &catalog.snapshots,
@@ -509,7 +513,7 @@ impl Repositories {
     }
 
     /// Removes the snapshot `id` from a repository's catalog. The next prune deletes its data.
-    pub(crate) async fn forget(
+    pub(crate) async fn forget_snapshot(
         &self,
         agent: &VolumeContext,
         repository: &RepositoryId,
@@ -575,7 +579,10 @@ impl Repositories {
         Ok(RepositoryCheck {
             repository: self.path(repository, "repository").display().to_string(),
             password_file: self.path(repository, "password").display().to_string(),
-            damaged: snapshots.iter().map(|snapshot| snapshot.label().to_owned()).collect(),
+            damaged: snapshots
+                .iter()
+                .map(|snapshot| snapshot.name_or_short_id().to_owned())
+                .collect(),
         })
     }
 
@@ -593,13 +600,18 @@ impl Repositories {
         };
         let kept = self.change(repository, begin).await?;
         let directory = self.path(repository, "repository");
-        let job = CheckJob { password: self.password(repository).await?, directory, kept };
+        let job = CheckSnapshotsJob { password: self.password(repository).await?, directory, kept };
         let damaged =
             self.run_job(agent, repository, job).await.map_err(|error| unavailable(&error))?;
 
         let notice = format!("a check has found {} damaged snapshots", damaged.len());
         if !damaged.is_empty() {
-            agent.journal.record(EventKind::Volume, &repository.app, notice.clone(), None);
+            agent.journal.record_agent_action(
+                EventKind::Volume,
+                &repository.app,
+                notice.clone(),
+                None,
+            );
         }
 
         self.change(repository, |catalog| {
@@ -620,7 +632,7 @@ impl Repositories {
         .await
     }
 
-    /// Turns the snapshots whose writes the current data lacks into forks, and returns [`Retention::needed`].
+    /// Turns the snapshots whose writes the current data lacks into forks, and returns [`RetentionInput::needed`].
     /// Both follow from one reading of the document, so that no fork expires before it is recognised.
     async fn review(
         &self,
@@ -637,7 +649,7 @@ impl Repositories {
         let owner_name =
             owner.map_or_else(|| repository.owner.short(), |owner| owner.name.to_string());
         let review =
-            RepositoryReview { repository, owner_name: &owner_name, record, reachable: &reachable };
+            ForkSearch { repository, owner_name: &owner_name, record, reachable: &reachable };
         let mark = |catalog: &mut Catalog| {
             Ok(review.mark_forks(&mut catalog.snapshots, &mut catalog.forked_until))
         };
@@ -672,7 +684,7 @@ impl Repositories {
             .iter()
             .any(|snapshot| snapshot.kind.expires() && is_past_grace(snapshot, wall_clock()));
         if may_expire && !unreplaced.is_subset(&needed) {
-            let known = list_all(agent).await?.repositories;
+            let known = list_all_repositories(agent).await?.repositories;
             unreplaced = unreplaced_copies(record, &own, &known);
         }
         needed.extend(unreplaced);
@@ -693,7 +705,7 @@ impl Repositories {
         let now = wall_clock();
         let directory = self.path(repository, "repository");
         let is_short_of_room = is_low_on_space(&directory);
-        let retention = Retention { now, needed };
+        let retention = RetentionInput { now, needed };
         let catalog =
             self.change(repository, |catalog| Ok(catalog.expire(&retention).clone())).await?;
         let since_check = now.since(catalog.checked_at);
@@ -706,7 +718,7 @@ impl Repositories {
             let place = self.path(repository, "");
             let old = self.directory.join(format!(".new-{repository}"));
             let remove = move || fs::rename(place, &old).and_then(|()| fs::remove_dir_all(old));
-            let removed = blocking(remove).await;
+            let removed = run_blocking_io(remove).await;
             lock(&self.shares).invalidate(repository);
             return removed;
         }
@@ -876,7 +888,7 @@ impl Catalog {
         per_day.try_into().ok()
     }
 
-    fn expire(&mut self, retention: &Retention) -> &Self {
+    fn expire(&mut self, retention: &RetentionInput) -> &Self {
         let count = self.snapshots.len();
         expire_snapshots(&mut self.snapshots, retention);
         self.expired += count - self.snapshots.len();
@@ -888,7 +900,7 @@ impl Catalog {
 }
 
 fn random_text() -> Result<String, AgentError> {
-    Ok(HEXLOWER.encode(&random::<32>().map_err(|error| unavailable(&error))?))
+    Ok(HEXLOWER.encode(&random_bytes::<32>().map_err(|error| unavailable(&error))?))
 }
 
 /// Performs the upkeep of one repository. A failure becomes the repository's notice, and its entry in `failures`.
@@ -935,7 +947,7 @@ impl RepositoryUpkeep {
 impl Controller for RepositoryUpkeep {
     const NAME: &'static str = "snapshot-repositories";
     const BACKOFF: Backoff = Backoff::constant(UPKEEP_INTERVAL);
-    type Input = BTreeMap<String, DataRecord>;
+    type Input = BTreeMap<String, AppVolumeHistories>;
 
     fn input(view: &ClusterView) -> Self::Input {
         view.document
@@ -964,13 +976,13 @@ impl Controller for RepositoryUpkeep {
                 Arc::clone(&self.failures),
             );
             if author_role(agent, repository).is_worker() {
-                self.worker_upkeep.take_turn(repository.owner, upkeep).await;
+                self.worker_upkeep.start_unless_busy(repository.owner, upkeep).await;
             } else {
                 upkeep.await;
             }
         }
         repositories.publish(agent).await;
-        holdings::record(agent).await;
+        holdings::record_guests_and_snapshots(agent).await;
 
         let ids = ids.context("cannot list the snapshot repositories")?;
         lock(&self.failures).retain(|repository, _| ids.contains(repository));

@@ -8,19 +8,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raptor_api::deploy::leave_data;
+use raptor_api::deploy::leftover_data_change;
 use raptor_api::snapshots::{
-    RestoreMode, RestoreSnapshots, Restored, SessionOutcome, VolumeRestore,
+    RestoreMode, RestoreSnapshots, SessionOutcome, VolumeRestore, VolumeRestoreResult,
 };
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
-use raptor_model::shell::hint_argument;
-use raptor_model::snapshot::{BEFORE_RESTORE, DataName, LeftOut, REPLACED, SnapshotKind};
+use raptor_model::shell::quote_for_hint;
+use raptor_model::snapshot::{
+    BEFORE_RESTORE_PREFIX, DataName, OmissionReason, REPLACED_FILES_PREFIX, SnapshotKind,
+};
 use raptor_model::{EventKind, Name, TaskId};
-use raptor_planner::services::copies::superseded_contents;
+use raptor_planner::services::copies::ancestor_content_hashes;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::forks::volumes_needing_fork;
-use raptor_planner::services::volumes::{AppVolume, app_data, occupying_app};
-use raptor_snapshots::{Privileges, SourceVolume, is_exhausted};
+use raptor_planner::services::volumes::{AppVolume, app_data_locations, occupying_app};
+use raptor_snapshots::{PrivilegePolicy, SourceVolume, is_disk_nearly_full};
 use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::retry::{Backoff, Retryable as _};
@@ -28,7 +30,7 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::host::copier::UnpackJob;
+use crate::host::copier::UnpackVolumeJob;
 use crate::host::disk_space::MeasureSpace;
 use crate::process::file_job::FileJob;
 use crate::scheduler::membership::ClusterMember;
@@ -36,11 +38,11 @@ use crate::tasks::data_directories::FindObstructingMount;
 use crate::tasks::known_task::OwnTasks;
 use crate::volumes::copier::CopyJob;
 use crate::volumes::forks::{check_complete, fork_name};
-use crate::volumes::guard::check_unwritten;
-use crate::volumes::local::{Content, OwnVolumes, check_name};
+use crate::volumes::guard::check_no_writers;
+use crate::volumes::local::{OwnVolumes, VolumeLocation, check_name};
 use crate::volumes::moves::drain_and_stop;
 use crate::volumes::offsite::download::BackedUpRepository;
-use crate::volumes::owner::{SnapshotPlan, computer, standbys};
+use crate::volumes::owner::{SnapshotPlan, host_id, standbys};
 use crate::volumes::project_restore::{join_parts, select_paths, with_distinct_names};
 use crate::volumes::refusal::check_accepts_data;
 use crate::volumes::session::Session;
@@ -62,16 +64,16 @@ const HANDOVER_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const STAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The snapshots that an app's staged volumes contain, complete and unmodified, and when they were unpacked.
-pub(crate) struct Staged {
+pub(crate) struct StagedSnapshots {
     volumes: Vec<VolumeRestore>,
     at: Instant,
 }
 
-impl Staged {
+impl StagedSnapshots {
     /// Returns the id of the snapshot that was last unpacked for `volume` from the same repository, if there is one.
     fn snapshot_of(&self, volume: &VolumeRestore) -> Option<String> {
         let earlier = self.volumes.iter().find(|earlier| {
-            staged(earlier) == staged(volume)
+            staging_volume_name(earlier) == staging_volume_name(volume)
                 && earlier.is_container == volume.is_container
                 && earlier.repository == volume.repository
                 && earlier.holder == volume.holder
@@ -85,7 +87,7 @@ fn driver(volume: &VolumeRestore) -> VolumeDriver {
 }
 
 /// Returns the name of the temporary volume into which the snapshot for `volume` is unpacked.
-pub(super) fn staged(volume: &VolumeRestore) -> String {
+pub(super) fn staging_volume_name(volume: &VolumeRestore) -> String {
     format!("{}.raptor-unpacking", volume.name)
 }
 
@@ -98,8 +100,11 @@ async fn write_staged_list(
     agent: &VolumeContext,
     request: &RestoreSnapshots,
 ) -> Result<(), AgentError> {
-    let volumes: Vec<_> =
-        request.volumes.iter().map(|volume| (driver(volume), staged(volume))).collect();
+    let volumes: Vec<_> = request
+        .volumes
+        .iter()
+        .map(|volume| (driver(volume), staging_volume_name(volume)))
+        .collect();
     write_json(staged_list_path(agent, &request.app), volumes).await
 }
 
@@ -111,13 +116,13 @@ async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
     let mut are_gone = true;
     for (driver, name) in volumes {
         are_gone &= own.remove(driver, &name).await.is_ok()
-            || matches!(own.find(driver, &name).await, Ok(None));
+            || matches!(own.locate_files(driver, &name).await, Ok(None));
     }
     are_gone && async_fs::remove_file(list).await.is_ok()
 }
 
 /// Removes the staged volumes of `app` that were left behind when the previous agent or the source of a move died.
-pub(super) async fn clean_up(agent: VolumeContext, app: String) {
+pub(super) async fn remove_staged_volumes(agent: VolumeContext, app: String) {
     let list = staged_list_path(&agent, &app);
     let attempt = || async {
         if !list.exists() {
@@ -139,7 +144,7 @@ pub(super) async fn clean_up(agent: VolumeContext, app: String) {
 pub(crate) async fn restore(
     agent: &VolumeContext,
     request: &RestoreSnapshots,
-) -> Result<Restored, AgentError> {
+) -> Result<VolumeRestoreResult, AgentError> {
     let copies = &agent.copies;
     let app = &request.app;
     // The app's name becomes part of a path, so it must be valid.
@@ -168,8 +173,8 @@ async fn restore_with(
     agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
-    earlier: Option<Staged>,
-) -> Result<Restored, AgentError> {
+    earlier: Option<StagedSnapshots>,
+) -> Result<VolumeRestoreResult, AgentError> {
     check_accepts_data(agent)?;
     check_request(agent, own, request).await?;
 
@@ -184,7 +189,7 @@ async fn restore_with(
             && request.volumes.iter().all(|volume| earlier.snapshot_of(volume).is_some())
     });
 
-    let mut restored = Restored { shared, ..Restored::default() };
+    let mut restored = VolumeRestoreResult { shared, ..VolumeRestoreResult::default() };
     let unpacked = with_distinct_names(request);
     if let Err(error) = stage(agent, own, &unpacked, earlier.as_ref(), &mut restored).await {
         return Err(explain_full_disk(own, request, error).await);
@@ -196,7 +201,7 @@ async fn restore_with(
         // A removal that began meanwhile has not seen these files, so their source must keep its own.
         check_accepts_data(agent)?;
     } else if !request.volumes.is_empty() {
-        let staged = Staged { volumes: request.volumes.clone(), at: Instant::now() };
+        let staged = StagedSnapshots { volumes: request.volumes.clone(), at: Instant::now() };
         lock(&agent.copies.staged).insert(app.clone(), staged);
         spawn(expire(agent.clone(), app.clone()));
     }
@@ -208,8 +213,8 @@ async fn stage(
     agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
-    earlier: Option<&Staged>,
-    restored: &mut Restored,
+    earlier: Option<&StagedSnapshots>,
+    restored: &mut VolumeRestoreResult,
 ) -> Result<(), AgentError> {
     if earlier.is_none() {
         remove_staged(own, &staged_list_path(agent, &request.app)).await;
@@ -245,10 +250,10 @@ async fn explain_full_disk(
         let Ok(directory) = own.directory_of(driver(volume), &volume.name).await else { continue };
         let space = MeasureSpace(directory.clone()).run().await;
         if let Ok(Some((free_bytes, disk_bytes))) = space
-            && is_exhausted(free_bytes, disk_bytes)
+            && is_disk_nearly_full(free_bytes, disk_bytes)
         {
-            let app = hint_argument(&request.app);
-            let name = hint_argument(&volume.name);
+            let app = quote_for_hint(&request.app);
+            let name = quote_for_hint(&volume.name);
             return AgentError::Conflict(format!(
                 "{error}. Nothing was changed. The disk is too full to unpack the snapshot beside {name}. \
                  To free space, stop the services that use it with `raptor service stop {app}/SERVICE`, \
@@ -267,7 +272,7 @@ async fn explain_full_disk(
 async fn expire(agent: VolumeContext, app: String) {
     sleep(STAGE_TIMEOUT).await;
     lock(&agent.copies.staged).retain(|_, staged| staged.at.elapsed() < STAGE_TIMEOUT);
-    clean_up(agent, app).await;
+    remove_staged_volumes(agent, app).await;
 }
 
 /// Returns whether an app needs the volume `name` on this member. That includes a project directory with a path that
@@ -278,7 +283,7 @@ pub(super) fn is_needed_here(
     driver: VolumeDriver,
     name: &str,
 ) -> bool {
-    let data = own.apps.get(app).map(|record| app_data(app, record)).unwrap_or_default();
+    let data = own.apps.get(app).map(|record| app_data_locations(app, record)).unwrap_or_default();
     data.contains(&(own.me, name.to_owned()))
         || own.uses(driver, name).iter().any(|volume| volume.node == Some(own.me))
 }
@@ -289,7 +294,7 @@ async fn remove_unused(
     agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
-    restored: &mut Restored,
+    restored: &mut VolumeRestoreResult,
 ) -> Result<(), AgentError> {
     let app = &request.app;
     let mut unused = Vec::new();
@@ -297,13 +302,13 @@ async fn remove_unused(
         let driver = driver(volume);
         let name = &volume.name;
         if !is_needed_here(own, app, driver, name)
-            && matches!(own.find(driver, name).await?, Some(Content::Directory(..)))
+            && matches!(own.locate_files(driver, name).await?, Some(VolumeLocation::Directory(..)))
         {
             unused.push(volume.clone());
         }
     }
 
-    let known = own.apps.get(app).map(|app| superseded_contents(app)).unwrap_or_default();
+    let known = own.apps.get(app).map(|app| ancestor_content_hashes(app)).unwrap_or_default();
     let unsaved = save(agent, own, request, &unused, &known, restored).await?;
     unused.retain(|volume| !unsaved.contains_key(&volume.name));
     for volume in &unused {
@@ -322,7 +327,7 @@ async fn check_request(
     let all_apps = agent.cluster.apps_with_removed();
     for volume in &request.volumes {
         let name = &volume.name;
-        check_name(&staged(volume))?;
+        check_name(&staging_volume_name(volume))?;
         if matches!(request.mode, RestoreMode::BecomeOwner | RestoreMode::Stage)
             && let Some(other) = occupying_app(&all_apps, &request.app, name, own.me)
         {
@@ -342,7 +347,9 @@ async fn check_request(
             RestoreMode::Replace if !owners.is_empty() && !owners.contains(&own.me) => {
                 "is on another member"
             }
-            RestoreMode::Create if own.find(driver(volume), name).await?.is_some() => "exists",
+            RestoreMode::Create if own.locate_files(driver(volume), name).await?.is_some() => {
+                "exists"
+            }
             RestoreMode::BecomeOwner | RestoreMode::Stage if volume.keys.iter().any(is_own) => {
                 "has been recovered"
             }
@@ -366,13 +373,13 @@ async fn shared_volumes(
     {
         let name = volume.name.clone();
         if matches!(request.mode, RestoreMode::BecomeOwner | RestoreMode::Stage)
-            && volume.computer == computer()
-            && let Some(Content::Directory(directory, _)) =
-                own.find(VolumeDriver::Docker, &name).await?
+            && volume.computer == host_id()
+            && let Some(VolumeLocation::Directory(directory, _)) =
+                own.locate_files(VolumeDriver::Docker, &name).await?
         {
             if request.mode == RestoreMode::BecomeOwner {
                 let source = SourceVolume { name: name.clone(), directory, size_max: None };
-                check_unwritten(agent, &[source]).await?;
+                check_no_writers(agent, &[source]).await?;
                 own.create(VolumeDriver::Docker, &name).await?;
             }
             shared.insert(name);
@@ -391,14 +398,14 @@ async fn unpack(
     mut base: Option<String>,
 ) -> Result<Vec<String>, AgentError> {
     let driver = driver(volume);
-    let staged = staged(volume);
+    let staged = staging_volume_name(volume);
 
     // A task could have planted links in the staged volume, through which root would write.
     if own.are_open_to_tasks(driver) {
         base = None;
     }
     if base.is_none() {
-        if own.find(driver, &staged).await?.is_some() {
+        if own.locate_files(driver, &staged).await?.is_some() {
             own.remove(driver, &staged).await?;
         }
         own.create(driver, &staged).await?;
@@ -408,14 +415,14 @@ async fn unpack(
 
     let author = volume.repository.owner;
     let is_trusted = author == agent.cluster.me() || agent.peers.table().is_trusted_author(author);
-    let job = |password: &str, new_ids: &BTreeMap<String, String>| UnpackJob {
+    let job = |password: &str, new_ids: &BTreeMap<String, String>| UnpackVolumeJob {
         password: password.to_owned(),
         scratch: agent.copies.scratch(&request.app),
         base: base.map(|id| new_ids.get(&id).cloned().unwrap_or(id)),
         snapshot: new_ids.get(&volume.snapshot).unwrap_or(&volume.snapshot).clone(),
         volume: volume.source.clone(),
         directory,
-        privileges: if is_trusted { Privileges::Keep } else { Privileges::Drop },
+        privileges: if is_trusted { PrivilegePolicy::Keep } else { PrivilegePolicy::Drop },
     };
 
     if let Some(target) = &request.from {
@@ -425,8 +432,9 @@ async fn unpack(
     }
 
     let mut session = Session::open(agent, volume.holder, &volume.repository, false).await?;
-    let warnings =
-        session.run(job(&session.repository.password, &session.repository.new_ids)).await?;
+    let warnings = session
+        .run_copier_job(job(&session.repository.password, &session.repository.new_ids))
+        .await?;
     // If this fails, the session expires by itself.
     let _ = session.close(SessionOutcome::Nothing).await;
     Ok(warnings)
@@ -441,7 +449,7 @@ async fn check_replaceable(
 ) -> Result<(), AgentError> {
     let driver = driver(volume);
     let name = &volume.name;
-    if own.find(driver, name).await?.is_none() {
+    if own.locate_files(driver, name).await?.is_none() {
         return Ok(());
     }
 
@@ -460,7 +468,7 @@ async fn check_replaceable(
 async fn replace(
     agent: &VolumeContext,
     request: &RestoreSnapshots,
-    restored: &mut Restored,
+    restored: &mut VolumeRestoreResult,
 ) -> Result<(), AgentError> {
     // The request is checked again, because the unpacking may have taken hours.
     let own = OwnVolumes::of(agent);
@@ -488,7 +496,7 @@ async fn replace(
         // A recovery leaves a volume alone that another app uses here.
         let is_shared = request.mode == RestoreMode::BecomeOwner && !uses_of(volume).is_empty();
         if !is_shared || volume.keys.iter().all(|key| key.starts_with('.')) {
-            let mut new = staged(volume);
+            let mut new = staging_volume_name(volume);
             if let Some(reason) = unsaved.get(&volume.name) {
                 new = restage_permanently(&own, volume).await?;
                 // A full disk must not block the restore.
@@ -501,10 +509,15 @@ async fn replace(
                      snapshot: {reason}",
                     volume.name
                 );
-                agent.journal.record(EventKind::Volume, &request.app, text.clone(), None);
+                agent.journal.record_agent_action(
+                    EventKind::Volume,
+                    &request.app,
+                    text.clone(),
+                    None,
+                );
                 restored.warnings.push(text);
             }
-            own.replace(driver(volume), &volume.name, &new, selection).await?;
+            own.replace_content(driver(volume), &volume.name, &new, selection).await?;
         }
     }
     Ok(())
@@ -517,7 +530,9 @@ async fn record_kept_volume(
     name: &str,
 ) -> Result<(), AgentError> {
     let machines = agent.cluster.document().machines.clone();
-    let Some(change) = leave_data(&machines, agent.cluster.me(), name, app) else { return Ok(()) };
+    let Some(change) = leftover_data_change(&machines, agent.cluster.me(), name, app) else {
+        return Ok(());
+    };
 
     let request = WriteRequest { note: format!("keep the volume {name}"), changes: vec![change] };
     agent.cluster.write(request).await
@@ -529,16 +544,16 @@ async fn restage_permanently(
     own: &OwnVolumes,
     volume: &VolumeRestore,
 ) -> Result<String, AgentError> {
-    let name = format!("{:.96}.before-restore-{}", volume.name, wall_clock().compact());
-    if own.find(driver(volume), &name).await?.is_some() {
+    let name = format!("{:.96}.before-restore-{}", volume.name, wall_clock().format_compact());
+    if own.locate_files(driver(volume), &name).await?.is_some() {
         return Err(AgentError::Conflict(format!("the volume {name} exists already; try again")));
     }
-    own.replace(driver(volume), &name, &staged(volume), None).await?;
+    own.replace_content(driver(volume), &name, &staging_volume_name(volume), None).await?;
     Ok(name)
 }
 
 /// Returns this member's tasks of the services that use the volumes in `uses`.
-pub(super) fn tasks_with(agent: &VolumeContext, uses: &[AppVolume]) -> Vec<TaskId> {
+pub(super) fn tasks_using_volumes(agent: &VolumeContext, uses: &[AppVolume]) -> Vec<TaskId> {
     let is_user = |id: &&TaskId| {
         let service = owning_service(id.service());
         uses.iter().any(|volume| {
@@ -555,7 +570,7 @@ pub(super) async fn stop_tasks(
     uses: &[AppVolume],
 ) -> Result<(), AgentError> {
     let mut own = agent.tasks.own.subscribe();
-    let tasks = tasks_with(agent, uses);
+    let tasks = tasks_using_volumes(agent, uses);
     if tasks.is_empty() {
         return Ok(());
     }
@@ -576,7 +591,7 @@ pub(super) async fn stop_tasks(
 
 /// The result of saving volumes that are about to be replaced.
 #[derive(Default)]
-struct Saved {
+struct SaveOutcome {
     /// The name of the snapshot, or `None` if there was nothing to save, the contents were already saved, or the
     /// snapshot has failed.
     name: Option<DataName>,
@@ -595,7 +610,7 @@ async fn save(
     request: &RestoreSnapshots,
     volumes: &[VolumeRestore],
     known_contents: &BTreeSet<String>,
-    restored: &mut Restored,
+    restored: &mut VolumeRestoreResult,
 ) -> Result<BTreeMap<String, String>, AgentError> {
     let app = &request.app;
     let is_move = request.mode == RestoreMode::Stage;
@@ -628,7 +643,7 @@ async fn save(
         if let Some(name) = saved.name {
             if is_move {
                 let text = format!("saved old files of {app} as the snapshot {name} before a move");
-                agent.journal.record(EventKind::Volume, app, text, None);
+                agent.journal.record_agent_action(EventKind::Volume, app, text, None);
             }
             restored.saved_as.push(name);
         }
@@ -646,19 +661,23 @@ async fn take_snapshot(
     kind: SnapshotKind,
     volumes: &[VolumeRestore],
     known_contents: &BTreeSet<String>,
-) -> Result<Saved, AgentError> {
+) -> Result<SaveOutcome, AgentError> {
     let app = request.app.as_str();
     let me = agent.cluster.own_name();
 
     // `--at before-restore` must still undo the last restore after a move.
-    let prefix = if request.mode == RestoreMode::Replace { BEFORE_RESTORE } else { REPLACED };
+    let prefix = if request.mode == RestoreMode::Replace {
+        BEFORE_RESTORE_PREFIX
+    } else {
+        REPLACED_FILES_PREFIX
+    };
     let name = if kind == SnapshotKind::Fork {
         fork_name(&me)
-    } else if agent.peers.table().worker(agent.cluster.me()).is_some() {
+    } else if agent.peers.table().worker_record(agent.cluster.me()).is_some() {
         // Full members accept this snapshot from a worker only under the worker's own name.
-        format!("{prefix}-{me}-{}", wall_clock().compact())
+        format!("{prefix}-{me}-{}", wall_clock().format_compact())
     } else {
-        format!("{prefix}-{}", wall_clock().compact())
+        format!("{prefix}-{}", wall_clock().format_compact())
     };
     let checked_name =
         DataName::try_from(name.clone()).map_err(|error| AgentError::Bug(error.to_string()))?;
@@ -687,12 +706,12 @@ async fn take_snapshot(
             "nothing was replaced, because the current data cannot be saved: {reason}"
         ))
     };
-    let (sources, left_out) = plan.sources(agent).await?;
-    if left_out.values().any(|reason| *reason != LeftOut::NotCreated) {
+    let (sources, left_out) = plan.partition_copyable_volumes(agent).await?;
+    if left_out.values().any(|reason| *reason != OmissionReason::NotCreated) {
         return Err(unsaved("only root can read Docker's volumes"));
     }
 
-    let mut saved = Saved::default();
+    let mut saved = SaveOutcome::default();
     match plan.take_anywhere(agent, standbys(agent, &record)).await {
         Ok((_, mut outcome)) => {
             if kind == SnapshotKind::Fork {
@@ -700,7 +719,7 @@ async fn take_snapshot(
                     .map_err(|error| unsaved_fork(&volumes, &me, &error))?;
             }
 
-            outcome.left_out.retain(|_, reason| *reason != LeftOut::NotCreated);
+            outcome.left_out.retain(|_, reason| *reason != OmissionReason::NotCreated);
             saved.unsaved.extend(
                 outcome.left_out.into_iter().map(|(name, reason)| (name, reason.to_string())),
             );
@@ -710,7 +729,7 @@ async fn take_snapshot(
             return Err(unsaved_fork(&volumes, &me, &error));
         }
         Err(error) => {
-            check_unwritten(agent, &sources).await.map_err(|error| unsaved(&error.to_string()))?;
+            check_no_writers(agent, &sources).await.map_err(|error| unsaved(&error.to_string()))?;
             saved
                 .unsaved
                 .extend(sources.into_iter().map(|source| (source.name, error.to_string())));
@@ -723,7 +742,9 @@ async fn take_snapshot(
 fn unsaved_fork(volumes: &[AppVolume], member: &Name, cause: &AgentError) -> AgentError {
     let commands: Vec<String> = volumes
         .iter()
-        .map(|volume| format!("`raptor volume rm {} --node {member}`", hint_argument(&volume.name)))
+        .map(|volume| {
+            format!("`raptor volume rm {} --node {member}`", quote_for_hint(&volume.name))
+        })
         .collect();
 
     AgentError::Conflict(format!(

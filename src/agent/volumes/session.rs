@@ -12,7 +12,7 @@ use raptor_api::snapshots::{
 };
 use raptor_api::transport::Body;
 use raptor_api::{AgentError, ClientError};
-use raptor_machines::config::usable::of_document;
+use raptor_machines::config::usable::config_from_sections;
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{NodeId, Status};
 use raptor_snapshots::{FileKind, SnapshotError, SourceVolume};
@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::host::copier::{Answer, CopierHandler, CopierRequest, ResumeJob};
+use crate::host::copier::{CopierHandler, CopierRequest, CopierResponse, ResumeWritersJob};
 use crate::volumes::copier::CopyJob;
 use crate::volumes::guard::{find_writers, pause_note_path};
 use crate::volumes::{VolumeContext, unavailable};
@@ -98,7 +98,7 @@ impl<'a> Session<'a> {
         repository: &RepositoryId,
         may_create: bool,
     ) -> Result<Self, AgentError> {
-        let seen = agent.cluster.observe().await?;
+        let seen = agent.cluster.observe_fleet().await?;
         let member = seen.members.get(&holder);
         let member_name = member.map_or_else(|| holder.short(), |member| member.name.to_string());
         if !member.is_some_and(|member| matches!(member.status, Status::Alive | Status::Suspect)) {
@@ -107,7 +107,7 @@ impl<'a> Session<'a> {
 
         let api = agent.api.client(holder);
         let request = OpenRepository { repository: repository.clone(), may_create };
-        let max_rate = of_document(&seen.config, &["volumes"]).volumes.max_rate;
+        let max_rate = config_from_sections(&seen.config, &["volumes"]).volumes.max_rate;
         Ok(Self {
             repository: await_response(&member_name, WORK_TIMEOUT, api.call(&request)).await?,
             agent,
@@ -123,7 +123,7 @@ impl<'a> Session<'a> {
     }
 
     /// Runs `work` while keeping the session open. Cancels `work` and fails if the session cannot be renewed.
-    pub(crate) fn during<T, F>(
+    pub(crate) fn keep_open_during<T, F>(
         &self,
         work: F,
     ) -> impl Future<Output = Result<T, AgentError>> + use<T, F>
@@ -160,7 +160,10 @@ impl<'a> Session<'a> {
     }
 
     /// Runs `job` in a copier against this repository. If the job fails, resumes the writers and closes the session.
-    pub(crate) async fn run<J: CopyJob>(&mut self, job: J) -> Result<J::Output, AgentError> {
+    pub(crate) async fn run_copier_job<J: CopyJob>(
+        &mut self,
+        job: J,
+    ) -> Result<J::Output, AgentError> {
         let renewal = self.keep_open();
         let result = tokio::select! {
             result = job.run(&*self.agent.host, self) => result,
@@ -195,7 +198,10 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the id and the size in bytes of each file of `kind` in the repository.
-    pub(crate) async fn list(&self, kind: FileKind) -> Result<Vec<(String, u32)>, AgentError> {
+    pub(crate) async fn list_files(
+        &self,
+        kind: FileKind,
+    ) -> Result<Vec<(String, u32)>, AgentError> {
         let request =
             ListRepositoryFiles { session: self.repository.id.clone(), kind: kind_name(kind) };
         await_response(
@@ -206,7 +212,11 @@ impl<'a> Session<'a> {
         .await
     }
 
-    pub(crate) async fn read(&self, kind: FileKind, id: String) -> Result<Vec<u8>, AgentError> {
+    pub(crate) async fn read_file(
+        &self,
+        kind: FileKind,
+        id: String,
+    ) -> Result<Vec<u8>, AgentError> {
         let api = self.agent.api.client(self.holder);
         let request = self.file(kind, id);
         await_response(&self.member_name, WORK_TIMEOUT, api.download(&request)).await
@@ -243,13 +253,13 @@ fn kind_name(kind: FileKind) -> String {
 
 #[async_trait]
 impl CopierHandler for Session<'_> {
-    async fn answer(&mut self, call: CopierRequest, content: Bytes) -> Answer {
+    async fn answer(&mut self, call: CopierRequest, content: Bytes) -> CopierResponse {
         self.closed_gate = None;
         let api = self.agent.api.client(self.holder);
         let value = match call {
-            CopierRequest::List(kind) => json!(self.list(kind).await?),
+            CopierRequest::List(kind) => json!(self.list_files(kind).await?),
             CopierRequest::Read(kind, id) => {
-                return Ok((Value::Null, self.read(kind, id).await?.into()));
+                return Ok((Value::Null, self.read_file(kind, id).await?.into()));
             }
             CopierRequest::Write(kind, id) => {
                 let request = PutRepositoryFile(self.file(kind, id));
@@ -275,7 +285,7 @@ impl CopierHandler for Session<'_> {
 pub(super) async fn resume_writers(agent: &VolumeContext, app: &str) {
     let scratch = agent.copies.scratch(app);
     if pause_note_path(&scratch).exists()
-        && let Err(error) = (ResumeJob { scratch }).run(&*agent.host, &mut ()).await
+        && let Err(error) = (ResumeWritersJob { scratch }).run(&*agent.host, &mut ()).await
     {
         tracing::warn!(app, %error, "tasks may still be paused");
     }

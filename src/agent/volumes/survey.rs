@@ -8,14 +8,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::request::SurveyMember;
 use raptor_api::{AgentError, VolumeDriver};
-use raptor_model::manifest::location;
+use raptor_model::manifest::path_in_app_directory;
 use raptor_model::{ClusterId, Member, Status, Takeover};
 use raptor_planner::services::survey::{
-    ComposeProject, DataKind, EngineState, Found, HostFirewall, Inventory, MemberInventory,
+    ComposeProject, DataKind, EngineState, FoundContents, HostFirewall, Inventory, MemberInventory,
     PortBinding, Survey,
 };
-use raptor_planner::services::volumes::project_volume;
-use raptor_sys::docker::{DockerClient, DockerError, Engine, encode};
+use raptor_planner::services::volumes::project_volume_name;
+use raptor_sys::docker::{DockerClient, DockerError, Engine, percent_encode};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::file_id;
 use raptor_sys::process::boot_id;
@@ -28,7 +28,7 @@ use crate::tasks::data_guard::{DataGuard, directory_identity, docker_volume_iden
 use crate::tasks::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
 use crate::tasks::known_task::architecture;
 use crate::tasks::project_directory::written_paths;
-use crate::tasks::takeover::read_notes;
+use crate::tasks::takeover::read_saved_takeovers;
 use crate::volumes::VolumeContext;
 
 /// How long a member may take to respond if the deploy depends on the survey.
@@ -108,7 +108,7 @@ pub(crate) async fn take_inventory(
     agent: VolumeContext,
     SurveyMember(survey): SurveyMember,
 ) -> Result<Inventory, AgentError> {
-    let note = read_notes(&agent.home.services_directory())
+    let note = read_saved_takeovers(&agent.home.services_directory())
         .map_err(|error| AgentError::Unavailable(error.to_string()))?
         .remove(&survey.app);
     let mut inventory = Inventory {
@@ -157,7 +157,8 @@ pub(crate) async fn take_inventory(
 
 async fn read_firewall() -> HostFirewall {
     let argv = ["/bin/sh", "-c", FIREWALL_SCRIPT].map(str::to_owned);
-    match program::output(&argv, Stdio::null(), FIREWALL_TIMEOUT, FIREWALL_BYTES_MAX).await {
+    match program::run_and_capture(&argv, Stdio::null(), FIREWALL_TIMEOUT, FIREWALL_BYTES_MAX).await
+    {
         Ok(ProgramOutput { status: 0, text: rules }) if rules.len() < FIREWALL_BYTES_MAX => {
             HostFirewall::from_rules(&rules)
         }
@@ -179,8 +180,8 @@ async fn find_paths(
     host: &dyn Host,
     volumes: &Path,
     survey: &Survey,
-) -> Result<BTreeMap<String, Found>, AgentError> {
-    let project = volumes.join(project_volume(&survey.app));
+) -> Result<BTreeMap<String, FoundContents>, AgentError> {
+    let project = volumes.join(project_volume_name(&survey.app));
     let mut data = survey.data.clone();
     if survey.is_needed {
         let written = written_paths(project.clone()).await;
@@ -194,7 +195,7 @@ async fn find_paths(
             DataKind::DockerVolume => continue,
             DataKind::HostPath => PathBuf::from(key),
             DataKind::DirectoryVolume => volumes.join(key),
-            DataKind::ProjectPath => project.join(location(key)),
+            DataKind::ProjectPath => project.join(path_in_app_directory(key)),
         };
         paths.insert(key.clone(), path.display().to_string());
     }
@@ -206,11 +207,14 @@ async fn find_paths(
 /// Implements [`Host::inspect_paths`] for the real machine.
 pub(crate) async fn inspect_paths(
     paths: BTreeSet<String>,
-) -> Result<BTreeMap<String, Found>, AgentError> {
+) -> Result<BTreeMap<String, FoundContents>, AgentError> {
     let mut found = BTreeMap::new();
     for (path, state) in run_for_each_path(STATE_SCRIPT, paths).await? {
         if state != "missing" {
-            found.insert(path, if state == "empty" { Found::Empty } else { Found::Data });
+            found.insert(
+                path,
+                if state == "empty" { FoundContents::Empty } else { FoundContents::Data },
+            );
         }
     }
     Ok(found)
@@ -229,7 +233,8 @@ async fn run_for_each_path(
     let mut argv = ["/bin/sh", "-c", script.as_str(), "sh"].map(str::to_owned).to_vec();
     argv.extend(paths.iter().cloned());
     let ran =
-        program::output(&argv, Stdio::null(), STEP_TIMEOUT, paths.len() * LINE_LENGTH_MAX).await;
+        program::run_and_capture(&argv, Stdio::null(), STEP_TIMEOUT, paths.len() * LINE_LENGTH_MAX)
+            .await;
     let reason = match ran {
         Ok(ProgramOutput { status: 0, text }) if text.lines().count() == paths.len() => {
             return Ok(paths.into_iter().zip(text.lines().map(str::to_owned)).collect());
@@ -251,7 +256,7 @@ async fn survey_engine(
     inventory: &mut Inventory,
 ) -> Result<(), EngineSurveyError> {
     let client = DockerClient::new(host.docker_binary());
-    let profile = async { client.engine().await?.profile().await };
+    let profile = async { client.engine().await?.fetch_profile().await };
     match profile.await {
         Ok(_) => {}
         Err(error @ DockerError::Unsupported(_)) => {
@@ -263,9 +268,10 @@ async fn survey_engine(
     let engine = client.engine().await?;
     for (name, kind) in &survey.data {
         if *kind == DataKind::DockerVolume
-            && let Some(volume) = engine.get::<Value>(&format!("/volumes/{}", encode(name))).await?
+            && let Some(volume) =
+                engine.get::<Value>(&format!("/volumes/{}", percent_encode(name))).await?
         {
-            inventory.found.insert(name.clone(), Found::Data);
+            inventory.found.insert(name.clone(), FoundContents::Data);
             if volume["Labels"][PROJECT_LABEL].is_string() {
                 inventory.compose_volumes.insert(name.clone());
             }
@@ -343,7 +349,7 @@ async fn find_projects(
         let known: &mut ComposeProject = projects.entry(key).or_insert(new);
         let digest = digests.get(&file).and_then(|line| line.split_whitespace().next());
         known.has_same_file |= digest.is_some() && digest == survey.file_digest.as_deref();
-        let ports = PortBinding::from_engine(&details["HostConfig"]["PortBindings"]);
+        let ports = PortBinding::from_docker_inspect(&details["HostConfig"]["PortBindings"]);
         known.ports.get_or_insert_default().extend(ports);
         known.containers.push(container);
     }
@@ -371,20 +377,21 @@ mod tests {
         std::os::unix::fs::symlink("empty", path("link")).unwrap();
         let expected = [
             (path("none"), DataKind::HostPath, None),
-            (path("link"), DataKind::HostPath, Some(Found::Empty)),
-            (path("with a\nbreak"), DataKind::HostPath, Some(Found::Data)),
-            (path("file"), DataKind::HostPath, Some(Found::Data)),
-            ("/dev/null".to_owned(), DataKind::HostPath, Some(Found::Data)),
-            ("empty".to_owned(), DataKind::DirectoryVolume, Some(Found::Empty)),
-            (".".to_owned(), DataKind::ProjectPath, Some(Found::Data)),
-            ("./a".to_owned(), DataKind::ProjectPath, Some(Found::Data)),
+            (path("link"), DataKind::HostPath, Some(FoundContents::Empty)),
+            (path("with a\nbreak"), DataKind::HostPath, Some(FoundContents::Data)),
+            (path("file"), DataKind::HostPath, Some(FoundContents::Data)),
+            ("/dev/null".to_owned(), DataKind::HostPath, Some(FoundContents::Data)),
+            ("empty".to_owned(), DataKind::DirectoryVolume, Some(FoundContents::Empty)),
+            (".".to_owned(), DataKind::ProjectPath, Some(FoundContents::Data)),
+            ("./a".to_owned(), DataKind::ProjectPath, Some(FoundContents::Data)),
             ("./up".to_owned(), DataKind::ProjectPath, None),
-            ("../up".to_owned(), DataKind::ProjectPath, Some(Found::Empty)),
+            ("../up".to_owned(), DataKind::ProjectPath, Some(FoundContents::Empty)),
         ];
         let data = expected.iter().map(|(key, kind, _)| (key.clone(), *kind)).collect();
         let survey = Survey { app: "shop".to_owned(), data, ..Survey::default() };
-        let found =
-            find_paths(&crate::daemon::system::System, directory.path(), &survey).await.unwrap();
+        let found = find_paths(&crate::daemon::system::SystemHost, directory.path(), &survey)
+            .await
+            .unwrap();
         for (key, _, state) in expected {
             assert_eq!(found.get(&key).copied(), state, "{key}");
         }
@@ -392,9 +399,10 @@ mod tests {
         let applied = r#"{"entries": {}, "digests": {}, "pending": {}, "written": ["./a"]}"#;
         fs::write(path("shop.project/applied.json"), applied).unwrap();
         let survey = Survey { app: "shop".to_owned(), is_needed: true, ..Survey::default() };
-        let unasked =
-            find_paths(&crate::daemon::system::System, directory.path(), &survey).await.unwrap();
-        assert_eq!(unasked, BTreeMap::from([("./a".to_owned(), Found::Data)]));
+        let unasked = find_paths(&crate::daemon::system::SystemHost, directory.path(), &survey)
+            .await
+            .unwrap();
+        assert_eq!(unasked, BTreeMap::from([("./a".to_owned(), FoundContents::Data)]));
     }
 
     #[tokio::test]

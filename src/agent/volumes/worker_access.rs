@@ -11,12 +11,12 @@ use crate::peers::caller::Caller;
 use crate::volumes::VolumeContext;
 
 /// Checks that the caller may open `repository`. Every session begins here, including this member's own sessions.
-pub(super) fn check_open(
+pub(super) fn check_may_open_repository(
     agent: &VolumeContext,
     repository: &RepositoryId,
     writes: bool,
 ) -> Result<(), AgentError> {
-    if agent.peers.table().worker(agent.cluster.me()).is_some() {
+    if agent.peers.table().worker_record(agent.cluster.me()).is_some() {
         let reason =
             "a worker keeps no snapshots, so it needs a reachable full member as its standby";
         return Err(AgentError::Forbidden(reason.to_owned()));
@@ -26,7 +26,7 @@ pub(super) fn check_open(
 }
 
 /// Checks and corrects what a worker reports at the end of a session. `known` are the snapshots in the catalog.
-pub(super) fn check_outcome(
+pub(super) fn sanitize_session_outcome(
     agent: &VolumeContext,
     repository: &RepositoryId,
     known: &[Snapshot],
@@ -73,7 +73,7 @@ fn check_worker(
     if repository.owner != node {
         return Err(foreign());
     }
-    let worker = agent.peers.table().worker(node).ok_or_else(foreign)?;
+    let worker = agent.peers.table().worker_record(node).ok_or_else(foreign)?;
     let apps = agent.cluster.apps();
     let record = apps.get(&repository.app).ok_or_else(foreign)?;
 

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::TerminalRequest;
-use crate::request::{GetDocumentLog, ListTickets, OpenPort, OpenTerminal, Versioned};
+use crate::request::{GetDocumentLog, ListTickets, OpenPort, OpenTerminal, VersionedApps};
 use crate::transport::json_response;
 
 type Seen = Arc<Mutex<Vec<String>>>;
@@ -143,7 +143,7 @@ async fn api_client_sends_changes_and_query_parameters_in_the_api_format() {
     let server = serve();
     let change = FieldChange::Set { path: "config.a".parse().unwrap(), value: json!(1) };
     let request = WriteRequest { note: "test".to_owned(), changes: vec![change] };
-    server.client.write(&request).await.unwrap();
+    server.client.write_document(&request).await.unwrap();
     assert!(
         server
             .client
@@ -166,7 +166,7 @@ async fn exec_events_are_streamed_one_by_one() {
         timeout_ms: 1000,
         input: String::new(),
     };
-    let mut events = server.client.lines(&request).await.unwrap();
+    let mut events = server.client.stream_json_lines(&request).await.unwrap();
     assert!(matches!(events.next().await.unwrap(), Some(ExecEvent::Targets { .. })));
     assert!(matches!(events.next().await.unwrap(), Some(ExecEvent::Acknowledged { .. })));
     assert_eq!(events.next().await.unwrap(), None);
@@ -224,7 +224,7 @@ impl Transport for ScriptedWatch {
         let mut queries = self.queries.lock().unwrap();
         let answer = self.answers[queries.len().min(self.answers.len() - 1)].clone();
         queries.push(request.into_http()?.uri().query().unwrap_or_default().to_owned());
-        json_response(&Versioned { version: answer?.to_owned(), apps: json!([]) })
+        json_response(&VersionedApps { version: answer?.to_owned(), apps: json!([]) })
     }
 }
 
@@ -239,7 +239,7 @@ async fn watch(
         count += 1;
         if count == 3 { Some(()) } else { None }
     };
-    let result = client.wait_until(None, Duration::from_millis(300), check).await;
+    let result = client.watch_apps_until(None, Duration::from_millis(300), check).await;
     (result, agent.queries.lock().unwrap().clone())
 }
 

@@ -56,9 +56,9 @@ fn writes(
     me: NodeId,
     now: Timestamp,
 ) -> Vec<Vec<FieldChange>> {
-    let deploy = Deploy::new("test".to_owned(), now, record.observed.last_good.clone());
-    let history = HistoryWriter { app: APP, record };
-    let parent = history.current_id(VOLUME);
+    let deploy = DeployRecord::new("test".to_owned(), now, record.observed.last_good.clone());
+    let history = HistoryChangeBuilder { app: APP, record };
+    let parent = history.current_generation_id(VOLUME);
     let content = now.to_string();
     let owner = record.ownership.volumes.get(VOLUME);
 
@@ -66,7 +66,7 @@ fn writes(
         Command::Deploy(version) => {
             let spec = spec(version, secrets);
             let deployed = Some(record).filter(|record| !record.is_removed());
-            let pruning = prune_revisions(APP, record, &spec.revision());
+            let pruning = revision_pruning_changes(APP, record, &spec.revision());
             let (_, mut changes) = deploy_changes(deployed, &spec, me, &deploy);
 
             let name = &spec.services["db"].secrets[0].secret;
@@ -118,7 +118,8 @@ fn writes(
         }
         Recover | Move => return Vec::new(),
         Accept => {
-            let mut changes = vec![accept(APP, record, record.intent.desired.revision())];
+            let mut changes =
+                vec![acceptance_change(APP, record, record.intent.desired.revision())];
             changes.extend(history.set_owner(VOLUME, *owner.unwrap_or(&me)));
             changes
         }
@@ -195,8 +196,8 @@ impl Partition {
         let before = [self.record(0), self.record(1)];
         let [(_, left), (_, right)] = &mut self.sides[..] else { unreachable!() };
         testing::meet(left, right);
-        assert_eq!(records_with_removed(&left.value()), *Records::read(left).apps);
-        let stored = left.value()[APPS][APP].clone();
+        assert_eq!(all_app_records(&left.value()), *Records::read(left).apps);
+        let stored = left.value()[APPS_SECTION][APP].clone();
         let merged = self.record(0);
 
         assert_eq!(merged.unreadable, None);
@@ -259,12 +260,12 @@ fn check_data(before: &[AppRecord; 2], merged: &AppRecord) {
     let mut watched: BTreeSet<NodeId> = merged.ownership.volumes.values().copied().collect();
     watched.extend(leftovers.iter().map(|leftover| leftover.generation.owner));
 
-    for known in before.iter().filter_map(|record| record.generation(VOLUME)) {
+    for known in before.iter().filter_map(|record| record.volume_generation(VOLUME)) {
         let history = &merged.ownership.data.histories[VOLUME];
         assert!(history.generations.contains_key(&known.id()), "no generation is lost");
         let of_owner = history.generations.values().filter(|other| other.owner == known.owner);
         let last = of_owner.max_by_key(|generation| generation.epoch).unwrap();
-        assert!(history.includes(last) || watched.contains(&known.owner));
+        assert!(history.includes_writes_of(last) || watched.contains(&known.owner));
     }
 }
 
@@ -350,19 +351,19 @@ fn write_that_was_planned_before_a_removal_does_not_reach_the_next_app() {
 
     let record = partition.heal();
     assert!(record.intent.stopped.is_empty());
-    assert!(record.ownership.data.is_inherited(VOLUME));
+    assert!(record.ownership.data.predates_app_removal(VOLUME));
 }
 
 #[test]
 fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
     let mut partition = Partition::after(&FIVE_REVISIONS);
     let owner = key(1).node_id();
-    let history = HistoryWriter { app: APP, record: &partition.record(0) };
-    let origin = DataOrigin::SameVolume { parent: history.current_id(VOLUME) };
+    let history = HistoryChangeBuilder { app: APP, record: &partition.record(0) };
+    let origin = DataOrigin::SameVolume { parent: history.current_generation_id(VOLUME) };
     partition.write(0, &[history.add_generation(VOLUME, owner, origin)]);
     partition.run(1, Recover);
 
-    let current = partition.heal().generation(VOLUME).unwrap().clone();
+    let current = partition.heal().volume_generation(VOLUME).unwrap().clone();
     assert_eq!((current.owner, current.epoch), (owner, 2));
 }
 
@@ -376,13 +377,13 @@ fn pending_deletion_survives_a_merge_and_ends_with_its_volume() {
     let record = partition.record(0);
     let node = record.ownership.volumes[VOLUME];
     let pending = [PendingDeletion { name: VOLUME.to_owned(), node, is_container: true }];
-    let change = HistoryWriter { app: APP, record: &record }.set_pending_deletions(&pending);
+    let change = HistoryChangeBuilder { app: APP, record: &record }.set_pending_deletions(&pending);
     partition.write(0, &[change]);
     partition.heal();
     assert_eq!(partition.record(1).ownership.data.pending_deletions, pending);
 
     let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
     let deleted = DeletedVolume { name: VOLUME, node, had_files: true };
-    partition.write(1, &deleted.changes(&apps, &MachineRecords::new()));
+    partition.write(1, &deleted.document_changes(&apps, &MachineRecords::new()));
     assert!(partition.record(1).ownership.data.pending_deletions.is_empty());
 }

@@ -145,7 +145,7 @@ fn impact(problem: &Problem) -> Impact {
         Reason::TooFewReady => Impact::ServiceDegraded,
         _ => Impact::Other,
     };
-    problem.and_consequences().map(own_impact).min().unwrap_or(Impact::Other)
+    problem.iter_with_consequences().map(own_impact).min().unwrap_or(Impact::Other)
 }
 
 /// Attaches `consequences` to `cause`, worst first, and mentions them in its message and remedy.
@@ -168,7 +168,7 @@ fn with_consequences(mut cause: Problem, mut consequences: Vec<Problem>) -> Prob
 /// Describes the worst consequence if it concerns a service, as in "shop/db is down".
 fn headline(consequences: &[Problem]) -> Option<String> {
     let worst = consequences.first().filter(|worst| !worst.is_warning())?;
-    let service = worst.names_of(SubjectKind::Service).next()?;
+    let service = worst.subject_names(SubjectKind::Service).next()?;
     match worst.reason {
         Reason::ServiceDown => Some(format!("{service} is down")),
         Reason::TooFewReady => Some(format!("{service} has too few tasks")),
@@ -193,7 +193,7 @@ fn add_remedies(outage: &mut Problem, consequences: &[Problem]) {
     }
 
     // The outage's own remedy ends with `prune`, which rejects a member whose volumes have not been recovered.
-    let members: Vec<&str> = outage.names_of(SubjectKind::Member).collect();
+    let members: Vec<&str> = outage.subject_names(SubjectKind::Member).collect();
     let mut steps = vec![restart_advice(&members)];
     steps.extend(harmless_remedies);
     if recoveries.iter().any(|problem| problem.reason != Reason::LeaseExpired) {

@@ -34,7 +34,7 @@ pub(super) fn job_problem(
             &format!("service start {name}"),
             "resumes the schedule",
         );
-        return Some(paused.warning());
+        return Some(paused.into_warning());
     }
 
     if job.state == Some(JobState::Unknown) {
@@ -50,7 +50,7 @@ pub(super) fn job_problem(
              shows what it waits for)",
             app.app
         );
-        return Some(problem(Reason::JobMissed, what, remedy).offering(&command));
+        return Some(problem(Reason::JobMissed, what, remedy).with_suggested_command(&command));
     }
 
     if job.state == Some(JobState::Failed) && !has_failed_the_deploy(app, service) {
@@ -85,7 +85,7 @@ pub(super) fn job_problem(
 
     if job.state == Some(JobState::Running) {
         let what = "a scheduled run was skipped, because the previous run has not finished";
-        return Some(problem(Reason::JobSkipped, what, end_run_advice(name)).warning());
+        return Some(problem(Reason::JobSkipped, what, end_run_advice(name)).into_warning());
     }
 
     let what = "the last scheduled run could not start";

@@ -162,7 +162,7 @@ fn job_on_an_unreachable_member_is_a_consequence_of_the_outage() {
 fn silent_engine_is_named_once_and_before_its_services() {
     let changes = json!({
         "ready": 0, "note": "Docker is not responding on c", "tasks": [task("unknown")],
-        "engine_problems": [crate::RuntimeProblem::Hangs.of_engine(&"c".parse().unwrap())],
+        "engine_problems": [crate::RuntimeProblem::Hangs.to_engine_problem(&"c".parse().unwrap())],
     });
     let shop = app("degraded", &changes);
     let problems = of_apps(&[AppStatus { app: "blog".to_owned(), ..shop.clone() }, shop]);
@@ -234,7 +234,7 @@ fn newer_backup_replaces_the_remedy_that_would_lose_more_writes() {
         "",
         "begin empty",
     );
-    let backup = Problem::new(Reason::BackupIsNewer, [volume], "", "use the backup").warning();
+    let backup = Problem::new(Reason::BackupIsNewer, [volume], "", "use the backup").into_warning();
 
     let remedy = problems_in_an_outage(vec![orphan, backup], &[]).remove(0).remedy;
     assert!(remedy.ends_with("; use the backup") && !remedy.contains("empty"), "{remedy}");

@@ -7,7 +7,7 @@ use raptor_client::error::{CommandError, ExitStatus};
 use serde::Serialize;
 
 use crate::cli::arguments::Arguments;
-use crate::cli::output::{Report, Text, print};
+use crate::cli::output::{Report, ReportText, print};
 
 /// Print the version of raptor
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ impl Version {
 }
 
 impl Report for Version {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("raptor {} ({})", self.version, self.target));
     }
 }
@@ -66,7 +66,9 @@ pub struct CompletionArguments {
 }
 
 /// Prints the completion script for the chosen shell.
-pub fn completion(arguments: &CompletionArguments) -> Result<ExitStatus, CommandError> {
+pub fn print_completion_script(
+    arguments: &CompletionArguments,
+) -> Result<ExitStatus, CommandError> {
     let mut script = Vec::new();
     clap_complete::generate(arguments.shell, &mut Arguments::command(), "raptor", &mut script);
     print(&String::from_utf8_lossy(&script))?;

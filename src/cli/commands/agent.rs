@@ -19,12 +19,12 @@ use raptor_client::display::{format_duration, printable};
 use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use raptor_client::machines::expiry;
 use raptor_client::machines::stop::{
-    STOP_INTERVAL, STOP_TIMEOUT, release_firewall, stop_named, stop_own,
+    STOP_INTERVAL, STOP_TIMEOUT, remove_firewall_rules, stop_connected_agent, stop_session_agent,
 };
 use raptor_machines::compute::local;
 use raptor_machines::config::{Home, LayerName};
 use raptor_machines::initialise::{self, HomeError};
-use raptor_machines::machine_file::InitRequest;
+use raptor_machines::machine_file::AgentInitRequest;
 use raptor_model::Timestamp;
 use raptor_runtime::process;
 use raptor_sys::clock::wall_clock;
@@ -38,14 +38,14 @@ use tokio::net::UnixStream;
 
 use crate::cli::clone3_fallback;
 use crate::cli::commands::agent_logs::AgentLogsArguments;
-use crate::cli::commands::ssh::join_stdio;
+use crate::cli::commands::ssh::bridge_stdio;
 use crate::cli::commands::start::StartArguments;
 use crate::cli::commands::status;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::internal::agent_process;
-use crate::cli::internal::copy_archive::{LinkPolicy, ReceiveArguments, expand_home, pack};
+use crate::cli::internal::copy_archive::{ReceiveArguments, SymlinkPolicy, expand_home, pack};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{AlwaysJson, Report, Table, Text, print};
+use crate::cli::output::{AlwaysJson, Report, ReportText, Table, print};
 
 /// The maximum size of the JSON that `init` and `adopt` read from standard input, in bytes.
 const INPUT_LENGTH_MAX: u64 = 1024 * 1024;
@@ -116,7 +116,7 @@ pub enum AgentCommand {
     },
     /// Run one of the agent's helper processes
     #[command(hide = true, subcommand)]
-    Task(TaskCommand),
+    Task(HelperProcessCommand),
 }
 
 impl AgentCommand {
@@ -167,34 +167,34 @@ struct AgentPlan {
 }
 
 impl Report for AgentPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{} of {}", self.plan, self.agent));
     }
 }
 
 #[derive(Debug, Serialize)]
-struct Stopped {
+struct AgentStopped {
     /// The home directory or endpoint of the stopped agent, or `None` if no agent was running.
     stopped: Option<String>,
 }
 
-impl Report for Stopped {
-    fn text(&self, _: &mut Text) {}
+impl Report for AgentStopped {
+    fn text(&self, _: &mut ReportText) {}
 }
 
 #[derive(Serialize)]
-struct AgentReport {
+struct AgentStatusReport {
     #[serde(flatten)]
     agent: AgentStatus,
     /// The agent's controllers, or `None` if the request for them failed.
     controllers: Option<Vec<ControllerStatus>>,
 }
 
-impl Report for AgentReport {
-    fn text(&self, text: &mut Text) {
+impl Report for AgentStatusReport {
+    fn text(&self, text: &mut ReportText) {
         let now = wall_clock();
-        text.push_labelled(&status::problems_text(&self.agent.details));
-        text.line(status::agent_text(&self.agent, now).trim_end());
+        text.push_labelled(&status::render_problems(&self.agent.details));
+        text.line(status::render_agent_status(&self.agent, now).trim_end());
         text.line("");
         match &self.controllers {
             Some(controllers) => text.push(controller_table(controllers, now)),
@@ -228,7 +228,7 @@ fn controller_table(controllers: &[ControllerStatus], now: Timestamp) -> String 
 }
 
 impl Report for Vec<MetricFamily> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.push(metrics::render(self));
     }
 }
@@ -243,10 +243,10 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
     let home = Home::new(&globals.home);
     match command {
         AgentCommand::Init => {
-            let mut request: InitRequest = read_input()?;
+            let mut request: AgentInitRequest = read_input()?;
             wait_for_evicted_agent(&home).await;
             // A listen address in the machine's own configuration file wins, because it reflects which ports are free.
-            if configuration::layer(globals, LayerName::File, None)?
+            if configuration::read_layer(globals, LayerName::File, None)?
                 .pointer("/mesh/listen")
                 .is_some()
             {
@@ -277,38 +277,38 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         }
         AgentCommand::Stop(AgentStopArguments { leave }) => {
             if globals.connect.is_some() {
-                stop_named(globals, leave).await?;
-                return Ok(Stopped { stopped: Some(agent_location(globals)) }.into());
+                stop_connected_agent(globals, leave).await?;
+                return Ok(AgentStopped { stopped: Some(agent_location(globals)) }.into());
             }
-            let was_running = stop_own(globals, leave).await?;
+            let was_running = stop_session_agent(globals, leave).await?;
             let stopped = if was_running { Some(agent_location(globals)) } else { None };
-            Ok(Stopped { stopped }.into())
+            Ok(AgentStopped { stopped }.into())
         }
         AgentCommand::Protect(AgentProtectArguments { end }) => {
             if end {
-                release_firewall(globals)?;
+                remove_firewall_rules(globals)?;
             } else {
-                agent_process::protect(globals)?;
+                agent_process::block_mesh_addresses(globals)?;
             }
             Ok(Outcome::ENDED)
         }
         AgentCommand::Connect => {
             logins::record_client(&home);
             let path = globals.agent_socket();
-            let failed = |error| CommandError::file("reach", &path, &error);
+            let failed = |error| CommandError::file_operation("reach", &path, &error);
             let short = SocketPath::new(&path).map_err(failed)?;
-            join_stdio(UnixStream::connect(short.as_path()).await.map_err(failed)?).await?;
+            bridge_stdio(UnixStream::connect(short.as_path()).await.map_err(failed)?).await?;
             Ok(Outcome::ENDED)
         }
         AgentCommand::Gateway(GatewayArguments { replace }) => {
             let directory = home.gateway_directory();
             let is_root = rustix::process::geteuid().is_root();
             let result = Box::pin(raptor_gateway::run(&directory, replace, is_root)).await;
-            result.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+            result.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
             Ok(Outcome::ENDED)
         }
         AgentCommand::Expire { file } => {
-            Box::pin(expiry::watch(globals, &file)).await.map(|()| Outcome::ENDED)
+            Box::pin(expiry::run_watcher(globals, &file)).await.map(|()| Outcome::ENDED)
         }
         AgentCommand::Logs(_) | AgentCommand::Start(_) | AgentCommand::Task(_) => {
             Err(CommandError::bug("this command has its own entry in the table of commands"))
@@ -320,7 +320,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
 ///
 /// Returns after a timeout even if the lock is still held. The caller then fails to take the lock.
 async fn wait_for_evicted_agent(home: &Home) {
-    if initialise::load(home).is_ok_and(|(_, machine)| machine.evicted) {
+    if initialise::load_key_and_machine_file(home).is_ok_and(|(_, machine)| machine.evicted) {
         let try_lock = || std::future::ready(FileLock::acquire(&home.lock_file()).ok());
         drop(retry_until(STOP_TIMEOUT, STOP_INTERVAL, try_lock).await);
     }
@@ -332,18 +332,18 @@ fn agent_location(globals: &GlobalOptions) -> String {
     globals.connect.as_ref().map_or_else(home, ToString::to_string)
 }
 
-async fn status_of(globals: &GlobalOptions) -> Result<AgentReport, CommandError> {
+async fn status_of(globals: &GlobalOptions) -> Result<AgentStatusReport, CommandError> {
     if globals.connect.is_some() {
         let connection = agent::open(globals).await?;
         let controllers = connection.client.call(&ListControllers).await.ok();
-        return Ok(AgentReport { agent: connection.status, controllers });
+        return Ok(AgentStatusReport { agent: connection.status, controllers });
     }
 
     let client = client(globals)?;
     let agent = client.status().await.map_err(|error| {
         CommandError::from(error).with_local_hint(unreachable_hint(&Home::new(&globals.home)))
     })?;
-    Ok(AgentReport { agent, controllers: client.call(&ListControllers).await.ok() })
+    Ok(AgentStatusReport { agent, controllers: client.call(&ListControllers).await.ok() })
 }
 
 /// Returns the hint to show when no agent responds in `home`.
@@ -362,7 +362,7 @@ fn unreachable_hint(home: &Home) -> String {
 
 /// Converts `error` and adds a hint, which `raptor slave` prints on the user's own host.
 fn home_error(error: &HomeError) -> CommandError {
-    let cli_error = CommandError::caused(ErrorKind::User, error);
+    let cli_error = CommandError::from_error_chain(ErrorKind::User, error);
     match error {
         HomeError::OtherCluster { .. } => cli_error.with_hint(
             "use `raptor slave --force` to move the machine to the new cluster, or run `raptor clean` on \
@@ -439,7 +439,7 @@ const RECEIVE_MEMORY_MAX: Option<u64> = Some(1 << 30);
 
 /// Run one of the agent's helper processes
 #[derive(Debug, Subcommand)]
-pub enum TaskCommand {
+pub enum HelperProcessCommand {
     /// Supervise a process task until it exits
     Supervise(SuperviseArguments),
     /// Run a command in the environment of a process task
@@ -462,7 +462,7 @@ pub enum TaskCommand {
     /// Write a file or directory to standard output as an archive, for `raptor cp`
     Send {
         #[command(flatten)]
-        links: LinkPolicy,
+        links: SymlinkPolicy,
         /// File or directory to send
         path: PathBuf,
     },
@@ -486,42 +486,42 @@ pub struct ExecArguments {
 }
 
 /// Runs a helper process. Helpers need neither a home directory nor the configuration.
-pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CommandError> {
+pub fn run_helper_process(command: &HelperProcessCommand) -> Result<ExitStatus, CommandError> {
     match command {
-        TaskCommand::Supervise(SuperviseArguments { directory }) => {
-            clone3_fallback::enable()
-                .and_then(|()| process::supervise(directory))
-                .map_err(|error| CommandError::file("supervise the task in", directory, &error))?;
+        HelperProcessCommand::Supervise(SuperviseArguments { directory }) => {
+            clone3_fallback::enable().and_then(|()| process::supervise(directory)).map_err(
+                |error| CommandError::file_operation("supervise the task in", directory, &error),
+            )?;
             Ok(ExitStatus::DONE)
         }
-        TaskCommand::Exec(ExecArguments { directory, argv }) => {
-            let error = process::exec(directory, argv);
+        HelperProcessCommand::Exec(ExecArguments { directory, argv }) => {
+            let error = process::exec_in_task(directory, argv);
             Err(CommandError::user(format!("cannot start {}: {error}", argv[0]))
                 .with_exit_status(ExitStatus::of_program(CANNOT_START)))
         }
-        TaskCommand::Files
-        | TaskCommand::Copy
-        | TaskCommand::Pause
-        | TaskCommand::Fence { .. }
-        | TaskCommand::GatewayHelper => {
+        HelperProcessCommand::Files
+        | HelperProcessCommand::Copy
+        | HelperProcessCommand::Pause
+        | HelperProcessCommand::Fence { .. }
+        | HelperProcessCommand::GatewayHelper => {
             let result = clone3_fallback::enable().and_then(|()| match command {
-                TaskCommand::Files => serve_file_work(),
-                TaskCommand::Copy => serve_copier(),
-                TaskCommand::Pause => serve_pause_guard(),
-                TaskCommand::Fence { lease, tasks } => serve_fence(lease, tasks),
+                HelperProcessCommand::Files => serve_file_work(),
+                HelperProcessCommand::Copy => serve_copier(),
+                HelperProcessCommand::Pause => serve_pause_guard(),
+                HelperProcessCommand::Fence { lease, tasks } => serve_fence(lease, tasks),
                 _ => raptor_gateway::serve_helper(),
             });
-            result.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+            result.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
             Ok(ExitStatus::DONE)
         }
-        TaskCommand::Send { links, path } => {
+        HelperProcessCommand::Send { links, path } => {
             // `Stdout` is line-buffered, so it would flush at every newline byte in the archive.
             let output = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
             pack(&expand_home(path), links, &mut BufWriter::new(output))
                 .map_err(|error| CommandError::user(error.to_string()))?;
             Ok(ExitStatus::DONE)
         }
-        TaskCommand::Receive(arguments) => {
+        HelperProcessCommand::Receive(arguments) => {
             let limit = Rlimit { current: RECEIVE_MEMORY_MAX, maximum: RECEIVE_MEMORY_MAX };
             // This fails if the limit is already lower, which is fine.
             let _ = setrlimit(Resource::Data, limit);

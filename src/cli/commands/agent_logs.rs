@@ -3,16 +3,16 @@
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
 use raptor_client::connect::endpoint::Endpoint;
-use raptor_client::doctor::{CONCURRENT, stored_name};
+use raptor_client::doctor::{CONCURRENT_MACHINES_MAX, read_machine_name};
 use raptor_client::error::CommandError;
-use raptor_client::machines::machine_shell::{Shell, Target, Targets, choose};
+use raptor_client::machines::machine_shell::{Shell, Target, Targets, find_target_index};
 use raptor_machines::config::Home;
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, print_line};
+use crate::cli::output::{Report, ReportText, print_stream_item};
 
 /// The maximum length of a log line, in bytes. Longer lines are split.
 const LINE_LENGTH_MAX: u64 = 64 * 1024;
@@ -69,7 +69,7 @@ struct LogLine<'a> {
 }
 
 impl Report for LogLine<'_> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(self.text);
     }
 }
@@ -93,7 +93,7 @@ pub async fn run(globals: &GlobalOptions, arguments: AgentLogsArguments) -> Comm
         let mut line = Vec::new();
         while (&mut reader).take(LINE_LENGTH_MAX).read_until(b'\n', &mut line).await? > 0 {
             let text = String::from_utf8_lossy(&line);
-            print_line(&LogLine { node: &name, text: text.trim_end() }, globals.style())?;
+            print_stream_item(&LogLine { node: &name, text: text.trim_end() }, globals.style())?;
             line.clear();
         }
         Ok::<(), CommandError>(())
@@ -105,7 +105,7 @@ pub async fn run(globals: &GlobalOptions, arguments: AgentLogsArguments) -> Comm
 
 fn unreadable(globals: &GlobalOptions, name: &str, reason: &str) -> CommandError {
     CommandError::remote(format!("cannot read the log of {name}: {reason}"))
-        .with_hint(format!("run `{} doctor` to find the cause", globals.command()))
+        .with_hint(format!("run `{} doctor` to find the cause", globals.command_prefix()))
 }
 
 /// Opens a shell on the machine whose log is wanted, and returns it with the machine's name.
@@ -117,7 +117,7 @@ async fn open_shell(
     let is_member = Home::new(&globals.home).machine_file().exists();
     let own = if is_member { Some(Endpoint::Unix(globals.agent_socket())) } else { None };
     let (target, client) = match globals.connect.clone().or(own) {
-        Some(endpoint) if node.is_none() => (Target::at(endpoint), None),
+        Some(endpoint) if node.is_none() => (Target::from_endpoint(endpoint), None),
         _ => {
             let targets = Targets::find(globals).await?;
             (find_target(globals, &targets, node).await?, targets.client().cloned())
@@ -126,7 +126,7 @@ async fn open_shell(
 
     // Prefer a direct login when following. A session through the agent would close when the agent exits, which
     // is when its log is most interesting.
-    let is_agent_first = !follows && !target.is_here();
+    let is_agent_first = !follows && !target.is_on_this_host();
     let mut causes = Vec::new();
     for is_through_agent in [is_agent_first, !is_agent_first] {
         let opened = if is_through_agent {
@@ -137,7 +137,7 @@ async fn open_shell(
         match opened {
             Some(Ok(shell)) => {
                 let is_known = target.member.is_some();
-                let stored = if is_known { None } else { stored_name(&shell).await };
+                let stored = if is_known { None } else { read_machine_name(&shell).await };
                 return Ok((stored.unwrap_or(target.name), shell));
             }
             Some(Err(cause)) => causes.push(cause.on_one_line()),
@@ -158,13 +158,14 @@ async fn find_target(
         if target.member.is_none()
             && let Some(Ok(shell)) = target.open_direct_shell(globals).await
         {
-            target.name = stored_name(&shell).await.unwrap_or(target.name);
+            target.name = read_machine_name(&shell).await.unwrap_or(target.name);
         }
         target
     });
-    let mut all: Vec<Target> = stream::iter(naming).buffered(CONCURRENT).collect().await;
+    let mut all: Vec<Target> =
+        stream::iter(naming).buffered(CONCURRENT_MACHINES_MAX).collect().await;
     let index = match node {
-        Some(word) => choose(&all.iter().collect::<Vec<_>>(), word)?,
+        Some(word) => find_target_index(&all.iter().collect::<Vec<_>>(), word)?,
         None if all.len() == 1 => 0,
         None => {
             let names: Vec<&str> = all.iter().map(|target| target.name.as_str()).collect();

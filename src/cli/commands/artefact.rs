@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use raptor_client::display::bytes as readable;
+use raptor_client::display::format_bytes as readable;
 use raptor_client::settings::artefacts::{self, AddPlan, ArtefactRow, NewArtefact};
 use raptor_client::settings::source::ConfigSource;
 use raptor_model::Name;
@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage files that are replicated to all members
 ///
@@ -78,7 +78,7 @@ pub struct ArtefactAddArguments {
 }
 
 impl Report for Vec<ArtefactRow> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Artefact", "Size", "Target", "Version", "Sealed", "Sha256"]);
         for row in self {
             table.push([
@@ -95,20 +95,20 @@ impl Report for Vec<ArtefactRow> {
 }
 
 impl Report for AddPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("copy {} to all members as {}", self.file.display(), self.artefact));
     }
 }
 
 #[derive(Debug, Serialize)]
-struct Fetched {
+struct ArtefactFetched {
     artefact: Name,
     bytes: usize,
     file: PathBuf,
 }
 
-impl Report for Fetched {
-    fn text(&self, _: &mut Text) {}
+impl Report for ArtefactFetched {
+    fn text(&self, _: &mut ReportText) {}
 }
 
 pub async fn run(globals: &GlobalOptions, command: ArtefactCommand) -> CommandResult<'_> {
@@ -119,8 +119,8 @@ pub async fn run(globals: &GlobalOptions, command: ArtefactCommand) -> CommandRe
         }
         ArtefactCommand::Ls => artefacts::list(globals, &source)?.into(),
         ArtefactCommand::Get { name, file } => {
-            let bytes = artefacts::get(globals, &source, &name, &file).await?;
-            Fetched { artefact: name, bytes, file }.into()
+            let bytes = artefacts::download_to_file(globals, &source, &name, &file).await?;
+            ArtefactFetched { artefact: name, bytes, file }.into()
         }
         ArtefactCommand::Rm { name } => artefacts::remove(globals, source, &name)?.into(),
     })

@@ -6,12 +6,12 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use raptor_client::error::ExitStatus;
 use raptor_client::recovery::backup::{
-    BackupOptions, BackupOutcome, BackupPlan, Backups, plan_backup,
+    BackupOptions, BackupOutcome, BackupPlan, BackupReport, plan_backup,
 };
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 /// Back up the cluster's configuration, secrets and modules
 ///
@@ -58,15 +58,15 @@ pub struct BackupArguments {
 }
 
 impl Report for BackupPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for target in &self.write_backup_to {
             text.line(format!("write a backup to {target}"));
         }
     }
 }
 
-impl Report for Backups {
-    fn text(&self, text: &mut Text) {
+impl Report for BackupReport {
+    fn text(&self, text: &mut ReportText) {
         for BackupOutcome { target, name, bytes, .. } in &self.archives {
             if let (Some(name), Some(bytes)) = (name, bytes) {
                 text.line(format!("{target}: {name}, {bytes} bytes, verified"));
@@ -75,13 +75,13 @@ impl Report for Backups {
         self.volumes.text(text);
     }
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         for BackupOutcome { target, left, error, .. } in &self.archives {
             if let Some(error) = error {
-                text.message(format!("error: {error}"));
+                text.stderr_line(format!("error: {error}"));
             }
             if let Some(reason) = left {
-                text.message(format!(
+                text.stderr_line(format!(
                     "{target}: the backup was written, but old backups could not be deleted: {reason}"
                 ));
             }

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Temporarily block IP addresses on all members
 ///
@@ -103,7 +103,7 @@ fn parse_short_text(text: &str) -> Result<String, String> {
 }
 
 #[derive(Debug, Serialize)]
-struct Changed {
+struct BansChanged {
     #[serde(flatten)]
     change: BanChange,
     /// The verb that is printed before each changed address, such as "banned".
@@ -114,8 +114,8 @@ struct Changed {
     suffix: String,
 }
 
-impl Report for Changed {
-    fn text(&self, text: &mut Text) {
+impl Report for BansChanged {
+    fn text(&self, text: &mut ReportText) {
         let Self { verb, suffix, .. } = self;
         if !text.is_quiet() {
             for address in &self.change.changed {
@@ -123,7 +123,7 @@ impl Report for Changed {
             }
         }
         for (address, reason) in &self.change.refused {
-            text.message(format!("error: {address}: {}", printable(reason)));
+            text.stderr_line(format!("error: {address}: {}", printable(reason)));
         }
         warn(text, &self.change.warnings);
     }
@@ -135,7 +135,7 @@ impl Report for Changed {
 }
 
 impl Report for BanOverview {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Address", "Expires", "By", "Reason"]);
         for ban in &self.bans {
             let left = format_duration(Duration::from_millis(ban.left_ms));
@@ -150,9 +150,9 @@ impl Report for BanOverview {
     }
 }
 
-fn warn(text: &mut Text, warnings: &[String]) {
+fn warn(text: &mut ReportText, warnings: &[String]) {
     for warning in warnings {
-        text.message(format!("warning: {}", printable(warning)));
+        text.stderr_line(format!("warning: {}", printable(warning)));
     }
 }
 
@@ -165,12 +165,12 @@ pub async fn run(globals: &GlobalOptions, command: BanCommand) -> CommandResult<
             let request = NewBans { addresses, ttl, reason: reason.unwrap_or_default(), source };
             let change = bans::add(globals, &client, request).await?;
             let verb = if globals.dry_run { "ban" } else { "banned" };
-            Changed { change, verb, suffix: format!(" for {}", format_duration(ttl)) }.into()
+            BansChanged { change, verb, suffix: format!(" for {}", format_duration(ttl)) }.into()
         }
         BanCommand::Rm(BanRmArguments { addresses, source }) => {
             let change = bans::remove(globals, &client, addresses, source).await?;
             let verb = if globals.dry_run { "unban" } else { "unbanned" };
-            Changed { change, verb, suffix: String::new() }.into()
+            BansChanged { change, verb, suffix: String::new() }.into()
         }
     })
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
-use raptor_api::{Presence, Update};
+use raptor_api::{Presence, WatchUpdate};
 use raptor_client::connect::agent;
 use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
 use raptor_client::display::printable;
@@ -20,8 +20,8 @@ use tokio::sync::mpsc;
 use crate::cli::commands::events;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{print, print_line, print_message, print_raw};
-use crate::cli::terminal::line_editor::{CLEAR_ROW, Input, LineEditor};
+use crate::cli::output::{print, print_raw, print_stderr_line, print_stream_item};
+use crate::cli::terminal::line_editor::{CLEAR_ROW, KeyAction, LineEditor};
 use crate::cli::terminal::{self, TerminalModeGuard};
 
 /// How many IDs of printed notes are kept to detect duplicates. The history, the watch and the response to a write
@@ -95,7 +95,8 @@ impl Chat<'_> {
         history: Vec<Event>,
         watch: ClusterWatch,
     ) -> Result<ExitStatus, CommandError> {
-        let mode = if self.editor.is_some() { Some(TerminalModeGuard::hidden()?) } else { None };
+        let mode =
+            if self.editor.is_some() { Some(TerminalModeGuard::without_echo()?) } else { None };
         self.show(history)?;
         if self.editor.is_some() {
             self.remark("each line is sent as a note to all operators; press Ctrl-D to leave")?;
@@ -127,8 +128,8 @@ impl Chat<'_> {
         let mut is_lost = false;
         loop {
             match watch.next().await {
-                WatchItem::Update(Update::Events(events)) => self.show(events)?,
-                WatchItem::Update(Update::Presence(people)) => {
+                WatchItem::Update(WatchUpdate::Events(events)) => self.show(events)?,
+                WatchItem::Update(WatchUpdate::Presence(people)) => {
                     let now = activities(&people);
                     for line in presence_changes(here.as_ref(), &now) {
                         self.remark(&line)?;
@@ -161,9 +162,9 @@ impl Chat<'_> {
             self.above_input(|| Ok(()))?;
             let Ok(length @ 1..) = input.read(&mut keys).await else { return Ok(()) };
             for key in &keys[..length] {
-                let input = editor.borrow_mut().push(*key);
+                let input = editor.borrow_mut().handle_byte(*key);
                 match input {
-                    Some(Input::Line(line)) => {
+                    Some(KeyAction::Line(line)) => {
                         // Do not wait for space in the queue, so that Ctrl-C works while no member is reachable.
                         let permit = queue.try_reserve().map_err(|_| {
                             CommandError::user("too many notes are waiting to be sent")
@@ -172,8 +173,8 @@ impl Chat<'_> {
                             editor.borrow_mut().clear();
                         }
                     }
-                    Some(Input::End) => return Ok(()),
-                    Some(Input::Interrupt) => return Err(CommandError::interrupted()),
+                    Some(KeyAction::End) => return Ok(()),
+                    Some(KeyAction::Interrupt) => return Err(CommandError::interrupted()),
                     None => {}
                 }
             }
@@ -230,7 +231,7 @@ impl Chat<'_> {
         self.rejected.update(|count| count + 1);
         let start: String = text.chars().take(40).collect();
         self.above_input(|| {
-            print_message(&printable(&format!("error: \"{start}\": {reason}")));
+            print_stderr_line(&printable(&format!("error: \"{start}\": {reason}")));
             Ok(())
         })
     }
@@ -268,7 +269,7 @@ impl Chat<'_> {
         self.above_input(|| {
             events.iter().try_for_each(|note| {
                 if self.globals.format.is_json() {
-                    return print_line(note, self.globals.style());
+                    return print_stream_item(note, self.globals.style());
                 }
                 print(&(note_line(note) + "\n"))
             })
@@ -278,7 +279,7 @@ impl Chat<'_> {
         let is_read = io::stdin().is_terminal() && io::stdout().is_terminal();
         if is_read && !(self.globals.quiet || self.globals.dry_run || self.globals.format.is_json())
         {
-            self.shown.add(&events);
+            self.shown.mark_shown(&events);
         }
         Ok(())
     }
@@ -310,7 +311,9 @@ impl Drop for Chat<'_> {
         }
         let unsent = self.accepted.get() - self.written.get();
         if unsent > 0 {
-            print_message(&format!("warning: no member has confirmed the last {unsent} note(s)"));
+            print_stderr_line(&format!(
+                "warning: no member has confirmed the last {unsent} note(s)"
+            ));
         }
     }
 }

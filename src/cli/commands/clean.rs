@@ -6,7 +6,7 @@ use raptor_machines::ssh::InstallPaths;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 /// Uninstall raptor from this machine
 ///
@@ -30,7 +30,7 @@ pub struct CleanArguments {
 }
 
 impl Report for Cleanup {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if !self.is_done {
             text.push(self.lines());
         }

@@ -4,22 +4,22 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use raptor_client::apps::current;
-use raptor_client::apps::deploy::Project;
+use raptor_client::apps::deploy::LocalProjectFiles;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::input_file::InputFile;
 use raptor_client::session::Session;
-use raptor_compose::{Reading, Request, read, to_yaml};
+use raptor_compose::{ParsedProject, ReadRequest, read, to_yaml};
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 #[derive(Debug, Args)]
 pub struct ComposeArguments {
     #[command(flatten)]
-    files: Files,
+    files: OrderedComposeFiles,
 
     /// Read the variables for the Compose file from this file instead of `.env` (can be repeated)
     #[arg(long = "env-file", value_name = "FILE")]
@@ -45,21 +45,21 @@ fn parse_variable(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// The Compose files from `-f` and from [`positional_files`], in command-line order. Two separate clap fields would
+/// The Compose files from `-f` and from [`positional_files_argument`], in command-line order. Two separate clap fields would
 /// lose that order.
 #[derive(Debug)]
-struct Files(Vec<PathBuf>);
+struct OrderedComposeFiles(Vec<PathBuf>);
 
 fn file_argument(id: &'static str) -> Arg {
     Arg::new(id).value_name("FILE").value_parser(value_parser!(PathBuf)).action(ArgAction::Append)
 }
 
 /// Returns the argument that accepts Compose files without `-f`.
-pub fn positional_files() -> Arg {
+pub fn positional_files_argument() -> Arg {
     file_argument("files").num_args(1..).help("Compose files to read, as an alternative to `-f`")
 }
 
-impl Args for Files {
+impl Args for OrderedComposeFiles {
     fn augment_args(command: Command) -> Command {
         command.arg(file_argument("file").short('f').long("file").help(
             "Compose file to read, or `-` for standard input (can be repeated; later files override \
@@ -72,7 +72,7 @@ impl Args for Files {
     }
 }
 
-impl FromArgMatches for Files {
+impl FromArgMatches for OrderedComposeFiles {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut files: Vec<(usize, PathBuf)> = Vec::new();
         for id in ["file", "files"] {
@@ -104,14 +104,14 @@ impl ComposeArguments {
     /// Opens the Compose files and returns a request to read them, with the profiles of `services` enabled.
     ///
     /// The request is only valid for as long as the caller keeps the returned files.
-    pub fn open(
+    pub fn to_read_request(
         &self,
         session: &Session,
         services: &[String],
-    ) -> Result<(Request, Vec<InputFile>), CommandError> {
+    ) -> Result<(ReadRequest, Vec<InputFile>), CommandError> {
         let absolute = |path: &Path| {
             let path = std::path::absolute(path)
-                .map_err(|error| CommandError::file("find", path, &error))?;
+                .map_err(|error| CommandError::file_operation("find", path, &error))?;
             Ok::<_, CommandError>(path.to_string_lossy().into_owned())
         };
         if let Some(word) = self.files.0.iter().find_map(|file| as_service_name(file)) {
@@ -130,11 +130,11 @@ impl ComposeArguments {
             _ => Path::new("."),
         };
         let directory = std::fs::canonicalize(directory)
-            .map_err(|error| CommandError::file("find", directory, &error))?;
+            .map_err(|error| CommandError::file_operation("find", directory, &error))?;
 
         let mut variables = current::environment_variables();
         variables.extend(self.variables.iter().cloned());
-        let request = Request {
+        let request = ReadRequest {
             files: inputs.iter().map(|file| absolute(file.path())).collect::<Result<_, _>>()?,
             directory: directory.to_string_lossy().into_owned(),
             app: self.app.clone(),
@@ -163,13 +163,13 @@ pub struct ConfigArguments {
 
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-enum Config {
+enum MergedConfigReport {
     File(Value),
     Services(Vec<String>),
 }
 
-impl Report for Config {
-    fn text(&self, text: &mut Text) {
+impl Report for MergedConfigReport {
+    fn text(&self, text: &mut ReportText) {
         match self {
             Self::File(file) => text.push(to_yaml(file)),
             Self::Services(names) => text.line(names.join("\n")),
@@ -178,21 +178,21 @@ impl Report for Config {
 }
 
 pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> CommandResult<'a> {
-    let (request, _files) = arguments.compose.open(globals, &[])?;
-    let reading = read(&request, &Project);
+    let (request, _files) = arguments.compose.to_read_request(globals, &[])?;
+    let reading = read(&request, &LocalProjectFiles);
     globals.warn_all(&reading.warnings);
     Ok(if !reading.errors.is_empty() {
-        Refusal::of(&reading).into()
+        InvalidComposeReport::of(&reading).into()
     } else if arguments.services {
-        Config::Services(reading.app.services.into_keys().collect()).into()
+        MergedConfigReport::Services(reading.app.services.into_keys().collect()).into()
     } else {
-        Config::File(reading.config).into()
+        MergedConfigReport::File(reading.config).into()
     })
 }
 
 /// The report for Compose files that cannot be deployed, with all the reasons.
 #[derive(Debug, Serialize)]
-pub(super) struct Refusal {
+pub(super) struct InvalidComposeReport {
     app: String,
     error: FormatError,
     /// Always `null` in JSON. A deploy that was attempted has its result under this key.
@@ -206,8 +206,8 @@ struct FormatError {
     message: String,
 }
 
-impl Refusal {
-    pub(super) fn of(reading: &Reading) -> Self {
+impl InvalidComposeReport {
+    pub(super) fn of(reading: &ParsedProject) -> Self {
         let app = reading.app.name.clone();
         let count = reading.errors.len();
         let reasons = if count == 1 { "reason" } else { "reasons" };
@@ -220,8 +220,8 @@ impl Refusal {
     }
 }
 
-impl Report for Refusal {
-    fn text(&self, text: &mut Text) {
+impl Report for InvalidComposeReport {
+    fn text(&self, text: &mut ReportText) {
         let error = CommandError::usage(&self.error.message);
         text.fail(self.error.details.iter().fold(error, CommandError::with_detail));
     }

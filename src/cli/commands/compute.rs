@@ -8,13 +8,13 @@ use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::compute_types::{self, ComputeTypeSummary, ImageBuild};
 use raptor_client::machines::plugins::{PluginStatus, installed_plugins};
 use raptor_machines::compute::{Catalog, CatalogEntry, MachineSize};
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use serde::Serialize;
 
 use crate::cli::commands::compute::conformance::ConformanceArguments;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage compute types, which create machines
 ///
@@ -81,14 +81,14 @@ pub async fn run(
 ) -> CommandResult<'_> {
     match command {
         ComputeCommand::Ls => {
-            let compute_types = compute_types::configured(globals).await?;
+            let compute_types = compute_types::list_configured(globals).await?;
             Ok(ComputeTypes { compute_types, plugins: installed_plugins(globals).await }.into())
         }
         ComputeCommand::Check(arguments) => check(globals, arguments.compute_type).await,
         ComputeCommand::Catalog(arguments) => {
             let (compute_type, catalog) =
                 compute_types::catalog(globals, arguments.compute_type).await?;
-            Ok(Offers { compute_type, catalog }.into())
+            Ok(CatalogReport { compute_type, catalog }.into())
         }
         ComputeCommand::Conformance(arguments) => conformance::run(globals, &arguments),
         ComputeCommand::Image(arguments) => create_image(globals, arguments, interrupt).await,
@@ -104,7 +104,7 @@ struct ComputeTypes {
 impl Report for ComputeTypes {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["NAME", "DRIVER", "DEFAULT", "DESCRIPTION"]);
         for ComputeTypeSummary { name, driver, description, is_default } in &self.compute_types {
             table.push([name.as_str(), driver, if *is_default { "yes" } else { "" }, description]);
@@ -124,7 +124,7 @@ struct Availability {
 }
 
 impl Report for Availability {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{}: {}", self.compute_type, self.summary));
     }
 }
@@ -136,15 +136,15 @@ pub async fn check(globals: &GlobalOptions, compute_type: Option<String>) -> Com
 }
 
 #[derive(Debug, Serialize)]
-struct Offers {
+struct CatalogReport {
     compute_type: String,
     catalog: Option<Catalog>,
 }
 
-impl Report for Offers {
+impl Report for CatalogReport {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         match &self.catalog {
             Some(catalog) => text.push(render(catalog)),
             None => text.line(format!(
@@ -247,7 +247,7 @@ struct MachineImage {
 }
 
 impl Report for MachineImage {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let Self { compute_type, image, is_created } = self;
         if !is_created {
             return text.line(format!("create the image {image} from a {compute_type} machine"));
@@ -255,7 +255,7 @@ impl Report for MachineImage {
         text.line(image);
         text.note(format!(
             "to use the image: raptor config set compute_types.{compute_type}.image {}",
-            hint_argument(image)
+            quote_for_hint(image)
         ));
     }
 }

@@ -12,8 +12,8 @@ use raptor_client::configuration::{self, trust};
 use raptor_client::connect::agent;
 use raptor_client::error::CommandError;
 use raptor_client::settings::edit::merge_file;
-use raptor_client::settings::pending::Pending;
-use raptor_client::settings::write::{self, WritePlan, Written};
+use raptor_client::settings::pending::PendingEdits;
+use raptor_client::settings::write::{self, ConfigWritten, WritePlan};
 use raptor_client::settings::{history, source, value};
 use raptor_machines::config::LayerName;
 use raptor_machines::config::trust::DIGEST_LENGTH;
@@ -25,7 +25,7 @@ use serde_json::value::RawValue;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{AlwaysJson, Report, Table, Text};
+use crate::cli::output::{AlwaysJson, Report, ReportText, Table};
 
 /// View and change the cluster's configuration
 ///
@@ -202,7 +202,7 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
             Ok(AlwaysJson(read(globals, &layer).await?).into())
         }
         ConfigCommand::Get { path: Some(path), layer } => {
-            match path.find(&read(globals, &layer).await?) {
+            match path.value_in(&read(globals, &layer).await?) {
                 Some(value) => Ok(AlwaysJson(value.clone()).into()),
                 None => Err(CommandError::user(format!("nothing is set at {path}"))
                     .with_hint("check the spelling, or run `raptor config get` to see all values")),
@@ -218,8 +218,12 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
         ConfigCommand::Edit(note) => edit::run(globals, note.note).await,
         ConfigCommand::Apply { file, force, note } => {
             // Treat this host's own file as pending edits. Merging it would send its local-only keys to the cluster.
-            let Some(file) = file.filter(|file| !source::is_own_file(globals, file)) else {
-                return Ok(Pending::find(globals).await?.plan(globals, force, note.note)?.into());
+            let Some(file) = file.filter(|file| !source::is_mutable_config_file(globals, file))
+            else {
+                return Ok(PendingEdits::find(globals)
+                    .await?
+                    .plan(globals, force, note.note)?
+                    .into());
             };
             if force {
                 return Err(CommandError::usage(
@@ -237,21 +241,21 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
         }
         ConfigCommand::Diff { id } => {
             let client = agent::open(globals).await?.client;
-            Ok(Difference(history::entry(&client, id).await?).into())
+            Ok(ConfigDiffReport(history::find_entry(&client, id).await?).into())
         }
         ConfigCommand::Revert { id, note } => {
             Ok(history::revert(globals, &id, note.note).await?.into())
         }
         ConfigCommand::Trust { digests } => {
-            let plan = Trusted { trusted: digests };
+            let plan = SettingsTrusted { trusted: digests };
             Ok(Outcome::change(plan.clone(), async move {
-                trust::add(globals, plan.trusted.clone())?;
+                trust::mark_digests_trusted(globals, plan.trusted.clone())?;
                 Ok(plan.into())
             }))
         }
         ConfigCommand::Check { file } => {
-            source::check(globals, file.as_deref())?;
-            Ok(Checked { sound: true }.into())
+            source::validate_file(globals, file.as_deref())?;
+            Ok(ConfigChecked { sound: true }.into())
         }
         ConfigCommand::Schema => Ok(AlwaysJson(configuration::schema()).into()),
     }
@@ -269,7 +273,7 @@ fn parse_assignment(first: &str, second: Option<&str>) -> Result<FieldChange, Co
     let parsed = path
         .parse()
         .map_err(|error| CommandError::usage(format!("invalid path {path:?}: {error}")))?;
-    value::set(parsed, value)
+    value::change_setting_path(parsed, value)
 }
 
 fn parse_digest(text: &str) -> Result<String, String> {
@@ -281,23 +285,23 @@ fn parse_digest(text: &str) -> Result<String, String> {
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Trusted {
+struct SettingsTrusted {
     trusted: Vec<String>,
 }
 
-impl Report for Trusted {
-    fn text(&self, text: &mut Text) {
+impl Report for SettingsTrusted {
+    fn text(&self, text: &mut ReportText) {
         text.note(format!("this computer trusts: {}", self.trusted.join(" ")));
     }
 }
 
 #[derive(Debug, Serialize)]
-struct Checked {
+struct ConfigChecked {
     sound: bool,
 }
 
-impl Report for Checked {
-    fn text(&self, text: &mut Text) {
+impl Report for ConfigChecked {
+    fn text(&self, text: &mut ReportText) {
         text.note("the configuration is valid");
     }
 }
@@ -311,7 +315,7 @@ async fn read(globals: &GlobalOptions, arguments: &LayerArguments) -> Result<Val
 const ID_LENGTH: usize = 10;
 
 impl Report for Vec<DocumentLogLine> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Id", "Time", "Author", "Note", "Paths"])
             .with_shortenable_columns(&["Paths"]);
         for line in self {
@@ -331,7 +335,7 @@ impl Report for Vec<DocumentLogLine> {
 
 /// The JSON form of one changed setting. For a value that was too long for the history, only its size is given.
 #[derive(Debug, Serialize)]
-struct ShownChange<'a> {
+struct SettingChangeJson<'a> {
     path: &'a str,
     before: Option<Box<RawValue>>,
     after: Option<Box<RawValue>>,
@@ -342,15 +346,15 @@ struct ShownChange<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct ShownEntry<'a> {
+struct HistoryEntryJson<'a> {
     id: &'a str,
     author: NodeId,
     time: Timestamp,
     note: &'a str,
-    changes: Vec<ShownChange<'a>>,
+    changes: Vec<SettingChangeJson<'a>>,
 }
 
-impl<'a> From<&'a HistoryEntry> for ShownEntry<'a> {
+impl<'a> From<&'a HistoryEntry> for HistoryEntryJson<'a> {
     fn from(entry: &'a HistoryEntry) -> Self {
         let json = |value: &RecordedValue| match value {
             RecordedValue::Json(text) => RawValue::from_string(text.clone()).ok(),
@@ -360,7 +364,7 @@ impl<'a> From<&'a HistoryEntry> for ShownEntry<'a> {
             RecordedValue::TooLong(bytes) => Some(*bytes),
             RecordedValue::Nothing | RecordedValue::Json(_) => None,
         };
-        let changes = entry.changes.iter().map(|change| ShownChange {
+        let changes = entry.changes.iter().map(|change| SettingChangeJson {
             path: &change.path,
             before: json(&change.before),
             after: json(&change.after),
@@ -378,16 +382,16 @@ impl<'a> From<&'a HistoryEntry> for ShownEntry<'a> {
 }
 
 /// The report of `config diff`, which shows the values before and after a change.
-struct Difference(HistoryEntry);
+struct ConfigDiffReport(HistoryEntry);
 
-impl Serialize for Difference {
+impl Serialize for ConfigDiffReport {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        ShownEntry::from(&self.0).serialize(serializer)
+        HistoryEntryJson::from(&self.0).serialize(serializer)
     }
 }
 
-impl Report for Difference {
-    fn text(&self, text: &mut Text) {
+impl Report for ConfigDiffReport {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{}: {}", self.0.time, self.0.note));
         for change in &self.0.changes {
             let path = &change.path;
@@ -432,7 +436,7 @@ impl ShownLayer {
 }
 
 impl Report for WritePlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if self.lines.is_empty() {
             text.note("no changes");
         }
@@ -440,8 +444,8 @@ impl Report for WritePlan {
     }
 }
 
-impl Report for Written {
-    fn text(&self, text: &mut Text) {
+impl Report for ConfigWritten {
+    fn text(&self, text: &mut ReportText) {
         text.note(&self.message);
     }
 }
@@ -468,7 +472,7 @@ mod tests {
                 change(RecordedValue::TooLong(9_000), list),
             ],
         };
-        let shown = serde_json::to_value(ShownEntry::from(&entry)).unwrap();
+        let shown = serde_json::to_value(HistoryEntryJson::from(&entry)).unwrap();
         let expected = json!([
             {"path": "config.a", "before": [1, 2], "after": null},
             {"path": "config.a", "before": null, "before_bytes": 9_000, "after": [1, 2]},

@@ -8,7 +8,7 @@ use raptor_model::display::abridged_list;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// How many endpoints `context ls` shows for each cluster. `context show` prints all of them.
 const ENDPOINTS_SHOWN: usize = 2;
@@ -62,7 +62,7 @@ pub fn run(globals: &GlobalOptions, command: ContextCommand) -> CommandResult<'_
 }
 
 impl Report for ContextPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         match self {
             Self::Use { r#use: name } => text.line(format!("use cluster {name}")),
             Self::Remove { current, remove, is_switched } => {
@@ -76,9 +76,9 @@ impl Report for ContextPlan {
 }
 
 impl Report for ContextChanged {
-    fn text(&self, _: &mut Text) {}
+    fn text(&self, _: &mut ReportText) {}
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         if self.is_switched {
             text.note(current_text(self.current.as_ref()));
         }
@@ -93,7 +93,7 @@ fn current_text(current: Option<&Name>) -> String {
 }
 
 impl Report for Contexts {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Current", "Cluster", "Connections"]);
         for (name, context) in &self.contexts {
             let mark = if self.current.as_ref() == Some(name) { "*" } else { "" };
@@ -107,7 +107,7 @@ impl Report for Contexts {
 impl Report for ShownContext {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let id = self.cluster_id.map_or_else(|| "id unknown".to_owned(), |id| id.to_string());
         text.line(format!("{} ({id})", self.name));
         for endpoint in &self.connections {

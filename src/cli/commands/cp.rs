@@ -1,12 +1,12 @@
 //! `raptor cp`: copies files between this host, members and tasks.
 
 use clap::Args;
-use raptor_client::copy::{CopyReport, CopyRequest, CopyRow, copy};
+use raptor_client::copy::{CopyReport, CopyRequest, CopyRow, plan_copies};
 use raptor_client::error::ExitStatus;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 /// Copy files to and from members and containers
 ///
@@ -47,14 +47,14 @@ pub struct CpArguments {
 
 pub async fn run(globals: &GlobalOptions, arguments: CpArguments) -> CommandResult<'_> {
     let CpArguments { recursive, preserve, sources, target } = arguments;
-    Ok(copy(globals, CopyRequest { sources, target, recursive, preserve }).await?.into())
+    Ok(plan_copies(globals, CopyRequest { sources, target, recursive, preserve }).await?.into())
 }
 
 impl Report for CopyReport {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for CopyRow { source, target, copied, error } in &self.copies {
             match (copied, error) {
-                (_, Some(error)) => text.message(format!("error: {error}")),
+                (_, Some(error)) => text.stderr_line(format!("error: {error}")),
                 (None, None) => text.line(format!("copy {source} to {target}")),
                 (Some(_), None) => {}
             }
@@ -62,6 +62,6 @@ impl Report for CopyReport {
     }
 
     fn exit_status(&self) -> ExitStatus {
-        self.status()
+        self.exit_status()
     }
 }

@@ -6,19 +6,23 @@ use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::deploy::DeployResult;
-use raptor_client::apps::deploy::{DeployPlan, Deployed, FailureKind, PreparedDeploy, Project};
+use raptor_client::apps::deploy::{
+    DeployPlan, Deployed, FailureKind, LocalProjectFiles, PreparedDeploy,
+};
 use raptor_client::apps::rollout::{self, Rollout};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::network::port_check::firewall_caveat;
-use raptor_compose::{ProjectFiles, Reading, Request, read};
+use raptor_compose::{ParsedProject, ProjectFiles, ReadRequest, read};
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 use serde_json::{Map, Value, json};
 
-use crate::cli::commands::compose_files::{ComposeArguments, Refusal, positional_files};
+use crate::cli::commands::compose_files::{
+    ComposeArguments, InvalidComposeReport, positional_files_argument,
+};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 /// Deploy an app from a Compose file
 ///
@@ -31,7 +35,7 @@ use crate::cli::output::{Report, Text};
 /// over in place. raptor also asks before it opens a plain TCP or UDP port on the public address of a member that
 /// does not run the service. Without a terminal, pass `--yes` to confirm both.
 #[derive(Debug, Args)]
-#[command(arg = positional_files())]
+#[command(arg = positional_files_argument())]
 #[command(after_long_help = "Examples:
   raptor deploy                                      Deploy `compose.yaml`
   raptor deploy --dry-run                            Show what would change
@@ -58,38 +62,41 @@ pub async fn run(
     arguments: DeployArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let (request, _files) = arguments.compose.open(globals, &arguments.services)?;
-    let reading = read(&request, &Project);
-    run_reading(globals, reading, &arguments.services, arguments.detach, interrupt).await
+    let (request, _files) = arguments.compose.to_read_request(globals, &arguments.services)?;
+    let reading = read(&request, &LocalProjectFiles);
+    deploy_parsed_project(globals, reading, &arguments.services, arguments.detach, interrupt).await
 }
 
 /// Deploys a parsed Compose project. If `only` is not empty, deploys only those services.
-pub(super) async fn run_reading<'a>(
+pub(super) async fn deploy_parsed_project<'a>(
     globals: &'a GlobalOptions,
-    reading: Reading,
+    reading: ParsedProject,
     only: &[String],
     detach: bool,
     interrupt: Interrupt,
 ) -> CommandResult<'a> {
     globals.warn_all(&reading.warnings);
     if !reading.errors.is_empty() {
-        return Ok(Refusal::of(&reading).into());
+        return Ok(InvalidComposeReport::of(&reading).into());
     }
     let deployment = match rollout::prepare(globals, reading, only).await? {
         Rollout::Unchanged(deployed) => return Ok(Outcome::from(*deployed)),
         Rollout::Needed(deployment) => Rc::<PreparedDeploy>::from(deployment),
     };
     let planned = Rc::clone(&deployment);
-    Ok(Outcome::change_with(async move { Ok(planned.plan().await?.into()) }, async move {
-        globals.remark(summary(&deployment.summary()).trim_end());
-        Ok(rollout::perform(globals, &deployment, detach, &interrupt).await?.into())
-    }))
+    Ok(Outcome::change_with_lazy_plan(
+        async move { Ok(planned.plan().await?.into()) },
+        async move {
+            globals.remark(summary(&deployment.plan_without_steps()).trim_end());
+            Ok(rollout::perform(globals, &deployment, detach, &interrupt).await?.into())
+        },
+    ))
 }
 
 impl Report for DeployPlan {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.push_labelled(&summary(self));
         for step in &self.steps {
             text.line(describe_step(step));
@@ -172,11 +179,11 @@ fn describe_step(step: &Step) -> String {
 impl Report for Deployed {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let Self { app, revision, .. } = self;
         if let Some(failure) = &self.error {
             for line in &failure.log {
-                text.message(format!("  | {line}"));
+                text.stderr_line(format!("  | {line}"));
             }
             let mut error = CommandError::user(format!("{app} {revision}: {}", failure.message));
             for (service, seconds) in &self.downtime_seconds {
@@ -316,14 +323,15 @@ pub async fn run_image(
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let directory = std::env::current_dir()
-        .map_err(|error| CommandError::file("find", ".".as_ref(), &error))?;
+        .map_err(|error| CommandError::file_operation("find", ".".as_ref(), &error))?;
     let directory = directory.to_string_lossy().into_owned();
     let path = format!("{}/{GENERATED_FILE_NAME}", directory.trim_end_matches('/'));
 
     let files =
         ProjectWithGeneratedFile { path: path.clone(), text: compose_file(&arguments).to_string() };
-    let reading = read(&Request { files: vec![path], directory, ..Request::default() }, &files);
-    run_reading(globals, reading, &[], arguments.detach, interrupt).await
+    let reading =
+        read(&ReadRequest { files: vec![path], directory, ..ReadRequest::default() }, &files);
+    deploy_parsed_project(globals, reading, &[], arguments.detach, interrupt).await
 }
 
 /// Builds the Compose file that is equivalent to the arguments of `raptor run`.
@@ -368,7 +376,7 @@ struct ProjectWithGeneratedFile {
 
 impl ProjectFiles for ProjectWithGeneratedFile {
     fn read(&self, path: &str) -> Result<Option<String>, raptor_compose::ProjectFileError> {
-        if path == self.path { Ok(Some(self.text.clone())) } else { Project.read(path) }
+        if path == self.path { Ok(Some(self.text.clone())) } else { LocalProjectFiles.read(path) }
     }
 }
 
@@ -395,7 +403,7 @@ mod tests {
             text: compose_file(&arguments).to_string(),
         };
         let request =
-            Request { files: vec![path], directory: "/p".to_owned(), ..Request::default() };
+            ReadRequest { files: vec![path], directory: "/p".to_owned(), ..ReadRequest::default() };
         let reading = read(&request, &files);
         assert_eq!((&reading.errors[..], reading.app.name.as_str()), (&[][..], "web"));
         let service = &reading.app.services["web"];

@@ -8,18 +8,18 @@ use raptor_api::{WriteRequest, fields};
 use raptor_client::connect::endpoint::Endpoint;
 use raptor_client::display::printable;
 use raptor_client::doctor::diagnosis::{Diagnosis, Verdict, diagnose};
-use raptor_client::doctor::{bundle, examine, output};
+use raptor_client::doctor::{bundle, collect_evidence, run_script};
 use raptor_client::error::{CommandError, ExitStatus};
-use raptor_client::machines::machine_shell::{Targets, choose};
+use raptor_client::machines::machine_shell::{Targets, find_target_index};
 use raptor_machines::ssh::{KnownHosts, SshTarget};
 use raptor_sys::clock::wall_clock;
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// The maximum number of SSH host keys that `--record-host-keys` accepts from one machine.
 const HOST_KEYS_MAX: usize = 8;
@@ -66,7 +66,7 @@ fn display_name(value: impl Serialize) -> String {
 }
 
 impl Report for DoctorReport {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Check", "Result"]);
         for (check, result) in &self.diagnosis.checks {
             table.push([display_name(check), display_name(result)]);
@@ -122,8 +122,8 @@ pub async fn run(globals: &GlobalOptions, arguments: DoctorArguments) -> Command
         return fetch_and_record_host_keys(globals, targets, node).await;
     }
 
-    let examining = Box::pin(examine(globals, &targets, node.as_deref(), path.is_some()));
-    let cluster = announced("the machines to respond", examining).await?;
+    let examining = Box::pin(collect_evidence(globals, &targets, node.as_deref(), path.is_some()));
+    let cluster = announce_if_slow("the machines to respond", examining).await?;
     let diagnosis = diagnose(&cluster);
     let plan = DoctorReport { diagnosis: diagnosis.clone(), bundle: None };
     let Some(path) = path else { return Ok(plan.into()) };
@@ -151,7 +151,8 @@ async fn fetch_and_record_host_keys<'a>(
     node: &str,
 ) -> CommandResult<'a> {
     let client = targets.connection?.client;
-    let target = targets.all[choose(&targets.all.iter().collect::<Vec<_>>(), node)?].clone();
+    let target =
+        targets.all[find_target_index(&targets.all.iter().collect::<Vec<_>>(), node)?].clone();
     let name = &target.name;
     let failed = |reason: &str| {
         CommandError::remote(format!("cannot record the host keys of {name}: {reason}"))
@@ -164,7 +165,7 @@ async fn fetch_and_record_host_keys<'a>(
 
     let shell =
         target.open_agent_shell(Some(&client)).await.map_err(|cause| failed(&cause.message))?;
-    let (text, failure) = output(&shell, "cut -d ' ' -f 1,2 /etc/ssh/ssh_host_*_key.pub").await;
+    let (text, failure) = run_script(&shell, "cut -d ' ' -f 1,2 /etc/ssh/ssh_host_*_key.pub").await;
     let is_plain = |part: &str| {
         part.chars()
             .all(|character| character.is_ascii_alphanumeric() || "+/=-".contains(character))
@@ -181,14 +182,16 @@ async fn fetch_and_record_host_keys<'a>(
     let changes = vec![fields::machine(id).host_keys().set(&keys)];
     let request = WriteRequest { note: format!("record the host keys of {name}"), changes };
     Ok(Outcome::change(request.clone(), async move {
-        client.write(&request).await?;
-        let file = globals.known_hosts();
+        client.write_document(&request).await?;
+        let file = globals.known_hosts_path();
         let stored_as = match target.endpoint {
-            Some(Endpoint::Ssh(ssh)) => SshTarget::new(ssh.destination, file.clone()).key_name(),
+            Some(Endpoint::Ssh(ssh)) => {
+                SshTarget::new(ssh.destination, file.clone()).known_hosts_name()
+            }
             _ => id.to_string(),
         };
         let stored = KnownHosts::new(&file).set(&stored_as, &keys);
-        stored.map_err(|error| CommandError::file("write", &file, &error))?;
+        stored.map_err(|error| CommandError::file_operation("write", &file, &error))?;
         Ok(request.into())
     }))
 }

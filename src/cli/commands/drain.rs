@@ -1,14 +1,14 @@
 //! `raptor drain`: moves a member's services and volumes to other members.
 
 use clap::Args;
-use raptor_client::apps::moves::list;
+use raptor_client::apps::moves::join_with_commas;
 use raptor_client::display::printable;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::drain::{DrainOptions, DrainPlan, Drained, plan_drain};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 /// Move all services off a member for maintenance
 ///
@@ -42,7 +42,7 @@ pub struct DrainArguments {
 impl Report for DrainPlan {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(&self.request.note);
         for service in &self.moving {
             text.line(format!("move {service} to another member"));
@@ -62,17 +62,17 @@ impl Report for DrainPlan {
 }
 
 impl Report for Drained {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         self.data.text(text);
         text.note(self.summary());
         if !self.data.drain.stopping.is_empty() {
             text.note(format!(
                 "the tasks of these global services stop on the drained members: {}",
-                list(&self.data.drain.stopping)
+                join_with_commas(&self.data.drain.stopping)
             ));
         }
         if !self.staying.is_empty() {
-            let staying = list(&self.staying);
+            let staying = join_with_commas(&self.staying);
             text.note(format!("these services stay with their data, and will stop when the machine stops: {staying}"));
         }
         for (service, reason) in &self.data.staying {

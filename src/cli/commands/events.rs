@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, print_line};
+use crate::cli::output::{Report, ReportText, print_stream_item};
 
 const KINDS: [&str; 13] = [
     "note", "user", "machine", "deploy", "rollback", "secret", "exec", "ssh", "ban", "upgrade",
@@ -134,7 +134,7 @@ pub async fn run(globals: &GlobalOptions, arguments: EventsArguments) -> Command
 }
 
 impl Report for NewEvent {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(printable(&match self.kind {
             EventKind::Note => format!("write a note: {}", self.text),
             _ => format!("send the event {} to all members", self.subject),
@@ -143,10 +143,10 @@ impl Report for NewEvent {
 }
 
 #[derive(Debug, Serialize)]
-struct Sent(Event);
+struct EventSent(Event);
 
-impl Report for Sent {
-    fn text(&self, text: &mut Text) {
+impl Report for EventSent {
+    fn text(&self, text: &mut ReportText) {
         let NewEvent { kind, subject, id, .. } = &self.0.content;
         if *kind == EventKind::User {
             text.note(format!("sent {subject} ({id}); each member runs its hooks for user_event"));
@@ -158,7 +158,7 @@ pub(super) async fn send(globals: &GlobalOptions, event: NewEvent) -> CommandRes
     let connection = agent::open(globals).await?;
     warn_if_cut_off(globals, &connection);
     Ok(Outcome::change(event.clone(), async move {
-        Ok(Sent(journal::send(globals, &connection, &event).await?).into())
+        Ok(EventSent(journal::send(globals, &connection, &event).await?).into())
     }))
 }
 
@@ -169,17 +169,17 @@ async fn follow(
     history: Vec<Event>,
 ) -> CommandResult<'_> {
     let style = globals.style();
-    history.iter().try_for_each(|event| print_line(event, style))?;
+    history.iter().try_for_each(|event| print_stream_item(event, style))?;
 
     let includes_changes = globals.format.is_json() && filter.kind.is_none();
     let mut feed = EventFeed::new(globals, connection, filter, history, includes_changes);
     loop {
         match feed.next().await {
             FeedUpdate::Events(events) => {
-                events.iter().try_for_each(|event| print_line(event, style))?;
+                events.iter().try_for_each(|event| print_stream_item(event, style))?;
             }
             FeedUpdate::Changes(changes) => {
-                changes.iter().try_for_each(|change| print_line(change, style))?;
+                changes.iter().try_for_each(|change| print_stream_item(change, style))?;
             }
         }
     }
@@ -187,7 +187,7 @@ async fn follow(
 
 /// State changes are only printed as JSON, so their text form is empty.
 impl Report for StateChange {
-    fn text(&self, _: &mut Text) {}
+    fn text(&self, _: &mut ReportText) {}
 }
 
 #[cfg(test)]

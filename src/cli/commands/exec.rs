@@ -9,7 +9,7 @@ use raptor_api::{ExecEvent, ExecRequest, JsonLines};
 use raptor_client::connect::agent::{self, Connection};
 use raptor_client::display;
 use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
-use raptor_client::exec::resolve;
+use raptor_client::exec::split_targets_and_command;
 use raptor_client::journal::{AuditedCommand, program_name};
 use raptor_machines::ssh::shell::quote_all;
 use raptor_model::{EventKind, Selector};
@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{ExecPrinter, OutputText, Report, Text, ignore_closed_pipe};
+use crate::cli::output::{ExecPrinter, OutputText, Report, ReportText, ignore_closed_pipe};
 
 /// The maximum size of standard input, in bytes. The encoded input must fit into an API request of 4 MiB.
 const INPUT_LENGTH_MAX: usize = 2 * 1024 * 1024;
@@ -116,7 +116,7 @@ struct ExecPlan {
 }
 
 impl Report for ExecPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("run on {}: {}", describe_selection(&self.on), quote_all(&self.argv)));
     }
 }
@@ -132,7 +132,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
     let (on, argv) = if arguments.words.is_empty() {
         (arguments.on.unwrap_or_default(), arguments.argv)
     } else {
-        resolve(&connection, arguments.on, arguments.words).await?
+        split_targets_and_command(&connection, arguments.on, arguments.words).await?
     };
     check_order(&argv)?;
     let program = program_name(argv.first().map_or("", String::as_str));
@@ -149,7 +149,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
         let mut printer = ExecPrinter::new(globals.format.is_json());
         let work = async {
             let status = stream(&connection, request, &mut printer).await?;
-            Ok((status, printer.failures()))
+            Ok((status, printer.describe_failures()))
         };
         audit.run_with_outcome(globals, &connection.client, work).await.map(Outcome::Ended)
     }))
@@ -161,7 +161,7 @@ async fn stream(
     printer: &mut ExecPrinter,
 ) -> Result<ExitStatus, CommandError> {
     let on = request.on.clone();
-    let mut events = connection.client.lines(&request).await?;
+    let mut events = connection.client.stream_json_lines(&request).await?;
     match print_events(&mut events, printer).await {
         Err(error) if error.kind() == ErrorKind::ClosedPipe => {
             return Ok(printer.exit_status_so_far());
@@ -172,7 +172,7 @@ async fn stream(
         return Err(CommandError::user(format!("no member matches {on:?}", on = on.to_string()))
             .with_hint("run `raptor members` to list the members"));
     }
-    ignore_closed_pipe(write(&printer.end()))?;
+    ignore_closed_pipe(write(&printer.final_summary()))?;
     Ok(printer.exit_status())
 }
 
@@ -187,7 +187,7 @@ async fn print_events(
             Ok(None) => return Ok(()),
             Err(error) => {
                 // Print the result of each member so far, then the error.
-                write(&printer.end())?;
+                write(&printer.final_summary())?;
                 return Err(error.into());
             }
         }

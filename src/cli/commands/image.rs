@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage container images
 ///
@@ -45,7 +45,7 @@ struct PushPlan {
 }
 
 impl Report for PushPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{} {}", self.plan, self.image));
     }
 }
@@ -57,13 +57,13 @@ struct Pushed {
 }
 
 impl Report for Pushed {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{}: available in the cluster", self.image));
     }
 }
 
 impl Report for Vec<AppImage> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table =
             Table::new(["Image", "Apps", "On", "Size"]).with_shortenable_columns(&["Apps", "On"]);
         for image in self {

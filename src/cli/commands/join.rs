@@ -6,7 +6,7 @@ use raptor_client::error::CommandError;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::journal::{self, AuditEvent};
 use raptor_client::machines::cluster_snapshot::ClusterSnapshot;
-use raptor_client::machines::join::{self, JoinOptions};
+use raptor_client::machines::join::{self, TicketSource};
 use raptor_client::machines::{self, RunReport, first_remote};
 use raptor_model::EventKind;
 use zeroize::Zeroizing;
@@ -41,17 +41,17 @@ pub async fn run(
 ) -> CommandResult<'_> {
     let request = parse_join_argument(&Zeroizing::new(arguments.place))?;
     let plan = join::plan(globals, &request).await;
-    Ok(machines::change(globals, plan, async move |_| {
+    Ok(machines::change_from_plan(globals, plan, async move |_| {
         // Start from an empty snapshot, because the cluster to join is not the one that this home directory knows.
-        let known = ClusterSnapshot::unfounded(globals)?;
-        let settings = machines::settings(globals, &known);
-        let executor = machines::executor(globals, &known, settings, interrupt)?;
+        let known = ClusterSnapshot::for_new_cluster(globals)?;
+        let settings = machines::default_executor_settings(globals, &known);
+        let executor = machines::create_executor(globals, &known, settings, interrupt)?;
         let report = RunReport::from(join::join(globals, &request, &executor).await?);
 
         let status = async { ApiClient::new(&globals.agent_socket()).ok()?.status().await.ok() };
         // The warning is for a user's own computer. A machine that joins as root is assumed to be a server.
         if !rustix::process::geteuid().is_root() && status.await.is_some() {
-            first_remote::warn(globals);
+            first_remote::warn_of_remote_access(globals);
         }
         if let (Ok(client), [joined]) = (ApiClient::new(&globals.agent_socket()), &*report.outcomes)
         {
@@ -69,11 +69,11 @@ pub async fn run(
 }
 
 /// Interprets the argument of `raptor join` as a ticket, an SSH address, or `-` to prompt for a ticket.
-fn parse_join_argument(place: &str) -> Result<JoinOptions, CommandError> {
+fn parse_join_argument(place: &str) -> Result<TicketSource, CommandError> {
     if place == "-" {
-        let ticket = sanitise_ticket(&terminal::ask_text("ticket: ", TICKET_LENGTH_MAX)?);
+        let ticket = sanitise_ticket(&terminal::ask_secret_text("ticket: ", TICKET_LENGTH_MAX)?);
         return if ticket.starts_with(TICKET_PREFIX) {
-            Ok(JoinOptions::Ticket(ticket))
+            Ok(TicketSource::Ticket(ticket))
         } else {
             Err(CommandError::usage("the input is not a ticket")
                 .with_hint("run `raptor ticket create` on a member to get one"))
@@ -81,9 +81,9 @@ fn parse_join_argument(place: &str) -> Result<JoinOptions, CommandError> {
     }
     let ticket = sanitise_ticket(place);
     if ticket.starts_with(TICKET_PREFIX) {
-        return Ok(JoinOptions::Ticket(ticket));
+        return Ok(TicketSource::Ticket(ticket));
     }
-    place.parse().map(JoinOptions::Host).map_err(|error| CommandError::usage(format!("{error}")))
+    place.parse().map(TicketSource::Host).map_err(|error| CommandError::usage(format!("{error}")))
 }
 
 /// Removes the quotes, line breaks and invisible characters that may have been copied along with a ticket.
@@ -102,10 +102,10 @@ mod tests {
 
     #[test]
     fn join_argument_is_recognised_as_a_ticket_or_a_host() {
-        assert!(matches!(parse_join_argument("raptor1-abc"), Ok(JoinOptions::Ticket(_))));
+        assert!(matches!(parse_join_argument("raptor1-abc"), Ok(TicketSource::Ticket(_))));
         let copied = parse_join_argument("\u{feff}\"raptor1-ab\r\nc\u{200b}\"\n");
-        assert!(matches!(copied, Ok(JoinOptions::Ticket(ticket)) if *ticket == "raptor1-abc"));
-        assert!(matches!(parse_join_argument("root@raptor-1:22"), Ok(JoinOptions::Host(_))));
+        assert!(matches!(copied, Ok(TicketSource::Ticket(ticket)) if *ticket == "raptor1-abc"));
+        assert!(matches!(parse_join_argument("root@raptor-1:22"), Ok(TicketSource::Host(_))));
         assert_eq!(parse_join_argument("a b").unwrap_err().exit_status(), ExitStatus::USAGE);
     }
 }

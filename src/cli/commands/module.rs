@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage modules and run hooks
 ///
@@ -88,7 +88,7 @@ pub async fn run(globals: &GlobalOptions, command: ManageCommand) -> CommandResu
 }
 
 impl Report for Vec<ModuleRow> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Module", "Kind", "Revision", "Sha256", "Source"]);
         for row in self {
             let [kind, revision, sha256, source] =
@@ -131,7 +131,7 @@ pub struct HookArguments {
 }
 
 impl Report for Vec<PlannedHook> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for planned in self {
             text.line(format!("{}: {}", planned.hook, planned.command));
         }
@@ -139,14 +139,14 @@ impl Report for Vec<PlannedHook> {
 }
 
 impl Report for Vec<HookRun> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for run in self {
             text.push(&run.output);
             match &run.outcome {
                 HookOutcome::Skipped => text.line(format!("{}: skipped", run.hook)),
                 HookOutcome::Done => text.line(format!("{}: done", run.hook)),
                 HookOutcome::Failed { why } => {
-                    text.message(format!("error: hook {}: {why}", run.hook));
+                    text.stderr_line(format!("error: hook {}: {why}", run.hook));
                 }
             }
         }
@@ -157,7 +157,7 @@ impl Report for Vec<HookRun> {
     }
 }
 
-pub async fn hook(globals: &GlobalOptions, arguments: HookArguments) -> CommandResult<'_> {
+pub async fn run_hook(globals: &GlobalOptions, arguments: HookArguments) -> CommandResult<'_> {
     Ok(hooks::plan(globals, &arguments.name, read_payload).await?.into())
 }
 

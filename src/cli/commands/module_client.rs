@@ -5,7 +5,7 @@ use std::io::Cursor;
 use clap::Args;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use raptor_agent::net::tcp_forward;
-use raptor_api::fields::CLUSTER;
+use raptor_api::fields::CLUSTER_SECTION;
 use raptor_api::request::OpenPort;
 use raptor_api::{AgentStatus, ApiClient, EchoRequest};
 use raptor_client::configuration::trust;
@@ -17,7 +17,7 @@ use raptor_client::journal::{AuditedCommand, program_name};
 use raptor_client::remote_program;
 use raptor_machines::config::module::{ModuleClient, ModuleServer};
 use raptor_model::EventKind;
-use raptor_store::document::CONFIG;
+use raptor_store::document::CONFIG_SECTION;
 use rustix::process::{Pid, Signal};
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
@@ -27,7 +27,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, print_message};
+use crate::cli::output::{Report, ReportText, print_stderr_line};
 
 /// The maximum length of an HTTP request line, in bytes.
 const LINE_MAX: u64 = 1024 * 1024;
@@ -68,7 +68,7 @@ struct ConnectPlan {
 }
 
 impl Report for ConnectPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let Self { module, node, argv } = self;
         text.line(format!("run here, connected to {module} on {node}: {}", argv.join(" ")));
     }
@@ -77,15 +77,15 @@ impl Report for ConnectPlan {
 pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> CommandResult<'_> {
     let ConnectArguments { module, node, mut argv } = arguments;
     let connection = agent::open(globals).await?;
-    let document = connection.client.sections(&[CLUSTER, CONFIG]).await?;
+    let document = connection.client.sections(&[CLUSTER_SECTION, CONFIG_SECTION]).await?;
 
     // The module sets environment variables of a process on this host, so the user must trust it.
-    let loaded = trust::confirmed(globals, Some(&document), |setting| {
-        setting.section() == "modules" && setting.name() == Some(module.as_str())
+    let loaded = trust::confirm_and_load_config(globals, Some(&document), |setting| {
+        setting.section() == "modules" && setting.entry_name() == Some(module.as_str())
     });
     let modules = loaded.await?.modules;
     let Some(client) =
-        modules.provisioning(&module).and_then(|found| found.manifest.client.clone())
+        modules.find_provisioning(&module).and_then(|found| found.manifest.client.clone())
     else {
         return Err(CommandError::user(format!("there is no module {module:?} with a client"))
             .with_hint("use swarm, nomad, or a module of your own that has a `client` section"));
@@ -163,7 +163,7 @@ async fn read_headers(
 
     let mut output = Vec::new();
     let mut errors = Vec::new();
-    let status = remote_program::run_with(
+    let status = remote_program::run_without_terminal(
         api,
         node,
         argv.to_vec(),
@@ -212,10 +212,10 @@ async fn run_program(
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     let directory = tempfile::Builder::new().prefix("raptor-").permissions(private).tempdir()?;
     let path = directory.path().join("socket");
-    let listener =
-        UnixListener::bind(&path).map_err(|error| CommandError::file("open", &path, &error))?;
+    let listener = UnixListener::bind(&path)
+        .map_err(|error| CommandError::file_operation("open", &path, &error))?;
     let variables = client
-        .variables(&path.to_string_lossy())
+        .environment_variables(&path.to_string_lossy())
         .map_err(|error| CommandError::config(error.to_string()))?;
 
     let mut terminate = signal(SignalKind::terminate())?;
@@ -241,7 +241,7 @@ async fn run_program(
                 connections.push(forward_connection(api, node, &client.server, &headers, accepted?.0));
             }
             Some(ended) = connections.next() => if let Err(error) = ended {
-                print_message(error.message());
+                print_stderr_line(error.message());
             },
             _ = terminate.recv() => forward_signal(Signal::TERM),
             _ = hang_up.recv() => forward_signal(Signal::HUP),
@@ -268,8 +268,15 @@ async fn forward_connection(
         }
         ModuleServer::Command(argv) => {
             let mut errors = Vec::new();
-            match remote_program::run_with(api, node, argv.clone(), input, output, &mut errors)
-                .await
+            match remote_program::run_without_terminal(
+                api,
+                node,
+                argv.clone(),
+                input,
+                output,
+                &mut errors,
+            )
+            .await
             {
                 Ok(status) if status != 0 => {
                     let reason = printable(String::from_utf8_lossy(&errors).trim());

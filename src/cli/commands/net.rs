@@ -9,7 +9,7 @@ use raptor_api::request::GetMesh;
 use raptor_api::{LinkView, MeshView, RouteView};
 use raptor_client::connect::agent;
 use raptor_client::connect::endpoint::SshEndpoint;
-use raptor_client::display::{self, bytes, printable};
+use raptor_client::display::{self, format_bytes, printable};
 use raptor_client::error::ExitStatus;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::network::probe::{self, PingAnswer, PingSummary, TraceHop};
@@ -25,8 +25,8 @@ use crate::cli::commands::ring::RingArguments;
 use crate::cli::commands::simulate::SimulateArguments;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::network::{hop_table, millis};
-use crate::cli::output::{Report, Table, Text, ignore_closed_pipe, print_line};
+use crate::cli::output::network::{format_millis, hop_table};
+use crate::cli::output::{Report, ReportText, Table, ignore_closed_pipe, print_stream_item};
 
 /// Inspect and use the mesh network (links, ping, trace, ring, simulate, forward, proxy, connect, relay, ban)
 #[derive(Debug, Subcommand)]
@@ -66,13 +66,13 @@ pub async fn links(globals: &GlobalOptions, arguments: LinksArguments) -> Comman
 }
 
 impl Report for MeshView {
-    fn text(&self, text: &mut Text) {
-        text.push(mesh_text(self, text.is_wide(), wall_clock()));
+    fn text(&self, text: &mut ReportText) {
+        text.push(render_mesh_view(self, text.is_wide(), wall_clock()));
     }
 }
 
 /// Renders a member's view of the mesh: its endpoints, a table of its links, and a table of its routes.
-pub fn mesh_text(view: &MeshView, wide: bool, now: Timestamp) -> String {
+pub fn render_mesh_view(view: &MeshView, wide: bool, now: Timestamp) -> String {
     let mut text = String::new();
     let endpoints: Vec<String> = view.endpoints.iter().map(ToString::to_string).collect();
     let _ = writeln!(text, "{} ({}) at {}", view.node, view.address, endpoints.join(", "));
@@ -109,10 +109,10 @@ fn link_table(links: &[LinkView], wide: bool, now: Timestamp) -> String {
             link.node.to_string(),
             link.endpoint.to_string(),
             link.mtu.to_string(),
-            millis(link.rtt_ms),
+            format_millis(link.rtt_ms),
             link.loss.map(|loss| format!("{:.1} %", loss * 100.0)).unwrap_or_default(),
-            bytes(link.bytes_sent),
-            bytes(link.bytes_received),
+            format_bytes(link.bytes_sent),
+            format_bytes(link.bytes_received),
             display::format_duration(now.since(link.since)),
         ];
         if wide {
@@ -133,10 +133,10 @@ fn route_table(routes: &[RouteView], wide: bool) -> String {
             route.node.to_string(),
             route.via.as_ref().map(ToString::to_string).unwrap_or_default(),
             route.hops.map(|hops| hops.to_string()).unwrap_or_default(),
-            millis(route.rtt_ms),
+            format_millis(route.rtt_ms),
         ];
         if wide {
-            cells.extend([millis(route.cost_ms), route.nat.to_string()]);
+            cells.extend([format_millis(route.cost_ms), route.nat.to_string()]);
             cells.extend([route.link_mode.to_string(), route.address.to_string()]);
         }
         cells.push(route.reason.clone());
@@ -193,7 +193,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 impl Report for PingAnswer<'_> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if !text.is_quiet() {
             text.line(self);
         }
@@ -206,7 +206,7 @@ struct PingSummaryReport {
 }
 
 impl Report for PingSummaryReport {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(&self.summary);
     }
 }
@@ -231,7 +231,7 @@ pub async fn ping(
         if let Some(rtt_ms) = response.rtt_ms {
             rtts_ms.push(rtt_ms);
         }
-        print_line(&response, globals.style())?;
+        print_stream_item(&response, globals.style())?;
         if sent == arguments.count {
             break;
         }
@@ -242,7 +242,7 @@ pub async fn ping(
     }
 
     let summary = PingSummary::new(member.name, sent, &rtts_ms);
-    ignore_closed_pipe(print_line(&PingSummaryReport { summary }, globals.style()))?;
+    ignore_closed_pipe(print_stream_item(&PingSummaryReport { summary }, globals.style()))?;
     if interrupt.is_raised() {
         return Ok(Outcome::Ended(ExitStatus::INTERRUPTED));
     }
@@ -289,7 +289,7 @@ pub async fn trace(globals: &GlobalOptions, arguments: TraceArguments) -> Comman
 }
 
 impl Report for Vec<TraceHop> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.push(hop_table(self));
     }
 
@@ -327,7 +327,7 @@ struct RelayPlan {
 }
 
 impl Report for RelayPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("link this machine to {} through SSH", self.relay));
     }
 }
@@ -355,7 +355,7 @@ mod tests {
             (5 << 30, "5.0 GiB"),
             (u64::MAX, "16777215.9 TiB"),
         ] {
-            assert_eq!(bytes(count), shown);
+            assert_eq!(format_bytes(count), shown);
         }
     }
 

@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 use crate::cli::terminal;
 
 /// Send alerts to ntfy, Slack, Discord or a webhook
@@ -130,9 +130,9 @@ pub async fn run(globals: &GlobalOptions, command: NotifyCommand) -> CommandResu
             outcome(add(globals, targets, arguments).await?, Some(next_step))
         }
         NotifyCommand::Ls => targets.list().await?.into(),
-        NotifyCommand::Test { name } => targets.test(name.as_ref())?.into(),
-        NotifyCommand::Rm { name } => outcome(targets.remove(globals, &name)?, None),
-        NotifyCommand::Mute { duration } => outcome(targets.mute(globals, duration)?, None),
+        NotifyCommand::Test { name } => targets.plan_test(name.as_ref())?.into(),
+        NotifyCommand::Rm { name } => outcome(targets.plan_remove(globals, &name)?, None),
+        NotifyCommand::Mute { duration } => outcome(targets.plan_mute(globals, duration)?, None),
     })
 }
 
@@ -143,29 +143,29 @@ async fn add(
 ) -> Result<PlannedNotifyChange<'_>, CommandError> {
     let AddArguments { name, url, format, heartbeat } = arguments;
     let url = if url == "-" {
-        terminal::ask_text(&format!("URL of {name}: "), VALUE_SIZE_MAX)?
+        terminal::ask_secret_text(&format!("URL of {name}: "), VALUE_SIZE_MAX)?
     } else {
         Zeroizing::new(url)
     };
     let format = if heartbeat { Some(NotifyFormat::Heartbeat) } else { format.map(Into::into) };
-    targets.add(globals, &name, url, format).await
+    targets.plan_add(globals, &name, url, format).await
 }
 
 fn outcome(change: PlannedNotifyChange<'_>, next_step: Option<String>) -> Outcome<'_> {
     Outcome::change(change.plan, async move {
-        Ok(Saved { written: change.perform.await?.note, next_step }.into())
+        Ok(TargetSaved { written: change.perform.await?.note, next_step }.into())
     })
 }
 
 #[derive(Debug, Serialize)]
-struct Saved {
+struct TargetSaved {
     written: String,
     #[serde(skip)]
     next_step: Option<String>,
 }
 
-impl Report for Saved {
-    fn text(&self, text: &mut Text) {
+impl Report for TargetSaved {
+    fn text(&self, text: &mut ReportText) {
         text.note(format!("saved for the whole cluster: {}", self.written));
         if let Some(next_step) = &self.next_step {
             text.note(next_step);
@@ -174,13 +174,13 @@ impl Report for Saved {
 }
 
 impl Report for NotifyChange {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(&self.note);
     }
 }
 
 impl Report for Vec<TargetRow> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if self.is_empty() {
             text.note(
                 "there are no notification targets; add one with `raptor notify add NAME URL`",
@@ -193,8 +193,9 @@ impl Report for Vec<TargetRow> {
         for row in self {
             let last_message =
                 row.last_message_at.map(|time| format!("{} ago", format_duration(now.since(time))));
-            let mute =
-                row.muted_until.map(|until| format!("muted until {}", until.minute_of_day(now)));
+            let mute = row
+                .muted_until
+                .map(|until| format!("muted until {}", until.format_hour_and_minute(now)));
             let notes: Vec<String> = mute.into_iter().chain(row.failure.clone()).collect();
             table.push([
                 row.name.clone(),
@@ -208,7 +209,7 @@ impl Report for Vec<TargetRow> {
 }
 
 impl Report for Vec<TestResult> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for TestResult { target, result } in self {
             match result {
                 DeliveryResult::Accepted { member } => {

@@ -12,7 +12,7 @@ use raptor_model::{Name, SshDestination};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage spare hosts that can replace failed machines
 ///
@@ -103,13 +103,13 @@ pub async fn run(globals: &GlobalOptions, command: PoolCommand) -> CommandResult
 }
 
 impl Report for PublicKey {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(&self.public_key);
     }
 }
 
 impl Report for Vec<SpareRow> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if self.is_empty() {
             text.note("there are no spare hosts; add one with `raptor pool add USER@HOST`");
             return;
@@ -130,7 +130,7 @@ impl Report for Vec<SpareRow> {
 }
 
 impl Report for Rotated {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if self.pending.is_empty() {
             text.note("all spare hosts have the new key, and the old key is removed");
         }
@@ -138,7 +138,7 @@ impl Report for Rotated {
             "earlier backups do not have the new key; run `raptor backup` to make a new backup",
         );
         for host in &self.pending {
-            text.message(format!(
+            text.stderr_line(format!(
                 "warning: {host} keeps the old key until a member can log in to it"
             ));
         }

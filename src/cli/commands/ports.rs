@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, print_line, print_message};
+use crate::cli::output::{Report, ReportText, print_stderr_line, print_stream_item};
 use crate::cli::tunnel::{
     self, ForwardSpec, ListenAddress, LocalListener, SocksHost, SocksLogin, SocksReply,
 };
@@ -53,7 +53,7 @@ pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> Co
     let members = connection.client.members().await?;
     let mut wanted = Vec::new();
     for mut forward in arguments.forwards {
-        let member = member_overview::find(&members, &forward.node).map_err(|error| {
+        let member = member_overview::find_member(&members, &forward.node).map_err(|error| {
             CommandError::user(error.to_string())
                 .with_hint("run `raptor members` to list the members")
         })?;
@@ -64,11 +64,11 @@ pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> Co
     let shown: Vec<ForwardSpec> = wanted.iter().map(|(_, forward)| forward.clone()).collect();
     let plan = async move {
         for forward in &shown {
-            print_line(forward, globals.style())?;
+            print_stream_item(forward, globals.style())?;
         }
         Ok(Outcome::ENDED)
     };
-    Ok(Outcome::change_with(plan, serve_forwards(globals, connection, wanted)))
+    Ok(Outcome::change_with_lazy_plan(plan, serve_forwards(globals, connection, wanted)))
 }
 
 /// Listens on the local ports and forwards their connections. `wanted` pairs each forward with its member's ID.
@@ -87,7 +87,7 @@ async fn serve_forwards(
     let client = Arc::new(ReconnectingClient::new(globals, connection));
     let mut serving = JoinSet::new();
     for (listener, node, forward) in listeners {
-        print_line(&forward, globals.style())?;
+        print_stream_item(&forward, globals.style())?;
         let client = Arc::clone(&client);
         let port = forward.port;
         serving.spawn(listener.serve(move |socket| {
@@ -99,7 +99,7 @@ async fn serve_forwards(
 }
 
 impl Report for ForwardSpec {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(self);
     }
 }
@@ -189,10 +189,10 @@ pub async fn proxy(globals: &GlobalOptions, arguments: ProxyArguments) -> Comman
     let connection = agent::open(globals).await?;
     let cluster = connection.status.cluster.clone();
     let planned = ProxyAddress { cluster: cluster.clone(), local: wanted };
-    let plan = async move { print_line(&planned, globals.style()).map(|()| Outcome::ENDED) };
-    Ok(Outcome::change_with(plan, async move {
+    let plan = async move { print_stream_item(&planned, globals.style()).map(|()| Outcome::ENDED) };
+    Ok(Outcome::change_with_lazy_plan(plan, async move {
         let listener = LocalListener::open(globals, wanted).await?;
-        print_line(
+        print_stream_item(
             &ProxyAddress { cluster: cluster.clone(), local: listener.local },
             globals.style(),
         )?;
@@ -209,14 +209,14 @@ struct ProxyAddress {
 }
 
 impl Report for ProxyAddress {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{} -> *.{DOMAIN}, *.{}.{DOMAIN}", self.local, self.cluster));
     }
 }
 
 fn read_login(path: &Path) -> Result<SocksLogin, CommandError> {
     let text = std::fs::read_to_string(path).map(Zeroizing::new);
-    let text = text.map_err(|error| CommandError::file("read", path, &error))?;
+    let text = text.map_err(|error| CommandError::file_operation("read", path, &error))?;
     let (user, password) = text
         .trim_end_matches(['\r', '\n'])
         .split_once(':')
@@ -235,8 +235,8 @@ impl Proxy {
         let (host, port) = match timeout(GREETING_TIMEOUT, greeting).await {
             Ok(Ok(wanted)) => wanted,
             Ok(Err(tunnel::SocksError::Gone(_))) => return,
-            Ok(Err(error)) => return print_message(&error.to_string()),
-            Err(_) => return print_message("a client sent no request in time"),
+            Ok(Err(error)) => return print_stderr_line(&error.to_string()),
+            Err(_) => return print_stderr_line("a client sent no request in time"),
         };
 
         let target = destination(&host, &self.cluster);
@@ -248,8 +248,10 @@ impl Proxy {
                 Ok(remote) => return accept_and_forward(socket, remote).await,
                 Err(ClientError::Rejected(AgentError::NotFound(_))) => {}
                 Err(error) => {
-                    print_message(&error.to_string());
-                    return drop(tunnel::socks_reply(&mut socket, socks_reply_for(&error)).await);
+                    print_stderr_line(&error.to_string());
+                    return drop(
+                        tunnel::send_socks_reply(&mut socket, socks_reply_for(&error)).await,
+                    );
                 }
             }
         }
@@ -258,7 +260,7 @@ impl Proxy {
             ProxyDestination::Member(node) => match self.client.connect(&node, port).await {
                 Ok(remote) => return accept_and_forward(socket, remote).await,
                 Err(error) => {
-                    print_message(&error.to_string());
+                    print_stderr_line(&error.to_string());
                     socks_reply_for(&error)
                 }
             },
@@ -268,14 +270,14 @@ impl Proxy {
             },
             ProxyDestination::Outside => {
                 let host = printable_host(&host);
-                print_message(&format!(
+                print_stderr_line(&format!(
                     "{host} is not a member of {}; use --direct to allow other hosts",
                     self.cluster
                 ));
                 SocksReply::NotAllowed
             }
             ProxyDestination::InvalidMember => {
-                print_message(&format!(
+                print_stderr_line(&format!(
                     "{} is not a member of {}",
                     printable_host(&host),
                     self.cluster
@@ -284,13 +286,13 @@ impl Proxy {
             }
         };
         // The client may already have disconnected.
-        let _ = tunnel::socks_reply(&mut socket, failure).await;
+        let _ = tunnel::send_socks_reply(&mut socket, failure).await;
     }
 }
 
 /// Reports success to the SOCKS5 client, and then copies data between the client and `remote`.
 async fn accept_and_forward(mut socket: TcpStream, remote: impl AsyncRead + AsyncWrite + Unpin) {
-    if tunnel::socks_reply(&mut socket, SocksReply::Done).await.is_ok() {
+    if tunnel::send_socks_reply(&mut socket, SocksReply::Done).await.is_ok() {
         tunnel::copy_both_ways(socket, remote).await;
     }
 }

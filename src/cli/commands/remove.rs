@@ -6,16 +6,16 @@ use clap::Args;
 use raptor_client::display::parse_duration;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::RunReport;
-use raptor_client::machines::departure::{self, Destruction, EvictPlan, Evicted};
+use raptor_client::machines::departure::{self, DestroyWork, EvictPlan, Evicted};
 use raptor_client::machines::eviction::evicted_text;
-use raptor_client::recovery::lockout::{LockoutPlan, lock_out};
+use raptor_client::recovery::lockout::{LockoutPlan, plan_lockout};
 use raptor_client::recovery::theft::LockedOut;
 use raptor_model::Name;
 use raptor_planner::machines::remove::DestroyRequest;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 /// Remove a member from the cluster, but keep its machine
 ///
@@ -63,13 +63,13 @@ pub struct EvictArguments {
 }
 
 impl Report for LockoutPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(self.lines().join("\n"));
     }
 }
 
 impl Report for LockedOut {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{} is evicted as stolen", self.evicted));
         for (label, items) in [
             ("done", &self.removed),
@@ -82,20 +82,20 @@ impl Report for LockedOut {
             }
         }
         for host in &self.quarantined {
-            text.message(format!(
+            text.stderr_line(format!(
                 "warning: the thief may still have access to the spare host {host}; it is not used until you have \
                  checked it and run `raptor pool add` again"
             ));
         }
         if !self.unacknowledged.is_empty() {
-            text.message(
+            text.stderr_line(
                 "warning: the changes left to you are still in effect, and apps that the thief deployed still \
                  run. `raptor config log --all` shows the changes. Correct them, and then repeat this command with \
                  --acknowledge",
             );
         }
         if let Some(path) = &self.recovery_key {
-            text.message(format!(
+            text.stderr_line(format!(
                 "keep a private copy of the new recovery key {} elsewhere; older backups need the old \
                  key, which stays in the same directory",
                 path.display()
@@ -103,31 +103,31 @@ impl Report for LockedOut {
         }
         if self.had_root {
             let members: Vec<&str> = self.members.iter().map(Name::as_str).collect();
-            text.message(format!(
+            text.stderr_line(format!(
                 "warning: a stolen full member had root access to all other members ({}); only \
                  reinstalling a machine removes what a thief has left on it",
                 members.join(", ")
             ));
         }
-        text.message(format!(
+        text.stderr_line(format!(
             "on your other computers, first run `raptor --connect HOST status` with a remaining member as \
              HOST: otherwise they may still connect to {}",
             self.evicted
         ));
-        text.message(
+        text.stderr_line(
             "`raptor status` lists your own secrets that the thief knows, until you change them",
         );
     }
 }
 
 impl Report for EvictPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(self.lines.join("\n"));
     }
 }
 
 impl Report for Evicted {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.note(evicted_text(&self.evicted));
     }
 }
@@ -135,9 +135,9 @@ impl Report for Evicted {
 pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> CommandResult<'_> {
     let EvictArguments { node, force, stolen, since, acknowledge } = arguments;
     if stolen {
-        return Ok(lock_out(globals, &node, since, acknowledge).await?.into());
+        return Ok(plan_lockout(globals, &node, since, acknowledge).await?.into());
     }
-    Ok(departure::evict(globals, node, force).await?.into())
+    Ok(departure::plan_member_eviction(globals, node, force).await?.into())
 }
 
 /// Remove machines from the cluster and destroy them
@@ -177,11 +177,15 @@ pub async fn destroy(
 ) -> CommandResult<'_> {
     let request =
         if arguments.all { DestroyRequest::All } else { DestroyRequest::Named(arguments.nodes) };
-    Ok(match departure::destroy(globals, request, arguments.force, interrupt).await? {
-        Destruction::Nothing => RunReport::from(Vec::new()).into(),
-        Destruction::Remains(change) => change.into(),
-        Destruction::Machines(change) => change.into(),
-    })
+    Ok(
+        match departure::plan_machine_destruction(globals, request, arguments.force, interrupt)
+            .await?
+        {
+            DestroyWork::Nothing => RunReport::from(Vec::new()).into(),
+            DestroyWork::Remains(change) => change.into(),
+            DestroyWork::Machines(change) => change.into(),
+        },
+    )
 }
 
 /// Remove dead members and leftover machines

@@ -13,7 +13,7 @@ use raptor_client::recovery::restore::{
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
-use crate::cli::output::{Report, Text, print_report};
+use crate::cli::output::{Report, ReportText, print_report};
 
 /// Restore a cluster from a backup
 ///
@@ -81,7 +81,7 @@ pub struct RestoreArguments {
 }
 
 impl Report for RestorePlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(match self.restore {
             RestoreKind::WriteDocument => format!("write the document of {}", self.summary),
             RestoreKind::CreateCluster => format!("create {}", self.summary),
@@ -93,12 +93,12 @@ impl Report for Restored {
     // The JSON output is the result of creating the first machine, which has already been printed.
     const HAS_JSON: bool = false;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         Members::new(self.members.clone()).text(text);
         self.apps.text(text);
     }
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         self.apps.remarks(text);
         if let Some(next_steps) = &self.drill {
             text.note(next_steps);

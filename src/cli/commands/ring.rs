@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use raptor_api::ring::EVERY_MS_RANGE;
+use raptor_api::ring::LAP_INTERVAL_MS_RANGE;
 use raptor_api::{ApiClient, ClientError, Lap, WatchRing};
 use raptor_client::connect::agent::{self, Connection};
 use raptor_client::display::parse_duration;
@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::network::millis;
-use crate::cli::output::{Report, Table, Text, print_line};
+use crate::cli::output::network::format_millis;
+use crate::cli::output::{Report, ReportText, Table, print_stream_item};
 
 /// How late a lap must be before the user is told that the token is overdue.
 const OVERDUE: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ pub struct RingArguments {
 
 fn parse_interval_ms(text: &str) -> Result<u64, String> {
     let every_ms = u64::try_from(parse_duration(text)?.as_millis()).ok();
-    let every_ms = every_ms.filter(|every_ms| EVERY_MS_RANGE.contains(every_ms));
+    let every_ms = every_ms.filter(|every_ms| LAP_INTERVAL_MS_RANGE.contains(every_ms));
     every_ms.ok_or_else(|| "expected at least 100ms and at most 1h".to_owned())
 }
 
@@ -59,7 +59,7 @@ fn parse_interval_ms(text: &str) -> Result<u64, String> {
 struct RingPlan(WatchRing);
 
 impl Report for RingPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(
             "send the token round the ring, and run the `tick` hook on each member in each lap",
         );
@@ -67,13 +67,13 @@ impl Report for RingPlan {
 }
 
 impl Report for Lap {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(summary(self));
         if !text.is_quiet() {
             let mut table = Table::new(["Node", "Hop", "Ticks"]);
             for hop in &self.hops {
                 let ticks = hop.ticks.to_string();
-                table.push([hop.member.to_string(), millis(Some(hop.time_ms)), ticks]);
+                table.push([hop.member.to_string(), format_millis(Some(hop.time_ms)), ticks]);
             }
             text.line(table.render());
         }
@@ -82,7 +82,7 @@ impl Report for Lap {
 
 fn summary(lap: &Lap) -> String {
     let members = if lap.hops.len() == 1 { "member" } else { "members" };
-    let time = millis(Some(lap.time_ms));
+    let time = format_millis(Some(lap.time_ms));
     let mut parts = vec![format!("lap {}: {} {members} in {time}", lap.lap, lap.hops.len())];
     if !lap.passed_over.is_empty() {
         let names: Vec<String> = lap.passed_over.iter().map(ToString::to_string).collect();
@@ -135,7 +135,7 @@ async fn print_laps(
     let unless_gone =
         |error: ClientError| if error.is_agent_gone() { Ok(()) } else { Err(error.into()) };
     let every = Duration::from_millis(request.every_ms.unwrap_or_default());
-    let mut laps = match client.lines(&*request).await {
+    let mut laps = match client.stream_json_lines(&*request).await {
         Ok(laps) => laps,
         Err(error) => return unless_gone(error),
     };
@@ -152,7 +152,7 @@ async fn print_laps(
             never = overdue => never,
         };
         match next {
-            Ok(Some(lap)) => print_line(&lap, globals.style())?,
+            Ok(Some(lap)) => print_stream_item(&lap, globals.style())?,
             Ok(None) => return Ok(()),
             Err(error) => return unless_gone(error),
         }

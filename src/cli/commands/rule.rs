@@ -9,12 +9,12 @@ use raptor_client::machines::replacements;
 use raptor_client::settings::rules;
 use raptor_client::settings::source::ConfigSource;
 use raptor_client::settings::write::ConfigWrite;
-use raptor_model::scaling_rule::AUTO;
+use raptor_model::scaling_rule::AUTO_COMPUTE_TYPE;
 use raptor_model::{DEFAULT_RULE, Name, Role, ScalingRule, ScalingRules, Selector};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage self-healing rules, which keep a number of machines running
 ///
@@ -120,7 +120,7 @@ pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> CommandResult
     match command {
         RuleCommand::Ls => Ok(rules::list(globals).await?.into()),
         RuleCommand::Add(arguments) => {
-            let source = ConfigSource::of_cluster(globals).await?;
+            let source = ConfigSource::open_requiring_cluster(globals).await?;
             let client = source.client()?;
             let name = arguments.name.clone();
             let write = rules::add(globals, source, &name, ScalingRule::from(*arguments)).await?;
@@ -137,15 +137,15 @@ async fn save<'g>(
     name: &Name,
     write: ConfigWrite<'g>,
 ) -> CommandResult<'g> {
-    let status = Outcome::from(write).finish(globals).await?;
+    let status = Outcome::from(write).perform_and_print(globals).await?;
     if !globals.dry_run {
-        replacements::report(globals, client, name.as_str()).await;
+        replacements::report_replacement_sources(globals, client, name.as_str()).await;
     }
     Ok(Outcome::Ended(status))
 }
 
 impl Report for ScalingRules {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.push(table(self));
     }
 }
@@ -163,7 +163,7 @@ fn table(rules: &ScalingRules) -> String {
             rule.min.to_string(),
             rule.max.map(|max| max.to_string()).unwrap_or_default(),
             if rule.compute_types.is_empty() {
-                rule.compute_type().unwrap_or(AUTO).to_owned()
+                rule.compute_type().unwrap_or(AUTO_COMPUTE_TYPE).to_owned()
             } else {
                 rule.compute_types.join(",")
             },
@@ -210,7 +210,7 @@ fn parse_count(text: &str) -> Result<u32, &'static str> {
 
 pub async fn scale(globals: &GlobalOptions, arguments: ScaleArguments) -> CommandResult<'_> {
     // A cluster must exist, because otherwise no member would enforce the rule.
-    let source = ConfigSource::of_cluster(globals).await?;
+    let source = ConfigSource::open_requiring_cluster(globals).await?;
     let client = source.client()?;
     let name = arguments.rule.unwrap_or_else(|| Name::from_hostname(DEFAULT_RULE));
     let write =

@@ -6,10 +6,10 @@ use clap::{Args, Subcommand};
 use raptor_client::connect::agent;
 use raptor_client::error::CommandError;
 use raptor_client::machines::pool::{Pool, spare_hosts};
-use raptor_client::secrets::recovery::{self, KeptKeys, NewKeyPlan, RecoveryKey};
+use raptor_client::secrets::recovery::{self, LocalRecoveryKeys, NewKeyPlan, RecoveryKey};
 use raptor_client::secrets::values::{self, ReadPlan, Rotation, SecretChanged, SecretRow, SetPlan};
 use raptor_client::{display, secrets};
-use raptor_model::secret::POOL_KEY;
+use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::{Name, SecretRecord, Selector};
 use raptor_store::secrets::VALUE_SIZE_MAX;
 use raptor_sys::clock::wall_clock;
@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{self, Report, Table, Text, print};
+use crate::cli::output::{self, Report, ReportText, Table, print};
 use crate::cli::terminal;
 
 /// Manage secrets, such as passwords, API tokens and keys
@@ -111,21 +111,21 @@ pub struct SecretSetArguments {
 }
 
 impl Report for SetPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(&self.note);
     }
 }
 
 impl Report for ReadPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("read secret {}", self.read));
     }
 }
 
 impl Report for SecretChanged {
-    fn text(&self, _: &mut Text) {}
+    fn text(&self, _: &mut ReportText) {}
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         if let Some(name) = &self.set {
             text.note(format!(
                 "to print the secret, run `raptor secret get {name}` on a member that can read it"
@@ -138,7 +138,7 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
     let connection = match agent::open(globals).await {
         // The recovery key is needed most when no member is reachable.
         Err(error) if matches!(command, SecretCommand::Recovery { new: false, saved: false }) => {
-            return Ok(recovery::kept_recovery_keys(globals, error)?.into());
+            return Ok(recovery::local_recovery_keys(globals, error)?.into());
         }
         opened => opened?,
     };
@@ -158,7 +158,7 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
             };
             values::set(globals, connection, name, record, ask_value).await?.into()
         }
-        SecretCommand::Rotate { name } if name.as_str() == POOL_KEY => {
+        SecretCommand::Rotate { name } if name.as_str() == POOL_SSH_KEY_SECRET => {
             spare_hosts::rotate_key(Pool::read(globals, &connection.client).await?).into()
         }
         SecretCommand::Rotate { name } => {
@@ -169,10 +169,10 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
         }
         SecretCommand::Rm { name } => values::remove(globals, connection, &name).await?.into(),
         SecretCommand::Recovery { new: true, .. } => {
-            recovery::replace_recovery_key(globals, connection).await?.into()
+            recovery::plan_key_replacement(globals, connection).await?.into()
         }
         SecretCommand::Recovery { saved: true, .. } => {
-            recovery::confirm_saved(globals, connection).await?.into()
+            recovery::plan_confirm_saved(globals, connection).await?.into()
         }
         SecretCommand::Recovery { .. } => {
             recovery::find_recovery_key(globals, &connection).await?.into()
@@ -181,7 +181,7 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
 }
 
 fn ask_value(name: &Name) -> Result<Zeroizing<String>, CommandError> {
-    terminal::ask_text(&format!("value of {name}: "), VALUE_SIZE_MAX)
+    terminal::ask_secret_text(&format!("value of {name}: "), VALUE_SIZE_MAX)
 }
 
 fn print_value(value: &str) -> Result<(), CommandError> {
@@ -196,7 +196,7 @@ fn print_value(value: &str) -> Result<(), CommandError> {
 }
 
 impl Report for Vec<SecretRow> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Secret", "For", "Members", "Set", "Rotate", "Note"]);
         let now = wall_clock();
         for row in self {
@@ -227,9 +227,9 @@ impl Report for Vec<SecretRow> {
 }
 
 impl Report for RecoveryKey {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for key in &self.others {
-            text.message(format!("warning: {}", secrets::foreign_key_warning(key)));
+            text.stderr_line(format!("warning: {}", secrets::foreign_key_warning(key)));
         }
         match (&self.public, &self.path) {
             (None, _) => text.fail(
@@ -252,8 +252,8 @@ impl Report for RecoveryKey {
     }
 }
 
-impl Report for KeptKeys {
-    fn text(&self, text: &mut Text) {
+impl Report for LocalRecoveryKeys {
+    fn text(&self, text: &mut ReportText) {
         text.note("no member is reachable; recovery keys in this home directory:");
         for path in &self.paths {
             text.line(path.display());
@@ -262,7 +262,7 @@ impl Report for KeptKeys {
 }
 
 impl Report for NewKeyPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{} in {}", self.note, self.path.display()));
     }
 }

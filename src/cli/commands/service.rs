@@ -6,22 +6,22 @@ use clap::{Args, Subcommand};
 use raptor_api::request::ListCertificates;
 use raptor_api::{ApiClient, AppState, AppStatus, CertificateStatus, ServiceReport, TaskReport};
 use raptor_client::apps::change::{
-    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, restart, scale, start,
-    stop,
+    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, prepare_restart,
+    prepare_scale, prepare_start, prepare_stop,
 };
 use raptor_client::apps::history::{HistoryRow, history};
 use raptor_client::apps::relocation::{self, Relocation};
 use raptor_client::apps::removal::{
     AppRemoved, OwnVolumes, RemovalPlan, check_removable, plan_removal,
 };
-use raptor_client::apps::unreachable::Unconfirmed;
-use raptor_client::apps::{CURRENT_APP, ServiceSelector, check_app, check_tasks_known};
-use raptor_client::certificates::{renewal, root};
+use raptor_client::apps::unreachable::UnconfirmedMembers;
+use raptor_client::apps::{CURRENT_APP, ServiceSelector, check_app_exists, check_tasks_known};
+use raptor_client::certificates::{renewal_write, root_certificate_pem};
 use raptor_client::connect::agent;
 use raptor_client::display;
 use raptor_client::error::ExitStatus;
 use raptor_client::interrupt::Interrupt;
-use raptor_client::volumes::describe;
+use raptor_client::volumes::format_with_sizes;
 use raptor_model::{Name, Revision, Timestamp};
 use raptor_planner::services::ServiceChange;
 use raptor_sys::clock::wall_clock;
@@ -33,7 +33,7 @@ use crate::cli::commands::services::{self, LogsArguments, ServicesArguments};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::apps::describe_unconfirmed;
-use crate::cli::output::{AlwaysJson, Report, Table, Text, print};
+use crate::cli::output::{AlwaysJson, Report, ReportText, Table, print};
 
 /// Inspect and control services
 ///
@@ -235,7 +235,7 @@ pub async fn run(
             return Box::pin(services::logs(globals, arguments)).await;
         }
         ServiceCommand::Run(arguments) => {
-            return Box::pin(session::run(globals, arguments, interrupt)).await;
+            return Box::pin(session::run_one_off(globals, arguments, interrupt)).await;
         }
         command => command,
     };
@@ -250,13 +250,13 @@ pub async fn run(
     match command {
         ServiceCommand::Inspect(arguments) => {
             let inspected = inspect(&apps, &arguments.target)?;
-            Unconfirmed::find_and_warn(globals, &runner.client).await?;
+            UnconfirmedMembers::find_and_warn(globals, &runner.client).await?;
             Ok(inspected)
         }
         ServiceCommand::Tasks(arguments) => {
             let (app, chosen) = arguments.target.find(&apps)?;
             check_tasks_known(app)?;
-            Unconfirmed::find_and_warn(globals, &runner.client).await?;
+            UnconfirmedMembers::find_and_warn(globals, &runner.client).await?;
 
             let services = chosen.map_or(app.services.as_slice(), std::slice::from_ref);
             let tasks: Vec<TaskReport> =
@@ -269,16 +269,16 @@ pub async fn run(
         }
         ServiceCommand::Exec(arguments) => session::exec(globals, runner.client, &apps, arguments),
         ServiceCommand::Restart(arguments) => {
-            Ok(runner.change(globals, restart(arguments.target.find_service(&apps)?)?))
+            Ok(runner.change(globals, prepare_restart(arguments.target.find_service(&apps)?)?))
         }
         ServiceCommand::Stop(arguments) => {
-            Ok(runner.change(globals, stop(arguments.target.find_service(&apps)?)))
+            Ok(runner.change(globals, prepare_stop(arguments.target.find_service(&apps)?)))
         }
         ServiceCommand::Start(arguments) => {
-            Ok(runner.change(globals, start(arguments.target.find_service(&apps)?)?))
+            Ok(runner.change(globals, prepare_start(arguments.target.find_service(&apps)?)?))
         }
         ServiceCommand::Scale(ScaleArguments { target: (target, count) }) => {
-            Ok(runner.change(globals, scale(target.find_service(&apps)?, count)))
+            Ok(runner.change(globals, prepare_scale(target.find_service(&apps)?, count)))
         }
         ServiceCommand::Move(arguments) => {
             let target = arguments.target.find_service(&apps)?;
@@ -290,7 +290,7 @@ pub async fn run(
             })
         }
         ServiceCommand::Rollback(RollbackArguments { app, revision }) => {
-            check_app(&apps, &app)?;
+            check_app_exists(&apps, &app)?;
             runner.roll_back(globals, app, revision).await
         }
         ServiceCommand::Rm { app, volumes } => {
@@ -315,7 +315,7 @@ struct InspectedService {
 impl Report for InspectedService {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.sorted_json(self);
     }
 }
@@ -330,7 +330,7 @@ fn inspect<'a>(apps: &[AppStatus], target: &ServiceSelector) -> CommandResult<'a
 }
 
 impl Report for Vec<TaskReport> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table =
             Table::new(["Task", "Node", "State", "Revision", "Restarts", "Age", "Note"]);
         let now = wall_clock();
@@ -355,7 +355,7 @@ impl Report for Vec<TaskReport> {
 }
 
 impl Report for ServiceChanged {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if let Some(counts) = self.service.counts {
             text.note(format!("{}: {} / {} ready", self.name, counts.ready, counts.replicas));
         }
@@ -368,7 +368,7 @@ impl Report for ServiceChanged {
 }
 
 impl Report for RolledBack {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{} {}: deployed", self.app, self.revision));
         describe_unconfirmed(&self.unconfirmed, &self.app, text);
     }
@@ -381,14 +381,14 @@ impl Report for RolledBack {
 impl Report for RemovalPlan {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(&self.request.note);
         let (verb, volumes) = match &self.volumes {
             OwnVolumes::Kept(volumes) => ("keep", volumes),
             OwnVolumes::Deleted(volumes) => ("delete", volumes),
         };
         if !volumes.is_empty() {
-            text.line(format!("{verb} its data: {}", describe(volumes)));
+            text.line(format!("{verb} its data: {}", format_with_sizes(volumes)));
         }
     }
 }
@@ -396,11 +396,11 @@ impl Report for RemovalPlan {
 impl Report for AppRemoved {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let app = &self.removed;
         text.note(match (&self.volumes, &self.copied) {
             (OwnVolumes::Kept(volumes), _) if !volumes.is_empty() => {
-                format!("{app} is removed; its volumes are kept: {}", describe(volumes))
+                format!("{app} is removed; its volumes are kept: {}", format_with_sizes(volumes))
             }
             (OwnVolumes::Deleted(_), Some(volume)) => format!(
                 "{app} is removed; its snapshots are kept for 7 days: see `raptor volume history {volume}`"
@@ -462,14 +462,14 @@ async fn list_or_renew(
     arguments: CertificatesArguments,
 ) -> CommandResult<'_> {
     if arguments.root {
-        print(&root(&client).await?)?;
+        print(&root_certificate_pem(&client).await?)?;
         return Ok(Outcome::ENDED);
     }
     let certificates = client.call(&ListCertificates).await?;
     let Some(host) = arguments.renew else { return Ok(certificates.into()) };
-    let request = renewal(&certificates, &host)?;
+    let request = renewal_write(&certificates, &host)?;
     Ok(Outcome::change(request.clone(), async move {
-        client.write(&request).await?;
+        client.write_document(&request).await?;
         globals.note(&format!(
             "{host} will get a new certificate; run `raptor service certificates` to check on it"
         ));
@@ -478,7 +478,7 @@ async fn list_or_renew(
 }
 
 impl Report for Vec<CertificateStatus> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.push(certificate_table(self));
     }
 }
@@ -499,7 +499,7 @@ fn certificate_table(certificates: &[CertificateStatus]) -> String {
 }
 
 impl Report for Vec<HistoryRow> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Revision", "When", "Who", "State", "Changes"]);
         for HistoryRow { revision, at, by, state, error, changes, .. } in self {
             let describe = |service: &ServiceChange| {

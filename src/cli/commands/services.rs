@@ -8,7 +8,7 @@ use raptor_api::problems::CONSENT_REMEDY;
 use raptor_api::{
     AppState, AppStatus, JobReport, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
 };
-use raptor_client::apps::unreachable::Unconfirmed;
+use raptor_client::apps::unreachable::UnconfirmedMembers;
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, list_apps};
 use raptor_client::connect::agent;
 use raptor_client::display::{self, printable};
@@ -19,7 +19,7 @@ use serde::{Serialize, Serializer};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, print_line};
+use crate::cli::output::{Report, ReportText, Table, print_stream_item};
 
 /// List the services of all apps
 ///
@@ -43,7 +43,7 @@ pub struct ServicesArguments {
 #[derive(Debug)]
 struct Services {
     apps: Vec<AppStatus>,
-    unconfirmed: Unconfirmed,
+    unconfirmed: UnconfirmedMembers,
 }
 
 #[derive(Debug, Serialize)]
@@ -65,7 +65,7 @@ struct ServiceRow<'a> {
     tasks: &'a [TaskReport],
     /// Adds the key `unreachable`, which names the members whose tasks are missing from `tasks`.
     #[serde(flatten)]
-    unconfirmed: &'a Unconfirmed,
+    unconfirmed: &'a UnconfirmedMembers,
 }
 
 impl Serialize for Services {
@@ -77,7 +77,7 @@ impl Serialize for Services {
                     app: &app.app,
                     service: &service.service,
                     ready: service.counts.map(|counts| counts.ready),
-                    replicas: service.replicas(),
+                    replicas: service.desired_replicas(),
                     kind: service.kind,
                     nodes: nodes(service),
                     revision: &app.revision,
@@ -98,7 +98,7 @@ impl Serialize for Services {
 impl Report for Services {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         // Like `docker ps -q`, this prints only what other commands take as arguments.
         if text.is_quiet() {
             for app in &self.apps {
@@ -145,7 +145,7 @@ pub async fn services(globals: &GlobalOptions, arguments: ServicesArguments) -> 
         apps = vec![chosen];
     }
 
-    let unconfirmed = Unconfirmed::find_and_warn(globals, &connection.client).await?;
+    let unconfirmed = UnconfirmedMembers::find_and_warn(globals, &connection.client).await?;
     Ok(Services { apps, unconfirmed }.into())
 }
 
@@ -301,7 +301,7 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     let client = agent::open(globals).await?.client;
     let apps = client.apps().await?;
     let (app, service) = arguments.target.find(&apps)?;
-    Unconfirmed::find_and_warn(globals, &client).await?;
+    UnconfirmedMembers::find_and_warn(globals, &client).await?;
 
     let request = LogsRequest {
         app: app.app.clone(),
@@ -312,16 +312,16 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
         previous: arguments.previous,
         access: arguments.access,
     };
-    let mut lines = client.lines(&request).await?;
+    let mut lines = client.stream_json_lines(&request).await?;
     let mut is_empty = true;
     while let Some(line) = lines.next().await? {
         if arguments.access {
-            print_line(&AccessLine(line), globals.style())?;
+            print_stream_item(&AccessLogLine(line), globals.style())?;
         } else if arguments.timestamps && !globals.format.is_json() {
             let text = format!("{} {}", line.at, line.text);
-            print_line(&LogRecord { text, ..line }, globals.style())?;
+            print_stream_item(&LogRecord { text, ..line }, globals.style())?;
         } else {
-            print_line(&line, globals.style())?;
+            print_stream_item(&line, globals.style())?;
         }
         is_empty = false;
     }
@@ -368,17 +368,17 @@ fn explain_empty_log(
 }
 
 #[derive(serde::Serialize)]
-struct AccessLine(LogRecord);
+struct AccessLogLine(LogRecord);
 
-impl Report for AccessLine {
-    fn text(&self, text: &mut Text) {
+impl Report for AccessLogLine {
+    fn text(&self, text: &mut ReportText) {
         let Self(line) = self;
         text.line(format!("{}  {} {}", line.task.service(), line.at, printable(&line.text)));
     }
 }
 
 impl Report for LogRecord {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!(
             "{}.{}  {}",
             self.task.service(),

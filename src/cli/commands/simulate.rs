@@ -2,12 +2,12 @@
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
-use raptor_api::metrics::count;
+use raptor_api::metrics::count_to_sample_value;
 use raptor_client::error::{CommandError, ExitStatus};
-use raptor_mesh::simulator::{HopCount, Rule, Scenario, Simulation, simulate};
+use raptor_mesh::simulator::{HopCount, NeighbourRule, Scenario, Simulation, simulate};
 use serde::Serialize;
 
-use crate::cli::output::{Report, Style, Table, Text, print_report};
+use crate::cli::output::{Report, ReportText, Style, Table, print_report};
 
 /// The number of rows in the table of path lengths without `-o wide`. All longer paths share the last row.
 const HOP_ROWS_MAX: usize = 12;
@@ -42,8 +42,8 @@ pub struct SimulateArguments {
     pub hubs: usize,
 
     /// Simulate only this rule for choosing neighbours [default: all three]
-    #[arg(long, value_parser = PossibleValuesParser::new(Rule::ALL.map(Rule::name)).map(|name| rule(&name)))]
-    pub rule: Option<Rule>,
+    #[arg(long, value_parser = PossibleValuesParser::new(NeighbourRule::ALL.map(NeighbourRule::name)).map(|name| rule(&name)))]
+    pub rule: Option<NeighbourRule>,
 
     /// Number of rings for the `raptor` rule (3 by default), or of neighbours on each side for the other rules (1 by
     /// default)
@@ -67,8 +67,8 @@ pub struct SimulateArguments {
     pub seed: Option<u64>,
 }
 
-fn rule(name: &str) -> Rule {
-    Rule::ALL.into_iter().find(|rule| rule.name() == name).unwrap_or_default()
+fn rule(name: &str) -> NeighbourRule {
+    NeighbourRule::ALL.into_iter().find(|rule| rule.name() == name).unwrap_or_default()
 }
 
 pub fn run(arguments: SimulateArguments, style: Style) -> Result<ExitStatus, CommandError> {
@@ -77,40 +77,41 @@ pub fn run(arguments: SimulateArguments, style: Style) -> Result<ExitStatus, Com
 
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-enum Simulated {
+enum SimulationReport {
     One(Box<Simulation>),
     All(Vec<Simulation>),
 }
 
-fn compare(arguments: SimulateArguments) -> Result<Simulated, CommandError> {
+fn compare(arguments: SimulateArguments) -> Result<SimulationReport, CommandError> {
     let SimulateArguments { hosts, hubs, rule, k, p, remove, kill, seed } = arguments;
     let run = |scenario: &Scenario| {
         simulate(scenario).map_err(|error| CommandError::usage(error.to_string()))
     };
 
     // Only the small world has the parameter `p`, so with `--p` it determines the number of links.
-    let leading_rule = rule.unwrap_or(if p.is_some() { Rule::SmallWorld } else { Rule::Raptor });
+    let leading_rule =
+        rule.unwrap_or(if p.is_some() { NeighbourRule::SmallWorld } else { NeighbourRule::Raptor });
     let scenario =
         Scenario { hosts, hubs, rule: leading_rule, k, p, links: None, seed, remove, kill };
     let leader = run(&scenario)?;
     if rule.is_some() {
-        return Ok(Simulated::One(Box::new(leader)));
+        return Ok(SimulationReport::One(Box::new(leader)));
     }
 
     let links = Some(leader.links.len());
     let mut all = Vec::new();
-    for rule in Rule::ALL {
+    for rule in NeighbourRule::ALL {
         if rule == leading_rule {
             all.push(leader.clone());
         } else {
             all.push(run(&Scenario { rule, k: None, p: None, links, ..scenario.clone() })?);
         }
     }
-    Ok(Simulated::All(all))
+    Ok(SimulationReport::All(all))
 }
 
-impl Report for Simulated {
-    fn text(&self, text: &mut Text) {
+impl Report for SimulationReport {
+    fn text(&self, text: &mut ReportText) {
         let all = match self {
             Self::One(one) => std::slice::from_ref(one.as_ref()),
             Self::All(all) => all.as_slice(),
@@ -205,7 +206,10 @@ fn share(distribution: &[HopCount], first: usize, last: usize) -> String {
     let within = distribution.iter().filter(|entry| (first..=last).contains(&entry.hops));
     match within.map(|entry| entry.pairs).sum::<usize>() {
         0 => String::new(),
-        pairs => format!("{pairs} ({:.1} %)", 100.0 * count(pairs as u64) / count(total as u64)),
+        pairs => format!(
+            "{pairs} ({:.1} %)",
+            100.0 * count_to_sample_value(pairs as u64) / count_to_sample_value(total as u64)
+        ),
     }
 }
 
@@ -221,7 +225,7 @@ mod tests {
         arguments: SimulateArguments,
     }
 
-    fn compared(words: &str) -> Result<Simulated, CommandError> {
+    fn compared(words: &str) -> Result<SimulationReport, CommandError> {
         compare(Line::parse_from(format!("simulate {words}").split(' ')).arguments)
     }
 
@@ -230,7 +234,7 @@ mod tests {
         for hosts in
             ["0", "1", "2", "5", "100", "30 --k 10", "20 --hubs 1", "20 --hubs 3 --remove h3"]
         {
-            let Ok(Simulated::All(all)) = compared(&format!("--hosts {hosts}")) else {
+            let Ok(SimulationReport::All(all)) = compared(&format!("--hosts {hosts}")) else {
                 panic!("{hosts}")
             };
             let edges: Vec<usize> =
@@ -241,12 +245,16 @@ mod tests {
 
     #[test]
     fn without_a_rule_all_three_are_compared_and_p_goes_to_the_small_world() {
-        let Ok(Simulated::All(all)) = compared("--hosts 30 --p 0.5") else { panic!("one or none") };
+        let Ok(SimulationReport::All(all)) = compared("--hosts 30 --p 0.5") else {
+            panic!("one or none")
+        };
         let words = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
         let text = words(statistics_table(&all));
         assert!(text.contains(" p - - 0.5 "), "{text}");
 
-        let Ok(Simulated::All(all)) = compared("--hosts 30 --k 1") else { panic!("one or none") };
+        let Ok(SimulationReport::All(all)) = compared("--hosts 30 --k 1") else {
+            panic!("one or none")
+        };
         let text = words(distribution(&all, HOP_ROWS_MAX));
         assert!(text.ends_with(&format!(" 12-15{}", " 105 (24.1 %)".repeat(3))), "{text}");
         let error = compared("--hosts 30 --rule ring --p 0.5").unwrap_err();

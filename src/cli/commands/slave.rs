@@ -10,7 +10,7 @@ use raptor_client::machines::slave::{self, SlaveOptions, remove_duplicates};
 use raptor_model::{JumpHosts, Labels, Name, SshDestination};
 use raptor_planner::machines::spawn::SlaveTarget;
 
-use crate::cli::commands::spawn::MachineOptions;
+use crate::cli::commands::spawn::MachineSetupOptions;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 
@@ -64,7 +64,7 @@ pub struct SlaveArguments {
     pub name: Option<Name>,
 
     #[command(flatten)]
-    pub options: MachineOptions,
+    pub options: MachineSetupOptions,
 
     /// Add a machine even if it belongs to another cluster or runs a newer version of raptor
     #[arg(long)]

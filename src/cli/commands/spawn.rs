@@ -66,7 +66,7 @@ pub struct SpawnArguments {
     pub name: Option<Name>,
 
     #[command(flatten)]
-    pub options: MachineOptions,
+    pub options: MachineSetupOptions,
 
     /// Destroy the machines and their data after this time, such as `2h`.
     ///
@@ -110,7 +110,7 @@ pub async fn run(
 
 /// The options for setting up machines, which `spawn` and `slave` share.
 #[derive(Debug, Args)]
-pub struct MachineOptions {
+pub struct MachineSetupOptions {
     /// Server type, which defines the software to install [default: the setting `default_server_type`]
     #[arg(long, value_name = "TYPE")]
     pub server_type: Option<String>,
@@ -135,7 +135,7 @@ pub struct MachineOptions {
     pub no_join: bool,
 }
 
-impl MachineOptions {
+impl MachineSetupOptions {
     /// Returns the labels as a map. If a key is repeated, its last value wins.
     pub fn labels(&self) -> Labels {
         self.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect()

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 use crate::cli::terminal::{self, SshResult};
 
 /// Open a shell on a member
@@ -52,7 +52,7 @@ pub struct SshArguments {
 }
 
 impl Report for SshPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(match self {
             Self::Ssh { command } => quote_all(command),
             Self::ThroughAgent { argv, node, .. } if argv.is_empty() => {
@@ -84,9 +84,9 @@ pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> CommandRes
 
     let planned = Rc::clone(&login);
     let plan = async move { Ok(planned.plan(globals).await?.into()) };
-    Ok(Outcome::change_with(plan, async move {
+    Ok(Outcome::change_with_lazy_plan(plan, async move {
         let session = Box::pin(open_session(globals, &login));
-        login.audit().run(globals, login.client(), session).await.map(Outcome::Ended)
+        login.audited_command().run(globals, login.client(), session).await.map(Outcome::Ended)
     }))
 }
 
@@ -113,7 +113,8 @@ async fn open_session(
     }
 
     let argv = login.agent_command().await?;
-    terminal::run(login.client(), login.node(), argv, terminal::is_interactive()).await
+    terminal::run_attached_on_member(login.client(), login.node(), argv, terminal::is_interactive())
+        .await
 }
 
 fn ssh_start_error(error: &std::io::Error) -> CommandError {
@@ -140,14 +141,14 @@ pub async fn connect_stream(
         .client
         .upgrade(&OpenPort { node: arguments.node.clone(), port: arguments.port })
         .await?;
-    join_stdio(stream).await?;
+    bridge_stdio(stream).await?;
     Ok(Outcome::ENDED)
 }
 
 /// Copies data between `stream` and standard input and output until the remote side closes the stream.
 ///
 /// If standard input finishes first, the stream is shut down for writing, and the remaining output is still printed.
-pub async fn join_stdio(stream: impl AsyncRead + AsyncWrite) -> Result<(), CommandError> {
+pub async fn bridge_stdio(stream: impl AsyncRead + AsyncWrite) -> Result<(), CommandError> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let upstream = async {
         // A remote side that reads no more input may still send output.

@@ -9,7 +9,7 @@ use raptor_model::Name;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 /// Start stopped agents and machines, for example after a reboot
 ///
@@ -26,7 +26,7 @@ use crate::cli::output::{Report, Text};
 pub struct StartArguments {}
 
 impl Report for StartPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for agent in &self.start {
             text.line(format!("start {agent}"));
         }
@@ -34,14 +34,14 @@ impl Report for StartPlan {
 }
 
 impl Report for Started {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let members = match &self.members {
             Ok(members) => members,
             Err(error) => return text.fail(error.clone()),
         };
         if !self.down.is_empty() {
             let names: Vec<&str> = self.down.iter().map(Name::as_str).collect();
-            text.message(format!(
+            text.stderr_line(format!(
                 "error: still unreachable: {}\n  hint: switch each machine on and run `sudo raptor agent \
                  start` there; if its agent is already running, run `raptor doctor` to see whether it \
                  hangs; use `raptor prune` to remove members that will not return",
@@ -67,7 +67,7 @@ pub fn run(globals: &GlobalOptions, _: StartArguments) -> CommandResult<'_> {
     let name = globals.cluster.as_ref().or(contexts.current.as_ref());
     let context = name.and_then(|name| contexts.contexts.get(name)).cloned();
     let plan = plan(globals, context.clone());
-    Ok(Outcome::change_with(async { Ok(plan.await?.into()) }, async {
+    Ok(Outcome::change_with_lazy_plan(async { Ok(plan.await?.into()) }, async {
         Ok(perform(globals, context).await?.into())
     }))
 }

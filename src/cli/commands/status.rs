@@ -6,16 +6,16 @@ use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::fleet::PlanWithout;
-use raptor_api::problems::lost_agent;
+use raptor_api::problems::unreachable_agent_problem;
 use raptor_api::request::{GetFleetPlan, Rejoin};
-use raptor_api::{AgentStatus, Update, WatchRequest};
+use raptor_api::{AgentStatus, WatchRequest, WatchUpdate};
 use raptor_client::connect::agent::{self, Connection};
 use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
-use raptor_client::connect::reconnect_members::introduce;
+use raptor_client::connect::reconnect_members::introduce_lost_members;
 use raptor_client::display::{self, printable};
 use raptor_client::error::ExitStatus;
 use raptor_client::journal::notes;
-use raptor_client::secrets::foreign_recovery_keys;
+use raptor_client::secrets::foreign_key_warnings;
 use raptor_client::status::{ClusterStatus, plan_lines};
 use raptor_model::{Problem, ProblemKind, Timestamp};
 use raptor_planner::machines::FleetPlan;
@@ -25,7 +25,7 @@ use serde::Serialize;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
-use crate::cli::output::{self, Report, Table, Text, print_line};
+use crate::cli::output::{self, Report, ReportText, Table, print_stream_item};
 
 /// Show the health of the cluster
 ///
@@ -45,13 +45,13 @@ pub struct StatusArguments {
 impl Report for ClusterStatus {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if self.agent.problems.is_empty() {
             text.line("no problems");
         }
-        text.push_labelled(&problems_text(&self.agent.details));
+        text.push_labelled(&render_problems(&self.agent.details));
         text.line("");
-        text.push(agent_text(&self.agent, wall_clock()));
+        text.push(render_agent_status(&self.agent, wall_clock()));
         let plan = self.fleet.as_ref().map(ToString::to_string).unwrap_or_default();
         for line in plan.lines() {
             text.line(printable(line));
@@ -77,7 +77,7 @@ pub async fn status(globals: &GlobalOptions, arguments: StatusArguments) -> Comm
 /// Returns the agent's status, plus the warnings that only this host can detect.
 fn with_own_warnings(globals: &GlobalOptions, agent: &AgentStatus) -> AgentStatus {
     let mut status = agent.clone();
-    status.set_problems([agent.details.clone(), foreign_recovery_keys(globals, agent)].concat());
+    status.set_problems([agent.details.clone(), foreign_key_warnings(globals, agent)].concat());
     status
 }
 
@@ -92,16 +92,16 @@ async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult
     loop {
         let mut lost = None;
         match updates.next().await {
-            WatchItem::Update(Update::Status(status)) => agent = *status,
-            WatchItem::Update(Update::Plan(plan)) => fleet = Some(plan),
-            WatchItem::Update(Update::Apps(all)) => apps = Some(all),
+            WatchItem::Update(WatchUpdate::Status(status)) => agent = *status,
+            WatchItem::Update(WatchUpdate::Plan(plan)) => fleet = Some(plan),
+            WatchItem::Update(WatchUpdate::Apps(all)) => apps = Some(all),
             WatchItem::Update(_) => {}
             WatchItem::Connected(found) => {
                 agent = found.status.clone();
                 fleet = None;
                 apps = None;
             }
-            WatchItem::Lost(error) => lost = Some(lost_agent(error.message())),
+            WatchItem::Lost(error) => lost = Some(unreachable_agent_problem(error.message())),
         }
 
         let status = if let Some(lost) = lost {
@@ -117,14 +117,14 @@ async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult
             if !globals.format.is_json() {
                 output::print(&format!("--- {}\n", wall_clock()))?;
             }
-            print_line(&status, globals.style())?;
+            print_stream_item(&status, globals.style())?;
             shown = Some(status.agent.details);
         }
     }
 }
 
 /// Renders each problem, followed by its consequences and a hint on how to fix it.
-pub fn problems_text(problems: &[Problem]) -> String {
+pub fn render_problems(problems: &[Problem]) -> String {
     let mut text = String::new();
     for problem in problems {
         let word = if problem.is_warning() { "warning" } else { "problem" };
@@ -138,7 +138,7 @@ pub fn problems_text(problems: &[Problem]) -> String {
 }
 
 /// Renders an agent's identity, version, modules and links as text.
-pub fn agent_text(status: &AgentStatus, now: Timestamp) -> String {
+pub fn render_agent_status(status: &AgentStatus, now: Timestamp) -> String {
     let endpoints: Vec<String> = status.endpoints.iter().map(ToString::to_string).collect();
     let up = display::format_duration(now.since(status.started_at));
     let before =
@@ -221,7 +221,7 @@ struct ClusterPlan {
 impl Report for ClusterPlan {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let lines = plan_lines(&self.fleet);
         let mut problems = self.details.clone();
         // Leave out problems that the lines of the plan already mention.
@@ -231,7 +231,7 @@ impl Report for ClusterPlan {
             |problem: &Problem| lines.iter().any(|line| line.contains(&problem.message));
         problems.retain(|problem| !may_repeat(problem) || !is_in_plan(problem));
 
-        text.push_labelled(&problems_text(&problems));
+        text.push_labelled(&render_problems(&problems));
         for line in lines {
             text.line(printable(&line));
         }
@@ -254,7 +254,7 @@ pub async fn plan(globals: &GlobalOptions, arguments: PlanArguments) -> CommandR
         None => connection.client.call(&GetFleetPlan).await?,
     };
     let AgentStatus { problems, warnings, details, .. } = status.agent;
-    let all = details.iter().flat_map(Problem::and_consequences);
+    let all = details.iter().flat_map(Problem::iter_with_consequences);
     let waiting = all.filter(|problem| problem.kind == ProblemKind::Service);
     let services = waiting.map(|problem| problem.message.clone()).collect();
     Ok(ClusterPlan { fleet, services, problems, warnings, details }.into())
@@ -285,7 +285,7 @@ pub async fn members(globals: &GlobalOptions, arguments: MembersArguments) -> Co
     if !arguments.rejoin {
         return list.await;
     }
-    Ok(Outcome::change_with(list, async move {
+    Ok(Outcome::change_with_lazy_plan(list, async move {
         connection.client.call(&Rejoin).await?;
         list_members(globals, connection).await
     }))
@@ -293,7 +293,7 @@ pub async fn members(globals: &GlobalOptions, arguments: MembersArguments) -> Co
 
 async fn list_members(globals: &GlobalOptions, connection: Rc<Connection>) -> CommandResult<'_> {
     let members = connection.client.members().await?;
-    let members = Members::new(introduce(globals, &connection, members).await);
+    let members = Members::new(introduce_lost_members(globals, &connection, members).await);
     // A worker does not reveal the members' SSH addresses.
     if globals.format.is_json() || connection.status.role.is_worker() {
         return Ok(members.into());

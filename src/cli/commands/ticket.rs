@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage tickets, which let machines join without SSH
 ///
@@ -78,7 +78,7 @@ enum TicketPlan {
 }
 
 impl Report for TicketPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         match self {
             Self::CreateTicket { ttl_ms, uses, role } => {
                 let ttl = display::format_duration(Duration::from_millis(*ttl_ms));
@@ -92,7 +92,7 @@ impl Report for TicketPlan {
 }
 
 impl Report for IssuedTicket {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.note(format!(
             "ticket {} is valid until {}; run `raptor join -` on the new machine and paste it",
             self.id, self.expires_at
@@ -107,13 +107,13 @@ struct Revoked {
 }
 
 impl Report for Revoked {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.note(format!("ticket {} is revoked", self.revoked));
     }
 }
 
 impl Report for Vec<TicketRow> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Id", "By", "Expires", "Uses", "Role"]);
         for ticket in self {
             let left = display::format_duration(ticket.expires_at.since(wall_clock()));

@@ -75,8 +75,8 @@ async fn refresh<'a>(
         match timeout(MEASURE_TIMEOUT, usage::measure(&connection, scope)).await {
             Ok(Ok(usage)) => {
                 let (rows, columns) = terminal::size();
-                let screen =
-                    CurrentUsage { usage, shows_members }.screen(rows.into(), columns.into());
+                let screen = CurrentUsage { usage, shows_members }
+                    .render_live_view(rows.into(), columns.into());
                 output::print_raw(CLEAR_SCREEN)?;
                 output::print(&screen)?;
             }

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, ignore_closed_pipe, print_line};
+use crate::cli::output::{Report, ReportText, ignore_closed_pipe, print_stream_item};
 use crate::cli::web::login::LINK_LIFETIME;
 use crate::cli::web::{Server, browser, listener};
 
@@ -56,20 +56,20 @@ struct UiPlan {
 }
 
 impl Report for UiPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let how = if self.read_only { ", read-only" } else { "" };
         text.line(format!("serve the web UI at http://127.0.0.1:{}/{how}", self.port));
     }
 }
 
 #[derive(Debug, Serialize)]
-struct Link {
+struct LoginLink {
     expires_at: Timestamp,
     url: String,
 }
 
-impl Report for Link {
-    fn text(&self, text: &mut Text) {
+impl Report for LoginLink {
+    fn text(&self, text: &mut ReportText) {
         text.line(&self.url);
     }
 }
@@ -90,7 +90,7 @@ async fn serve(globals: &GlobalOptions, arguments: UiArguments) -> CommandResult
         match browser::program() {
             // The browser gets its own link, so that the printed link still works if the browser cannot read the file.
             Some(program) if !arguments.no_browser => {
-                Ok(browser::open(globals, program, &server.new_link()?).await)
+                Ok(browser::open(globals, program, &server.create_login_link()?).await)
             }
             _ => Ok(None),
         }
@@ -108,8 +108,11 @@ async fn serve(globals: &GlobalOptions, arguments: UiArguments) -> CommandResult
 }
 
 fn print_link(globals: &GlobalOptions, server: &Server) -> Result<(), CommandError> {
-    let link = Link { expires_at: wall_clock().after(LINK_LIFETIME), url: server.new_link()? };
-    ignore_closed_pipe(print_line(&link, globals.style()))
+    let link = LoginLink {
+        expires_at: wall_clock().after(LINK_LIFETIME),
+        url: server.create_login_link()?,
+    };
+    ignore_closed_pipe(print_stream_item(&link, globals.style()))
 }
 
 /// Returns a channel that receives a message whenever the user presses Enter. It closes when standard input does.

@@ -11,12 +11,12 @@ use raptor_client::interrupt::Interrupt;
 use raptor_client::upgrade::{
     MemberResult, UpgradeOptions, UpgradePlan, UpgradeResult, plan_cancellation, plan_upgrade,
 };
-use raptor_model::BUILD;
+use raptor_model::RELEASE_VERSION;
 use raptor_model::version::is_newer;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Upgrade raptor on all members, without stopping their tasks
 ///
@@ -63,7 +63,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 impl Report for UpgradePlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for line in self.lines() {
             text.line(line);
         }
@@ -71,7 +71,7 @@ impl Report for UpgradePlan {
 }
 
 impl Report for UpgradeResult {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Node", "Build", "Result"]);
         for MemberResult { name, build, result, reason } in &self.members {
             let reason = match reason {
@@ -84,7 +84,7 @@ impl Report for UpgradeResult {
         text.push(table.render());
     }
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         if let Some(error) = &self.error {
             let hint = "see `raptor agent logs NODE` for details; repeat the upgrade to try again, or run \
                  `raptor upgrade --cancel` to cancel it";
@@ -92,17 +92,17 @@ impl Report for UpgradeResult {
                 CommandError::remote(format!("the upgrade has stopped at {error}")).with_hint(hint),
             );
         }
-        if self.has("skipped") {
+        if self.any_member_has("skipped") {
             text.note(
                 "to upgrade a skipped machine over SSH, run `raptor slave USER@HOST` with the new version",
             );
         }
-        if self.has("away") {
+        if self.any_member_has("away") {
             text.note("unreachable members will upgrade when they are back");
         }
-        if is_newer(&self.version, BUILD) {
+        if is_newer(&self.version, RELEASE_VERSION) {
             text.note(format!(
-                "this command is still raptor {BUILD}; install {} here, too",
+                "this command is still raptor {RELEASE_VERSION}; install {} here, too",
                 self.version
             ));
         }
@@ -111,7 +111,7 @@ impl Report for UpgradeResult {
     fn exit_status(&self) -> ExitStatus {
         match self.error {
             Some(_) => ExitStatus::FAILED,
-            None if self.has("skipped") => ExitStatus::PARTIAL,
+            None if self.any_member_has("skipped") => ExitStatus::PARTIAL,
             None => ExitStatus::DONE,
         }
     }

@@ -7,22 +7,22 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use raptor_api::VolumeDriver;
 use raptor_client::connect::agent;
-use raptor_client::display::{bytes, format_duration};
+use raptor_client::display::{format_bytes, format_duration};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::protection::warn_of_unprotected_snapshots;
-use raptor_client::volumes::lifecycle::{VolumeChanged, create, forget, remove};
+use raptor_client::volumes::lifecycle::{VolumeChanged, create, forget_leftover_path, remove};
 use raptor_client::volumes::list::{VolumeRow, list};
 use raptor_client::volumes::restore_options::RestoreOptions;
 use raptor_client::volumes::{VolumePlan, history, offsite, recovery, snapshots};
 use raptor_model::Name;
 use raptor_model::lease::FailoverStatus;
-use raptor_model::snapshot::CopyStatus;
+use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_planner::services::volumes::UnusedData;
 use raptor_sys::clock::wall_clock;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// Manage volumes and their snapshots
 ///
@@ -264,7 +264,7 @@ impl From<DriverArgument> for VolumeDriver {
 }
 
 impl Report for VolumePlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("{} {}", self.plan, self.volume));
     }
 }
@@ -272,11 +272,11 @@ impl Report for VolumePlan {
 impl Report for VolumeChanged {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, _: &mut Text) {}
+    fn text(&self, _: &mut ReportText) {}
 }
 
 impl Report for Vec<VolumeRow> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.push(table(self));
     }
 }
@@ -303,7 +303,7 @@ pub async fn run(
         VolumeCommand::Recover { name, node, from } => {
             let Some(name) = name else {
                 let target = from.unwrap_or_default();
-                return offsite::recover_lost(globals, connection, target, node, interrupt)
+                return offsite::plan_recover_all(globals, connection, target, node, interrupt)
                     .await
                     .map(Outcome::from);
             };
@@ -315,7 +315,9 @@ pub async fn run(
             snapshots::forget(globals, connection, name, snapshot).await.map(Outcome::from)
         }
         VolumeCommand::Check { name, restic } => {
-            snapshots::check(globals, connection, name, restic).await.map(Outcome::from)
+            snapshots::verify_repositories(globals, connection, name, restic)
+                .await
+                .map(Outcome::from)
         }
         VolumeCommand::Create(CreateArguments { name, driver, node }) => {
             create(globals, connection, name, driver.map(VolumeDriver::from), node)
@@ -325,13 +327,15 @@ pub async fn run(
         VolumeCommand::Rm { name, node } if name.starts_with('/') => {
             // Normalise the path, because the recorded path has no trailing or doubled slashes.
             let path: PathBuf = Path::new(&name).components().collect();
-            forget(globals, connection, path.display().to_string(), node).await.map(Outcome::from)
+            forget_leftover_path(globals, connection, path.display().to_string(), node)
+                .await
+                .map(Outcome::from)
         }
         VolumeCommand::Rm { name, node } => {
             remove(globals, connection, name, node).await.map(Outcome::from)
         }
         VolumeCommand::Backup { name, target } => {
-            offsite::back_up_volume(globals, connection, name, target).await.map(Outcome::from)
+            offsite::plan_volume_backup(globals, connection, name, target).await.map(Outcome::from)
         }
         VolumeCommand::Restore(RestoreArguments {
             name,
@@ -351,7 +355,7 @@ pub async fn run(
 
 /// The cells of `raptor volume ls` that describe a volume's replication. All are empty if it is not replicated.
 #[derive(Default)]
-struct CopyCells {
+struct ReplicationCells {
     /// The members that have a copy.
     standbys: String,
     /// The period whose writes a recovery would lose.
@@ -365,7 +369,7 @@ struct CopyCells {
     backups: String,
 }
 
-fn copy_cells(copy: &CopyStatus) -> CopyCells {
+fn copy_cells(copy: &VolumeProtectionStatus) -> ReplicationCells {
     let standbys: Vec<&str> = copy.protected_by.iter().map(Name::as_str).collect();
     let age = copy.protected_at.map(|at| format_duration(wall_clock().since(at)));
     let backups = copy.backups.iter().map(|(target, at)| {
@@ -388,11 +392,11 @@ fn copy_cells(copy: &CopyStatus) -> CopyCells {
         "same host".to_owned()
     };
 
-    CopyCells {
+    ReplicationCells {
         standbys: place,
         at_risk: age.unwrap_or_else(|| "all".to_owned()),
         pause: if copy.copied_at.is_some() { format!("{pause:.2}s") } else { String::new() },
-        sent_per_day: copy.sent_bytes_per_day.map(bytes).unwrap_or_default(),
+        sent_per_day: copy.sent_bytes_per_day.map(format_bytes).unwrap_or_default(),
         failover: failover.unwrap_or_else(|| "manual".to_owned()),
         backups: backups.collect::<Vec<_>>().join(", "),
     }
@@ -419,7 +423,7 @@ fn table(volumes: &[VolumeRow]) -> String {
             VolumeDriver::Directory => "directory",
         };
         let node = volume.node.as_ref().map(ToString::to_string).unwrap_or_default();
-        let size = volume.size_bytes.map(bytes).unwrap_or_default();
+        let size = volume.size_bytes.map(format_bytes).unwrap_or_default();
         let path = volume.error.as_ref().unwrap_or(&volume.path);
         let apps = volume.apps.join(",");
         if volume.name.is_empty() {

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use raptor_agent::daemon::system::System;
+use raptor_agent::daemon::system::SystemHost;
 use raptor_agent::daemon::{self, AgentFailure, AgentSettings, boot_firewall};
 use raptor_agent::monitors::panics;
 use raptor_agent::net::dns::DnsSettings;
 use raptor_agent::net::interface::{InterfaceChoice, InterfaceSettings};
 use raptor_agent::net::link_policy::LinkPolicy;
-use raptor_agent::process::supervisor::{self, Ending};
+use raptor_agent::process::supervisor::{self, ExitAction};
 use raptor_agent::server::routes;
 use raptor_agent::upgrade::launcher;
 use raptor_api::{ApiClient, ClientError};
@@ -20,7 +20,7 @@ use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use raptor_machines::compute::SupervisorRecord;
 use raptor_machines::compute::docker::remove_service_containers;
 use raptor_machines::config::{Config, Home, InterfaceMode, LayerName, MeshEngine, load};
-use raptor_machines::executor::create::sibling_home;
+use raptor_machines::executor::create::home_for_new_machines;
 use raptor_mesh::gossip::GossipSettings;
 use raptor_mesh::{MeshSettings, Suites};
 use raptor_sys::file_lock::{FileLock, LockError};
@@ -79,7 +79,7 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
 
     let (config, pin) = configuration(globals, &home)?;
     let settings = settings(&config, pin);
-    let start = async || daemon::start(Arc::new(System), home.clone(), settings.clone()).await;
+    let start = async || daemon::start(Arc::new(SystemHost), home.clone(), settings.clone()).await;
     let owner_of = |failure: &AgentFailure| match failure {
         AgentFailure::Lock(error) => lock_owner(error),
         _ => None,
@@ -90,8 +90,8 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
     };
 
     let path = home.socket_file();
-    let listener =
-        routes::listen(&home).map_err(|error| CommandError::file("listen on", &path, &error))?;
+    let listener = routes::listen(&home)
+        .map_err(|error| CommandError::file_operation("listen on", &path, &error))?;
     let (stop, stopped) = oneshot::channel::<()>();
     let context = started.context.clone();
     let serving = spawn(routes::serve(listener, context, async {
@@ -116,7 +116,7 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
         _ if has_lost_home => Ok(ExitStatus::NO_RESTART),
         Ok(ending) => {
             // A SIGTERM may have arrived after the event loop exited for a restart. The signal takes precedence.
-            let ending = terminate.recv().now_or_never().map_or(ending, |_| Ending::Stop);
+            let ending = terminate.recv().now_or_never().map_or(ending, |_| ExitAction::Stop);
             tracing::info!(?ending, "the agent is stopping");
             end(&home, ending)
         }
@@ -124,8 +124,10 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
     }
 }
 
-fn end(home: &Home, ending: Ending) -> Result<ExitStatus, CommandError> {
-    launcher::end(home, ending).map(ExitStatus::of_program).map_err(|error| restart_error(&error))
+fn end(home: &Home, ending: ExitAction) -> Result<ExitStatus, CommandError> {
+    launcher::exit_status_or_restart(home, ending)
+        .map(ExitStatus::of_program)
+        .map_err(|error| restart_error(&error))
 }
 
 fn restart_error(error: &std::io::Error) -> CommandError {
@@ -133,11 +135,11 @@ fn restart_error(error: &std::io::Error) -> CommandError {
 }
 
 /// Blocks this machine's traffic to the members' mesh addresses until its agent is running.
-pub fn protect(globals: &GlobalOptions) -> Result<(), CommandError> {
+pub fn block_mesh_addresses(globals: &GlobalOptions) -> Result<(), CommandError> {
     let home = Home::new(&globals.home);
     let (config, pin) = configuration(globals, &home)?;
     let held = boot_firewall::install_boot_firewall(&home, &settings(&config, pin).interface);
-    held.map(drop).map_err(|error| CommandError::caused(ErrorKind::User, &error))
+    held.map(drop).map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))
 }
 
 /// Loads the configuration and this machine's link policy, using the document layer that the agent last exported.
@@ -147,11 +149,12 @@ fn configuration(
     globals: &GlobalOptions,
     home: &Home,
 ) -> Result<(Config, LinkPolicy), CommandError> {
-    let export = std::fs::read(home.export_file()).ok();
+    let export = std::fs::read(home.exported_settings_file()).ok();
     let document = export.and_then(|text| serde_json::from_slice(&text).ok());
     let loaded = configuration::load_with_untrusted(globals, document.as_ref())?;
-    let pin = link_policy(&loaded.layers.value(LayerName::File));
-    let accept = loaded.config.accept.and(load::accept(&sibling_home(home)));
+    let pin = link_policy(&loaded.layers.merged_of_kind(LayerName::File));
+    let accept =
+        loaded.config.accept.intersection(load::read_accept_section(&home_for_new_machines(home)));
     Ok((Config { accept, ..loaded.config }, pin))
 }
 
@@ -170,11 +173,11 @@ fn link_policy(file: &Value) -> LinkPolicy {
 ///
 /// Most failures allow a restart, because a full, read-only or broken disk may be repaired in the meantime.
 fn failure_to_error(failure: &AgentFailure) -> Result<ExitStatus, CommandError> {
-    let error = CommandError::caused(ErrorKind::User, failure);
+    let error = CommandError::from_error_chain(ErrorKind::User, failure);
     match failure {
-        AgentFailure::Copied(_) => {
-            Err(error.with_hint(agent::SEPARATE_COPY).with_exit_status(ExitStatus::NO_RESTART))
-        }
+        AgentFailure::Copied(_) => Err(error
+            .with_hint(agent::CLONED_MACHINE_HINT)
+            .with_exit_status(ExitStatus::NO_RESTART)),
         AgentFailure::Lock(LockError::Held { .. })
         | AgentFailure::NoCluster
         | AgentFailure::Evicted(_) => Err(error.with_exit_status(ExitStatus::NO_RESTART)),
@@ -205,7 +208,8 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
         }
     });
     let _lock = locked.await.map_err(|error| {
-        CommandError::caused(ErrorKind::User, &error).with_exit_status(ExitStatus::NO_RESTART)
+        CommandError::from_error_chain(ErrorKind::User, &error)
+            .with_exit_status(ExitStatus::NO_RESTART)
     })?;
 
     let record = SupervisorRecord::of_this_process().ok_or_else(|| {
@@ -227,9 +231,9 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
     }
 
     // The containers of a `local` machine are removed with the machine. Containers on a real host keep running.
-    if is_home_deleted(&home) && sibling_home(&home) != home {
+    if is_home_deleted(&home) && home_for_new_machines(&home) != home {
         let removed = remove_service_containers(home.root()).await;
-        removed.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        removed.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     }
     Ok(ExitStatus::of_program(status))
 }

@@ -54,13 +54,13 @@ impl Unpacked {
 
 /// The policy for following symbolic links in the path that the operator has named.
 #[derive(Debug, Clone, Default, Args)]
-pub struct LinkPolicy {
+pub struct SymlinkPolicy {
     /// Do not follow links that a task of the member with this home directory may have planted [default: follow all]
     #[arg(long, value_name = "DIR")]
     pub member_home: Option<PathBuf>,
 }
 
-impl LinkPolicy {
+impl SymlinkPolicy {
     /// Splits `path` where it enters a directory that tasks can write to. Returns `None` if the whole path is trusted.
     fn split(&self, path: &Path) -> io::Result<Option<UntrustedPath>> {
         match &self.member_home {
@@ -82,7 +82,7 @@ pub struct ReceiveArguments {
     #[arg(long)]
     pub container: Option<String>,
     #[command(flatten)]
-    pub links: LinkPolicy,
+    pub links: SymlinkPolicy,
     /// Name of the copy if the target is an existing directory
     pub name: PathBuf,
     /// Existing directory, or the path of the copy
@@ -124,7 +124,7 @@ impl CopyRoot {
         path: &Path,
         work: impl FnOnce(&Destination) -> io::Result<T>,
     ) -> io::Result<T> {
-        let destination = Destination::below(&self.directory, path);
+        let destination = Destination::open_parent_of(&self.directory, path);
         destination
             .and_then(|destination| work(&destination))
             .map_err(with_path(&self.shown.join(path)))
@@ -156,7 +156,7 @@ fn walk_error(error: walkdir::Error) -> io::Error {
 }
 
 /// Opens the file or directory that the operator has named. Returns `None` for other file types, such as a pipe.
-fn open_source(source: &Path, links: &LinkPolicy) -> io::Result<Option<File>> {
+fn open_source(source: &Path, links: &SymlinkPolicy) -> io::Result<Option<File>> {
     if let Some(UntrustedPath { directory, rest }) = links.split(source)? {
         return open_located(&locate_below(File::open(directory)?, &rest)?);
     }
@@ -183,7 +183,7 @@ fn read_link_below(top: &File, path: &Path) -> io::Result<PathBuf> {
 /// Like scp, skips entries that cannot be read, and fails at the end. Unlike scp, sends the symbolic links inside a
 /// directory as links. A container or member may have planted a link, to obtain this host's files when the directory
 /// is copied back.
-pub fn pack(source: &Path, links: &LinkPolicy, output: &mut impl Write) -> io::Result<()> {
+pub fn pack(source: &Path, links: &SymlinkPolicy, output: &mut impl Write) -> io::Result<()> {
     // Everything is read through this handle, because a task may replace a path after it was listed.
     let top = require_file(open_source(source, links), source)?;
 
@@ -369,7 +369,7 @@ impl ReceiveArguments {
                     let original = top.path_of(&link, &directories)?;
                     top.work_at(&path, |destination| {
                         replaced_file(destination)?;
-                        let original = Destination::below(&top.directory, &original)?;
+                        let original = Destination::open_parent_of(&top.directory, &original)?;
                         destination.replace_with_hard_link(&original)
                     })?;
                 }
@@ -387,7 +387,7 @@ impl ReceiveArguments {
             }
         }
         io::copy(&mut archive.into_inner(), &mut io::sink())?;
-        top.work_at(&top.name, Destination::flush)?;
+        top.work_at(&top.name, Destination::sync_file_system)?;
         Ok(unpacked)
     }
 
@@ -431,7 +431,10 @@ fn mode_of(bits: u32) -> Mode {
 
 /// Creates the directory for an archive entry. Returns `false` if the directory already exists.
 fn create_directory(destination: &Destination, header: &Header) -> io::Result<bool> {
-    if destination.existing().is_some_and(|old| FileType::from_raw_mode(old.st_mode).is_dir()) {
+    if destination
+        .existing_metadata()
+        .is_some_and(|old| FileType::from_raw_mode(old.st_mode).is_dir())
+    {
         return Ok(false);
     }
     destination.create_directory(mode_of(header.mode()?) | Mode::RWXU)?;
@@ -441,7 +444,7 @@ fn create_directory(destination: &Destination, header: &Header) -> io::Result<bo
 /// Returns the metadata of the regular file at `destination`, or `None` if there is nothing or a symbolic link.
 /// Fails for any other file type.
 fn replaced_file(destination: &Destination) -> io::Result<Option<Stat>> {
-    let Some(old) = destination.existing() else { return Ok(None) };
+    let Some(old) = destination.existing_metadata() else { return Ok(None) };
     match FileType::from_raw_mode(old.st_mode) {
         FileType::RegularFile => Ok(Some(old)),
         FileType::Symlink => Ok(None),

@@ -14,7 +14,7 @@ pub struct Output {
 }
 
 /// The task-local input and output of an embedded command.
-pub(crate) struct Embedding {
+pub(crate) struct EmbeddedIo {
     pub(crate) input: String,
     pub(crate) output: RefCell<Output>,
 }
@@ -30,10 +30,10 @@ pub(crate) fn is_active() -> bool {
 }
 
 /// Calls `write` with the captured output of the current command. Returns `false` if the command is not embedded.
-pub(crate) fn write(write: impl FnOnce(&mut Output)) -> bool {
+pub(crate) fn write_if_embedded(write: impl FnOnce(&mut Output)) -> bool {
     EMBEDDING.try_with(|embedding| write(&mut embedding.output.borrow_mut())).is_ok()
 }
 
 tokio::task_local! {
-    pub(crate) static EMBEDDING: Embedding;
+    pub(crate) static EMBEDDING: EmbeddedIo;
 }

@@ -24,7 +24,7 @@ impl Colour {
     }
 
     /// Returns all escape sequences that raptor's colours use, or nothing if colour is off.
-    pub(super) fn sequences(self) -> Vec<String> {
+    pub(super) fn escape_sequences(self) -> Vec<String> {
         let styles = [GOOD, UNSURE, BAD, HINT].map(|style| self.paint(style, "")).concat();
         styles.split_inclusive('m').map(str::to_owned).collect()
     }
@@ -34,7 +34,7 @@ impl Colour {
     }
 
     /// Colours the state of a member, task, job or revision, or a count of ready tasks such as `1/2`.
-    pub fn state(self, state: &str) -> String {
+    pub fn paint_state(self, state: &str) -> String {
         let style = match (state, state.split_once('/')) {
             (_, Some((ready, wanted))) if ready == wanted => GOOD,
             ("alive" | "ready" | "running" | "succeeded" | "ok", _) => GOOD,
@@ -51,7 +51,7 @@ impl Colour {
     }
 
     /// Colours a label such as `error:`, or a mark such as `+`, at the start of each line of `text`.
-    pub fn labels(self, text: &str) -> String {
+    pub fn paint_labels(self, text: &str) -> String {
         let paint = |line: &str| {
             let word = line.split_whitespace().next().unwrap_or_default();
             let style = match word {
@@ -75,10 +75,10 @@ mod tests {
     fn only_the_label_at_the_start_of_a_line_is_coloured() {
         let text = "error: no error: here\n  hint: a\nno problem: b";
         assert_eq!(
-            Colour(true).labels(text),
+            Colour(true).paint_labels(text),
             format!("{BAD}error:{BAD:#} no error: here\n  {HINT}hint:{HINT:#} a\nno problem: b")
         );
-        assert_eq!(Colour(false).labels(text), text);
+        assert_eq!(Colour(false).paint_labels(text), text);
     }
 
     #[test]
@@ -92,7 +92,7 @@ mod tests {
             ("failed", BAD),
             ("scheduled", Style::new()),
         ] {
-            assert_eq!(Colour(true).state(state), format!("{style}{state}{style:#}"));
+            assert_eq!(Colour(true).paint_state(state), format!("{style}{state}{style:#}"));
         }
     }
 }

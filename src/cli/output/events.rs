@@ -4,7 +4,7 @@ use raptor_client::display::printable;
 use raptor_client::journal::notes::format_time;
 use raptor_model::{Event, EventKind, NewEvent};
 
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 fn event_line(event: &Event, is_wide: bool) -> String {
     let Event { time, member, content } = event;
@@ -26,13 +26,13 @@ fn event_line(event: &Event, is_wide: bool) -> String {
 }
 
 impl Report for Event {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(event_line(self, text.is_wide()));
     }
 }
 
 impl Report for Vec<Event> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if self.is_empty() {
             text.note("no events");
         }

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use anstream::adapter::strip_str;
 use data_encoding::BASE64;
 use raptor_api::{ExecEvent, ExecStream};
-use raptor_client::display::is_unsafe;
+use raptor_client::display::is_unsafe_to_print;
 use raptor_client::error::ExitStatus;
 use raptor_model::Name;
 use serde_json::json;
 
-use crate::cli::output::clean;
+use crate::cli::output::escape_unsafe_characters;
 
 /// Maximum length of a line, in bytes. Longer lines are printed in pieces.
 const LINE_LENGTH_MAX: usize = 64 * 1024;
@@ -86,7 +86,7 @@ impl ExecPrinter {
     }
 
     /// Describes where the command has not succeeded, such as "on 1 of 3 members". Returns `None` if it always has.
-    pub fn failures(&self) -> Option<String> {
+    pub fn describe_failures(&self) -> Option<String> {
         let failed = self.targets.values().filter(|target| target.success != Some(true)).count();
         if failed == 0 {
             return None;
@@ -129,7 +129,7 @@ impl ExecPrinter {
     }
 
     /// Returns the text that follows the last event: an error for each member without a result, and a summary.
-    pub fn end(&mut self) -> OutputText {
+    pub fn final_summary(&mut self) -> OutputText {
         let mut printed = OutputText::default();
         let unfinished: Vec<Name> = self
             .targets
@@ -148,7 +148,7 @@ impl ExecPrinter {
             printed.stdout.extend_from_slice(count.as_bytes());
             if acknowledged == 0 && !self.targets.is_empty() {
                 printed.stderr.extend_from_slice(b"none of the selected members responded\n");
-            } else if let Some(failures) = self.failures() {
+            } else if let Some(failures) = self.describe_failures() {
                 printed
                     .stderr
                     .extend_from_slice(format!("the command failed {failures}\n").as_bytes());
@@ -205,7 +205,9 @@ impl ExecPrinter {
             if target.truncated {
                 object["truncated"] = true.into();
             }
-            printed.stdout.extend_from_slice(clean(&format!("{object}\n")).as_bytes());
+            printed
+                .stdout
+                .extend_from_slice(escape_unsafe_characters(&format!("{object}\n")).as_bytes());
             return;
         }
 
@@ -228,9 +230,11 @@ impl ExecPrinter {
 fn push_line(output: &mut Vec<u8>, node: &Name, line: &[u8]) {
     output.extend_from_slice(format!("    {node}: ").as_bytes());
     let text = String::from_utf8_lossy(line);
-    if text.chars().any(|character| character != '\0' && is_unsafe(character)) {
+    if text.chars().any(|character| character != '\0' && is_unsafe_to_print(character)) {
         // Strip colour codes, which would be clutter once escaped, and carriage returns, which could overwrite the name.
-        output.extend_from_slice(clean(&strip_str(&text).to_string().replace('\r', "")).as_bytes());
+        output.extend_from_slice(
+            escape_unsafe_characters(&strip_str(&text).to_string().replace('\r', "")).as_bytes(),
+        );
     } else {
         output.extend_from_slice(line);
     }
@@ -264,7 +268,7 @@ mod tests {
         for event in events {
             keep(printer.handle(event));
         }
-        keep(printer.end());
+        keep(printer.final_summary());
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (text(stdout), text(stderr), printer.exit_status())
     }

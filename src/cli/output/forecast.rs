@@ -1,17 +1,17 @@
 //! Prints the result of `raptor plan --without`.
 
-use raptor_api::fleet::Forecast;
+use raptor_api::fleet::FailureForecast;
 use raptor_client::display::{format_duration, printable};
 use raptor_model::Name;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_planner::machines::fleet::forecast::CreatedMachine;
 use raptor_planner::services::plan::forecast::{ServiceForecast, VolumeForecast};
 use raptor_sys::clock::wall_clock;
 
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
-impl Report for Forecast {
-    fn text(&self, text: &mut Text) {
+impl Report for FailureForecast {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("Without {}:", list(&self.without)));
 
         let created = self.machines.created.iter().map(machine_line);
@@ -36,7 +36,12 @@ impl Report for Forecast {
     }
 }
 
-fn section(text: &mut Text, heading: &str, lines: impl Iterator<Item = String>, if_empty: &str) {
+fn section(
+    text: &mut ReportText,
+    heading: &str,
+    lines: impl Iterator<Item = String>,
+    if_empty: &str,
+) {
     text.line(format!("\n{heading}"));
     let mut lines = lines.peekable();
     if lines.peek().is_none() {
@@ -85,7 +90,7 @@ fn volume_line(forecast: &VolumeForecast) -> String {
 
     let outcome = match &forecast.fails_over_to {
         Some(successor) => format!("fails over to {successor}"),
-        None => format!("waits for `raptor volume recover {}`", hint_argument(volume)),
+        None => format!("waits for `raptor volume recover {}`", quote_for_hint(volume)),
     };
     let place = if copy.is_backup { "at the backup target" } else { "on" };
     let age = format_duration(wall_clock().since(copy.copied_at));

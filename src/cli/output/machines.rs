@@ -8,10 +8,10 @@ use raptor_client::machines::{MachineResult, RunReport, TextPlan};
 use raptor_model::Plan;
 
 use crate::cli::output::members::Members;
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 
 impl Report for Plan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         if self.steps.is_empty() {
             text.note("nothing to do");
         }
@@ -20,7 +20,7 @@ impl Report for Plan {
 }
 
 impl Report for TextPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for step in &self.steps {
             text.line(step);
         }
@@ -28,7 +28,7 @@ impl Report for TextPlan {
 }
 
 impl Report for RunReport {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut undone = Vec::new();
         for outcome in &self.outcomes {
             if outcome.is_interrupted && outcome.is_rolled_back {
@@ -38,7 +38,7 @@ impl Report for RunReport {
             }
         }
         if !undone.is_empty() {
-            text.message(format!("interrupted and rolled back: {}", undone.join(", ")));
+            text.stderr_line(format!("interrupted and rolled back: {}", undone.join(", ")));
         }
         match self.members.clone() {
             Some(Ok(members)) => {
@@ -64,26 +64,26 @@ impl Report for RunReport {
 }
 
 /// Adds the notes for one machine to `text`, or its error with details and a hint.
-fn describe(outcome: &MachineResult, text: &mut Text) {
+fn describe(outcome: &MachineResult, text: &mut ReportText) {
     let machine = printable(&outcome.machine);
     let step = printable(&outcome.step);
     let Some(error) = &outcome.error else {
         for note in &outcome.details {
-            text.message(format!("{machine}: {}", printable(note)));
+            text.stderr_line(format!("{machine}: {}", printable(note)));
         }
         return;
     };
-    text.message(format!("error: {machine}: {step}: {error}"));
+    text.stderr_line(format!("error: {machine}: {step}: {error}"));
     for detail in &outcome.details {
-        text.message(format!("  {}", printable(detail)));
+        text.stderr_line(format!("  {}", printable(detail)));
     }
     if let Some(hint) = &outcome.hint {
-        text.message(format!("  hint: {hint}"));
+        text.stderr_line(format!("  hint: {hint}"));
     }
 }
 
 impl Report for RemovalPlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for line in self.evacuation.iter().flat_map(Evacuation::lines) {
             text.line(line);
         }

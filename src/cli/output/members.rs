@@ -7,7 +7,7 @@ use raptor_model::{MachineAccess, MachineRecords, Member, NodeId, Status, Timest
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// The report that lists the cluster's members, sorted by name.
 #[derive(Debug, Serialize)]
@@ -38,7 +38,7 @@ impl Members {
 }
 
 impl Report for Members {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.push(table(&self.members, &self.logins, text.is_wide(), wall_clock()));
     }
 }

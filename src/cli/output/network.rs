@@ -5,7 +5,7 @@ use raptor_client::network::probe::TraceHop;
 use crate::cli::output::table::Table;
 
 /// Formats a time in milliseconds, or returns an empty string if the time is unknown.
-pub fn millis(millis: Option<f64>) -> String {
+pub fn format_millis(millis: Option<f64>) -> String {
     millis.map(|millis| format!("{millis:.2} ms")).unwrap_or_default()
 }
 

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use raptor_client::display::{self, format_duration, printable};
-use raptor_client::transfer::TICK;
+use raptor_client::transfer::PROGRESS_INTERVAL;
 use raptor_model::{NoProgress, Progress};
 use raptor_sys::sync::lock;
 use raptor_sys::wait;
 
 use crate::cli::output::colour::Colour;
-use crate::cli::output::{Style, capture, print_message};
+use crate::cli::output::{Style, capture, print_stderr_line};
 
 /// The `indicatif` template for a machine's current stage.
 const STAGE: &str = "{spinner} {prefix}  {wide_msg} {elapsed}";
@@ -58,9 +58,9 @@ pub fn announce_waits(style: Style) {
     if style.quiet || (style.format.is_json() && !is_terminal) {
         return;
     }
-    wait::listen(if is_terminal { WAIT_DELAY } else { PLAIN_WAIT_DELAY }, |what| {
+    wait::set_slow_wait_listener(if is_terminal { WAIT_DELAY } else { PLAIN_WAIT_DELAY }, |what| {
         if !IS_EXPLAINED.load(Ordering::Relaxed) && lock(&ANNOUNCED).insert(what.to_owned()) {
-            print_message(&format!("waiting for {}", printable(what)));
+            print_stderr_line(&format!("waiting for {}", printable(what)));
         }
     });
 }
@@ -72,9 +72,9 @@ pub fn silence_waits() {
 
 /// A guard inside a progress display, which turns the announcements of waits back on when it is dropped.
 #[derive(Debug, Default)]
-struct ResumeWaits;
+struct WaitAnnouncementGuard;
 
-impl Drop for ResumeWaits {
+impl Drop for WaitAnnouncementGuard {
     fn drop(&mut self) {
         IS_EXPLAINED.store(false, Ordering::Relaxed);
         lock(&SCREEN).take();
@@ -82,7 +82,7 @@ impl Drop for ResumeWaits {
 }
 
 /// Returns the progress display to use: live bars on a capable terminal, plain lines elsewhere, and none with `-q`.
-pub fn progress(style: Style) -> Arc<dyn Progress> {
+pub fn choose_display(style: Style) -> Arc<dyn Progress> {
     if style.quiet || capture::is_active() {
         Arc::new(NoProgress)
     } else if ProgressDrawTarget::stderr().is_hidden() {
@@ -100,7 +100,7 @@ struct LiveProgress {
     /// The machines whose line currently shows a transfer bar.
     transfers: Mutex<BTreeSet<String>>,
     warnings: Mutex<BTreeSet<String>>,
-    _waits: ResumeWaits,
+    _waits: WaitAnnouncementGuard,
 }
 
 impl LiveProgress {
@@ -112,7 +112,7 @@ impl LiveProgress {
             let line = self.screen.add(ProgressBar::new_spinner());
             line.set_style(style(STAGE));
             line.set_prefix(printable(machine));
-            line.enable_steady_tick(TICK);
+            line.enable_steady_tick(PROGRESS_INTERVAL);
             line
         });
         line.clone()
@@ -120,7 +120,7 @@ impl LiveProgress {
 
     fn end(&self, machine: &str, mark: &str, summary: &str) {
         let line = self.line(machine);
-        line.set_style(style(&STAGE.replace("{spinner}", &Colour::of_stderr().labels(mark))));
+        line.set_style(style(&STAGE.replace("{spinner}", &Colour::of_stderr().paint_labels(mark))));
         line.finish_with_message(printable(summary));
     }
 }
@@ -165,7 +165,7 @@ impl Progress for LiveProgress {
     fn warn(&self, warning: &str) {
         if lock(&self.warnings).insert(warning.to_owned()) {
             let line = format!("warning: {}", printable(warning));
-            let _ = self.screen.println(Colour::of_stderr().labels(&line));
+            let _ = self.screen.println(Colour::of_stderr().paint_labels(&line));
         }
     }
 
@@ -190,7 +190,7 @@ struct PlainProgress<W> {
     /// For each machine, the state of its transfer when it began or was last printed.
     transfers: Mutex<BTreeMap<String, TransferSample>>,
     warnings: Mutex<BTreeSet<String>>,
-    _waits: ResumeWaits,
+    _waits: WaitAnnouncementGuard,
 }
 
 impl<W: Write> PlainProgress<W> {
@@ -199,7 +199,7 @@ impl<W: Write> PlainProgress<W> {
             output: Mutex::new(output),
             transfers: Mutex::default(),
             warnings: Mutex::default(),
-            _waits: ResumeWaits,
+            _waits: WaitAnnouncementGuard,
         }
     }
 
@@ -207,7 +207,7 @@ impl<W: Write> PlainProgress<W> {
         silence_waits();
         let line = format!("{}: {}", printable(machine), printable(text));
         // The work continues even if the progress cannot be written.
-        let _ = writeln!(lock(&self.output), "{}", Colour::of_stderr().labels(&line));
+        let _ = writeln!(lock(&self.output), "{}", Colour::of_stderr().paint_labels(&line));
     }
 
     fn transferred_at(&self, now: Instant, machine: &str, bytes: u64, total: Option<u64>) {
@@ -220,12 +220,13 @@ impl<W: Write> PlainProgress<W> {
         let rate = bytes.saturating_sub(last.bytes) / passed.as_secs();
         *last = TransferSample { at: now, bytes };
 
-        let of = total.map(|total| format!(" of {}", display::bytes(total))).unwrap_or_default();
+        let of =
+            total.map(|total| format!(" of {}", display::format_bytes(total))).unwrap_or_default();
         let left = total.and_then(|total| total.saturating_sub(bytes).checked_div(rate));
         let left =
             left.map(|left| format!(", {} left", format_duration(Duration::from_secs(left))));
-        let moved = display::bytes(bytes);
-        let rate = display::bytes(rate);
+        let moved = display::format_bytes(bytes);
+        let rate = display::format_bytes(rate);
         self.write(machine, &format!("{moved}{of}, {rate}/s{}", left.unwrap_or_default()));
     }
 }

@@ -71,7 +71,7 @@ impl Table {
                 let is_state = STATE_HEADINGS.contains(&heading.as_str());
                 let painted = match number {
                     0 => colour.paint(anstyle::Style::new().bold(), cell),
-                    _ if is_state => colour.state(cell),
+                    _ if is_state => colour.paint_state(cell),
                     _ => cell.clone(),
                 };
                 line.extend([painted.as_str(), &" ".repeat(width - cell.width()), GAP]);

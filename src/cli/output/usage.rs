@@ -1,12 +1,12 @@
 //! The tables of `raptor top`.
 
 use raptor_api::usage::{ClusterUsage, TaskUsage, UnreachableMember, Usage, UsageSeries};
-use raptor_client::display::{bytes, printable};
+use raptor_client::display::{format_bytes, printable};
 use raptor_client::error::ExitStatus;
-use raptor_client::usage::{ClusterHistory, Summary};
+use raptor_client::usage::{AverageAndPeak, ClusterHistory};
 use serde::Serialize;
 
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 const UNKNOWN: &str = "-";
 
@@ -27,7 +27,7 @@ pub struct CurrentUsage {
 
 impl CurrentUsage {
     /// Returns the live view for a terminal of this size. Warnings come first, so that they are never hidden.
-    pub fn screen(&self, rows: usize, columns: usize) -> String {
+    pub fn render_live_view(&self, rows: usize, columns: usize) -> String {
         let tables = self.tables();
         let mut lines: Vec<String> = self.usage.unreachable.iter().map(warning).collect();
         lines.extend(tables.lines().map(str::to_owned));
@@ -59,7 +59,7 @@ impl CurrentUsage {
         for member in &self.usage.members {
             let mut cells = vec![member.node.to_string()];
             cells.extend(current_cells(&member.machine.usage));
-            cells.push(cell(member.machine.disk_free_bytes, bytes));
+            cells.push(cell(member.machine.disk_free_bytes, format_bytes));
             table.push(cells);
         }
         table.render()
@@ -81,13 +81,13 @@ impl CurrentUsage {
 }
 
 impl Report for CurrentUsage {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.push(self.tables());
     }
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         for member in &self.usage.unreachable {
-            text.message(warning(member));
+            text.stderr_line(warning(member));
         }
     }
 
@@ -114,7 +114,7 @@ impl PastUsage {
             let mut cells = vec![member.node.to_string()];
             cells.extend(past_cells(&member.series));
             // The history starts with the agent, so it may be shorter than the user has asked for.
-            cells.push(member.series.start.date_and_time());
+            cells.push(member.series.start.format_date_time());
             table.push(cells);
         }
         table.render()
@@ -132,7 +132,7 @@ impl PastUsage {
 }
 
 impl Report for PastUsage {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut tables = Vec::new();
         if self.shows_members {
             tables.push(self.member_table());
@@ -143,12 +143,12 @@ impl Report for PastUsage {
         text.push(tables.join("\n"));
     }
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         for member in &self.history.unreachable {
-            text.message(warning(member));
+            text.stderr_line(warning(member));
         }
         for member in self.history.members.iter().filter(|member| member.omitted_services > 0) {
-            text.message(format!(
+            text.stderr_line(format!(
                 "warning: {} runs too many services to record them all; the history omits {} of them",
                 member.node, member.omitted_services
             ));
@@ -169,23 +169,27 @@ fn current_cells(usage: &Usage) -> [String; 6] {
     let cpu_limit = usage.cpu_limit_percent.map(|limit| format!("{limit}%"));
     [
         with_limit(cell(usage.cpu_percent, percent), cpu_limit),
-        with_limit(cell(usage.memory_bytes, bytes), usage.memory_limit_bytes.map(bytes)),
-        cell(usage.disk_read_bytes_per_s, bytes),
-        cell(usage.disk_written_bytes_per_s, bytes),
-        cell(usage.network_received_bytes_per_s, bytes),
-        cell(usage.network_sent_bytes_per_s, bytes),
+        with_limit(
+            cell(usage.memory_bytes, format_bytes),
+            usage.memory_limit_bytes.map(format_bytes),
+        ),
+        cell(usage.disk_read_bytes_per_s, format_bytes),
+        cell(usage.disk_written_bytes_per_s, format_bytes),
+        cell(usage.network_received_bytes_per_s, format_bytes),
+        cell(usage.network_sent_bytes_per_s, format_bytes),
     ]
 }
 
 fn past_cells(series: &UsageSeries) -> [String; 8] {
-    let cpu = Summary::of_numbers(&series.cpu_percent);
-    let memory = Summary::of_bytes(&series.memory_bytes);
-    let average = |column| cell(Summary::of_bytes(column), |summary| bytes(summary.average));
+    let cpu = AverageAndPeak::of_numbers(&series.cpu_percent);
+    let memory = AverageAndPeak::of_bytes(&series.memory_bytes);
+    let average =
+        |column| cell(AverageAndPeak::of_bytes(column), |summary| format_bytes(summary.average));
     [
         cell(cpu, |cpu| percent(cpu.average)),
         cell(cpu, |cpu| percent(cpu.peak)),
-        cell(memory, |memory| bytes(memory.average)),
-        cell(memory, |memory| bytes(memory.peak)),
+        cell(memory, |memory| format_bytes(memory.average)),
+        cell(memory, |memory| format_bytes(memory.peak)),
         average(&series.disk_read_bytes_per_s),
         average(&series.disk_written_bytes_per_s),
         average(&series.network_received_bytes_per_s),
@@ -248,10 +252,10 @@ mod tests {
 
     #[test]
     fn live_view_fits_the_terminal_and_keeps_its_warnings() {
-        assert_eq!(sample().screen(8, 80).lines().count(), 7);
-        assert_eq!(sample().screen(8, 50).lines().map(str::len).max(), Some(50));
+        assert_eq!(sample().render_live_view(8, 80).lines().count(), 7);
+        assert_eq!(sample().render_live_view(8, 50).lines().map(str::len).max(), Some(50));
 
-        let screen = sample().screen(7, 80);
+        let screen = sample().render_live_view(7, 80);
         let lines: Vec<&str> = screen.lines().collect();
         assert_eq!(lines.len(), 6);
         assert_eq!(lines[0], "warning: b and its tasks are not shown: timeout");

@@ -1,30 +1,32 @@
 //! Prints the results of operations on snapshots and backups of volumes.
 
 use raptor_api::snapshots::RepositoryCheck;
-use raptor_client::display::{bytes, printable};
+use raptor_client::display::{format_bytes, printable};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::volumes::history::HistoryRow;
 use raptor_client::volumes::offsite::{Recoveries, VolumeBackup};
 use raptor_client::volumes::recovery::{RecoveryReport, describe};
 use raptor_client::volumes::restore::SnapshotRestored;
-use raptor_client::volumes::snapshots::{Checked, CheckedRepository, Forgotten, SnapshotTaken};
+use raptor_client::volumes::snapshots::{
+    CheckedRepository, RepositoriesChecked, SnapshotForgotten, SnapshotTaken,
+};
 use raptor_model::Name;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_sys::clock::wall_clock;
 
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 impl Report for Vec<HistoryRow> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["Time (UTC)", "Snapshot", "Size", "Owner", "Copy on", "Name"]);
         let name = |name: &Option<Name>| name.as_ref().map(Name::to_string).unwrap_or_default();
         for row in self {
             let damaged = if row.is_damaged { " (damaged)" } else { "" };
             let incomplete = if row.is_incomplete { " (incomplete)" } else { "" };
             table.push([
-                &row.at.date_and_time(),
+                &row.at.format_date_time(),
                 row.id.get(..8).unwrap_or(&row.id),
-                &bytes(row.size_bytes),
+                &format_bytes(row.size_bytes),
                 &name(&row.owner),
                 row.holder.as_deref().unwrap_or_default(),
                 format!("{}{damaged}{incomplete}", row.name).trim(),
@@ -35,7 +37,7 @@ impl Report for Vec<HistoryRow> {
 }
 
 impl Report for SnapshotTaken {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let holders: Vec<&str> = self.holders.iter().map(Name::as_str).collect();
         text.line(format!(
             "{}: the snapshot {} is on {}",
@@ -46,15 +48,15 @@ impl Report for SnapshotTaken {
     }
 }
 
-impl Report for Forgotten {
-    fn text(&self, text: &mut Text) {
+impl Report for SnapshotForgotten {
+    fn text(&self, text: &mut ReportText) {
         text.note(format!(
             "deleted the snapshot {} of {}",
             self.forgotten,
             self.volumes.join(", ")
         ));
         for member in &self.unreachable {
-            text.message(format!(
+            text.stderr_line(format!(
                 "warning: {member} may still have the snapshot; repeat this command when that member is \
                  reachable again"
             ));
@@ -66,15 +68,15 @@ impl Report for Forgotten {
     }
 }
 
-impl Report for Checked {
-    fn text(&self, text: &mut Text) {
+impl Report for RepositoriesChecked {
+    fn text(&self, text: &mut ReportText) {
         for CheckedRepository { holder, owner, check } in &self.repositories {
             let RepositoryCheck { repository, password_file, damaged } = check;
             text.line(if self.is_for_restic {
                 let options = format!(
                     "-r {} --password-file {}",
-                    hint_argument(repository),
-                    hint_argument(password_file)
+                    quote_for_hint(repository),
+                    quote_for_hint(password_file)
                 );
                 format!("on {holder}, from {owner}: restic --no-lock {options} snapshots")
             } else if damaged.is_empty() {
@@ -98,7 +100,7 @@ impl Report for Checked {
 }
 
 impl Report for RecoveryReport {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for line in &self.lines {
             text.line(line);
         }
@@ -106,12 +108,12 @@ impl Report for RecoveryReport {
 }
 
 impl Report for SnapshotRestored {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let Self { restored, others, node, snapshot, at, .. } = self;
         for volume in [restored].into_iter().chain(others) {
             text.line(format!(
                 "{volume} on {node} has the data of the snapshot {snapshot}, saved at {}",
-                at.time_of_day(wall_clock())
+                at.format_time_of_day(wall_clock())
             ));
         }
         if [restored].into_iter().chain(others).any(|volume| volume.ends_with(".project")) {
@@ -128,9 +130,9 @@ impl Report for SnapshotRestored {
         }
     }
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         for command in &self.remaining {
-            text.message(format!("warning: some paths are not restored yet; run `{command}`"));
+            text.stderr_line(format!("warning: some paths are not restored yet; run `{command}`"));
         }
     }
 
@@ -140,22 +142,25 @@ impl Report for SnapshotRestored {
 }
 
 impl Report for Vec<VolumeBackup> {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for VolumeBackup { target, result } in self {
             for (volume, at) in &result.volumes {
-                text.line(format!("{target}: {volume} of {}", at.time_of_day(wall_clock())));
+                text.line(format!("{target}: {volume} of {}", at.format_time_of_day(wall_clock())));
             }
         }
     }
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         for VolumeBackup { target, result } in self {
-            text.note(format!("{target}: sent {} of volumes and apps", bytes(result.sent_bytes)));
+            text.note(format!(
+                "{target}: sent {} of volumes and apps",
+                format_bytes(result.sent_bytes)
+            ));
             for error in &result.errors {
-                text.message(format!("error: {target}: {}", printable(error)));
+                text.stderr_line(format!("error: {target}: {}", printable(error)));
             }
             if let Some(reason) = &result.left {
-                text.message(format!(
+                text.stderr_line(format!(
                     "{target}: old files could not be deleted: {}",
                     printable(reason)
                 ));
@@ -172,15 +177,15 @@ impl Report for Vec<VolumeBackup> {
 }
 
 impl Report for Recoveries {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         for line in self.recovered.iter().flat_map(|recovery| describe(&recovery.plan, None)) {
             text.note(line);
         }
     }
 
-    fn remarks(&self, text: &mut Text) {
+    fn remarks(&self, text: &mut ReportText) {
         for error in &self.errors {
-            text.message(format!("error: {}", printable(error)));
+            text.stderr_line(format!("error: {}", printable(error)));
         }
     }
 

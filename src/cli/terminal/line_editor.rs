@@ -14,9 +14,9 @@ const LENGTH_MAX: usize = 8_192;
 /// The maximum length of an escape sequence, in bytes.
 const SEQUENCE_SIZE_MAX: usize = 16;
 
-/// A key press that the caller of [`LineEditor::push`] must act on.
+/// A key press that the caller of [`LineEditor::handle_byte`] must act on.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum KeyAction {
     /// The user pressed Enter. The editor keeps the line until [`LineEditor::clear`], so a rejected line can be edited.
     Line(String),
     /// The user pressed Ctrl-D on an empty line.
@@ -40,7 +40,7 @@ impl LineEditor {
     }
 
     /// Processes one byte from the terminal, with readline's key bindings. Returns `None` if it only edits the line.
-    pub fn push(&mut self, byte: u8) -> Option<Input> {
+    pub fn handle_byte(&mut self, byte: u8) -> Option<KeyAction> {
         // A control key discards an incomplete sequence, so that Ctrl-C always works.
         if byte.is_ascii_control() {
             self.pending.clear();
@@ -53,9 +53,9 @@ impl LineEditor {
         let cursor = self.cursor;
         let length = self.line.len();
         match std::mem::take(&mut self.pending).as_slice() {
-            b"\r" | b"\n" => return Some(Input::Line(self.line.iter().collect())),
-            b"\x03" => return Some(Input::Interrupt),
-            b"\x04" if length == 0 => return Some(Input::End),
+            b"\r" | b"\n" => return Some(KeyAction::Line(self.line.iter().collect())),
+            b"\x03" => return Some(KeyAction::Interrupt),
+            b"\x04" if length == 0 => return Some(KeyAction::End),
             b"\x04" | b"\x1b[3~" => self.delete(cursor, length.min(cursor + 1)),
             b"\x08" | b"\x7f" => self.delete(cursor.saturating_sub(1), cursor),
             b"\x15" => self.delete(0, cursor),
@@ -131,9 +131,9 @@ mod tests {
 
     use super::*;
 
-    fn typed(keys: &str) -> (LineEditor, Option<Input>) {
+    fn typed(keys: &str) -> (LineEditor, Option<KeyAction>) {
         let mut editor = LineEditor::default();
-        let input = keys.bytes().find_map(|byte| editor.push(byte));
+        let input = keys.bytes().find_map(|byte| editor.handle_byte(byte));
         (editor, input)
     }
 
@@ -147,10 +147,10 @@ mod tests {
             ("ab\x1b[H\x04\x1b[3~\x1b[3~\x7fc\r", "c"),
             ("a\x1b[A\x1b[1;5C\x07\u{9b}b\r", "ab"),
         ] {
-            assert_eq!(typed(keys).1, Some(Input::Line(line.to_owned())), "{keys:?}");
+            assert_eq!(typed(keys).1, Some(KeyAction::Line(line.to_owned())), "{keys:?}");
         }
-        assert_eq!(typed("\x04").1, Some(Input::End));
-        assert_eq!(typed("a\x1b[\x03").1, Some(Input::Interrupt));
+        assert_eq!(typed("\x04").1, Some(KeyAction::End));
+        assert_eq!(typed("a\x1b[\x03").1, Some(KeyAction::Interrupt));
     }
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
             // Random bytes seldom make a wide character, or end with a control character.
             for keys in [bytes, vec![0x07], "日".repeat(columns).into_bytes()] {
                 for byte in keys {
-                    editor.push(byte);
+                    editor.handle_byte(byte);
                 }
                 for row in editor.draw(columns)[CLEAR_ROW.len()..].split('\r') {
                     let width: usize = row.chars().map(|character| character.width().unwrap_or(0)).sum();

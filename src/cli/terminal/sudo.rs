@@ -19,9 +19,9 @@ pub fn was_interrupted() -> bool {
 }
 
 /// Reads the password for `--ask-sudo-pass`, which is used on all machines.
-pub fn ask_for_all() -> Result<SudoAuth, CommandError> {
-    let password =
-        SudoPassword::new(terminal::ask("sudo password: ")?).map_err(CommandError::usage)?;
+pub fn ask_shared_password() -> Result<SudoAuth, CommandError> {
+    let password = SudoPassword::new(terminal::ask_secret_line("sudo password: ")?)
+        .map_err(CommandError::usage)?;
     Ok(SudoAuth::with_password(password))
 }
 

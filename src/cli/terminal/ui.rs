@@ -10,8 +10,8 @@ use raptor_client::ui::{DefaultChoice, MessageKind, Ui};
 use raptor_model::Progress;
 use raptor_sys::task::spawn_blocking;
 
-use crate::cli::output::progress::progress;
-use crate::cli::output::{CleanStderr, Style, print_message};
+use crate::cli::output::progress::choose_display;
+use crate::cli::output::{EscapingStderr, Style, print_stderr_line};
 
 /// A [`Ui`] that writes messages to standard error, and reads responses from standard input.
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +33,7 @@ impl Ui for TerminalUi {
 
     fn message(&self, kind: MessageKind, text: &str) {
         if self.shows(kind) {
-            print_message(text);
+            print_stderr_line(text);
         }
     }
 
@@ -46,7 +46,7 @@ impl Ui for TerminalUi {
     }
 
     fn progress(&self) -> Arc<dyn Progress> {
-        progress(self.style)
+        choose_display(self.style)
     }
 
     fn program_output(&self) -> Stdio {
@@ -70,7 +70,7 @@ impl Ui for TerminalUi {
         let question = question.to_owned();
         // Read the terminal on another thread, so that the runtime still receives Ctrl-C.
         let response = spawn_blocking(move || {
-            ask(&question, default, &mut io::stdin().lock(), &mut CleanStderr)
+            ask(&question, default, &mut io::stdin().lock(), &mut EscapingStderr)
         });
 
         tokio::select! {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use raptor_api::WriteRequest;
 use raptor_client::apps::change::{
-    AppService, Rollback, ServiceWrite, checked_replicas, restart, scale,
+    AppService, Rollback, ServiceWrite, checked_replicas, prepare_restart, prepare_scale,
 };
-use raptor_client::apps::{ServiceSelector, check_app};
+use raptor_client::apps::{ServiceSelector, check_app_exists};
 use raptor_client::connect::agent::Connection;
 use raptor_client::connect::reconnect_members::warn_if_cut_off;
 use raptor_client::error::CommandError;
-use raptor_client::interrupt::interrupt;
+use raptor_client::interrupt::interrupt_channel;
 use raptor_client::journal;
 use raptor_client::machines::eviction::{Eviction, evicted_text};
 use raptor_client::network::probe::{self, PingSummary};
@@ -177,11 +177,11 @@ async fn dispatch(context: &ActionContext, action: Action) -> ActionResult {
         Action::Resume => set_paused(context, false).await,
         Action::Evict { member, confirm } => evict(context, &member, confirm).await,
         Action::Recover { volume } => recover(context, volume).await,
-        Action::Restart { app, service } => change(context, &app, &service, restart).await,
+        Action::Restart { app, service } => change(context, &app, &service, prepare_restart).await,
         Action::Scale { app, service, replicas } => {
             let replicas = checked_replicas(replicas)
                 .map_err(|error| CommandError::usage(error.to_string()))?;
-            change(context, &app, &service, |target| Ok(scale(target, replicas))).await
+            change(context, &app, &service, |target| Ok(prepare_scale(target, replicas))).await
         }
         Action::Rollback { app, revision } => roll_back(context, app, revision).await,
     }
@@ -200,15 +200,15 @@ async fn write_note(session: &Session, connection: &Connection, text: &str) -> A
 async fn evict(context: &ActionContext, member: &str, typed_name: Option<String>) -> ActionResult {
     let ActionContext { session, connection, .. } = context;
     let eviction = Eviction::prepare(session, connection, member, false).await?;
-    eviction.evacuation.check()?;
+    eviction.evacuation.check_removal_allowed()?;
     let cluster = &connection.status.cluster;
-    if let Some(plan) =
-        context.show_or_check_plan(eviction.lines(cluster), Some(eviction.question(cluster)))?
+    if let Some(plan) = context
+        .show_or_check_plan(eviction.lines(cluster), Some(eviction.confirmation_prompt(cluster)))?
     {
         return Ok(plan);
     }
 
-    let name = eviction.name().as_str();
+    let name = eviction.member_name().as_str();
     if typed_name.as_deref() != Some(name) {
         return Err(CommandError::user(format!("type {name} to confirm the eviction")));
     }
@@ -229,13 +229,13 @@ async fn recover(context: &ActionContext, volume: String) -> ActionResult {
         return Ok(plan);
     }
 
-    let mut lines = recovery.perform(session, connection, &interrupt().1).await?.lines;
+    let mut lines = recovery.perform(session, connection, &interrupt_channel().1).await?.lines;
     Ok(ActionResponse::result(lines.remove(0), lines))
 }
 
 async fn roll_back(context: &ActionContext, app: String, revision: Option<String>) -> ActionResult {
     let ActionContext { session, connection, .. } = context;
-    check_app(&connection.client.apps().await?, &app)?;
+    check_app_exists(&connection.client.apps().await?, &app)?;
     let rollback = Rollback::prepare(&connection.client, app, revision).await?;
     if let Some(plan) = context.show_or_check_plan(vec![rollback.request.note.clone()], None)? {
         return Ok(plan);
@@ -247,7 +247,9 @@ async fn roll_back(context: &ActionContext, app: String, revision: Option<String
     // The web UI shows the progress by itself, but the outcome must still be recorded in the journal.
     let client = connection.client.clone();
     let session = session.clone();
-    spawn(async move { rollback.finish(&session, &client, &NoProgress, &interrupt().1).await });
+    spawn(async move {
+        rollback.wait_and_record(&session, &client, &NoProgress, &interrupt_channel().1).await
+    });
     Ok(response)
 }
 

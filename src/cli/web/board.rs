@@ -41,7 +41,7 @@ pub struct Board {
 impl Board {
     /// Stores `data` as the latest value of `topic`. Returns `false` if the value is unchanged.
     pub fn set(&mut self, topic: Topic, data: &impl Serialize) -> bool {
-        let line = line(topic, data);
+        let line = encode_update_line(topic, data);
         let is_new = self.lines.get(&topic).is_none_or(|(_, known)| *known != line);
         if is_new {
             self.version += 1;
@@ -65,20 +65,23 @@ impl Board {
     }
 
     /// Returns the JSON lines that have changed since the version `seen`, and advances `seen` to the current version.
-    pub fn take(&self, seen: &mut u64) -> String {
+    pub fn take_changed_lines(&self, seen: &mut u64) -> String {
         let seen = std::mem::replace(seen, self.version);
         let lines = self.lines.values().filter(|(version, _)| *version > seen);
         let mut text: String = lines.map(|(_, line)| line.as_str()).collect();
         if self.events_version > seen {
             let events = self.events.iter().filter(|(version, _)| *version > seen);
-            text += &line(Topic::Events, &events.map(|(_, event)| event).collect::<Vec<_>>());
+            text += &encode_update_line(
+                Topic::Events,
+                &events.map(|(_, event)| event).collect::<Vec<_>>(),
+            );
         }
         text
     }
 }
 
 /// Encodes an update as one line of JSON with the keys `type` and `data`.
-pub fn line(topic: Topic, data: &impl Serialize) -> String {
+pub fn encode_update_line(topic: Topic, data: &impl Serialize) -> String {
     let data = serde_json::to_string(data).unwrap_or_else(|_| "null".to_owned());
     format!("{{\"type\":{},\"data\":{data}}}\n", json!(topic))
 }
@@ -91,7 +94,11 @@ mod tests {
     use raptor_client::testing::notes;
 
     fn taken(board: &Board, seen: &mut u64) -> Vec<Value> {
-        board.take(seen).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+        board
+            .take_changed_lines(seen)
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect()
     }
 
     #[test]
@@ -104,9 +111,9 @@ mod tests {
         let types: Vec<Value> =
             taken(&board, &mut seen).iter().map(|update| update["type"].clone()).collect();
         assert_eq!(types, ["session", "members", "events"]);
-        assert!(!board.set(Topic::Members, &1) && board.take(&mut seen).is_empty());
+        assert!(!board.set(Topic::Members, &1) && board.take_changed_lines(&mut seen).is_empty());
         board.add_events(notes("a"));
-        board.take(&mut seen);
+        board.take_changed_lines(&mut seen);
         for (number, id) in [(2, "b"), (3, "c")] {
             board.set(Topic::Members, &number);
             board.add_events(notes(id));
@@ -128,7 +135,7 @@ mod tests {
         assert_eq!(history.as_array().unwrap().len(), EVENTS_KEPT);
         assert_eq!(history[EVENTS_KEPT - 1]["id"], "new");
         board.clear();
-        assert_eq!(board.take(&mut 0), "");
+        assert_eq!(board.take_changed_lines(&mut 0), "");
         board.add_events(notes("next"));
         assert_eq!(taken(&board, &mut 0), [json!({"type": "events", "data": notes("next")})]);
     }

@@ -21,7 +21,7 @@ fn variable(name: &str) -> Option<OsString> {
 ///
 /// Returns `None` if there is no desktop, because the command would then start a text browser in the terminal.
 pub fn program() -> Option<OsString> {
-    program_on(Platform::OWN, variable)
+    program_on(Platform::CURRENT, variable)
 }
 
 fn program_on(platform: Platform, variable: impl Fn(&str) -> Option<OsString>) -> Option<OsString> {

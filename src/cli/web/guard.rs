@@ -10,7 +10,7 @@ use crate::cli::web::error_response::ErrorResponse;
 use crate::cli::web::login::is_same_secret;
 
 /// The security headers that every response carries.
-pub const HEADERS: [(&str, &str); 6] = [
+pub const SECURITY_HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \

@@ -22,7 +22,7 @@ use raptor_client::error::CommandError;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::cli::web::guard::HEADERS;
+use crate::cli::web::guard::SECURITY_HEADERS;
 use crate::cli::web::{Server, routes};
 
 pub const DEFAULT_PORT: u16 = 4864;
@@ -119,7 +119,7 @@ async fn serve_connection(
                 Err(rejection) => Err(rejection),
             };
             let mut response = result.into_response();
-            for (name, value) in HEADERS {
+            for (name, value) in SECURITY_HEADERS {
                 response.headers_mut().insert(name, HeaderValue::from_static(value));
             }
             Ok::<_, Infallible>(response)

@@ -15,9 +15,9 @@ const LINKS_MAX: usize = 16;
 ///
 /// The times come from the wall clock, which keeps running while a laptop sleeps.
 #[derive(Default)]
-pub struct Links(VecDeque<(String, Timestamp)>);
+pub struct UnusedLoginLinks(VecDeque<(String, Timestamp)>);
 
-impl Links {
+impl UnusedLoginLinks {
     pub fn add(&mut self, secret: String, now: Timestamp) {
         if self.0.len() == LINKS_MAX {
             self.0.pop_front();
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn link_works_once_and_for_five_minutes() {
-        let mut links = Links::default();
+        let mut links = UnusedLoginLinks::default();
         for secret in ["one", "late", "early"] {
             links.add(secret.to_owned(), at(1_000));
         }
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn newest_links_replace_the_oldest() {
-        let mut links = Links::default();
+        let mut links = UnusedLoginLinks::default();
         for number in 0..=LINKS_MAX {
             links.add(number.to_string(), at(0));
         }

@@ -76,7 +76,7 @@ fn task_readiness(apps: &[AppStatus]) -> Option<Readiness> {
     let mut readiness = Readiness::default();
     for service in apps.iter().flat_map(|app| &app.services).filter(|service| service.job.is_none())
     {
-        let wanted = service.replicas()? as usize;
+        let wanted = service.desired_replicas()? as usize;
         readiness.wanted += wanted;
         readiness.ready += service.serving_count().min(wanted);
     }

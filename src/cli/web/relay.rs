@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, select, unfold};
 use futures_util::{Stream, StreamExt as _};
-use raptor_api::{AgentStatus, AppStatus, ClientError, Update, WatchRequest, WatchRing};
+use raptor_api::{AgentStatus, AppStatus, ClientError, WatchRequest, WatchRing, WatchUpdate};
 use raptor_client::connect::agent::{self, ConnectError, Connection};
 use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
 use raptor_client::connect::contexts::read_contexts;
 use raptor_client::display::printable;
 use raptor_client::error::{CommandError, ErrorKind};
-use raptor_client::journal::operator;
+use raptor_client::journal::operator_name;
 use raptor_model::time::backoff;
-use raptor_model::{BUILD, Name};
+use raptor_model::{Name, RELEASE_VERSION};
 use raptor_planner::machines::FleetPlan;
 use serde::Serialize;
 use serde_json::json;
@@ -22,7 +22,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::web::board::{Board, EVENTS_KEPT, Topic, line};
+use crate::cli::web::board::{Board, EVENTS_KEPT, Topic, encode_update_line};
 use crate::cli::web::error_response::ErrorResponse;
 use crate::cli::web::overview::Overview;
 
@@ -59,7 +59,7 @@ pub struct Relay {
 /// The updates that the current member has sent so far. The web UI counts as connected only once all have arrived, so
 /// that it shows nothing from the previous member.
 #[derive(Default)]
-struct Received {
+struct ReceivedUpdates {
     status: Option<Box<AgentStatus>>,
     plan: Option<FleetPlan>,
     apps: Option<Vec<AppStatus>>,
@@ -70,7 +70,7 @@ impl Relay {
     pub fn new(globals: &GlobalOptions, is_read_only: bool) -> Self {
         let relay = Self::default();
         let session = json!({
-            "read_only": is_read_only, "operator": operator(), "build": BUILD, "command": globals.command(),
+            "read_only": is_read_only, "operator": operator_name(), "build": RELEASE_VERSION, "command": globals.command_prefix(),
         });
         relay.set(Topic::Session, &session);
         relay.set_state(ConnectionState::Connecting, None, None, None);
@@ -85,7 +85,7 @@ impl Relay {
     }
 
     /// Returns a future that completes when `connection` is lost or replaced.
-    pub fn lost(&self, connection: Arc<Connection>) -> impl Future<Output = ()> + use<> {
+    pub fn wait_until_lost(&self, connection: Arc<Connection>) -> impl Future<Output = ()> + use<> {
         let mut current = self.connection.subscribe();
         async move {
             let is_same = |now: &Arc<Connection>| Arc::ptr_eq(now, &connection);
@@ -94,11 +94,11 @@ impl Relay {
     }
 
     /// Returns the stream of JSON lines for one tab: the current state, followed by changes and heartbeats.
-    pub fn lines(&self, with_laps: bool) -> BoxStream<'static, String> {
+    pub fn stream_for_tab(&self, with_laps: bool) -> BoxStream<'static, String> {
         let mut board = self.board.subscribe();
         board.mark_changed();
         let mut seen = 0;
-        let topics = changes(board, move |board| board.take(&mut seen));
+        let topics = changes(board, move |board| board.take_changed_lines(&mut seen));
         let heartbeats = futures_util::stream::repeat(()).then(|()| async {
             sleep(HEARTBEAT_INTERVAL).await;
             HEARTBEAT.to_owned()
@@ -113,7 +113,7 @@ impl Relay {
     }
 
     /// Keeps the ring's token circulating for as long as any tab wants to see its laps.
-    pub async fn follow_laps(&self) -> Infallible {
+    pub async fn follow_ring_laps(&self) -> Infallible {
         loop {
             self.laps_wanted.notified().await;
             while !self.lap.is_closed() {
@@ -121,7 +121,7 @@ impl Relay {
                     tokio::select! {
                         biased;
                         () = self.lap.closed() => break,
-                        () = self.lost(Arc::clone(&connection)) => {}
+                        () = self.wait_until_lost(Arc::clone(&connection)) => {}
                         // The error can be ignored, because the cluster watch tells the tabs if the member is gone.
                         _ = self.relay_laps(&connection) => {}
                     }
@@ -132,15 +132,15 @@ impl Relay {
     }
 
     async fn relay_laps(&self, connection: &Connection) -> Result<(), ClientError> {
-        let mut laps = connection.client.lines(&WatchRing::default()).await?;
+        let mut laps = connection.client.stream_json_lines(&WatchRing::default()).await?;
         while let Some(lap) = laps.next().await? {
-            self.lap.send_replace(line(Topic::Lap, &lap));
+            self.lap.send_replace(encode_update_line(Topic::Lap, &lap));
         }
         Ok(())
     }
 
     /// Connects to the cluster, or waits until a cluster exists, and publishes its state to the tabs.
-    pub async fn follow(&self, globals: &GlobalOptions) -> Infallible {
+    pub async fn connect_and_publish(&self, globals: &GlobalOptions) -> Infallible {
         let mut failures = 0;
         loop {
             match agent::open(globals).await {
@@ -172,11 +172,11 @@ impl Relay {
             graph: true,
             events: Some(EVENTS_KEPT),
             presence: true,
-            operator: Some(operator()),
+            operator: Some(operator_name()),
             activity: Some("ui".to_owned()),
         };
         let mut watch = ClusterWatch::new(globals, Arc::clone(&connection), request);
-        let mut received = Received::default();
+        let mut received = ReceivedUpdates::default();
         let mut is_lost = false;
         loop {
             let item = tokio::select! {
@@ -190,7 +190,7 @@ impl Relay {
                         globals.note(&format!("using {}", found.status.name));
                     }
                     connection = found;
-                    received = Received::default();
+                    received = ReceivedUpdates::default();
                     is_lost = false;
                     self.connection.send_replace(Some(Arc::clone(&connection)));
                 }
@@ -204,29 +204,30 @@ impl Relay {
         }
     }
 
-    fn update(&self, connection: &Connection, received: &mut Received, update: Update) {
+    fn update(&self, connection: &Connection, received: &mut ReceivedUpdates, update: WatchUpdate) {
         match update {
-            Update::Members(members) => {
+            WatchUpdate::Members(members) => {
                 self.set(Topic::Members, &members);
                 received.has_members = true;
             }
-            Update::Apps(mut apps) => {
+            WatchUpdate::Apps(mut apps) => {
                 for app in &mut apps {
                     connection.fill_in_published_addresses(app);
                 }
                 self.set(Topic::Apps, &apps);
                 received.apps = Some(apps);
             }
-            Update::Status(status) => received.status = Some(status),
-            Update::Plan(plan) => received.plan = Some(plan),
-            Update::Graph(graph) => _ = self.set(Topic::Graph, &graph),
-            Update::Presence(people) => _ = self.set(Topic::Presence, &people),
-            Update::Events(events) => self.board.send_modify(|board| board.add_events(events)),
-            Update::Heartbeat => {}
+            WatchUpdate::Status(status) => received.status = Some(status),
+            WatchUpdate::Plan(plan) => received.plan = Some(plan),
+            WatchUpdate::Graph(graph) => _ = self.set(Topic::Graph, &graph),
+            WatchUpdate::Presence(people) => _ = self.set(Topic::Presence, &people),
+            WatchUpdate::Events(events) => self.board.send_modify(|board| board.add_events(events)),
+            WatchUpdate::Heartbeat => {}
         }
 
-        if let Received { status: Some(status), plan: Some(plan), apps: Some(apps), .. } =
-            &*received
+        if let ReceivedUpdates {
+            status: Some(status), plan: Some(plan), apps: Some(apps), ..
+        } = &*received
         {
             self.set(Topic::Overview, &Overview::new(status, plan, apps));
             if received.has_members {

@@ -39,7 +39,7 @@ static PAGE: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/src/cli/web/page");
 const BODY_SIZE_MAX: usize = 64 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a request may wait for a permit from its [`Limit`].
+/// How long a request may wait for a permit from its [`ConcurrencyLimit`].
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for fetching a member's routes. It is shorter than [`PERMIT_TIMEOUT`], so that a hanging member does not
@@ -53,18 +53,19 @@ const LOG_TAIL: usize = 200;
 ///
 /// An SSH tunnel has eight sessions. The cluster watch and the laps use one each, and `routes`, `logs` and `actions`
 /// divide the other six, so that no kind of request waits for another kind.
-pub struct Limits {
-    routes: Limit,
-    logs: Limit,
-    actions: Limit,
+pub struct ConcurrencyLimits {
+    routes: ConcurrencyLimit,
+    logs: ConcurrencyLimit,
+    actions: ConcurrencyLimit,
     // Tabs and simulations need no SSH session.
-    tabs: Limit,
-    simulations: Limit,
+    tabs: ConcurrencyLimit,
+    simulations: ConcurrencyLimit,
 }
 
-impl Default for Limits {
+impl Default for ConcurrencyLimits {
     fn default() -> Self {
-        let limit = |count, what| Limit { permits: Arc::new(Semaphore::new(count)), what };
+        let limit =
+            |count, what| ConcurrencyLimit { permits: Arc::new(Semaphore::new(count)), what };
         Self {
             routes: limit(1, "requests for routes"),
             logs: limit(3, "open logs"),
@@ -75,7 +76,7 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
+impl ConcurrencyLimits {
     /// Acquires a permit for a one-off query, such as the data for a graph, which may block on a hanging member.
     ///
     /// Such a query borrows a permit from the logs. Log streams never finish, so it may also borrow from the routes.
@@ -89,13 +90,13 @@ impl Limits {
 }
 
 /// A limit on how many requests of one kind can run at the same time.
-struct Limit {
+struct ConcurrencyLimit {
     permits: Arc<Semaphore>,
     /// The description of the requests for the error message, such as "open logs".
     what: &'static str,
 }
 
-impl Limit {
+impl ConcurrencyLimit {
     /// Waits for a permit. Fails with status 429 after [`PERMIT_TIMEOUT`].
     async fn acquire(&self) -> Result<OwnedSemaphorePermit, ErrorResponse> {
         let permit = timeout(PERMIT_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
@@ -108,7 +109,7 @@ impl Limit {
 }
 
 #[derive(Deserialize)]
-struct Login {
+struct LoginBody {
     secret: String,
 }
 
@@ -155,7 +156,7 @@ pub async fn respond(
         Route::Page => file("index.html"),
         Route::Asset => file(uri.path().strip_prefix("/assets/").unwrap_or_default()),
         Route::Login => {
-            let Login { secret } = read(body).await?;
+            let LoginBody { secret } = read(body).await?;
             if !lock(&server.links).redeem(&secret, wall_clock()) {
                 return Err(unauthorized("this link has already been used, or has expired"));
             }
@@ -165,7 +166,7 @@ pub async fn respond(
             let WatchQuery { laps } = query(&uri)?;
             let permit = server.limits.tabs.acquire().await?;
             // A read-only web UI gets no laps, because the ring's token runs hooks.
-            Ok(lines(server.relay.lines(laps && !server.guard.is_read_only), permit))
+            Ok(lines(server.relay.stream_for_tab(laps && !server.guard.is_read_only), permit))
         }
         Route::Routes => routes(&server, query(&uri)?).await,
         Route::Logs => logs(&server, query(&uri)?).await,
@@ -246,7 +247,7 @@ async fn logs(server: &Server, query: LogsQuery) -> Result<Response, ErrorRespon
     let permit = server.limits.logs.acquire().await?;
     let connection = server.relay.connection()?;
     // A log stream has no heartbeats, so only the cluster watch notices a hanging member.
-    let mut lost = Box::pin(server.relay.lost(Arc::clone(&connection)));
+    let mut lost = Box::pin(server.relay.wait_until_lost(Arc::clone(&connection)));
     let request = LogsRequest {
         app,
         service,
@@ -256,7 +257,7 @@ async fn logs(server: &Server, query: LogsQuery) -> Result<Response, ErrorRespon
         ..LogsRequest::default()
     };
     let records = tokio::select! {
-        records = connection.client.lines(&request) => records?,
+        records = connection.client.stream_json_lines(&request) => records?,
         () = &mut lost => return Err(ErrorResponse::unavailable("the connection to the cluster was lost")),
     };
     let records = unfold(records, |mut records| async move {

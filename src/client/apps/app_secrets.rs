@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_api::deploy::{self, SECRET_ID_SIZE};
 use raptor_api::fields;
 use raptor_api::request::GetAppSecrets;
-use raptor_compose::Reading;
+use raptor_compose::ParsedProject;
 use raptor_gateway::check_certificate;
 use raptor_machines::cluster_key::full_members;
 use raptor_model::gateway::{PrivateKeyPem, TlsCertificate};
 use raptor_model::route_options::BasicAuth;
 use raptor_model::sealed::SealedValues;
-use raptor_model::secret::refusal;
+use raptor_model::secret::access_denial_reason;
 use raptor_model::service::{HttpRoute, Placement};
 use raptor_model::{
     AppSpec, FieldChange, Name, SecretOwner, SecretRecord, SecretRecords, ServiceSpec,
@@ -24,7 +24,7 @@ use raptor_store::secrets::AppKey;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::apps::check_readable;
+use crate::apps::reject_newer_app_records;
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::secrets;
@@ -69,7 +69,7 @@ impl AppSecrets {
             );
         }
 
-        check_readable(document, |name| name == app)?;
+        reject_newer_app_records(document, |name| name == app)?;
         let response = connection.client.call(&GetAppSecrets { app: app.to_owned() }).await?;
         let key = AppKey::from_text(&response.key)
             .ok_or_else(|| CommandError::bug("the app has no key"))?;
@@ -77,7 +77,7 @@ impl AppSecrets {
             response.values.into_iter().map(|(name, text)| (name, Zeroizing::new(text))).collect();
 
         let records = secrets::records(document);
-        let decrypt = secrets::open(session, document, connection.status.cluster_id)?;
+        let decrypt = secrets::decryptor(session, document, connection.status.cluster_id)?;
         for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
             if !stored.contains_key(name.as_str())
                 && let Ok(text) = decrypt(name.as_str())
@@ -86,7 +86,7 @@ impl AppSecrets {
             }
         }
 
-        let record = deploy::records(document).remove(app).unwrap_or_default();
+        let record = deploy::deployed_app_records(document).remove(app).unwrap_or_default();
         let kept = record.current_specs().chain(record.all_specs()).cloned().collect();
         let recipient_count = full_members(document).len();
         Ok(Self {
@@ -102,7 +102,10 @@ impl AppSecrets {
 
     /// Chooses a value-dependent name for each secret of the Compose file, and makes the services and routes in
     /// `reading` refer to those names.
-    pub fn name_compose_secrets(&mut self, reading: &mut Reading) -> Result<(), CommandError> {
+    pub fn name_compose_secrets(
+        &mut self,
+        reading: &mut ParsedProject,
+    ) -> Result<(), CommandError> {
         check_route_secrets(reading)?;
 
         let stored: BTreeMap<&str, &str> =
@@ -128,13 +131,14 @@ impl AppSecrets {
 
     /// Returns the key that encrypts the app's project files, and records the name of its secret in `spec`. The key
     /// of an earlier revision is reused, so that unchanged files need no new upload.
-    pub fn files_key(&mut self, spec: &mut AppSpec) -> AppKey {
+    pub fn ensure_project_files_key(&mut self, spec: &mut AppSpec) -> AppKey {
         let mut kept =
             self.kept.iter().filter_map(|spec| self.stored.get(spec.files_key.as_ref()?));
         let key = kept
             .find_map(|text| AppKey::from_text(text))
             .unwrap_or_else(|| self.key.derive("files"));
-        spec.files_key = Some(self.add("files", &key.id::<SECRET_ID_SIZE>(b"name"), key.to_text()));
+        spec.files_key =
+            Some(self.add("files", &key.keyed_hash::<SECRET_ID_SIZE>(b"name"), key.to_text()));
         key
     }
 
@@ -143,7 +147,11 @@ impl AppSecrets {
     ///
     /// A value that an earlier revision has keeps its id, even if the app's key has changed. A new id would replace
     /// the tasks of the service.
-    pub fn seal(&mut self, spec: &mut AppSpec, only: &[String]) -> Result<(), CommandError> {
+    pub fn seal_sensitive_settings(
+        &mut self,
+        spec: &mut AppSpec,
+        only: &[String],
+    ) -> Result<(), CommandError> {
         let mut ids = BTreeMap::new();
         let services = self.kept.iter().flat_map(|spec| spec.services.values());
         for text in services.filter_map(|service| self.stored.get(service.sealed.as_ref()?)) {
@@ -155,13 +163,17 @@ impl AppSecrets {
         let id_of = |place: &str, text: &str| {
             let known = ids.get(&(place.to_owned(), text.to_owned())).cloned();
             known.unwrap_or_else(|| {
-                self.key.id::<SECRET_ID_SIZE>(json!([place, text]).to_string().as_bytes())
+                self.key.keyed_hash::<SECRET_ID_SIZE>(json!([place, text]).to_string().as_bytes())
             })
         };
         let sealed = spec.seal(|name| only.is_empty() || only.contains(name), id_of);
         self.store_values(spec, sealed);
 
-        match spec.secrets().into_iter().find_map(|name| refusal(&self.records, name, &self.app)) {
+        match spec
+            .secrets()
+            .into_iter()
+            .find_map(|name| access_denial_reason(&self.records, name, &self.app))
+        {
             Some(reason) => {
                 Err(CommandError::user(format!("{} cannot be deployed: {reason}", self.app))
                     .with_hint(
@@ -198,7 +210,7 @@ impl AppSecrets {
             let (names, values): (Vec<String>, Vec<SealedValues>) = group.into_iter().unzip();
             let values: SealedValues = values.into_iter().flatten().collect();
             // The ids are in the document anyway, so their hash needs no key.
-            let id = AppKey::new(&[], "").id::<SECRET_ID_SIZE>(
+            let id = AppKey::new(&[], "").keyed_hash::<SECRET_ID_SIZE>(
                 json!([names.join(" "), values.keys().collect::<Vec<_>>()]).to_string().as_bytes(),
             );
             let part = if let [only] = names.as_slice() { only } else { "services" };
@@ -229,13 +241,13 @@ impl AppSecrets {
 
     /// Adds a new secret whose name is made of the app's name, `part` and `id`. Returns that name.
     fn add(&mut self, part: &str, id: &str, text: Zeroizing<String>) -> String {
-        let name = deploy::secret_name(&format!("{}-{part}", self.app), id);
+        let name = deploy::secret_name_with_id(&format!("{}-{part}", self.app), id);
         self.new.insert(name.clone(), text);
         name.to_string()
     }
 
     /// Returns the document changes that store the secrets which `spec` needs and the cluster does not have yet.
-    pub async fn changes(
+    pub async fn changes_to_store_new(
         &self,
         session: &Session,
         connection: &Connection,
@@ -258,13 +270,13 @@ impl AppSecrets {
                 );
             }
         }
-        crate::apps::secret_file::check_total(&changes)?;
+        crate::apps::secret_file::check_total_size(&changes)?;
         Ok(changes)
     }
 
     /// Returns the document changes that delete the app's secrets which neither `spec` nor an earlier revision
     /// uses.
-    pub fn delete_unused(&self, spec: &AppSpec) -> Vec<FieldChange> {
+    pub fn changes_to_delete_unused(&self, spec: &AppSpec) -> Vec<FieldChange> {
         let needed: BTreeSet<&str> =
             self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
         let own = self.records.iter().filter(|(_, record)| record.app() == Some(&self.app));
@@ -289,13 +301,13 @@ impl AppSecrets {
 }
 
 /// Rejects basic-auth passwords and TLS certificates from the user's files that the gateway could not use.
-fn check_route_secrets(reading: &Reading) -> Result<(), CommandError> {
+fn check_route_secrets(reading: &ParsedProject) -> Result<(), CommandError> {
     let value = |name: &str| {
         reading.secrets.iter().find(|secret| secret.name == name).map(|secret| &secret.value)
     };
     for route in reading.app.services.values().flat_map(ServiceSpec::http_routes) {
         if let Some(BasicAuth { secret, .. }) = &route.options.basic_auth
-            && let Some(Err(error)) = value(secret).map(|text| BasicAuth::logins(text))
+            && let Some(Err(error)) = value(secret).map(|text| BasicAuth::parse_logins(text))
         {
             let rejection = CommandError::user(format!(
                 "the secret {secret} cannot be used for basic_auth: {error}"
@@ -335,7 +347,7 @@ mod tests {
             }
             spec.services.insert(format!("s{number:03}"), service);
         }
-        secrets.seal(&mut spec, &[]).unwrap();
+        secrets.seal_sensitive_settings(&mut spec, &[]).unwrap();
         let new = std::mem::take(&mut secrets.new);
         secrets.stored.extend(new.into_iter().map(|(name, text)| (name.to_string(), text)));
         let names: Vec<String> =

@@ -8,22 +8,22 @@ use std::time::Duration;
 
 use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_api::deploy::{self, DeployResult};
-use raptor_api::jobs::{cancel_triggers, trigger};
+use raptor_api::jobs::{trigger_cancellation_changes, trigger_changes};
 use raptor_api::{ApiClient, AppStatus, ServiceReport, WriteRequest};
 use raptor_model::{
-    AppRecord, Attempt, Deploy, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
+    AppRecord, Attempt, DeployRecord, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
     Timestamp,
 };
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 
-use crate::apps::deploy::follow;
-use crate::apps::unreachable::Unconfirmed;
-use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, interrupted, wait_for_app};
+use crate::apps::deploy::follow_attempt;
+use crate::apps::unreachable::UnconfirmedMembers;
+use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app};
 use crate::apps::{check_tasks_known, exposure, jobs};
 use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
-use crate::journal::{self, AuditEvent, operator};
+use crate::journal::{self, AuditEvent, operator_name};
 use crate::session::Session;
 
 const REPLICAS_MAX: u32 = 1_000;
@@ -34,14 +34,14 @@ const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
 
 /// Returns the qualified name of a service, `APP/SERVICE`.
-pub fn name_of(target: AppService<'_>) -> String {
+pub fn qualified_service_name(target: AppService<'_>) -> String {
     let (app, service) = target;
     format!("{}/{}", app.app, service.service)
 }
 
 /// The words that describe a change of a service, as in "scale shop/web to 3 tasks".
 #[derive(Clone, Copy)]
-pub(crate) struct Wording<'a> {
+pub(crate) struct ChangeWording<'a> {
     /// The verb for the plan, such as "scale".
     pub(crate) verb: &'a str,
     /// The verb for the journal, such as "scaled".
@@ -72,16 +72,16 @@ impl ServiceWrite {
     /// Prepares to write `change`, which has taken effect as soon as a report of the service passes `is_done`.
     pub(crate) fn new(
         target: AppService<'_>,
-        wording: Wording<'_>,
+        wording: ChangeWording<'_>,
         change: FieldChange,
         is_done: impl Fn(&ServiceReport) -> bool + Send + Sync + 'static,
     ) -> Self {
         let (app, service) = target;
-        let Wording { verb, past_tense, suffix } = wording;
-        let name = name_of(target);
+        let ChangeWording { verb, past_tense, suffix } = wording;
+        let name = qualified_service_name(target);
         let request =
             WriteRequest { note: format!("{verb} {name}{suffix}"), changes: vec![change] };
-        let is_dropped_job = service.job.is_some() && service.replicas() == Some(0);
+        let is_dropped_job = service.job.is_some() && service.desired_replicas() == Some(0);
 
         Self {
             app: app.app.clone(),
@@ -105,8 +105,13 @@ impl ServiceWrite {
     ///
     /// Fails if the agent is unreachable or rejects the write.
     pub async fn write(&self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
-        Ok(journal::write_document(session, client, &self.request, Some(self.event.clone()))
-            .await?)
+        Ok(journal::write_document_audited(
+            session,
+            client,
+            &self.request,
+            Some(self.event.clone()),
+        )
+        .await?)
     }
 
     /// Writes the change, and waits until it has taken effect.
@@ -151,7 +156,9 @@ impl ServiceWrite {
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
             // `wait` handles an unreachable agent and a removed app.
             let Ok(document) = client.app_sections().await else { continue };
-            let Some(record) = deploy::records(&document).remove(&self.app) else { continue };
+            let Some(record) = deploy::deployed_app_records(&document).remove(&self.app) else {
+                continue;
+            };
 
             // A deploy clears `moved`, but lets a move in progress continue.
             let current =
@@ -197,37 +204,42 @@ impl ServiceWrite {
             let job = last.as_ref().and_then(|service| service.job.as_ref());
             let is_running = job
                 .is_some_and(|job| job.at == self.trigger && job.state == Some(JobState::Running));
-            if !(is_running && matches!(waited, Waited::TimedOut)) {
+            if !(is_running && matches!(waited, WaitOutcome::TimedOut)) {
                 break waited;
             }
         };
 
         match waited {
-            Waited::Done(service) => {
+            WaitOutcome::Done(service) => {
                 let service = service?;
-                if let Some(Err(failure)) = self.trigger.and_then(|at| jobs::outcome(&service, at))
+                if let Some(Err(failure)) =
+                    self.trigger.and_then(|at| jobs::requested_run_outcome(&service, at))
                 {
                     return Err(CommandError::user(format!("{}/{failure}", self.app))
                         .with_hint(format!("run `raptor logs {name}` to see its output")));
                 }
 
-                let unconfirmed = if service.replicas() == Some(0) {
-                    Unconfirmed::after_stop(
+                let unconfirmed = if service.desired_replicas() == Some(0) {
+                    UnconfirmedMembers::after_stop(
                         client,
                         &self.app,
                         &[self.before.clone(), service.clone()],
                     )
                     .await?
                 } else {
-                    Unconfirmed::after_update(client, &self.app, std::slice::from_ref(&service))
-                        .await?
+                    UnconfirmedMembers::after_update(
+                        client,
+                        &self.app,
+                        std::slice::from_ref(&service),
+                    )
+                    .await?
                 };
                 Ok(ServiceChanged { name, service, unconfirmed })
             }
-            Waited::Interrupted => Err(interrupted()),
-            Waited::TimedOut => {
+            WaitOutcome::Interrupted => Err(interrupted_error()),
+            WaitOutcome::TimedOut => {
                 let message = match last {
-                    Some(service) if service.replicas() == Some(0) => {
+                    Some(service) if service.desired_replicas() == Some(0) => {
                         format!("{name} has not stopped")
                     }
                     Some(service) if !service.note.is_empty() => {
@@ -253,11 +265,11 @@ fn run_again(target: AppService<'_>) -> ServiceWrite {
     let (app, service) = target;
     let at = wall_clock();
     let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
-    let wording = Wording { verb: "run", past_tense: "ran", suffix: "" };
+    let wording = ChangeWording { verb: "run", past_tense: "ran", suffix: "" };
     let mut write = ServiceWrite::new(target, wording, change, move |report| {
-        jobs::outcome(report, at).is_some()
+        jobs::requested_run_outcome(report, at).is_some()
     });
-    write.request.changes = trigger(&app.app, &service.service, &app.revision, at).into();
+    write.request.changes = trigger_changes(&app.app, &service.service, &app.revision, at).into();
     // The user has decided not to wait for a member that may still be running the job.
     if service.job.as_ref().is_some_and(|job| job.state == Some(JobState::Unknown)) {
         write
@@ -273,7 +285,7 @@ fn run_again(target: AppService<'_>) -> ServiceWrite {
 /// # Errors
 ///
 /// Fails if the tasks of the app are unknown, or if no id can be generated for the restart.
-pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
+pub fn prepare_restart(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
     let (app, service) = target;
     // Without the list of the old tasks, the restart would seem complete before it has begun.
     check_tasks_known(app)?;
@@ -282,10 +294,10 @@ pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
         return Ok(run_again(target));
     }
 
-    let nonce =
-        clock::random_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let nonce = clock::random_id()
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
-    let wording = Wording { verb: "restart", past_tense: "restarted", suffix: "" };
+    let wording = ChangeWording { verb: "restart", past_tense: "restarted", suffix: "" };
     let change = IntentFields(&app.app).restarts().entry(&service.service).set(&nonce);
     Ok(ServiceWrite::new(target, wording, change, move |report| {
         report.is_ready() && report.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
@@ -293,12 +305,12 @@ pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
 }
 
 /// Prepares a change that stops all tasks of a service, or pauses a scheduled job.
-pub fn stop(target: AppService<'_>) -> ServiceWrite {
+pub fn prepare_stop(target: AppService<'_>) -> ServiceWrite {
     let (app, service) = target;
-    let wording = Wording { verb: "stop", past_tense: "stopped", suffix: "" };
+    let wording = ChangeWording { verb: "stop", past_tense: "stopped", suffix: "" };
     let change = IntentFields(&app.app).stopped().entry(&service.service).set(&true);
     let mut write = ServiceWrite::new(target, wording, change, |report| {
-        report.replicas() == Some(0) && report.tasks.is_empty()
+        report.desired_replicas() == Some(0) && report.tasks.is_empty()
     });
 
     // Otherwise a run that was skipped before the pause would be reported as missed after the pause.
@@ -314,7 +326,7 @@ pub fn stop(target: AppService<'_>) -> ServiceWrite {
 /// # Errors
 ///
 /// Fails if the state of the app is unknown, because a job would then be taken for a server.
-pub fn start(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
+pub fn prepare_start(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
     let (app, service) = target;
     check_tasks_known(app)?;
 
@@ -323,7 +335,7 @@ pub fn start(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
         return Ok(run_again(target));
     }
 
-    let wording = Wording { verb: "start", past_tense: "started", suffix: "" };
+    let wording = ChangeWording { verb: "start", past_tense: "started", suffix: "" };
     let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
     Ok(ServiceWrite::new(target, wording, change, |report| {
         report.wants_tasks() && report.is_ready()
@@ -345,14 +357,14 @@ pub fn checked_replicas(count: u32) -> Result<u32, TooManyReplicas> {
 }
 
 /// Prepares a change that sets the number of tasks of a service to `count`.
-pub fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
+pub fn prepare_scale(target: AppService<'_>, count: u32) -> ServiceWrite {
     let (app, service) = target;
     let tasks = if count == 1 { "task" } else { "tasks" };
     let suffix = format!(" to {count} {tasks}");
-    let wording = Wording { verb: "scale", past_tense: "scaled", suffix: &suffix };
+    let wording = ChangeWording { verb: "scale", past_tense: "scaled", suffix: &suffix };
     let change = IntentFields(&app.app).scale().entry(&service.service).set(&count);
     ServiceWrite::new(target, wording, change, move |report| {
-        report.replicas() == Some(count)
+        report.desired_replicas() == Some(count)
             && (report.job.is_some() || (report.is_ready() && report.tasks.len() == count as usize))
     })
 }
@@ -368,7 +380,7 @@ pub struct ServiceChanged {
     pub service: ServiceReport,
     /// The members that have not confirmed the change.
     #[serde(flatten)]
-    pub unconfirmed: Unconfirmed,
+    pub unconfirmed: UnconfirmedMembers,
 }
 
 /// A prepared rollback of an app to an earlier revision.
@@ -391,7 +403,7 @@ pub struct RolledBack {
     pub revision: Revision,
     /// The members that have not confirmed the rollback.
     #[serde(flatten)]
-    pub unconfirmed: Unconfirmed,
+    pub unconfirmed: UnconfirmedMembers,
 }
 
 impl Rollback {
@@ -407,7 +419,7 @@ impl Rollback {
         app: String,
         prefix: Option<String>,
     ) -> Result<Self, CommandError> {
-        let apps = deploy::records(&client.app_sections().await?);
+        let apps = deploy::deployed_app_records(&client.app_sections().await?);
         let record =
             apps.get(&app).ok_or_else(|| CommandError::user(format!("{app} was removed")))?;
 
@@ -418,11 +430,11 @@ impl Rollback {
                 let (Some(only), None) = (found.next(), found.next()) else {
                     let known = record.intent.revisions.keys().map(Revision::as_str);
                     let hint = format!("run `raptor service history {app}` to list the revisions");
-                    return Err(CommandError::unknown("revision", &prefix, known, &hint));
+                    return Err(CommandError::unknown_name("revision", &prefix, known, &hint));
                 };
                 only.clone()
             }
-            None => revision_before(record).cloned().ok_or_else(|| {
+            None => default_rollback_target(record).cloned().ok_or_else(|| {
                 let history = format!("run `raptor service history {app}` to list its revisions");
                 CommandError::user(format!("{app} has had only one revision that was ready"))
                     .with_hint(format!("{history}, or `raptor service rm {app}` to remove the app"))
@@ -434,7 +446,8 @@ impl Rollback {
         }
 
         let attempt = deploy::attempt_name(Some(record), &revision);
-        let by = Deploy::new(operator(), wall_clock(), record.observed.last_good.clone());
+        let by =
+            DeployRecord::new(operator_name(), wall_clock(), record.observed.last_good.clone());
         let Some(json) = record.intent.revisions.get(&revision) else {
             return Err(CommandError::user(format!("{app} no longer has the revision {revision}"))
                 .with_hint(format!("run `raptor service history {app}` to list its revisions")));
@@ -442,7 +455,7 @@ impl Rollback {
 
         let mut changes =
             deploy::desired_attempt_changes(&app, Some(record), &attempt, json, &by, by.at);
-        changes.extend(cancel_triggers(&app, record));
+        changes.extend(trigger_cancellation_changes(&app, record));
         let current = record.intent.desired.revision();
         let note = format!("roll {app} back from {current} to {revision}");
         let request = WriteRequest { note, changes };
@@ -460,7 +473,7 @@ impl Rollback {
     ///
     /// Fails if the agent is unreachable or rejects the write.
     pub async fn write(&self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
-        Ok(journal::write_document(
+        Ok(journal::write_document_audited(
             session,
             client,
             &self.request,
@@ -473,7 +486,7 @@ impl Rollback {
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::write`] and [`Self::finish`].
+    /// Fails like [`Self::write`] and [`Self::wait_and_record`].
     pub async fn perform(
         self,
         session: &Session,
@@ -482,7 +495,7 @@ impl Rollback {
         interrupt: &Interrupt,
     ) -> Result<RolledBack, CommandError> {
         self.write(session, client).await?;
-        self.finish(session, client, progress, interrupt).await
+        self.wait_and_record(session, client, progress, interrupt).await
     }
 
     /// Waits for a rollback that was already written, and records its outcome in the journal.
@@ -490,7 +503,7 @@ impl Rollback {
     /// # Errors
     ///
     /// Fails if the revision does not become ready, if the user interrupts, or if the agent stays unreachable.
-    pub async fn finish(
+    pub async fn wait_and_record(
         self,
         session: &Session,
         client: &ApiClient,
@@ -499,7 +512,8 @@ impl Rollback {
     ) -> Result<RolledBack, CommandError> {
         let event = self.event("rolled");
         let Self { app, revision, attempt, .. } = self;
-        let (outcome, _) = follow(client, &app, &attempt, true, progress, interrupt).await?;
+        let (outcome, _) =
+            follow_attempt(client, &app, &attempt, true, progress, interrupt).await?;
         let outcome = outcome.fail_if_port_taken();
         if !outcome.result.is_given_up() {
             journal::record(session, client, vec![event.with_error(outcome.error.as_deref())])
@@ -510,14 +524,14 @@ impl Rollback {
         }
 
         let services = outcome.status.map_or_else(Vec::new, |status| status.services);
-        let unconfirmed = Unconfirmed::after_update(client, &app, &services).await?;
+        let unconfirmed = UnconfirmedMembers::after_update(client, &app, &services).await?;
         Ok(RolledBack { app, result: outcome.result, revision, unconfirmed })
     }
 }
 
 /// Returns the default target of a rollback: the revision that still runs during a deploy, and otherwise the one
 /// that ran before the current revision.
-pub(super) fn revision_before(record: &AppRecord) -> Option<&Revision> {
+pub(super) fn default_rollback_target(record: &AppRecord) -> Option<&Revision> {
     let is_under_way = !record.observed.failed.contains_key(&record.intent.desired)
         && record.observed.last_good.as_ref() != Some(record.intent.desired.revision());
     if is_under_way {
@@ -539,11 +553,11 @@ mod tests {
             intent: AppIntent { desired: "b".into(), ..AppIntent::default() },
             ..AppRecord::default()
         };
-        assert_eq!(revision_before(&record), None, "the first deploy");
+        assert_eq!(default_rollback_target(&record), None, "the first deploy");
         record.observed.last_good = good("a");
-        assert_eq!(revision_before(&record), good("a").as_ref());
+        assert_eq!(default_rollback_target(&record), good("a").as_ref());
         record.observed.failed = [("b".into(), AttemptFailure::default())].into();
-        assert_eq!(revision_before(&record), None, "it was rolled back already");
+        assert_eq!(default_rollback_target(&record), None, "it was rolled back already");
         record = AppRecord {
             intent: AppIntent { desired: "b.2".into(), ..AppIntent::default() },
             observed: AppObservations {
@@ -553,6 +567,6 @@ mod tests {
             },
             ..AppRecord::default()
         };
-        assert_eq!(revision_before(&record), good("a").as_ref());
+        assert_eq!(default_rollback_target(&record), good("a").as_ref());
     }
 }

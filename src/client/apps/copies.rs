@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use raptor_api::deploy::{records, running_spec};
+use raptor_api::deploy::{deployed_app_records, running_spec};
 use raptor_api::snapshots::{GetHosts, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec};
 use raptor_planner::services::copies::{
-    VolumeGroup, configured_failover_ms, copied_data, effective_failover_ms, protecting_standbys,
-    volume_groups,
+    VolumeGroup, configured_failover_ms, copy_exclusions_by_name, effective_failover_ms,
+    protecting_standbys, volume_groups,
 };
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -36,12 +36,12 @@ pub struct PreDeploySnapshot {
 
 /// Returns the lines of a deploy plan that describe new data, and changes to replication and failover, when `spec`
 /// replaces the running revision of `record`.
-pub fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
+pub fn replication_plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
     let running = record.and_then(running_spec);
-    let before = running.map(copied_data).unwrap_or_default();
+    let before = running.map(copy_exclusions_by_name).unwrap_or_default();
 
     let mut lines = Vec::new();
-    for (name, exclusion) in copied_data(spec) {
+    for (name, exclusion) in copy_exclusions_by_name(spec) {
         if before.get(&name) == Some(&exclusion) {
             continue;
         }
@@ -95,9 +95,9 @@ pub(crate) async fn snapshot_before_deploy(
         let request = TakeSnapshot::new(group.owner, &group.app, SnapshotKind::BeforeDeploy, &name);
         let mut names: Vec<String> =
             group.volumes.iter().map(|volume| volume.name.clone()).collect();
-        match take(client, &request).await {
+        match take_snapshot(client, &request).await {
             Ok(receipt) => {
-                for omission in omissions(&group, &receipt) {
+                for omission in omitted_volume_warnings(&group, &receipt) {
                     progress.warn(&omission);
                 }
                 names.retain(|name| !receipt.left_out.contains_key(name));
@@ -127,7 +127,7 @@ pub async fn describe_new_replication(
     app: &str,
     before: Option<&AppRecord>,
 ) -> Result<Vec<String>, CommandError> {
-    let Some(record) = records(&client.app_sections().await?).remove(app) else {
+    let Some(record) = deployed_app_records(&client.app_sections().await?).remove(app) else {
         return Ok(Vec::new());
     };
     let before = before.filter(|record| record.observed.last_good.is_some());
@@ -199,11 +199,16 @@ pub async fn describe_new_replication(
 }
 
 /// Returns a warning for each volume of `group` that the new snapshot left out.
-pub(crate) fn omissions(group: &VolumeGroup, receipt: &SnapshotReceipt) -> Vec<String> {
+pub(crate) fn omitted_volume_warnings(
+    group: &VolumeGroup,
+    receipt: &SnapshotReceipt,
+) -> Vec<String> {
     let names = group.volumes.iter().map(|volume| &volume.name);
     let left_out = names.filter_map(|name| receipt.left_out.get_key_value(name));
     left_out
-        .map(|(name, reason)| format!("the new snapshot lacks {name}: {}", reason.with_remedy()))
+        .map(|(name, reason)| {
+            format!("the new snapshot lacks {name}: {}", reason.describe_with_remedy())
+        })
         .collect()
 }
 
@@ -222,12 +227,12 @@ pub enum SnapshotError {
 ///
 /// # Errors
 /// Fails if the owner cannot take it. Unless the request names a volume, it times out after a minute.
-pub async fn take(
+pub async fn take_snapshot(
     client: &ApiClient,
     request: &TakeSnapshot,
 ) -> Result<SnapshotReceipt, SnapshotError> {
     let limit = if request.required.is_some() { Duration::MAX } else { SNAPSHOT_TIMEOUT };
-    match timeout(limit, announced("a snapshot", client.call(request))).await {
+    match timeout(limit, announce_if_slow("a snapshot", client.call(request))).await {
         Ok(taken) => Ok(taken?),
         Err(_) => Err(SnapshotError::TimedOut),
     }

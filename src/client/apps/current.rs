@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use raptor_api::deploy::running_spec;
-use raptor_compose::{Request, find_app_name};
+use raptor_compose::{ReadRequest, find_app_name};
 use raptor_model::service::Replicas;
 use raptor_model::{AppRecord, AppSpec};
 
-use crate::apps::deploy::Project;
+use crate::apps::deploy::LocalProjectFiles;
 
 /// Returns the environment variables of this process, skipping those that are not valid UTF-8.
 pub fn environment_variables() -> BTreeMap<String, String> {
@@ -20,8 +20,8 @@ pub fn environment_variables() -> BTreeMap<String, String> {
 pub(crate) fn current_app() -> Option<String> {
     let directory = std::fs::canonicalize(".").ok()?.to_string_lossy().into_owned();
     find_app_name(
-        &Request { directory, variables: environment_variables(), ..Request::default() },
-        &Project,
+        &ReadRequest { directory, variables: environment_variables(), ..ReadRequest::default() },
+        &LocalProjectFiles,
     )
 }
 

@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use raptor_api::app_fields::IntentFields;
 use raptor_api::deploy::{self, DeployOutcome, DeployResult};
-use raptor_api::jobs::{Selection, due_jobs, trigger};
+use raptor_api::jobs::{ServiceSelection, due_jobs, trigger_changes};
 use raptor_api::volume_history::adoption_changes;
 use raptor_api::{ApiClient, AppState, AppStatus, PlanRequest, ServiceReport, WriteRequest};
-use raptor_compose::{ProjectFileError, ProjectFiles, Reading};
+use raptor_compose::{ParsedProject, ProjectFileError, ProjectFiles};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
 use raptor_model::{
-    AppRecord, AppSpec, Attempt, Deploy, EventKind, FieldChange, Member, Name, NodeId, Progress,
-    Revision, SecretRecords, Status,
+    AppRecord, AppSpec, Attempt, DeployRecord, EventKind, FieldChange, Member, Name, NodeId,
+    Progress, Revision, SecretRecords, Status,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
@@ -31,18 +31,18 @@ use tokio::time::Instant;
 use crate::apps::app_secrets::AppSecrets;
 use crate::apps::copies::{self, PreDeploySnapshot};
 use crate::apps::effects::ObservedEffects;
-use crate::apps::exposure::{self, Networks};
+use crate::apps::exposure::{self, MemberNetworks};
 use crate::apps::failover::require_witness;
 use crate::apps::images::{LocalImage, pin_images, push_image};
-use crate::apps::jobs::{RequestedJobs, unknown_outcomes, wait_for_jobs};
+use crate::apps::jobs::{RequestedJobs, unknown_outcome_warnings, wait_for_jobs};
 use crate::apps::project_directory::{FileChanges, MountedFiles};
-use crate::apps::survey::{find_data, wait_for_compose};
-use crate::apps::unreachable::Unconfirmed;
-use crate::apps::waiting::{Waited, wait_for_app};
+use crate::apps::survey::{locate_and_adopt_data, wait_for_takeover_undo};
+use crate::apps::unreachable::UnconfirmedMembers;
+use crate::apps::waiting::{WaitOutcome, wait_for_app};
 use crate::connect::agent::Connection;
-use crate::error::{CommandError, user};
+use crate::error::{CommandError, to_user_error};
 use crate::interrupt::Interrupt;
-use crate::journal::{self, AuditEvent, operator};
+use crate::journal::{self, AuditEvent, operator_name};
 use crate::machines::machine_shell::Targets;
 use crate::network::port_check::{self, PortCheck};
 use crate::session::Session;
@@ -61,7 +61,7 @@ pub struct PreparedDeploy {
     writes: Vec<FieldChange>,
     /// The changes that record where the app's data is.
     data_writes: Vec<FieldChange>,
-    /// The deletions of old revisions and their secrets. See [`deploy::prune_revisions`].
+    /// The deletions of old revisions and their secrets. See [`deploy::revision_pruning_changes`].
     pruning: Vec<FieldChange>,
     /// The project files that the services mount, and how they differ from the deployed ones.
     pub files: MountedFiles,
@@ -72,7 +72,7 @@ pub struct PreparedDeploy {
     is_unchanged: bool,
     /// Where the app's data is, and whether the deploy takes over a Docker Compose project.
     pub data: DataPlan,
-    networks: Networks,
+    networks: MemberNetworks,
     /// The names of the secrets that users know, without those that raptor generates.
     secrets: BTreeSet<String>,
     /// The changes as if every service were new, computed before the values were encrypted so that they can be
@@ -110,7 +110,7 @@ pub struct DeployPlan {
     /// Descriptions of the tasks, traffic and secrets that each worker will receive, keyed by the worker's name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub workers: BTreeMap<Name, Vec<String>>,
-    /// The scheduler's steps, in order. Empty in the result of [`PreparedDeploy::summary`].
+    /// The scheduler's steps, in order. Empty in the result of [`PreparedDeploy::plan_without_steps`].
     pub steps: Vec<Step>,
 }
 
@@ -187,13 +187,13 @@ impl PreparedDeploy {
     pub async fn prepare(
         session: &Session,
         connection: Connection,
-        mut reading: Reading,
+        mut reading: ParsedProject,
         only: &[String],
     ) -> Result<Self, CommandError> {
         let started = Instant::now();
         let client = &connection.client;
         let document = client.document().await?;
-        let apps = deploy::records_with_removed(&document);
+        let apps = deploy::all_app_records(&document);
         let record = apps
             .get(&reading.app.name)
             .filter(|record| !record.is_removed())
@@ -203,10 +203,16 @@ impl PreparedDeploy {
         let mut secrets =
             AppSecrets::load(session, &connection, &document, &reading.app.name).await?;
         secrets.name_compose_secrets(&mut reading)?;
-        let mut spec = deploy::choose_services(old, &reading.app, only).map_err(|name| {
-            let known = reading.app.services.keys().map(String::as_str);
-            CommandError::unknown("service", name, known, "choose a service from the Compose file")
-        })?;
+        let mut spec =
+            deploy::merge_selected_services(old, &reading.app, only).map_err(|name| {
+                let known = reading.app.services.keys().map(String::as_str);
+                CommandError::unknown_name(
+                    "service",
+                    name,
+                    known,
+                    "choose a service from the Compose file",
+                )
+            })?;
         exposure::reject_taken_port(&apps, old, &spec)?;
 
         let machines = machines(&document);
@@ -217,10 +223,11 @@ impl PreparedDeploy {
             .collect();
         require_witness(&spec, &networks)?;
 
-        let mut data = find_data(&connection, &apps, &machines, &reading, &mut spec).await?;
+        let mut data =
+            locate_and_adopt_data(&connection, &apps, &machines, &reading, &mut spec).await?;
         let mut warnings = std::mem::take(&mut data.warnings);
         let mut surveyed = Arc::unwrap_or_clone(apps.get(&spec.name).cloned().unwrap_or_default());
-        let mut data_writes = deploy::data_changes(&spec.name, &surveyed, &data);
+        let mut data_writes = deploy::data_location_changes(&spec.name, &surveyed, &data);
         data_writes.extend(adoption_changes(&spec.name, &apps, &data));
         data.add_to(&mut surveyed);
 
@@ -237,32 +244,34 @@ impl PreparedDeploy {
         protect_nested_mounts(&mut spec)?;
         let images = pin_images(session, client, &mut spec, old, &mut warnings).await?;
         let added = changes(None, &spec);
-        secrets.seal(&mut spec, only)?;
-        let mut writes = secrets.changes(session, &connection, &document, &spec).await?;
+        secrets.seal_sensitive_settings(&mut spec, only)?;
+        let mut writes =
+            secrets.changes_to_store_new(session, &connection, &document, &spec).await?;
 
         if record.is_some() {
-            warnings.extend(Unconfirmed::new(&members).warning());
+            warnings.extend(UnconfirmedMembers::new(&members).warning());
         }
         let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
         let replaces = surveyed.observed.last_good.clone();
-        let by = Deploy::new(operator(), wall_clock(), replaces);
+        let by = DeployRecord::new(operator_name(), wall_clock(), replaces);
 
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
-        let selection = Selection { only, behind_profile: &reading.behind_profile };
+        let selection = ServiceSelection { only, behind_profile: &reading.behind_profile };
         let jobs = due_jobs(record.as_ref(), &spec, &attempt, selection);
         writes.extend(
-            jobs.iter().flat_map(|job| trigger(&spec.name, job, attempt.revision(), by.at)),
+            jobs.iter().flat_map(|job| trigger_changes(&spec.name, job, attempt.revision(), by.at)),
         );
-        warnings.extend(unknown_outcomes(record.as_ref(), &jobs));
+        warnings.extend(unknown_outcome_warnings(record.as_ref(), &jobs));
         let is_unchanged = writes.is_empty()
             && files.upload.is_empty()
             && !surveyed.intent.scale.keys().any(|service| deploy::resets_scale(&spec, service));
         writes.extend(own);
 
-        let mut pruning = deploy::prune_revisions(&spec.name, &surveyed, attempt.revision());
+        let mut pruning =
+            deploy::revision_pruning_changes(&spec.name, &surveyed, attempt.revision());
         // A user on the other side of a network partition may deploy a revision that needs them.
         if members.iter().all(|member| member.role.is_worker() || member.status == Status::Alive) {
-            pruning.extend(secrets.delete_unused(&spec));
+            pruning.extend(secrets.changes_to_delete_unused(&spec));
         }
 
         Ok(Self {
@@ -297,8 +306,8 @@ impl PreparedDeploy {
         let steps = self.plan().await.map(|plan| plan.steps).unwrap_or_default();
         let Self { record, spec, networks, .. } = &*self;
         self.exposure = exposure::plan(session, record.as_ref(), spec, networks, &steps);
-        self.warnings.extend(exposure::unknown_members(&self.spec, &self.networks));
-        exposure::ask_about_loopback(&self.spec, &self.networks, &mut self.data);
+        self.warnings.extend(exposure::unknown_member_warnings(&self.spec, &self.networks));
+        exposure::add_loopback_note(&self.spec, &self.networks, &mut self.data);
         for ((service, node), consent) in &self.exposure.consents {
             let ports = IntentFields(&self.spec.name).public_ports();
             self.writes.push(ports.entry(service).entry(node).set(consent));
@@ -308,7 +317,7 @@ impl PreparedDeploy {
 
     /// Warns of published ports that this host cannot reach. Checks the connected member, whose address the result
     /// shows, and the member on which a takeover happened.
-    pub(crate) async fn check_ports(&self, session: &Session, deployed: &Deployed) {
+    pub(crate) async fn warn_of_unreachable_ports(&self, session: &Session, deployed: &Deployed) {
         if deployed.error.is_some() || deployed.published.is_empty() {
             return;
         }
@@ -330,14 +339,15 @@ impl PreparedDeploy {
             let Some(member) = self.networks.get(&node) else { continue };
             let check = PortCheck::run(&member.name, endpoint.as_ref(), &deployed.services).await;
             if let Some(warning) = check.warning(&member.name) {
-                session.note(&format!("warning: {warning}: {}", port_check::REMEDY));
+                session
+                    .note(&format!("warning: {warning}: {}", port_check::UNREACHABLE_PORTS_HINT));
             }
         }
     }
 
     /// Returns the result of the deploy if this revision already runs unchanged and is ready. Returns `None` if
     /// there is something to deploy.
-    pub(crate) async fn already_deployed(&self) -> Result<Option<Deployed>, CommandError> {
+    pub(crate) async fn result_if_unchanged(&self) -> Result<Option<Deployed>, CommandError> {
         let status = self.connection.client.apps().await?.into_iter().find(|status| {
             status.app == self.spec.name
                 && status.state == AppState::Ready
@@ -352,7 +362,7 @@ impl PreparedDeploy {
     }
 
     /// Returns the plan without the scheduler's steps, which would need a request to the cluster.
-    pub fn summary(&self) -> DeployPlan {
+    pub fn plan_without_steps(&self) -> DeployPlan {
         let record = self.record.clone().unwrap_or_default();
         let old = deploy::running_spec(&record);
         let jobs = &self.jobs.names;
@@ -371,7 +381,7 @@ impl PreparedDeploy {
             revision: self.attempt.revision().clone(),
             changes,
             data: self.data.findings.clone(),
-            copies: copies::plan_lines(self.record.as_ref(), &self.spec),
+            copies: copies::replication_plan_lines(self.record.as_ref(), &self.spec),
             files: self.files.changes.clone(),
             open: self.exposure.open.clone(),
             needs_consent: self.exposure.questions.clone(),
@@ -417,7 +427,7 @@ impl PreparedDeploy {
             node: Some(self.node),
         };
         let steps = self.connection.client.call(&plan).await?;
-        Ok(DeployPlan { steps, ..self.summary() })
+        Ok(DeployPlan { steps, ..self.plan_without_steps() })
     }
 
     /// Records a repeated deploy of the running revision, and which members have the app's data now.
@@ -428,7 +438,7 @@ impl PreparedDeploy {
         }
         if !changes.is_empty() {
             let note = format!("deploy {} {}", self.spec.name, self.attempt.revision());
-            self.connection.client.write(&WriteRequest { note, changes }).await?;
+            self.connection.client.write_document(&WriteRequest { note, changes }).await?;
         }
         Ok(())
     }
@@ -464,7 +474,7 @@ impl PreparedDeploy {
 
         if !self.pruning.is_empty() {
             let note = format!("delete old revisions of {app}");
-            client.write(&WriteRequest { note, changes: self.pruning.clone() }).await?;
+            client.write_document(&WriteRequest { note, changes: self.pruning.clone() }).await?;
         }
         let note = format!("deploy {app} {}", self.attempt.revision());
         let request = WriteRequest {
@@ -475,7 +485,7 @@ impl PreparedDeploy {
         let event =
             |verb| AuditEvent::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));
         // The secrets in this request belong to the deploy, and get no events of their own.
-        client.write(&request).await?;
+        client.write_document(&request).await?;
         journal::record(session, client, vec![event("started to deploy")]).await;
         if detach {
             let started =
@@ -486,7 +496,7 @@ impl PreparedDeploy {
         let has_earlier =
             self.record.as_ref().is_some_and(|record| record.observed.last_good.is_some());
         let (mut outcome, effects) =
-            follow(client, app, &self.attempt, has_earlier, progress, interrupt).await?;
+            follow_attempt(client, app, &self.attempt, has_earlier, progress, interrupt).await?;
         // Jobs that the user named in an otherwise unchanged app belong to no attempt, so `follow` has not waited
         // for them.
         if outcome.result == DeployResult::Deployed
@@ -509,14 +519,14 @@ impl PreparedDeploy {
         let mut deployed = Deployed { snapshot, ..self.result(outcome, has_no_member) };
         deployed.downtime_seconds = effects.downtime_seconds();
         if is_given_up {
-            deployed.may_have_written = effects.writers();
+            deployed.may_have_written = effects.possible_data_writers();
         } else {
             // The deploy has succeeded, even if the connection fails now.
             deployed.copies = copies::describe_new_replication(client, app, self.record.as_ref())
                 .await
                 .unwrap_or_default();
             // An unreachable member may still serve an old revision, even if the app was removed in between.
-            if let Ok(unconfirmed) = Unconfirmed::after_update(client, app, &services).await
+            if let Ok(unconfirmed) = UnconfirmedMembers::after_update(client, app, &services).await
                 && let Some(warning) = unconfirmed.warning()
                 && !self.warnings.contains(&warning)
             {
@@ -527,7 +537,7 @@ impl PreparedDeploy {
         if is_given_up && let Some(takeover) = &self.data.takeover {
             session.remark("waiting for Compose's containers to run again");
             deployed.is_compose_back =
-                Some(wait_for_compose(client, app, takeover.node, interrupt).await);
+                Some(wait_for_takeover_undo(client, app, takeover.node, interrupt).await);
         }
         let error = deployed.error.as_ref().map(|failure| failure.message.as_str());
         if !is_given_up {
@@ -584,7 +594,7 @@ fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId>
 ///
 /// `has_earlier` says whether another revision has run before. It selects the hint after Ctrl-C, when the
 /// connection may be gone.
-pub(crate) async fn follow(
+pub(crate) async fn follow_attempt(
     client: &ApiClient,
     app: &str,
     attempt: &Attempt,
@@ -608,7 +618,7 @@ pub(crate) async fn follow(
         }
         DeployOutcome::of(status, attempt)
     });
-    if let Waited::Done(outcome) = waiting.await? {
+    if let WaitOutcome::Done(outcome) = waiting.await? {
         return Ok((confirm_taken_ports(client, attempt, outcome, interrupt).await?, effects));
     }
     let undo = if has_earlier { "rollback" } else { "rm" };
@@ -645,7 +655,7 @@ async fn confirm_taken_ports(
     let waited = wait_for_app(client, &status.app, interrupt, RETRY_TIMEOUT, |status| {
         DeployOutcome::of(status, attempt).filter(|later| !is_taken(later))
     });
-    Ok(if let Waited::Done(later) = waited.await? { later } else { outcome })
+    Ok(if let WaitOutcome::Done(later) = waited.await? { later } else { outcome })
 }
 
 /// Reports the state of each service to `progress` if it has changed. `shown` has the last text for each service.
@@ -680,11 +690,11 @@ const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;
 
 /// Gives the Compose reader access to the project's files on the local file system.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Project;
+pub struct LocalProjectFiles;
 
-impl ProjectFiles for Project {
+impl ProjectFiles for LocalProjectFiles {
     fn check_links(&self, directory: &str, path: &str) -> Result<(), ProjectFileError> {
-        crate::apps::project_scan::check_links(directory.as_ref(), path.as_ref())
+        crate::apps::project_scan::reject_escaping_symlinks(directory.as_ref(), path.as_ref())
     }
 
     fn read_secret(
@@ -721,6 +731,6 @@ fn protect_nested_mounts(spec: &mut AppSpec) -> Result<(), CommandError> {
             .with_hint("with a runtime plug-in, mount the whole volume or the outer path"));
     }
     mark_nested_mounts(spec).map_err(|error| {
-        user(&error).with_hint("mount that directory by its path instead of a volume")
+        to_user_error(&error).with_hint("mount that directory by its path instead of a volume")
     })
 }

@@ -53,7 +53,7 @@ impl ObservedEffects {
     }
 
     /// Returns the jobs and stateful services that have started a task of the new revision.
-    pub fn writers(&self) -> Vec<String> {
+    pub fn possible_data_writers(&self) -> Vec<String> {
         self.writers.iter().cloned().collect()
     }
 }

@@ -13,14 +13,14 @@ use crate::error::CommandError;
 use crate::session::Session;
 
 /// The network situation of each member, keyed by its id.
-pub type Networks = BTreeMap<NodeId, MemberNetwork>;
+pub type MemberNetworks = BTreeMap<NodeId, MemberNetwork>;
 
 /// Plans where the ports of `spec` will be open, assuming that tasks are placed as the deploy's `steps` say.
 pub fn plan(
     session: &Session,
     record: Option<&AppRecord>,
     spec: &AppSpec,
-    networks: &Networks,
+    networks: &MemberNetworks,
     steps: &[Step],
 ) -> ExposurePlan {
     let mut placed = record.cloned().unwrap_or_default();
@@ -35,7 +35,7 @@ pub fn plan(
 
 /// Adds a note about loopback to the confirmation prompt of a takeover on a `local` member. Compose opens a port on
 /// all interfaces by default, but such a member opens it only on loopback.
-pub(crate) fn ask_about_loopback(spec: &AppSpec, networks: &Networks, plan: &mut DataPlan) {
+pub(crate) fn add_loopback_note(spec: &AppSpec, networks: &MemberNetworks, plan: &mut DataPlan) {
     let member = plan.takeover.as_ref().and_then(|takeover| networks.get(&takeover.node));
     let is_local = member.is_some_and(|member| member.is_local);
     let mut ports = spec.services.values().flat_map(|service| &service.ports);
@@ -67,7 +67,10 @@ pub(crate) fn reject_taken_port(
 }
 
 /// Returns a warning for each port of `spec` that is limited to a member which does not exist.
-pub(crate) fn unknown_members(spec: &AppSpec, networks: &Networks) -> BTreeSet<String> {
+pub(crate) fn unknown_member_warnings(
+    spec: &AppSpec,
+    networks: &MemberNetworks,
+) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     for (name, service) in &spec.services {
         let named = service.ports.iter().flat_map(|port| &port.limits.members);

@@ -4,13 +4,16 @@ use raptor_model::AppSpec;
 use raptor_planner::services::copies::configured_failover_ms;
 use raptor_planner::workers::Grant;
 
-use crate::apps::exposure::Networks;
+use crate::apps::exposure::MemberNetworks;
 use crate::error::CommandError;
 
 /// Checks that the cluster has an owner, and two other full members as standby and witness.
 ///
 /// Unreachable members count, because the app runs without a lease until they are back.
-pub(crate) fn require_witness(spec: &AppSpec, members: &Networks) -> Result<(), CommandError> {
+pub(crate) fn require_witness(
+    spec: &AppSpec,
+    members: &MemberNetworks,
+) -> Result<(), CommandError> {
     if configured_failover_ms(spec).is_none() {
         return Ok(());
     }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_model::service::Runtime;
 use raptor_model::{AppRecord, AppSpec, Attempt, Revision, Timestamp};
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use serde::Serialize;
 
-use crate::apps::change::revision_before;
+use crate::apps::change::default_rollback_target;
 use crate::error::CommandError;
 
 /// One attempt to deploy a revision of an app.
@@ -49,8 +49,12 @@ pub struct AppHistory {
 ///
 /// Fails if the member does not respond.
 pub async fn history(client: &ApiClient, app: &str) -> Result<AppHistory, CommandError> {
-    let record = records(&client.app_sections().await?).remove(app).unwrap_or_default();
-    Ok(AppHistory { deploys: rows(&record), rollback_target: revision_before(&record).cloned() })
+    let record =
+        deployed_app_records(&client.app_sections().await?).remove(app).unwrap_or_default();
+    Ok(AppHistory {
+        deploys: rows(&record),
+        rollback_target: default_rollback_target(&record).cloned(),
+    })
 }
 
 fn images(spec: &AppSpec) -> BTreeMap<String, String> {
@@ -117,7 +121,7 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
 #[cfg(test)]
 mod tests {
     use raptor_model::{AppIntent, AppObservations};
-    use raptor_model::{AppSpec, Deploy, ServiceSpec};
+    use raptor_model::{AppSpec, DeployRecord, ServiceSpec};
 
     use super::*;
 
@@ -130,7 +134,10 @@ mod tests {
         record.intent.revisions.insert(revision, spec.to_canonical_json().into());
         let at = Timestamp::from_millis(millis);
         let replaces = replaces.map(Into::into);
-        record.intent.deploys.insert(attempt, Deploy::new("ann@home".to_owned(), at, replaces));
+        record
+            .intent
+            .deploys
+            .insert(attempt, DeployRecord::new("ann@home".to_owned(), at, replaces));
     }
 
     #[test]

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::try_join_all;
 use raptor_api::blobs::{BlobKind, PutBlob};
 use raptor_api::compression::compressed_body;
-use raptor_api::deploy::{records, running_spec};
-use raptor_api::error::chain;
+use raptor_api::deploy::{deployed_app_records, running_spec};
+use raptor_api::error::format_error_chain;
 use raptor_api::transport::file_body;
 use raptor_api::{
     AgentError, ApiClient, ClientError, FindImages, FindLayers, ImageContent, LoadReport, PinImage,
 };
-use raptor_compose::{Build, Reading};
+use raptor_compose::{Build, ParsedProject};
 use raptor_machines::config::Home;
 use raptor_model::image::ImageBlob;
 use raptor_model::service::{PullPolicy, Runtime};
@@ -26,7 +26,7 @@ use tokio_util::io::InspectReader;
 
 use crate::connect::agent::Connection;
 use crate::connect::endpoint::Endpoint;
-use crate::display::bytes;
+use crate::display::format_bytes;
 use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;
 use crate::transfer::Transfer;
@@ -43,7 +43,7 @@ pub struct LocalImage {
 }
 
 /// The result of resolving an image reference to a digest.
-struct Pinned {
+struct PinnedImage {
     /// The reference with its digest, or the original reference if no digest was found.
     reference: String,
     policy: PullPolicy,
@@ -78,7 +78,7 @@ fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
         let parsed = ImageReference::parse(image);
         if parsed.digest.is_some() {
             let policy = policy.map(|policy| *policy).unwrap_or_default();
-            pins.insert(parsed.name(), (image.clone(), policy));
+            pins.insert(parsed.without_digest(), (image.clone(), policy));
         }
     }
     pins
@@ -108,7 +108,7 @@ pub(crate) async fn pin_images(
         let last = previous_pins.get(&image);
         async move {
             let pinned = if session.dry_run {
-                last.map(|(reference, policy)| Pinned {
+                last.map(|(reference, policy)| PinnedImage {
                     reference: reference.clone(),
                     policy: *policy,
                     local: None,
@@ -122,7 +122,8 @@ pub(crate) async fn pin_images(
             Ok::<_, CommandError>((image, pinned))
         }
     });
-    let pins: BTreeMap<String, Option<Pinned>> = try_join_all(pins).await?.into_iter().collect();
+    let pins: BTreeMap<String, Option<PinnedImage>> =
+        try_join_all(pins).await?.into_iter().collect();
 
     for (image, policy) in app.services.values_mut().flat_map(references) {
         let Some(Some(pinned)) = pins.get(image) else { continue };
@@ -135,7 +136,7 @@ pub(crate) async fn pin_images(
     set_architectures(app, last, &known.collect());
 
     let mut images = Vec::new();
-    for Pinned { reference, local, warning, .. } in pins.into_values().flatten() {
+    for PinnedImage { reference, local, warning, .. } in pins.into_values().flatten() {
         if let Some(image) = local {
             images.push(LocalImage { reference, image });
         }
@@ -176,10 +177,10 @@ async fn pin(
     image: &str,
     policy: PullPolicy,
     last: Option<String>,
-) -> Result<Pinned, CommandError> {
+) -> Result<PinnedImage, CommandError> {
     // This host may have no Docker. The members can still resolve the image.
-    let here = docker.inspect(image).await.ok().flatten();
-    let local = here.as_ref().map(|here| here.pinned(image));
+    let here = docker.inspect_with_cli(image).await.ok().flatten();
+    let local = here.as_ref().map(|here| here.pin_reference(image));
     let parsed = ImageReference::parse(image);
     let is_only_here = here.as_ref().is_some_and(|here| here.registry_digest(&parsed).is_none());
     if let Some(reference) = &local
@@ -188,7 +189,7 @@ async fn pin(
         let reference = reference.clone();
         let names = here.iter().map(|here| here.architecture.clone());
         let architectures = names.filter(|name| !name.is_empty()).collect();
-        return Ok(Pinned {
+        return Ok(PinnedImage {
             reference,
             policy: PullPolicy::Never,
             local: here,
@@ -197,7 +198,7 @@ async fn pin(
         });
     }
     if policy == PullPolicy::Never {
-        return Ok(Pinned {
+        return Ok(PinnedImage {
             reference: image.to_owned(),
             policy,
             local: None,
@@ -232,7 +233,7 @@ async fn pin(
     };
     let is_local = pinned.problem.is_some() && request.local.as_ref() == Some(&pinned.image);
     let local = if is_local { here } else { None };
-    Ok(Pinned {
+    Ok(PinnedImage {
         reference: pinned.image,
         policy: PullPolicy::Missing,
         local,
@@ -255,7 +256,7 @@ pub async fn push_image(
 ) -> Result<u64, CommandError> {
     let client = &connection.client;
     let request = FindImages { images: vec![local.reference.clone()] };
-    let is_same = |pinned: &str| pinned == local.image.pinned(&local.reference);
+    let is_same = |pinned: &str| pinned == local.image.pin_reference(&local.reference);
     if client.call(&request).await?.iter().any(|report| is_same(&report.pinned)) {
         return Ok(0);
     }
@@ -274,7 +275,7 @@ pub async fn push_image(
     }
     match sent {
         Ok(sent_bytes) => {
-            progress.done(&name, &format!("copied, {}", bytes(sent_bytes)));
+            progress.done(&name, &format!("copied, {}", format_bytes(sent_bytes)));
             Ok(sent_bytes)
         }
         Err(error) => {
@@ -298,7 +299,8 @@ async fn save(
 ) -> Result<SavedImage, CommandError> {
     // The system's temporary directory may be in memory, which is too small for an image.
     let parent = Home::new(&session.home).images_directory();
-    let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    let failed =
+        |error: &dyn std::error::Error| CommandError::from_error_chain(ErrorKind::User, error);
     create_directory(&parent).map_err(|error| failed(&error))?;
     let directory = tempfile::Builder::new().prefix(".push-").tempdir_in(&parent)?;
     let wanted = layers.iter().cloned().collect();
@@ -333,16 +335,18 @@ impl SavedImage {
             layers.values().chain([config]).filter(|file| missing.contains(&file.sha256)).collect();
         let total: u64 = files.iter().map(|file| file.bytes).sum();
         let transfer = Transfer::default();
-        progress.stage(name, &format!("sending {}", bytes(total)));
+        progress.stage(name, &format!("sending {}", format_bytes(total)));
         for file in files {
             let opened = tokio::fs::File::open(&file.path).await.map_err(|error| {
                 AgentError::Unavailable(format!("cannot read {}: {error}", file.path.display()))
             })?;
-            let reader = InspectReader::new(opened, transfer.counter());
+            let reader = InspectReader::new(opened, transfer.counting_callback());
             let body = if compressed { compressed_body(reader) } else { file_body(reader) };
             let request =
                 PutBlob { kind: BlobKind::ImageFile, digest: file.sha256.clone(), compressed };
-            transfer.report(progress, name, Some(total), client.upload(&request, body)).await?;
+            transfer
+                .run_reporting_progress(progress, name, Some(total), client.upload(&request, body))
+                .await?;
         }
 
         progress.stage(name, "loading the image");
@@ -369,7 +373,7 @@ fn content_tag(image: &str, id: &str) -> String {
 pub(crate) async fn drop_needless_builds(
     session: &Session,
     client: &ApiClient,
-    reading: &mut Reading,
+    reading: &mut ParsedProject,
 ) {
     let docker = DockerImages::new(DOCKER);
     for (name, service) in &reading.app.services {
@@ -378,9 +382,9 @@ pub(crate) async fn drop_needless_builds(
             continue;
         }
         // This host may have no Docker. The members can still find the image.
-        let is_found = match docker.inspect(image).await {
+        let is_found = match docker.inspect_with_cli(image).await {
             Ok(Some(here)) => {
-                !matches!(docker.inspect(&content_tag(image, &here.id)).await, Ok(Some(_)))
+                !matches!(docker.inspect_with_cli(&content_tag(image, &here.id)).await, Ok(Some(_)))
             }
             _ if *pull == PullPolicy::Never => false,
             _ => {
@@ -433,11 +437,11 @@ async fn build_platforms(
     }
     let survey = Survey { app: app.name.clone(), ..Survey::default() };
     let docker = DockerClient::new(DOCKER);
-    let local_architecture = docker.text(&["version", "--format", "{{.Server.Arch}}"]);
+    let local_architecture = docker.run_for_text(&["version", "--format", "{{.Server.Arch}}"]);
     let (members, document, local_architecture) =
         tokio::join!(client.call(&survey), client.app_sections(), local_architecture);
     let members = members?;
-    let record = records(&document?).remove(&app.name);
+    let record = deployed_app_records(&document?).remove(&app.name);
     // If Docker does not work, the build itself reports a better error.
     let local_architecture = local_architecture.unwrap_or_default();
     let has_default =
@@ -508,14 +512,15 @@ async fn build_one(
 }
 
 async fn docker_text(service: &str, arguments: &[&str]) -> Result<String, CommandError> {
-    DockerClient::new(DOCKER).text(arguments).await.map_err(|error| {
-        let reason = error.refusal().map_or_else(|| chain(&error), str::to_owned);
+    DockerClient::new(DOCKER).run_for_text(arguments).await.map_err(|error| {
+        let reason =
+            error.rejection_message().map_or_else(|| format_error_chain(&error), str::to_owned);
         CommandError::user(format!("{service}: `docker {}`: {reason}", arguments.join(" ")))
     })
 }
 
 fn no_docker(error: &DockerError) -> CommandError {
-    CommandError::user(format!("cannot run docker: {}", chain(error)))
+    CommandError::user(format!("cannot run docker: {}", format_error_chain(error)))
         .with_hint("install Docker here, or build the image elsewhere and write `image:`")
 }
 
@@ -526,7 +531,7 @@ impl LocalImage {
     ///
     /// Fails if Docker does not respond, or does not have the image.
     pub async fn find(reference: String) -> Result<Self, CommandError> {
-        let found = DockerImages::new(DOCKER).inspect(&reference).await;
+        let found = DockerImages::new(DOCKER).inspect_with_cli(&reference).await;
         let found =
             found.map_err(|cause| CommandError::user(cause.to_string()).with_hint(cause.hint()))?;
         let Some(image) = found else {

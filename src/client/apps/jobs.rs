@@ -7,7 +7,7 @@ use raptor_api::deploy::{DeployOutcome, DeployResult};
 use raptor_api::{ApiClient, ServiceReport};
 use raptor_model::{AppRecord, JobState, Timestamp};
 
-use crate::apps::waiting::{Waited, interrupted, wait_for_app};
+use crate::apps::waiting::{WaitOutcome, interrupted_error, wait_for_app};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 
@@ -31,7 +31,10 @@ pub(crate) enum JobFailure {
 }
 
 /// Returns the result of the run that was requested `at`, or of a later run. Returns `None` until that run has ended.
-pub(crate) fn outcome(service: &ServiceReport, at: Timestamp) -> Option<Result<(), JobFailure>> {
+pub(crate) fn requested_run_outcome(
+    service: &ServiceReport,
+    at: Timestamp,
+) -> Option<Result<(), JobFailure>> {
     let job = service.service.clone();
     let Some(report) = &service.job else {
         return Some(Err(JobFailure::NoLongerAJob { job }));
@@ -61,21 +64,25 @@ pub(crate) async fn wait_for_jobs(
         let services = status.into_iter().flat_map(|status| &status.services);
         let requested = services
             .filter(|service| jobs.names.contains(&service.service) && service.wants_tasks());
-        let outcomes: Vec<_> =
-            requested.map(|service| outcome(service, jobs.at)).collect::<Option<_>>()?;
+        let outcomes: Vec<_> = requested
+            .map(|service| requested_run_outcome(service, jobs.at))
+            .collect::<Option<_>>()?;
         let error = outcomes.into_iter().find_map(Result::err).map(|failure| failure.to_string());
         let result = if error.is_some() { DeployResult::JobFailed } else { DeployResult::Deployed };
         Some(DeployOutcome { result, status: status.cloned(), error })
     });
     match waiting.await? {
-        Waited::Done(outcome) => Ok(outcome),
-        Waited::Interrupted | Waited::TimedOut => Err(interrupted()),
+        WaitOutcome::Done(outcome) => Ok(outcome),
+        WaitOutcome::Interrupted | WaitOutcome::TimedOut => Err(interrupted_error()),
     }
 }
 
 /// Returns a warning for each of `jobs` whose last run has an unknown outcome, and may have done some or all of its
 /// work.
-pub(crate) fn unknown_outcomes(record: Option<&AppRecord>, jobs: &BTreeSet<String>) -> Vec<String> {
+pub(crate) fn unknown_outcome_warnings(
+    record: Option<&AppRecord>,
+    jobs: &BTreeSet<String>,
+) -> Vec<String> {
     let runs = record.into_iter().flat_map(|record| &record.observed.job_runs);
     runs.filter(|(job, runs)| {
         jobs.contains(*job) && runs.values().any(|run| run.state == JobState::Unknown)

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_api::request::ListVolumes;
-use raptor_api::snapshots::{MoveData, Moved, PlanMoves};
+use raptor_api::snapshots::{MoveData, PlanMoves, VolumeMoveResult};
 use raptor_api::{ApiClient, ClientError};
 use raptor_planner::services::plan::{DataMove, DrainForecast};
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
-use crate::apps::readiness::unready_services;
-use crate::display::{bytes, printable};
+use crate::apps::readiness::wait_and_report_unready;
+use crate::display::{format_bytes, printable};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::machines::protection::warn_of_unprotected_snapshots;
@@ -40,7 +40,7 @@ pub struct SizedMove {
     size_bytes: Option<u64>,
     /// The result of the move. `None` until the move has been performed.
     #[serde(flatten)]
-    moved: Option<Moved>,
+    moved: Option<VolumeMoveResult>,
 }
 
 impl DataMoves {
@@ -86,21 +86,25 @@ impl SizedMove {
     /// Describes the move in one line, for a plan.
     pub fn describe(&self) -> String {
         let DataMove { source_name, target_name, volumes, .. } = &self.plan;
-        let size = self.size_bytes.map(|size| format!(" ({})", bytes(size))).unwrap_or_default();
+        let size =
+            self.size_bytes.map(|size| format!(" ({})", format_bytes(size))).unwrap_or_default();
         let data = if volumes.is_empty() {
             String::new()
         } else {
-            format!(" with {}{size}", list(volumes))
+            format!(" with {}{size}", join_with_commas(volumes))
         };
-        format!("move {}{data} from {source_name} to {target_name}", list(&self.services()))
+        format!(
+            "move {}{data} from {source_name} to {target_name}",
+            join_with_commas(&self.services())
+        )
     }
 
     /// Describes the result of the move, including the data left on the source. Returns `None` if the move has not
     /// been performed.
-    pub fn summary(&self) -> Option<String> {
+    pub fn describe_result(&self) -> Option<String> {
         let moved = self.moved.as_ref()?;
         let DataMove { source_name, target_name, volumes, .. } = &self.plan;
-        let services = list(&self.services());
+        let services = join_with_commas(&self.services());
         let mut lines = vec![format!("moved {services} to {target_name}")];
         lines.extend(moved.restored.saved_as.iter().map(|name| {
             format!("The data that {target_name} had under the same name was saved as the snapshot {name}")
@@ -137,27 +141,27 @@ impl SizedMove {
                  and they start on the new member");
         let mut raised = interrupt.clone();
         let moved = tokio::select! {
-            moved = announced("the data to move", client.call(&request)) => moved,
+            moved = announce_if_slow("the data to move", client.call(&request)) => moved,
             () = raised.raised() => return Err(CommandError::interrupted().with_hint(
                 "the move is cancelled, unless the tasks have already stopped; run `raptor services` to \
                  see where they run",
             )),
         };
-        self.finish(session, client, moved, interrupt).await
+        self.report_and_await_ready(session, client, moved, interrupt).await
     }
 
     /// Reports the result of the move, and waits until the services are ready on their new member.
     ///
     /// # Errors
     /// Fails if the move has failed, or if a service does not become ready.
-    pub async fn finish(
+    pub async fn report_and_await_ready(
         &mut self,
         session: &Session,
         client: &ApiClient,
-        moved: Result<Moved, ClientError>,
+        moved: Result<VolumeMoveResult, ClientError>,
         interrupt: &Interrupt,
     ) -> Result<(), CommandError> {
-        let services = list(&self.services());
+        let services = join_with_commas(&self.services());
         let DataMove { app, source_name, target_name, .. } = &self.plan;
         let moved = moved.map_err(|error| {
             CommandError::remote(format!("cannot move {services} to {target_name}: {error}"))
@@ -167,7 +171,7 @@ impl SizedMove {
         })?;
         session.note(&format!(
             "sent {}; the stop and the last writes took {:.1?}",
-            bytes(moved.sent_bytes),
+            format_bytes(moved.sent_bytes),
             std::time::Duration::from_millis(moved.handover_ms),
         ));
         for warning in &moved.restored.warnings {
@@ -179,7 +183,7 @@ impl SizedMove {
 
         let awaited: Vec<_> =
             self.plan.services.iter().map(|service| (app.clone(), service.clone())).collect();
-        let unready = unready_services(client, &awaited, target_name, interrupt).await?;
+        let unready = wait_and_report_unready(client, &awaited, target_name, interrupt).await?;
         let moved_services = self.services();
         match moved_services.first() {
             Some(first) if !unready.is_empty() => Err(CommandError::user(format!(
@@ -196,6 +200,6 @@ impl SizedMove {
 }
 
 /// Joins `names` with commas.
-pub fn list(names: &BTreeSet<String>) -> String {
+pub fn join_with_commas(names: &BTreeSet<String>) -> String {
     names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }

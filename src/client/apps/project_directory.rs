@@ -11,8 +11,9 @@ use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::request::ListProjectFiles;
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_model::manifest::{
-    COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, Piece, ProjectPath, Tree, is_within, location,
-    mark_written, project_paths, subtree, subtree_digest, writable_paths,
+    COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, PackLocation, ProjectPath, Tree, is_within,
+    mark_live_data_mounts, path_in_app_directory, project_paths, subtree, subtree_digest,
+    writable_paths,
 };
 use raptor_model::service::{MountSource, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, Revision};
@@ -22,7 +23,7 @@ use serde::Serialize;
 
 use crate::apps::app_secrets::AppSecrets;
 use crate::apps::project_scan::Scan;
-use crate::apps::project_upload::{Upload, pack};
+use crate::apps::project_upload::{Upload, group_into_packs};
 use crate::error::CommandError;
 
 /// The maximum number of deleted files that a plan lists by name.
@@ -108,7 +109,8 @@ impl MountedFiles {
             return Ok(Self::default());
         }
 
-        let mut earlier = DeployedFiles::from_record(record, secrets.files_key(spec));
+        let mut earlier =
+            DeployedFiles::from_record(record, secrets.ensure_project_files_key(spec));
         earlier.stored = client.call(&ListProjectFiles).await?;
         for old in &earlier.specs {
             let Some(digest) = &old.manifest else { continue };
@@ -154,7 +156,7 @@ impl MountedFiles {
 
         let written = [writable_paths(spec), earlier.data_paths.clone()].concat();
         for (_, service) in spec.services.iter_mut().filter(|(name, _)| is_chosen(name)) {
-            mark_written(service, &written);
+            mark_live_data_mounts(service, &written);
         }
 
         let before = earlier.written();
@@ -171,7 +173,7 @@ impl MountedFiles {
 
         for source in mount_sources(spec, &is_chosen) {
             let MountSource::Project { path, digest, is_written } = source else { continue };
-            let top = location(path);
+            let top = path_in_app_directory(path);
             *digest =
                 earlier.digest(if *is_written { &manifest.written } else { &scan.tree }, &top);
             if !*is_written {
@@ -247,7 +249,7 @@ impl DeployedFiles {
     /// Returns the digest of the mount at `top`. The hash is keyed, because it appears in the document, and the
     /// content of a small file could otherwise be guessed.
     fn digest(&self, tree: &Tree, top: &str) -> String {
-        self.key.id::<32>(subtree_digest(tree, top).as_bytes())
+        self.key.keyed_hash::<32>(subtree_digest(tree, top).as_bytes())
     }
 
     /// Returns the writable mounts of all earlier revisions, each with its manifest if the member has it.
@@ -265,14 +267,14 @@ impl DeployedFiles {
         let empty = Tree::new();
         for (mount, manifest) in self.mounts() {
             let from = manifest.map_or(&empty, |manifest| &manifest.written);
-            replace_subtree(&mut tree, &location(mount.path), from);
+            replace_subtree(&mut tree, &path_in_app_directory(mount.path), from);
         }
         tree
     }
 
     /// Finds the file content with the hash `sha256` in an existing pack. Returns its position and the pack's size
     /// in bytes.
-    fn piece(&self, sha256: &str) -> Option<(&Piece, u64)> {
+    fn piece(&self, sha256: &str) -> Option<(&PackLocation, u64)> {
         let digests = self.specs.iter().rev().filter_map(|spec| spec.manifest.as_ref());
         digests.filter_map(|digest| self.manifests.get(digest)).find_map(|manifest| {
             let piece = manifest.pieces.get(sha256)?;
@@ -310,7 +312,7 @@ fn keep_files_of_other_services(
 ) -> Result<(), CommandError> {
     for mount in mounts {
         if mount.is_written {
-            replace_subtree(&mut manifest.written, &location(mount.path), before);
+            replace_subtree(&mut manifest.written, &path_in_app_directory(mount.path), before);
             continue;
         }
         let Some(copy) = earlier.manifests.values().find_map(|old| old.copies.get(mount.digest))
@@ -333,13 +335,13 @@ fn add_written_paths(
     before: &Tree,
 ) -> BTreeSet<String> {
     let (here, missing): (Vec<&ProjectPath<'_>>, Vec<&ProjectPath<'_>>) =
-        mounts.iter().partition(|mount| scan.tree.contains_key(&location(mount.path)));
+        mounts.iter().partition(|mount| scan.tree.contains_key(&path_in_app_directory(mount.path)));
     for mount in here.into_iter().filter(|mount| mount.is_written) {
-        replace_subtree(&mut manifest.written, &location(mount.path), &scan.tree);
+        replace_subtree(&mut manifest.written, &path_in_app_directory(mount.path), &scan.tree);
     }
     let mut warnings = BTreeSet::new();
     for mount in missing {
-        let top = location(mount.path);
+        let top = path_in_app_directory(mount.path);
         // The data may have been deployed from another host, so its absence here is not a deletion.
         if mount.is_written && earlier.mounts().any(|(old, _)| paths_overlap(old.path, mount.path))
         {
@@ -371,7 +373,7 @@ fn update_shared_file_mounts(
             let MountSource::Project { path, digest, is_written: true } = &mut mount.source else {
                 continue;
             };
-            let top = location(path);
+            let top = path_in_app_directory(path);
             let is_file =
                 before.get(&top).or(new.get(&top)).is_some_and(|entry| !entry.is_directory());
             if is_file && subtree_digest(before, &top) != subtree_digest(new, &top) {
@@ -396,7 +398,7 @@ fn find_file_changes(
     let mut touched = BTreeSet::new();
     let mut offered = BTreeSet::new();
     for mount in mounts.iter().filter(|mount| mount.is_written) {
-        let top = location(mount.path);
+        let top = path_in_app_directory(mount.path);
         let last = earlier.mounts().filter(|(old, _)| paths_overlap(old.path, mount.path)).last();
         let counted = if last.is_some() { &mut touched } else { &mut offered };
         for (path, entry) in subtree(new, &top) {
@@ -406,7 +408,7 @@ fn find_file_changes(
         }
         for (path, old) in subtree(before, &top) {
             if !old.is_directory() && new.get(path).is_none_or(Entry::is_directory) {
-                changes.deleted.insert(mount.show(path));
+                changes.deleted.insert(mount.display_path(path));
             }
         }
         if new.contains_key(&top) && matches!(last, Some((old, None)) if old.digest != mount.digest)
@@ -434,7 +436,7 @@ fn prepare_upload(
         }
     }
 
-    let files = manifest.trees().flat_map(Tree::values).filter_map(Entry::file);
+    let files = manifest.trees().flat_map(Tree::values).filter_map(Entry::file_digest_and_size);
     let sizes: BTreeMap<String, u64> =
         files.map(|(sha256, size)| (sha256.to_owned(), size)).collect();
     let mut used: BTreeMap<&str, u64> = BTreeMap::new();
@@ -463,7 +465,7 @@ fn prepare_upload(
 
     let reused =
         manifest.packs.keys().filter(|pack| earlier.stored.contains(*pack)).cloned().collect();
-    let packs = pack(new, &mut manifest, &earlier.key)?;
+    let packs = group_into_packs(new, &mut manifest, &earlier.key)?;
     let bytes = earlier.key.seal_manifest(&manifest);
     let bytes = bytes.ok_or_else(|| CommandError::bug("a manifest cannot be encrypted"))?;
     if bytes.len() as u64 > MANIFEST_BYTES_MAX {

@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use raptor_compose::ProjectFileError;
-use raptor_model::manifest::{Content, Entry, PACK_BYTES_MAX, Tree, location};
-use raptor_sys::files::sha256_of_copy;
+use raptor_model::manifest::{Entry, EntryContent, PACK_BYTES_MAX, Tree, path_in_app_directory};
+use raptor_sys::files::copy_with_sha256;
 
 use crate::error::CommandError;
 
@@ -37,8 +37,8 @@ pub struct Scan {
 
 impl Scan {
     pub fn new(directory: &Path) -> Result<Self, CommandError> {
-        let directory =
-            fs::canonicalize(directory).map_err(|error| unreadable(directory, &error))?;
+        let directory = fs::canonicalize(directory)
+            .map_err(|error| unreadable_file_error(directory, &error))?;
         Ok(Self { directory, ..Self::default() })
     }
 
@@ -61,7 +61,8 @@ impl Scan {
         let local = self.local(path);
         let existing = local.ancestors().find(|above| above.symlink_metadata().is_ok());
         let existing = existing.unwrap_or(&local);
-        let real = fs::canonicalize(existing).map_err(|error| unreadable(existing, &error))?;
+        let real =
+            fs::canonicalize(existing).map_err(|error| unreadable_file_error(existing, &error))?;
         if real == existing {
             return Ok(path.to_owned());
         }
@@ -79,11 +80,11 @@ impl Scan {
     /// not exist.
     pub fn add(&mut self, path: &str) -> Result<(), CommandError> {
         let local = self.local(path);
-        let top = location(path);
+        let top = path_in_app_directory(path);
         match local.symlink_metadata() {
             _ if self.tree.contains_key(&top) => return Ok(()),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(unreadable(&local, &error)),
+            Err(error) => return Err(unreadable_file_error(&local, &error)),
             Ok(found) if found.is_dir() || found.is_file() => {}
             Ok(_) => {
                 let error = CommandError::usage(format!("{path} is a socket, a pipe or a device"));
@@ -94,7 +95,7 @@ impl Scan {
         for found in walkdir::WalkDir::new(&local).sort_by_file_name() {
             let found = found.map_err(|error| {
                 let place = error.path().unwrap_or(&local).to_owned();
-                unreadable(
+                unreadable_file_error(
                     &place,
                     &error.into_io_error().unwrap_or_else(|| ErrorKind::Other.into()),
                 )
@@ -119,12 +120,12 @@ impl Scan {
     /// Returns the manifest entry for `path`, and remembers a regular file in `files`. Returns `None` for a socket,
     /// pipe or device.
     fn entry(&mut self, path: &Path) -> Result<Option<Entry>, CommandError> {
-        let failed = |error: io::Error| unreadable(path, &error);
+        let failed = |error: io::Error| unreadable_file_error(path, &error);
         let metadata = path.symlink_metadata().map_err(failed)?;
         let content = if metadata.is_dir() {
-            Content::Directory
+            EntryContent::Directory
         } else if metadata.is_symlink() {
-            Content::Link(utf8_name(&fs::read_link(path).map_err(failed)?, path)?.to_owned())
+            EntryContent::Link(utf8_name(&fs::read_link(path).map_err(failed)?, path)?.to_owned())
         } else if !metadata.is_file() {
             return Ok(None);
         } else if metadata.len() > PACK_BYTES_MAX {
@@ -137,10 +138,10 @@ impl Scan {
                 Ok(())
             };
             let sha256 =
-                sha256_of_copy(File::open(path).map_err(failed)?, count).map_err(failed)?;
+                copy_with_sha256(File::open(path).map_err(failed)?, count).map_err(failed)?;
             let file = LocalFile { path: path.to_owned(), sha256: sha256.clone(), size };
             self.files.entry(sha256.clone()).or_insert(file);
-            Content::File { sha256, size }
+            EntryContent::File { sha256, size }
         };
         let seconds = metadata.mtime().saturating_mul(1_000_000_000);
         Ok(Some(Entry {
@@ -154,7 +155,10 @@ impl Scan {
 
 /// Fails if a symbolic link inside `directory` or its Git repository leads `path` out of `directory`. Other links,
 /// such as those in `/etc`, belong to the host and are trusted.
-pub(crate) fn check_links(directory: &Path, path: &Path) -> Result<(), ProjectFileError> {
+pub(crate) fn reject_escaping_symlinks(
+    directory: &Path,
+    path: &Path,
+) -> Result<(), ProjectFileError> {
     // A path that does not exist cannot leak anything.
     let Ok(real) = fs::canonicalize(path) else { return Ok(()) };
     let directory = fs::canonicalize(directory)?;
@@ -179,7 +183,7 @@ fn utf8_name<'p>(name: &'p Path, place: &Path) -> Result<&'p str, CommandError> 
     })
 }
 
-pub fn unreadable(path: &Path, error: &io::Error) -> CommandError {
+pub fn unreadable_file_error(path: &Path, error: &io::Error) -> CommandError {
     CommandError::user(format!("cannot read {}: {error}", path.display())).with_hint(
         "a deploy copies everything in a mounted path: make it readable, or move it away",
     )

@@ -11,15 +11,15 @@ use raptor_api::ApiClient;
 use raptor_api::blobs::{BlobKind, PutBlob};
 use raptor_api::request::ListProjectFiles;
 use raptor_api::transport::Body;
-use raptor_model::manifest::{Manifest, Piece};
+use raptor_model::manifest::{Manifest, PackLocation};
 use raptor_model::{NoProgress, Progress};
 use raptor_store::secrets::AppKey;
-use raptor_sys::files::sha256_of_copy;
+use raptor_sys::files::copy_with_sha256;
 use raptor_sys::task::spawn_blocking;
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 
-use crate::apps::project_scan::{LocalFile, unreadable};
+use crate::apps::project_scan::{LocalFile, unreadable_file_error};
 use crate::display;
 use crate::error::CommandError;
 use crate::transfer::Transfer;
@@ -59,7 +59,7 @@ pub struct Pack {
 
 /// Groups `files` into packs, and records the position of each file in `manifest`. Reads the files again to compute
 /// the digests of the packs.
-pub fn pack(
+pub fn group_into_packs(
     mut files: Vec<LocalFile>,
     manifest: &mut Manifest,
     key: &AppKey,
@@ -85,7 +85,7 @@ pub fn pack(
 
     for pack in &mut packs {
         let mut hash = Sha256::new();
-        read_files(&pack.files, key, |bytes| {
+        encrypt_files(&pack.files, key, |bytes| {
             hash.update(bytes);
             Ok(())
         })?;
@@ -95,7 +95,7 @@ pub fn pack(
         for file in &pack.files {
             manifest.pieces.insert(
                 file.sha256.clone(),
-                Piece { pack: pack.digest.clone(), offset, is_sealed: true },
+                PackLocation { pack: pack.digest.clone(), offset, is_sealed: true },
             );
             offset += AppKey::sealed_size(file.size);
         }
@@ -104,21 +104,21 @@ pub fn pack(
 }
 
 /// Encrypts `files` and passes the bytes to `write`. Fails if a file has changed since the scan.
-pub(crate) fn read_files(
+pub(crate) fn encrypt_files(
     files: &[LocalFile],
     key: &AppKey,
     mut write: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> Result<(), CommandError> {
     for LocalFile { path, sha256, size } in files {
-        let mut sealer = key.sealer(sha256, &mut write);
+        let mut sealer = key.file_encryptor(sha256, &mut write);
         let found = File::open(path)
-            .and_then(|file| sha256_of_copy(file.take(*size), |bytes| sealer.push(bytes)));
-        if found.map_err(|error| unreadable(path, &error))? != *sha256 {
+            .and_then(|file| copy_with_sha256(file.take(*size), |bytes| sealer.push(bytes)));
+        if found.map_err(|error| unreadable_file_error(path, &error))? != *sha256 {
             let error =
                 CommandError::user(format!("{} has changed during the deploy", path.display()));
             return Err(error.with_hint("stop the process that writes to it, and deploy again"));
         }
-        sealer.finish().map_err(|error| unreadable(path, &error))?;
+        sealer.finish().map_err(|error| unreadable_file_error(path, &error))?;
     }
     Ok(())
 }
@@ -145,13 +145,14 @@ impl Upload {
         let total: u64 = packs.iter().map(|pack| pack.size).sum();
         let transfer = Transfer::default();
         let shown: &dyn Progress = if total > MEGABYTE { progress } else { &NoProgress };
-        shown.stage(NAME, &format!("sending {}", display::bytes(total)));
+        shown.stage(NAME, &format!("sending {}", display::format_bytes(total)));
         for pack in packs {
-            let sent =
-                transfer.report(shown, NAME, Some(total), pack.send(client, &transfer)).await;
+            let sent = transfer
+                .run_reporting_progress(shown, NAME, Some(total), pack.send(client, &transfer))
+                .await;
             sent.inspect_err(|_| progress.failed(NAME, "not copied"))?;
         }
-        shown.done(NAME, &format!("copied, {}", display::bytes(total)));
+        shown.done(NAME, &format!("copied, {}", display::format_bytes(total)));
 
         if let Some((digest, bytes)) = &self.manifest {
             client
@@ -177,9 +178,9 @@ impl Pack {
         let (sender, mut chunks) = mpsc::channel::<io::Result<Vec<u8>>>(CHUNK_QUEUE);
         let files = self.files.clone();
         let key = self.key.clone();
-        let count = transfer.counter();
+        let count = transfer.counting_callback();
         let reading = spawn_blocking(move || {
-            let read = read_files(&files, &key, |bytes| {
+            let read = encrypt_files(&files, &key, |bytes| {
                 count(bytes);
                 sender.blocking_send(Ok(bytes.to_vec())).map_err(|_| ErrorKind::BrokenPipe.into())
             });

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use raptor_api::{ApiClient, AppStatus, ReportedState, ServiceReport, TaskReport};
+use raptor_api::{ApiClient, AppStatus, ServiceReport, TaskReport, TaskStateSummary};
 use raptor_model::{Name, Status};
 use tokio::time::sleep;
 
-use crate::apps::waiting::{Waited, wait_until};
+use crate::apps::waiting::{WaitOutcome, wait_until};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 
@@ -16,12 +16,12 @@ const RESTARTS_MAX: u32 = 2;
 
 /// Returns whether a new task has restarted so often that a command should stop waiting for it.
 pub(crate) fn keeps_crashing(task: &TaskReport) -> bool {
-    task.state != ReportedState::Ready && task.restarts > RESTARTS_MAX
+    task.state != TaskStateSummary::Ready && task.restarts > RESTARTS_MAX
 }
 
 /// Waits for `services`, given as pairs of app and service name, to become ready on `node`. Returns a message for
 /// each service that does not.
-pub(crate) async fn unready_services(
+pub(crate) async fn wait_and_report_unready(
     client: &ApiClient,
     services: &[(String, String)],
     node: &Name,
@@ -29,9 +29,9 @@ pub(crate) async fn unready_services(
 ) -> Result<Vec<String>, CommandError> {
     let is_settled = |report: &ServiceReport| {
         let mut here = report.tasks.iter().filter(|task| task.node.as_ref() == Some(node));
-        report.replicas() == Some(0)
+        report.desired_replicas() == Some(0)
             || report.job.is_some()
-            || here.any(|task| task.state == ReportedState::Ready || keeps_crashing(task))
+            || here.any(|task| task.state == TaskStateSummary::Ready || keeps_crashing(task))
     };
     let mut unready = Vec::new();
     let waited = wait_until(client, interrupt, READY_TIMEOUT, |apps: &[AppStatus]| {
@@ -58,7 +58,7 @@ pub(crate) async fn unready_services(
         waited = waited => waited?,
         error = failure_of(client, node) => return Err(error),
     };
-    if matches!(waited, Waited::Interrupted) {
+    if matches!(waited, WaitOutcome::Interrupted) {
         return Err(CommandError::interrupted().with_hint(format!(
             "{node} has the data; `raptor services` shows when the services are ready"
         )));

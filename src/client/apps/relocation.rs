@@ -4,9 +4,11 @@ use raptor_api::app_fields::IntentFields;
 use raptor_api::request::GetSshInfo;
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{ApiClient, WriteRequest, fields};
-use raptor_store::document::DRAINED;
+use raptor_store::document::DRAINED_MEMBERS_SECTION;
 
-use crate::apps::change::{AppService, ServiceChanged, ServiceWrite, Wording, name_of};
+use crate::apps::change::{
+    AppService, ChangeWording, ServiceChanged, ServiceWrite, qualified_service_name,
+};
 use crate::apps::check_tasks_known;
 use crate::apps::moves::DataMoves;
 use crate::change::PlannedChange;
@@ -39,7 +41,7 @@ pub async fn plan<'a>(
     check_tasks_known(app)?;
 
     let member = client.call(&GetSshInfo { node }).await?;
-    let name = name_of(target);
+    let name = qualified_service_name(target);
     if service.job.is_some() {
         return Err(CommandError::user(format!("{name} is a job, and jobs cannot be moved"))
             .with_hint("set `x-machines` in the Compose file to choose where the job runs next"));
@@ -55,7 +57,7 @@ pub async fn plan<'a>(
         return Err(CommandError::user(format!("{name} cannot move to {}: {reason}", member.name)));
     }
     if !data.moves.is_empty() {
-        if fields::drain(member.node).exists(&client.sections(&[DRAINED]).await?) {
+        if fields::drain(member.node).exists(&client.sections(&[DRAINED_MEMBERS_SECTION]).await?) {
             return Err(CommandError::user(format!(
                 "{name} cannot move: {} is drained",
                 member.name
@@ -74,7 +76,7 @@ pub async fn plan<'a>(
     }
 
     let suffix = format!(" to {}", member.name);
-    let wording = Wording { verb: "move", past_tense: "moved", suffix: &suffix };
+    let wording = ChangeWording { verb: "move", past_tense: "moved", suffix: &suffix };
     let change = IntentFields(&app.app).moves().entry(&service.service).set(&member.node);
     let mut write = ServiceWrite::new(target, wording, change, move |report| {
         report.is_ready()

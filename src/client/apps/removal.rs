@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::{records, records_with_removed, removal_changes};
+use raptor_api::deploy::{all_app_records, deployed_app_records, removal_changes};
 use raptor_api::request::ListVolumes;
 use raptor_api::{ApiClient, AppStatus, VolumeReport, WriteRequest, fields};
 use raptor_model::{AppRecords, EventKind};
@@ -10,9 +10,9 @@ use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::apps::unreachable::{Unconfirmed, suspend_failover};
-use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, interrupted, wait_for_app};
-use crate::apps::{check_app, check_tasks_known};
+use crate::apps::unreachable::{UnconfirmedMembers, suspend_failover};
+use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, interrupted_error, wait_for_app};
+use crate::apps::{check_app_exists, check_tasks_known};
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::display;
@@ -20,11 +20,11 @@ use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent};
 use crate::machines::protection::last_copy_warning;
-use crate::secrets::only_of_app;
+use crate::secrets::secrets_exclusive_to_app;
 use crate::session::Session;
 use crate::volumes::{
-    describe, describe_kept_data, leave_app_data, own_volumes, record_deletions, remove_volume,
-    undeleted_volumes,
+    describe_kept_data, format_with_sizes, kept_data_mark_changes, pending_deletions_change,
+    remove_volume, undeleted_volumes, volumes_exclusive_to_app,
 };
 
 const LEFT_VOLUMES_HINT: &str = "run `raptor volume ls` to list the volumes that a removed app left behind, and `raptor volume rm` to \
@@ -72,7 +72,7 @@ pub struct AppRemoved {
     pub copied: Option<String>,
     /// The members that have not confirmed that the app's tasks have stopped.
     #[serde(flatten)]
-    pub unconfirmed: Unconfirmed,
+    pub unconfirmed: UnconfirmedMembers,
 }
 
 /// Plans the removal of an app that has passed [`check_removable`]. Performing it waits until the tasks have stopped.
@@ -90,9 +90,9 @@ pub async fn plan_removal(
     let document = client.document().await?;
     let listed = client.call(&ListVolumes).await?;
     let members = client.members().await?;
-    let all_apps = records_with_removed(&document);
+    let all_apps = all_app_records(&document);
 
-    let mut own = own_volumes(&document, &app, &listed, &members);
+    let mut own = volumes_exclusive_to_app(&document, &app, &listed, &members);
     own.extend(undeleted_volumes(&all_apps, &app, &listed, &members));
     let (deleted, volumes) = if with_volumes {
         (own.clone(), OwnVolumes::Deleted(own))
@@ -109,9 +109,10 @@ pub async fn plan_removal(
     let copied =
         statuses.filter(|status| status.copied_at.is_some()).map(|status| status.volume).min();
 
-    let mut changes = removal_changes(&app, &records(&document), &listed, wall_clock());
-    changes.extend(leave_app_data(&document, &app));
-    changes.extend(record_deletions(&all_apps, &app, &deleted, &members));
+    let mut changes =
+        removal_changes(&app, &deployed_app_records(&document), &listed, wall_clock());
+    changes.extend(kept_data_mark_changes(&document, &app));
+    changes.extend(pending_deletions_change(&all_apps, &app, &deleted, &members));
     for sentence in describe_kept_data(&document, &app, &members) {
         session.note(&sentence);
     }
@@ -120,7 +121,7 @@ pub async fn plan_removal(
             session.note(&last_copy_warning(copy, wall_clock()));
         }
     }
-    for secret in only_of_app(&document, &app) {
+    for secret in secrets_exclusive_to_app(&document, &app) {
         changes.push(fields::secret(secret.as_str()).unset());
     }
 
@@ -128,7 +129,8 @@ pub async fn plan_removal(
     let plan = RemovalPlan { request: request.clone(), volumes: volumes.clone() };
     Ok(PlannedChange::new(plan, async move {
         if !deleted.is_empty() {
-            let question = format!("remove {app} and delete its data: {}", describe(&deleted));
+            let question =
+                format!("remove {app} and delete its data: {}", format_with_sizes(&deleted));
             confirm(session, &question).await?;
         }
         // Both steps read the document again, because the prompt and the release may take long.
@@ -138,7 +140,7 @@ pub async fn plan_removal(
         let data = if deleted.is_empty() { "" } else { " with its data" };
         let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
         // The secrets in this request belong to the app, and get no events of their own.
-        client.write(&request).await?;
+        client.write_document(&request).await?;
         journal::record(session, &client, vec![event]).await;
 
         let mut warned = BTreeSet::new();
@@ -154,9 +156,9 @@ pub async fn plan_removal(
             None
         };
         let stopped = match wait_for_app(&client, &app, &interrupt, CHANGE_TIMEOUT, is_gone).await {
-            Ok(Waited::Done(())) => Ok(()),
-            Ok(Waited::Interrupted) => Err(interrupted()),
-            Ok(Waited::TimedOut) => {
+            Ok(WaitOutcome::Done(())) => Ok(()),
+            Ok(WaitOutcome::Interrupted) => Err(interrupted_error()),
+            Ok(WaitOutcome::TimedOut) => {
                 Err(CommandError::user(format!("the tasks of {app} have not stopped"))
                     .with_hint(format!("run `raptor service tasks {app}` to list them")))
             }
@@ -165,7 +167,7 @@ pub async fn plan_removal(
         stopped.map_err(|error| with_left_volumes(error, &app, &deleted))?;
 
         let services = before.as_ref().map_or(&[][..], |status| &status.services);
-        let unconfirmed = Unconfirmed::after_stop(&client, &app, services)
+        let unconfirmed = UnconfirmedMembers::after_stop(&client, &app, services)
             .await
             .map_err(|error| with_left_volumes(error, &app, &deleted))?;
 
@@ -185,8 +187,7 @@ async fn check_owners_unchanged(
     planned: &AppRecords,
 ) -> Result<(), CommandError> {
     let Some(planned) = planned.get(app) else { return Ok(()) };
-    let current =
-        records_with_removed(&client.app_sections().await?).remove(app).unwrap_or_default();
+    let current = all_app_records(&client.app_sections().await?).remove(app).unwrap_or_default();
 
     for (key, owner) in &current.ownership.volumes {
         if planned.ownership.volumes.get(key).is_some_and(|former| former != owner) {
@@ -210,12 +211,12 @@ pub async fn check_removable(
     app: &str,
     with_volumes: bool,
 ) -> Result<(), CommandError> {
-    let all_apps = records_with_removed(&client.app_sections().await?);
+    let all_apps = all_app_records(&client.app_sections().await?);
     if !pending_deletions(&all_apps, app).is_empty() {
         return Ok(());
     }
     if !with_volumes {
-        return check_app(apps, app);
+        return check_app_exists(apps, app);
     }
 
     // An app is still listed while its last tasks stop, but its file no longer tells which volumes are its own.
@@ -227,7 +228,7 @@ pub async fn check_removable(
             CommandError::user(format!("{app} is already removed")).with_hint(LEFT_VOLUMES_HINT)
         );
     }
-    check_app(apps, app).map_err(|error| error.with_hint(LEFT_VOLUMES_HINT))
+    check_app_exists(apps, app).map_err(|error| error.with_hint(LEFT_VOLUMES_HINT))
 }
 
 /// Tries to delete every volume, so that one unreachable member does not block the others.
@@ -261,7 +262,7 @@ fn with_left_volumes(error: CommandError, app: &str, left: &[VolumeReport]) -> C
     error
         .with_detail(format!(
             "{app} is removed, but these volumes were not deleted: {}",
-            describe(left)
+            format_with_sizes(left)
         ))
         .with_hint(deletion_remedy(app))
 }

@@ -1,7 +1,7 @@
 //! The steps of a deploy around [`PreparedDeploy`]: builds, the user's consent, and the check of the published ports.
 
-use raptor_api::deploy::records;
-use raptor_compose::Reading;
+use raptor_api::deploy::deployed_app_records;
+use raptor_compose::ParsedProject;
 
 use crate::apps::current::with_dependencies;
 use crate::apps::deploy::{Deployed, PreparedDeploy};
@@ -29,7 +29,7 @@ pub enum Rollout {
 /// Fails if a build fails, if the cluster does not respond, or if it cannot run the app.
 pub async fn prepare(
     session: &Session,
-    mut reading: Reading,
+    mut reading: ParsedProject,
     only: &[String],
 ) -> Result<Rollout, CommandError> {
     let connection = agent::open(session).await?;
@@ -37,7 +37,8 @@ pub async fn prepare(
 
     let mut only = only.to_vec();
     if !only.is_empty() {
-        let record = records(&connection.client.app_sections().await?).remove(&reading.app.name);
+        let record = deployed_app_records(&connection.client.app_sections().await?)
+            .remove(&reading.app.name);
         only = with_dependencies(record.as_deref(), &reading.app, &only);
         reading.builds.retain(|service, _| only.contains(service));
     }
@@ -49,13 +50,13 @@ pub async fn prepare(
     let mut deployment = PreparedDeploy::prepare(session, connection, reading, &only).await?;
     deployment.plan_ports(session).await;
     session.warn_all(&deployment.warnings);
-    let Some(deployed) = deployment.already_deployed().await? else {
+    let Some(deployed) = deployment.result_if_unchanged().await? else {
         return Ok(Rollout::Needed(Box::new(deployment)));
     };
 
     if !session.dry_run {
         deployment.record_repeat().await?;
-        deployment.check_ports(session, &deployed).await;
+        deployment.warn_of_unreachable_ports(session, &deployed).await;
     }
     Ok(Rollout::Unchanged(Box::new(deployed)))
 }
@@ -92,6 +93,6 @@ pub async fn perform(
     let progress = session.ui.progress();
     let deployed = deployment.perform(session, detach, progress.as_ref(), interrupt).await?;
     drop(progress);
-    deployment.check_ports(session, &deployed).await;
+    deployment.warn_of_unreachable_ports(session, &deployed).await;
     Ok(deployed)
 }

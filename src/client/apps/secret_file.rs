@@ -34,7 +34,7 @@ pub fn read(path: &str) -> io::Result<Option<SecretFile>> {
 
 /// Rejects encrypted secrets that together do not fit into the single write of a deploy, before anything is
 /// uploaded.
-pub(crate) fn check_total(secrets: &[FieldChange]) -> Result<(), CommandError> {
+pub(crate) fn check_total_size(secrets: &[FieldChange]) -> Result<(), CommandError> {
     if json!(secrets).to_string().len() <= BATCH_SIZE_MAX {
         return Ok(());
     }
@@ -64,7 +64,7 @@ mod tests {
         let text = "A".repeat(of_size(750 * 1024).unwrap().unwrap().content.len());
         let sealed = seal(&text, [key(1).node_id()], &[], Timestamp::default(), &[1; 32]).unwrap();
         let change = FieldChange::Set { path: "secrets.a".parse().unwrap(), value: json!(sealed) };
-        assert!(check_total(std::slice::from_ref(&change)).is_ok());
-        assert!(check_total(&[change.clone(), change]).is_err());
+        assert!(check_total_size(std::slice::from_ref(&change)).is_ok());
+        assert!(check_total_size(&[change.clone(), change]).is_err());
     }
 }

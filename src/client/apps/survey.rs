@@ -7,12 +7,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use raptor_api::ApiClient;
-use raptor_compose::Reading;
+use raptor_compose::ParsedProject;
 use raptor_model::{AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, Takeover};
 use raptor_planner::services::survey::{
-    DataPlan, DataPlanInput, MemberInventory, Survey, find_takeover, plan_data, use_in_place,
+    DataPlan, DataPlanInput, MemberInventory, Survey, find_takeover, mount_existing_data, plan_data,
 };
-use raptor_planner::services::volumes::other_data;
+use raptor_planner::services::volumes::data_outside_app;
 use raptor_sys::files::{file_id, sha256};
 use tokio::time::sleep;
 
@@ -27,11 +27,11 @@ const RETURN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Finds out which members have the data of `spec`, and changes `spec` to mount the data that it takes over from
 /// Docker Compose. If the deploy is not possible, the error lists every reason.
-pub(crate) async fn find_data(
+pub(crate) async fn locate_and_adopt_data(
     connection: &Connection,
     apps: &AppRecords,
     machines: &MachineRecords,
-    reading: &Reading,
+    reading: &ParsedProject,
     spec: &mut AppSpec,
 ) -> Result<DataPlan, CommandError> {
     let record = apps.get(&spec.name).cloned().unwrap_or_default();
@@ -56,7 +56,7 @@ pub(crate) async fn find_data(
     if let Some(takeover) = &takeover {
         // Treat an unreadable path as existing, so that the scan of the directory reports the error.
         let is_here = |path: &str| directory.join(path).try_exists().unwrap_or(true);
-        in_place = use_in_place(spec, &record, takeover, &is_here);
+        in_place = mount_existing_data(spec, &record, takeover, &is_here);
     }
     if !is_first || takeover.is_some() {
         members = survey_members(connection, reading, spec, &record).await?;
@@ -66,7 +66,7 @@ pub(crate) async fn find_data(
         spec,
         record: &record,
         apps,
-        other_data: &other_data(&spec.name, apps, machines),
+        other_data: &data_outside_app(&spec.name, apps, machines),
         members: &members,
         takeover: takeover.as_ref(),
         in_place: &in_place,
@@ -88,7 +88,7 @@ pub(crate) async fn find_data(
 /// Asks the members which of the app's data they have. The app's home member comes first in the result.
 async fn survey_members(
     connection: &Connection,
-    reading: &Reading,
+    reading: &ParsedProject,
     spec: &AppSpec,
     record: &AppRecord,
 ) -> Result<Vec<MemberInventory>, CommandError> {
@@ -128,7 +128,7 @@ fn is_takeover_directory(
 }
 
 /// Waits until `node` has undone a failed takeover. Returns `false` after a timeout or an interrupt.
-pub(crate) async fn wait_for_compose(
+pub(crate) async fn wait_for_takeover_undo(
     client: &ApiClient,
     app: &str,
     node: NodeId,

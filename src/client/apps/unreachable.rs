@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::request::{PollTasks, PolledMember};
 use raptor_api::snapshots::SuspendFailover;
-use raptor_api::{ApiClient, ReportedState, ServiceReport, TaskReport};
+use raptor_api::{ApiClient, ServiceReport, TaskReport, TaskStateSummary};
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{Member, Name, NodeId, Status};
 use serde::Serialize;
@@ -63,7 +63,8 @@ async fn poll_tasks(
 ///
 /// Fails if neither the standby nor the witness releases the lease, or if the agent is unreachable.
 pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<(), CommandError> {
-    let record = records(&client.app_sections().await?).remove(app).unwrap_or_default();
+    let record =
+        deployed_app_records(&client.app_sections().await?).remove(app).unwrap_or_default();
     if record.possible_grantors().next().is_none() {
         return Ok(());
     }
@@ -84,7 +85,7 @@ pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<()
 
         // Reaching the owner is not enough, because `volume recover` ends its lease without a release.
         if !grantors.all().any(|node| responds(&node)) {
-            let names = list(&names);
+            let names = join_member_names(&names);
             let message = format!(
                 "cannot remove {app}: raptor cannot reach {names}, so the app may have failed over"
             );
@@ -130,7 +131,7 @@ async fn release_lease(
 
 /// The members that have not confirmed a change.
 #[derive(Debug, Default, Serialize)]
-pub struct Unconfirmed {
+pub struct UnconfirmedMembers {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     unreachable: BTreeSet<Name>,
     /// The members on which a service that should have stopped was last seen.
@@ -141,7 +142,7 @@ pub struct Unconfirmed {
     surplus_on: BTreeSet<Name>,
 }
 
-impl Unconfirmed {
+impl UnconfirmedMembers {
     /// Treats every member that has failed or left as unreachable, without contacting any member.
     pub fn new(members: &[Member]) -> Self {
         let unreachable =
@@ -196,7 +197,7 @@ impl Unconfirmed {
             is_replica(&task)
                 && !is_listed
                 && service.job.is_none()
-                && service.replicas().is_some_and(|replicas| {
+                && service.desired_replicas().is_some_and(|replicas| {
                     all.iter().flat_map(live_tasks).filter(is_replica).count() > replicas as usize
                 })
         };
@@ -256,13 +257,13 @@ impl Unconfirmed {
         if !self.unreachable.is_empty() {
             parts.push(format!(
                 "raptor cannot reach {}, so it cannot see or stop the tasks there",
-                list(&self.unreachable)
+                join_member_names(&self.unreachable)
             ));
         }
         if !self.surplus_on.is_empty() {
             parts.push(format!(
                 "additional tasks still run on {}; `raptor status` shows whether they stop",
-                list(&self.surplus_on)
+                join_member_names(&self.surplus_on)
             ));
         }
         if parts.is_empty() { None } else { Some(parts.join("; ")) }
@@ -280,7 +281,7 @@ impl Unconfirmed {
 }
 
 fn live_tasks(member: &PolledMember) -> impl Iterator<Item = &TaskReport> {
-    member.tasks.iter().flatten().filter(|task| task.state != ReportedState::Ended)
+    member.tasks.iter().flatten().filter(|task| task.state != TaskStateSummary::Ended)
 }
 
 fn was_seen_on(service: &ServiceReport, member: &Name) -> bool {
@@ -289,6 +290,6 @@ fn was_seen_on(service: &ServiceReport, member: &Name) -> bool {
 }
 
 /// Joins the `names` of members with commas.
-pub fn list(names: &BTreeSet<Name>) -> String {
+pub fn join_member_names(names: &BTreeSet<Name>) -> String {
     names.iter().map(Name::as_str).collect::<Vec<_>>().join(", ")
 }

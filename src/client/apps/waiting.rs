@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raptor_api::{ApiClient, AppStatus, ClientError};
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
@@ -18,7 +18,7 @@ const CHANGE_CONTINUES: &str =
     "the change continues in the background; run `raptor services` to follow it";
 
 /// The way in which a wait finished.
-pub(crate) enum Waited<T> {
+pub(crate) enum WaitOutcome<T> {
     Done(T),
     Interrupted,
     TimedOut,
@@ -31,8 +31,8 @@ pub(crate) async fn wait_until<T>(
     interrupt: &Interrupt,
     timeout: Duration,
     mut check: impl FnMut(&[AppStatus]) -> Option<T>,
-) -> Result<Waited<T>, CommandError> {
-    let waiting = client.wait_until(None, ABSENCE_MAX, |apps| check(&apps));
+) -> Result<WaitOutcome<T>, CommandError> {
+    let waiting = client.watch_apps_until(None, ABSENCE_MAX, |apps| check(&apps));
     interruptible(waiting, interrupt, timeout).await
 }
 
@@ -44,8 +44,8 @@ pub(crate) async fn wait_for_app<T>(
     interrupt: &Interrupt,
     timeout: Duration,
     mut check: impl FnMut(Option<&AppStatus>) -> Option<T>,
-) -> Result<Waited<T>, CommandError> {
-    let waiting = client.wait_until(Some(app), ABSENCE_MAX, |apps| {
+) -> Result<WaitOutcome<T>, CommandError> {
+    let waiting = client.watch_apps_until(Some(app), ABSENCE_MAX, |apps| {
         check(apps.iter().find(|status| status.app == app))
     });
     let waited = interruptible(waiting, interrupt, timeout).await;
@@ -56,17 +56,17 @@ async fn interruptible<T>(
     waiting: impl Future<Output = Result<T, ClientError>>,
     interrupt: &Interrupt,
     timeout: Duration,
-) -> Result<Waited<T>, CommandError> {
+) -> Result<WaitOutcome<T>, CommandError> {
     let mut interrupt = interrupt.clone();
-    let waiting = announced("tasks to start or stop; `raptor services` shows them", waiting);
+    let waiting = announce_if_slow("tasks to start or stop; `raptor services` shows them", waiting);
     tokio::select! {
-        done = waiting => Ok(Waited::Done(done?)),
-        () = interrupt.raised() => Ok(Waited::Interrupted),
-        () = tokio::time::sleep(timeout) => Ok(Waited::TimedOut),
+        done = waiting => Ok(WaitOutcome::Done(done?)),
+        () = interrupt.raised() => Ok(WaitOutcome::Interrupted),
+        () = tokio::time::sleep(timeout) => Ok(WaitOutcome::TimedOut),
     }
 }
 
 /// Returns the error for Ctrl-C after a change has been written.
-pub(crate) fn interrupted() -> CommandError {
+pub(crate) fn interrupted_error() -> CommandError {
     CommandError::interrupted().with_hint(CHANGE_CONTINUES)
 }

@@ -3,17 +3,17 @@
 
 use raptor_api::ApiClient;
 use raptor_machines::config::Home;
-use raptor_machines::config::pending::leaves;
+use raptor_machines::config::pending::leaf_paths;
 use raptor_model::ClusterId;
 use raptor_sys::files::{create_directory, write_atomic};
 use serde_json::Value;
 
-use crate::error::with_causes;
+use crate::error::format_distinct_causes;
 use crate::session::Session;
 
 /// Records that the new cluster behind `client` has copied `layer` from the file.
 pub(crate) async fn record_first_settings(session: &Session, client: &ApiClient, layer: &Value) {
-    if !leaves(layer).is_empty()
+    if !leaf_paths(layer).is_empty()
         && let Ok(status) = client.status().await
     {
         write_baseline(session, status.cluster_id, layer);
@@ -30,6 +30,6 @@ pub(crate) fn write_baseline(session: &Session, cluster: ClusterId, baseline: &V
     let written = create_directory(path.parent().unwrap_or(&session.home))
         .and_then(|()| write_atomic(&path, baseline.to_string().as_bytes()));
     if let Err(error) = written {
-        session.detail(&with_causes(&error));
+        session.detail(&format_distinct_causes(&error));
     }
 }

@@ -2,11 +2,11 @@
 //! only apply to this host.
 
 use raptor_agent::backups::initial_configuration_changes;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::LayerName;
 use raptor_machines::config::load::without_comments_and_nulls;
-use raptor_machines::config::trust::settings;
+use raptor_machines::config::trust::settings_needing_trust;
 use raptor_model::{Plan, PlanAction};
 use serde_json::{Map, Value, json};
 
@@ -47,7 +47,7 @@ struct InitialSettings {
 }
 
 /// Tells the user which settings will be copied, if `plan` creates a new cluster.
-pub(crate) fn announce(session: &Session, plan: &Plan) -> Result<(), CommandError> {
+pub(crate) fn announce_copied_settings(session: &Session, plan: &Plan) -> Result<(), CommandError> {
     let creates_cluster =
         plan.steps.iter().any(|step| matches!(step.action, PlanAction::Found { .. }));
     // A backup contains its own configuration.
@@ -56,7 +56,7 @@ pub(crate) fn announce(session: &Session, plan: &Plan) -> Result<(), CommandErro
     }
 
     let InitialSettings { layer, own } = read(session)?;
-    let path = session.mutable_config();
+    let path = session.mutable_config_path();
     let copied: Vec<&str> =
         layer.as_object().into_iter().flat_map(Map::keys).map(String::as_str).collect();
     if !copied.is_empty() {
@@ -73,18 +73,18 @@ pub(crate) fn announce(session: &Session, plan: &Plan) -> Result<(), CommandErro
 /// Writes the user's settings into the document of the new cluster. A failed write is reported as a note.
 ///
 /// Call this after the first machines are running, because the settings may contain rules that create more.
-pub(crate) async fn write(session: &Session, client: Option<&ApiClient>) {
+pub(crate) async fn write_to_new_cluster(session: &Session, client: Option<&ApiClient>) {
     let (Some(client), Ok(InitialSettings { layer, .. })) = (client, read(session)) else {
         return;
     };
 
-    trust::remember(session, &settings(&layer));
+    trust::trust_own_settings(session, &settings_needing_trust(&layer));
     for changes in initial_configuration_changes(&layer) {
         let note = "copy the settings of the first user".to_owned();
-        if let Err(error) = client.write(&WriteRequest { note, changes }).await {
+        if let Err(error) = client.write_document(&WriteRequest { note, changes }).await {
             session.note(&format!(
                 "not all settings were copied to the cluster: {}; run `raptor config apply`",
-                chain(&error)
+                format_error_chain(&error)
             ));
             return;
         }
@@ -99,13 +99,14 @@ pub(crate) fn shared_settings(session: &Session) -> Result<Value, CommandError> 
 
 /// Reads the user's configuration file, and separates the settings that members can use from the rest.
 fn read(session: &Session) -> Result<InitialSettings, CommandError> {
-    let file = without_comments_and_nulls(&configuration::layer(session, LayerName::File, None)?);
+    let file =
+        without_comments_and_nulls(&configuration::read_layer(session, LayerName::File, None)?);
     let InitialSettings { mut layer, mut own } = split_settings(file);
 
     // Members cannot use settings that name a module which only exists in this home directory.
     let home = session.home.join(MEMBERS_HOME);
     let member = Session { home, config_file: None, ..session.clone() };
-    for problem in configuration::problems(&member, &json!({ DOCUMENT_KEY: layer }))? {
+    for problem in configuration::validation_problems(&member, &json!({ DOCUMENT_KEY: layer }))? {
         // Remove the whole server type. With only some of its modules, it would be a different server type.
         if let ["server_types", name, ..] =
             problem.path.keys().iter().map(String::as_str).collect::<Vec<_>>()[..]

@@ -2,7 +2,7 @@
 
 use raptor_machines::config::Home;
 use raptor_machines::config::load::without_comments_and_nulls;
-use raptor_machines::config::pending::{PendingEdit, leaves, pending_edits};
+use raptor_machines::config::pending::{PendingEdit, leaf_paths, pending_edits};
 use raptor_machines::initialise;
 use raptor_model::{ClusterId, FieldChange};
 use serde_json::{Value, json};
@@ -21,7 +21,7 @@ const AGENT_SECTIONS: [&str; 2] = ["mesh", "dns"];
 ///
 /// Returns `None` if there is no file. A missing file must not count as deleting all settings.
 fn shared_keys(session: &Session) -> Result<Option<Value>, CommandError> {
-    if !session.mutable_config().exists() {
+    if !session.mutable_config_path().exists() {
         return Ok(None);
     }
 
@@ -47,7 +47,7 @@ pub(crate) fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
     let mut contexts = read_contexts(session)?;
     let genesis = match session.cluster.as_ref().or(contexts.current.as_ref()) {
         Some(name) => contexts.contexts.remove(name).and_then(|context| context.genesis),
-        None => initialise::load(&Home::new(&session.home))
+        None => initialise::load_key_and_machine_file(&Home::new(&session.home))
             .ok()
             .and_then(|(_, machine)| machine.genesis),
     };
@@ -58,7 +58,7 @@ pub(crate) fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
 }
 
 /// Returns the edits in the user's file that `document` lacks, and adds the other edits to the baseline.
-pub(crate) fn find(
+pub(crate) fn find_and_update_baseline(
     session: &Session,
     cluster: ClusterId,
     document: &Value,
@@ -76,20 +76,20 @@ pub(crate) fn find(
 }
 
 /// Returns the merged configuration, in which each shared setting has the cluster's value and not the file's.
-pub(crate) fn in_force(session: &Session, document: &Value) -> Result<Value, CommandError> {
-    let mut merged = configuration::load(session, Some(document))?;
+pub(crate) fn effective_config(session: &Session, document: &Value) -> Result<Value, CommandError> {
+    let mut merged = configuration::load_merged_json(session, Some(document))?;
     let Some(shared) = shared_keys(session)? else { return Ok(merged) };
     let of_cluster = configuration::load_without_file(session, document)?;
 
-    for mut path in leaves(&shared) {
-        let change = if let Some(value) = path.find(&of_cluster) {
+    for mut path in leaf_paths(&shared) {
+        let change = if let Some(value) = path.value_in(&of_cluster) {
             if value.is_object() {
                 continue;
             }
             FieldChange::Set { value: value.clone(), path }
         } else {
             // An entry that only the file has is removed as a whole, together with its defaults.
-            while path.parent().find(&of_cluster).is_none() {
+            while path.parent().value_in(&of_cluster).is_none() {
                 path = path.parent();
             }
             FieldChange::Unset { path }

@@ -5,14 +5,14 @@
 use std::path::{Path, PathBuf};
 
 use raptor_api::fields;
-use raptor_machines::config::load::{accept, merge, without_comments_and_nulls};
+use raptor_machines::config::load::{merge, read_accept_section, without_comments_and_nulls};
 use raptor_machines::config::trust::{self, Setting};
 use raptor_machines::config::{AcceptConfig, Home, LoadedConfig};
-use raptor_machines::executor::create::sibling_home;
+use raptor_machines::executor::create::home_for_new_machines;
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
 use raptor_machines::initialise;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{FieldChange, HookEvent, MachineAccess, MachineRecords};
 use serde_json::{Value, json};
 
@@ -20,14 +20,14 @@ use crate::configuration::{self, DOCUMENT_KEY};
 use crate::confirm::confirm;
 use crate::connect::contexts::{Contexts, read_contexts};
 use crate::connect::endpoint::Endpoint;
-use crate::error::{CommandError, ErrorKind, with_causes};
+use crate::error::{CommandError, ErrorKind, format_distinct_causes};
 use crate::session::Session;
 
 /// The size of the longest value that is shown. A longer value would push the others off the screen.
 const MAX_SHOWN_BYTES: usize = 4000;
 
 /// The hook events that run on the host from which a machine is added.
-pub(crate) const LOCAL_EVENTS: [HookEvent; 3] =
+pub(crate) const LOCAL_HOOK_EVENTS: [HookEvent; 3] =
     [HookEvent::AfterStartInstance, HookEvent::AfterSlave, HookEvent::AfterAssimilate];
 
 /// Returns the settings in the document's `layer` that were neither written nor confirmed on this host, and
@@ -36,12 +36,15 @@ pub(crate) const LOCAL_EVENTS: [HookEvent; 3] =
 /// # Errors
 ///
 /// Fails if a local configuration file is unreadable or invalid.
-pub(crate) fn untrusted(session: &Session, layer: &Value) -> Result<Vec<Setting>, CommandError> {
-    let mut settings = without_trusted(session, trust::settings(layer));
+pub(crate) fn untrusted_settings(
+    session: &Session,
+    layer: &Value,
+) -> Result<Vec<Setting>, CommandError> {
+    let mut settings = without_trusted(session, trust::settings_needing_trust(layer));
     if !settings.is_empty() {
-        let own = configuration::load(session, None)?;
+        let own = configuration::load_merged_json(session, None)?;
         settings.retain(|Setting { path, value }| {
-            let before = path.find(&own).unwrap_or(&Value::Null);
+            let before = path.value_in(&own).unwrap_or(&Value::Null);
             let mut after = before.clone();
             merge(&mut after, value);
             without_comments_and_nulls(&after) != without_comments_and_nulls(before)
@@ -52,7 +55,7 @@ pub(crate) fn untrusted(session: &Session, layer: &Value) -> Result<Vec<Setting>
 
 /// Removes the settings that the user has already trusted from `settings`.
 fn without_trusted(session: &Session, mut settings: Vec<Setting>) -> Vec<Setting> {
-    let trusted = trust::trusted(&Home::new(&session.home));
+    let trusted = trust::load_trusted_digests(&Home::new(&session.home));
     settings.retain(|setting| !trusted.contains(&setting.digest()));
     settings
 }
@@ -63,14 +66,17 @@ fn without_trusted(session: &Session, mut settings: Vec<Setting>) -> Vec<Setting
 /// A document can claim any cluster id, so the command must also be unable to reach another cluster.
 pub(crate) fn is_followed_by_local_agent(session: &Session, document: &Value) -> bool {
     let home = Home::new(&session.home);
-    let own = initialise::load(&home).ok().filter(|(_, machine)| !machine.evicted);
+    let own =
+        initialise::load_key_and_machine_file(&home).ok().filter(|(_, machine)| !machine.evicted);
     let Some(genesis) = own.and_then(|(_, machine)| machine.genesis) else { return false };
 
     let knows_no_other = |known: Contexts| known.contexts.keys().all(|name| *name == genesis.name);
     fields::cluster_id().get(document) == Some(genesis.cluster_id())
         && session.connect.is_none()
         && read_contexts(session).is_ok_and(knows_no_other)
-        && accept(&home).and(accept(&sibling_home(&home))) == AcceptConfig::default()
+        && read_accept_section(&home)
+            .intersection(read_accept_section(&home_for_new_machines(&home)))
+            == AcceptConfig::default()
 }
 
 /// Asks the user to trust the settings of `document` that `is_used` selects, and returns the configuration.
@@ -79,7 +85,7 @@ pub(crate) fn is_followed_by_local_agent(session: &Session, document: &Value) ->
 ///
 /// Fails if the user does not trust the settings or cannot be asked, or if a local configuration file is
 /// invalid.
-pub async fn confirmed(
+pub async fn confirm_and_load_config(
     session: &Session,
     document: Option<&Value>,
     is_used: impl Fn(&Setting) -> bool,
@@ -87,17 +93,17 @@ pub async fn confirmed(
     if let Some(document) =
         document.filter(|document| !is_followed_by_local_agent(session, document))
     {
-        let mut settings = untrusted(session, &document[DOCUMENT_KEY])?;
+        let mut settings = untrusted_settings(session, &document[DOCUMENT_KEY])?;
         settings.retain(is_used);
         if !settings.is_empty() {
             // Invalid values are ignored, and must not stop a command.
-            let problems = configuration::problems(session, document)?;
-            let faults = problems.iter().filter(|problem| problem.is_fault());
+            let problems = configuration::validation_problems(session, document)?;
+            let faults = problems.iter().filter(|problem| problem.is_invalid_value());
             for ignored in faults.filter_map(|fault| fault.mend.as_ref()) {
                 settings.retain(|setting| setting.path.relative_to(ignored.path()).is_none());
             }
         }
-        ask(session, settings).await?;
+        ask_to_trust(session, settings).await?;
     }
     configuration::load_trusted(session, document)
 }
@@ -108,7 +114,10 @@ pub async fn confirmed(
 ///
 /// Fails if the user declines, if there is no terminal, or if the decision cannot be stored. `--yes` does not
 /// count as consent.
-pub(crate) async fn ask(session: &Session, settings: Vec<Setting>) -> Result<(), CommandError> {
+pub(crate) async fn ask_to_trust(
+    session: &Session,
+    settings: Vec<Setting>,
+) -> Result<(), CommandError> {
     let settings = without_trusted(session, settings);
     if settings.is_empty() {
         return Ok(());
@@ -139,7 +148,7 @@ pub(crate) async fn ask(session: &Session, settings: Vec<Setting>) -> Result<(),
     confirm(&always_asking, "trust them on this computer")
         .await
         .map_err(|error| error.with_local_hint(removal_hint))?;
-    add(session, digests)
+    mark_digests_trusted(session, digests)
 }
 
 /// Formats a setting for the trust prompt. A very long value is replaced with its size.
@@ -149,7 +158,7 @@ fn format_setting(Setting { path, value }: &Setting) -> String {
         text => format!(
             "{path} has {} bytes; `raptor config get {}` prints them",
             text.len(),
-            hint_argument(path)
+            quote_for_hint(path)
         ),
     }
 }
@@ -159,19 +168,19 @@ fn format_setting(Setting { path, value }: &Setting) -> String {
 /// # Errors
 ///
 /// Fails if the list of trusted settings cannot be written.
-pub fn add(session: &Session, digests: Vec<String>) -> Result<(), CommandError> {
-    trust::remember(&Home::new(&session.home), digests)
-        .map_err(|error| CommandError::caused(ErrorKind::User, &error))
+pub fn mark_digests_trusted(session: &Session, digests: Vec<String>) -> Result<(), CommandError> {
+    trust::save_trusted_digests(&Home::new(&session.home), digests)
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))
 }
 
 /// Marks settings that the user has written as trusted. A failure to store that is only a warning.
-pub(crate) fn remember(session: &Session, settings: &[Setting]) {
+pub(crate) fn trust_own_settings(session: &Session, settings: &[Setting]) {
     let to_store = if session.dry_run { &[] } else { settings };
     let digests = to_store.iter().map(Setting::digest);
-    if let Err(error) = trust::remember(&Home::new(&session.home), digests) {
+    if let Err(error) = trust::save_trusted_digests(&Home::new(&session.home), digests) {
         session.note(&format!(
             "warning: later commands will ask you to trust these settings: {}",
-            with_causes(&error)
+            format_distinct_causes(&error)
         ));
     }
 }
@@ -179,7 +188,7 @@ pub(crate) fn remember(session: &Session, settings: &[Setting]) {
 /// Trusts the settings that result from applying the user's `changes` to the document's `layer`.
 ///
 /// Changing one key does not vouch for the rest of an entry that somebody else wrote.
-pub(crate) fn remember_changes(
+pub(crate) fn trust_own_changes(
     session: &Session,
     layer: &Value,
     changes: &[FieldChange],
@@ -189,13 +198,16 @@ pub(crate) fn remember_changes(
             // The caller has already validated the changes.
             let _ = change.apply(&mut layer);
         }
-        trust::settings(&layer)
+        trust::settings_needing_trust(&layer)
     };
 
     let written = settings_after_changes(layer.clone());
-    let mut own = settings_after_changes(trust::without(layer, &untrusted(session, layer)?));
+    let mut own = settings_after_changes(trust::without_settings(
+        layer,
+        &untrusted_settings(session, layer)?,
+    ));
     own.retain(|setting| written.contains(setting));
-    remember(session, &own);
+    trust_own_settings(session, &own);
     Ok(())
 }
 
@@ -215,17 +227,17 @@ pub(crate) fn is_for_machines(document: &Value, setting: &Setting) -> bool {
         name == "docker" || machines(document).values().any(|record| record.compute_type == name)
     };
     setting.section() == "ssh"
-        || (is_for_drivers(setting) && setting.name().is_none_or(has_machines))
+        || (is_for_drivers(setting) && setting.entry_name().is_none_or(has_machines))
 }
 
 /// Returns whether adding a machine may use `setting`. Sections that are not listed here count as used, so
 /// that future settings need trust by default.
-pub(crate) fn is_for_adding(setting: &Setting) -> bool {
+pub(crate) fn is_for_adding_machines(setting: &Setting) -> bool {
     match setting.section() {
         "backup" => false,
         "hooks" => setting.value["event"]
             .as_str()
-            .is_none_or(|event| LOCAL_EVENTS.iter().any(|local| local.name() == event)),
+            .is_none_or(|event| LOCAL_HOOK_EVENTS.iter().any(|local| local.name() == event)),
         // Only the artefacts that are raptor binaries have a target.
         "artefacts" => setting.value.get("target").is_some(),
         _ => true,
@@ -233,12 +245,12 @@ pub(crate) fn is_for_adding(setting: &Setting) -> bool {
 }
 
 /// Returns a pseudo-setting which, when trusted, records that the user has logged in with the SSH key `file`.
-pub(crate) fn ssh_key(file: &Path) -> Setting {
+pub(crate) fn ssh_key_pseudo_setting(file: &Path) -> Setting {
     Setting::new(&["identity_file"], json!(file.to_string_lossy()))
 }
 
 /// Returns the paths of the SSH keys with which this host has reached members.
-pub(crate) fn known_keys(session: &Session) -> impl Iterator<Item = PathBuf> {
+pub(crate) fn known_ssh_key_paths(session: &Session) -> impl Iterator<Item = PathBuf> {
     // If the list cannot be read, the search for the agent has reported it.
     let contexts = read_contexts(session).unwrap_or_default();
     let endpoints = contexts.contexts.into_values().flat_map(|context| context.connections);
@@ -250,16 +262,16 @@ pub(crate) fn known_keys(session: &Session) -> impl Iterator<Item = PathBuf> {
 
 /// Returns the machine records in `document`, without any SSH key path that the user has not given to raptor
 /// on this host.
-pub(crate) fn machine_records(session: &Session, document: &Value) -> MachineRecords {
+pub(crate) fn trusted_machine_records(session: &Session, document: &Value) -> MachineRecords {
     let home = Home::new(&session.home);
-    let mut trusted = trust::trusted(&home);
-    let used = known_keys(session).chain([spawned_key_file(&home)]);
-    trusted.extend(used.map(|file| ssh_key(&file).digest()));
+    let mut trusted = trust::load_trusted_digests(&home);
+    let used = known_ssh_key_paths(session).chain([spawned_key_file(&home)]);
+    trusted.extend(used.map(|file| ssh_key_pseudo_setting(&file).digest()));
 
     let mut records = machines(document);
     for record in records.values_mut() {
         if let Some(MachineAccess::Ssh { identity_file, .. }) = &mut record.access {
-            identity_file.take_if(|file| !trusted.contains(&ssh_key(file).digest()));
+            identity_file.take_if(|file| !trusted.contains(&ssh_key_pseudo_setting(file).digest()));
         }
     }
     records
@@ -292,7 +304,7 @@ mod tests {
             "artefacts": {"x": {"sha256": "0".repeat(64), "bytes": 1, "target": "armv7", "version": "1"}},
             "spawn": {"concurrent": 3},
         }});
-        assert_eq!(configuration::problems(&session, &document).unwrap(), []);
+        assert_eq!(configuration::validation_problems(&session, &document).unwrap(), []);
         let mut expected = configuration::load_trusted(&session, None).unwrap().config;
         expected.spawn.concurrent = 3;
         assert_eq!(
@@ -304,23 +316,24 @@ mod tests {
     #[test]
     fn own_write_vouches_for_nothing_that_others_wrote() {
         let (_home, session) = new_session();
-        let is_trusted =
-            |hook: &Value| untrusted(&session, &json!({"hooks": {"x": hook}})).unwrap().is_empty();
+        let is_trusted = |hook: &Value| {
+            untrusted_settings(&session, &json!({"hooks": {"x": hook}})).unwrap().is_empty()
+        };
         let mut hook = json!({"event": "after_slave", "command": "id"});
         let layer = json!({"hooks": {"x": hook}});
-        remember_changes(&session, &layer, &set("hooks.x.predicate", json!("false"))).unwrap();
+        trust_own_changes(&session, &layer, &set("hooks.x.predicate", json!("false"))).unwrap();
         hook["predicate"] = json!("false");
         assert!(!is_trusted(&hook));
-        remember_changes(&session, &layer, &set("hooks.x", hook.clone())).unwrap();
+        trust_own_changes(&session, &layer, &set("hooks.x", hook.clone())).unwrap();
         assert!(is_trusted(&hook));
         assert!(!is_trusted(&layer["hooks"]["x"]), "somebody has removed the predicate");
         let layer = json!({"hooks": {"x": hook}});
-        remember_changes(&session, &layer, &set("hooks.x.command", json!("w"))).unwrap();
+        trust_own_changes(&session, &layer, &set("hooks.x.command", json!("w"))).unwrap();
         hook["command"] = json!("w");
         assert!(is_trusted(&hook));
         let defaults =
             json!({"default_server_type": "headless", "ssh": {"connect_timeout_ms": 60_000}});
-        assert_eq!(untrusted(&session, &defaults).unwrap(), []);
+        assert_eq!(untrusted_settings(&session, &defaults).unwrap(), []);
     }
 
     #[test]
@@ -330,12 +343,13 @@ mod tests {
             "name": "a", "compute_type": "adopted", "server_type": "", "created_at": "2026-01-01T00:00:00Z",
             "access": {"kind": "ssh", "destination": "root@a", "identity_file": "/keys/work"},
         }}});
-        let key = || match machine_records(&session, &document).pop_first().unwrap().1.access {
-            Some(MachineAccess::Ssh { identity_file, .. }) => identity_file,
-            other => panic!("{other:?}"),
-        };
+        let key =
+            || match trusted_machine_records(&session, &document).pop_first().unwrap().1.access {
+                Some(MachineAccess::Ssh { identity_file, .. }) => identity_file,
+                other => panic!("{other:?}"),
+            };
         assert_eq!(key(), None);
-        remember(&session, &[ssh_key(Path::new("/keys/work"))]);
+        trust_own_settings(&session, &[ssh_key_pseudo_setting(Path::new("/keys/work"))]);
         assert_eq!(key(), Some("/keys/work".into()));
     }
 }

@@ -8,17 +8,17 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raptor_agent::bans::logins;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{
     ANY_ADDRESS, AgentStatus, ApiClient, AppStatus, ClientError, ServiceReport, member_overview,
 };
 use raptor_machines::config::Home;
 use raptor_machines::executor::TunnelError;
 use raptor_machines::initialise;
-use raptor_machines::provision::NOT_INSTALLED;
+use raptor_machines::provision::NOT_INSTALLED_MESSAGE;
 use raptor_machines::ssh::{HostError, InstallPaths, SshCause};
 use raptor_model::{Member, Name, NodeId};
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use tokio::time::Instant;
 
 use crate::connect::contexts::{Context, Contexts, read_contexts};
@@ -26,7 +26,7 @@ use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::{self, endpoints_from_drivers};
 use crate::connect::reconnect_members::best_connected;
 use crate::connect::{ci_job, ssh_login};
-use crate::error::{CommandError, with_causes};
+use crate::error::{CommandError, format_distinct_causes};
 use crate::session::Session;
 
 /// The maximum number of connection attempts that run at the same time.
@@ -49,7 +49,7 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The hint that explains how to turn a copy of a member's machine into a separate member.
-pub const SEPARATE_COPY: &str = "run `raptor clean` here to remove the copied key, then `raptor join` or `raptor slave` to add this \
+pub const CLONED_MACHINE_HINT: &str = "run `raptor clean` here to remove the copied key, then `raptor join` or `raptor slave` to add this \
      machine as a new member";
 
 /// An open connection to the agent of one member.
@@ -97,7 +97,7 @@ impl Connection {
     /// Fails if the members cannot be listed, or unless exactly one member matches.
     pub async fn member(&self, name_or_id: &str) -> Result<Member, CommandError> {
         let members = self.client.members().await?;
-        let found = member_overview::find(&members, name_or_id).cloned();
+        let found = member_overview::find_member(&members, name_or_id).cloned();
         found.map_err(|error| {
             CommandError::user(error.to_string())
                 .with_hint("run `raptor members` to list the members")
@@ -132,7 +132,7 @@ pub async fn open(session: &Session) -> Result<Connection, CommandError> {
 /// Returns the error that explains why there is no endpoint to try. For example, no cluster is known, or this
 /// machine is a member whose agent is not running.
 pub fn no_endpoint_error(session: &Session) -> ConnectError {
-    let own = initialise::load(&Home::new(&session.home)).ok();
+    let own = initialise::load_key_and_machine_file(&Home::new(&session.home)).ok();
     if let Some((_, machine)) = own.as_ref().filter(|(_, machine)| machine.copied) {
         return ConnectError::Copied(machine.description.name.clone());
     }
@@ -163,7 +163,7 @@ pub(crate) async fn open_if_any(session: &Session) -> Result<Option<Connection>,
     let mut contexts = read_contexts(session)?;
     let wanted = session.cluster.clone().or_else(|| contexts.current.clone());
     let context = wanted.as_ref().and_then(|name| contexts.contexts.get(name)).cloned();
-    let candidates = candidates(session, context.as_ref());
+    let candidates = candidate_endpoints(session, context.as_ref());
     if candidates.is_empty() {
         return match &session.cluster {
             Some(name) if !ci_job::is_only_possible_cluster(name, contexts.contexts.keys()) => {
@@ -222,7 +222,9 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
         context.filter(|known| known.genesis.as_ref().is_none_or(|known| known == genesis));
 
     let mut known: Vec<Endpoint> = session.connect.iter().cloned().collect();
-    for endpoint in candidates(&everywhere, context).into_iter().chain([lost.endpoint.clone()]) {
+    for endpoint in
+        candidate_endpoints(&everywhere, context).into_iter().chain([lost.endpoint.clone()])
+    {
         if !known.contains(&endpoint) {
             known.push(endpoint);
         }
@@ -332,8 +334,9 @@ async fn race(
         if running.len() < MAX_PARALLEL_ATTEMPTS
             && let Some(endpoint) = waiting.next()
         {
-            running
-                .push(async move { (endpoint.clone(), reach(session, endpoint, members).await) });
+            running.push(async move {
+                (endpoint.clone(), open_without_cluster_check(session, endpoint, members).await)
+            });
         }
 
         let next =
@@ -375,7 +378,9 @@ pub(crate) async fn open_if_known(session: &Session) -> Result<Option<Connection
         && let Some(name) = &session.cluster
         && !read_contexts(session)?.contexts.contains_key(name)
     {
-        let own = reach(session, &Endpoint::Unix(session.agent_socket()), None).await;
+        let own =
+            open_without_cluster_check(session, &Endpoint::Unix(session.agent_socket()), None)
+                .await;
         return Ok(own.ok().filter(|connection| connection.status.cluster == *name));
     }
 
@@ -395,7 +400,7 @@ pub(crate) async fn open_excluding(
 ) -> Option<Connection> {
     let contexts = read_contexts(session).ok()?;
     let context = contexts.contexts.get(cluster);
-    let mut known = candidates(session, context);
+    let mut known = candidate_endpoints(session, context);
     known.truncate(MAX_REMAINING_MEMBER_ATTEMPTS);
 
     let stays = |found: &Connection| -> Result<(), WrongAgent> {
@@ -408,7 +413,7 @@ pub(crate) async fn open_excluding(
 
 /// Connects to a member other than that of `connection`, and makes later commands try it first. Returns
 /// `None` if no other member is reachable.
-pub(crate) async fn prefer_another(
+pub(crate) async fn switch_to_other_member(
     session: &Session,
     connection: &Connection,
 ) -> Option<Connection> {
@@ -416,7 +421,7 @@ pub(crate) async fn prefer_another(
     let other = open_excluding(session, cluster, &BTreeSet::from([*node])).await?;
     if let Ok(mut contexts) = read_contexts(session)
         && contexts.contexts.contains_key(cluster)
-        && contexts.remember(cluster, None, &other.endpoint)
+        && contexts.remember_as_preferred(cluster, None, &other.endpoint)
     {
         save(session, &contexts, cluster);
     }
@@ -424,7 +429,7 @@ pub(crate) async fn prefer_another(
 }
 
 /// Returns the endpoints to try, in order and without duplicates.
-pub(crate) fn candidates(session: &Session, context: Option<&Context>) -> Vec<Endpoint> {
+pub(crate) fn candidate_endpoints(session: &Session, context: Option<&Context>) -> Vec<Endpoint> {
     if let Some(endpoint) = &session.connect {
         return vec![endpoint.clone()];
     }
@@ -493,7 +498,7 @@ pub(crate) async fn open_at(
 ) -> Result<Connection, FailureCause> {
     let contexts = read_contexts(session).map_err(|error| error.render(false))?;
     let context = contexts.contexts.get(cluster);
-    let connection = reach(session, endpoint, context).await?;
+    let connection = open_without_cluster_check(session, endpoint, context).await?;
     check_cluster(&connection.status, Some(cluster), context)?;
     Ok(connection)
 }
@@ -504,13 +509,13 @@ pub(crate) async fn open_at(
 /// # Errors
 ///
 /// Fails if the SSH login fails, or if the agent does not respond in time.
-pub(crate) async fn reach(
+pub(crate) async fn open_without_cluster_check(
     session: &Session,
     endpoint: &Endpoint,
     members: Option<&Context>,
 ) -> Result<Connection, FailureCause> {
     let what = format!("{endpoint} to respond");
-    let dialing = announced(&what, dial(session, endpoint, members));
+    let dialing = announce_if_slow(&what, dial(session, endpoint, members));
     // An SSH login has a timeout of its own.
     if !matches!(endpoint, Endpoint::Unix(_)) {
         return dialing.await;
@@ -538,7 +543,8 @@ async fn dial(
         }
         Endpoint::Spawned { request_id, destination } => {
             let tunnel =
-                ssh_login::open_spawned(session, *request_id, destination, members).await?;
+                ssh_login::open_tunnel_to_spawned(session, *request_id, destination, members)
+                    .await?;
             (tunnel.client(), Some(tunnel))
         }
     };
@@ -550,7 +556,7 @@ async fn dial(
         }
         // Use only the reason, because the caller already names the endpoint.
         Err(ClientError::Unreachable { why, .. }) if tunnel.is_none() => Err(why.into()),
-        Err(error) => Err(match tunnel.and_then(|tunnel| tunnel.failure()) {
+        Err(error) => Err(match tunnel.and_then(|tunnel| tunnel.last_failure()) {
             Some(failure) if failure.is_binary_missing => FailureCause::not_installed(endpoint),
             Some(failure) => FailureCause {
                 needs_sudo_password: failure.needs_sudo_password,
@@ -595,8 +601,11 @@ async fn remember(session: &Session, contexts: &mut Contexts, connection: &Conne
         return;
     }
 
-    let mut is_new =
-        contexts.remember(cluster, Some(&connection.status.genesis), &connection.endpoint);
+    let mut is_new = contexts.remember_as_preferred(
+        cluster,
+        Some(&connection.status.genesis),
+        &connection.endpoint,
+    );
     if let Some(context) = contexts.contexts.get_mut(cluster) {
         is_new |= endpoint_cache::remember_endpoints(session, context, connection).await;
     }
@@ -606,7 +615,7 @@ async fn remember(session: &Session, contexts: &mut Contexts, connection: &Conne
 }
 
 /// Records that `node` is stolen, so that later commands do not use its agent.
-pub(crate) fn forget_stolen(session: &Session, cluster: &Name, node: NodeId) {
+pub(crate) fn mark_member_stolen(session: &Session, cluster: &Name, node: NodeId) {
     let Ok(mut contexts) = read_contexts(session) else { return };
     if contexts.contexts.get_mut(cluster).is_some_and(|context| context.stolen.insert(node)) {
         save(session, &contexts, cluster);
@@ -615,7 +624,7 @@ pub(crate) fn forget_stolen(session: &Session, cluster: &Name, node: NodeId) {
 
 fn save(session: &Session, contexts: &Contexts, cluster: &Name) {
     if let Err(error) = contexts.save_cluster(&session.home, cluster) {
-        session.detail(&with_causes(&error));
+        session.detail(&format_distinct_causes(&error));
     }
 }
 
@@ -636,12 +645,12 @@ fn learn(
     let known = contexts.contexts.get(&status.cluster);
     match known.map(|context| context.genesis.as_ref()) {
         Some(genesis) if genesis.is_none_or(|genesis| *genesis == status.genesis) => {
-            contexts.learn(&status.cluster, named)
+            contexts.add_ssh_endpoint(&status.cluster, named)
         }
         None if Contexts::damaged_path(&session.home).exists()
             || contexts.contexts.is_empty() && !is_member_home(session) =>
         {
-            contexts.remember(&status.cluster, Some(&status.genesis), named)
+            contexts.remember_as_preferred(&status.cluster, Some(&status.genesis), named)
         }
         _ => false,
     }
@@ -722,7 +731,7 @@ impl From<HostError> for FailureCause {
     fn from(error: HostError) -> Self {
         let hint = Some(error.hint()).filter(|hint| !hint.is_empty());
         Self {
-            message: chain(&error.cause),
+            message: format_error_chain(&error.cause),
             hint,
             needs_sudo_password: error.cause.needs_sudo_password(),
             sshd_fault: match error.cause {
@@ -757,7 +766,7 @@ impl FailureCause {
             Endpoint::Ssh(ssh) => format!("run `raptor slave {ssh}` to install it"),
             _ => "run `raptor plan` to see what the cluster will do about the machine".to_owned(),
         };
-        Self { hint: Some(hint), ..NOT_INSTALLED.to_owned().into() }
+        Self { hint: Some(hint), ..NOT_INSTALLED_MESSAGE.to_owned().into() }
     }
 }
 
@@ -791,7 +800,7 @@ impl From<ConnectError> for CommandError {
             ConnectError::Copied(name) => Self::user(format!(
                 "this machine is a copy of member {name}, which runs elsewhere, so the agent here has stopped"
             ))
-            .with_hint(SEPARATE_COPY),
+            .with_hint(CLONED_MACHINE_HINT),
             ConnectError::AllUnreachable(attempts) => all_unreachable(&attempts),
         }
     }

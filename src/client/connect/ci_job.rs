@@ -15,7 +15,7 @@ const JOB_VARIABLES: [&[&str]; 5] = [
 
 /// Returns the name of the current CI job's cluster, or `None` outside CI. `variable` reads an environment
 /// variable.
-pub fn cluster(variable: impl Fn(&str) -> Option<String>) -> Option<Name> {
+pub fn job_cluster_name(variable: impl Fn(&str) -> Option<String>) -> Option<Name> {
     let is_set = |name: &&str| variable(name).is_some_and(|value| !value.is_empty());
     let names = JOB_VARIABLES.iter().find(|names| names.first().is_some_and(is_set))?;
     let values: Vec<String> = names.iter().map(|name| variable(name).unwrap_or_default()).collect();
@@ -31,7 +31,7 @@ pub(crate) fn is_only_possible_cluster<'a>(
     name: &Name,
     mut known: impl Iterator<Item = &'a Name>,
 ) -> bool {
-    cluster(|name| std::env::var(name).ok()).as_ref() == Some(name)
+    job_cluster_name(|name| std::env::var(name).ok()).as_ref() == Some(name)
         && known.all(|other| other.as_str().starts_with("ci-"))
 }
 
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn steps_of_a_job_share_a_cluster_and_other_jobs_do_not() {
         let cluster_of = |attempt: &str, runner: &str| {
-            cluster(|name| match name {
+            job_cluster_name(|name| match name {
                 "GITHUB_RUN_ID" => Some("7".to_owned()),
                 "GITHUB_RUN_ATTEMPT" => Some(attempt.to_owned()),
                 "RUNNER_NAME" => Some(runner.to_owned()),
@@ -53,7 +53,7 @@ mod tests {
         assert_eq!(cluster_of("1", "a"), cluster_of("1", "a"));
         assert_ne!(cluster_of("1", "a"), cluster_of("2", "a"));
         assert_ne!(cluster_of("1", "a"), cluster_of("1", "b"));
-        assert_eq!(cluster(|_| None), None);
-        assert_eq!(cluster(|_| Some(String::new())), None);
+        assert_eq!(job_cluster_name(|_| None), None);
+        assert_eq!(job_cluster_name(|_| Some(String::new())), None);
     }
 }

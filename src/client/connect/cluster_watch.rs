@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, unfold};
 use raptor_api::watch::HEARTBEAT_INTERVAL;
-use raptor_api::{AgentError, AgentStatus, ClientError, JsonLines, Update, WatchRequest};
+use raptor_api::{AgentError, AgentStatus, ClientError, JsonLines, WatchRequest, WatchUpdate};
 use raptor_model::time::backoff;
-use raptor_model::{BUILD, Event};
+use raptor_model::{Event, RELEASE_VERSION};
 use tokio::time::{sleep, timeout};
 
 use crate::connect::agent::{self, Connection};
@@ -40,7 +40,7 @@ const EXTRA_REMEMBERED_IDS: usize = 10_000;
 #[derive(Debug)]
 pub enum WatchItem {
     /// An update from the cluster. Heartbeats and events that were already delivered are filtered out.
-    Update(Update),
+    Update(WatchUpdate),
     /// The watch has connected to this member, which now sends every topic again. This item is also delivered for
     /// the first connection.
     Connected(Arc<Connection>),
@@ -59,7 +59,7 @@ impl ClusterWatch {
         connection: impl Into<Arc<Connection>>,
         mut request: WatchRequest,
     ) -> Self {
-        let events = EventFilter::new(request.events.unwrap_or_default());
+        let events = EventDeduplicator::new(request.events.unwrap_or_default());
         request.events = request.events.map(|latest| latest.max(MIN_REQUESTED_EVENTS));
         let watcher = Watcher {
             session: session.quiet(),
@@ -92,8 +92,8 @@ struct Watcher {
     /// The current connection, or the last one if it was lost.
     connection: Arc<Connection>,
     /// The open stream of updates, or `None` while disconnected.
-    lines: Option<JsonLines<Update>>,
-    events: EventFilter,
+    lines: Option<JsonLines<WatchUpdate>>,
+    events: EventDeduplicator,
     /// The reason why the connection is lost, or `None` if it is not.
     lost: Option<CommandError>,
     /// The number of searches for a member since the last heartbeat, which determines the backoff.
@@ -113,12 +113,12 @@ impl Watcher {
                     Err(error) => error,
                 },
                 Some(lines) => match lines.next().await {
-                    Ok(Some(Update::Heartbeat)) => {
+                    Ok(Some(WatchUpdate::Heartbeat)) => {
                         self.searches = 0;
                         continue;
                     }
-                    Ok(Some(Update::Events(events))) => match self.events.unseen(events) {
-                        Some(events) => return WatchItem::Update(Update::Events(events)),
+                    Ok(Some(WatchUpdate::Events(events))) => match self.events.unseen(events) {
+                        Some(events) => return WatchItem::Update(WatchUpdate::Events(events)),
                         None => continue,
                     },
                     Ok(Some(update)) => return WatchItem::Update(update),
@@ -135,7 +135,7 @@ impl Watcher {
     }
 
     /// Opens the stream of updates. If the connection was lost, first waits and finds a reachable member.
-    async fn open(&mut self) -> Result<JsonLines<Update>, CommandError> {
+    async fn open(&mut self) -> Result<JsonLines<WatchUpdate>, CommandError> {
         if self.lost.is_some() {
             sleep(backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, self.searches)).await;
             self.searches = self.searches.saturating_add(1);
@@ -143,7 +143,7 @@ impl Watcher {
         }
 
         let Connection { client, status, .. } = self.connection.as_ref();
-        match timeout(IDLE_TIMEOUT, client.lines(&self.request)).await {
+        match timeout(IDLE_TIMEOUT, client.stream_json_lines(&self.request)).await {
             Ok(Ok(lines)) => Ok(lines.with_limits(MAX_LINE_BYTES, IDLE_TIMEOUT)),
             Ok(Err(error)) => Err(watch_error(status, error)),
             Err(_) => Err(CommandError::remote(format!("{} is not responding", status.name))),
@@ -160,7 +160,7 @@ fn watch_error(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError
             printable(build)
         ))
         .with_hint(format!(
-            "run `raptor slave USER@HOST` to install this version, {BUILD}, on a member"
+            "run `raptor slave USER@HOST` to install this version, {RELEASE_VERSION}, on a member"
         )),
         ClientError::Rejected(AgentError::Stopping) => lost("its agent has stopped"),
         ClientError::Disconnected { .. } => lost("the connection was interrupted"),
@@ -170,7 +170,7 @@ fn watch_error(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError
 }
 
 /// Removes duplicate events, which occur because each newly connected member first sends its latest events.
-struct EventFilter {
+struct EventDeduplicator {
     /// How many past events to deliver from the first batch, or `None` after that batch.
     history: Option<usize>,
     /// The ids of the events that have already arrived.
@@ -181,7 +181,7 @@ struct EventFilter {
     capacity: usize,
 }
 
-impl EventFilter {
+impl EventDeduplicator {
     fn new(history: usize) -> Self {
         let capacity = history.saturating_add(EXTRA_REMEMBERED_IDS);
         Self { history: Some(history), seen: BTreeSet::new(), order: VecDeque::new(), capacity }
@@ -212,12 +212,12 @@ mod tests {
 
     #[test]
     fn next_member_adds_only_the_events_of_the_outage() {
-        let mut filter = EventFilter::new(1);
+        let mut filter = EventDeduplicator::new(1);
         assert_eq!(filter.unseen(notes("a b")), Some(notes("b")));
         assert_eq!(filter.unseen(notes("c")), Some(notes("c")));
         assert_eq!(filter.unseen(notes("a b c")), None);
         assert_eq!(filter.unseen(notes("a b d c e")), Some(notes("d e")));
-        assert_eq!(EventFilter::new(0).unseen(notes("a")), Some(Vec::new()));
+        assert_eq!(EventDeduplicator::new(0).unseen(notes("a")), Some(Vec::new()));
     }
 
     #[test]

@@ -103,8 +103,8 @@ pub enum ContextsError {
 impl From<ContextsError> for CommandError {
     fn from(error: ContextsError) -> Self {
         match &error {
-            ContextsError::File { what, path, source } => Self::file(what, path, source),
-            _ => Self::caused(ErrorKind::Config, &error),
+            ContextsError::File { what, path, source } => Self::file_operation(what, path, source),
+            _ => Self::from_error_chain(ErrorKind::Config, &error),
         }
     }
 }
@@ -175,7 +175,7 @@ impl Contexts {
             stored.contexts.insert(cluster.clone(), context.clone());
             stored.current.get_or_insert_with(|| cluster.clone());
         } else {
-            stored.remove(cluster);
+            stored.remove_cluster(cluster);
         }
         stored.save(home)
     }
@@ -184,7 +184,7 @@ impl Contexts {
     /// is stored becomes the current one.
     ///
     /// Returns whether anything changed.
-    pub(crate) fn remember(
+    pub(crate) fn remember_as_preferred(
         &mut self,
         cluster: &Name,
         genesis: Option<&Genesis>,
@@ -204,7 +204,7 @@ impl Contexts {
 
     /// Stores an SSH endpoint that the user named. It is tried before other SSH endpoints, but after the sockets
     /// on this host, which are faster. Returns whether it was added.
-    pub(crate) fn learn(&mut self, cluster: &Name, endpoint: &Endpoint) -> bool {
+    pub(crate) fn add_ssh_endpoint(&mut self, cluster: &Name, endpoint: &Endpoint) -> bool {
         let Some(context) = self.contexts.get_mut(cluster) else { return false };
         if context.connections.contains(endpoint) {
             return false;
@@ -218,7 +218,7 @@ impl Contexts {
     }
 
     /// Removes `endpoint` from the stored endpoints of `cluster`.
-    pub fn forget(&mut self, cluster: &Name, endpoint: &Endpoint) {
+    pub fn forget_endpoint(&mut self, cluster: &Name, endpoint: &Endpoint) {
         if let Some(context) = self.contexts.get_mut(cluster) {
             context.connections.retain(|known| known != endpoint);
             context.endpoints.retain(|known| known != endpoint);
@@ -228,7 +228,7 @@ impl Contexts {
     /// Forgets local sockets whose directory no longer exists, because their machine was rolled back or
     /// destroyed. The directory of an agent that is merely stopped still exists. Returns whether any socket was
     /// forgotten.
-    pub(crate) fn forget_gone(&mut self) -> bool {
+    pub(crate) fn forget_deleted_sockets(&mut self) -> bool {
         let exists = |endpoint: &Endpoint| match endpoint {
             Endpoint::Unix(socket) => socket.parent().is_none_or(Path::exists),
             _ => true,
@@ -248,7 +248,7 @@ impl Contexts {
     ///
     /// No other cluster becomes the current one, because a repeated `destroy --all` would then destroy that
     /// cluster.
-    pub fn remove(&mut self, cluster: &Name) -> bool {
+    pub fn remove_cluster(&mut self, cluster: &Name) -> bool {
         let known = self.contexts.remove(cluster).is_some();
         if self.contexts.is_empty() {
             self.current = None;
@@ -308,9 +308,9 @@ pub(crate) fn find_local_clusters(home: &Path) -> Contexts {
     for LocalMember { genesis, socket, .. } in members {
         let known = contexts.contexts.get(&genesis.name).and_then(|known| known.genesis.as_ref());
         if known.is_some_and(|known| *known != genesis) {
-            contexts.remove(&genesis.name);
+            contexts.remove_cluster(&genesis.name);
         }
-        contexts.remember(&genesis.name, Some(&genesis), &Endpoint::Unix(socket));
+        contexts.remember_as_preferred(&genesis.name, Some(&genesis), &Endpoint::Unix(socket));
         contexts.current = Some(genesis.name);
     }
     contexts
@@ -326,7 +326,7 @@ pub(crate) fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
 /// Returns the identity of the machine's cluster, or `None` if the machine has none, was evicted or is a
 /// copy.
 fn read_genesis(machine: &Home) -> Option<Genesis> {
-    let (_, file) = initialise::load(machine).ok()?;
+    let (_, file) = initialise::load_key_and_machine_file(machine).ok()?;
     if file.evicted || file.copied {
         return None;
     }
@@ -413,7 +413,7 @@ mod tests {
         std::fs::write(Contexts::path(home.path()), text).unwrap();
 
         let mut contexts = Contexts::load(home.path()).unwrap();
-        assert!(contexts.remember(&name("default"), None, &endpoint("me@box:2222")));
+        assert!(contexts.remember_as_preferred(&name("default"), None, &endpoint("me@box:2222")));
         contexts.save(home.path()).unwrap();
 
         let path = Contexts::path(home.path());
@@ -441,13 +441,13 @@ mod tests {
     #[test]
     fn first_cluster_is_current_and_no_other_takes_its_place() {
         let mut contexts = Contexts::default();
-        contexts.remember(&name("one"), None, &endpoint("unix:/one"));
-        contexts.remember(&name("two"), None, &endpoint("unix:/two"));
-        assert!(!contexts.remember(&name("two"), None, &endpoint("unix:/two")));
+        contexts.remember_as_preferred(&name("one"), None, &endpoint("unix:/one"));
+        contexts.remember_as_preferred(&name("two"), None, &endpoint("unix:/two"));
+        assert!(!contexts.remember_as_preferred(&name("two"), None, &endpoint("unix:/two")));
         assert_eq!(contexts.current, Some(name("one")));
-        assert!(contexts.remove(&name("one")));
+        assert!(contexts.remove_cluster(&name("one")));
         assert_eq!(contexts.current, Some(name("one")));
-        assert!(contexts.remove(&name("two")));
+        assert!(contexts.remove_cluster(&name("two")));
         assert_eq!(contexts.current, None);
     }
 
@@ -457,22 +457,25 @@ mod tests {
         let here = endpoint(&format!("unix:{}/agent.sock", home.path().display()));
         let mut contexts = Contexts::default();
         for known in [&endpoint("unix:/gone/agent/agent.sock"), &here, &endpoint("me@box")] {
-            contexts.remember(&name("one"), None, known);
+            contexts.remember_as_preferred(&name("one"), None, known);
         }
-        assert!(contexts.forget_gone());
+        assert!(contexts.forget_deleted_sockets());
         assert_eq!(contexts.contexts[&name("one")].connections, [endpoint("me@box"), here]);
-        assert!(!contexts.forget_gone());
+        assert!(!contexts.forget_deleted_sockets());
     }
 
     #[test]
     fn an_endpoint_that_the_user_named_is_tried_after_local_sockets() {
         let mut contexts = Contexts::default();
-        assert!(!contexts.learn(&name("one"), &endpoint("me@new")), "the cluster is unknown");
+        assert!(
+            !contexts.add_ssh_endpoint(&name("one"), &endpoint("me@new")),
+            "the cluster is unknown"
+        );
         for known in ["me@old", "unix:/b", "unix:/a"] {
-            contexts.remember(&name("one"), None, &endpoint(known));
+            contexts.remember_as_preferred(&name("one"), None, &endpoint(known));
         }
-        assert!(contexts.learn(&name("one"), &endpoint("me@new")));
-        assert!(!contexts.learn(&name("one"), &endpoint("me@new")));
+        assert!(contexts.add_ssh_endpoint(&name("one"), &endpoint("me@new")));
+        assert!(!contexts.add_ssh_endpoint(&name("one"), &endpoint("me@new")));
         let expected = ["unix:/a", "unix:/b", "me@new", "me@old"].map(endpoint);
         assert_eq!(contexts.contexts[&name("one")].connections, expected);
     }
@@ -481,7 +484,11 @@ mod tests {
     fn number_of_stored_connections_is_limited() {
         let mut contexts = Contexts::default();
         for number in 0..100 {
-            contexts.remember(&name("one"), None, &endpoint(&format!("unix:/{number}")));
+            contexts.remember_as_preferred(
+                &name("one"),
+                None,
+                &endpoint(&format!("unix:/{number}")),
+            );
         }
         let connections = &contexts.contexts[&name("one")].connections;
         assert_eq!(connections.len(), MAX_CONNECTIONS);
@@ -496,7 +503,7 @@ mod tests {
             // Each command has read the file before the other wrote it.
             let mut stale = Contexts::default();
             let cluster: Name = cluster.parse().unwrap();
-            stale.remember(&cluster, None, &Endpoint::Unix("/a".into()));
+            stale.remember_as_preferred(&cluster, None, &Endpoint::Unix("/a".into()));
             stale.save_cluster(home.path(), &cluster).unwrap();
         }
         Contexts::default().save_cluster(home.path(), &"one".parse().unwrap()).unwrap();

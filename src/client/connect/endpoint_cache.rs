@@ -12,15 +12,15 @@ use raptor_machines::config::{Config, Home};
 use raptor_machines::ssh::{KnownHosts, SshTarget};
 use raptor_model::{ClusterId, Machine, MachineAccess, RequestId, Role};
 use raptor_planner::machines::is_existing_host;
-use raptor_store::document::{CONFIG, MACHINES, MEMBERS};
-use raptor_sys::wait::announced;
+use raptor_store::document::{CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION};
+use raptor_sys::wait::announce_if_slow;
 use serde_json::Value;
 
 use crate::configuration::{self, trust};
 use crate::connect::agent::Connection;
 use crate::connect::contexts::Context;
 use crate::connect::endpoint::{Endpoint, SshEndpoint};
-use crate::error::with_causes;
+use crate::error::format_distinct_causes;
 use crate::session::Session;
 
 /// The maximum number of cached endpoints, not counting those that commands have already used.
@@ -51,7 +51,8 @@ fn store_host_keys(session: &Session, request_id: RequestId, access: &MachineAcc
     if host_keys.is_empty() {
         return;
     }
-    let stored = KnownHosts::new(session.known_hosts()).set(&request_id.to_string(), host_keys);
+    let stored =
+        KnownHosts::new(session.known_hosts_path()).set(&request_id.to_string(), host_keys);
     if let Err(error) = stored {
         session.detail(&format!("cannot store the host keys of {request_id}: {error}"));
     }
@@ -68,16 +69,19 @@ pub(crate) struct MemberHostKeys {
 }
 
 /// Returns the stored SSH host keys of the members of `context`, or `None` if no key is stored.
-pub(crate) fn member_keys(session: &Session, context: &Context) -> Option<MemberHostKeys> {
+pub(crate) fn stored_member_host_keys(
+    session: &Session,
+    context: &Context,
+) -> Option<MemberHostKeys> {
     let name = context.genesis.as_ref()?.cluster_id().to_string();
-    let path = session.known_hosts();
+    let path = session.known_hosts_path();
     let known = KnownHosts::new(&path);
     let names =
         context.connections.iter().chain(&context.endpoints).filter_map(
             |endpoint| match endpoint {
                 Endpoint::Unix(_) => None,
                 Endpoint::Ssh(ssh) => {
-                    Some(SshTarget::new(ssh.destination.clone(), path.clone()).key_name())
+                    Some(SshTarget::new(ssh.destination.clone(), path.clone()).known_hosts_name())
                 }
                 Endpoint::Spawned { request_id, .. } => Some(request_id.to_string()),
             },
@@ -95,13 +99,13 @@ pub(crate) fn member_keys(session: &Session, context: &Context) -> Option<Member
 
 /// Stores the SSH host keys of `members` under the cluster's id. The keys that were stored before are kept if
 /// `append` is true, and are replaced otherwise.
-pub(crate) fn store_member_keys<'a>(
+pub(crate) fn store_member_host_keys<'a>(
     session: &Session,
     cluster: ClusterId,
     members: impl IntoIterator<Item = &'a MachineAccess>,
     append: bool,
 ) {
-    let known = KnownHosts::new(session.known_hosts());
+    let known = KnownHosts::new(session.known_hosts_path());
     let name = cluster.to_string();
     let before = if append { known.keys(&name).unwrap_or_default() } else { Vec::new() };
     let keys = members.into_iter().filter_map(|access| match access {
@@ -126,16 +130,18 @@ pub(crate) async fn remember_endpoints(
     if context.endpoints_revision == updates {
         return false;
     }
-    let Ok(document) = connection.client.sections(&[CONFIG, MACHINES, MEMBERS]).await else {
+    let Ok(document) =
+        connection.client.sections(&[CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION]).await
+    else {
         return false;
     };
 
     // Ids of machine requests are random, so the first machines are a random selection.
-    let machines = trust::machine_records(session, &document);
+    let machines = trust::trusted_machine_records(session, &document);
     let mut accesses = Vec::new();
     let mut endpoints = Vec::new();
     for (request_id, record) in &machines {
-        let member = record.node.and_then(|node| document[MEMBERS].get(node.to_string()));
+        let member = record.node.and_then(|node| document[MEMBERS_SECTION].get(node.to_string()));
         let (Some(member), Some(access)) = (member, &record.access) else { continue };
         store_host_keys(session, *request_id, access);
 
@@ -152,9 +158,10 @@ pub(crate) async fn remember_endpoints(
         }
     }
 
-    store_member_keys(session, connection.status.cluster_id, accesses, false);
+    store_member_host_keys(session, connection.status.cluster_id, accesses, false);
     context.endpoints = endpoints.into_iter().take(MAX_ENDPOINTS).collect();
-    let sections = [&document[MEMBERS], &document[CONFIG]["rules"]].map(Value::as_object);
+    let sections =
+        [&document[MEMBERS_SECTION], &document[CONFIG_SECTION]["rules"]].map(Value::as_object);
     context.has_workers =
         sections.into_iter().flatten().any(|section| section.values().any(is_worker));
     let nodes = fields::members().keys(&document).into_iter();
@@ -201,7 +208,7 @@ pub(crate) async fn endpoints_from_drivers(
             let endpoint = endpoint_for(access, Some(machine.request_id));
             if !tried.contains(&endpoint) {
                 // Keys that are stored already are newer than the first keys, which the driver knows.
-                let known = KnownHosts::new(session.known_hosts());
+                let known = KnownHosts::new(session.known_hosts_path());
                 if known.keys(&machine.request_id.to_string()).is_ok_and(|keys| keys.is_empty()) {
                     store_host_keys(session, machine.request_id, access);
                 }
@@ -222,8 +229,8 @@ async fn list_machines(
     let opened = configuration::open_driver(session, config, compute_type, compute::no_secrets());
     let Ok(driver) = opened else { return Vec::new() };
     let what = format!("{compute_type} to list its machines");
-    announced(&what, driver.list(cluster)).await.unwrap_or_else(|error| {
-        session.detail(&format!("{compute_type}: {}", with_causes(&error)));
+    announce_if_slow(&what, driver.list(cluster)).await.unwrap_or_else(|error| {
+        session.detail(&format!("{compute_type}: {}", format_distinct_causes(&error)));
         Vec::new()
     })
 }
@@ -243,8 +250,8 @@ mod tests {
         let name = "lab".parse().unwrap();
         let genesis = Genesis { founder: key(0).node_id(), nonce: 1, name };
         let mut context = Context { genesis: Some(genesis.clone()), ..Context::default() };
-        assert_eq!(member_keys(&session, &context), None);
-        let known = KnownHosts::new(session.known_hosts());
+        assert_eq!(stored_member_host_keys(&session, &context), None);
+        let known = KnownHosts::new(session.known_hosts_path());
         known.set("10.0.0.1", &["ssh-ed25519 AAAA".to_owned()]).unwrap();
         known.set("10.0.0.9", &["ssh-ed25519 EEEE".to_owned()]).unwrap();
         context.connections.push("root@10.0.0.1".parse().unwrap());
@@ -255,12 +262,12 @@ mod tests {
             host_keys: vec![key.to_owned()],
         };
         let cluster = genesis.cluster_id();
-        store_member_keys(&session, cluster, [&access("ssh-ed25519 BBBB")], true);
+        store_member_host_keys(&session, cluster, [&access("ssh-ed25519 BBBB")], true);
         // The key of a host that is not a member, such as a jump host, is not included.
-        let keys = member_keys(&session, &context).unwrap().keys;
+        let keys = stored_member_host_keys(&session, &context).unwrap().keys;
         assert_eq!(keys, ["ssh-ed25519 BBBB", "ssh-ed25519 AAAA"]);
-        store_member_keys(&session, cluster, [&access("ssh-ed25519 CCCC")], false);
-        let keys = member_keys(&session, &context).unwrap().keys;
+        store_member_host_keys(&session, cluster, [&access("ssh-ed25519 CCCC")], false);
+        let keys = stored_member_host_keys(&session, &context).unwrap().keys;
         assert_eq!(
             keys,
             ["ssh-ed25519 CCCC", "ssh-ed25519 AAAA"],

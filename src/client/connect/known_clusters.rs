@@ -66,7 +66,7 @@ pub type ContextChange<'a> = PlannedChange<'a, ContextPlan, ContextChanged>;
 /// Fails if the list cannot be read or written.
 pub fn list(session: &Session) -> Result<Contexts, CommandError> {
     let mut contexts = read_contexts(session)?;
-    if contexts.forget_gone() && !session.dry_run {
+    if contexts.forget_deleted_sockets() && !session.dry_run {
         contexts.save(&session.home)?;
     }
     Ok(contexts)
@@ -102,7 +102,7 @@ pub fn show(session: &Session, name: Option<Name>) -> Result<ShownContext, Comma
 pub fn select(session: &Session, name: Name) -> Result<ContextChange<'_>, CommandError> {
     let mut contexts = list(session)?;
     if let Some(endpoint) = &session.connect {
-        contexts.remember(&name, None, endpoint);
+        contexts.remember_as_preferred(&name, None, endpoint);
     }
     if !contexts.contexts.contains_key(&name) {
         return Err(unknown_cluster(&name));
@@ -122,7 +122,7 @@ pub fn forget(session: &Session, name: Name) -> Result<ContextChange<'_>, Comman
     let mut contexts = list(session)?;
     check_no_local_machines(session, &contexts, &name)?;
     let before = contexts.current.clone();
-    if !contexts.remove(&name) {
+    if !contexts.remove_cluster(&name) {
         return Err(unknown_cluster(&name));
     }
 

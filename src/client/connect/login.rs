@@ -1,7 +1,7 @@
 //! Resolves the `[USER@]NODE` argument of `ssh`, `exec` and `cp`.
 
 use raptor_api::ApiClient;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{Member, Selector};
 
 use crate::display::printable;
@@ -21,14 +21,18 @@ pub(crate) fn split_user(word: &str) -> (Option<&str>, &str) {
 pub fn find_member<'m>(members: &'m [Member], name: &str) -> Result<&'m Member, CommandError> {
     let selector = name.parse::<Selector>().unwrap_or_default();
     let found: Vec<&Member> =
-        members.iter().filter(|member| selector.names_subject(*member)).collect();
+        members.iter().filter(|member| selector.selects_by_name(*member)).collect();
     let known = members.iter().map(|member| member.name.as_str());
     if let [member] = found[..] {
         return Ok(member);
     }
 
-    let error =
-        CommandError::unknown("member", name, known, "run `raptor members` to list the members");
+    let error = CommandError::unknown_name(
+        "member",
+        name,
+        known,
+        "run `raptor members` to list the members",
+    );
     // An address only leads to a hint, because members in different networks may have the same address.
     let address = name.parse::<std::net::IpAddr>().ok();
     let has_address =
@@ -43,7 +47,7 @@ pub fn find_member<'m>(members: &'m [Member], name: &str) -> Result<&'m Member, 
 
 /// Fails if `user` is not the user that the agent of `node` runs as, so that a command that was meant for
 /// another user does not run as root.
-pub(crate) async fn check_user(
+pub(crate) async fn check_agent_runs_as(
     client: &ApiClient,
     node: &str,
     user: Option<&str>,
@@ -52,8 +56,15 @@ pub(crate) async fn check_user(
 
     let argv = vec!["id".to_owned(), "-un".to_owned()];
     let mut stdout = Vec::new();
-    remote_program::run_with(client, node, argv, tokio::io::empty(), &mut stdout, &mut Vec::new())
-        .await?;
+    remote_program::run_without_terminal(
+        client,
+        node,
+        argv,
+        tokio::io::empty(),
+        &mut stdout,
+        &mut Vec::new(),
+    )
+    .await?;
     let own = printable(&String::from_utf8_lossy(&stdout));
     if own == user {
         return Ok(());
@@ -61,6 +72,6 @@ pub(crate) async fn check_user(
     Err(CommandError::user(format!("the agent of {node} runs as the user {own}, not as {user}"))
         .with_hint(format!(
             "leave out `{user}@`, or switch users with `raptor ssh {node} su - {}`",
-            hint_argument(user)
+            quote_for_hint(user)
         )))
 }

@@ -10,14 +10,14 @@ use futures_util::{StreamExt, stream};
 use raptor_api::request::DeliverEviction;
 use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer, fields};
 use raptor_model::{Member, Status};
-use raptor_store::document::MEMBERS;
+use raptor_store::document::MEMBERS_SECTION;
 use tokio::time::Instant;
 
 use crate::connect::agent::{self, Connection};
 use crate::connect::contexts::{Context, read_contexts};
 use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::endpoints_from_drivers;
-use crate::error::with_causes;
+use crate::error::format_distinct_causes;
 use crate::session::Session;
 
 /// The maximum number of endpoints to try. All of them are tried in parallel.
@@ -82,8 +82,8 @@ async fn deliver_eviction(isolated: &Connection, others: &[Connection]) -> bool 
     }
 
     for other in others {
-        let Ok(document) = other.client.sections(&[MEMBERS]).await else { continue };
-        let record = document[MEMBERS][isolated.status.node.to_string()].clone();
+        let Ok(document) = other.client.sections(&[MEMBERS_SECTION]).await else { continue };
+        let record = document[MEMBERS_SECTION][isolated.status.node.to_string()].clone();
         let Ok(proof) = serde_json::from_value::<DeliverEviction>(record) else { continue };
         // The agent verifies the signature, so `other` need not be trusted.
         if matches!(isolated.client.call(&proof).await, Ok(true)) {
@@ -105,7 +105,7 @@ pub(crate) async fn avoid_evicted(session: &Session, connection: Connection) -> 
 
     // An evicted member must not attract the command by evicting the others in its own document.
     let Ok(known) = connection.client.members().await else { return connection };
-    let mut others = others(session, &connection).await;
+    let mut others = connect_to_other_members(session, &connection).await;
     others.retain(|other| {
         known.iter().any(|member| member.id == other.status.node && !member.role.is_worker())
     });
@@ -149,7 +149,7 @@ fn cut_off_warning(status: &AgentStatus) -> Option<String> {
 ///
 /// The user can name a member's new address with `--connect`. That address is saved, so that the next member
 /// that the user names can be introduced to this one.
-pub async fn introduce(
+pub async fn introduce_lost_members(
     session: &Session,
     connection: &Connection,
     members: Vec<Member>,
@@ -223,13 +223,16 @@ fn save_endpoint(session: &Session, connection: &Connection) -> bool {
         return false;
     }
 
-    contexts.remember(&status.cluster, Some(&status.genesis), &connection.endpoint);
+    contexts.remember_as_preferred(&status.cluster, Some(&status.genesis), &connection.endpoint);
     let saved = contexts.save_cluster(&session.home, &status.cluster);
-    saved.inspect_err(|error| session.detail(&with_causes(error))).is_ok()
+    saved.inspect_err(|error| session.detail(&format_distinct_causes(error))).is_ok()
 }
 
 /// Connects to all other members that this host can reach.
-pub(crate) async fn others(session: &Session, connection: &Connection) -> Vec<Connection> {
+pub(crate) async fn connect_to_other_members(
+    session: &Session,
+    connection: &Connection,
+) -> Vec<Connection> {
     search(session, connection, false).await
 }
 
@@ -240,7 +243,7 @@ async fn search(session: &Session, connection: &Connection, skip_known: bool) ->
     let context = contexts.contexts.get(&connection.status.cluster);
     // `--connect` names only one member.
     let everywhere = Session { connect: None, ..session.clone() };
-    let mut endpoints = agent::candidates(&everywhere, context);
+    let mut endpoints = agent::candidate_endpoints(&everywhere, context);
     let listed = endpoints_from_drivers(&everywhere, context, &endpoints).await;
     if skip_known {
         endpoints.clear();
@@ -261,7 +264,7 @@ async fn connect_to_all(
     endpoints.retain(|endpoint| *endpoint != connection.endpoint);
     let attempts = endpoints.into_iter().take(MAX_ENDPOINTS).map(|endpoint| async move {
         let session = session.without_sudo_prompt();
-        let reached = agent::reach(&session, &endpoint, context);
+        let reached = agent::open_without_cluster_check(&session, &endpoint, context);
         tokio::time::timeout(timeout_per_member, reached).await.ok()?.ok()
     });
     let reached: Vec<_> = stream::iter(attempts).buffer_unordered(MAX_ENDPOINTS).collect().await;

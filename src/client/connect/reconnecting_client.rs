@@ -14,11 +14,11 @@ use crate::session::Session;
 /// A client that opens TCP streams to members, and switches to another agent when its agent is unreachable.
 pub struct ReconnectingClient {
     session: Session,
-    current: Mutex<Current>,
+    current: Mutex<CurrentConnection>,
 }
 
 /// The connection that new streams use.
-struct Current {
+struct CurrentConnection {
     connection: Arc<Connection>,
     /// When the last search for an agent failed. Requests that waited for that search fail too.
     failed_at: Option<Instant>,
@@ -28,7 +28,7 @@ impl ReconnectingClient {
     /// Creates a client from an open connection. Later connections lead to the same cluster, even if the user
     /// selects another cluster in the meantime.
     pub fn new(session: &Session, connection: Connection) -> Self {
-        let current = Current { connection: Arc::new(connection), failed_at: None };
+        let current = CurrentConnection { connection: Arc::new(connection), failed_at: None };
         Self { session: session.clone(), current: Mutex::new(current) }
     }
 
@@ -137,7 +137,7 @@ mod tests {
         let mut contexts = Contexts::default();
         for socket in [&second, &first] {
             let endpoint = Endpoint::Unix(socket.clone());
-            contexts.remember(&genesis.name, Some(&genesis), &endpoint);
+            contexts.remember_as_preferred(&genesis.name, Some(&genesis), &endpoint);
         }
         contexts.save(home.path()).unwrap();
         let server = serve(&first, "first", &genesis);

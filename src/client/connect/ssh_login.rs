@@ -25,7 +25,7 @@ pub(crate) async fn open_host(
 
 /// Returns the SSH target for a login that the user has specified.
 fn ssh_target(session: &Session, ssh: &SshEndpoint) -> SshTarget {
-    let mut target = SshTarget::new(ssh.destination.clone(), session.known_hosts());
+    let mut target = SshTarget::new(ssh.destination.clone(), session.known_hosts_path());
     target.via = ssh.via.as_ref().map(|via| via.hosts().to_vec()).unwrap_or_default();
     target.identity_file.clone_from(&ssh.identity_file);
     target
@@ -55,7 +55,7 @@ async fn log_in(
     };
     if host.as_ref().is_err_and(is_key_mismatch)
         && let Some(keys) =
-            members.and_then(|context| endpoint_cache::member_keys(session, context))
+            members.and_then(|context| endpoint_cache::stored_member_host_keys(session, context))
     {
         target.host_key_alias = Some(keys.name);
         target.host_keys = keys.keys;
@@ -76,7 +76,7 @@ pub(crate) async fn open_tunnel(
 }
 
 /// Like [`open_tunnel`], for a machine that a driver created for the machine request `request_id`.
-pub(crate) async fn open_spawned(
+pub(crate) async fn open_tunnel_to_spawned(
     session: &Session,
     request_id: RequestId,
     destination: &SshDestination,
@@ -89,7 +89,7 @@ pub(crate) async fn open_spawned(
 
 /// Returns the SSH target for a machine that a driver created for the machine request `id`.
 fn spawned_target(session: &Session, id: RequestId, destination: &SshDestination) -> SshTarget {
-    let mut target = SshTarget::new(destination.clone(), session.known_hosts());
+    let mut target = SshTarget::new(destination.clone(), session.known_hosts_path());
     target.host_key_alias = Some(id.to_string());
     target.identity_file = Some(spawned_key_file(&Home::new(&session.home)));
     target
@@ -119,7 +119,7 @@ pub(crate) fn login_command(
     recorded: Option<(RequestId, &[String])>,
 ) -> Option<Vec<String>> {
     let target = machine_target(session, endpoint, recorded)?;
-    Some(with_settings(session, target).ok()?.command_line())
+    Some(with_settings(session, target).ok()?.interactive_command())
 }
 
 /// Returns the SSH target for [`open_machine`], or `None` if `endpoint` is a local socket.

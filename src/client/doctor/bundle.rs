@@ -20,11 +20,11 @@ use futures_util::future::join_all;
 use raptor_api::request::GetAppSecrets;
 use raptor_api::{AppStatus, deploy};
 use raptor_machines::config::LayerName;
-use raptor_store::document::{BACKUPS, CONFIG, MACHINES, MEMBERS};
+use raptor_store::document::{BACKUPS_SECTION, CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::doctor::diagnosis::{Cluster, Diagnosis};
+use crate::doctor::diagnosis::{ClusterEvidence, Diagnosis};
 use crate::error::CommandError;
 use crate::machines::machine_shell::Targets;
 use crate::session::Session;
@@ -69,7 +69,7 @@ pub async fn write(
     session: &Session,
     path: &Path,
     targets: &Targets,
-    cluster: &Cluster,
+    cluster: &ClusterEvidence,
     diagnosis: &Diagnosis,
 ) -> Result<Option<usize>, CommandError> {
     let mut redactor = Redactor::default();
@@ -81,16 +81,17 @@ pub async fn write(
     }
 
     let document = targets.document.as_ref().unwrap_or(&Value::Null);
-    let own = configuration::layer(session, LayerName::File, None).unwrap_or_default();
-    let mut settings = json!({ "cluster": document[CONFIG], "this_computer": own });
+    let own = configuration::read_layer(session, LayerName::File, None).unwrap_or_default();
+    let mut settings = json!({ "cluster": document[CONFIG_SECTION], "this_computer": own });
     redactor.mask_settings(&mut settings, false, false);
 
     let apps = match targets.client() {
         Some(client) => timeout(RESPONSE_TIMEOUT, client.apps()).await.ok().and_then(Result::ok),
         None => None,
     };
-    let records: BTreeMap<_, _> =
-        [MEMBERS, MACHINES, BACKUPS].map(|section| (section, &document[section])).into();
+    let records: BTreeMap<_, _> = [MEMBERS_SECTION, MACHINES_SECTION, BACKUPS_SECTION]
+        .map(|section| (section, &document[section]))
+        .into();
     let mut files = vec![
         ("doctor.json".to_owned(), json!(diagnosis)),
         ("status.json".to_owned(), json!(cluster.status)),
@@ -120,7 +121,7 @@ pub async fn write(
     }
     let seconds = cluster.now.as_millis() / 1000;
     write_archive(path, &files, seconds)
-        .map_err(|error| CommandError::file("write", path, &error))?;
+        .map_err(|error| CommandError::file_operation("write", path, &error))?;
     Ok(unread)
 }
 
@@ -150,7 +151,7 @@ async fn learn_secrets(
     let connection = targets.connection.as_ref().ok()?;
     let document = targets.document.as_ref()?;
 
-    let requests = deploy::records(document).into_keys().map(|app| async move {
+    let requests = deploy::deployed_app_records(document).into_keys().map(|app| async move {
         timeout(RESPONSE_TIMEOUT, connection.client.call(&GetAppSecrets { app })).await.ok()?.ok()
     });
     let app_secrets: BTreeMap<String, String> = join_all(requests)
@@ -159,7 +160,7 @@ async fn learn_secrets(
         .flatten()
         .flat_map(|response| response.values)
         .collect();
-    let open = secrets::open(session, document, connection.status.cluster_id).ok();
+    let open = secrets::decryptor(session, document, connection.status.cluster_id).ok();
 
     let mut unread = 0;
     for name in secrets::records(document).keys() {

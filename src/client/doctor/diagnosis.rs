@@ -10,13 +10,14 @@ use raptor_api::{AgentStatus, LinkView, MeshView};
 use raptor_machines::config::Config;
 use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_mesh::RingTopology;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{
-    BUILD, LinkMode, NatKind, Problem, ProblemKind, Reason, Subject, SubjectKind, Timestamp,
+    LinkMode, NatKind, Problem, ProblemKind, RELEASE_VERSION, Reason, Subject, SubjectKind,
+    Timestamp,
 };
 use raptor_planner::services::survey::HostFirewall;
 use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
-use raptor_store::document::{BACKUPS, RECOVERY, THROWAWAY};
+use raptor_store::document::{BACKUPS_SECTION, RECOVERY_KEYS_SECTION, THROWAWAY_FLAG_SECTION};
 use raptor_sys::engine_profile::{EngineProfile, UnsupportedEngine};
 use serde::Serialize;
 use serde_json::Value;
@@ -24,7 +25,7 @@ use serde_json::Value;
 use crate::connect::agent::{FailureCause, SshdFault};
 use crate::connect::endpoint::Endpoint;
 use crate::display::format_duration;
-use crate::doctor::RECOVERY_SAVED;
+use crate::doctor::RECOVERY_SAVED_SECTION;
 use crate::doctor::firewall::{self, FirewallFix};
 use crate::error::CommandError;
 use crate::machines::machine_shell::Target;
@@ -155,9 +156,9 @@ pub struct Diagnosis {
 }
 
 /// The evidence that `raptor doctor` has collected about a cluster.
-pub struct Cluster {
+pub struct ClusterEvidence {
     /// The evidence from each machine, sorted by name.
-    pub machines: Vec<Machine>,
+    pub machines: Vec<MachineEvidence>,
     /// The name of the machine that the user selected, or `None` to report on all machines.
     pub only: Option<String>,
     /// The connected agent's status, including the problems of the whole cluster. `None` if no agent is
@@ -177,7 +178,7 @@ pub struct Cluster {
 
 /// The evidence that `raptor doctor` has collected about one machine.
 #[derive(Debug, Default)]
-pub struct Machine {
+pub struct MachineEvidence {
     /// The machine's name, membership and address.
     pub target: Target,
     /// The result of logging in over SSH, or `None` if no login was tried.
@@ -201,18 +202,18 @@ pub struct Machine {
     pub logs: BTreeMap<&'static str, String>,
 }
 
-impl Machine {
+impl MachineEvidence {
     /// Parses the output of `survey.sh`, which ran from `began` to `ended` by this host's clock.
-    pub(crate) fn set_survey(&mut self, text: &str, began: Timestamp, ended: Timestamp) {
+    pub(crate) fn parse_survey(&mut self, text: &str, began: Timestamp, ended: Timestamp) {
         // Skip the last section, which is either the empty end marker or was cut off.
         for section in text.rsplit("\n=== ").skip(1) {
             let (name, body) = section.split_once('\n').unwrap_or((section, ""));
             self.survey.insert(name.to_owned(), body.trim().to_owned());
         }
-        self.agent = self.section("status").and_then(|text| serde_json::from_str(text).ok());
+        self.agent = self.survey_section("status").and_then(|text| serde_json::from_str(text).ok());
 
         let offset = |section, own: Timestamp| {
-            let theirs = self.section(section)?.parse::<i64>().ok()?;
+            let theirs = self.survey_section(section)?.parse::<i64>().ok()?;
             theirs.checked_sub_unsigned(own.as_millis() / 1000)
         };
         let bounds = offset("first_time", began).zip(offset("last_time", ended));
@@ -220,7 +221,7 @@ impl Machine {
     }
 
     /// Returns the text of a section of the survey, or `None` if the survey did not complete that section.
-    pub fn section(&self, name: &str) -> Option<&str> {
+    pub fn survey_section(&self, name: &str) -> Option<&str> {
         self.survey.get(name).map(String::as_str)
     }
 
@@ -259,7 +260,7 @@ impl Machine {
             let message = mark_worker_text(&problem.message);
             let remedy = mark_worker_advice(&problem.remedy);
             Problem::new(problem.reason, [Subject::member(name)], message, remedy)
-                .warning_if(problem.is_warning())
+                .into_warning_if(problem.is_warning())
         };
         reported.filter(is_new).map(marked).collect()
     }
@@ -268,15 +269,16 @@ impl Machine {
     fn is_process(&self) -> bool {
         self.target.member.as_ref().is_some_and(|member| member.compute_type == "local")
             || self
-                .section("machine")
+                .survey_section("machine")
                 .is_some_and(|file| file.contains(r#""compute_type": "local""#))
     }
 
     /// Returns the UDP port on which the member listens for the mesh, if it is known.
     fn port(&self) -> Option<u16> {
         let own = self.agent.iter().flat_map(|agent| &agent.endpoints);
-        let file =
-            self.section("machine").and_then(|text| serde_json::from_str::<Value>(text).ok());
+        let file = self
+            .survey_section("machine")
+            .and_then(|text| serde_json::from_str::<Value>(text).ok());
         // Behind NAT the first endpoint has the router's port.
         let listen =
             file.and_then(|file| file["listen"].as_str()?.rsplit(':').next()?.parse().ok());
@@ -285,7 +287,7 @@ impl Machine {
 
     /// Returns the machine's network devices with their MTUs. The device of the default route comes first.
     fn devices(&self) -> impl Iterator<Item = (&str, usize)> {
-        let lines = self.section("devices").unwrap_or_default().lines();
+        let lines = self.survey_section("devices").unwrap_or_default().lines();
         lines.filter_map(|line| {
             let (device, mtu) = line.split_once(' ')?;
             Some((device, mtu.parse().ok()?))
@@ -294,25 +296,25 @@ impl Machine {
 
     /// Returns the reason why raptor cannot use the machine's container engine, if the survey shows one.
     fn unsupported_engine(&self) -> Option<UnsupportedEngine> {
-        match self.section("podman") {
+        match self.survey_section("podman") {
             Some("no_client") => return Some(UnsupportedEngine::NoClient),
             Some("no_socket") => return Some(UnsupportedEngine::NoSocket),
             _ => {}
         }
 
-        let info: Value = serde_json::from_str(self.section("engine")?).ok()?;
+        let info: Value = serde_json::from_str(self.survey_section("engine")?).ok()?;
         EngineProfile::from_info(&info).err()
     }
 
     /// Returns the SSH host keys from the survey, or the recorded keys if the survey lacks them.
     fn host_keys(&self) -> Vec<&str> {
         let recorded = || self.target.host_keys.iter().map(String::as_str).collect();
-        self.section("host_keys").map_or_else(recorded, |keys| keys.lines().collect())
+        self.survey_section("host_keys").map_or_else(recorded, |keys| keys.lines().collect())
     }
 }
 
 /// Runs all checks on the collected evidence.
-pub fn diagnose(cluster: &Cluster) -> Diagnosis {
+pub fn diagnose(cluster: &ClusterEvidence) -> Diagnosis {
     use Check::{
         Agent, Backup, Clock, Disk, Docker, Firewall, HostKeys, Mtu, Names, Nat, RecoveryKey, Ssh,
         Status, Udp, Version,
@@ -376,7 +378,7 @@ pub fn diagnose(cluster: &Cluster) -> Diagnosis {
 
 /// Runs the checks on a cluster, and collects their findings.
 struct Checker<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a ClusterEvidence,
     findings: Vec<Finding>,
 }
 
@@ -387,7 +389,7 @@ impl<'a> Checker<'a> {
         &mut self,
         result: Verdict,
         check: Check,
-        machine: Option<&Machine>,
+        machine: Option<&MachineEvidence>,
         message: impl Into<String>,
     ) -> &mut Finding {
         let index = self.findings.len();
@@ -402,12 +404,12 @@ impl<'a> Checker<'a> {
         &mut self.findings[index]
     }
 
-    fn ok(&mut self, check: Check, machine: &Machine) {
+    fn ok(&mut self, check: Check, machine: &MachineEvidence) {
         self.add(Verdict::Ok, check, Some(machine), "");
     }
 
     /// Records that the evidence for `check` is missing on `machine`.
-    fn not_checked(&mut self, check: Check, machine: &Machine) {
+    fn not_checked(&mut self, check: Check, machine: &MachineEvidence) {
         let reason = match &machine.failure {
             Some(reason) => reason,
             None if machine.agent.is_none() => "its agent is unreachable",
@@ -417,7 +419,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Returns the command with which the user can run `script` on the machine, as the agent's user.
-    fn remote_command(&self, machine: &Machine, script: &str) -> String {
+    fn remote_command(&self, machine: &MachineEvidence, script: &str) -> String {
         let is_silent = machine.is_unreachable();
         let raptor = &self.cluster.raptor;
         let name = machine.name();
@@ -425,22 +427,22 @@ impl<'a> Checker<'a> {
             Some(Endpoint::Unix(_)) => return script.to_owned(),
             Some(Endpoint::Ssh(ssh)) if is_silent => Some(&ssh.destination),
             Some(Endpoint::Spawned { .. }) if is_silent && self.cluster.status.is_some() => {
-                return format!("{raptor} ssh {name} {}", hint_argument(script));
+                return format!("{raptor} ssh {name} {}", quote_for_hint(script));
             }
             Some(Endpoint::Spawned { destination, .. }) if is_silent => Some(destination),
             _ => None,
         };
         let Some((destination, login)) = destination.zip(machine.login_command.as_ref()) else {
-            return format!("{raptor} exec {name} {}", hint_argument(script));
+            return format!("{raptor} exec {name} {}", quote_for_hint(script));
         };
 
         let with_sudo = format!("sudo sh -c {}", quote(script));
         let remote = if destination.is_root() { script } else { &with_sudo };
-        format!("{} {}", quote_all(login), hint_argument(remote))
+        format!("{} {}", quote_all(login), quote_for_hint(remote))
     }
 
     /// Checks that this host can log in to the machine.
-    fn check_ssh(&mut self, machine: &Machine) {
+    fn check_ssh(&mut self, machine: &MachineEvidence) {
         let name = machine.name();
         let is_alive = machine.target.is_alive();
         let cause = match &machine.login {
@@ -469,13 +471,14 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that the machine's agent runs and responds.
-    fn check_agent(&mut self, machine: &Machine) {
+    fn check_agent(&mut self, machine: &MachineEvidence) {
         let name = machine.name();
         let raptor = &self.cluster.raptor;
         if machine.agent.is_some() || (machine.target.is_alive() && machine.survey.is_empty()) {
             return self.ok(Check::Agent, machine);
         }
-        let Some(process) = machine.section("status").and(machine.section("process")) else {
+        let Some(process) = machine.survey_section("status").and(machine.survey_section("process"))
+        else {
             return self.not_checked(Check::Agent, machine);
         };
 
@@ -487,10 +490,10 @@ impl<'a> Checker<'a> {
             command = self.remote_command(machine, &format!("kill -9 {pid}"));
             effect = "kills the agent so that it restarts";
         } else {
-            let error = machine.section("last_line").filter(|line| !line.is_empty());
+            let error = machine.survey_section("last_line").filter(|line| !line.is_empty());
             let error = error.map(|line| format!("; its log has: {line}")).unwrap_or_default();
             message = format!("the agent of {name} is not running{error}");
-            command = if machine.target.is_here() {
+            command = if machine.target.is_on_this_host() {
                 format!("{raptor} agent start")
             } else {
                 self.remote_command(machine, "/usr/local/bin/raptor agent start")
@@ -504,8 +507,8 @@ impl<'a> Checker<'a> {
 
     /// Checks the free space of a machine whose agent is down. A running agent watches its own disks, and
     /// [`Self::check_status`] adds what it reports.
-    fn check_disk(&mut self, machine: &Machine) {
-        let row = machine.section("disk").and_then(|text| text.lines().nth(1));
+    fn check_disk(&mut self, machine: &MachineEvidence) {
+        let row = machine.survey_section("disk").and_then(|text| text.lines().nth(1));
         match row.and_then(|row| row.split_whitespace().nth(3)?.parse::<u64>().ok()) {
             _ if machine.agent.is_some() => self.ok(Check::Disk, machine),
             Some(MIN_FREE_KIB..) => self.ok(Check::Disk, machine),
@@ -519,7 +522,7 @@ impl<'a> Checker<'a> {
 
     /// Reports a full disk. The suggested command only lists large files, because only the operator knows what
     /// may be deleted.
-    fn report_full_disk(&mut self, result: Verdict, machine: &Machine, message: &str) {
+    fn report_full_disk(&mut self, result: Verdict, machine: &MachineEvidence, message: &str) {
         let script =
             "du -axk / /var/lib/raptor /var/lib/docker 2>/dev/null | sort -nu | tail -n 20";
         let command = self.remote_command(machine, script);
@@ -530,11 +533,11 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks the machine's mesh links, which covers the firewall, UDP, NAT and MTU checks.
-    fn check_links(&mut self, machine: &'a Machine) {
+    fn check_links(&mut self, machine: &'a MachineEvidence) {
         let name = machine.name();
         let machines = &self.cluster.machines;
         let checks = [Check::Firewall, Check::Udp, Check::Nat, Check::Mtu];
-        let is_running = |other: &Machine| other.agent.is_some() || other.target.is_alive();
+        let is_running = |other: &MachineEvidence| other.agent.is_some() || other.target.is_alive();
         let has_others = machines.iter().any(|other| other.name() != name && is_running(other));
         let is_alone = |agent: &AgentStatus| agent.links.is_empty() && has_others;
         let is_unreachable_member = machine.target.member.is_some() && !machine.target.is_alive();
@@ -571,12 +574,12 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks whether the firewall blocks the mesh's UDP port, on a machine that is known to lack a link.
-    fn check_firewall(&mut self, result: Verdict, machine: &Machine) {
-        let Some(port) = machine.section("nft").and(machine.port()) else {
+    fn check_firewall(&mut self, result: Verdict, machine: &MachineEvidence) {
+        let Some(port) = machine.survey_section("nft").and(machine.port()) else {
             return self.not_checked(Check::Firewall, machine);
         };
-        let listing = |kind: &str| machine.section(kind).unwrap_or_default();
-        let Some(fix) = firewall::suspect(listing, port) else {
+        let listing = |kind: &str| machine.survey_section(kind).unwrap_or_default();
+        let Some(fix) = firewall::find_blocking_port(listing, port) else {
             return self.ok(Check::Firewall, machine);
         };
         let message =
@@ -588,7 +591,7 @@ impl<'a> Checker<'a> {
     fn report_firewall(
         &mut self,
         result: Verdict,
-        machine: &Machine,
+        machine: &MachineEvidence,
         message: String,
         fix: &FirewallFix,
     ) {
@@ -601,13 +604,13 @@ impl<'a> Checker<'a> {
 
     /// Tries to replace a `problem` that an agent reports with a finding that has a command to fix it. Returns
     /// whether the machine now has such a finding.
-    fn explain(&mut self, result: Verdict, machine: &Machine, problem: &Problem) -> bool {
+    fn explain(&mut self, result: Verdict, machine: &MachineEvidence, problem: &Problem) -> bool {
         match problem.reason {
             Reason::EngineUnreachable | Reason::ModuleLacksEngine => {
                 self.explain_engine(result, machine)
             }
             Reason::FirewallBlocksMesh => {
-                let interface = problem.names_of(SubjectKind::Interface).next();
+                let interface = problem.subject_names(SubjectKind::Interface).next();
                 interface.is_some_and(|interface| self.explain_firewall(result, machine, interface))
             }
             _ => false,
@@ -616,7 +619,7 @@ impl<'a> Checker<'a> {
 
     /// Raises the machine's finding about Docker to at least `result`. Returns `false` if there is no such
     /// finding with a command.
-    fn explain_engine(&mut self, result: Verdict, machine: &Machine) -> bool {
+    fn explain_engine(&mut self, result: Verdict, machine: &MachineEvidence) -> bool {
         let restarts_docker = |finding: &&mut Finding| {
             finding.check == Check::Docker
                 && finding.node.as_deref() == Some(machine.name())
@@ -628,7 +631,12 @@ impl<'a> Checker<'a> {
     }
 
     /// Reports the firewall that drops packets from `interface`. Returns `false` if none can be identified.
-    fn explain_firewall(&mut self, result: Verdict, machine: &Machine, interface: &str) -> bool {
+    fn explain_firewall(
+        &mut self,
+        result: Verdict,
+        machine: &MachineEvidence,
+        interface: &str,
+    ) -> bool {
         // The interface name comes from a member and goes into a shell command, so allow only plain names.
         if !interface
             .chars()
@@ -636,8 +644,8 @@ impl<'a> Checker<'a> {
         {
             return false;
         }
-        let listing = |kind: &str| machine.section(kind).unwrap_or_default();
-        let Some(fix) = firewall::for_interface(listing, interface) else {
+        let listing = |kind: &str| machine.survey_section(kind).unwrap_or_default();
+        let Some(fix) = firewall::find_blocking_interface(listing, interface) else {
             return false;
         };
         let message = format!(
@@ -651,7 +659,7 @@ impl<'a> Checker<'a> {
 
     /// Checks that the member has a link to each of its neighbours on the rings. Members only dial those
     /// neighbours, so other missing links prove nothing.
-    fn check_neighbours(&mut self, machine: &Machine, mesh: &MeshView) {
+    fn check_neighbours(&mut self, machine: &MachineEvidence, mesh: &MeshView) {
         for check in [Check::Firewall, Check::Udp, Check::Nat] {
             self.ok(check, machine);
         }
@@ -719,11 +727,11 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks for links whose MTU is unusually small, and blames the end that is the likely cause.
-    fn check_mtu(&mut self, machine: &Machine) {
+    fn check_mtu(&mut self, machine: &MachineEvidence) {
         self.ok(Check::Mtu, machine);
 
         let has_small_device =
-            |machine: &Machine| machine.devices().any(|(_, mtu)| mtu < USUAL_MTU);
+            |machine: &MachineEvidence| machine.devices().any(|(_, mtu)| mtu < USUAL_MTU);
         let is_own_small = has_small_device(machine);
         let narrow = self.narrow_links(machine.name());
         let mut names = Vec::new();
@@ -778,7 +786,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks the machine's clock. If all machines agree with each other, blames the clock of this host instead.
-    fn check_clock(&mut self, machine: &Machine) {
+    fn check_clock(&mut self, machine: &MachineEvidence) {
         let Some(offset) = machine.clock_s else { return self.not_checked(Check::Clock, machine) };
         if offset.unsigned_abs() <= CLOCK_WARNING_S {
             return self.ok(Check::Clock, machine);
@@ -799,7 +807,7 @@ impl<'a> Checker<'a> {
         let direction = if offset > 0 { "ahead of" } else { "behind" };
         let message =
             format!("the clock of {} is {difference} {direction} this computer's", machine.name());
-        let (script, effect) = if machine.section("systemd") == Some("yes") {
+        let (script, effect) = if machine.survey_section("systemd") == Some("yes") {
             ("timedatectl set-ntp true".to_owned(), "keeps it synchronised")
         } else {
             let script = format!("date -s @$(($(date +%s) - ({offset})))");
@@ -812,12 +820,12 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that the machine resolves its `.raptor` name and its own host name.
-    fn check_names(&mut self, machine: &Machine) {
+    fn check_names(&mut self, machine: &MachineEvidence) {
         let name = machine.name();
         let lacks_dns = |line: &str| line.starts_with("hosts:") && !line.contains("dns");
         let own_name = r#"echo "127.0.1.1 $(uname -n)" >>/etc/hosts"#;
         for section in ["mesh_name", "host_name"] {
-            match machine.section(section) {
+            match machine.survey_section(section) {
                 Some("") if machine.agent.is_some() => {}
                 Some("yes") => self.ok(Check::Names, machine),
                 Some("no") if section == "host_name" => {
@@ -833,7 +841,7 @@ impl<'a> Checker<'a> {
                         .remote_command(machine, "sed -i '/^hosts:/s/$/ dns/' /etc/nsswitch.conf");
                     let finding = self.add(Verdict::Problem, Check::Names, Some(machine), message);
                     // Only nsswitch.conf needs a command, because the agent repairs resolv.conf by itself.
-                    if machine.section("nsswitch").is_some_and(lacks_dns) {
+                    if machine.survey_section("nsswitch").is_some_and(lacks_dns) {
                         finding.command(command, "lets them use DNS");
                     } else {
                         finding.remedy("check `hosts:` in /etc/nsswitch.conf, and that its firewall allows `lo`");
@@ -846,14 +854,15 @@ impl<'a> Checker<'a> {
 
     /// Reports published ports that this host cannot reach. That is only a warning, because the operator may
     /// block this host on purpose.
-    fn check_ports(&mut self, machine: &Machine) {
+    fn check_ports(&mut self, machine: &MachineEvidence) {
         let name = machine.name();
         if let Some(message) = machine.ports.warning(name) {
             self.add(Verdict::Warning, Check::Firewall, Some(machine), message)
-                .remedy(port_check::REMEDY);
+                .remedy(port_check::UNREACHABLE_PORTS_HINT);
         }
 
-        let mut listings = ["iptables", "nft"].into_iter().filter_map(|tool| machine.section(tool));
+        let mut listings =
+            ["iptables", "nft"].into_iter().filter_map(|tool| machine.survey_section(tool));
         if machine.ports == PortCheck::NotTried
             && listings.any(|rules| HostFirewall::from_rules(rules).filters_input)
         {
@@ -867,14 +876,14 @@ impl<'a> Checker<'a> {
 
     /// Checks the container engine. A failure is only a warning, because [`Self::check_status`] adds a problem if a
     /// service needs the engine.
-    fn check_docker(&mut self, machine: &Machine) {
-        let Some(output) = machine.section("docker") else {
+    fn check_docker(&mut self, machine: &MachineEvidence) {
+        let Some(output) = machine.survey_section("docker") else {
             return self.not_checked(Check::Docker, machine);
         };
         if let Some(error) = output.strip_prefix("failed:").map(str::trim) {
             let error = if error.is_empty() { "it hangs" } else { error };
             let message = format!("Docker is not responding on {}: {error}", machine.name());
-            let has_systemd = machine.section("systemd") == Some("yes");
+            let has_systemd = machine.survey_section("systemd") == Some("yes");
             let script = if has_systemd {
                 "systemctl restart docker"
             } else {
@@ -885,23 +894,24 @@ impl<'a> Checker<'a> {
                 .command(command, "restarts it");
         } else if let Some(reason) = machine.unsupported_engine() {
             let message = format!("containers cannot run on {}: {reason}", machine.name());
-            self.add(Verdict::Warning, Check::Docker, Some(machine), message)
-                .remedy(reason.remedy());
+            self.add(Verdict::Warning, Check::Docker, Some(machine), message).remedy(reason.hint());
         } else if !output.is_empty() {
             self.ok(Check::Docker, machine);
         }
     }
 
     /// Checks that the member runs the same build of raptor as this host.
-    fn check_version(&mut self, machine: &Machine) {
+    fn check_version(&mut self, machine: &MachineEvidence) {
         let gossiped = machine.target.member.as_ref().map(|member| &member.build);
         let build = machine.agent.as_ref().map(|agent| &agent.build).or(gossiped);
         match build.map(String::as_str).filter(|build| !build.is_empty()) {
             None => self.not_checked(Check::Version, machine),
-            Some(build) if build == BUILD => self.ok(Check::Version, machine),
+            Some(build) if build == RELEASE_VERSION => self.ok(Check::Version, machine),
             Some(build) => {
-                let message =
-                    format!("{} runs raptor {build}, and this computer {BUILD}", machine.name());
+                let message = format!(
+                    "{} runs raptor {build}, and this computer {RELEASE_VERSION}",
+                    machine.name()
+                );
                 let command = format!("{} upgrade", self.cluster.raptor);
                 self.add(Verdict::Warning, Check::Version, Some(machine), message).command(
                     command,
@@ -912,7 +922,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that no other machine has one of this machine's SSH host keys.
-    fn check_host_keys(&mut self, machine: &Machine) {
+    fn check_host_keys(&mut self, machine: &MachineEvidence) {
         let name = machine.name();
         let own = machine.host_keys();
         let twins = self.cluster.machines.iter().filter(|other| {
@@ -920,7 +930,7 @@ impl<'a> Checker<'a> {
                 && !other.is_process()
                 && other.host_keys().iter().any(|key| own.contains(key))
         });
-        let twins: Vec<&str> = twins.map(Machine::name).collect();
+        let twins: Vec<&str> = twins.map(MachineEvidence::name).collect();
         if !twins.is_empty() {
             let message = format!(
                 "{name} has the same SSH host key as {}, so either can impersonate the other",
@@ -936,7 +946,7 @@ impl<'a> Checker<'a> {
             );
         } else if !own.is_empty() {
             self.ok(Check::HostKeys, machine);
-        } else if machine.section("host_keys").is_none() {
+        } else if machine.survey_section("host_keys").is_none() {
             self.not_checked(Check::HostKeys, machine);
         }
     }
@@ -949,18 +959,19 @@ impl<'a> Checker<'a> {
         let result = if cluster.status.is_some() { Verdict::Ok } else { Verdict::NotChecked };
         self.add(result, Check::Status, None, NO_AGENT);
 
-        let is_selected =
-            |machine: &&Machine| cluster.only.as_ref().is_none_or(|only| only == machine.name());
+        let is_selected = |machine: &&MachineEvidence| {
+            cluster.only.as_ref().is_none_or(|only| only == machine.name())
+        };
         let shared = cluster.status.as_ref().map_or(&[][..], |status| status.details.as_slice());
         let mut all: BTreeSet<Problem> = shared.iter().cloned().collect();
         let ungrouped: Vec<Problem> =
-            shared.iter().flat_map(Problem::and_consequences).cloned().collect();
+            shared.iter().flat_map(Problem::iter_with_consequences).cloned().collect();
         for machine in cluster.machines.iter().filter(is_selected) {
             all.extend(machine.own_problems(&ungrouped));
         }
 
         let is_about = |problem: &Problem, name| {
-            problem.and_consequences().any(|part| part.is_about_member(name))
+            problem.iter_with_consequences().any(|part| part.is_about_member(name))
         };
         let mut worst = Verdict::Ok;
         for problem in &all {
@@ -985,8 +996,8 @@ impl<'a> Checker<'a> {
         let cluster = self.cluster;
         let find_machine =
             |name: &str| cluster.machines.iter().find(|machine| machine.name() == name);
-        let machines: Vec<Option<&Machine>> =
-            problem.names_of(SubjectKind::Member).map(find_machine).collect();
+        let machines: Vec<Option<&MachineEvidence>> =
+            problem.subject_names(SubjectKind::Member).map(find_machine).collect();
         if let (Reason::DiskFull | Reason::DiskNearlyFull, [Some(machine)]) =
             (reason, &machines[..])
         {
@@ -1031,7 +1042,7 @@ impl<'a> Checker<'a> {
             | Reason::MemberNotSeen
             | Reason::MemberReplaced
             | Reason::MemberFlapping => {
-                problem.names_of(SubjectKind::Member).all(|name| explained.contains(name))
+                problem.subject_names(SubjectKind::Member).all(|name| explained.contains(name))
             }
             _ => false,
         }
@@ -1039,14 +1050,14 @@ impl<'a> Checker<'a> {
 
     /// Checks that the cluster has a recent backup, and that its recovery key has been saved.
     fn check_recovery(&mut self) {
-        let Cluster { raptor, key_file, now, .. } = self.cluster;
+        let ClusterEvidence { raptor, key_file, now, .. } = self.cluster;
         let known = match (&self.cluster.document, &self.cluster.config) {
             (Some(document), Ok(config)) => Ok((document, config)),
             (Some(_), Err(error)) => Err(error.on_one_line()),
             (None, _) => Err("no full member is reachable".to_owned()),
         };
         let (document, backup) = match known {
-            Ok((document, _)) if document.get(THROWAWAY).is_some() => return,
+            Ok((document, _)) if document.get(THROWAWAY_FLAG_SECTION).is_some() => return,
             Ok((document, config)) => (document, &config.backup),
             Err(reason) => {
                 self.add(Verdict::NotChecked, Check::Backup, None, &reason);
@@ -1055,7 +1066,7 @@ impl<'a> Checker<'a> {
             }
         };
 
-        let records = document[BACKUPS].as_object().into_iter().flatten();
+        let records = document[BACKUPS_SECTION].as_object().into_iter().flatten();
         let times =
             records.filter_map(|(_, record)| serde_json::from_value(record["at"].clone()).ok());
         let limit = match Duration::from_millis(backup.every_ms) {
@@ -1075,8 +1086,8 @@ impl<'a> Checker<'a> {
             "creates a backup; set `backup.every_ms` for regular backups",
         );
 
-        let keys = document[RECOVERY].as_object().filter(|keys| !keys.is_empty());
-        let saved = document[RECOVERY_SAVED].as_str();
+        let keys = document[RECOVERY_KEYS_SECTION].as_object().filter(|keys| !keys.is_empty());
+        let saved = document[RECOVERY_SAVED_SECTION].as_str();
         let is_saved = keys.zip(saved).is_some_and(|(keys, saved)| keys.contains_key(saved));
         let result = if is_saved { Verdict::Ok } else { Verdict::Warning };
         let message = "nobody has confirmed a copy of the recovery key, which is needed to restore any backup";

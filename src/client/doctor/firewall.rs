@@ -13,7 +13,10 @@ pub(crate) struct FirewallFix {
 
 /// Finds the firewall that seems to block the UDP `port`. `listing` returns the rules that a tool, such as
 /// `ufw` or `nft`, has printed.
-pub(crate) fn suspect<'a>(listing: impl Fn(&str) -> &'a str, port: u16) -> Option<FirewallFix> {
+pub(crate) fn find_blocking_port<'a>(
+    listing: impl Fn(&str) -> &'a str,
+    port: u16,
+) -> Option<FirewallFix> {
     let ufw = listing("ufw");
     let firewalld = listing("firewalld");
 
@@ -34,8 +37,8 @@ pub(crate) fn suspect<'a>(listing: impl Fn(&str) -> &'a str, port: u16) -> Optio
     Some(FirewallFix { firewall: "nftables", command })
 }
 
-/// Like [`suspect`], for a machine whose agent has found that packets from `interface` are dropped.
-pub(crate) fn for_interface<'a>(
+/// Like [`find_blocking_port`], for a machine whose agent has found that packets from `interface` are dropped.
+pub(crate) fn find_blocking_interface<'a>(
     listing: impl Fn(&str) -> &'a str,
     interface: &str,
 ) -> Option<FirewallFix> {
@@ -197,7 +200,8 @@ mod tests {
     use super::*;
 
     fn opening(kind: &str, rules: &str) -> Option<String> {
-        suspect(|asked| if asked == kind { rules } else { "" }, 4863).map(|fix| fix.command)
+        find_blocking_port(|asked| if asked == kind { rules } else { "" }, 4863)
+            .map(|fix| fix.command)
     }
 
     #[test]
@@ -221,7 +225,7 @@ mod tests {
     #[test]
     fn blocked_interface_is_opened_in_the_firewall_that_drops_everything() {
         let opening = |kind: &str, rules: &str| {
-            for_interface(|asked| if asked == kind { rules } else { "" }, "mesh")
+            find_blocking_interface(|asked| if asked == kind { rules } else { "" }, "mesh")
                 .map(|fix| fix.command)
         };
         assert_eq!(opening("ufw", "Status: active\n").unwrap(), "ufw allow in on mesh");

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::connect::agent::Connection;
 use crate::connect::cluster_watch::ClusterWatch;
 use crate::error::CommandError;
-use crate::journal::{feed, operator};
+use crate::journal::{feed, operator_name};
 use crate::session::Session;
 
 /// The number of past notes that are shown when the chat opens.
@@ -45,7 +45,7 @@ pub async fn join(session: &Session, connection: Connection) -> Result<JoinedCha
     let request = WatchRequest {
         events: Some(HISTORY_LENGTH),
         presence: true,
-        operator: Some(operator()),
+        operator: Some(operator_name()),
         activity: Some("chat".to_owned()),
         ..WatchRequest::default()
     };

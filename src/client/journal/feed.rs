@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_api::request::ListEvents;
-use raptor_api::{AgentStatus, AppStatus, Update, WatchRequest};
+use raptor_api::{AgentStatus, AppStatus, WatchRequest, WatchUpdate};
 use raptor_model::{Event, Member, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -102,16 +102,16 @@ impl<'a> EventFeed<'a> {
     pub async fn next(&mut self) -> FeedUpdate {
         loop {
             match self.watch.next().await {
-                WatchItem::Update(Update::Events(mut events)) => {
+                WatchItem::Update(WatchUpdate::Events(mut events)) => {
                     events.retain(|event| self.is_wanted(event));
                     return FeedUpdate::Events(events);
                 }
-                WatchItem::Update(Update::Members(members)) => {
+                WatchItem::Update(WatchUpdate::Members(members)) => {
                     let states = member_states(&members);
                     let changes = compare("member", &mut self.members, states, wall_clock());
                     return FeedUpdate::Changes(changes);
                 }
-                WatchItem::Update(Update::Apps(apps)) => {
+                WatchItem::Update(WatchUpdate::Apps(apps)) => {
                     let states = service_states(&apps);
                     let changes = compare("service", &mut self.services, states, wall_clock());
                     return FeedUpdate::Changes(changes);
@@ -169,7 +169,7 @@ fn service_states(apps: &[AppStatus]) -> States {
                 "revision": app.revision,
                 "ready": service.counts.map(|counts| counts.ready),
                 "serving": service.counts.map(|_| service.serving_count()),
-                "replicas": service.replicas(),
+                "replicas": service.desired_replicas(),
             });
             states.insert(format!("{}/{}", app.app, service.service), state);
         }

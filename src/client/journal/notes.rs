@@ -13,12 +13,12 @@ use std::time::Duration;
 use raptor_api::request::ListEvents;
 use raptor_api::transport::escape;
 use raptor_model::{Event, EventKind, Timestamp};
-use raptor_sys::files::{create_directory, give_to_owner, write_atomic};
+use raptor_sys::files::{chown_to_parent_owner, create_directory, write_atomic};
 use tokio::time::timeout;
 
 use crate::connect::agent::Connection;
 use crate::display::printable;
-use crate::journal::operator;
+use crate::journal::operator_name;
 use crate::session::Session;
 use crate::ui::MessageKind;
 
@@ -47,11 +47,11 @@ pub async fn show_new(session: &Session, connection: &Connection) {
     };
 
     let shown = ShownNotes::of(session, connection);
-    let new = shown.unseen(notes, &operator());
+    let new = shown.unseen(notes, &operator_name());
     for line in summary(&new) {
         session.alert(&line);
     }
-    shown.add(&new);
+    shown.mark_shown(&new);
 }
 
 /// Formats the latest of the `new` notes, followed by a line that counts the rest.
@@ -72,7 +72,7 @@ pub struct ShownNotes(PathBuf);
 impl ShownNotes {
     /// Returns the file for the current user and the cluster of `connection`.
     pub fn of(session: &Session, connection: &Connection) -> Self {
-        let name = format!("{}-{}", connection.status.cluster_id, escape(&operator()));
+        let name = format!("{}-{}", connection.status.cluster_id, escape(&operator_name()));
         Self(session.home.join("shown-notes").join(name))
     }
 
@@ -87,7 +87,7 @@ impl ShownNotes {
     }
 
     /// Marks `notes` as shown. If the file cannot be written, they will be shown again.
-    pub fn add(&self, notes: &[Event]) {
+    pub fn mark_shown(&self, notes: &[Event]) {
         let _ = self.try_add(notes);
     }
 
@@ -113,7 +113,7 @@ impl ShownNotes {
         }
 
         let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.0)?;
-        give_to_owner(&self.0);
+        chown_to_parent_owner(&self.0);
         Ok(file.write_all(new.as_bytes())?)
     }
 }
@@ -144,11 +144,11 @@ mod tests {
         let own = note("d", 6, "ann");
         let new = shown.unseen(vec![first.clone(), own.clone()], "ann");
         assert_eq!(new, std::slice::from_ref(&first));
-        shown.add(&new);
+        shown.mark_shown(&new);
         let all = vec![late.clone(), first, own];
         let new = shown.unseen(all.clone(), "ann");
         assert_eq!(new, [late]);
-        shown.add(&new);
+        shown.mark_shown(&new);
         assert_eq!(shown.unseen(all, "ann"), []);
     }
 
@@ -158,7 +158,7 @@ mod tests {
         let shown = ShownNotes(home.path().join("a"));
         let notes: Vec<Event> =
             (0..2_500).map(|time| note(&time.to_string(), time, "bob")).collect();
-        notes.chunks(SEARCHED_NOTES).for_each(|notes| shown.add(notes));
+        notes.chunks(SEARCHED_NOTES).for_each(|notes| shown.mark_shown(notes));
         assert!(fs::read_to_string(&shown.0).unwrap().lines().count() <= 2 * REMEMBERED_IDS);
         assert_eq!(shown.unseen(notes[2_500 - REMEMBERED_IDS..].to_vec(), "ann"), []);
         let lines = summary(&notes);

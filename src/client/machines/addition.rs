@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use raptor_agent::process::hooks::{self, HookOutcome};
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::check_platform;
 use raptor_machines::config::Home;
@@ -20,8 +20,8 @@ use raptor_machines::executor::batch::{self, MachineToAdd, machine_jobs};
 use raptor_machines::executor::{
     BatchReport, ExecutorSettings, MachineExecutor, MachineOutcome, PendingCluster,
 };
-use raptor_machines::provision::NOT_INSTALLED;
-use raptor_machines::provision::repair::{Repair, repair_agent};
+use raptor_machines::provision::NOT_INSTALLED_MESSAGE;
+use raptor_machines::provision::repair::{RepairOutcome, repair_agent};
 use raptor_model::{
     Genesis, HookEvent, Hooks, Labels, MachineAccess, MachineRecord, MachineRecords, Member, Name,
     NodeId, Plan, Platform, RequestId, Role, SshDestination, Status,
@@ -32,17 +32,17 @@ use raptor_planner::machines::spawn::{
 use raptor_planner::machines::{ClusterState, is_existing_host};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::file_lock::FileLock;
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde_json::json;
 
-use crate::configuration::pending_edits::in_force;
+use crate::configuration::pending_edits::effective_config;
 use crate::configuration::{DOCUMENT_KEY, initial_settings, trust};
 use crate::connect::agent::{self, Connection};
 use crate::connect::contexts::{Contexts, read_contexts};
 use crate::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::connect::reconnect_members::avoid_evicted;
 use crate::connect::{endpoint_cache, ssh_login};
-use crate::error::{CommandError, check_known, user};
+use crate::error::{CommandError, check_known, to_user_error};
 use crate::interrupt::Interrupt;
 use crate::machines::cluster_snapshot::{self, ClusterSnapshot};
 use crate::machines::expiry::{self, Expiry};
@@ -72,7 +72,7 @@ impl Addition {
         // An expired cluster of this name must not be continued.
         let name = match session.cluster.clone().or(read_contexts(session)?.current) {
             Some(name) => name,
-            None => ClusterSnapshot::unfounded(session)?.cluster,
+            None => ClusterSnapshot::for_new_cluster(session)?.cluster,
         };
         if let Err(error) = expiry::destroy_expired(session, &name, wall_clock()).await {
             session.note(&format!("expired machines are left: {}", error.on_one_line()));
@@ -86,7 +86,8 @@ impl Addition {
         if let Some(document) = &addition.snapshot.document
             && addition.snapshot.connection.is_some()
             && document[DOCUMENT_KEY].get("default_compute_type").is_none()
-            && let Some(name) = in_force(session, document)?["default_compute_type"].as_str()
+            && let Some(name) =
+                effective_config(session, document)?["default_compute_type"].as_str()
         {
             name.clone_into(&mut addition.snapshot.config.default_compute_type);
         }
@@ -124,14 +125,14 @@ impl Addition {
         let known = match connection {
             Some(connection) => {
                 ClusterSnapshot::fetch(session, connection, |_, setting| {
-                    trust::is_for_adding(setting)
+                    trust::is_for_adding_machines(setting)
                 })
                 .await?
             }
-            None => ClusterSnapshot::unfounded(session)?,
+            None => ClusterSnapshot::for_new_cluster(session)?,
         };
         Ok(Self {
-            settings: machines::settings(session, &known),
+            settings: machines::default_executor_settings(session, &known),
             snapshot: known,
             first_write: None,
             founding,
@@ -170,13 +171,13 @@ impl Addition {
         check_known("compute type", &request.compute_type, known.config.compute_types.keys())?;
         check_known("server type", &request.server_type, known.config.server_types.keys())?;
         if let Some(compute_type) = known.config.compute_types.get(&request.compute_type) {
-            check_platform(Platform::OWN, &request.compute_type, &compute_type.driver)
-                .map_err(|error| user(&error).with_hint(error.hint()))?;
+            check_platform(Platform::CURRENT, &request.compute_type, &compute_type.driver)
+                .map_err(|error| to_user_error(&error).with_hint(error.hint()))?;
         }
         let mut request_ids = unfulfilled.into_iter().chain(new_request_ids());
         let plan = spawn::plan_spawn(request, &known.state, &mut request_ids)
-            .map_err(|error| user(&error))?;
-        initial_settings::announce(session, &plan)?;
+            .map_err(|error| to_user_error(&error))?;
+        initial_settings::announce_copied_settings(session, &plan)?;
         Ok(plan)
     }
 
@@ -224,8 +225,8 @@ impl Addition {
             check_known("server type", name, self.snapshot.config.server_types.keys())?;
         }
         let plan = spawn::plan_slave(request, &world, &mut new_request_ids())
-            .map_err(|error| user(&error))?;
-        initial_settings::announce(session, &plan)?;
+            .map_err(|error| to_user_error(&error))?;
+        initial_settings::announce_copied_settings(session, &plan)?;
         Ok(plan)
     }
 
@@ -259,7 +260,8 @@ impl Addition {
             return Ok(());
         }
         let Self { snapshot: known, settings, .. } = self;
-        let executor = machines::executor(session, known, settings.clone(), interrupt.clone())?;
+        let executor =
+            machines::create_executor(session, known, settings.clone(), interrupt.clone())?;
         let jobs = machine_jobs(plan, &known.state.machines, wall_clock());
         if let Err(error) = check_drivers(&executor, &jobs).await {
             session.note(&format!("warning: {}", error.message()));
@@ -277,14 +279,17 @@ impl Addition {
         interrupt: Interrupt,
     ) -> Result<RunReport, CommandError> {
         let Self { snapshot: known, settings, first_write, founding } = self;
-        trust::remember(session, settings.identity_file.as_deref().map(trust::ssh_key).as_slice());
-        let executor = machines::executor(session, &known, settings, interrupt)?;
+        trust::trust_own_settings(
+            session,
+            settings.identity_file.as_deref().map(trust::ssh_key_pseudo_setting).as_slice(),
+        );
+        let executor = machines::create_executor(session, &known, settings, interrupt)?;
         let mut jobs = machine_jobs(plan, &known.state.machines, wall_clock());
         check_drivers(&executor, &jobs).await?;
 
         // All machines that one plan creates have the same types.
         if let Some(MachineToAdd { record, .. }) = jobs.first() {
-            needs::agree_to_nesting(
+            needs::confirm_nesting_privileges(
                 session,
                 &executor,
                 &record.compute_type,
@@ -305,7 +310,10 @@ impl Addition {
         if let Some(client) = &client
             && jobs.iter().any(is_remote)
         {
-            first_remote::announce(session, &client.members().await.unwrap_or_default());
+            first_remote::warn_if_first_remote(
+                session,
+                &client.members().await.unwrap_or_default(),
+            );
         }
 
         machines::record_start(session, client.as_ref(), "add", plan).await;
@@ -330,7 +338,7 @@ impl Addition {
         if known.connection.is_none() && session.assumed_document.is_none() {
             let is_throwaway = expiry.is_some() && known.config.backup.targets.is_empty();
             if !is_throwaway && let Some(genesis) = &built.genesis {
-                throwaway::print_key(session, genesis.cluster_id());
+                throwaway::print_recovery_key_path(session, genesis.cluster_id());
             }
         }
         machines::record_outcomes(
@@ -398,13 +406,13 @@ fn warn_of_shared_host_keys(
 /// Makes the first write to a new cluster: `request` if there is one, and otherwise this host's settings.
 async fn write_first(session: &Session, client: Option<&ApiClient>, request: Option<WriteRequest>) {
     let Some(request) = request else {
-        initial_settings::write(session, client).await;
+        initial_settings::write_to_new_cluster(session, client).await;
         return;
     };
     if let Some(client) = client
-        && let Err(error) = client.write(&request).await
+        && let Err(error) = client.write_document(&request).await
     {
-        session.note(&format!("warning: cannot {}: {}", request.note, chain(&error)));
+        session.note(&format!("warning: cannot {}: {}", request.note, format_error_chain(&error)));
     }
 }
 
@@ -421,7 +429,7 @@ async fn check_drivers(
 
 /// Returns random ids for machine requests. The iterator ends only if the system cannot provide random numbers.
 pub(crate) fn new_request_ids() -> impl Iterator<Item = RequestId> {
-    std::iter::from_fn(|| clock::random().ok().map(RequestId::from_bytes))
+    std::iter::from_fn(|| clock::random_bytes().ok().map(RequestId::from_bytes))
 }
 
 /// Locks the home directory if this command may found a cluster. Returns `None` if the cluster is already known, or
@@ -442,7 +450,9 @@ async fn founding_lock(session: &Session) -> Result<Option<FileLock>, CommandErr
 /// Creates and locks a directory. Waits while another command holds the lock.
 pub(crate) async fn lock_directory(directory: PathBuf) -> Result<FileLock, CommandError> {
     let what = format!("another raptor command that uses {}", directory.display());
-    announced(&what, FileLock::wait_for_directory(&directory)).await.map_err(|error| user(&error))
+    announce_if_slow(&what, FileLock::wait_for_directory(&directory))
+        .await
+        .map_err(|error| to_user_error(&error))
 }
 
 /// Returns the cluster state of `known`, corrected for any address in `targets` that now belongs to a different
@@ -542,10 +552,10 @@ fn save_endpoints(session: &Session, built: &BatchReport, connected: Option<&Con
     let accesses =
         built.outcomes.iter().filter(|outcome| outcome.node.is_some() && !outcome.role.is_worker());
     let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
-    endpoint_cache::store_member_keys(session, genesis.cluster_id(), accesses, true);
+    endpoint_cache::store_member_host_keys(session, genesis.cluster_id(), accesses, true);
     let kept = read_contexts(session).and_then(|mut contexts| {
         remember_endpoints(&mut contexts, genesis, &built.outcomes, connected);
-        contexts.forget_gone();
+        contexts.forget_deleted_sockets();
         contexts.save_cluster(&session.home, &genesis.name).map_err(CommandError::from)
     });
     if let Err(error) = kept {
@@ -562,11 +572,11 @@ fn remember_endpoints(
     connected: Option<&Endpoint>,
 ) {
     let founder = outcomes.iter().find(|outcome| outcome.node == Some(genesis.founder));
-    let founder = founder.and_then(cluster_snapshot::endpoint);
+    let founder = founder.and_then(cluster_snapshot::joined_machine_endpoint);
     let full = outcomes.iter().filter(|outcome| !outcome.role.is_worker());
-    let endpoints: Vec<_> = full.filter_map(cluster_snapshot::endpoint).collect();
+    let endpoints: Vec<_> = full.filter_map(cluster_snapshot::joined_machine_endpoint).collect();
     for endpoint in endpoints.iter().rev().chain(&founder).chain(connected) {
-        contexts.remember(&genesis.name, Some(genesis), endpoint);
+        contexts.remember_as_preferred(&genesis.name, Some(genesis), endpoint);
     }
     if let Some(context) = contexts.contexts.get_mut(&genesis.name) {
         context.has_workers |= outcomes.iter().any(|outcome| outcome.role.is_worker());
@@ -581,7 +591,7 @@ async fn prepare_lifetimes(
     jobs: &mut [batch::MachineToAdd],
 ) -> Result<Option<Expiry>, CommandError> {
     // The machines of an interrupted command may already exist, and know their expiry time.
-    let earlier = expiry::scheduled(&session.home).find(|expiry| expiry.has_any_of(jobs));
+    let earlier = expiry::read_scheduled(&session.home).find(|expiry| expiry.has_any_of(jobs));
     if let Some(at) = earlier.map(|earlier| earlier.at) {
         for job in &mut *jobs {
             let Some(end) = &mut job.record.lifecycle.expires_at else {
@@ -607,8 +617,13 @@ async fn prepare_lifetimes(
         }
         expiry.schedule(session)?;
     } else if let (Some(connection), Some(document)) = (&known.connection, &known.document) {
-        throwaway::keep_key(session, &connection.client, document, connection.status.cluster_id)
-            .await?;
+        throwaway::remove_throwaway_mark(
+            session,
+            &connection.client,
+            document,
+            connection.status.cluster_id,
+        )
+        .await?;
     }
     Ok(expiry)
 }
@@ -627,9 +642,9 @@ async fn run_hooks(
         let made =
             outcome.request_id.and_then(|request_id| Some((request_id, records.get(&request_id)?)));
         let machine = made.map(|(request_id, record)| {
-            hooks::machine(request_id, &record_with_outcome(record, outcome))
+            hooks::machine_payload(request_id, &record_with_outcome(record, outcome))
         });
-        for event in trust::LOCAL_EVENTS {
+        for event in trust::LOCAL_HOOK_EVENTS {
             let happened = match event {
                 HookEvent::AfterStartInstance => !outcome.is_adopted,
                 HookEvent::AfterAssimilate => outcome.node.is_some(),
@@ -683,10 +698,10 @@ async fn restart_agents(
     for ssh in known_endpoints(session, targets)? {
         session.note(&format!("{}: no member is reachable; starting its agent", ssh.destination));
         match repair(session, &ssh).await {
-            Ok(Repair::Started) => is_started = true,
-            Ok(Repair::NotInstalled) => {
+            Ok(RepairOutcome::Started) => is_started = true,
+            Ok(RepairOutcome::NotInstalled) => {
                 is_missing = true;
-                session.note(&format!("{}: {NOT_INSTALLED}", ssh.destination));
+                session.note(&format!("{}: {NOT_INSTALLED_MESSAGE}", ssh.destination));
             }
             Err(error) => session.note(&format!("{}: {error:#}", ssh.destination)),
         }
@@ -748,7 +763,7 @@ fn known_endpoints(
     Ok(endpoints.collect())
 }
 
-async fn repair(session: &Session, ssh: &SshEndpoint) -> anyhow::Result<Repair> {
+async fn repair(session: &Session, ssh: &SshEndpoint) -> anyhow::Result<RepairOutcome> {
     let (host, sudo) = ssh_login::open_host(session, ssh).await.map_err(anyhow::Error::msg)?;
     Box::pin(repair_agent(host.as_ref(), sudo)).await
 }

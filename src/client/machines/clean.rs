@@ -12,7 +12,7 @@ use raptor_machines::config::Home;
 use raptor_machines::provision::install::{self, UninstallReport};
 use raptor_machines::ssh::{InstallPaths, openssh};
 use raptor_model::Name;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_sys::files::subdirectories;
 use raptor_sys::memory_directory;
 use serde::Serialize;
@@ -22,10 +22,10 @@ use crate::confirm::confirm;
 use crate::connect::contexts::Contexts;
 use crate::connect::endpoint::Endpoint;
 use crate::error::{CommandError, ErrorKind};
-use crate::machines::stop::{release_firewall, stop};
+use crate::machines::stop::{remove_firewall_rules, stop_agent_in_home};
 use crate::session::Session;
 use crate::ui::MessageKind;
-use crate::volumes::with_lost_data;
+use crate::volumes::add_data_loss_to_prompt;
 
 /// The names of all entries that raptor keeps in its home directory, except the recovery keys.
 const OWNED: [&str; 20] = [
@@ -108,9 +108,9 @@ pub fn plan(
         )));
     }
 
-    let mut work =
-        find_work(home, &layout).map_err(|error| CommandError::file("read", home, &error))?;
-    let keys = Home::new(home).recovery_directory();
+    let mut work = find_work(home, &layout)
+        .map_err(|error| CommandError::file_operation("read", home, &error))?;
+    let keys = Home::new(home).recovery_keys_directory();
     match keys.read_dir().map(Iterator::count) {
         Ok(count) if count > 0 && !delete_recovery_keys => session.note(&format!(
             "{} is kept, because the clusters' backups cannot be restored without these keys; add \
@@ -122,14 +122,14 @@ pub fn plan(
     }
 
     let installed_elsewhere = home != Path::new(&layout.home())
-        && Path::new(&layout.library()).symlink_metadata().is_ok();
+        && Path::new(&layout.install_directory()).symlink_metadata().is_ok();
     if installed_elsewhere {
-        let library = layout.library();
+        let library = layout.install_directory();
         let home = layout.home();
         session.note(&format!(
             "raptor is also installed on this machine, in {library} and {home}: `sudo raptor --home {} \
              clean` removes it",
-            hint_argument(&home)
+            quote_for_hint(&home)
         ));
     }
 
@@ -167,7 +167,7 @@ pub fn plan(
         let kind = if session.yes { MessageKind::Note } else { MessageKind::Alert };
         session.ui.message(kind, done.lines().trim_end());
         let question = format!("remove these {} entries", done.remove.len());
-        confirm(session, &with_lost_data(question, &data)).await?;
+        confirm(session, &add_data_loss_to_prompt(question, &data)).await?;
         perform(session, &work, &layout).await?;
         Ok(done)
     })))
@@ -181,7 +181,7 @@ async fn perform(
     let home = &session.home;
     stop_agents(&work.stop).await?;
     remove_containers(home).await?;
-    release_firewall(session)?;
+    remove_firewall_rules(session)?;
     let mut report =
         if work.installed.is_empty() { clean_user_home(home)? } else { uninstall(layout).await? };
     if !report.left.is_empty() {
@@ -189,7 +189,7 @@ async fn perform(
             .with_hint("try `sudo raptor clean`"));
     }
     for path in &work.remove {
-        remove(path).map_err(|error| CommandError::file("remove", path, &error))?;
+        remove(path).map_err(|error| CommandError::file_operation("remove", path, &error))?;
     }
     // All home directories share the SSH directory, so only the default home cleans it.
     if home == Path::new(&InstallPaths::default().home()) {
@@ -212,7 +212,7 @@ async fn perform(
 /// Deletes the secrets of the tasks in a home without an installation, and reports the data that stays.
 fn clean_user_home(root: &Path) -> io::Result<UninstallReport> {
     for home in homes(root)? {
-        memory_directory::remove(&Home::new(home).memory_link());
+        memory_directory::remove(&Home::new(home).secrets_directory_link());
     }
 
     let home = Home::new(root);
@@ -225,15 +225,15 @@ fn clean_user_home(root: &Path) -> io::Result<UninstallReport> {
 /// Stops the agents of `homes`, all at once so that the last ones do not replace the first. The agents announce
 /// that they are leaving, so that the other members do not wait for them.
 async fn stop_agents(homes: &[Home]) -> Result<(), CommandError> {
-    let stopped = join_all(homes.iter().map(|home| stop(home, true))).await;
+    let stopped = join_all(homes.iter().map(|home| stop_agent_in_home(home, true))).await;
     stopped.into_iter().collect()
 }
 
 /// Removes the service containers of all agents in `home`, including agents that are not running.
 async fn remove_containers(home: &Path) -> Result<(), CommandError> {
-    for home in homes(home).map_err(|error| CommandError::file("read", home, &error))? {
+    for home in homes(home).map_err(|error| CommandError::file_operation("read", home, &error))? {
         let removed = remove_service_containers(&home).await;
-        removed.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        removed.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     }
     Ok(())
 }
@@ -265,8 +265,8 @@ fn find_work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     let mut installed = Vec::new();
     if home == Path::new(&layout.home()) {
         installed.extend(install::installed_paths(layout).into_iter().map(PathBuf::from));
-        let command = PathBuf::from(layout.command());
-        let is_ours = |target: PathBuf| target.starts_with(layout.library());
+        let command = PathBuf::from(layout.command_symlink());
+        let is_ours = |target: PathBuf| target.starts_with(layout.install_directory());
         if fs::read_link(&command).is_ok_and(is_ours) {
             installed.push(command);
         }
@@ -343,14 +343,14 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let layout = InstallPaths::below(root.path().display().to_string());
         let home = PathBuf::from(layout.home());
-        let log = PathBuf::from(layout.log());
-        let binary = PathBuf::from(layout.release("1"));
+        let log = PathBuf::from(layout.provisioning_log());
+        let binary = PathBuf::from(layout.release_binary("1"));
         for path in [&log, &binary, &home.join("steps/a"), &home.join("known_hosts.lock")] {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "").unwrap();
         }
         fs::create_dir_all(root.path().join("usr/local/bin")).unwrap();
-        std::os::unix::fs::symlink(layout.binary(), layout.command()).unwrap();
+        std::os::unix::fs::symlink(layout.active_binary(), layout.command_symlink()).unwrap();
 
         let other = tempfile::tempdir().unwrap();
         clean(other.path(), false, &layout).await;
@@ -359,7 +359,7 @@ mod tests {
         assert!(binary.exists());
         clean(&home, false, &layout).await;
         assert!(!home.exists() && !log.exists() && !binary.exists());
-        assert!(Path::new(&layout.command()).symlink_metadata().is_err());
+        assert!(Path::new(&layout.command_symlink()).symlink_metadata().is_err());
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::records_with_removed;
+use raptor_api::deploy::all_app_records;
 use raptor_api::fields;
 use raptor_machines::compute::{self, SecretLookup};
 use raptor_machines::config::trust::Setting;
@@ -16,8 +16,8 @@ use raptor_model::{
     ClusterId, Labels, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, Member,
     Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Status, Timestamp,
 };
-use raptor_planner::machines::{Checked, ClusterState, KnownMember, is_existing_host};
-use raptor_planner::services::volumes::data_by_member;
+use raptor_planner::machines::{ClusterState, DirectCheckResult, KnownMember, is_existing_host};
+use raptor_planner::services::volumes::describe_data_by_member;
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 
@@ -60,8 +60,10 @@ impl ClusterSnapshot {
     ) -> Result<Self, CommandError> {
         let document = connection.client.document().await?;
         let LoadedConfig { config, modules, .. } =
-            trust::confirmed(session, Some(&document), |setting| is_used(&document, setting))
-                .await?;
+            trust::confirm_and_load_config(session, Some(&document), |setting| {
+                is_used(&document, setting)
+            })
+            .await?;
         let members = connection.client.members().await?;
         let now = wall_clock();
         Ok(Self {
@@ -71,10 +73,10 @@ impl ClusterSnapshot {
             modules,
             state: ClusterState {
                 is_founded: true,
-                machines: trust::machine_records(session, &document),
+                machines: trust::trusted_machine_records(session, &document),
                 members: members.iter().map(|member| known_member(member, now)).collect(),
                 executor: Some(connection.status.node),
-                data: data_by_member(&records_with_removed(&document), &machines(&document)),
+                data: describe_data_by_member(&all_app_records(&document), &machines(&document)),
             },
             document: Some(document),
             connection: Some(connection),
@@ -86,7 +88,7 @@ impl ClusterSnapshot {
         let Some(document) = &self.document else { return Ok(compute::no_secrets()) };
         let documented = fields::cluster_id().get(document);
         match self.cluster_id.or(documented) {
-            Some(cluster) => secrets::open(session, document, cluster),
+            Some(cluster) => secrets::decryptor(session, document, cluster),
             None => Ok(compute::no_secrets()),
         }
     }
@@ -97,7 +99,7 @@ impl ClusterSnapshot {
     /// # Errors
     ///
     /// Fails if the configuration cannot be loaded.
-    pub fn unfounded(session: &Session) -> Result<Self, CommandError> {
+    pub fn for_new_cluster(session: &Session) -> Result<Self, CommandError> {
         let document = session.assumed_document.as_deref();
         let LoadedConfig { config, modules, .. } = configuration::load_trusted(session, document)?;
         // The current cluster may have expired, while another has the default name.
@@ -170,7 +172,7 @@ impl ClusterSnapshot {
     pub(crate) fn local_member(&self, session: &Session) -> Option<NodeId> {
         let connection = self.connection.as_ref()?;
         let is_here = connection.endpoint == Endpoint::Unix(session.agent_socket());
-        if is_here && join::is_own(&Home::new(&session.home)) {
+        if is_here && join::is_system_agent_home(&Home::new(&session.home)) {
             Some(connection.status.node)
         } else {
             None
@@ -211,15 +213,19 @@ impl ClusterSnapshot {
     }
 
     /// Returns whether `plan` evicts every member, and so ends the cluster.
-    pub(crate) fn ends_with(&self, plan: &Plan) -> bool {
-        let evicted = evicted(plan);
+    pub(crate) fn is_ended_by(&self, plan: &Plan) -> bool {
+        let evicted = members_evicted_by(plan);
         self.state.members.keys().all(|node| evicted.contains(node))
     }
 
     /// Connects to a member that stays, if `plan` evicts the connected member but not all members. Returns `None`
     /// otherwise, or if no such member is reachable.
-    pub(crate) async fn other_member(&self, session: &Session, plan: &Plan) -> Option<Connection> {
-        let evicted = evicted(plan);
+    pub(crate) async fn connect_to_staying_member(
+        &self,
+        session: &Session,
+        plan: &Plan,
+    ) -> Option<Connection> {
+        let evicted = members_evicted_by(plan);
         let executor = self.state.executor.filter(|executor| evicted.contains(executor))?;
         if self.state.members.keys().all(|node| evicted.contains(node) || *node == executor) {
             return None;
@@ -230,7 +236,7 @@ impl ClusterSnapshot {
     /// Removes the endpoints of the machines that are gone from the contexts, and the whole cluster after its last
     /// machine. Returns the added hosts that may still be members. The cluster stays in the contexts while there
     /// are any.
-    pub(crate) fn forget(
+    pub(crate) fn forget_removed_machines(
         &self,
         session: &Session,
         plan: &Plan,
@@ -261,7 +267,7 @@ impl ClusterSnapshot {
                 let Some(access) = &record.access else { continue };
                 let spawned =
                     if is_existing_host(&record.compute_type) { None } else { Some(*request_id) };
-                contexts.forget(&self.cluster, &endpoint_for(access, spawned));
+                contexts.forget_endpoint(&self.cluster, &endpoint_for(access, spawned));
                 if let MachineAccess::Ssh { destination, .. } = access {
                     forget_keys(session, *request_id, destination);
                 }
@@ -275,7 +281,7 @@ impl ClusterSnapshot {
                     contexts.contexts.get(&self.cluster).map(added_hosts).unwrap_or_default();
             }
             if all_done && none_left && unreached.is_empty() {
-                let was_known = contexts.remove(&self.cluster);
+                let was_known = contexts.remove_cluster(&self.cluster);
                 let is_throwaway =
                     self.is_throwaway() || (!was_known && self.is_unfounded_throwaway(session));
                 let home = Home::new(&session.home);
@@ -283,7 +289,7 @@ impl ClusterSnapshot {
                 expiry::cancel_all(&session.home, &self.cluster);
                 match self.cluster_id {
                     Some(cluster) if is_throwaway => recovery_key::forget(&home, cluster),
-                    Some(cluster) => recovery_key::forget_copy(&home, cluster),
+                    Some(cluster) => recovery_key::forget_if_duplicate(&home, cluster),
                     None => {}
                 }
             }
@@ -325,7 +331,7 @@ fn added_hosts(context: &Context) -> Vec<Endpoint> {
 }
 
 /// Returns the members that `plan` evicts.
-pub(crate) fn evicted(plan: &Plan) -> BTreeSet<NodeId> {
+pub(crate) fn members_evicted_by(plan: &Plan) -> BTreeSet<NodeId> {
     let evicted = plan.steps.iter().filter_map(|step| match &step.action {
         PlanAction::Evict { node, .. } => Some(*node),
         _ => None,
@@ -345,7 +351,7 @@ fn known_member(member: &Member, now: Timestamp) -> (NodeId, KnownMember) {
             _ => None,
         },
         restarting_for: member.restarting_for_ms.map(Duration::from_millis),
-        checked: Checked::Unknown,
+        checked: DirectCheckResult::Unknown,
         stand_in_host: if member.stand_in { member.inside.clone() } else { None },
     };
     (member.id, known)
@@ -378,7 +384,7 @@ fn machine_record(machine: &Machine, compute_type: &str) -> MachineRecord {
 }
 
 /// Returns the endpoint of a machine that has just joined, or `None` if it has not joined.
-pub(crate) fn endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
+pub(crate) fn joined_machine_endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
     outcome.node?;
     let request_id = if outcome.is_adopted { None } else { outcome.request_id };
     Some(endpoint_for(outcome.access.as_ref()?, request_id))
@@ -386,13 +392,13 @@ pub(crate) fn endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
 
 /// Forgets the machine's SSH host keys, because a new installation has other keys.
 fn forget_keys(session: &Session, request_id: RequestId, destination: &SshDestination) {
-    let name = SshTarget::new(destination.clone(), session.known_hosts()).key_name();
+    let name = SshTarget::new(destination.clone(), session.known_hosts_path()).known_hosts_name();
     forget_host_keys(session, [request_id.to_string(), name]);
 }
 
 /// Removes the host keys that are stored under `names` from raptor's `known_hosts` file.
 pub(crate) fn forget_host_keys(session: &Session, names: impl IntoIterator<Item = String>) {
-    let known = KnownHosts::new(session.known_hosts());
+    let known = KnownHosts::new(session.known_hosts_path());
     for name in names {
         if let Err(error) = known.forget(&name) {
             session.detail(&format!("cannot remove {name} from the known hosts: {error}"));

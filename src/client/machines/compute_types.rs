@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raptor_api::fields::CLUSTER;
+use raptor_api::fields::CLUSTER_SECTION;
 use raptor_machines::compute::{self, Catalog, ComputeError, Driver, SecretLookup};
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
@@ -12,13 +12,13 @@ use raptor_machines::executor::{
 use raptor_machines::ssh::SudoAuth;
 use raptor_model::Progress;
 use raptor_planner::machines::ClusterState;
-use raptor_store::document::{CONFIG, SECRETS};
+use raptor_store::document::{CONFIG_SECTION, SECRETS_SECTION};
 use serde::Serialize;
 
 use crate::configuration::{self, trust};
-use crate::confirm::{callback, confirm};
+use crate::confirm::{confirm, confirmation_callback};
 use crate::connect::agent;
-use crate::error::{CommandError, check_known, user};
+use crate::error::{CommandError, check_known, to_user_error};
 use crate::interrupt::Interrupt;
 use crate::machines::needs;
 use crate::secrets;
@@ -42,9 +42,9 @@ pub struct ComputeTypeSummary {
 /// # Errors
 ///
 /// Fails if the cluster is unreachable or the configuration is invalid.
-pub async fn configured(session: &Session) -> Result<Vec<ComputeTypeSummary>, CommandError> {
+pub async fn list_configured(session: &Session) -> Result<Vec<ComputeTypeSummary>, CommandError> {
     let document = match agent::open_if_any(session).await? {
-        Some(connection) => Some(connection.client.sections(&[CONFIG]).await?),
+        Some(connection) => Some(connection.client.sections(&[CONFIG_SECTION]).await?),
         None => None,
     };
     let config = configuration::load_with_untrusted(session, document.as_ref())?.config;
@@ -112,13 +112,14 @@ async fn config_and_secrets(
     let Some(connection) = agent::open_if_any(session).await? else {
         return Ok((configuration::load_trusted(session, None)?, compute::no_secrets()));
     };
-    let document = connection.client.sections(&[CLUSTER, CONFIG, SECRETS]).await?;
-    let secrets = secrets::open(session, &document, connection.status.cluster_id)?;
-    Ok((trust::confirmed(session, Some(&document), is_used).await?, secrets))
+    let document =
+        connection.client.sections(&[CLUSTER_SECTION, CONFIG_SECTION, SECRETS_SECTION]).await?;
+    let secrets = secrets::decryptor(session, &document, connection.status.cluster_id)?;
+    Ok((trust::confirm_and_load_config(session, Some(&document), is_used).await?, secrets))
 }
 
 fn to_error(error: &ComputeError) -> CommandError {
-    user(error).with_hint(error.hint())
+    to_user_error(error).with_hint(error.hint())
 }
 
 /// A prepared build of a machine image that has the modules of a server type preinstalled.
@@ -148,7 +149,7 @@ impl ImageBuild {
         image: Option<String>,
     ) -> Result<Self, CommandError> {
         let (LoadedConfig { config, modules, .. }, secrets) =
-            config_and_secrets(session, trust::is_for_adding).await?;
+            config_and_secrets(session, trust::is_for_adding_machines).await?;
         let compute_type = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
         let server_type = server_type.unwrap_or_else(|| config.default_server_type.clone());
         check_known("compute type", &compute_type, config.compute_types.keys())?;
@@ -187,7 +188,7 @@ impl ImageBuild {
         let Self { compute_type, server_type, image, config, modules, secrets } = self;
         let executor = executor(session, config, modules, secrets, progress, interrupt);
         // The temporary machine joins no cluster.
-        needs::agree_to_nesting(
+        needs::confirm_nesting_privileges(
             session,
             &executor,
             &compute_type,
@@ -205,7 +206,7 @@ impl ImageBuild {
 
 /// Destroys the machines that interrupted image builds left, after a confirmation. Returns how many
 /// there were. With `--dry-run`, it only counts them.
-pub(crate) async fn destroy_leftovers(
+pub(crate) async fn destroy_leftover_builders(
     session: &Session,
     progress: Arc<dyn Progress>,
     interrupt: Interrupt,
@@ -244,7 +245,7 @@ fn executor(
             identity_file: None,
             sudo: SudoAuth::default(),
             force: false,
-            confirm: callback(session),
+            confirm: confirmation_callback(session),
             member: None,
         },
         progress,

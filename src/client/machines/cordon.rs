@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use raptor_api::fields::{self, Drain};
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::{FieldChange, NodeId, Plan};
-use raptor_store::document::DRAINED;
+use raptor_store::document::DRAINED_MEMBERS_SECTION;
 use raptor_sys::clock::wall_clock;
 
-use crate::journal::operator;
-use crate::machines::cluster_snapshot::{ClusterSnapshot, evicted};
+use crate::journal::operator_name;
+use crate::machines::cluster_snapshot::{ClusterSnapshot, members_evicted_by};
 
 /// Returns the change that marks `node` as drained.
-pub(crate) fn begin_drain(node: NodeId) -> FieldChange {
-    fields::drain(node).set(&Drain { at: wall_clock(), by: operator() })
+pub(crate) fn set_drain_mark_change(node: NodeId) -> FieldChange {
+    fields::drain(node).set(&Drain { at: wall_clock(), by: operator_name() })
 }
 
 /// Returns the change that removes the drain mark of `node`.
-pub(crate) fn end_drain(node: NodeId) -> FieldChange {
+pub(crate) fn clear_drain_mark_change(node: NodeId) -> FieldChange {
     fields::drain(node).unset()
 }
 
@@ -38,25 +38,25 @@ impl Cordon {
         plan: &Plan,
         client: Option<&ApiClient>,
     ) -> Option<Self> {
-        let mut nodes = evicted(plan);
-        if nodes.len() < 2 || known.config.rules.is_empty() || known.ends_with(plan) {
+        let mut nodes = members_evicted_by(plan);
+        if nodes.len() < 2 || known.config.rules.is_empty() || known.is_ended_by(plan) {
             return None;
         }
 
-        let drained = &known.document.as_ref()?[DRAINED];
+        let drained = &known.document.as_ref()?[DRAINED_MEMBERS_SECTION];
         nodes.retain(|node| drained.get(node.to_string()).is_none());
         if nodes.is_empty() {
             return None;
         }
 
         let cordon = Self { client: client?.clone(), nodes };
-        cordon.write("drain the members that are being removed", begin_drain).await;
+        cordon.write("drain the members that are being removed", set_drain_mark_change).await;
         Some(cordon)
     }
 
     /// Removes the marks, so that a member whose removal has failed is used again.
     pub async fn end(self) {
-        self.write("end the drain of the removed members", end_drain).await;
+        self.write("end the drain of the removed members", clear_drain_mark_change).await;
     }
 
     /// Writes `change` for each marked member. A failure is only a warning, because a full disk must not keep the
@@ -64,7 +64,7 @@ impl Cordon {
     async fn write(&self, note: &str, change: fn(NodeId) -> FieldChange) {
         let changes = self.nodes.iter().copied().map(change).collect();
         if let Err(error) =
-            self.client.write(&WriteRequest { note: note.to_owned(), changes }).await
+            self.client.write_document(&WriteRequest { note: note.to_owned(), changes }).await
         {
             tracing::warn!(%error, "cannot {note}; `raptor members` shows which members are drained");
         }

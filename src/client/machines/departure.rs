@@ -11,7 +11,7 @@ use crate::connect::contexts::read_contexts;
 use crate::connect::reconnect_members::warn_if_cut_off;
 use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
-use crate::machines::compute_types::destroy_leftovers;
+use crate::machines::compute_types::destroy_leftover_builders;
 use crate::machines::evacuation::Evacuation;
 use crate::machines::eviction::Eviction;
 use crate::machines::removal::{self, Removal, RemovalPlan};
@@ -45,7 +45,7 @@ pub struct Evicted {
 /// # Errors
 ///
 /// Fails if the member is unknown. The change fails if data would be lost.
-pub async fn evict(
+pub async fn plan_member_eviction(
     session: &Session,
     node: String,
     force: bool,
@@ -54,13 +54,13 @@ pub async fn evict(
     // Check the name before asking for confirmation.
     let eviction = Eviction::prepare(session, &connection, &node, force).await?;
     let cluster = connection.status.cluster.clone();
-    let question = eviction.question(&cluster);
+    let question = eviction.confirmation_prompt(&cluster);
     let lines = eviction.lines(&cluster);
     let plan =
         EvictPlan { cluster, evict: node.clone(), evacuation: eviction.evacuation.clone(), lines };
     Ok(PlannedChange::new(plan, async move {
         warn_if_cut_off(session, &connection);
-        eviction.evacuation.check()?;
+        eviction.evacuation.check_removal_allowed()?;
         if !session.yes {
             for line in eviction.evacuation.lines() {
                 session.alert(&line);
@@ -77,7 +77,7 @@ pub async fn evict(
 
 /// What `destroy` has found to do.
 #[expect(clippy::large_enum_variant, reason = "a command has only one, and consumes it at once")]
-pub enum Destruction<'a> {
+pub enum DestroyWork<'a> {
     /// There is no cluster.
     Nothing,
     /// No member is reachable, because an earlier run was interrupted. The change uninstalls raptor from the
@@ -92,17 +92,17 @@ pub enum Destruction<'a> {
 /// # Errors
 ///
 /// Fails if a machine is unknown, or if the cluster does not respond.
-pub async fn destroy(
+pub async fn plan_machine_destruction(
     session: &Session,
     request: DestroyRequest,
     force: bool,
     interrupt: Interrupt,
-) -> Result<Destruction<'_>, CommandError> {
+) -> Result<DestroyWork<'_>, CommandError> {
     let is_all = matches!(request, DestroyRequest::All);
     // An earlier `destroy --all` may have been interrupted: remove what it left.
     let clear_remains = async move |error: CommandError| {
         if is_all && error.kind() == ErrorKind::Remote {
-            return removal::uninstall_remains(session, error, force).await;
+            return removal::plan_uninstall_over_ssh(session, error, force).await;
         }
         Err(error)
     };
@@ -112,16 +112,16 @@ pub async fn destroy(
         result => result,
     };
 
-    let (removal, plan) = match Removal::destroy(session, &request, force).await {
+    let (removal, plan) = match Removal::plan_destroy(session, &request, force).await {
         Ok(planned) => planned,
         Err(_) if is_all && is_nothing_left().await? => {
             let name = session.cluster.as_ref().map(|name| format!(" {name}")).unwrap_or_default();
             session.remark(&format!("there is no cluster{name}, so there is nothing to destroy"));
-            return Ok(Destruction::Nothing);
+            return Ok(DestroyWork::Nothing);
         }
-        Err(error) => return clear_remains(error).await.map(Destruction::Remains),
+        Err(error) => return clear_remains(error).await.map(DestroyWork::Remains),
     };
-    Ok(Destruction::Machines(PlannedChange::new(removal.report(&plan), async move {
+    Ok(DestroyWork::Machines(PlannedChange::new(removal.describe_plan(&plan), async move {
         match removal.perform(session, &plan, interrupt).await {
             Ok(report) => Ok(report),
             Err(error) => clear_remains(error).await?.perform.await,
@@ -141,7 +141,7 @@ pub async fn prune(
     force: bool,
     interrupt: Interrupt,
 ) -> Result<Option<PlannedChange<'_, RemovalPlan, RunReport>>, CommandError> {
-    let left = destroy_leftovers(session, session.ui.progress(), interrupt.clone()).await?;
+    let left = destroy_leftover_builders(session, session.ui.progress(), interrupt.clone()).await?;
     if left > 0 {
         let done = if session.dry_run { "would destroy" } else { "destroyed" };
         session.note(&format!("{done} {left} machines that interrupted image builds left behind"));
@@ -150,8 +150,8 @@ pub async fn prune(
         }
     }
 
-    let (removal, plan) = Removal::prune(session, nodes, force).await?;
-    Ok(Some(PlannedChange::new(removal.report(&plan), async move {
+    let (removal, plan) = Removal::plan_prune(session, nodes, force).await?;
+    Ok(Some(PlannedChange::new(removal.describe_plan(&plan), async move {
         removal.perform(session, &plan, interrupt).await
     })))
 }

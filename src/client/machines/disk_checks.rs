@@ -14,8 +14,8 @@ use raptor_machines::compute::Driver;
 use raptor_machines::executor::machine_records::{machines, tombstones};
 use raptor_machines::executor::may_have_data;
 use raptor_model::{Name, Plan, PlanAction, RequestId};
-use raptor_planner::services::evacuation::{DiskCheck, Loss, Originals};
-use raptor_store::document::{MACHINES, RETIRED};
+use raptor_planner::services::evacuation::{DiskCheck, Loss, OriginalVolumes};
+use raptor_store::document::{MACHINES_SECTION, TOMBSTONES_SECTION};
 use tokio::sync::OnceCell;
 
 use crate::configuration;
@@ -63,7 +63,7 @@ impl DiskChecks {
     ///
     /// # Errors
     /// Fails if the member behind `client` does not respond.
-    pub async fn losses(
+    pub async fn find_possible_losses(
         &self,
         session: &Session,
         client: &ApiClient,
@@ -71,7 +71,7 @@ impl DiskChecks {
         if self.is_empty() {
             return Ok(Vec::new());
         }
-        let document = client.sections(&[MACHINES, RETIRED]).await?;
+        let document = client.sections(&[MACHINES_SECTION, TOMBSTONES_SECTION]).await?;
         let records = machines(&document);
         let destroyed = tombstones(&document);
         let members = client.members().await?;
@@ -105,7 +105,7 @@ impl DiskChecks {
         name: &Name,
         check: DiskCheck,
         client: &ApiClient,
-        originals: &OnceCell<Originals>,
+        originals: &OnceCell<OriginalVolumes>,
     ) -> Option<Loss> {
         let verdict = match self.drivers.get(&request_id)? {
             Ok(driver) => may_have_data(driver.as_ref(), request_id, &check, client, originals)

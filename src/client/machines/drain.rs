@@ -4,28 +4,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::request::GetSshInfo;
-use raptor_api::snapshots::{DrainMember, GetHosts, Moved, PlanMoves};
+use raptor_api::snapshots::{DrainMember, GetHosts, PlanMoves, VolumeMoveResult};
 use raptor_api::{
-    AgentError, ApiClient, AppStatus, ReportedState, ServiceKind, ServiceReport, TaskReport,
+    AgentError, ApiClient, AppStatus, ServiceKind, ServiceReport, TaskReport, TaskStateSummary,
     WriteRequest,
 };
 use raptor_model::{Name, NodeId, Status};
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::apps::check_tasks_known;
-use crate::apps::moves::{DataMoves, SizedMove, list};
+use crate::apps::moves::{DataMoves, SizedMove, join_with_commas};
 use crate::apps::readiness::keeps_crashing;
 use crate::apps::unreachable::await_stop;
-use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, wait_until};
+use crate::apps::waiting::{CHANGE_TIMEOUT, WaitOutcome, wait_until};
 use crate::change::PlannedChange;
 use crate::connect::agent;
 use crate::display::printable;
 use crate::error::{CommandError, ExitStatus};
 use crate::interrupt::Interrupt;
-use crate::machines::cordon::{begin_drain, end_drain};
+use crate::machines::cordon::{clear_drain_mark_change, set_drain_mark_change};
 use crate::session::Session;
 
 /// How often a drain asks whether the remaining services can still move.
@@ -93,7 +93,7 @@ impl Drained {
         } else if self.moved.is_empty() {
             format!("{node} has no services that could move")
         } else {
-            format!("{node} is drained: {} moved to other members", list(&self.moved))
+            format!("{node} is drained: {} moved to other members", join_with_commas(&self.moved))
         }
     }
 }
@@ -123,24 +123,24 @@ impl DrainScope {
 
     /// Returns the write that begins the drain, or ends it if `is_undone` is set.
     fn mark(&self, is_undone: bool) -> WriteRequest {
-        let names = list(&self.members.values().map(Name::to_string).collect());
+        let names = join_with_commas(&self.members.values().map(Name::to_string).collect());
         let nodes = self.members.keys().copied();
         if is_undone {
             WriteRequest {
                 note: format!("end the drain of {names}"),
-                changes: nodes.map(end_drain).collect(),
+                changes: nodes.map(clear_drain_mark_change).collect(),
             }
         } else {
             WriteRequest {
                 note: format!("drain {names}"),
-                changes: nodes.map(begin_drain).collect(),
+                changes: nodes.map(set_drain_mark_change).collect(),
             }
         }
     }
 
     fn remaining(&self, apps: &[AppStatus]) -> RemainingServices {
         let is_here = |task: &TaskReport| {
-            task.state != ReportedState::Ended
+            task.state != TaskStateSummary::Ended
                 && self.members.values().any(|name| task.node.as_ref() == Some(name))
         };
 
@@ -232,7 +232,7 @@ pub async fn plan_drain(
         DrainPlan { request: request.clone(), moving, staying, data },
         async move {
             if drained.data.moves.is_empty() {
-                client.write(&request).await?;
+                client.write_document(&request).await?;
             } else {
                 let results = drained.move_data(session, &client, request, &interrupt).await?;
                 drained.finish_moves(session, &client, results, &interrupt).await?;
@@ -283,12 +283,13 @@ impl Drained {
             }
         };
         match waited {
-            Waited::Done(()) => Ok(()),
-            Waited::Interrupted => Err(interrupted(node)),
-            Waited::TimedOut => {
-                Err(CommandError::user(format!("{node} still runs {}", list(&remaining.borrow())))
-                    .with_hint("run `raptor services` to see what each service is waiting for"))
-            }
+            WaitOutcome::Done(()) => Ok(()),
+            WaitOutcome::Interrupted => Err(interrupted(node)),
+            WaitOutcome::TimedOut => Err(CommandError::user(format!(
+                "{node} still runs {}",
+                join_with_commas(&remaining.borrow())
+            ))
+            .with_hint("run `raptor services` to see what each service is waiting for")),
         }
     }
 
@@ -332,7 +333,7 @@ impl Drained {
         client: &ApiClient,
         mark: WriteRequest,
         interrupt: &Interrupt,
-    ) -> Result<Vec<Result<Moved, AgentError>>, CommandError> {
+    ) -> Result<Vec<Result<VolumeMoveResult, AgentError>>, CommandError> {
         let mut request = DrainMember { mark, moves: Vec::new() };
         for planned in &self.data.moves {
             session.note(&planned.describe());
@@ -341,7 +342,7 @@ impl Drained {
 
         let mut interrupt = interrupt.clone();
         tokio::select! {
-            results = announced("the data to move", client.call(&request)) => Ok(results?),
+            results = announce_if_slow("the data to move", client.call(&request)) => Ok(results?),
             () = interrupt.raised() => Err(interrupted(&self.node)),
         }
     }
@@ -351,12 +352,15 @@ impl Drained {
         &mut self,
         session: &Session,
         client: &ApiClient,
-        results: Vec<Result<Moved, AgentError>>,
+        results: Vec<Result<VolumeMoveResult, AgentError>>,
         interrupt: &Interrupt,
     ) -> Result<(), CommandError> {
         let mut failure = None;
         for (planned, result) in self.data.moves.iter_mut().zip(results) {
-            match planned.finish(session, client, result.map_err(Into::into), interrupt).await {
+            match planned
+                .report_and_await_ready(session, client, result.map_err(Into::into), interrupt)
+                .await
+            {
                 Ok(()) => self.moved.extend(planned.services()),
                 Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => return Err(error),
                 Err(error) => {
@@ -436,7 +440,7 @@ async fn wait_until_ready(
         is_settled.then_some(())
     });
 
-    if matches!(waiting.await?, Waited::Interrupted) {
+    if matches!(waiting.await?, WaitOutcome::Interrupted) {
         return Err(interrupted(node));
     }
     if unready.is_empty() {
@@ -444,7 +448,7 @@ async fn wait_until_ready(
     }
     Err(CommandError::user(format!(
         "these services have left {node}, but are not ready: {}",
-        list(&unready)
+        join_with_commas(&unready)
     ))
     .with_hint(format!("run `raptor drain {node} --undo` to allow them there again")))
 }

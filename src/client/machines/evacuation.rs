@@ -8,16 +8,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::snapshots::{PlanEvacuation, TakeSnapshot};
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Name, Status};
-use raptor_planner::services::evacuation::{EvacuationPlan, Loss, Orphan, orphans};
-use raptor_sys::wait::announced;
+use raptor_planner::services::evacuation::{
+    EvacuationPlan, Loss, OrphanedApp, find_orphaned_volumes,
+};
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::apps::copies::take;
+use crate::apps::copies::take_snapshot;
 use crate::apps::moves::SizedMove;
 use crate::confirm::confirm;
 use crate::display::printable;
@@ -75,7 +77,8 @@ impl Evacuation {
     }
 
     async fn refresh(&mut self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
-        match announced("the members to list their data", self.current_plan(session, client)).await
+        match announce_if_slow("the members to list their data", self.current_plan(session, client))
+            .await
         {
             Ok(plan) => self.plan = plan,
             Err(error) if self.force => {
@@ -95,7 +98,7 @@ impl Evacuation {
         client: &ApiClient,
     ) -> Result<EvacuationPlan, CommandError> {
         let mut plan = client.call(&self.request).await?;
-        for unknown in self.disks.losses(session, client).await? {
+        for unknown in self.disks.find_possible_losses(session, client).await? {
             // The check cannot tell unknown data from the data that the plan names already.
             if plan.losses.iter().all(|loss| loss.member != unknown.member) {
                 plan.losses.push(unknown);
@@ -113,7 +116,7 @@ impl Evacuation {
     }
 
     /// Extends the confirmation prompt of the removal, if data will be lost.
-    pub fn question(&self, question: String) -> String {
+    pub fn extend_prompt(&self, question: String) -> String {
         if self.plan.losses.is_empty() {
             return question;
         }
@@ -124,7 +127,7 @@ impl Evacuation {
     ///
     /// # Errors
     /// Fails if data would be lost without `--force`. The error names that data.
-    pub fn check(&self) -> Result<(), CommandError> {
+    pub fn check_removal_allowed(&self) -> Result<(), CommandError> {
         if self.force || self.plan.losses.is_empty() {
             return Ok(());
         }
@@ -160,14 +163,14 @@ impl Evacuation {
         client: &ApiClient,
         interrupt: &Interrupt,
     ) -> Result<EvacuationPlan, CommandError> {
-        self.check()?;
-        let accepted: BTreeSet<String> = self.plan.losses.iter().map(Loss::subject).collect();
+        self.check_removal_allowed()?;
+        let accepted: BTreeSet<String> = self.plan.losses.iter().map(Loss::describe_data).collect();
         self.perform_moves(session, client, interrupt).await?;
 
         // The confirmation and the moves may have taken hours, so the first plan proves nothing.
         self.request.is_final = !self.force;
         self.refresh(session, client).await?;
-        self.check()?;
+        self.check_removal_allowed()?;
         if !self.force && !self.plan.is_complete() {
             let error = CommandError::user("there is still data to move, so no member was removed")
                 .with_hint("run the command again for a new plan");
@@ -230,17 +233,17 @@ impl Evacuation {
         session: &Session,
         client: &ApiClient,
     ) -> Result<(), CommandError> {
-        for subject in self.plan.remaining_data() {
+        for subject in self.plan.data_at_risk() {
             session.note(&format!("warning: giving up {}", printable(&subject)));
         }
 
-        for Orphan { app, owner, .. } in &self.plan.orphans {
+        for OrphanedApp { app, owner, .. } in &self.plan.orphans {
             let members = client.members().await?;
             if !members.iter().any(|member| member.id == *owner && member.status == Status::Alive) {
                 continue;
             }
             let request = TakeSnapshot::new(*owner, app, SnapshotKind::Scheduled, "");
-            match take(client, &request).await {
+            match take_snapshot(client, &request).await {
                 Ok(receipt) => {
                     for (volume, reason) in receipt.left_out {
                         let omission = printable(&format!("{volume}: {reason}"));
@@ -263,7 +266,7 @@ impl Evacuation {
 /// Returns a prompt about the remaining data whose loss the operator has not accepted yet, or `None` if there is no
 /// such data.
 fn further_question(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Option<String> {
-    let mut subjects = plan.remaining_data();
+    let mut subjects = plan.data_at_risk();
     subjects.retain(|subject| !accepted.contains(subject));
     if subjects.is_empty() {
         return None;
@@ -293,7 +296,7 @@ fn describe(loss: &Loss) -> String {
 async fn await_record(client: &ApiClient, moved: &SizedMove) -> Result<(), CommandError> {
     let deadline = Instant::now() + SYNC_TIMEOUT;
     while Instant::now() < deadline {
-        let apps = records(&client.app_sections().await?);
+        let apps = deployed_app_records(&client.app_sections().await?);
         if apps
             .get(&moved.plan.app)
             .is_none_or(|record| moved.plan.current_volumes(record).is_none())
@@ -309,10 +312,10 @@ async fn await_record(client: &ApiClient, moved: &SizedMove) -> Result<(), Comma
 ///
 /// # Errors
 /// Fails if that member does not respond.
-pub(crate) async fn current_orphans(client: &ApiClient) -> Result<Vec<Orphan>, CommandError> {
-    let apps = records(&client.app_sections().await?);
+pub(crate) async fn orphaned_volumes(client: &ApiClient) -> Result<Vec<OrphanedApp>, CommandError> {
+    let apps = deployed_app_records(&client.app_sections().await?);
     let members = client.members().await?;
-    Ok(orphans(&apps, &[], |node| members.iter().all(|member| member.id != node)))
+    Ok(find_orphaned_volumes(&apps, &[], |node| members.iter().all(|member| member.id != node)))
 }
 
 #[cfg(test)]
@@ -329,7 +332,7 @@ mod tests {
             data: "db".to_owned(),
             reason: LossReason::Unused,
         };
-        let accepted = BTreeSet::from([loss.subject()]);
+        let accepted = BTreeSet::from([loss.describe_data()]);
         let plan = EvacuationPlan { losses: vec![loss], ..EvacuationPlan::default() };
 
         assert_eq!(further_question(&plan, &accepted), None);

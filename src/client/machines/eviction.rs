@@ -4,11 +4,11 @@ use raptor_api::SshInfo;
 use raptor_api::request::{Evict, EvictSelf, GetSshInfo};
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_model::{EventKind, Member, Name};
-use raptor_planner::services::evacuation::Orphan;
+use raptor_planner::services::evacuation::OrphanedApp;
 
 use crate::connect::agent::{self, Connection};
 use crate::error::CommandError;
-use crate::interrupt::interrupt;
+use crate::interrupt::interrupt_channel;
 use crate::journal::{self, AuditEvent};
 use crate::machines::disk_checks::DiskChecks;
 use crate::machines::evacuation::Evacuation;
@@ -60,20 +60,20 @@ impl Eviction {
     }
 
     /// Returns the name of the member to evict.
-    pub fn name(&self) -> &Name {
+    pub fn member_name(&self) -> &Name {
         &self.member.name
     }
 
     /// Formats the plan, as `--dry-run` and the web UI show it.
     pub fn lines(&self, cluster: &Name) -> Vec<String> {
         let mut lines = self.evacuation.lines();
-        lines.push(format!("evict {} from {cluster}", self.name()));
+        lines.push(format!("evict {} from {cluster}", self.member_name()));
         lines
     }
 
     /// Returns the confirmation prompt that the command and the web UI show before [`Self::perform`].
-    pub fn question(&self, cluster: &Name) -> String {
-        self.evacuation.question(format!("evict {} from {cluster}", self.name()))
+    pub fn confirmation_prompt(&self, cluster: &Name) -> String {
+        self.evacuation.extend_prompt(format!("evict {} from {cluster}", self.member_name()))
     }
 
     /// Moves the member's data away, and evicts it. Returns the volumes that the operator must recover.
@@ -84,12 +84,12 @@ impl Eviction {
         &self,
         session: &Session,
         connection: &Connection,
-    ) -> Result<Vec<Orphan>, CommandError> {
+    ) -> Result<Vec<OrphanedApp>, CommandError> {
         let Self { member, members, evacuation } = self;
         // Prefer another member, because an agent that evicts itself exits soon: maybe before the others have the
         // change, or in the middle of the next command.
         let other = if member.node == connection.status.node {
-            agent::prefer_another(session, connection).await
+            agent::switch_to_other_member(session, connection).await
         } else {
             None
         };
@@ -100,7 +100,8 @@ impl Eviction {
         });
         let Connection { client, status, .. } = other.as_ref().unwrap_or(connection);
         // Ctrl-C drops this future, which cancels a move as well.
-        let orphans = evacuation.clone().perform(session, client, &interrupt().1).await?.orphans;
+        let orphans =
+            evacuation.clone().perform(session, client, &interrupt_channel().1).await?.orphans;
 
         let name = member.name.as_str();
         let event =

@@ -17,7 +17,7 @@ use raptor_machines::executor::{
 };
 use raptor_machines::recovery_key;
 use raptor_model::{MachineAccess, MachineRecord, Name, RequestId, Timestamp};
-use raptor_store::document::SECRETS;
+use raptor_store::document::SECRETS_SECTION;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_directory, write_atomic};
 use serde::{Deserialize, Serialize};
@@ -25,8 +25,8 @@ use serde_json::Value;
 
 use crate::connect::contexts::read_contexts;
 use crate::connect::endpoint::Endpoint;
-use crate::error::{CommandError, user};
-use crate::interrupt::interrupt;
+use crate::error::{CommandError, to_user_error};
+use crate::interrupt::interrupt_channel;
 use crate::machines::cluster_snapshot::ClusterSnapshot;
 use crate::machines::removal::Removal;
 use crate::session::Session;
@@ -55,7 +55,7 @@ pub(crate) struct Expiry {
 
 /// Rejects a `ttl` for machines of the compute type `name` if nobody could destroy them after this command was
 /// killed.
-pub(crate) fn check(
+pub(crate) fn check_ttl_enforceable(
     session: &Session,
     known: &ClusterSnapshot,
     name: &str,
@@ -69,7 +69,7 @@ pub(crate) fn check(
     let setting = |key: &str| entry.parameters.get(key).and_then(Value::as_str);
     let secret = setting("token_secret").zip(known.document.as_ref());
     let is_shared =
-        secret.is_some_and(|(secret, document)| document[SECRETS].get(secret).is_some());
+        secret.is_some_and(|(secret, document)| document[SECRETS_SECTION].get(secret).is_some());
     // Local members use the plug-ins and files of this home.
     let is_helper = |record: &MachineRecord| {
         matches!(&record.access, Some(MachineAccess::Local { home }) if home.starts_with(&session.home))
@@ -124,11 +124,13 @@ impl Expiry {
     pub fn schedule(&self, session: &Session) -> Result<(), CommandError> {
         let path = self.path(&session.home);
         if !path.exists() {
-            create_directory(&expiry_directory(&session.home)).map_err(|error| user(&error))?;
-            let text = serde_json::to_vec(self).map_err(|error| user(&error))?;
-            write_atomic(&path, &text).map_err(|error| user(&error))?;
+            create_directory(&expiry_directory(&session.home))
+                .map_err(|error| to_user_error(&error))?;
+            let text = serde_json::to_vec(self).map_err(|error| to_user_error(&error))?;
+            write_atomic(&path, &text).map_err(|error| to_user_error(&error))?;
         }
-        start_watcher(session, &path).map_err(|error| CommandError::file("watch", &path, &error))
+        start_watcher(session, &path)
+            .map_err(|error| CommandError::file_operation("watch", &path, &error))
     }
 
     pub fn has_any_of(&self, jobs: &[MachineToAdd]) -> bool {
@@ -165,22 +167,26 @@ impl Expiry {
     /// if no member is reachable now.
     async fn destroy(&self, session: &Session, mut is_throwaway: bool) -> Result<(), CommandError> {
         let session = &self.unattended_session(session);
-        if let Ok((removal, plan)) = Removal::expired(session, &self.machines).await {
+        if let Ok((removal, plan)) = Removal::plan_destroy_expired(session, &self.machines).await {
             is_throwaway = removal.is_throwaway();
             if !plan.steps.is_empty() {
                 // The driver is asked again below, and `status` names a record that stays.
-                let _ = removal.perform(session, &plan, interrupt().1).await;
+                let _ = removal.perform(session, &plan, interrupt_channel().1).await;
             }
         }
 
         if let Some(settings) = &self.settings {
             let directory = Home::new(&session.home).new_machines_directory();
-            let driver =
-                compute::open_with(&self.compute_type, settings, &directory, compute::no_secrets());
-            let driver = driver.map_err(|error| user(&error))?;
+            let driver = compute::create_driver(
+                &self.compute_type,
+                settings,
+                &directory,
+                compute::no_secrets(),
+            );
+            let driver = driver.map_err(|error| to_user_error(&error))?;
             for request_id in &self.machines {
                 let destroyed = destroy_instance(driver.as_ref(), *request_id, None).await;
-                destroyed.map_err(|error| user(&error).with_hint(error.hint()))?;
+                destroyed.map_err(|error| to_user_error(&error).with_hint(error.hint()))?;
             }
             self.forget_machines(session, is_throwaway)?;
         }
@@ -209,7 +215,7 @@ impl Expiry {
             }
         }
 
-        contexts.forget_gone();
+        contexts.forget_deleted_sockets();
         let Some(context) = contexts.contexts.get_mut(&self.cluster) else { return Ok(()) };
         let stays = |endpoint: &Endpoint| match endpoint {
             Endpoint::Spawned { request_id, .. } => !self.machines.contains(request_id),
@@ -221,7 +227,7 @@ impl Expiry {
             if is_throwaway && let Some(genesis) = &context.genesis {
                 recovery_key::forget(&home, genesis.cluster_id());
             }
-            contexts.remove(&self.cluster);
+            contexts.remove_cluster(&self.cluster);
         }
         Ok(contexts.save_cluster(&session.home, &self.cluster)?)
     }
@@ -236,13 +242,13 @@ fn read(path: &Path) -> Option<Expiry> {
 }
 
 /// Returns all expiries that have a readable file in `home`.
-pub(crate) fn scheduled(home: &Path) -> impl Iterator<Item = Expiry> {
+pub(crate) fn read_scheduled(home: &Path) -> impl Iterator<Item = Expiry> {
     let entries = fs::read_dir(expiry_directory(home)).into_iter().flatten().flatten();
     entries.filter_map(|entry| read(&entry.path()))
 }
 
 pub(crate) fn cancel_all(home: &Path, cluster: &Name) {
-    for expiry in scheduled(home).filter(|expiry| expiry.cluster == *cluster) {
+    for expiry in read_scheduled(home).filter(|expiry| expiry.cluster == *cluster) {
         expiry.cancel(home);
     }
 }
@@ -257,7 +263,7 @@ pub(crate) async fn destroy_expired(
         return Ok(());
     }
 
-    let due: Vec<Expiry> = scheduled(&session.home)
+    let due: Vec<Expiry> = read_scheduled(&session.home)
         .filter(|expiry| expiry.cluster == *cluster && expiry.at <= limit)
         .collect();
     for expiry in due {
@@ -267,8 +273,8 @@ pub(crate) async fn destroy_expired(
 }
 
 /// Starts a watcher process for each expiry file whose watcher was killed.
-pub fn resume(session: &Session) {
-    for expiry in scheduled(&session.home) {
+pub fn restart_killed_watchers(session: &Session) {
+    for expiry in read_scheduled(&session.home) {
         if let Err(error) = start_watcher(session, &expiry.path(&session.home)) {
             tracing::warn!(%error, "cannot start the process that destroys expired machines");
         }
@@ -297,8 +303,9 @@ fn start_watcher(session: &Session, path: &Path) -> std::io::Result<()> {
 /// # Errors
 ///
 /// Fails if the file cannot be opened.
-pub async fn watch(session: &Session, path: &Path) -> Result<(), CommandError> {
-    let file = File::open(path).map_err(|error| CommandError::file("open", path, &error))?;
+pub async fn run_watcher(session: &Session, path: &Path) -> Result<(), CommandError> {
+    let file =
+        File::open(path).map_err(|error| CommandError::file_operation("open", path, &error))?;
     let (Ok(()), Some(expiry)) = (file.try_lock(), read(path)) else { return Ok(()) };
     let mut next = expiry.at.after(DELAY);
     let session = &expiry.unattended_session(session);
@@ -310,7 +317,7 @@ pub async fn watch(session: &Session, path: &Path) -> Result<(), CommandError> {
             // tell.
             if wall_clock().after(2 * POLL_INTERVAL) >= expiry.at
                 && let Ok((removal, _)) =
-                    Box::pin(Removal::expired(session, &expiry.machines)).await
+                    Box::pin(Removal::plan_destroy_expired(session, &expiry.machines)).await
             {
                 is_throwaway = removal.is_throwaway();
             }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use raptor_model::text_decoding::decode_lines;
+use raptor_model::text_decoding::decode_with_unix_newlines;
 use raptor_model::{JumpHosts, Label, Labels, Name, Role, SshDestination};
 use raptor_planner::machines::spawn::SlaveTarget;
 use serde::Deserialize;
@@ -58,8 +58,9 @@ struct InventoryFile {
 ///
 /// Fails if the file cannot be read, is invalid, or has no machines.
 pub fn read_inventory(path: &Path) -> Result<Vec<SlaveTarget>, CommandError> {
-    let bytes = std::fs::read(path).map_err(|error| CommandError::file("read", path, &error))?;
-    let text = decode_lines(&bytes)
+    let bytes =
+        std::fs::read(path).map_err(|error| CommandError::file_operation("read", path, &error))?;
+    let text = decode_with_unix_newlines(&bytes)
         .map_err(|error| CommandError::config(format!("{}: {error}", path.display())))?;
     let is_toml = path.extension().is_some_and(|extension| extension == "toml");
     parse_inventory(&text, is_toml).map_err(|error| {
@@ -109,7 +110,7 @@ fn inventory_target(entry: InventoryEntry) -> Result<SlaveTarget, InventoryError
 /// Returns the absolute path of an SSH key. The path is stored for later commands, which may run in another directory.
 pub(crate) fn absolute_key_file(path: &Path) -> Result<PathBuf, CommandError> {
     let absolute = std::fs::File::open(path).and_then(|_| std::path::absolute(path));
-    absolute.map_err(|error| CommandError::file("read", path, &error))
+    absolute.map_err(|error| CommandError::file_operation("read", path, &error))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_agent::node::join::{self, InvalidTicket, JoinError, Ticket};
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket, member_overview};
 use raptor_machines::compute::pool::has_pool_key;
 use raptor_machines::config::Home;
@@ -15,23 +15,23 @@ use raptor_machines::executor::{
     AgentLocation, MachineExecutor, create, open_agent, wait_until_alive,
 };
 use raptor_machines::initialise::{self, HomeError};
-use raptor_machines::machine_file::{InitRequest, MachineDescription};
+use raptor_machines::machine_file::{AgentInitRequest, MachineDescription};
 use raptor_machines::provision::{
     AgentSpec, HEALTH_TIMEOUT_DEFAULT, ProvisionRun, ProvisionSpec, Provisioned, Requirements,
 };
 use raptor_machines::ssh::{Command, HostError, InstallPaths, LocalHost};
 use raptor_mesh::MeshSocket;
-use raptor_model::pool::LEAVE_POOL;
+use raptor_model::pool::LEAVE_POOL_HINT;
 use raptor_model::{
     ClusterId, Genesis, Labels, Name, Plan, PlanAction, Progress, RequestId, Role, SshDestination,
 };
-use raptor_planner::machines::ADOPTED;
+use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
 use crate::connect::ssh_login;
-use crate::error::{CommandError, ErrorKind, user};
+use crate::error::{CommandError, ErrorKind, to_user_error};
 use crate::machines::MachineResult;
 use crate::session::Session;
 
@@ -43,7 +43,7 @@ const NEW_TICKET: &str = "get a new ticket: run `raptor ticket create` on a memb
 
 /// The source of the ticket with which this machine joins.
 #[derive(Debug, Clone)]
-pub enum JoinOptions {
+pub enum TicketSource {
     /// A member that is reachable over SSH issues the ticket.
     Host(SshDestination),
     /// The user has supplied the text of a ticket.
@@ -51,13 +51,13 @@ pub enum JoinOptions {
 }
 
 /// Returns the plan of `join` for `--dry-run`. The plan is empty if this machine is already a member.
-pub async fn plan(session: &Session, options: &JoinOptions) -> Plan {
+pub async fn plan(session: &Session, options: &TicketSource) -> Plan {
     let mut plan = Plan::default();
     let ticket_cluster = match options {
-        JoinOptions::Ticket(text) => {
+        TicketSource::Ticket(text) => {
             text.parse().ok().map(|ticket: Ticket| ticket.genesis.cluster_id())
         }
-        JoinOptions::Host(_) => None,
+        TicketSource::Host(_) => None,
     };
     if let Some((id, cluster)) = membership(&Home::new(&session.home)).await
         && ticket_cluster.is_none_or(|wanted| wanted == id)
@@ -94,28 +94,28 @@ fn own_name() -> Name {
 /// be installed or started.
 pub async fn join(
     session: &Session,
-    options: &JoinOptions,
+    options: &TicketSource,
     executor: &MachineExecutor,
 ) -> Result<Vec<MachineResult>, CommandError> {
     let name = own_name();
     let progress = executor.progress();
     let ticket = match options {
-        JoinOptions::Ticket(text) => text.clone(),
-        JoinOptions::Host(destination) => {
+        TicketSource::Ticket(text) => text.clone(),
+        TicketSource::Host(destination) => {
             progress.stage(name.as_str(), &format!("asking {destination} for a ticket"));
             ask_for_ticket(session, destination).await?
         }
     };
 
     let invalid_ticket = |error: InvalidTicket| {
-        CommandError::caused(ErrorKind::User, &error)
+        CommandError::from_error_chain(ErrorKind::User, &error)
             .with_hint("get one: run `raptor ticket create` on a member")
     };
     let ticket: Ticket = ticket.parse().map_err(invalid_ticket)?;
-    ticket.check_time(wall_clock()).map_err(invalid_ticket)?;
+    ticket.check_not_expired(wall_clock()).map_err(invalid_ticket)?;
     check_home(executor.home(), &ticket)?;
 
-    let entered = if is_own(executor.home()) {
+    let entered = if is_system_agent_home(executor.home()) {
         provision_and_join(session, executor, ticket, &name, progress).await
     } else {
         join_as_user(session, executor, ticket, &name).await.map(|name| (name, Vec::new()))
@@ -135,14 +135,14 @@ pub async fn join(
 
 /// Returns the id and name of this machine's cluster, or `None` if it has none or its agent is unreachable.
 async fn membership(home: &Home) -> Option<(ClusterId, Name)> {
-    initialise::load(home).ok()?.1.genesis?;
+    initialise::load_key_and_machine_file(home).ok()?.1.genesis?;
     let status = ApiClient::new(&home.socket_file()).ok()?.status().await.ok()?;
     Some((status.cluster_id, status.cluster))
 }
 
 /// Rejects a home directory whose machine belongs to a different cluster than `ticket`.
 fn check_home(home: &Home, ticket: &Ticket) -> Result<(), CommandError> {
-    let file = match initialise::load(home) {
+    let file = match initialise::load_key_and_machine_file(home) {
         Err(HomeError::NotInitialised { .. }) => return Ok(()),
         loaded => loaded.map_err(|error| home_error(&error))?.1,
     };
@@ -171,10 +171,10 @@ async fn join_as_user(
     check_listen(config.mesh.listen)?;
 
     progress.stage(name.as_str(), "generating its key");
-    let request = InitRequest {
+    let request = AgentInitRequest {
         description: MachineDescription {
             name: name.clone(),
-            compute_type: ADOPTED.to_owned(),
+            compute_type: ADOPTED_COMPUTE_TYPE.to_owned(),
             server_type: config.default_server_type.clone(),
             labels: Labels::new(),
             listen: Some(config.mesh.listen),
@@ -186,7 +186,8 @@ async fn join_as_user(
         found: None,
     };
     initialise::initialise(home, &request).map_err(|error| home_error(&error))?;
-    let (key, _) = initialise::load(home).map_err(|error| home_error(&error))?;
+    let (key, _) =
+        initialise::load_key_and_machine_file(home).map_err(|error| home_error(&error))?;
 
     progress.stage(name.as_str(), "requesting to join");
     let entered = join::join_with_ticket(ticket, &key, name.clone()).await;
@@ -203,7 +204,7 @@ async fn start(
 ) -> Result<(), CommandError> {
     progress.stage(bootstrap.name.as_str(), "starting the agent");
     initialise::adopt(home, bootstrap, false).map_err(|error| home_error(&error))?;
-    let log_start = create::start_local(home)?;
+    let log_start = create::start_local_supervisor(home)?;
     wait_until_joined(session, home, &bootstrap.name, log_start, progress).await
 }
 
@@ -224,11 +225,12 @@ async fn wait_until_joined(
     let opened = open_agent(endpoint).await;
     let client = opened.map_err(|error| {
         let log = home.log_file();
-        CommandError::remote(format!("the agent is not responding: {}", chain(&error)))
+        CommandError::remote(format!("the agent is not responding: {}", format_error_chain(&error)))
             .with_hint(format!("see its log: {}", log.display()))
     })?;
     progress.stage(name.as_str(), "waiting for the cluster's document");
-    let (key, file) = initialise::load(home).map_err(|error| home_error(&error))?;
+    let (key, file) =
+        initialise::load_key_and_machine_file(home).map_err(|error| home_error(&error))?;
     let introducer = file.peers.first().map(|peer| peer.id);
     for node in introducer.into_iter().chain([key.node_id()]) {
         wait_until_alive::wait_until_alive(&client, node).await?;
@@ -239,14 +241,14 @@ async fn wait_until_joined(
 /// Rejects a listen address that is in use, before the ticket is spent.
 fn check_listen(listen: SocketAddr) -> Result<(), CommandError> {
     MeshSocket::bind(Some(listen)).map(drop).map_err(|error| {
-        CommandError::caused(ErrorKind::User, &error).with_hint(
+        CommandError::from_error_chain(ErrorKind::User, &error).with_hint(
             "choose another address with mesh.listen in mutable_config.json; port 0 means any free port",
         )
     })
 }
 
 fn join_error(error: &JoinError) -> CommandError {
-    let command_error = CommandError::caused(ErrorKind::Remote, error);
+    let command_error = CommandError::from_error_chain(ErrorKind::Remote, error);
     match error {
         JoinError::Refused { .. } => command_error.with_hint(NEW_TICKET),
         JoinError::NoResponse { .. } => command_error.with_hint(
@@ -257,7 +259,7 @@ fn join_error(error: &JoinError) -> CommandError {
 }
 
 fn home_error(error: &HomeError) -> CommandError {
-    let command_error = CommandError::caused(ErrorKind::User, error);
+    let command_error = CommandError::from_error_chain(ErrorKind::User, error);
     match error {
         HomeError::Lock(_) => {
             command_error.with_hint("this machine's agent is already running: `raptor status`")
@@ -282,12 +284,13 @@ async fn ask_for_ticket(
         .map_err(|cause| failed(cause.message))?;
 
     let layout = InstallPaths::default();
-    let binary = layout.binary();
+    let binary = layout.active_binary();
     let home = layout.home();
     let words = ["-o", "json", "ticket", "create", "--uses", "1", "--ttl", "10m"];
     let mut command = Command::new([binary.as_str(), "--home", &home].into_iter().chain(words));
     command.sudo = sudo;
-    let to_error = |error: HostError| failed(format!("{}: {}", error.step, chain(&error.cause)));
+    let to_error =
+        |error: HostError| failed(format!("{}: {}", error.step, format_error_chain(&error.cause)));
     let output = host.run(command).await.map_err(to_error)?;
 
     let response = &output.stdout[..output.stdout.len().min(TICKET_RESPONSE_MAX)];
@@ -303,7 +306,7 @@ async fn ask_for_ticket(
 const SSH_PORT: u16 = 22;
 
 /// Returns whether this process runs as root and `home` is that of the machine's system-wide agent.
-pub(crate) fn is_own(home: &Home) -> bool {
+pub(crate) fn is_system_agent_home(home: &Home) -> bool {
     rustix::process::geteuid().is_root()
         && home.root() == Path::new(&InstallPaths::default().home())
 }
@@ -318,16 +321,17 @@ async fn provision_and_join(
     progress: &Arc<dyn Progress>,
 ) -> Result<(Name, Vec<String>), CommandError> {
     progress.stage(name.as_str(), "checking the ticket");
-    let newcomer = initialise::load(executor.home()).ok().map(|(key, _)| key.node_id());
+    let newcomer =
+        initialise::load_key_and_machine_file(executor.home()).ok().map(|(key, _)| key.node_id());
     join::check_ticket(&ticket, newcomer).await.map_err(|error| join_error(&error))?;
     let spec = provision_spec(executor, &ticket, name)?;
     let host = LocalHost::new(name.to_string(), "/");
     // The ticket may be that of a worker, which could uninstall itself and be taken over as a full member.
-    if has_pool_key(&host, false).await.map_err(|error| user(&error))? {
+    if has_pool_key(&host, false).await.map_err(|error| to_user_error(&error))? {
         return Err(CommandError::user(
             "this machine is a spare host, so it cannot join by itself",
         )
-        .with_hint(LEAVE_POOL));
+        .with_hint(LEAVE_POOL_HINT));
     }
 
     let home = executor.home();
@@ -350,12 +354,13 @@ async fn install_and_join(
     home: &Home,
     ticket: Ticket,
 ) -> Result<(), CommandError> {
-    run.upload().await?;
+    run.upload_binary().await?;
     run.install(None).await?;
-    let (key, _) = initialise::load(home).map_err(|error| home_error(&error))?;
-    let entered = join::join_with_ticket(ticket, &key, run.name().clone()).await;
+    let (key, _) =
+        initialise::load_key_and_machine_file(home).map_err(|error| home_error(&error))?;
+    let entered = join::join_with_ticket(ticket, &key, run.machine_name().clone()).await;
     let bootstrap = entered.map_err(|error| join_error(&error))?;
-    Ok(run.start(&json!(bootstrap)).await?)
+    Ok(run.start_agent(&json!(bootstrap)).await?)
 }
 
 fn provision_spec(
@@ -368,7 +373,7 @@ fn provision_spec(
     let mut init = Map::new();
     let mut set = |key: &str, value: Value| init.insert(key.to_owned(), value);
     set("name", json!(name));
-    set("compute_type", json!(ADOPTED));
+    set("compute_type", json!(ADOPTED_COMPUTE_TYPE));
     set("server_type", json!(server_type));
     set("listen", json!(config.mesh.listen));
     set("ssh_port", json!(SSH_PORT));

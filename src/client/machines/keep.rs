@@ -12,17 +12,17 @@ use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::Config;
 use raptor_machines::executor::machine_records::tombstones;
 use raptor_machines::needs::modules_of;
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{NodeId, Plan, PlanAction, ProblemKind};
 use raptor_planner::machines::GuestKind;
 use raptor_planner::machines::keep::{INNER_COMPUTE_TYPE, KeepPlan, Nesting, plan_keep};
 use raptor_planner::machines::spawn::SpawnRequest;
-use raptor_store::document::RETIRED;
+use raptor_store::document::TOMBSTONES_SECTION;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 
 use crate::connect::agent;
-use crate::error::{CommandError, ExitStatus, user};
+use crate::error::{CommandError, ExitStatus, to_user_error};
 use crate::interrupt::Interrupt;
 use crate::machines::addition::Addition;
 use crate::machines::cluster_snapshot::ClusterSnapshot;
@@ -49,8 +49,8 @@ pub async fn spawn_and_keep(
     mut interrupt: Interrupt,
 ) -> Result<MachineChange<'_>, CommandError> {
     let known = &addition.snapshot;
-    let nesting = if request.compute_type == POOL {
-        pool::spawn::check(known, &request)?;
+    let nesting = if request.compute_type == POOL_COMPUTE_TYPE {
+        pool::spawn::check_request_and_get_client(known, &request)?;
         if request.name.is_some() {
             return Err(CommandError::usage(
                 "with --keep, the rule names the spare hosts; leave out --name",
@@ -62,8 +62,8 @@ pub async fn spawn_and_keep(
     };
 
     let keep = plan_keep(&request, min, nesting, &known.state, &known.config.rules);
-    let mut keep = keep.map_err(|error| user(&error))?;
-    if request.compute_type == POOL {
+    let mut keep = keep.map_err(|error| to_user_error(&error))?;
+    if request.compute_type == POOL_COMPUTE_TYPE {
         // Only members take spare hosts over, so the rule creates all machines.
         keep.count = 0;
     }
@@ -95,7 +95,7 @@ pub async fn spawn_and_keep(
     plan.push(PlanAction::Keep { rule, min, compute_type, ttl_ms }, "--keep was given");
 
     let config = known.config.clone();
-    Ok(machines::change(session, plan, async move |plan| {
+    Ok(machines::change_from_plan(session, plan, async move |plan| {
         // Compute the rule's expiry first, so that the rule expires before any machine does, and replaces none of
         // them.
         keep.rule.expires_at = ttl_ms.map(|ttl| wall_clock().after(Duration::from_millis(ttl)));
@@ -116,13 +116,13 @@ pub async fn spawn_and_keep(
             let connection = agent::open(session).await?;
             if let Some(image) = &image {
                 let new_host = report.outcomes.first().map(|outcome| outcome.machine.as_str());
-                image.provide(session, &connection, new_host, progress.as_ref()).await?;
+                image.make_available(session, &connection, new_host, progress.as_ref()).await?;
             }
             add_rule(&connection.client, &config, &keep, |stage| progress.stage(&title, stage))
                 .await?;
             wait_for_modules(session, &connection.client, |stage| progress.stage(&title, stage))
                 .await?;
-            replacements::report(session, &connection.client, &keep.name).await;
+            replacements::report_replacement_sources(session, &connection.client, &keep.name).await;
             Ok::<(), CommandError>(())
         };
         let kept = tokio::select! {
@@ -197,10 +197,9 @@ fn makes_guests(config: &Config, compute_type: &str) -> bool {
 /// has the same types as a host, but no Docker engine.
 async fn has_docker_host(known: &ClusterSnapshot) -> bool {
     let Some(connection) = &known.connection else { return false };
-    let probes =
-        known.state.members.keys().map(|node| {
-            connection.client.run(*node, vec!["docker".to_owned(), "version".to_owned()])
-        });
+    let probes = known.state.members.keys().map(|node| {
+        connection.client.run_on_member(*node, vec!["docker".to_owned(), "version".to_owned()])
+    });
     join_all(probes).await.iter().any(|status| matches!(status, Ok(Some(0))))
 }
 
@@ -239,14 +238,14 @@ async fn add_rule(
     KeepPlan { name, rule, .. }: &KeepPlan,
     show: impl Fn(&str),
 ) -> Result<(), CommandError> {
-    let earlier = tombstones(&client.sections(&[RETIRED]).await?);
+    let earlier = tombstones(&client.sections(&[TOMBSTONES_SECTION]).await?);
     let mut value = json!(rule);
     // In the configuration, null deletes a key.
     if let Value::Object(fields) = &mut value {
         fields.retain(|_, field| !field.is_null());
     }
     let changes = vec![fields::setting(&settings::rule(name)).set(&value)];
-    client.write(&WriteRequest { note: format!("add rule {name}"), changes }).await?;
+    client.write_document(&WriteRequest { note: format!("add rule {name}"), changes }).await?;
 
     let startup_timeout = Duration::from_millis(config.fleet.node_startup_timeout_ms);
     let mut shown = String::new();
@@ -266,10 +265,11 @@ async fn add_rule(
             since = Instant::now();
         }
 
-        let failure =
-            tombstones(&client.sections(&[RETIRED]).await?).into_iter().find(|(id, gone)| {
+        let failure = tombstones(&client.sections(&[TOMBSTONES_SECTION]).await?).into_iter().find(
+            |(id, gone)| {
                 gone.failed && gone.rule.as_ref() == Some(name) && !earlier.contains_key(id)
-            });
+            },
+        );
         let timeout = if coming == 0 { STALL_TIMEOUT } else { startup_timeout };
         let message = if let Some((_, gone)) = failure {
             format!("{}: {}", gone.name, gone.reason)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::ApiClient;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::shell::quote;
 use raptor_machines::ssh::{Command, Host, HostError, InstallPaths, LocalHost};
@@ -110,14 +110,14 @@ impl Targets {
             Err(error) => {
                 let name = session.cluster.as_ref().or(contexts.current.as_ref());
                 let context = name.and_then(|name| contexts.contexts.get(name));
-                let mut known = agent::candidates(session, context);
+                let mut known = agent::candidate_endpoints(session, context);
                 if known.is_empty() && Home::new(&session.home).machine_file().exists() {
                     known.push(Endpoint::Unix(session.agent_socket()));
                 }
                 if known.is_empty() {
                     return Err(error);
                 }
-                let all = known.into_iter().map(Target::at).collect();
+                let all = known.into_iter().map(Target::from_endpoint).collect();
                 Ok(Self { connection: Err(error), document: None, all, has_logins: true })
             }
         }
@@ -148,7 +148,7 @@ fn member_targets(
     members: Vec<Member>,
     document: &Value,
 ) -> Vec<Target> {
-    let records = trust::machine_records(session, document);
+    let records = trust::trusted_machine_records(session, document);
     let target = |member: Member| {
         let mut target = Target { name: member.name.to_string(), ..Target::default() };
         if let Some((id, record)) =
@@ -180,7 +180,7 @@ fn member_targets(
 /// # Errors
 ///
 /// Fails if `word` does not identify one of the machines.
-pub fn choose(targets: &[&Target], word: &str) -> Result<usize, CommandError> {
+pub fn find_target_index(targets: &[&Target], word: &str) -> Result<usize, CommandError> {
     let members: Vec<Member> = targets.iter().filter_map(|target| target.member.clone()).collect();
     let name = if members.is_empty() { word } else { find_member(&members, word)?.name.as_str() };
     let is_named = |target: &&Target| {
@@ -192,13 +192,13 @@ pub fn choose(targets: &[&Target], word: &str) -> Result<usize, CommandError> {
             "no agent is reachable; this computer knows these machines: {}",
             names.join(", ")
         );
-        CommandError::unknown("member", word, names, &hint)
+        CommandError::unknown_name("member", word, names, &hint)
     })
 }
 
 impl Target {
     /// Creates a target for a machine of which only the `endpoint` is known.
-    pub fn at(endpoint: Endpoint) -> Self {
+    pub fn from_endpoint(endpoint: Endpoint) -> Self {
         let name = endpoint.host().map_or_else(|| endpoint.to_string(), str::to_owned);
         Self { name, endpoint: Some(endpoint), ..Self::default() }
     }
@@ -209,7 +209,7 @@ impl Target {
     }
 
     /// Returns whether the machine's agent has its socket on this host.
-    pub fn is_here(&self) -> bool {
+    pub fn is_on_this_host(&self) -> bool {
         matches!(self.endpoint, Some(Endpoint::Unix(_)))
     }
 
@@ -320,7 +320,7 @@ impl Shell {
              3<&0 </dev/null\n",
             self.variables,
             paths.home(),
-            paths.binary()
+            paths.active_binary()
         );
         let argv = vec!["sh".to_owned()];
         match &self.transport {
@@ -338,8 +338,15 @@ impl Shell {
                 let (mut open, input) = tokio::io::duplex(text.len());
                 open.write_all(text.as_bytes()).await.map_err(|error| error.to_string())?;
                 let mut errors = Vec::new();
-                let ended =
-                    remote_program::run_with(client, node, argv, input, output, &mut errors).await;
+                let ended = remote_program::run_without_terminal(
+                    client,
+                    node,
+                    argv,
+                    input,
+                    output,
+                    &mut errors,
+                )
+                .await;
                 match ended.map_err(|error| error.on_one_line())? {
                     0 => Ok(()),
                     status => {
@@ -355,6 +362,6 @@ impl Shell {
 fn failure_cause(host: &Arc<dyn Host>, error: std::io::Error) -> FailureCause {
     match error.downcast() {
         Ok(cause) => HostError::new(host.name(), "running", cause).into(),
-        Err(error) => chain(&error).into(),
+        Err(error) => format_error_chain(&error).into(),
     }
 }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use raptor_machines::compute::{LOCAL_DRIVER, no_secrets};
 use raptor_machines::config::{Config, Modules};
 use raptor_machines::executor::MachineExecutor;
-use raptor_machines::needs::{check_local, rights_for};
-use raptor_model::Need;
+use raptor_machines::needs::{check_local_server_type, rights_for};
+use raptor_model::MachineCapability;
 use raptor_planner::machines::ClusterState;
 
 use crate::configuration::open_driver;
@@ -27,10 +27,10 @@ pub async fn check_types_fit(
     compute_type: &str,
     server_type: &str,
 ) -> Result<(), CommandError> {
-    check_local(config, modules, compute_type, server_type)?;
+    check_local_server_type(config, modules, compute_type, server_type)?;
     if let Ok(driver) = open_driver(session, config, compute_type, no_secrets()) {
         let rights = rights_for(driver.as_ref(), config, modules, server_type).await?;
-        if session.dry_run && rights.contains(&Need::Nesting) {
+        if session.dry_run && rights.contains(&MachineCapability::Nesting) {
             session.alert(WARNING);
         }
     }
@@ -39,7 +39,7 @@ pub async fn check_types_fit(
 
 /// Asks the user before machines of these types get the privileges to run containers. Returns at once if they need
 /// none.
-pub(crate) async fn agree_to_nesting(
+pub(crate) async fn confirm_nesting_privileges(
     session: &Session,
     executor: &MachineExecutor,
     compute_type: &str,
@@ -49,7 +49,7 @@ pub(crate) async fn agree_to_nesting(
     // Machines that exist already have no driver.
     let Ok(driver) = executor.driver(compute_type) else { return Ok(()) };
     let rights = rights_for(driver.as_ref(), executor.config(), executor.modules(), server_type);
-    if !rights.await?.contains(&Need::Nesting) {
+    if !rights.await?.contains(&MachineCapability::Nesting) {
         return Ok(());
     }
 

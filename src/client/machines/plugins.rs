@@ -8,7 +8,7 @@ use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
 use raptor_machines::config::Home;
 use serde::Serialize;
 
-use crate::error::with_causes;
+use crate::error::format_distinct_causes;
 use crate::session::Session;
 
 const DESCRIBE_TIMEOUT_MS: u64 = 10_000;
@@ -39,10 +39,10 @@ pub async fn installed_plugins(session: &Session) -> Vec<PluginStatus> {
 
 async fn describe_plugin(found: FoundPlugin) -> PluginStatus {
     let settings = PluginSettings { timeout_ms: DESCRIBE_TIMEOUT_MS, ..PluginSettings::default() };
-    let plugin = PluginDriver::at(&found.name, settings, &found.path);
+    let plugin = PluginDriver::from_executable(&found.name, settings, &found.path);
     let (version, description, problem) = match plugin.describe().await {
         Ok(about) => (about.version.clone(), about.description.clone(), None),
-        Err(error) => (String::new(), String::new(), Some(with_causes(&error))),
+        Err(error) => (String::new(), String::new(), Some(format_distinct_causes(&error))),
     };
     let sha256 = process::digest(&found.path).ok();
     PluginStatus { name: found.name, version, path: found.path, sha256, description, problem }

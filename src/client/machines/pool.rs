@@ -17,15 +17,17 @@ use raptor_machines::compute::pool::{PoolDriver, spare_hosts};
 use raptor_machines::config::Config;
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::ssh::resolved_destination;
-use raptor_model::pool::{NO_WORKERS, POOL, SpareHosts, SpareState, machine_on, spare_host_name};
-use raptor_model::secret::POOL_KEY;
+use raptor_model::pool::{
+    NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE, SpareHosts, SpareState, machine_on, spare_host_name,
+};
+use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::{
     ClusterId, EventKind, FieldChange, FieldPath, MachineAccess, MachineRecord, MachineRecords,
     NodeId, Role,
 };
 use raptor_planner::machines::spawn::SlaveTarget;
-use raptor_store::document::{CONFIG, MACHINES, MEMBERS, SECRETS};
-use raptor_sys::wait::announced;
+use raptor_store::document::{CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION, SECRETS_SECTION};
+use raptor_sys::wait::announce_if_slow;
 use serde_json::{Value, json};
 
 use crate::configuration::{self, trust};
@@ -33,7 +35,7 @@ use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 
-pub(crate) const REMOVE_KEY_BY_HAND: &str =
+pub(crate) const REMOVE_KEY_HINT: &str =
     "delete the line with `raptor-pool` from its authorized_keys";
 
 /// The pool of spare hosts, as one member's document shows it.
@@ -49,7 +51,7 @@ pub struct Pool<'g> {
 }
 
 /// Returns the path of the spare host `name` in the configuration.
-pub(crate) fn host_path(name: &str) -> FieldPath {
+pub(crate) fn host_config_path(name: &str) -> FieldPath {
     settings::spare_hosts().join(name)
 }
 
@@ -60,11 +62,13 @@ impl<'g> Pool<'g> {
     ///
     /// Fails if the member is unreachable or the configuration is invalid.
     pub async fn read(session: &'g Session, client: &ApiClient) -> Result<Self, CommandError> {
-        let document = client.sections(&[CONFIG, MACHINES, MEMBERS, SECRETS]).await?;
+        let document = client
+            .sections(&[CONFIG_SECTION, MACHINES_SECTION, MEMBERS_SECTION, SECRETS_SECTION])
+            .await?;
         let mut hosts =
             spare_hosts(&configuration::load_with_untrusted(session, Some(&document))?.config);
         // The members do not know the hosts that are only in this host's own configuration file.
-        hosts.retain(|name, _| fields::setting(&host_path(name)).exists(&document));
+        hosts.retain(|name, _| fields::setting(&host_config_path(name)).exists(&document));
 
         Ok(Self {
             session,
@@ -108,20 +112,20 @@ impl<'g> Pool<'g> {
 
     /// Has the members log in to `hosts` for `purpose`, and returns a report for each host. A host is missing from
     /// the result if no member could try it.
-    pub(crate) async fn visit(
+    pub(crate) async fn visit_hosts(
         &self,
         hosts: BTreeSet<String>,
         purpose: VisitPurpose,
     ) -> Result<SpareReports, CommandError> {
         let Some(public_key) = self.public_key.clone() else { return Ok(SpareReports::new()) };
         let request = VisitSpareHosts { hosts, purpose, public_key, is_forwarded: false };
-        Ok(announced("the members to log in to the spare hosts", self.client.call(&request))
+        Ok(announce_if_slow("the members to log in to the spare hosts", self.client.call(&request))
             .await?)
     }
 
     /// Sets each configuration path in `values`, or removes it if its value is `None`. `event` describes the change
     /// for the journal.
-    pub(crate) async fn write(
+    pub(crate) async fn write_config(
         &self,
         event: &str,
         values: Vec<(FieldPath, Option<Value>)>,
@@ -137,19 +141,21 @@ impl<'g> Pool<'g> {
                 None => FieldChange::Unset { path },
             });
         }
-        let document = self.client.sections(&[CONFIG]).await?;
-        trust::remember_changes(self.session, &document[CONFIG], &in_config)?;
+        let document = self.client.sections(&[CONFIG_SECTION]).await?;
+        trust::trust_own_changes(self.session, &document[CONFIG_SECTION], &in_config)?;
 
         let changes = in_config.iter().map(fields::config_change).collect();
         let request = WriteRequest { note: event.to_owned(), changes };
-        let event = AuditEvent::new(EventKind::Machine, POOL, event);
-        Ok(journal::write_document(self.session, &self.client, &request, Some(event)).await?)
+        let event = AuditEvent::new(EventKind::Machine, POOL_COMPUTE_TYPE, event);
+        Ok(journal::write_document_audited(self.session, &self.client, &request, Some(event))
+            .await?)
     }
 
     /// Replaces the pool's key. Returns the hosts that still have an old key, which is kept for them.
     pub(crate) async fn rotate_key(&mut self) -> Result<BTreeSet<String>, CommandError> {
         let current = self.change_key(&ChangePoolKey::Rotate { after_theft: false }).await?;
-        let reports = self.visit(self.hosts.keys().cloned().collect(), VisitPurpose::Check).await?;
+        let reports =
+            self.visit_hosts(self.hosts.keys().cloned().collect(), VisitPurpose::Check).await?;
 
         // Another operator may have added a host with the old key meanwhile.
         let mut pending: BTreeSet<String> =
@@ -163,17 +169,18 @@ impl<'g> Pool<'g> {
 
     /// Replaces a stolen pool key, and returns the hosts that stay quarantined. A host for which `is_suspect` is
     /// true gets the new key, but stays quarantined.
-    pub(crate) async fn lock_out(
+    pub(crate) async fn replace_stolen_key(
         &mut self,
         is_suspect: impl Fn(&str) -> bool,
     ) -> Result<BTreeSet<String>, CommandError> {
         // All hosts are quarantined first, so that an interruption leaves none usable with the stolen key on it.
         let flags = self.hosts.keys().map(|name| (quarantine_path(name), Some(json!(true))));
-        self.write("quarantined the spare hosts", flags.collect()).await?;
+        self.write_config("quarantined the spare hosts", flags.collect()).await?;
         self.change_key(&ChangePoolKey::Rotate { after_theft: true }).await?;
 
-        let reports =
-            self.visit(self.hosts.keys().cloned().collect(), VisitPurpose::ReplaceKey).await?;
+        let reports = self
+            .visit_hosts(self.hosts.keys().cloned().collect(), VisitPurpose::ReplaceKey)
+            .await?;
 
         let mut quarantined = BTreeSet::new();
         let mut cleared = Vec::new();
@@ -191,7 +198,7 @@ impl<'g> Pool<'g> {
                 quarantined.insert(name.clone());
             }
         }
-        self.write("replaced the stolen key on the spare hosts", cleared).await?;
+        self.write_config("replaced the stolen key on the spare hosts", cleared).await?;
         Ok(quarantined)
     }
 
@@ -205,7 +212,7 @@ impl<'g> Pool<'g> {
         names.retain(|name| stolen.iter().any(|node| self.has_run_on(*node, name)));
 
         let flags = names.iter().map(|name| (quarantine_path(name), Some(json!(true))));
-        self.write("quarantined the hosts of stolen members", flags.collect()).await?;
+        self.write_config("quarantined the hosts of stolen members", flags.collect()).await?;
         self.hosts.retain(|name, _| !names.contains(name));
         Ok(names)
     }
@@ -230,7 +237,7 @@ impl<'g> Pool<'g> {
 }
 
 fn quarantine_path(name: &str) -> FieldPath {
-    host_path(name).join("quarantined")
+    host_config_path(name).join("quarantined")
 }
 
 /// Rejects a listed spare host as a worker. The worker could uninstall itself, and be taken over as a full member.
@@ -245,10 +252,10 @@ pub(crate) async fn reject_as_workers(
     }
 
     for target in targets.iter().filter(|target| target.role == Some(Role::Worker)) {
-        let login = config.ssh.target(target.destination.clone(), session.known_hosts());
+        let login = config.ssh.ssh_target(target.destination.clone(), session.known_hosts_path());
         let name = spare_host_name(&resolved_destination(&login).await);
         if hosts.contains_key(&name) {
-            return Err(CommandError::user(NO_WORKERS)
+            return Err(CommandError::user(NO_WORKERS_MESSAGE)
                 .with_hint(format!("run `raptor pool rm {name}` first")));
         }
     }
@@ -265,12 +272,12 @@ pub(crate) async fn remove_all_keys(
     let listed =
         fields::setting(&settings::spare_hosts()).json(document).and_then(Value::as_object);
     let removals = listed.into_iter().flatten().map(|(name, _)| async move {
-        let finding = driver.visit(name, cluster, VisitPurpose::RemoveKey).await;
+        let finding = driver.visit_host(name, cluster, VisitPurpose::RemoveKey).await;
         if finding.is_some_and(|finding| finding.state.was_inspected()) {
             session.remark(&format!("{name}: the pool's SSH key is removed"));
         } else {
             session.alert(&format!(
-                "warning: {name} may still accept the pool's SSH key; {REMOVE_KEY_BY_HAND}"
+                "warning: {name} may still accept the pool's SSH key; {REMOVE_KEY_HINT}"
             ));
         }
     });
@@ -280,12 +287,12 @@ pub(crate) async fn remove_all_keys(
 /// Returns `backup` with the pool of the `running` cluster. An older list would lift quarantines, and the hosts
 /// no longer accept an older key.
 pub(crate) fn with_current_pool(backup: &Value, running: &Value) -> Value {
-    let pool = fields::setting(&settings::compute_type(POOL));
+    let pool = fields::setting(&settings::compute_type(POOL_COMPUTE_TYPE));
     let hosts = match pool.json(running) {
         Some(value) => pool.set(value),
         None => pool.unset(),
     };
-    let key = fields::secret(POOL_KEY).unset();
+    let key = fields::secret(POOL_SSH_KEY_SECRET).unset();
 
     let mut document = backup.clone();
     for change in [hosts, key] {
@@ -299,7 +306,8 @@ pub(crate) fn with_current_pool(backup: &Value, running: &Value) -> Value {
 /// made, and it would still accept the backup's key.
 pub(crate) fn with_quarantined_pool(session: &Session, backup: &Value) -> Value {
     let mut document = backup.clone();
-    let hosts = document.pointer_mut(&format!("/{CONFIG}/compute_types/{POOL}/hosts"));
+    let hosts =
+        document.pointer_mut(&format!("/{CONFIG_SECTION}/compute_types/{POOL_COMPUTE_TYPE}/hosts"));
     for (name, host) in hosts.and_then(Value::as_object_mut).into_iter().flatten() {
         if let Some(fields) = host.as_object_mut() {
             fields.insert("quarantined".to_owned(), json!(true));

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::snapshots::{GetHosts, ListSnapshots, PlanEvacuation, TakeSnapshot};
 use raptor_model::display::abridged_list;
-use raptor_model::snapshot::{CopyStatus, SnapshotKind};
+use raptor_model::snapshot::{SnapshotKind, VolumeProtectionStatus};
 use raptor_model::{NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{MissingCopy, missing_copies, unprotected_snapshots};
 use raptor_planner::services::volumes::app_volumes;
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 
-use crate::apps::copies::{SnapshotError, omissions, take};
+use crate::apps::copies::{SnapshotError, omitted_volume_warnings, take_snapshot};
 use crate::display::printable;
 use crate::error::CommandError;
 use crate::session::Session;
@@ -40,9 +40,11 @@ pub(crate) async fn copy_moved_volumes(
                 ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Scheduled, "")
             };
             outcome = if force {
-                take(client, &request).await
+                take_snapshot(client, &request).await
             } else {
-                announced("the copy", client.call(&request)).await.map_err(SnapshotError::Request)
+                announce_if_slow("the copy", client.call(&request))
+                    .await
+                    .map_err(SnapshotError::Request)
             };
             if outcome.is_ok() {
                 break;
@@ -50,7 +52,7 @@ pub(crate) async fn copy_moved_volumes(
         }
 
         let warnings = match outcome {
-            Ok(receipt) => omissions(&group, &receipt),
+            Ok(receipt) => omitted_volume_warnings(&group, &receipt),
             Err(error) => {
                 vec![format!("only one member will have the current data of {names}: {error}")]
             }
@@ -66,7 +68,7 @@ async fn find_missing_copies(
     client: &ApiClient,
     removal: &PlanEvacuation,
 ) -> Result<Vec<MissingCopy>, CommandError> {
-    let apps = records(&client.app_sections().await?);
+    let apps = deployed_app_records(&client.app_sections().await?);
     let hosts = client.call(&GetHosts).await?;
     let mut leaving: BTreeSet<NodeId> = removal.leaving.keys().copied().collect();
     for host in &removal.destroyed {
@@ -118,7 +120,7 @@ pub async fn warn_of_unprotected_snapshots(
         }
     };
 
-    for mut volume in app_volumes(&records(&document)) {
+    for mut volume in app_volumes(&deployed_app_records(&document)) {
         volume.node = moved_to.or(volume.node);
         let names = unprotected_snapshots(&volume, &listed.repositories, &hosts);
         if volumes.contains(&volume.name) && !names.is_empty() {
@@ -133,9 +135,9 @@ pub async fn warn_of_unprotected_snapshots(
 }
 
 /// Returns a warning that says how old the last copy is of a volume that `service rm` keeps.
-pub(crate) fn last_copy_warning(copy: &CopyStatus, now: Timestamp) -> String {
+pub(crate) fn last_copy_warning(copy: &VolumeProtectionStatus, now: Timestamp) -> String {
     let state = match copy.protected_at {
-        Some(at) => format!("its copy lacks the writes since {}", at.time_of_day(now)),
+        Some(at) => format!("its copy lacks the writes since {}", at.format_time_of_day(now)),
         None => "no other reachable host has a copy".to_owned(),
     };
     format!("warning: {} gets no more snapshots, and {state}", copy.volume)

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::fields::{self, settings};
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{ApiClient, WriteRequest};
@@ -18,12 +18,12 @@ use raptor_machines::executor::{DestroyContext, ExecutorSettings, PendingCluster
 use raptor_machines::machine_file::MachineFile;
 use raptor_machines::needs::BASIC_MODULE;
 use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{
     ClusterId, FieldPath, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId,
     Status, Timestamp,
 };
-use raptor_planner::machines::Checked;
+use raptor_planner::machines::DirectCheckResult;
 use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_planner::services::evacuation::EvacuationPlan;
 use raptor_sys::clock::wall_clock;
@@ -36,9 +36,9 @@ use crate::confirm::confirm;
 use crate::connect::agent::{self, Connection};
 use crate::connect::contexts::{Context, read_contexts};
 use crate::connect::endpoint::{Endpoint, SshEndpoint};
-use crate::connect::reconnect_members::{others, warn_if_cut_off};
+use crate::connect::reconnect_members::{connect_to_other_members, warn_if_cut_off};
 use crate::connect::ssh_login;
-use crate::error::{CommandError, ErrorKind, user};
+use crate::error::{CommandError, ErrorKind, to_user_error};
 use crate::interrupt::Interrupt;
 use crate::machines::cluster_snapshot::{ClusterSnapshot, forget_host_keys};
 use crate::machines::cordon::Cordon;
@@ -47,7 +47,7 @@ use crate::machines::evacuation::Evacuation;
 use crate::machines::pool::remove_all_keys;
 use crate::machines::{self, DESTROY_CONCURRENT, MachineResult, OutcomeVerbs, RunReport, expiry};
 use crate::session::Session;
-use crate::volumes::with_lost_data;
+use crate::volumes::add_data_loss_to_prompt;
 
 /// A machine that does not become a member within this time counts as failed.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -84,7 +84,7 @@ pub struct RemovalPlan {
 
 impl Removal {
     /// Plans `destroy`, and warns of rules that replace the machines.
-    pub async fn destroy(
+    pub async fn plan_destroy(
         session: &Session,
         request: &DestroyRequest,
         force: bool,
@@ -102,12 +102,13 @@ impl Removal {
         let hint =
             "run `raptor members` to list the members, or `raptor service rm APP` to remove an app";
         let plan = remove::plan_destroy(request, &known.state)
-            .map_err(|error| user(&error).with_hint(hint))?;
-        remove::check_full_member_stays(&plan, &known.state).map_err(|error| user(&error))?;
+            .map_err(|error| to_user_error(&error).with_hint(hint))?;
+        remove::check_full_member_stays(&plan, &known.state)
+            .map_err(|error| to_user_error(&error))?;
 
         let mut rules = known.config.rules.clone();
         rules.retain(|_, rule| !rule.has_ended(wall_clock()));
-        for replacement in remove::replacements(&plan, &known.state, &rules) {
+        for replacement in remove::replacement_warnings(&plan, &known.state, &rules) {
             session.note(&replacement);
         }
         let has_modules = |name: &str| {
@@ -116,7 +117,7 @@ impl Removal {
                 server_type.modules.iter().any(|module| module != BASIC_MODULE)
             })
         };
-        for leftover in remove::leftovers(&plan, &known.state, has_modules) {
+        for leftover in remove::leftover_software_warnings(&plan, &known.state, has_modules) {
             session.note(&leftover);
         }
 
@@ -130,7 +131,7 @@ impl Removal {
 
     /// Plans to destroy those of the expired `machines` that the cluster still has. Fails if no member is
     /// reachable.
-    pub async fn expired(
+    pub async fn plan_destroy_expired(
         session: &Session,
         machines: &[RequestId],
     ) -> Result<(Self, Plan), CommandError> {
@@ -139,7 +140,8 @@ impl Removal {
                 .await?;
         let left = machines.iter().filter(|id| known.state.machines.contains_key(id));
         let request = DestroyRequest::Named(left.map(ToString::to_string).collect());
-        let plan = remove::plan_destroy(&request, &known.state).map_err(|error| user(&error))?;
+        let plan =
+            remove::plan_destroy(&request, &known.state).map_err(|error| to_user_error(&error))?;
         Ok((Self { known, uninstalls: true, is_all: false, force: false, evacuation: None }, plan))
     }
 
@@ -149,7 +151,7 @@ impl Removal {
 
     /// Plans `prune` for the members in `names`, or for all dead members if it is empty. Tells the user which
     /// members are kept because they may return.
-    pub async fn prune(
+    pub async fn plan_prune(
         session: &Session,
         names: Vec<String>,
         force: bool,
@@ -164,7 +166,7 @@ impl Removal {
             now: wall_clock(),
         };
         let pruned = remove::plan_prune(&request, &known.state)
-            .map_err(|error| user(&error).with_hint(prune_hint(&error)))?;
+            .map_err(|error| to_user_error(&error).with_hint(prune_hint(&error)))?;
         for reason in &pruned.kept {
             session.note(reason);
         }
@@ -177,7 +179,7 @@ impl Removal {
     }
 
     /// Combines the steps of `plan` with what will happen to the data.
-    pub fn report(&self, plan: &Plan) -> RemovalPlan {
+    pub fn describe_plan(&self, plan: &Plan) -> RemovalPlan {
         RemovalPlan { machines: plan.clone(), evacuation: self.evacuation.clone() }
     }
 
@@ -194,7 +196,7 @@ impl Removal {
             return Ok(Vec::new().into());
         }
         if let Some(evacuation) = &self.evacuation {
-            evacuation.check()?;
+            evacuation.check_removal_allowed()?;
         }
         if !session.yes {
             self.confirm(session, plan).await?;
@@ -203,14 +205,14 @@ impl Removal {
         let settings = ExecutorSettings {
             max_parallel: DESTROY_CONCURRENT,
             force: self.force,
-            ..machines::settings(session, known)
+            ..machines::default_executor_settings(session, known)
         };
-        let executor = machines::executor(session, known, settings, interrupt.clone())?;
+        let executor = machines::create_executor(session, known, settings, interrupt.clone())?;
         let Some(cluster) = known.cluster_id else {
             return Err(CommandError::user("there is no cluster to remove machines from"));
         };
 
-        let other = known.other_member(session, plan).await;
+        let other = known.connect_to_staying_member(session, plan).await;
         let connection = other.as_ref().or(known.connection.as_ref());
         let client = connection.map(|connection| connection.client.clone());
         let data = match self.evacuation.clone().zip(client.as_ref()) {
@@ -231,7 +233,7 @@ impl Removal {
             known: &known.state.machines,
             cluster,
             connected_member: connection.map(|connection| connection.status.node),
-            ends_cluster: known.ends_with(plan),
+            ends_cluster: known.is_ended_by(plan),
             has_rules,
             uninstalls: self.uninstalls,
             spares_owners: self
@@ -255,10 +257,10 @@ impl Removal {
             && outcomes.iter().all(|outcome| outcome.failure.is_none())
             && let Some(document) = &known.document
         {
-            remove_all_keys(session, &executor.pool(), cluster, document).await;
+            remove_all_keys(session, &executor.pool_driver(), cluster, document).await;
         }
 
-        let unreached = known.forget(session, plan, &outcomes);
+        let unreached = known.forget_removed_machines(session, plan, &outcomes);
         let verbs = if self.uninstalls {
             OutcomeVerbs { spawned: "destroyed", adopted: "evicted" }
         } else {
@@ -290,13 +292,13 @@ impl Removal {
             count => format!("run these {count} steps"),
         };
         let question = match &self.evacuation {
-            Some(evacuation) => evacuation.question(question),
-            None => with_lost_data(question, &self.known.state.lost_data(plan)),
+            Some(evacuation) => evacuation.extend_prompt(question),
+            None => add_data_loss_to_prompt(question, &self.known.state.describe_lost_data(plan)),
         };
         confirm(session, &question).await?;
         // The user may have taken hours to confirm. A machine that the plan lacks would be forgotten with its
         // cluster, and a member that has died meanwhile could not record what is destroyed.
-        if self.known.has_grown(session).await? && self.known.ends_with(plan) {
+        if self.known.has_grown(session).await? && self.known.is_ended_by(plan) {
             return Err(CommandError::user(
                 "a machine or rule was added to the cluster in the meantime; nothing was changed",
             )
@@ -434,7 +436,7 @@ async fn end_rules(client: &ApiClient) -> Result<(), CommandError> {
     let pause = fields::setting(&settings::fleet_paused()).set(&Value::Bool(true));
     let write = |changes| async move {
         let note = "destroy --all: remove the rules".to_owned();
-        client.write(&WriteRequest { note, changes }).await
+        client.write_document(&WriteRequest { note, changes }).await
     };
     let mut written = write(vec![unset(settings::rules()), pause.clone()]).await;
     if written.as_ref().is_err_and(|error| !error.is_agent_gone()) {
@@ -442,7 +444,7 @@ async fn end_rules(client: &ApiClient) -> Result<(), CommandError> {
         written = write(vec![unset(settings::rules()), unset(settings::fleet()), pause]).await;
     }
     match written {
-        Err(error) if !error.is_agent_gone() => Err(user(&error)),
+        Err(error) if !error.is_agent_gone() => Err(to_user_error(&error)),
         _ => Ok(()),
     }
 }
@@ -468,14 +470,17 @@ async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
         return;
     }
 
-    let reachable: BTreeSet<NodeId> =
-        others(session, connection).await.iter().map(|other| other.status.node).collect();
+    let reachable: BTreeSet<NodeId> = connect_to_other_members(session, connection)
+        .await
+        .iter()
+        .map(|other| other.status.node)
+        .collect();
     let stopped = ask_drivers(session, known, &gone, is_stopped).await;
     for (node, member) in known.state.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
         if reachable.contains(node) {
-            member.checked = Checked::Answers;
+            member.checked = DirectCheckResult::Answers;
         } else if stopped.contains(node) {
-            member.checked = Checked::NotRunning;
+            member.checked = DirectCheckResult::NotRunning;
         }
     }
 }
@@ -532,7 +537,7 @@ async fn list_running(
     secrets: SecretLookup,
 ) -> Option<DriverListing> {
     // The pool leaves out unreachable hosts, so its list does not prove that a machine has stopped.
-    if compute_type == POOL {
+    if compute_type == POOL_COMPUTE_TYPE {
         return None;
     }
 
@@ -550,7 +555,7 @@ async fn list_running(
 
 /// What a login to a host reveals about its membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum HostState {
+enum HostMembership {
     /// The host is a member. Its machine file tells whether two endpoints lead to the same host.
     Member(Box<MachineFile>),
     /// The host is not a member of the cluster.
@@ -561,7 +566,7 @@ enum HostState {
 
 /// Plans to complete a `destroy --all` for which no member is reachable, by uninstalling raptor from the known
 /// hosts over SSH. Returns `failure` if no host can be checked.
-pub(crate) async fn uninstall_remains(
+pub(crate) async fn plan_uninstall_over_ssh(
     session: &Session,
     failure: CommandError,
     force: bool,
@@ -577,15 +582,15 @@ pub(crate) async fn uninstall_remains(
         async move { (check_host(session, &endpoint, genesis).await, endpoint) }
     });
     let checks = stream::iter(checks).buffer_unordered(DESTROY_CONCURRENT);
-    let found: Vec<(HostState, SshEndpoint)> = checks.collect().await;
-    if !force && found.iter().all(|(found, _)| matches!(found, HostState::Unknown(_))) {
+    let found: Vec<(HostMembership, SshEndpoint)> = checks.collect().await;
+    if !force && found.iter().all(|(found, _)| matches!(found, HostMembership::Unknown(_))) {
         return Err(failure
             .with_detail("if its machines are gone for good, add --force to forget the cluster"));
     }
 
     // Later, these addresses may belong to other machines with other keys.
     let host = |endpoint: &SshEndpoint| {
-        SshTarget::new(endpoint.destination.clone(), session.known_hosts()).key_name()
+        SshTarget::new(endpoint.destination.clone(), session.known_hosts_path()).known_hosts_name()
     };
     let hosts: Vec<String> = found.iter().map(|(_, endpoint)| host(endpoint)).collect();
 
@@ -628,7 +633,7 @@ pub(crate) async fn is_nothing_left(session: &Session) -> Result<bool, CommandEr
         let driver =
             configuration::open_driver(session, &config, &record.compute_type, no_secrets());
         let found = driver?.find(request_id).await;
-        if found.map_err(|error| user(&error).with_hint(error.hint()))?.is_some() {
+        if found.map_err(|error| to_user_error(&error).with_hint(error.hint()))?.is_some() {
             return Ok(false);
         }
     }
@@ -646,10 +651,14 @@ fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
     Some((context.genesis.clone()?, endpoints.collect()))
 }
 
-async fn check_host(session: &Session, endpoint: &SshEndpoint, genesis: &Genesis) -> HostState {
+async fn check_host(
+    session: &Session,
+    endpoint: &SshEndpoint,
+    genesis: &Genesis,
+) -> HostMembership {
     let (host, sudo) = match ssh_login::open_host(session, endpoint).await {
         Ok(host) => host,
-        Err(cause) => return HostState::Unknown(cause.message),
+        Err(cause) => return HostMembership::Unknown(cause.message),
     };
     let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
     let mut command = Command::new(["cat", path.as_str()]);
@@ -658,21 +667,23 @@ async fn check_host(session: &Session, endpoint: &SshEndpoint, genesis: &Genesis
         Ok(output) if output.status == 0 => {
             match serde_json::from_slice::<MachineFile>(&output.stdout) {
                 Ok(file) if file.genesis.as_ref() == Some(genesis) => {
-                    HostState::Member(Box::new(file))
+                    HostMembership::Member(Box::new(file))
                 }
-                _ => HostState::NotMember,
+                _ => HostMembership::NotMember,
             }
         }
-        Ok(_) => HostState::NotMember,
-        Err(error) => HostState::Unknown(chain(&error.cause)),
+        Ok(_) => HostMembership::NotMember,
+        Err(error) => HostMembership::Unknown(format_error_chain(&error.cause)),
     }
 }
 
 /// Keeps one endpoint of each member, because two concurrent uninstalls on one host disturb each other.
-fn without_repeated_hosts(found: Vec<(HostState, SshEndpoint)>) -> Vec<(HostState, SshEndpoint)> {
-    let mut distinct: Vec<(HostState, SshEndpoint)> = Vec::new();
+fn without_repeated_hosts(
+    found: Vec<(HostMembership, SshEndpoint)>,
+) -> Vec<(HostMembership, SshEndpoint)> {
+    let mut distinct: Vec<(HostMembership, SshEndpoint)> = Vec::new();
     for (state, endpoint) in found {
-        let is_repeated = matches!(state, HostState::Member(_))
+        let is_repeated = matches!(state, HostMembership::Member(_))
             && distinct.iter().any(|(earlier, _)| *earlier == state);
         if !is_repeated {
             distinct.push((state, endpoint));
@@ -681,8 +692,8 @@ fn without_repeated_hosts(found: Vec<(HostState, SshEndpoint)>) -> Vec<(HostStat
     distinct
 }
 
-fn uninstall_steps(found: &[(HostState, SshEndpoint)], cluster: &Name) -> String {
-    let members = found.iter().filter(|(found, _)| matches!(found, HostState::Member(_)));
+fn uninstall_steps(found: &[(HostMembership, SshEndpoint)], cluster: &Name) -> String {
+    let members = found.iter().filter(|(found, _)| matches!(found, HostMembership::Member(_)));
     let steps =
         members.map(|(_, endpoint)| format!("uninstall raptor from {}", endpoint.destination));
     let last = format!("forget the cluster {cluster} on this computer\n");
@@ -691,14 +702,14 @@ fn uninstall_steps(found: &[(HostState, SshEndpoint)], cluster: &Name) -> String
 
 async fn uninstall_host(
     session: &Session,
-    found: HostState,
+    found: HostMembership,
     endpoint: SshEndpoint,
 ) -> MachineResult {
     let mut details = Vec::new();
     let failure = match found {
-        HostState::NotMember => None,
-        HostState::Unknown(reason) => Some(reason),
-        HostState::Member(_) => match ssh_login::open_host(session, &endpoint).await {
+        HostMembership::NotMember => None,
+        HostMembership::Unknown(reason) => Some(reason),
+        HostMembership::Member(_) => match ssh_login::open_host(session, &endpoint).await {
             Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo, &BTreeSet::new()).await {
                 Ok(report) => {
                     details = report.notes();
@@ -724,7 +735,7 @@ async fn uninstall_host(
 
 fn forget_cluster(session: &Session, cluster: &Name) -> Result<(), CommandError> {
     let mut contexts = read_contexts(session)?;
-    contexts.remove(cluster);
+    contexts.remove_cluster(cluster);
     PendingCluster::forget(&Home::new(&session.home), cluster);
     contexts.save_cluster(&session.home, cluster).map_err(CommandError::from)
 }

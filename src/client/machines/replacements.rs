@@ -8,11 +8,11 @@ use raptor_api::request::GetFleetPlan;
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::LoadedConfig;
 use raptor_machines::needs::modules_of;
-use raptor_model::{Member, Need, ScalingRule};
+use raptor_model::{MachineCapability, Member, ScalingRule};
 use raptor_planner::machines::fleet::view::SOURCE_CHECK_TIMEOUT;
 use raptor_planner::machines::{BlockReason, FleetPlan, GuestKind};
 use raptor_sys::retry::retry_until;
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 
 use crate::confirm::ask_yes_no;
 use crate::error::CommandError;
@@ -58,7 +58,7 @@ fn may_need_privileges(loaded: &LoadedConfig, rule: &ScalingRule, members: &[Mem
     let sources = rule.candidate_compute_types(&config.default_compute_type);
     let installed =
         modules_of(config, modules, rule.server_type().unwrap_or(&config.default_server_type));
-    if installed.iter().any(|module| module.manifest.needs.contains(&Need::Nesting)) {
+    if installed.iter().any(|module| module.manifest.needs.contains(&MachineCapability::Nesting)) {
         return sources.iter().any(makes_guests);
     }
 
@@ -70,7 +70,7 @@ fn may_need_privileges(loaded: &LoadedConfig, rule: &ScalingRule, members: &[Mem
 
 /// Tells the user which sources could replace the machines of the rule `name`, which has just been written, and
 /// warns of obstacles.
-pub async fn report(session: &Session, client: &ApiClient, name: &str) {
+pub async fn report_replacement_sources(session: &Session, client: &ApiClient, name: &str) {
     // The members check their drivers only once there is a rule.
     let checked = retry_until(SOURCE_CHECK_TIMEOUT * 2, POLL_INTERVAL, || async {
         match client.call(&GetFleetPlan).await {
@@ -78,7 +78,8 @@ pub async fn report(session: &Session, client: &ApiClient, name: &str) {
             response => Some(response),
         }
     });
-    let Some(Ok(plan)) = announced("the members to check what they can create", checked).await
+    let Some(Ok(plan)) =
+        announce_if_slow("the members to check what they can create", checked).await
     else {
         session.alert(
             "warning: it is not known yet who could replace these machines; see `raptor status`",

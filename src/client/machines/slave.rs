@@ -61,7 +61,7 @@ pub async fn plan(
         cluster: addition.snapshot.cluster.clone(),
     };
     let plan = addition.plan_slave(session, &request).await?;
-    Ok(machines::change(session, plan, async move |plan| {
+    Ok(machines::change_from_plan(session, plan, async move |plan| {
         addition.perform(session, &plan, request.join, interrupt).await
     }))
 }
@@ -73,7 +73,7 @@ async fn unlock_key(
     identity_file: Option<PathBuf>,
 ) -> Result<(), CommandError> {
     let ssh = configuration::load_trusted(session, None)?.config.ssh;
-    let mut target = SshTarget::new(destination.clone(), session.known_hosts());
+    let mut target = SshTarget::new(destination.clone(), session.known_hosts_path());
     target.identity_file = identity_file.or(ssh.identity_file);
     target.config_file = ssh.config_file;
     keys::unlock_before_connecting(&target).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{Labels, Name, Role};
 use raptor_planner::machines::spawn::SpawnRequest;
 
@@ -72,7 +72,7 @@ pub async fn plan(
     }
     let known = &addition.snapshot;
     if let Some(ttl) = options.ttl {
-        expiry::check(session, known, &request.compute_type, ttl)?;
+        expiry::check_ttl_enforceable(session, known, &request.compute_type, ttl)?;
     }
     if known.connection.is_some() {
         let name = &known.cluster;
@@ -84,12 +84,12 @@ pub async fn plan(
     if let Some(min) = options.keep {
         return keep::spawn_and_keep(session, addition, request, min, interrupt).await;
     }
-    if request.compute_type == POOL {
+    if request.compute_type == POOL_COMPUTE_TYPE {
         return pool::spawn::plan(session, known, &request, interrupt).await;
     }
     let plan = addition.plan_spawn(session, &request)?;
     addition.check_dry_run(session, &plan, &interrupt).await?;
-    Ok(machines::change(session, plan, async move |plan| {
+    Ok(machines::change_from_plan(session, plan, async move |plan| {
         let mut report = addition.perform(session, &plan, request.join, interrupt).await?;
         if report.is_new_cluster && request.count == 1 {
             report.advice = Some(how_to_get_three(&request, options.ttl));

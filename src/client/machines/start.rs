@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use raptor_api::error::chain;
-use raptor_api::fields::CLUSTER;
+use raptor_api::error::format_error_chain;
+use raptor_api::fields::CLUSTER_SECTION;
 use raptor_api::{ApiClient, ClientError};
 use raptor_machines::compute::{self, ComputeError, Driver, SecretLookup, local};
 use raptor_machines::config::{Home, LoadedConfig};
@@ -18,9 +18,9 @@ use raptor_machines::initialise;
 use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::{HostError, InstallPaths, Script};
 use raptor_model::{ClusterId, Genesis, Machine, MachineRecords, Member, Name, Status};
-use raptor_store::document::{CONFIG, MACHINES, SECRETS};
+use raptor_store::document::{CONFIG_SECTION, MACHINES_SECTION, SECRETS_SECTION};
 use raptor_sys::files::subdirectories;
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -29,7 +29,7 @@ use crate::connect::agent::{self, Connection, FailureCause};
 use crate::connect::contexts::Context;
 use crate::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::connect::ssh_login;
-use crate::error::{CommandError, with_causes};
+use crate::error::{CommandError, format_distinct_causes};
 use crate::secrets;
 use crate::session::Session;
 
@@ -66,7 +66,7 @@ enum StartError {
     Supervisor(anyhow::Error),
     #[error("{0}")]
     Login(FailureCause),
-    #[error("{}", chain(&.0.cause))]
+    #[error("{}", format_error_chain(&.0.cause))]
     Ssh(HostError),
     #[error(transparent)]
     Socket(ClientError),
@@ -76,7 +76,7 @@ enum StartError {
     TimedOut { log_file: PathBuf },
     #[error("raptor cannot start machines on {driver}: start {machine} there")]
     CannotPowerOn { driver: String, machine: String },
-    #[error("{}", with_causes(.0))]
+    #[error("{}", format_distinct_causes(.0))]
     Driver(ComputeError),
 }
 
@@ -106,7 +106,8 @@ impl StoppedAgent {
             }
             Self::Supervised(home) => {
                 let home = Home::new(home);
-                let log_start = create::start_local(&home).map_err(StartError::Supervisor)?;
+                let log_start =
+                    create::start_local_supervisor(&home).map_err(StartError::Supervisor)?;
                 wait_until_ready(&home, Some(log_start)).await
             }
             Self::Remote(ssh) => start_remote(session, ssh).await,
@@ -213,7 +214,8 @@ async fn start_all(session: &Session, stopped: &[StoppedAgent]) -> Vec<StartResu
         let agent = stopped.label();
         let what = if matches!(stopped, StoppedAgent::Machine(_)) { "it" } else { "its agent" };
         session.note(&format!("{agent}: starting {what}"));
-        let error = announced(&format!("{agent} to start"), stopped.start(session)).await.err();
+        let error =
+            announce_if_slow(&format!("{agent} to start"), stopped.start(session)).await.err();
         let error = error.map(|error| error.to_string());
         if let Some(error) = &error {
             session.note(&format!("{agent}: cannot start {what}: {error}"));
@@ -227,7 +229,7 @@ async fn start_all(session: &Session, stopped: &[StoppedAgent]) -> Vec<StartResu
 fn stopped_here(session: &Session, context: Option<&Context>) -> Vec<StoppedAgent> {
     let home = Home::new(&session.home);
     let is_stopped = |home: &Home| {
-        let member = match initialise::load(home) {
+        let member = match initialise::load_key_and_machine_file(home) {
             Ok((_, machine)) if machine.evicted || machine.copied => None,
             Ok((_, machine)) => machine.genesis,
             // The agent reports what is damaged.
@@ -245,7 +247,7 @@ fn stopped_here(session: &Session, context: Option<&Context>) -> Vec<StoppedAgen
     if is_stopped(&home) {
         let layout = InstallPaths::default();
         let is_installed = home.root() == Path::new(&layout.home())
-            && Path::new(&layout.library()).symlink_metadata().is_ok();
+            && Path::new(&layout.install_directory()).symlink_metadata().is_ok();
         let path = home.root().to_owned();
         stopped.push(if is_installed {
             StoppedAgent::Service(path)
@@ -387,7 +389,10 @@ async fn stopped_machines(
     let mut secrets = compute::no_secrets();
     let mut document = None;
     if let Some(connection) = connection {
-        let current = connection.client.sections(&[CLUSTER, CONFIG, MACHINES, SECRETS]).await?;
+        let current = connection
+            .client
+            .sections(&[CLUSTER_SECTION, CONFIG_SECTION, MACHINES_SECTION, SECRETS_SECTION])
+            .await?;
         // Include members that still count as alive, because the others notice a stop only after some seconds.
         let mut wanted = machines(&current);
         wanted.retain(|_, record| {
@@ -396,12 +401,12 @@ async fn stopped_machines(
         if wanted.is_empty() {
             return Ok(Vec::new());
         }
-        secrets = secrets::open(session, &current, cluster)?;
+        secrets = secrets::decryptor(session, &current, cluster)?;
         records = Some(wanted);
         document = Some(current);
     }
 
-    let loaded = trust::confirmed(session, document.as_ref(), |setting| {
+    let loaded = trust::confirm_and_load_config(session, document.as_ref(), |setting| {
         trust::is_for_drivers(setting)
             && document.as_ref().is_some_and(|document| trust::is_for_machines(document, setting))
     });
@@ -437,7 +442,7 @@ async fn stopped_of_compute_type(
     let machines = match timeout(LIST_TIMEOUT, driver.list(cluster)).await {
         Ok(Ok(machines)) => machines,
         Ok(Err(error)) => {
-            session.detail(&format!("{compute_type}: {}", with_causes(&error)));
+            session.detail(&format!("{compute_type}: {}", format_distinct_causes(&error)));
             return Vec::new();
         }
         Err(_) => {

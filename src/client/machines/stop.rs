@@ -8,8 +8,8 @@ use raptor_api::request::StopAgent;
 use raptor_api::{AgentError, ApiClient, ClientError};
 use raptor_machines::compute::{SupervisorRecord, local};
 use raptor_machines::config::Home;
-use raptor_model::shell::hint_argument;
-use raptor_sys::wait::announced;
+use raptor_model::shell::quote_for_hint;
+use raptor_sys::wait::announce_if_slow;
 use walkdir::WalkDir;
 
 use crate::connect::agent;
@@ -27,14 +27,14 @@ pub const STOP_INTERVAL: Duration = Duration::from_millis(50);
 /// # Errors
 ///
 /// Fails if the agent does not stop in time, or if the user probably meant the `local` members.
-pub async fn stop_own(session: &Session, leave: bool) -> Result<bool, CommandError> {
+pub async fn stop_session_agent(session: &Session, leave: bool) -> Result<bool, CommandError> {
     let home = &Home::new(&session.home);
     let was_running = local::is_running(home.root())
         || !matches!(
             ApiClient::new(&home.socket_file())?.status().await,
             Err(ClientError::Unreachable { .. })
         );
-    stop(home, leave).await?;
+    stop_agent_in_home(home, leave).await?;
     if was_running {
         return Ok(true);
     }
@@ -58,7 +58,7 @@ fn check_local_members(home: &Home) -> Result<(), CommandError> {
 
     let hint = format!(
         "to stop a member, run for example `raptor --home {} agent stop`",
-        hint_argument(member.root().display())
+        quote_for_hint(member.root().display())
     );
     Err(CommandError::user(
         "nothing was stopped, because each local member has its own home directory",
@@ -71,7 +71,7 @@ fn check_local_members(home: &Home) -> Result<(), CommandError> {
 /// # Errors
 ///
 /// Fails if the agent does not respond, or does not stop in time.
-pub async fn stop_named(session: &Session, leave: bool) -> Result<(), CommandError> {
+pub async fn stop_connected_agent(session: &Session, leave: bool) -> Result<(), CommandError> {
     let client = agent::open(session).await?.client;
     match client.call(&StopAgent { leave }).await {
         Ok(()) | Err(ClientError::Disconnected { .. }) => {}
@@ -83,7 +83,7 @@ pub async fn stop_named(session: &Session, leave: bool) -> Result<(), CommandErr
             tokio::time::sleep(STOP_INTERVAL).await;
         }
     };
-    tokio::time::timeout(STOP_TIMEOUT, announced("the agent to stop", gone))
+    tokio::time::timeout(STOP_TIMEOUT, announce_if_slow("the agent to stop", gone))
         .await
         .map_err(|_| still_runs())
 }
@@ -94,7 +94,7 @@ fn still_runs() -> CommandError {
 
 /// Stops the agent of `home`, and waits until it and its supervisor have exited. This also works while the agent is
 /// starting or stopping, or its supervisor is about to restart it. Succeeds if no agent is running.
-pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
+pub(crate) async fn stop_agent_in_home(home: &Home, leave: bool) -> Result<(), CommandError> {
     let client = ApiClient::new(&home.socket_file())?;
     let supervisor = SupervisorRecord::read(home.root());
     match client.call(&StopAgent { leave }).await {
@@ -102,7 +102,7 @@ pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
         // The supervisor of an agent that is already exiting could restart it.
         Err(ClientError::Unreachable { .. } | ClientError::Rejected(AgentError::Stopping)) => {
             let stopped = local::stop(home.root(), STOP_TIMEOUT).await;
-            stopped.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+            stopped.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
         }
         Err(error) => return Err(error.into()),
     }
@@ -116,7 +116,7 @@ pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
             tokio::time::sleep(STOP_INTERVAL).await;
         }
     };
-    tokio::time::timeout(STOP_TIMEOUT, announced("the agent to stop", gone))
+    tokio::time::timeout(STOP_TIMEOUT, announce_if_slow("the agent to stop", gone))
         .await
         .map_err(|_| still_runs())
 }
@@ -127,7 +127,7 @@ pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
 /// # Errors
 ///
 /// Fails if the firewall cannot be changed.
-pub fn release_firewall(session: &Session) -> Result<(), CommandError> {
+pub fn remove_firewall_rules(session: &Session) -> Result<(), CommandError> {
     let home = Home::new(&session.home);
     bans::remove_rules(&home);
     match boot_firewall::release_firewall(&home) {
@@ -139,7 +139,7 @@ pub fn release_firewall(session: &Session) -> Result<(), CommandError> {
             ));
             Ok(())
         }
-        Err(error) => Err(CommandError::caused(ErrorKind::User, &error)),
+        Err(error) => Err(CommandError::from_error_chain(ErrorKind::User, &error)),
     }
 }
 
@@ -170,7 +170,7 @@ mod tests {
         let agent = axum::serve(listener, router)
             .with_graceful_shutdown(async move { exit.notified().await });
 
-        let (stopped, served) = tokio::join!(stop(&home, false), agent.into_future());
+        let (stopped, served) = tokio::join!(stop_agent_in_home(&home, false), agent.into_future());
         stopped.unwrap();
         served.unwrap();
     }

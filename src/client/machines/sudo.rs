@@ -1,6 +1,6 @@
 //! Offers a login access to the agent without a sudo password (decision 56).
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::executor::MachineOutcome;
 use raptor_machines::ssh::shell::quote;
 use raptor_machines::ssh::{Command, Host, InstallPaths, Script};
@@ -41,7 +41,7 @@ async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), Com
     let Some(MachineAccess::Ssh { destination, host_keys, .. }) = &outcome.access else {
         return Ok(());
     };
-    let Some(endpoint) = cluster_snapshot::endpoint(outcome) else { return Ok(()) };
+    let Some(endpoint) = cluster_snapshot::joined_machine_endpoint(outcome) else { return Ok(()) };
     if destination.is_root() || !session.sudo.has_password(&destination.to_string()) {
         return Ok(());
     }
@@ -58,7 +58,7 @@ async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), Com
     session.alert(&format!(
         "{destination} needs its sudo password for each raptor command. A rule in {} can give that login \
          permanent access to the agent instead. Such access equals root on every member",
-        paths.agent_access_rules()
+        paths.sudoers_file()
     ));
     if !session.yes && !session.ui.can_confirm() {
         session.alert("to add the rule, run this command again on a terminal, or with --yes");
@@ -74,7 +74,7 @@ async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), Com
 }
 
 async fn has_agent_access(host: &dyn Host) -> bool {
-    let binary = InstallPaths::default().binary();
+    let binary = InstallPaths::default().active_binary();
     let output = host.run(Command::new(["sudo", "-k", "-n", &binary, "--version"])).await;
     output.is_ok_and(|output| output.status == 0)
 }
@@ -82,21 +82,21 @@ async fn has_agent_access(host: &dyn Host) -> bool {
 async fn grant_agent_access(host: &dyn Host, paths: &InstallPaths) -> Result<(), CommandError> {
     let text = format!(
         "rules={} marker={} binary={} connect={}\n{}",
-        paths.agent_access_rules(),
-        paths.agent_access_marker(),
-        paths.binary(),
+        paths.sudoers_file(),
+        paths.sudoers_marker_file(),
+        paths.active_binary(),
         quote(&paths.agent_command("connect", true).argv.join(" ")),
         include_str!("sudo/agent_access.sh")
     );
     let output =
         host.script(Script { sudo: true, ..Script::new("adding the sudo rule", text) }).await;
-    let output = output.map_err(|error| CommandError::remote(chain(&error)))?;
+    let output = output.map_err(|error| CommandError::remote(format_error_chain(&error)))?;
 
     if output.status != 0 {
         return Err(CommandError::remote(output.stderr_summary()));
     }
     if !has_agent_access(host).await {
-        return Err(CommandError::remote(format!("sudo ignores {}", paths.agent_access_rules())));
+        return Err(CommandError::remote(format!("sudo ignores {}", paths.sudoers_file())));
     }
     Ok(())
 }

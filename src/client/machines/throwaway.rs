@@ -8,7 +8,7 @@ use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::config::Home;
 use raptor_model::{ClusterId, MachineRecord};
 use raptor_planner::machines::ClusterState;
-use raptor_store::document::BACKUPS;
+use raptor_store::document::BACKUPS_SECTION;
 use serde_json::Value;
 
 use crate::error::CommandError;
@@ -21,8 +21,8 @@ pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
     let has_any = |pointer: &str| {
         document.pointer(pointer).and_then(Value::as_object).is_some_and(|all| !all.is_empty())
     };
-    fields::throwaway().exists(document)
-        && !has_any(&format!("/{BACKUPS}"))
+    fields::throwaway_cluster_flag().exists(document)
+        && !has_any(&format!("/{BACKUPS_SECTION}"))
         && !has_any("/config/backup/targets")
         && world.machines.values().all(expires)
         && world.members.keys().copied().all(has_record)
@@ -30,23 +30,25 @@ pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
 
 /// Removes the throwaway mark, so that the recovery key outlives the cluster. Call this before creating anything
 /// that needs the key.
-pub(crate) async fn keep_key(
+pub(crate) async fn remove_throwaway_mark(
     session: &Session,
     client: &ApiClient,
     document: &Value,
     cluster: ClusterId,
 ) -> Result<(), CommandError> {
-    if fields::throwaway().exists(document) {
-        let changes = vec![fields::throwaway().unset()];
-        client.write(&WriteRequest { note: "keep the recovery key".to_owned(), changes }).await?;
-        print_key(session, cluster);
+    if fields::throwaway_cluster_flag().exists(document) {
+        let changes = vec![fields::throwaway_cluster_flag().unset()];
+        client
+            .write_document(&WriteRequest { note: "keep the recovery key".to_owned(), changes })
+            .await?;
+        print_recovery_key_path(session, cluster);
     }
     Ok(())
 }
 
 /// Tells the user where the cluster's recovery key is, if this home directory has it.
-pub(crate) fn print_key(session: &Session, cluster: ClusterId) {
-    let path = Home::new(&session.home).recovery_file(cluster);
+pub(crate) fn print_recovery_key_path(session: &Session, cluster: ClusterId) {
+    let path = Home::new(&session.home).recovery_key_file(cluster);
     if path.exists() {
         let path = path.display();
         session.note(&format!(

@@ -49,9 +49,9 @@ pub async fn add(
         addresses,
         ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
         reason,
-        operator: journal::operator(),
+        operator: journal::operator_name(),
         // A tool inherits `SSH_CONNECTION` from whoever started it, perhaps long ago.
-        login: if source.is_none() { logins::ssh_client() } else { None },
+        login: if source.is_none() { logins::ssh_client_address() } else { None },
         source,
         dry_run: session.dry_run,
     };

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_PORTS: usize = 64;
 
 /// The advice that accompanies a warning about unreachable ports.
-pub(crate) const REMEDY: &str = "unless that is intended, change the firewall of the host or its provider; \
+pub(crate) const UNREACHABLE_PORTS_HINT: &str = "unless that is intended, change the firewall of the host or its provider; \
                           unlike Docker, raptor does not bypass ufw, firewalld or INPUT";
 
 /// Returns the caveat to print after "open to all", or an empty string if `ports` are not public. raptor

@@ -61,13 +61,14 @@ async fn link(
     on_linked: impl FnOnce(&Name, &Name),
 ) -> Result<(), CommandError> {
     let endpoint = Endpoint::Ssh(ssh.clone());
-    let far = agent::reach(session, &endpoint, None).await.map_err(|cause| {
-        let error = CommandError::remote(format!("{endpoint}: {cause}"));
-        match cause.hint {
-            Some(hint) => error.with_hint(hint),
-            None => error,
-        }
-    })?;
+    let far =
+        agent::open_without_cluster_check(session, &endpoint, None).await.map_err(|cause| {
+            let error = CommandError::remote(format!("{endpoint}: {cause}"));
+            match cause.hint {
+                Some(hint) => error.with_hint(hint),
+                None => error,
+            }
+        })?;
 
     let far_status = &far.status;
     let itself = BTreeSet::from([far_status.node]);

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use futures_util::StreamExt;
 use raptor_agent::backups;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{AgentStatus, ApiClient, WriteRequest, fields};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::recovery_key;
 use raptor_store::backup::{BackupLocation, BackupTargetAccess, Credentials, backend, catalog};
-use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
+use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, BackupMacKey};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -19,12 +19,12 @@ use serde_json::{Value, json};
 use crate::change::PlannedChange;
 use crate::configuration::trust;
 use crate::connect::agent;
-use crate::doctor::MANUAL_BACKUP;
-use crate::error::{CommandError, ErrorKind, user};
+use crate::doctor::MANUAL_BACKUP_KEY;
+use crate::error::{CommandError, ErrorKind, to_user_error};
 use crate::machines::throwaway;
 use crate::secrets;
 use crate::session::Session;
-use crate::volumes::offsite::{VolumeBackup, back_up, groups, volume_targets};
+use crate::volumes::offsite::{VolumeBackup, back_up, replicated_volume_groups, volume_targets};
 
 /// The maximum number of backup targets that are written at the same time.
 const MAX_CONCURRENT_TARGETS: usize = 4;
@@ -77,18 +77,18 @@ pub struct BackupPlan {
 pub async fn plan_backup(
     session: &Session,
     options: BackupOptions,
-) -> Result<PlannedChange<'_, BackupPlan, Backups>, CommandError> {
+) -> Result<PlannedChange<'_, BackupPlan, BackupReport>, CommandError> {
     let connection = agent::open(session).await?;
     let document = connection.client.document().await?;
-    let is_used = |setting: &Setting| match (setting.section(), setting.name()) {
+    let is_used = |setting: &Setting| match (setting.section(), setting.entry_name()) {
         ("backup", Some("targets")) => options.targets.is_empty(),
         ("backup", Some("keep")) => options.keep.is_none(),
         (section, _) => ["backup", "ssh"].contains(&section),
     };
-    let config = trust::confirmed(session, Some(&document), is_used).await?.config;
+    let config = trust::confirm_and_load_config(session, Some(&document), is_used).await?.config;
 
-    let secrets = secrets::open(session, &document, connection.status.cluster_id)?;
-    let targets = targets(session, &options, &config, &secrets)?;
+    let secrets = secrets::decryptor(session, &document, connection.status.cluster_id)?;
+    let targets = open_targets(session, &options, &config, &secrets)?;
     let plan =
         BackupPlan { write_backup_to: targets.iter().map(|target| target.title.clone()).collect() };
     let keep = options.keep.unwrap_or(config.backup.keep);
@@ -99,9 +99,16 @@ pub async fn plan_backup(
         }
 
         let cluster = connection.status.cluster_id;
-        throwaway::keep_key(session, &connection.client, &document, cluster).await?;
-        let outcomes =
-            write(session, &connection.status, &document, &secrets, &targets, keep).await?;
+        throwaway::remove_throwaway_mark(session, &connection.client, &document, cluster).await?;
+        let outcomes = write_backup_and_prune(
+            session,
+            &connection.status,
+            &document,
+            &secrets,
+            &targets,
+            keep,
+        )
+        .await?;
         if outcomes.iter().any(|outcome| outcome.error.is_none()) {
             record_backup(session, &connection.client, &document).await;
         }
@@ -112,14 +119,15 @@ pub async fn plan_backup(
         } else {
             Vec::new()
         };
-        let volumes = back_up(&connection.client, &groups(&document), None, targets).await;
-        Ok(Backups { archives: outcomes, volumes })
+        let volumes =
+            back_up(&connection.client, &replicated_volume_groups(&document), None, targets).await;
+        Ok(BackupReport { archives: outcomes, volumes })
     }))
 }
 
 /// The result of `raptor backup`.
 #[derive(Debug)]
-pub struct Backups {
+pub struct BackupReport {
     /// The result of backing up the cluster's document, for each backup target.
     pub archives: Vec<BackupOutcome>,
     /// The results of backing up the volumes.
@@ -127,7 +135,7 @@ pub struct Backups {
 }
 
 /// Serialises the results as one list, with the archives first.
-impl Serialize for Backups {
+impl Serialize for BackupReport {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let archives = self.archives.iter().map(|archive| json!(archive));
         serializer.collect_seq(archives.chain(self.volumes.iter().map(|volume| json!(volume))))
@@ -137,12 +145,15 @@ impl Serialize for Backups {
 /// Records the time of this backup for `raptor doctor`, and makes the members retry their failed backups at once.
 /// The backup is valid even if this fails.
 async fn record_backup(session: &Session, client: &ApiClient, document: &Value) {
-    let mut changes = vec![fields::backup(MANUAL_BACKUP).set(&json!({ "at": wall_clock() }))];
+    let mut changes =
+        vec![fields::last_backup(MANUAL_BACKUP_KEY).set(&json!({ "at": wall_clock() }))];
 
     // A target that works from this host may still fail on the members, so only their own attempt ends the problem.
-    changes.extend(backups::retry_failed(document));
+    changes.extend(backups::backup_retry_changes(document));
 
-    if let Err(error) = client.write(&WriteRequest { note: "backup".to_owned(), changes }).await {
+    if let Err(error) =
+        client.write_document(&WriteRequest { note: "backup".to_owned(), changes }).await
+    {
         session.note(&format!("the cluster could not record the time of this backup: {error}"));
     }
 }
@@ -153,7 +164,7 @@ async fn record_backup(session: &Session, client: &ApiClient, document: &Value) 
 /// # Errors
 ///
 /// Fails if the cluster has no recovery key, or if the key on this host is unreadable.
-pub(crate) async fn write(
+pub(crate) async fn write_backup_and_prune(
     session: &Session,
     status: &AgentStatus,
     document: &Value,
@@ -162,10 +173,10 @@ pub(crate) async fn write(
     keep: u32,
 ) -> Result<Vec<BackupOutcome>, CommandError> {
     let home = Home::new(&session.home);
-    let recovery = recovery_key::load(&home.recovery_file(status.cluster_id));
-    let proof = match recovery.map_err(|error| user(&error))? {
+    let recovery = recovery_key::load(&home.recovery_key_file(status.cluster_id));
+    let proof = match recovery.map_err(|error| to_user_error(&error))? {
         Some(key) => Some(BackupMacKey::of(&key)),
-        None => secrets(PROOF_SECRET).ok().and_then(|text| BackupMacKey::from_text(&text)),
+        None => secrets(BACKUP_MAC_KEY_SECRET).ok().and_then(|text| BackupMacKey::from_text(&text)),
     };
     if proof.is_none() {
         session.note(
@@ -174,14 +185,14 @@ pub(crate) async fn write(
         );
     }
 
-    let created = backups::create(document, status, &home, proof.as_ref());
+    let created = backups::create_encrypted_archive(document, status, &home, proof.as_ref());
     let (head, archive) = created.map_err(|error| {
-        CommandError::caused(ErrorKind::User, &error)
+        CommandError::from_error_chain(ErrorKind::User, &error)
             .with_hint("run `raptor secret recovery --new` to create one")
     })?;
 
     let writing = targets.iter().map(|target| async {
-        let written = catalog::write(target, &head, &archive, keep).await;
+        let written = catalog::upload_archive_and_prune(target, &head, &archive, keep).await;
         let target = target.title.clone();
         match written {
             Ok(written) => BackupOutcome {
@@ -189,7 +200,7 @@ pub(crate) async fn write(
                 name: Some(written.name),
                 bytes: Some(written.bytes),
                 removed: written.removed,
-                left: written.left.map(|error| chain(&error)),
+                left: written.left.map(|error| format_error_chain(&error)),
                 error: None,
             },
             Err(error) => BackupOutcome {
@@ -198,7 +209,7 @@ pub(crate) async fn write(
                 bytes: None,
                 removed: Vec::new(),
                 left: None,
-                error: Some(chain(&error)),
+                error: Some(format_error_chain(&error)),
             },
         }
     });
@@ -210,7 +221,7 @@ pub(crate) async fn write(
 /// # Errors
 ///
 /// Fails if there is no target, if a URL is invalid, or if credentials cannot be read.
-pub(crate) fn targets(
+pub(crate) fn open_targets(
     session: &Session,
     options: &BackupOptions,
     config: &Config,
@@ -226,7 +237,7 @@ pub(crate) fn targets(
             .with_hint("for example `raptor backup /mnt/backups`, or set backup.targets"));
     }
 
-    let from_file = credentials(options.credentials_file.as_ref())?;
+    let from_file = read_credentials(options.credentials_file.as_ref())?;
     let mut targets = Vec::new();
     for (url, secret) in wanted {
         let credentials = match secret {
@@ -239,24 +250,24 @@ pub(crate) fn targets(
             }
             None => from_file.clone(),
         };
-        let access = access(session, config, credentials);
+        let access = target_access_settings(session, config, credentials);
         targets.push(
             backend::open(url, access)
-                .map_err(|error| CommandError::caused(ErrorKind::User, &error))?,
+                .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?,
         );
     }
     Ok(targets)
 }
 
 /// Returns the credentials and SSH settings with which a backup target is opened.
-pub(crate) fn access(
+pub(crate) fn target_access_settings(
     session: &Session,
     config: &Config,
     credentials: Option<Credentials>,
 ) -> BackupTargetAccess {
     BackupTargetAccess {
         credentials,
-        known_hosts: session.known_hosts(),
+        known_hosts: session.known_hosts_path(),
         identity_file: config.ssh.identity_file.clone(),
     }
 }
@@ -266,10 +277,12 @@ pub(crate) fn access(
 /// # Errors
 ///
 /// Fails if the file is missing, is not text, or is readable by other users.
-pub(crate) fn credentials(file: Option<&PathBuf>) -> Result<Option<Credentials>, CommandError> {
+pub(crate) fn read_credentials(
+    file: Option<&PathBuf>,
+) -> Result<Option<Credentials>, CommandError> {
     let Some(path) = file else { return Ok(None) };
-    let content = identity_file::read_private(path)
-        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?
+    let content = identity_file::read_raw(path)
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?
         .ok_or_else(|| CommandError::user(format!("there is no file {}", path.display())))?;
     let text = std::str::from_utf8(&content)
         .map_err(|_| CommandError::user(format!("{} is not a text file", path.display())))?;

@@ -9,11 +9,11 @@ use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::reconnect_members::warn_if_cut_off;
 use crate::error::CommandError;
-use crate::machines::evacuation::current_orphans;
+use crate::machines::evacuation::orphaned_volumes;
 use crate::recovery::theft::review::Finding;
 use crate::recovery::theft::{LockedOut, Lockout};
 use crate::session::Session;
-use crate::volumes::with_lost_data;
+use crate::volumes::add_data_loss_to_prompt;
 
 /// The plan for evicting a stolen member with `raptor evict --stolen`.
 #[derive(Debug, Serialize)]
@@ -52,7 +52,7 @@ impl LockoutPlan {
         } else {
             let eviction =
                 format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
-            with_lost_data(eviction, &self.data)
+            add_data_loss_to_prompt(eviction, &self.data)
         };
         let findings = self.findings.iter().map(|finding| format!("  {}", finding.describe()));
         std::iter::once(first).chain(findings).collect()
@@ -65,7 +65,7 @@ impl LockoutPlan {
 /// # Errors
 ///
 /// Fails if the member is unknown, or if no other member responds.
-pub async fn lock_out<'g>(
+pub async fn plan_lockout<'g>(
     session: &'g Session,
     node: &str,
     since: Option<Duration>,
@@ -76,7 +76,7 @@ pub async fn lock_out<'g>(
         cluster: lockout.connection().status.cluster.clone(),
         evict: lockout.member.name.clone(),
         findings: lockout.findings(),
-        data: lockout.data(),
+        data: lockout.describe_stolen_data(),
         is_worker: lockout.member.role.is_worker(),
         is_repeated: lockout.member.stolen,
         acknowledge,
@@ -88,7 +88,7 @@ pub async fn lock_out<'g>(
         for finding in &lines[1..] {
             session.remark(finding);
         }
-        if lockout.has_done_owners_work() && !acknowledge && lines.len() > 1 {
+        if lockout.has_legitimate_writes() && !acknowledge && lines.len() > 1 {
             session.note(
                 "this member founded the cluster or admitted the member that this command uses, so --yes keeps \
                  added machines and trusted settings; with `--since TIME`, it removes those added after the theft",
@@ -99,7 +99,7 @@ pub async fn lock_out<'g>(
         let client = lockout.connection().client.clone();
         let locked_out = Box::pin(lockout.perform()).await?;
         // Ignore a failure here. It must not lose the report, and `raptor status` lists the orphans too.
-        for orphan in current_orphans(&client).await.iter().flatten() {
+        for orphan in orphaned_volumes(&client).await.iter().flatten() {
             session.note(&orphan.to_string());
         }
         Ok(locked_out)

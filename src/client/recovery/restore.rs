@@ -6,7 +6,7 @@ use std::sync::Arc;
 use data_encoding::BASE64;
 use futures_util::StreamExt;
 use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::compute::Driver;
 use raptor_machines::config::trust::Setting;
@@ -14,11 +14,11 @@ use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::PendingCluster;
 use raptor_machines::recovery_key;
 use raptor_machines::ssh::shell::quote;
-use raptor_model::pool::POOL;
-use raptor_model::shell::hint_argument;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{ClusterId, Machine, Member, Name, Status, Timestamp};
 use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, backend, catalog};
-use raptor_store::document::{CONFIG, RESTORING};
+use raptor_store::document::{CONFIG_SECTION, RESTORING_SECTION};
 use raptor_store::secrets::AgeIdentity;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::file_lock::FileLock;
@@ -31,15 +31,15 @@ use crate::confirm::confirm;
 use crate::connect::agent::{self, Connection};
 use crate::connect::contexts::read_contexts;
 use crate::display;
-use crate::error::{CommandError, ErrorKind, ExitStatus, user, with_causes};
+use crate::error::{CommandError, ErrorKind, ExitStatus, format_distinct_causes, to_user_error};
 use crate::interrupt::Interrupt;
 use crate::machines::RunReport;
 use crate::machines::addition::{Addition, lock_directory};
 use crate::machines::pool::{with_current_pool, with_quarantined_pool};
-use crate::recovery::backup::{access, credentials};
+use crate::recovery::backup::{read_credentials, target_access_settings};
 use crate::recovery::survivors;
 use crate::session::Session;
-use crate::volumes::offsite::{Recoveries, groups, recover_all, volume_targets};
+use crate::volumes::offsite::{Recoveries, recover_all, replicated_volume_groups, volume_targets};
 
 /// The options of `raptor restore`.
 #[derive(Debug, Clone)]
@@ -76,14 +76,14 @@ pub struct RestoreOptions {
 
 /// A callback that shows the result of creating the new cluster's first machine, long before the restore
 /// finishes.
-pub type ShowMachine = dyn Fn(&RunReport) -> Result<(), CommandError>;
+pub type FirstMachineCallback = dyn Fn(&RunReport) -> Result<(), CommandError>;
 
 /// The result of performing a restore.
 #[derive(Debug)]
 pub enum RestoreOutcome {
     /// The backup was restored.
     Restored(Restored),
-    /// The first machine was not created. [`ShowMachine`] has received the reason.
+    /// The first machine was not created. [`FirstMachineCallback`] has received the reason.
     NoMachine(ExitStatus),
 }
 
@@ -136,7 +136,7 @@ pub struct Restored {
 pub async fn plan_restore(
     session: &Session,
     options: RestoreOptions,
-    show_machine: Box<ShowMachine>,
+    show_machine: Box<FirstMachineCallback>,
     interrupt: Interrupt,
 ) -> Result<PlannedChange<'_, RestorePlan, RestoreOutcome>, CommandError> {
     let backup = read_backup(session, &options).await?;
@@ -174,7 +174,7 @@ async fn perform(
     options: &RestoreOptions,
     mut backup: Backup,
     destination: RestoreDestination,
-    show_machine: &ShowMachine,
+    show_machine: &FirstMachineCallback,
     interrupt: Interrupt,
 ) -> Result<RestoreOutcome, CommandError> {
     if options.drill {
@@ -197,7 +197,7 @@ async fn perform(
         session.note(&format!("restoring {}", summary(&backup)));
     }
     install_modules(&backup.archive.content.modules, &Home::new(&session.home))
-        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
 
     let is_new_cluster = destination.living.is_none() || destination.unfinished.is_some();
     let connection = match destination.living {
@@ -233,9 +233,11 @@ async fn perform(
 
 /// Removes the marker of an unfinished restore from the document, if there is one.
 async fn mark_finished(client: &ApiClient) -> Result<(), CommandError> {
-    if UnfinishedRestore::of(&client.sections(&[RESTORING]).await?).is_some() {
-        let changes = vec![fields::restoring().unset()];
-        client.write(&WriteRequest { note: "finish the restore".to_owned(), changes }).await?;
+    if UnfinishedRestore::from_document(&client.sections(&[RESTORING_SECTION]).await?).is_some() {
+        let changes = vec![fields::restore_in_progress().unset()];
+        client
+            .write_document(&WriteRequest { note: "finish the restore".to_owned(), changes })
+            .await?;
     }
     Ok(())
 }
@@ -246,7 +248,7 @@ async fn find_unfinished(
     backup: &Backup,
 ) -> Result<Option<UnfinishedRestore>, CommandError> {
     let document = connection.client.document().await?;
-    let Some(unfinished) = UnfinishedRestore::of(&document) else { return Ok(None) };
+    let Some(unfinished) = UnfinishedRestore::from_document(&document) else { return Ok(None) };
     let is_same_backup = unfinished.backup == backup.name;
 
     let can_continue = if unfinished.has_document {
@@ -255,11 +257,12 @@ async fn find_unfinished(
     } else {
         // Only --force may overwrite what somebody has deployed or recovered in the meantime.
         let members = connection.client.members().await?;
-        let has_data = groups(&document)
+        let has_data = replicated_volume_groups(&document)
             .iter()
             .any(|group| members.iter().any(|member| member.id == group.owner));
-        let backed_up = records(&backup.archive.content.document);
-        let has_new_apps = records(&document).keys().any(|app| !backed_up.contains_key(app));
+        let backed_up = deployed_app_records(&backup.archive.content.document);
+        let has_new_apps =
+            deployed_app_records(&document).keys().any(|app| !backed_up.contains_key(app));
         is_same_backup && !has_data && !has_new_apps
     };
     Ok(if can_continue { Some(unfinished) } else { None })
@@ -276,7 +279,7 @@ async fn recover_apps(
 ) -> Result<Recoveries, CommandError> {
     let targets = volume_targets(document).into_iter();
     let Some((target, _)) = targets.min_by_key(|(_, url)| !options.target.starts_with(url)) else {
-        if !groups(document).is_empty() {
+        if !replicated_volume_groups(document).is_empty() {
             session.note(
                 "warning: none of the backup's targets stores volumes, so the apps have no data",
             );
@@ -286,7 +289,7 @@ async fn recover_apps(
 
     let hint = format!(
         "the cluster is restored; run `raptor volume recover --from {}` to retry the apps",
-        hint_argument(&target)
+        quote_for_hint(&target)
     );
     let recovered = recover_all(session, client, target, None, interrupt).await;
     let recovered = recovered
@@ -304,8 +307,8 @@ async fn confirm_backup(
     Archive { content, .. }: &Archive,
     adds_machine: bool,
 ) -> Result<(), CommandError> {
-    let is_used = |setting: &Setting| adds_machine && trust::is_for_adding(setting);
-    trust::confirmed(session, Some(&content.document), is_used).await?;
+    let is_used = |setting: &Setting| adds_machine && trust::is_for_adding_machines(setting);
+    trust::confirm_and_load_config(session, Some(&content.document), is_used).await?;
 
     let directory = Home::new(&session.home).modules_directory();
     let mut new_files = Vec::new();
@@ -318,7 +321,7 @@ async fn confirm_backup(
         let value = text.map_or_else(|| json!({"base64": encoded}), Value::from);
         new_files.push(Setting::new(&["module_files", name], value));
     }
-    trust::ask(session, new_files).await
+    trust::ask_to_trust(session, new_files).await
 }
 
 /// A lock that allows only one restore at a time in a home directory.
@@ -330,7 +333,7 @@ struct RestoreLock {
 impl RestoreLock {
     async fn take(session: &Session) -> Result<Self, CommandError> {
         let home = Home::new(&session.home);
-        let lock = lock_directory(home.recovery_directory()).await?;
+        let lock = lock_directory(home.recovery_keys_directory()).await?;
         Ok(Self { _lock: lock, home })
     }
 }
@@ -338,7 +341,7 @@ impl RestoreLock {
 impl Drop for RestoreLock {
     /// Removes the directories of the lock if they are empty, so that a rejected restore leaves nothing behind.
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir(self.home.recovery_directory());
+        let _ = std::fs::remove_dir(self.home.recovery_keys_directory());
         let _ = std::fs::remove_dir(self.home.root());
     }
 }
@@ -349,7 +352,7 @@ async fn create_cluster(
     session: &mut Session,
     options: &RestoreOptions,
     backup: &Backup,
-    show_machine: &ShowMachine,
+    show_machine: &FirstMachineCallback,
     interrupt: Interrupt,
 ) -> Result<Result<Connection, ExitStatus>, CommandError> {
     let document = &backup.archive.content.document;
@@ -367,8 +370,8 @@ async fn create_cluster(
     };
     founding.recovery = Some(backup.key.recipient().to_string());
     founding.save(&home)?;
-    recovery_key::keep(&home, founding.cluster_id(), &name, &backup.key)
-        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    recovery_key::save_as_current(&home, founding.cluster_id(), &name, &backup.key)
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
 
     let for_drill = if options.drill { Some(DRILL_COMPUTE_TYPE.to_owned()) } else { None };
     let mut addition = Addition::for_spawn(session).await?;
@@ -387,7 +390,7 @@ async fn create_cluster(
         return agent::open(session).await.map(Ok);
     }
     if PendingCluster::load(&home, &name).is_ok_and(|left| left.is_none()) {
-        recovery_key::forget_copy(&home, founding.cluster_id());
+        recovery_key::forget_if_duplicate(&home, founding.cluster_id());
     }
     Ok(Err(status))
 }
@@ -420,7 +423,7 @@ async fn write(
         with_current_pool(saved, &connection.client.document().await?)
     };
     let mut restored = backups::restore_changes(&document, &backup.key, &target, now)
-        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
     if is_new_cluster && let Some(last) = restored.batches.last_mut() {
         last.push(
             UnfinishedRestore { backup: backup.name.clone(), has_document: true }.to_change(),
@@ -429,7 +432,7 @@ async fn write(
 
     for changes in restored.batches {
         let note = format!("restore the backup of {}", head.created_at);
-        connection.client.write(&WriteRequest { note, changes }).await?;
+        connection.client.write_document(&WriteRequest { note, changes }).await?;
     }
     for name in restored.lost {
         session.note(&format!("the secret {name} is encrypted for another key: set it again"));
@@ -437,7 +440,7 @@ async fn write(
     Ok(())
 }
 
-const DRILL_COMPUTE_TYPE: &str = raptor_model::Platform::OWN.default_compute_type();
+const DRILL_COMPUTE_TYPE: &str = raptor_model::Platform::CURRENT.default_compute_type();
 
 const DRILL_SUFFIX: &str = "-drill";
 
@@ -462,7 +465,7 @@ fn disable_automation(session: &Session, document: &mut Value) -> Result<(), Com
 
 /// Makes the changes of [`disable_automation`]. `own_hooks` are the names of local hooks, which it overrides.
 fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item = &'h String>) {
-    let config = ensure_object(document, CONFIG);
+    let config = ensure_object(document, CONFIG_SECTION);
     if let Some(config) = config.as_object_mut() {
         config.remove("backup");
         // A drill must not wake anybody, and its heartbeat must not hide the death of the real cluster.
@@ -470,7 +473,7 @@ fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item =
     }
     // The spare hosts belong to the real cluster.
     if let Some(compute_types) = config.get_mut("compute_types").and_then(Value::as_object_mut) {
-        compute_types.remove(POOL);
+        compute_types.remove(POOL_COMPUTE_TYPE);
     }
     // The real cluster orders the certificates of public names.
     ensure_object(config, "certificates")["issuer"] = json!("internal");
@@ -543,7 +546,7 @@ impl RestoreDestination {
         }
         if self.is_known {
             let mut contexts = read_contexts(session)?;
-            contexts.remove(cluster);
+            contexts.remove_cluster(cluster);
             contexts.save(&session.home)?;
         }
         Ok(())
@@ -585,7 +588,7 @@ async fn find_destination(
     }
 
     let document = Some(&backup.archive.content.document);
-    trust::confirmed(session, document, |setting| {
+    trust::confirm_and_load_config(session, document, |setting| {
         trust::is_for_drivers(setting) || setting.section() == "ssh"
     })
     .await?;
@@ -666,9 +669,10 @@ async fn check_may_overwrite(
     let status = &connection.status;
     let document = connection.client.document().await?;
     let is_related = status.cluster_id == head.cluster_id
-        || UnfinishedRestore::of(&document).is_some_and(|unfinished| !unfinished.has_document)
+        || UnfinishedRestore::from_document(&document)
+            .is_some_and(|unfinished| !unfinished.has_document)
         || head.ancestors.contains_key(&status.cluster_id)
-        || backups::ancestors(&document).contains_key(&head.cluster_id);
+        || backups::ancestor_clusters(&document).contains_key(&head.cluster_id);
     if !is_related {
         return Err(CommandError::user(format!(
             "this home directory already has another cluster named {} (id {})",
@@ -699,7 +703,7 @@ async fn check_may_overwrite(
 async fn destroy_old_machines(session: &Session, old: Vec<(Arc<dyn Driver>, Machine)>) -> usize {
     let destroying = old.iter().map(|(driver, machine)| async {
         let failed = driver.destroy(machine).await.err()?;
-        Some(format!("cannot destroy {}: {}", machine.name, with_causes(&failed)))
+        Some(format!("cannot destroy {}: {}", machine.name, format_distinct_causes(&failed)))
     });
     let left: Vec<_> = futures_util::stream::iter(destroying)
         .buffer_unordered(MAX_CONCURRENT_DESTROYS)
@@ -724,14 +728,15 @@ struct Backup {
 
 /// Reads the backup that `options` names, decrypts it, and checks that a member of the cluster made it.
 async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Backup, CommandError> {
-    let credentials = credentials(options.credentials_file.as_ref())?;
-    let mut access = access(session, &Config::default(), credentials);
+    let credentials = read_credentials(options.credentials_file.as_ref())?;
+    let mut access = target_access_settings(session, &Config::default(), credentials);
     access.identity_file.clone_from(&options.identity);
-    let target = backend::open(&options.target, access).map_err(|error| user(&error))?;
-    let found = catalog::read(&target, session.cluster.as_ref()).await;
-    let FoundArchive { name, bytes, older, passed_over } = found.map_err(|error| user(&error))?;
+    let target = backend::open(&options.target, access).map_err(|error| to_user_error(&error))?;
+    let found = catalog::download_archive(&target, session.cluster.as_ref()).await;
+    let FoundArchive { name, bytes, older, passed_over } =
+        found.map_err(|error| to_user_error(&error))?;
     for other in passed_over {
-        let other = hint_argument(backup_url(&options.target, &other));
+        let other = quote_for_hint(backup_url(&options.target, &other));
         session.note(&format!(
             "restoring the backup {name} of the cluster that was restored before. The original cluster \
              continued to make backups: run `raptor restore {other}` to use its newest backup"
@@ -739,10 +744,10 @@ async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Back
     }
 
     let reject = |error: &ArchiveError| {
-        let rejected = CommandError::user(format!("{name}: {}", with_causes(error)));
+        let rejected = CommandError::user(format!("{name}: {}", format_distinct_causes(error)));
         match older.first() {
             Some(older) if *error != ArchiveError::WrongKey => {
-                let older = hint_argument(backup_url(&options.target, older));
+                let older = quote_for_hint(backup_url(&options.target, older));
                 rejected
                     .with_hint(format!("run `raptor restore {older}` to use the previous backup"))
             }
@@ -793,11 +798,11 @@ fn recovery_keys(
     head: &ArchiveHeader,
 ) -> Result<Vec<AgeIdentity>, CommandError> {
     let home = Home::new(&session.home);
-    let path = options.key.clone().unwrap_or_else(|| home.recovery_file(head.cluster_id));
+    let path = options.key.clone().unwrap_or_else(|| home.recovery_key_file(head.cluster_id));
     let mut keys: Vec<_> =
-        recovery_key::load(&path).map_err(|error| user(&error))?.into_iter().collect();
+        recovery_key::load(&path).map_err(|error| to_user_error(&error))?.into_iter().collect();
     if options.key.is_none() {
-        keys.extend(recovery_key::kept(&home).into_iter().map(|kept| kept.key));
+        keys.extend(recovery_key::load_all(&home).into_iter().map(|kept| kept.key));
     }
     if keys.is_empty() {
         return Err(CommandError::user(format!("there is no recovery key at {}", path.display()))

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use futures_util::StreamExt;
 use raptor_agent::secrets::Vault;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::fields::{self, settings};
 use raptor_machines::compute::{Driver, SecretLookup, local};
 use raptor_machines::config::{Config, Home, Modules};
@@ -29,7 +29,7 @@ use raptor_planner::machines::is_existing_host;
 use raptor_store::backup::Archive;
 use raptor_store::document::MemberRecord;
 use raptor_store::secrets::{AgeIdentity, Decryptor};
-use raptor_sys::process::runs_with_argument;
+use raptor_sys::process::any_has_argument;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::UdpSocket;
@@ -93,7 +93,7 @@ pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Su
 
     let vault = Arc::new(Vault::new(vec![Decryptor::Recovery(key.clone())]));
     vault.replace(Arc::new(secrets::records(document)));
-    let records = trust::machine_records(session, document);
+    let records = trust::trusted_machine_records(session, document);
     let secrets = vault.secret_lookup();
     let listings = list_with_all_drivers(session, &config, &secrets, cluster).await;
     let login = BackupLogin::new(session, &config, secrets, cluster);
@@ -203,7 +203,7 @@ fn check_local(name: &str, home: &Path, host: Option<&str>) -> SurvivorCheck {
     }
     let path = home.display();
     // Of another user's machines, only the processes are visible.
-    if local::is_running(home) || runs_with_argument(home) {
+    if local::is_running(home) || any_has_argument(home) {
         return SurvivorCheck::Found(format!("{name} is running (local, {path})"));
     }
     match home.try_exists() {
@@ -307,8 +307,9 @@ impl BackupLogin {
         cluster: ClusterId,
     ) -> Result<Self, CommandError> {
         let parent = std::env::temp_dir();
-        let directory = input_file::private_directory(&parent)
-            .map_err(|error| CommandError::file("create a directory in", &parent, &error))?;
+        let directory = input_file::create_private_temp_dir(&parent).map_err(|error| {
+            CommandError::file_operation("create a directory in", &parent, &error)
+        })?;
         let settings = ExecutorSettings {
             max_parallel: 1,
             identity_file: None,
@@ -394,9 +395,10 @@ impl BackupLogin {
             Ok(_) => SurvivorCheck::Unchecked(format!(
                 "{name} ({destination}): cannot check whether raptor is installed"
             )),
-            Err(error) => {
-                SurvivorCheck::Unchecked(format!("{name} ({destination}): {}", chain(&error.cause)))
-            }
+            Err(error) => SurvivorCheck::Unchecked(format!(
+                "{name} ({destination}): {}",
+                format_error_chain(&error.cause)
+            )),
         }
     }
 }
@@ -413,7 +415,10 @@ fn classify_login_failure(
         )),
         // Another machine now has this address.
         SshCause::HostKeyNotRecorded => SurvivorCheck::Gone,
-        _ => SurvivorCheck::Unchecked(format!("{name} ({destination}): {}", chain(cause))),
+        _ => SurvivorCheck::Unchecked(format!(
+            "{name} ({destination}): {}",
+            format_error_chain(cause)
+        )),
     }
 }
 

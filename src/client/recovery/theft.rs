@@ -9,24 +9,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raptor_api::deploy::records_with_removed;
+use raptor_api::deploy::all_app_records;
 use raptor_api::request::GetAuthorship;
 use raptor_api::{WriteRequest, fields};
 use raptor_machines::cluster_key;
 use raptor_machines::config::Home;
-use raptor_machines::executor::login_keys::{USER_OWNER_PREFIX, revocation};
+use raptor_machines::executor::login_keys::{USER_OWNER_PREFIX, revocation_changes};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::secret::{
-    CLUSTER_KEY, OWN_KEYS, POOL_KEY, PROOF_SECRET, STOLEN_REASON, is_stolen, mark_stolen,
+    BACKUP_MAC_KEY_SECRET, CLUSTER_SSH_KEY_SECRET, INTERNAL_SECRETS, POOL_SSH_KEY_SECRET,
+    STOLEN_REASON, is_stolen, mark_stolen,
 };
 use raptor_model::{
     EventKind, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp,
 };
-use raptor_planner::services::volumes::data_by_member;
+use raptor_planner::services::volumes::describe_data_by_member;
 use raptor_store::document::{
-    AuthoredChange, Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS,
+    AuthoredChange, Authorship, CONFIG_SECTION, MEMBERS_SECTION, MemberRecord,
+    RECOVERY_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION, TICKETS_SECTION,
 };
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -39,7 +41,7 @@ use crate::display::format_duration;
 use crate::error::{CommandError, ErrorKind};
 use crate::journal::{self, AuditEvent};
 use crate::machines::pool::Pool;
-use crate::recovery::theft::review::{Finding, Remedy, Review, reviewed};
+use crate::recovery::theft::review::{Finding, Remedy, Review, reviewed_write_ids};
 use crate::secrets;
 use crate::session::Session;
 
@@ -94,7 +96,7 @@ fn admitted_members(document: &Value, authorship: &Authorship) -> BTreeMap<NodeI
     let nodes: BTreeSet<NodeId> =
         recorded.chain(authorship.changes.iter().map(|change| change.author)).collect();
     let read = |node: NodeId| {
-        let record = &document[MEMBERS][node.to_string()];
+        let record = &document[MEMBERS_SECTION][node.to_string()];
         let name = Name::from_hostname(record["name"].as_str().unwrap_or(&node.short()));
         let placeholder = json!({"name": name, "added_at": wall_clock()});
         let record =
@@ -136,7 +138,7 @@ fn find_member(
     }
 
     let known = all.values().map(|member| member.name.as_str());
-    Err(CommandError::unknown(
+    Err(CommandError::unknown_name(
         "member",
         name_or_id,
         known,
@@ -156,7 +158,7 @@ async fn read_state(
 fn may_plant_key(change: &AuthoredChange) -> bool {
     match change.path.as_slice() {
         [section, name, fields @ ..]
-            if section == SECRETS && !OWN_KEYS.contains(&name.as_str()) =>
+            if section == SECRETS_SECTION && !INTERNAL_SECRETS.contains(&name.as_str()) =>
         {
             !change.is_removal && fields.first().is_none_or(|field| field == "values")
         }
@@ -182,13 +184,14 @@ impl<'g> Lockout<'g> {
         let (mut document, mut authorship) = read_state(&connection).await?;
         let (node, member) = find_member(&admitted_members(&document, &authorship), name_or_id)?;
         if node == connection.status.node {
-            connection = agent::prefer_another(session, &connection).await.ok_or_else(|| {
-                CommandError::user(format!(
-                    "only {} is reachable, and it is the stolen member",
-                    member.name
-                ))
-                .with_hint("run this on another full member, or name one with --connect")
-            })?;
+            connection =
+                agent::switch_to_other_member(session, &connection).await.ok_or_else(|| {
+                    CommandError::user(format!(
+                        "only {} is reachable, and it is the stolen member",
+                        member.name
+                    ))
+                    .with_hint("run this on another full member, or name one with --connect")
+                })?;
             (document, authorship) = read_state(&connection).await?;
         }
 
@@ -223,9 +226,9 @@ impl<'g> Lockout<'g> {
     }
 
     /// Describes the service data that is stored on the stolen member.
-    pub fn data(&self) -> Vec<String> {
+    pub fn describe_stolen_data(&self) -> Vec<String> {
         let mut data =
-            data_by_member(&records_with_removed(&self.document), &machines(&self.document));
+            describe_data_by_member(&all_app_records(&self.document), &machines(&self.document));
         data.remove(&self.node).into_iter().collect()
     }
 
@@ -237,8 +240,10 @@ impl<'g> Lockout<'g> {
     fn review(&self) -> Review<'_> {
         let Self { document, authorship, stolen, since, .. } = self;
         let me = self.connection.status.node;
-        let reviewed =
-            stolen.iter().flat_map(|node| reviewed(document, authorship, *node, me)).collect();
+        let reviewed = stolen
+            .iter()
+            .flat_map(|node| reviewed_write_ids(document, authorship, *node, me))
+            .collect();
         Review { document, authorship, stolen, since: since.unwrap_or_default(), reviewed }
     }
 
@@ -261,11 +266,13 @@ impl<'g> Lockout<'g> {
         }
 
         // A write to a setting that this host does not trust could let the thief back in.
-        let untrusted = trust::untrusted(self.session, &self.document[CONFIG]).unwrap_or_default();
+        let untrusted = trust::untrusted_settings(self.session, &self.document[CONFIG_SECTION])
+            .unwrap_or_default();
         for finding in &mut findings {
             let Ok(record) = finding.path.parse::<FieldPath>() else { continue };
-            let mut paths =
-                untrusted.iter().map(|setting| setting.path.under(&FieldPath::root().join(CONFIG)));
+            let mut paths = untrusted
+                .iter()
+                .map(|setting| setting.path.prefixed_with(&FieldPath::root().join(CONFIG_SECTION)));
             finding.is_way_in |=
                 paths.any(|path| path.relative_to(&record).or(record.relative_to(&path)).is_some());
         }
@@ -276,10 +283,10 @@ impl<'g> Lockout<'g> {
     ///
     /// That is the case if it founded the cluster or admitted the connected member, and the operator has not said
     /// when it was stolen. Evicting every member that it admitted could then destroy the cluster.
-    pub(crate) fn has_done_owners_work(&self) -> bool {
+    pub(crate) fn has_legitimate_writes(&self) -> bool {
         let status = &self.connection.status;
         let stolen = json!(self.node);
-        let admitter = &self.document[MEMBERS][status.node.to_string()]["added_by"];
+        let admitter = &self.document[MEMBERS_SECTION][status.node.to_string()]["added_by"];
         self.since.is_none() && (status.genesis.founder == self.node || *admitter == stolen)
     }
 
@@ -298,7 +305,7 @@ impl<'g> Lockout<'g> {
         // Members come first, because evicting a member adds its own writes to the findings.
         while let Some(finding) = self.next_removal(&asked) {
             asked.insert(finding.path.clone());
-            let may_be_own = self.session.yes && self.has_done_owners_work() && !finding.is_way_in;
+            let may_be_own = self.session.yes && self.has_legitimate_writes() && !finding.is_way_in;
             if may_be_own || !ask_yes_no(self.session, &finding.describe()).await? {
                 continue;
             }
@@ -310,7 +317,7 @@ impl<'g> Lockout<'g> {
                 let path = finding
                     .path
                     .parse::<FieldPath>()
-                    .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+                    .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
                 self.write(&note, vec![FieldChange::Unset { path }]).await?;
                 (self.document, self.authorship) = read_state(&self.connection).await?;
             }
@@ -365,7 +372,7 @@ impl<'g> Lockout<'g> {
     /// Evicts `node` as stolen. Returns `true` if it is a full member that was not marked as stolen before.
     async fn evict(&mut self, node: NodeId) -> Result<bool, CommandError> {
         self.stolen.insert(node);
-        agent::forget_stolen(self.session, &self.connection.status.cluster, node);
+        agent::mark_member_stolen(self.session, &self.connection.status.cluster, node);
         let Some(member) = admitted_members(&self.document, &self.authorship)
             .remove(&node)
             .filter(|member| !member.stolen)
@@ -381,7 +388,7 @@ impl<'g> Lockout<'g> {
         let request =
             WriteRequest { note: format!("evict {name} as stolen"), changes: marks.into() };
         let event = AuditEvent::new(EventKind::Machine, name, &format!("evicted {name} as stolen"));
-        journal::write_document(self.session, client, &request, Some(event)).await?;
+        journal::write_document_audited(self.session, client, &request, Some(event)).await?;
 
         // The stolen member may have written more while the operator was reading.
         (self.document, self.authorship) = read_state(&self.connection).await?;
@@ -392,7 +399,8 @@ impl<'g> Lockout<'g> {
     async fn write(&mut self, note: &str, changes: Vec<FieldChange>) -> Result<(), CommandError> {
         if !changes.is_empty() {
             let request = WriteRequest { note: note.to_owned(), changes };
-            journal::write_document(self.session, &self.connection.client, &request, None).await?;
+            journal::write_document_audited(self.session, &self.connection.client, &request, None)
+                .await?;
             self.document = self.connection.client.document().await?;
         }
         Ok(())
@@ -417,21 +425,21 @@ impl<'g> Lockout<'g> {
     ) -> Result<(), CommandError> {
         let written: Vec<Vec<String>> = self
             .review()
-            .changes()
+            .unreviewed_writes()
             .filter(|change| may_plant_key(change))
             .map(|change| change.path.clone())
             .collect();
         let is_new_theft =
-            is_new_theft || (report.had_root && is_stolen(&self.secrets(), PROOF_SECRET));
+            is_new_theft || (report.had_root && is_stolen(&self.secrets(), BACKUP_MAC_KEY_SECRET));
         let is_compromised = |keys: &[&str]| {
             is_new_theft
                 || written.iter().any(|path| path.iter().zip(keys).all(|(key, other)| key == other))
         };
 
         let entries = |section| self.document[section].as_object().cloned().unwrap_or_default();
-        let tickets = entries(TICKETS);
-        let keys = entries(SSH_KEYS);
-        let tickets = tickets.keys().filter(|id| is_compromised(&[TICKETS, id]));
+        let tickets = entries(TICKETS_SECTION);
+        let keys = entries(SSH_KEYS_SECTION);
+        let tickets = tickets.keys().filter(|id| is_compromised(&[TICKETS_SECTION, id]));
         let mut changes: Vec<_> = tickets.map(|id| fields::ticket(id).unset()).collect();
         if !changes.is_empty() {
             report.replaced.push("all tickets".to_owned());
@@ -444,28 +452,31 @@ impl<'g> Lockout<'g> {
             let Some(line) = line.as_str().filter(|line| *line != own_key.trim()) else { continue };
             let is_thiefs = self.stolen.iter().any(|node| node.to_string() == *owner);
             let may_be_stolen = if owner.starts_with(USER_OWNER_PREFIX) {
-                is_compromised(&[SSH_KEYS, owner])
+                is_compromised(&[SSH_KEYS_SECTION, owner])
             } else {
-                written.contains(&vec![SSH_KEYS.to_owned(), owner.clone()])
+                written.contains(&vec![SSH_KEYS_SECTION.to_owned(), owner.clone()])
             };
             let question =
                 format!("revoke the SSH key of a computer that may be the stolen one: {line}");
             if is_thiefs || (may_be_stolen && ask_yes_no(self.session, &question).await?) {
-                changes.extend(revocation(owner, line));
+                changes.extend(revocation_changes(owner, line));
                 report.replaced.push(format!("the SSH key {owner}"));
             }
         }
         self.write("revoke tickets and SSH keys", changes).await?;
 
-        let exposures =
-            self.exposures(|name| name != PROOF_SECRET && is_compromised(&[SECRETS, name]));
+        let exposures = self.exposures(|name| {
+            name != BACKUP_MAC_KEY_SECRET && is_compromised(&[SECRETS_SECTION, name])
+        });
         self.write("note which secrets the thief knows", exposures).await?;
         let secrets = self.secrets();
 
-        if is_compromised(&[RECOVERY]) || is_compromised(&[SECRETS, PROOF_SECRET]) {
+        if is_compromised(&[RECOVERY_KEYS_SECTION])
+            || is_compromised(&[SECRETS_SECTION, BACKUP_MAC_KEY_SECRET])
+        {
             // The members wait for the new recovery key, so that they encrypt no new secret for the old key.
             secrets::replace_recovery_key(self.session, &self.connection, &self.document).await?;
-            report.recovery_key = Some(home.recovery_file(self.connection.status.cluster_id));
+            report.recovery_key = Some(home.recovery_key_file(self.connection.status.cluster_id));
             report.replaced.push("the recovery key".to_owned());
             self.document = self.connection.client.document().await?;
         }
@@ -474,23 +485,26 @@ impl<'g> Lockout<'g> {
         });
         report.replaced.extend(stolen.map(|(name, _)| name.to_string()));
 
-        if fields::secret(CLUSTER_KEY).exists(&self.document)
-            && (is_compromised(&[SECRETS, CLUSTER_KEY])
-                || report.replaced.iter().any(|replaced| replaced == CLUSTER_KEY))
+        if fields::secret(CLUSTER_SSH_KEY_SECRET).exists(&self.document)
+            && (is_compromised(&[SECRETS_SECTION, CLUSTER_SSH_KEY_SECRET])
+                || report.replaced.iter().any(|replaced| replaced == CLUSTER_SSH_KEY_SECRET))
         {
             // Remove the secret first, because a value with a future date would stay the current value.
-            let removal = fields::secret(CLUSTER_KEY).unset();
-            if let Some(secrets) = self.document[SECRETS].as_object_mut() {
-                secrets.remove(CLUSTER_KEY);
+            let removal = fields::secret(CLUSTER_SSH_KEY_SECRET).unset();
+            if let Some(secrets) = self.document[SECRETS_SECTION].as_object_mut() {
+                secrets.remove(CLUSTER_SSH_KEY_SECRET);
             }
-            let key = cluster_key::generate(&self.document, wall_clock());
-            let key = key.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+            let key = cluster_key::new_key_change(&self.document, wall_clock());
+            let key =
+                key.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
             self.write("replace the cluster's SSH key", vec![removal, key]).await?;
         }
 
         let mut pool = Pool::read(self.session, &self.connection.client).await?;
         report.quarantined = pool.quarantine_hosts_of(&self.stolen).await?;
-        if is_compromised(&[SECRETS, POOL_KEY]) || is_stolen(&secrets, POOL_KEY) {
+        if is_compromised(&[SECRETS_SECTION, POOL_SSH_KEY_SECRET])
+            || is_stolen(&secrets, POOL_SSH_KEY_SECRET)
+        {
             report.quarantined.extend(self.replace_pool_key(pool, &written).await?);
         }
         Ok(())
@@ -503,24 +517,25 @@ impl<'g> Lockout<'g> {
         mut pool: Pool<'_>,
         written: &[Vec<String>],
     ) -> Result<BTreeSet<String>, CommandError> {
-        if pool.hosts.is_empty() && !fields::secret(POOL_KEY).exists(&self.document) {
+        if pool.hosts.is_empty() && !fields::secret(POOL_SSH_KEY_SECRET).exists(&self.document) {
             return Ok(BTreeSet::new());
         }
 
         // A host that the thief has listed would become a full member. But the owner may have added hosts
         // through the stolen member too, and then this host trusts the list.
-        let untrusted = trust::untrusted(self.session, &self.document[CONFIG])?;
-        let is_known =
-            untrusted.iter().all(|setting| setting.path.keys() != ["compute_types", POOL]);
+        let untrusted = trust::untrusted_settings(self.session, &self.document[CONFIG_SECTION])?;
+        let is_known = untrusted
+            .iter()
+            .all(|setting| setting.path.keys() != ["compute_types", POOL_COMPUTE_TYPE]);
         let is_suspect = |host: &str| {
-            let entry = [CONFIG, "compute_types", POOL, "hosts", host];
+            let entry = [CONFIG_SECTION, "compute_types", POOL_COMPUTE_TYPE, "hosts", host];
             !is_known
                 && written
                     .iter()
                     .any(|path| path.iter().zip(entry).all(|(key, other)| key == other))
         };
         let may_hide_host = self.has_forged_origin();
-        pool.lock_out(|host| may_hide_host || is_suspect(host)).await
+        pool.replace_stolen_key(|host| may_hide_host || is_suspect(host)).await
     }
 
     /// Returns whether the thief has written the field that ties a stolen member to its spare host, so that any
@@ -530,7 +545,7 @@ impl<'g> Lockout<'g> {
     fn has_forged_origin(&self) -> bool {
         let founder = self.connection.status.genesis.founder;
         self.stolen.iter().filter(|node| **node != founder).any(|node| {
-            let field = [MEMBERS, &node.to_string(), "request_id"];
+            let field = [MEMBERS_SECTION, &node.to_string(), "request_id"];
             self.authorship.changes.iter().any(|change| {
                 self.stolen.contains(&change.author)
                     && change.path.iter().zip(field).all(|(key, other)| key == other)

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use raptor_agent::secrets::unreadable;
+use raptor_agent::secrets::undecryptable_secrets;
 use raptor_api::{WriteRequest, fields};
 use raptor_machines::config::Home;
 use raptor_machines::recovery_key;
 use raptor_model::{Name, SecretRecords, Status};
-use raptor_store::document::{MEMBERS, RECOVERY, SECRETS};
+use raptor_store::document::{MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION};
 use raptor_store::secrets::Decryptor;
 use serde::Serialize;
 
@@ -16,7 +16,7 @@ use crate::connect::agent::Connection;
 use crate::connect::contexts::read_contexts;
 use crate::error::{CommandError, ErrorKind};
 use crate::secrets::values::SecretChanged;
-use crate::secrets::{self, recipients};
+use crate::secrets::{self, public_recovery_keys};
 use crate::session::Session;
 
 /// A cluster's recovery key, and where it is stored on this host.
@@ -33,7 +33,7 @@ pub struct RecoveryKey {
 
 /// The recovery keys in the home directory. The JSON output only describes the first.
 #[derive(Debug, Serialize)]
-pub struct KeptKeys {
+pub struct LocalRecoveryKeys {
     /// The first of the keys.
     #[serde(flatten)]
     pub first: RecoveryKey,
@@ -57,22 +57,22 @@ pub struct NewKeyPlan {
 /// # Errors
 ///
 /// Returns `error` if the home directory has no recovery key.
-pub fn kept_recovery_keys(
+pub fn local_recovery_keys(
     session: &Session,
     error: CommandError,
-) -> Result<KeptKeys, CommandError> {
+) -> Result<LocalRecoveryKeys, CommandError> {
     let home = Home::new(&session.home);
     let contexts = read_contexts(session)?;
     let name = session.cluster.as_ref().or(contexts.current.as_ref());
     let genesis = name.and_then(|name| contexts.contexts.get(name)?.genesis.as_ref());
-    let own = genesis.map(|genesis| home.recovery_file(genesis.cluster_id()));
+    let own = genesis.map(|genesis| home.recovery_key_file(genesis.cluster_id()));
 
-    let mut kept = recovery_key::kept(&home);
+    let mut kept = recovery_key::load_all(&home);
     if kept.iter().any(|kept| Some(&kept.path) == own.as_ref()) {
         kept.retain(|kept| Some(&kept.path) == own.as_ref());
     }
     let Some(first) = kept.first() else {
-        let directory = home.recovery_directory();
+        let directory = home.recovery_keys_directory();
         return Err(
             error.with_detail(format!("there is no recovery key in {}", directory.display()))
         );
@@ -82,7 +82,7 @@ pub fn kept_recovery_keys(
         path: Some(first.path.clone()),
         public: Some(first.key.recipient().to_string()),
     };
-    Ok(KeptKeys { first, paths: kept.into_iter().map(|kept| kept.path).collect() })
+    Ok(LocalRecoveryKeys { first, paths: kept.into_iter().map(|kept| kept.path).collect() })
 }
 
 /// Returns the cluster's recovery key, with its path if the home directory has it.
@@ -94,10 +94,10 @@ pub async fn find_recovery_key(
     session: &Session,
     connection: &Connection,
 ) -> Result<RecoveryKey, CommandError> {
-    let path = Home::new(&session.home).recovery_file(connection.status.cluster_id);
-    let ours =
-        recovery_key::load(&path).map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let known = recipients(&connection.client.sections(&[RECOVERY]).await?)?;
+    let path = Home::new(&session.home).recovery_key_file(connection.status.cluster_id);
+    let ours = recovery_key::load(&path)
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
+    let known = public_recovery_keys(&connection.client.sections(&[RECOVERY_KEYS_SECTION]).await?)?;
     let own = ours.map(|key| key.recipient()).filter(|key| known.contains(key));
     let public = own.as_ref().or(known.first());
     Ok(RecoveryKey {
@@ -112,7 +112,7 @@ pub async fn find_recovery_key(
 /// # Errors
 ///
 /// Fails if the cluster has no recovery key.
-pub async fn confirm_saved(
+pub async fn plan_confirm_saved(
     session: &Session,
     connection: Connection,
 ) -> Result<PlannedChange<'_, WriteRequest, SecretChanged>, CommandError> {
@@ -120,10 +120,10 @@ pub async fn confirm_saved(
         CommandError::user("the cluster has no recovery key")
             .with_hint("run `raptor secret recovery --new` to create one")
     })?;
-    let changes = vec![fields::recovery_saved().set(&public)];
+    let changes = vec![fields::saved_recovery_key().set(&public)];
     let request = WriteRequest { note: "confirm a copy of the recovery key".to_owned(), changes };
     Ok(PlannedChange::new(request.clone(), async move {
-        connection.client.write(&request).await?;
+        connection.client.write_document(&request).await?;
         Ok(SecretChanged { done: request.note, set: None })
     }))
 }
@@ -133,15 +133,18 @@ pub async fn confirm_saved(
 /// # Errors
 ///
 /// Fails if the new key could not read all secrets.
-pub async fn replace_recovery_key(
+pub async fn plan_key_replacement(
     session: &Session,
     connection: Connection,
 ) -> Result<PlannedChange<'_, NewKeyPlan, RecoveryKey>, CommandError> {
-    let document = connection.client.sections(&[MEMBERS, RECOVERY, SECRETS]).await?;
+    let document = connection
+        .client
+        .sections(&[MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION])
+        .await?;
     let home = Home::new(&session.home);
-    let path = home.recovery_file(connection.status.cluster_id);
+    let path = home.recovery_key_file(connection.status.cluster_id);
     let secrets = secrets::records(&document);
-    let decryptors = secrets::openers(&home)?;
+    let decryptors = secrets::load_decryption_keys(&home)?;
     check_no_secret_is_lost(&connection, &secrets, &decryptors).await?;
     let plan = NewKeyPlan { note: "create a new recovery key", path: path.clone() };
     Ok(PlannedChange::new(plan, async move {
@@ -159,7 +162,7 @@ async fn check_no_secret_is_lost(
     let members = connection.client.members().await?;
     let running = members.iter().filter(|member| member.status == Status::Alive);
     let running = running.map(|member| member.id).collect();
-    let lost = unreadable(secrets, decryptors, &running);
+    let lost = undecryptable_secrets(secrets, decryptors, &running);
     if lost.is_empty() {
         return Ok(());
     }

@@ -2,14 +2,17 @@
 
 use raptor_api::request::GetAppSecrets;
 use raptor_api::{ApiClient, WriteRequest, fields};
-use raptor_machines::cluster_key::{self, CLUSTER_KEY};
-use raptor_model::secret::{OWN_KEYS, POOL_KEY, SecretAccessError};
+use raptor_machines::cluster_key::{self, CLUSTER_SSH_KEY_SECRET};
+use raptor_model::secret::{INTERNAL_SECRETS, POOL_SSH_KEY_SECRET, SecretAccessError};
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
     FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
 };
-use raptor_store::document::{APPS, CONFIG, MEMBERS, RECOVERY, SECRETS, VOLUMES};
-use raptor_store::secrets::PROOF_SECRET;
+use raptor_store::document::{
+    APPS_SECTION, CONFIG_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION,
+    VOLUME_HISTORIES_SECTION,
+};
+use raptor_store::secrets::BACKUP_MAC_KEY_SECRET;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::Value;
@@ -19,13 +22,20 @@ use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;
 use crate::connect::reconnect_members::warn_if_cut_off;
-use crate::error::{CommandError, ErrorKind, user};
+use crate::error::{CommandError, ErrorKind, to_user_error};
 use crate::journal;
 use crate::secrets::{self, users_of};
 use crate::session::Session;
 
 /// The sections of the document that say who may read a secret, and what needs it.
-const SECTIONS: [&str; 6] = [APPS, CONFIG, MEMBERS, RECOVERY, SECRETS, VOLUMES];
+const SECTIONS: [&str; 6] = [
+    APPS_SECTION,
+    CONFIG_SECTION,
+    MEMBERS_SECTION,
+    RECOVERY_KEYS_SECTION,
+    SECRETS_SECTION,
+    VOLUME_HISTORIES_SECTION,
+];
 
 /// A callback that asks the user for the value of the named secret. A dry run does not call it.
 pub type AskValue = fn(&Name) -> Result<Zeroizing<String>, CommandError>;
@@ -104,7 +114,7 @@ pub enum Rotation<'a> {
 ///
 /// Fails if the member does not respond.
 pub async fn list(client: &ApiClient) -> Result<Vec<SecretRow>, CommandError> {
-    let document = client.sections(&[MEMBERS, SECRETS]).await?;
+    let document = client.sections(&[MEMBERS_SECTION, SECRETS_SECTION]).await?;
     Ok(rows(&secrets::records(&document), &document))
 }
 
@@ -118,7 +128,7 @@ pub async fn get(
     connection: Connection,
     name: Name,
 ) -> Result<PlannedChange<'_, ReadPlan, Zeroizing<String>>, CommandError> {
-    let document = connection.client.sections(&[SECRETS]).await?;
+    let document = connection.client.sections(&[SECRETS_SECTION]).await?;
     let records = secrets::records(&document);
     if !records.contains_key(&name) {
         return Err(unknown_secret(&name, &records));
@@ -131,7 +141,7 @@ pub async fn get(
                  these members",
             )
         };
-        secrets::read(session, &connection, &document, name.as_str(), unreadable).await
+        secrets::decrypt_and_audit(session, &connection, &document, name.as_str(), unreadable).await
     }))
 }
 
@@ -170,7 +180,7 @@ pub async fn set(
     // The new record would belong to the user, so every app could use it.
     if let Some(app) = known.app() {
         let refusal = SecretAccessError::OtherApp { name: name.to_string(), owner: app.to_owned() };
-        let error = user(&refusal);
+        let error = to_user_error(&refusal);
         return Err(error.with_hint(format!(
             "deploy the app with the new value, or run `raptor secret rotate {name}`"
         )));
@@ -197,9 +207,10 @@ pub async fn rotate(
     ask: AskValue,
 ) -> Result<Rotation<'_>, CommandError> {
     let document = connection.client.sections(&SECTIONS).await?;
-    if name.as_str() == CLUSTER_KEY {
-        let change = cluster_key::generate(&document, wall_clock());
-        let change = change.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    if name.as_str() == CLUSTER_SSH_KEY_SECRET {
+        let change = cluster_key::new_key_change(&document, wall_clock());
+        let change =
+            change.map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
         let request = WriteRequest { note: format!("rotate secret {name}"), changes: vec![change] };
         return Ok(Rotation::Automatic(PlannedChange::new(
             request.clone(),
@@ -207,7 +218,7 @@ pub async fn rotate(
         )));
     }
 
-    if name.as_str() == PROOF_SECRET {
+    if name.as_str() == BACKUP_MAC_KEY_SECRET {
         let error = CommandError::user(format!("{name} is derived from the recovery key"));
         return Err(error.with_hint("run `raptor secret recovery --new` to replace both"));
     }
@@ -216,7 +227,7 @@ pub async fn rotate(
     check_unmanaged(&name, known)?;
     if known.is_orphaned(name.as_str()) {
         let refusal = SecretAccessError::UnknownOwner { name: name.to_string() };
-        return Err(user(&refusal));
+        return Err(to_user_error(&refusal));
     }
 
     let record = SecretRecord::clone(known);
@@ -249,7 +260,8 @@ async fn encrypt_again(
         text.map(Into::into)
             .ok_or_else(|| CommandError::user(format!("this member cannot read {name}")))
     };
-    let record = secrets::with_value(session, &connection, &document, &name, record, text).await?;
+    let record =
+        secrets::with_encrypted_value(session, &connection, &document, &name, record, text).await?;
     let changes = vec![Update::Rotate.change(&name, &record)];
     let request = WriteRequest {
         note: format!("keep the values of {name}, and encrypt them again"),
@@ -295,10 +307,10 @@ pub async fn remove<'a>(
 /// Rejects the names of the secrets that raptor creates itself.
 fn check_settable(name: &Name) -> Result<(), CommandError> {
     let hint = match name.as_str() {
-        CLUSTER_KEY => "run `raptor secret rotate cluster-ssh` to replace it",
-        POOL_KEY => "run `raptor secret rotate pool-ssh` to replace it",
-        PROOF_SECRET => "run `raptor secret recovery --new` to replace it",
-        other if OWN_KEYS.contains(&other) => "choose another name",
+        CLUSTER_SSH_KEY_SECRET => "run `raptor secret rotate cluster-ssh` to replace it",
+        POOL_SSH_KEY_SECRET => "run `raptor secret rotate pool-ssh` to replace it",
+        BACKUP_MAC_KEY_SECRET => "run `raptor secret recovery --new` to replace it",
+        other if INTERNAL_SECRETS.contains(&other) => "choose another name",
         _ => return Ok(()),
     };
     Err(CommandError::user(format!("raptor itself creates the secret {name}")).with_hint(hint))
@@ -334,7 +346,7 @@ impl Update {
     /// Returns the change that writes `record`. A rotation only writes the values.
     fn change(self, name: &Name, record: &SecretRecord) -> FieldChange {
         match self {
-            Self::Create | Self::Replace => secrets::change(name, record),
+            Self::Create | Self::Replace => secrets::store_record_change(name, record),
             // Writing the owner and the selector again would make the user their author, and hide a forgery from
             // `evict --stolen`.
             Self::Rotate => fields::secret(name.as_str()).values().set(&record.values),
@@ -358,7 +370,7 @@ fn replace_value(
     PlannedChange::new(plan, async move {
         // The connected member may be a stolen one, which is cut off and does not know why.
         warn_if_cut_off(session, &connection);
-        let old = secrets::open(session, &document, connection.status.cluster_id)
+        let old = secrets::decryptor(session, &document, connection.status.cluster_id)
             .ok()
             .and_then(|open| open(name.as_str()).ok());
 
@@ -372,7 +384,8 @@ fn replace_value(
             Ok(text)
         };
         let mut record =
-            secrets::with_value(session, &connection, &document, &name, record, ask).await?;
+            secrets::with_encrypted_value(session, &connection, &document, &name, record, ask)
+                .await?;
         if is_same && let Some(old) = secrets::records(&document).get(&name) {
             keep_exposures(session, old, &mut record);
         }
@@ -385,7 +398,7 @@ fn replace_value(
 /// Copies the list of former recipients from `old` to `new`, because they still know a value that is stored
 /// again.
 fn keep_exposures(session: &Session, old: &SecretRecord, new: &mut SecretRecord) {
-    for (node, exposure) in old.to_rotate() {
+    for (node, exposure) in old.current_value_exposures() {
         session
             .note(&format!("the value is the same as before, so {} still knows it", exposure.name));
         for (id, value) in &mut new.values {
@@ -400,13 +413,13 @@ async fn write(
     request: WriteRequest,
     set: Option<Name>,
 ) -> Result<SecretChanged, CommandError> {
-    journal::write_document(session, &connection.client, &request, None).await?;
+    journal::write_document_audited(session, &connection.client, &request, None).await?;
     Ok(SecretChanged { done: request.note, set })
 }
 
 fn unknown_secret(name: &Name, records: &SecretRecords) -> CommandError {
     let known = records.keys().map(Name::as_str);
-    CommandError::unknown(
+    CommandError::unknown_name(
         "secret",
         name.as_str(),
         known,
@@ -427,7 +440,7 @@ fn rows(records: &SecretRecords, document: &Value) -> Vec<SecretRow> {
         holders.sort();
 
         let mut rotate = Vec::new();
-        for (id, exposure) in record.to_rotate() {
+        for (id, exposure) in record.current_value_exposures() {
             let node = exposure.name.to_string();
             rotate.push(FormerRecipient {
                 at: exposure.at,

@@ -10,8 +10,8 @@ use raptor_api::transport::file_body;
 use raptor_machines::binary::{self, Binary};
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactDirectory, Home};
-use raptor_model::{BUILD, FieldChange, Name, SecretRecord};
-use raptor_store::document::{RECOVERY, SECRETS};
+use raptor_model::{FieldChange, Name, RELEASE_VERSION, SecretRecord};
+use raptor_store::document::{RECOVERY_KEYS_SECTION, SECRETS_SECTION};
 use raptor_store::secrets::{AgeIdentity, age};
 use raptor_sys::{clock, files};
 use serde::Serialize;
@@ -25,7 +25,7 @@ use crate::error::{CommandError, ErrorKind};
 use crate::input_file::{InputFile, is_standard_input};
 use crate::session::Session;
 use crate::settings::source::ConfigSource;
-use crate::settings::write::{self, ConfigEdit, ConfigWrite, Written};
+use crate::settings::write::{self, ConfigEdit, ConfigWrite, ConfigWritten};
 use crate::transfer::Transfer;
 use crate::{configuration, journal, secrets};
 
@@ -95,7 +95,7 @@ pub fn remove<'a>(
     find_artefact(&artefacts(session, &source)?, name)?;
     let change = FieldChange::Unset { path: settings::artefacts().join(name.as_str()) };
     let edit = ConfigEdit::new(vec![change], Some(format!("remove artefact {name}")));
-    write::plan_with(session, source, edit)
+    write::plan_with_source(session, source, edit)
 }
 
 fn artefacts(
@@ -129,18 +129,18 @@ pub fn add(
     session: &Session,
     source: ConfigSource,
     artefact: NewArtefact,
-) -> Result<PlannedChange<'_, AddPlan, Written>, CommandError> {
+) -> Result<PlannedChange<'_, AddPlan, ConfigWritten>, CommandError> {
     let NewArtefact { file, name, mut target, seal } = artefact;
     let mut bytes =
         files::read_bounded(InputFile::open(session, &file)?.path(), ARTEFACT_BYTES_MAX)
-            .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+            .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
 
     let mut version = None;
     if target.is_some() || (seal.is_none() && binary::is_raptor(&bytes)) {
         let binary = read_binary(&file, bytes, target.as_deref())?;
-        if binary.version != BUILD {
+        if binary.version != RELEASE_VERSION {
             session.note(&format!(
-                "this is raptor {}: raptor {BUILD} will not install it on machines",
+                "this is raptor {}: raptor {RELEASE_VERSION} will not install it on machines",
                 binary.version
             ));
         }
@@ -177,11 +177,19 @@ pub fn add(
             Some(connection) => {
                 let request = PutBlob::new(BlobKind::Artefact, artefact.sha256.clone());
                 let transfer = Transfer::default();
-                let body =
-                    file_body(InspectReader::new(std::io::Cursor::new(bytes), transfer.counter()));
+                let body = file_body(InspectReader::new(
+                    std::io::Cursor::new(bytes),
+                    transfer.counting_callback(),
+                ));
                 let sending = connection.client.upload(&request, body);
                 transfer
-                    .show(session, name.as_str(), "sending", Some(artefact.bytes), sending)
+                    .run_with_own_display(
+                        session,
+                        name.as_str(),
+                        "sending",
+                        Some(artefact.bytes),
+                        sending,
+                    )
                     .await?;
             }
             // Without a cluster, keep the file on this host. Members get a raptor binary when a machine needs it, and
@@ -189,7 +197,7 @@ pub fn add(
             None => ArtefactDirectory::new(&Home::new(&session.home))
                 .insert(&bytes)
                 .map(drop)
-                .map_err(|error| CommandError::caused(ErrorKind::User, &error))?,
+                .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?,
         }
 
         let note = format!("add artefact {name}");
@@ -197,7 +205,7 @@ pub fn add(
             path: settings::artefacts().join(name.as_str()),
             value: json!(artefact),
         };
-        write::plan_with(session, source, ConfigEdit::new(vec![change], Some(note)))?
+        write::plan_with_source(session, source, ConfigEdit::new(vec![change], Some(note)))?
             .perform()
             .await
     }))
@@ -221,12 +229,14 @@ async fn encrypt(
     name: &Name,
     bytes: &[u8],
 ) -> Result<Vec<u8>, CommandError> {
-    let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    let failed =
+        |error: &dyn std::error::Error| CommandError::from_error_chain(ErrorKind::User, error);
     let Some(connection) = &source.connection else {
         return Err(CommandError::user("there is no cluster to store a secret in"));
     };
-    let document = &connection.client.sections(&[RECOVERY, SECRETS]).await?;
-    let random_seed = || clock::random::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
+    let document = &connection.client.sections(&[RECOVERY_KEYS_SECTION, SECRETS_SECTION]).await?;
+    let random_seed =
+        || clock::random_bytes::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
     let identity = if secrets::records(document).contains_key(name) {
         read_key(session, connection, document, name.as_str()).await?
     } else {
@@ -238,7 +248,7 @@ async fn encrypt(
             secrets::encrypted_change(session, connection, document, name, record, text).await?;
         let note = format!("set secret {name}");
         let request = WriteRequest { note, changes: vec![change] };
-        journal::write_document(session, &connection.client, &request, None).await?;
+        journal::write_document_audited(session, &connection.client, &request, None).await?;
         identity
     };
     age::seal(bytes, &[identity.recipient()], &*random_seed()?).map_err(|error| failed(&error))
@@ -252,8 +262,8 @@ async fn read_key(
     name: &str,
 ) -> Result<AgeIdentity, CommandError> {
     let unreadable = |reason: &str| CommandError::user(format!("the secret {name:?}: {reason}"));
-    let text = secrets::read(session, connection, document, name, unreadable).await?;
-    AgeIdentity::from_file(&text).map_err(|_| {
+    let text = secrets::decrypt_and_audit(session, connection, document, name, unreadable).await?;
+    AgeIdentity::parse_key_file(&text).map_err(|_| {
         CommandError::user(format!("the secret {name:?} is not a key for artefacts"))
             .with_hint("choose another name: raptor creates the secret")
     })
@@ -264,13 +274,14 @@ async fn read_key(
 /// # Errors
 ///
 /// Fails if the artefact is unknown or damaged, or if no key in the home directory can decrypt it.
-pub async fn get(
+pub async fn download_to_file(
     session: &Session,
     source: &ConfigSource,
     name: &Name,
     file: &Path,
 ) -> Result<usize, CommandError> {
-    let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    let failed =
+        |error: &dyn std::error::Error| CommandError::from_error_chain(ErrorKind::User, error);
     let all = artefacts(session, source)?;
     let artefact = find_artefact(&all, name)?;
     let Some(connection) = &source.connection else {
@@ -290,7 +301,7 @@ pub async fn get(
     let plaintext = match &artefact.sealed_with {
         None => bytes,
         Some(secret) => {
-            let document = connection.client.sections(&[SECRETS]).await?;
+            let document = connection.client.sections(&[SECRETS_SECTION]).await?;
             let key = read_key(session, connection, &document, secret).await?;
             age::open(&bytes, &[key]).map_err(|error| failed(&error))?
         }

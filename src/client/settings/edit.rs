@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use raptor_machines::config::durations::convert_durations;
+use raptor_machines::config::durations::convert_to_milliseconds;
 use raptor_machines::config::jsonc::{self, find_inexact_number};
 use raptor_model::text_decoding::decode;
 use raptor_model::{FieldChange, FieldPath};
@@ -24,7 +24,7 @@ pub struct EditableConfig {
 }
 
 /// A valid result of editing an [`EditableConfig`].
-pub struct Edited {
+pub struct EditedConfig {
     text: String,
     changes: Vec<FieldChange>,
 }
@@ -37,12 +37,13 @@ impl EditableConfig {
     /// Fails like [`ConfigSource::open`].
     pub async fn open(session: &Session) -> Result<Self, CommandError> {
         let source = ConfigSource::open(session).await?;
-        let before = source.own_layer(session)?;
+        let before = source.writable_layer(session)?;
         let text = match source.document {
             Some(_) => String::new(),
-            None => configuration::file_text(session)?,
+            None => configuration::read_user_file(session)?,
         };
-        let text = jsonc::update(&text, before.as_object().unwrap_or(&Map::new()));
+        let text =
+            jsonc::update_preserving_comments(&text, before.as_object().unwrap_or(&Map::new()));
         Ok(Self { before, text })
     }
 
@@ -51,16 +52,16 @@ impl EditableConfig {
     /// # Errors
     ///
     /// Returns the mistakes that the user can correct in the editor.
-    pub fn read(
+    pub fn read_and_validate(
         &self,
         session: &Session,
         source: &ConfigSource,
         file: &Path,
-    ) -> Result<Edited, CommandError> {
+    ) -> Result<EditedConfig, CommandError> {
         let edited = read_edited(file, &self.before)?;
         // Without a cluster, the write itself validates before it replaces the file.
         if let Some(document) = &source.document {
-            let known = configuration::problems(session, document)?;
+            let known = configuration::validation_problems(session, document)?;
             write::validate_document(session, document, &known, &edited.changes)?;
         }
         Ok(edited)
@@ -71,13 +72,13 @@ impl EditableConfig {
     /// # Errors
     ///
     /// Fails if the current configuration cannot be loaded.
-    pub fn conflict(
+    pub fn check_for_conflict(
         &self,
         session: &Session,
         source: &ConfigSource,
-        edited: &Edited,
+        edited: &EditedConfig,
     ) -> Result<Option<CommandError>, CommandError> {
-        Ok(conflict_error(&self.before, &source.own_layer(session)?, &edited.changes))
+        Ok(conflict_error(&self.before, &source.writable_layer(session)?, &edited.changes))
     }
 
     /// Plans to write what the user has edited.
@@ -89,23 +90,23 @@ impl EditableConfig {
         &self,
         session: &'a Session,
         source: ConfigSource,
-        edited: Edited,
+        edited: EditedConfig,
         note: Option<String>,
     ) -> Result<ConfigWrite<'a>, CommandError> {
-        let Edited { text, changes } = edited;
+        let EditedConfig { text, changes } = edited;
         let is_file = source.document.is_none();
         if changes.is_empty() && (!is_file || text == self.text) {
-            return Ok(write::unchanged());
+            return Ok(write::unchanged_result());
         }
         if !is_file {
-            return write::plan_with(session, source, ConfigEdit::new(changes, note));
+            return write::plan_with_source(session, source, ConfigEdit::new(changes, note));
         }
 
         let note = match note {
             None if changes.is_empty() => Some("change comments".to_owned()),
             note => note,
         };
-        write::plan_file(session, &text, ConfigEdit::new(changes, note))
+        write::plan_file_write(session, &text, ConfigEdit::new(changes, note))
     }
 }
 
@@ -134,8 +135,8 @@ fn conflict_error(
     let mut error: Option<CommandError> = None;
     for change in changes {
         let path = change.path();
-        let old = path.find(before);
-        let new = path.find(current);
+        let old = path.value_in(before);
+        let new = path.value_in(current);
         let wanted = match change {
             FieldChange::Set { value, .. } => Some(value),
             FieldChange::SetExact { .. } | FieldChange::Unset { .. } => None,
@@ -156,8 +157,9 @@ fn conflict_error(
 }
 
 /// Parses the edited text in `file`, and computes how its values differ from `before`.
-fn read_edited(file: &Path, before: &Value) -> Result<Edited, CommandError> {
-    let bytes = std::fs::read(file).map_err(|error| CommandError::file("read", file, &error))?;
+fn read_edited(file: &Path, before: &Value) -> Result<EditedConfig, CommandError> {
+    let bytes =
+        std::fs::read(file).map_err(|error| CommandError::file_operation("read", file, &error))?;
     let text = decode(&bytes).map_err(|error| {
         CommandError::config(format!("the configuration cannot be read: {error}"))
     })?;
@@ -168,8 +170,8 @@ fn read_edited(file: &Path, before: &Value) -> Result<Edited, CommandError> {
     if !after.is_object() {
         return Err(CommandError::config("the configuration must be a JSON object"));
     }
-    convert_durations(&FieldPath::root(), &mut after);
-    Ok(Edited { text: text.into_owned(), changes: diff(before, &after) })
+    convert_to_milliseconds(&FieldPath::root(), &mut after);
+    Ok(EditedConfig { text: text.into_owned(), changes: diff(before, &after) })
 }
 
 /// Rejects a text that contains a number with too many digits to be stored exactly.

@@ -3,7 +3,7 @@
 use raptor_api::ApiClient;
 use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
 use raptor_model::{FieldChange, FieldPath};
-use raptor_store::document::{CONFIG, HistoryEntry};
+use raptor_store::document::{CONFIG_SECTION, HistoryEntry};
 
 use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;
@@ -15,7 +15,10 @@ use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 /// # Errors
 ///
 /// Fails if the member's history has no such change.
-pub async fn entry(client: &ApiClient, id: Option<String>) -> Result<HistoryEntry, CommandError> {
+pub async fn find_entry(
+    client: &ApiClient,
+    id: Option<String>,
+) -> Result<HistoryEntry, CommandError> {
     let id = if let Some(id) = id {
         id
     } else {
@@ -43,11 +46,13 @@ pub async fn revert<'a>(
     id: &str,
     note: Option<String>,
 ) -> Result<ConfigWrite<'a>, CommandError> {
-    let source = ConfigSource::of_cluster(session).await?;
-    let entry = entry(&source.client()?, Some(id.to_owned())).await?;
-    let changes = entry.revert().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let source = ConfigSource::open_requiring_cluster(session).await?;
+    let entry = find_entry(&source.client()?, Some(id.to_owned())).await?;
+    let changes = entry
+        .reverting_changes()
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
 
-    let config = FieldPath::root().join(CONFIG);
+    let config = FieldPath::root().join(CONFIG_SECTION);
     let relative_to_config = |change: FieldChange| {
         let path = change.path().relative_to(&config).filter(|path| !path.is_root())?;
         Some(change.with_path(path))
@@ -61,5 +66,5 @@ pub async fn revert<'a>(
     let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));
     // The earlier values come from a member, so this host does not trust them.
     let edit = ConfigEdit { is_own: false, ..ConfigEdit::new(changes, Some(note)) };
-    write::plan_with(session, source, edit)
+    write::plan_with_source(session, source, edit)
 }

@@ -2,7 +2,7 @@
 
 use raptor_agent::process::hooks::{self, HookRun};
 use raptor_machines::config::Home;
-use raptor_machines::config::error::nearest;
+use raptor_machines::config::error::most_similar_name;
 use raptor_model::{Hook, HookEvent};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -39,16 +39,16 @@ pub async fn plan<'a>(
 ) -> Result<PlannedChange<'a, Vec<PlannedHook>, Vec<HookRun>>, CommandError> {
     let document = ConfigSource::open(session).await?.document;
 
-    let loaded = trust::confirmed(session, document.as_ref(), |setting| {
+    let loaded = trust::confirm_and_load_config(session, document.as_ref(), |setting| {
         let is_of_event = setting.value["event"].as_str().is_none_or(|event| event == name);
-        setting.section() == "hooks" && (setting.name() == Some(name) || is_of_event)
+        setting.section() == "hooks" && (setting.entry_name() == Some(name) || is_of_event)
     });
     let mut chosen = loaded.await?.config.hooks;
     let event = HookEvent::ALL.into_iter().find(|event| event.name() == name);
     if event.is_none() && !chosen.contains_key(name) {
         let names = chosen.keys().map(String::as_str).chain(HookEvent::ALL.map(HookEvent::name));
         let error = CommandError::user(format!("there is no hook and no event named {name}"));
-        return Err(match nearest(name, names) {
+        return Err(match most_similar_name(name, names) {
             Some(nearest) => error.with_hint(format!("did you mean {nearest}?")),
             None => error,
         });

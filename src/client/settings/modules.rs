@@ -54,7 +54,11 @@ pub async fn install<'a>(
             .push(FieldChange::Set { path: settings::modules().join(name), value: json!(inline) });
     }
     let note = format!("install {}", names.join(", "));
-    write::plan_with(session, source, ConfigEdit { lines, ..ConfigEdit::new(changes, Some(note)) })
+    write::plan_with_source(
+        session,
+        source,
+        ConfigEdit { lines, ..ConfigEdit::new(changes, Some(note)) },
+    )
 }
 
 /// Plans to remove an installed module.
@@ -82,7 +86,7 @@ pub async fn remove<'a>(
     let change = FieldChange::Unset { path: settings::modules().join(module) };
     let lines = vec![format!("{note}\n")];
     let edit = ConfigEdit { lines, ..ConfigEdit::new(vec![change], Some(note)) };
-    write::plan_with(session, source, edit)
+    write::plan_with_source(session, source, edit)
 }
 
 /// Describes a packed module by its number of files, its digest and its Git revision.
@@ -113,8 +117,8 @@ fn installed(
     session: &Session,
     source: &ConfigSource,
 ) -> Result<serde_json::Map<String, Value>, CommandError> {
-    let effective = configuration::load(session, source.document.as_ref())?;
-    let modules = settings::modules().find(&effective).and_then(Value::as_object).cloned();
+    let effective = configuration::load_merged_json(session, source.document.as_ref())?;
+    let modules = settings::modules().value_in(&effective).and_then(Value::as_object).cloned();
     let mut modules = modules.unwrap_or_default();
     modules.retain(|name, _| !name.starts_with("_comment"));
     Ok(modules)
@@ -213,8 +217,8 @@ fn pack_modules(
     source: &str,
     revision: Option<&str>,
 ) -> Result<Vec<(String, InlineModule)>, CommandError> {
-    let found =
-        find_modules(directory).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
+    let found = find_modules(directory)
+        .map_err(|error| CommandError::from_error_chain(ErrorKind::Config, &error))?;
     if found.is_empty() {
         return Err(CommandError::user(format!("there is no module in {source}")).with_hint(
             "a module is a directory with module.toml; a repository may have several in provisioning/ and \
@@ -245,7 +249,7 @@ fn without_credentials(url: &str) -> String {
 /// commit.
 fn clone_repository(url: &str, revision: Option<&str>) -> Result<(TempDir, String), CommandError> {
     let directory = tempfile::tempdir().map_err(|error| {
-        CommandError::file("create", Path::new("a temporary directory"), &error)
+        CommandError::file_operation("create", Path::new("a temporary directory"), &error)
     })?;
     let path = directory.path().display().to_string();
     // Run no hooks, neither the repository's nor the user's.

@@ -2,7 +2,7 @@
 
 use raptor_machines::config::pending::PendingEdit;
 use raptor_model::display::abridged_list;
-use raptor_store::document::CONFIG;
+use raptor_store::document::CONFIG_SECTION;
 
 use crate::change::{PlannedChange, Prepared};
 use crate::configuration::pending_edits;
@@ -15,12 +15,12 @@ use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 const MAX_SHOWN_KEYS: usize = 5;
 
 /// The edits in the user's configuration file that have not been applied to the cluster yet.
-pub struct Pending {
+pub struct PendingEdits {
     source: ConfigSource,
     edits: Vec<PendingEdit>,
 }
 
-impl Pending {
+impl PendingEdits {
     /// Compares the file with the cluster.
     ///
     /// # Errors
@@ -29,9 +29,11 @@ impl Pending {
     pub async fn find(session: &Session) -> Result<Self, CommandError> {
         let source = ConfigSource::open(session).await?;
         let edits = match (&source.connection, &source.document) {
-            (Some(connection), Some(document)) => {
-                pending_edits::find(session, connection.status.cluster_id, document)?
-            }
+            (Some(connection), Some(document)) => pending_edits::find_and_update_baseline(
+                session,
+                connection.status.cluster_id,
+                document,
+            )?,
             _ => Vec::new(),
         };
         Ok(Self { source, edits })
@@ -55,7 +57,7 @@ impl Pending {
         if self.has_conflicts() && !force {
             let error = CommandError::user(format!(
                 "{} conflicts with changes in the cluster, so nothing was applied",
-                session.mutable_config().display()
+                session.mutable_config_path().display()
             ));
             let conflicts =
                 self.edits.iter().filter(|edit| edit.is_conflict).map(ToString::to_string);
@@ -67,9 +69,9 @@ impl Pending {
 
         let client = self.source.client()?;
         let lines = self.edits.iter().map(|edit| format!("{edit}\n")).collect();
-        let changes = self.edits.iter().map(PendingEdit::change).collect();
+        let changes = self.edits.iter().map(PendingEdit::to_change).collect();
         let edit = ConfigEdit { lines, ..ConfigEdit::new(changes, note) };
-        let change = match write::plan_with(session, self.source, edit)? {
+        let change = match write::plan_with_source(session, self.source, edit)? {
             Prepared::Change(change) => change,
             unneeded @ Prepared::Unneeded(_) => return Ok(unneeded),
         };
@@ -78,7 +80,11 @@ impl Pending {
             let written = change.perform.await?;
             // Comparing again moves the applied edits into the baseline.
             let cluster = client.status().await?.cluster_id;
-            pending_edits::find(session, cluster, &client.sections(&[CONFIG]).await?)?;
+            pending_edits::find_and_update_baseline(
+                session,
+                cluster,
+                &client.sections(&[CONFIG_SECTION]).await?,
+            )?;
             Ok(written)
         })))
     }
@@ -90,16 +96,19 @@ impl Pending {
 /// # Errors
 ///
 /// Fails if the user interrupts the question, or if the edits have changed while the user considered them.
-pub async fn remind(session: &Session, may_offer: bool) -> Result<Option<Pending>, CommandError> {
+pub async fn remind_and_offer_apply(
+    session: &Session,
+    may_offer: bool,
+) -> Result<Option<PendingEdits>, CommandError> {
     if !pending_edits::may_have_edits(session).unwrap_or(false) {
         return Ok(None);
     }
-    let Ok(pending) = Pending::find(session).await else { return Ok(None) };
+    let Ok(pending) = PendingEdits::find(session).await else { return Ok(None) };
     if pending.edits.is_empty() {
         return Ok(None);
     }
 
-    let heading = format!("{} has pending edits", session.mutable_config().display());
+    let heading = format!("{} has pending edits", session.mutable_config_path().display());
     let can_ask = !session.yes && !session.dry_run && session.ui.is_interactive();
     if !may_offer || !can_ask || pending.has_conflicts() {
         let keys = abridged_list(pending.edits.iter().map(|edit| &edit.path), MAX_SHOWN_KEYS);
@@ -117,7 +126,7 @@ pub async fn remind(session: &Session, may_offer: bool) -> Result<Option<Pending
         return Ok(None);
     }
 
-    let current = Pending::find(session).await?;
+    let current = PendingEdits::find(session).await?;
     if current.edits != pending.edits {
         let error = CommandError::user(
             "the file or the cluster has changed in the meantime, so nothing was applied",

@@ -4,8 +4,8 @@ use raptor_api::fields::{self, settings};
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::cloud::DRIVERS as CLOUDS;
 use raptor_machines::config::{Config, LoadedConfig};
-use raptor_model::pool::{NO_WORKERS, POOL};
-use raptor_model::scaling_rule::AUTO;
+use raptor_model::pool::{NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE};
+use raptor_model::scaling_rule::AUTO_COMPUTE_TYPE;
 use raptor_model::{FieldChange, Name, ScalingRule, ScalingRules};
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
@@ -26,7 +26,7 @@ use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 ///
 /// Fails if no member responds.
 pub async fn list(session: &Session) -> Result<ScalingRules, CommandError> {
-    let source = ConfigSource::of_cluster(session).await?;
+    let source = ConfigSource::open_requiring_cluster(session).await?;
     let mut rules =
         configuration::load_with_untrusted(session, source.document.as_ref())?.config.rules;
     rules.retain(|_, rule| !rule.has_ended(wall_clock()));
@@ -53,7 +53,7 @@ pub async fn add<'a>(
     let change =
         FieldChange::Set { path: settings::rule(name.as_str()), value: without_nulls(json!(rule)) };
     let edit = ConfigEdit::new(vec![change], Some(format!("add rule {name}")));
-    write::plan_with(session, source, edit)
+    write::plan_with_source(session, source, edit)
 }
 
 /// Plans to remove the rule `name`. Its machines stay.
@@ -65,7 +65,7 @@ pub async fn remove<'a>(
     session: &'a Session,
     name: &Name,
 ) -> Result<ConfigWrite<'a>, CommandError> {
-    let source = ConfigSource::of_cluster(session).await?;
+    let source = ConfigSource::open_requiring_cluster(session).await?;
     let rules = configuration::load_with_untrusted(session, source.document.as_ref())?.config.rules;
     let path = settings::rule(name.as_str());
 
@@ -74,7 +74,7 @@ pub async fn remove<'a>(
         source.document.as_ref().is_some_and(|document| fields::setting(&path).exists(document));
     if !is_written && !rules.contains_key(name.as_str()) {
         let known = rules.keys().map(String::as_str);
-        return Err(CommandError::unknown(
+        return Err(CommandError::unknown_name(
             "rule",
             name.as_str(),
             known,
@@ -84,7 +84,7 @@ pub async fn remove<'a>(
 
     let edit =
         ConfigEdit::new(vec![FieldChange::Unset { path }], Some(format!("remove rule {name}")));
-    write::plan_with(session, source, edit)
+    write::plan_with_source(session, source, edit)
 }
 
 /// Plans to set both limits of the rule `name` to `count`. An empty list keeps the rule's compute types.
@@ -137,7 +137,7 @@ pub async fn scale<'a>(
 ));
     }
 
-    write::plan_with(session, source, ConfigEdit::new(changes, Some(note)))
+    write::plan_with_source(session, source, ConfigEdit::new(changes, Some(note)))
 }
 
 /// Pauses or resumes the creation and removal of machines.
@@ -152,14 +152,14 @@ pub async fn set_paused(
 ) -> Result<(), CommandError> {
     let change = pause_change(is_paused);
     let before = client.sections(&CONFIG_SECTIONS).await?;
-    let known = configuration::problems(session, &before)?;
+    let known = configuration::validation_problems(session, &before)?;
     let after = write::validate_document(session, &before, &known, std::slice::from_ref(&change))?;
 
     if after != before {
         let note = format!("set {}", change.path());
         let event = AuditEvent::config_change(&note);
         let request = WriteRequest { note, changes: vec![fields::config_change(&change)] };
-        journal::write_document(session, client, &request, Some(event)).await?;
+        journal::write_document_audited(session, client, &request, Some(event)).await?;
     }
     Ok(())
 }
@@ -177,7 +177,7 @@ fn pause_change(is_paused: bool) -> FieldChange {
 /// Returns the list of compute types to store in a rule. `auto` becomes an empty list, which means the same
 /// and also suits a rule that selects one compute type.
 fn stored_list(compute_types: Vec<String>) -> Vec<String> {
-    if compute_types == [AUTO] { Vec::new() } else { compute_types }
+    if compute_types == [AUTO_COMPUTE_TYPE] { Vec::new() } else { compute_types }
 }
 
 /// Fails if the rule names a compute type that cannot provide its machines.
@@ -189,8 +189,8 @@ async fn check_compute_types(
     let LoadedConfig { config, modules, .. } = loaded;
     let server_type = rule.server_type().unwrap_or(&config.default_server_type);
     for compute_type in rule.compute_types.iter().map(String::as_str).chain(rule.compute_type()) {
-        if compute_type == POOL && rule.role.is_worker() {
-            return Err(CommandError::usage(NO_WORKERS));
+        if compute_type == POOL_COMPUTE_TYPE && rule.role.is_worker() {
+            return Err(CommandError::usage(NO_WORKERS_MESSAGE));
         }
         let checked = check_types_fit(session, config, modules, compute_type, server_type).await;
         checked.map_err(|error| {

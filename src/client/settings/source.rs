@@ -4,9 +4,9 @@ use std::path::Path;
 
 use raptor_agent::cluster::configuration_problems;
 use raptor_api::ApiClient;
-use raptor_api::fields::CLUSTER;
+use raptor_api::fields::CLUSTER_SECTION;
 use raptor_machines::config::LayerName;
-use raptor_store::document::CONFIG;
+use raptor_store::document::CONFIG_SECTION;
 use serde_json::Value;
 
 use crate::configuration::{self, pending_edits};
@@ -16,7 +16,7 @@ use crate::input_file::InputFile;
 use crate::session::Session;
 
 /// The sections of the document that loading the configuration needs.
-pub(crate) const CONFIG_SECTIONS: [&str; 2] = [CLUSTER, CONFIG];
+pub(crate) const CONFIG_SECTIONS: [&str; 2] = [CLUSTER_SECTION, CONFIG_SECTION];
 
 /// The place where the configuration is stored: the cluster's document, or this host's file if there is no
 /// cluster.
@@ -35,9 +35,9 @@ impl ConfigSource {
     /// Fails if there is a cluster, but no member responds.
     pub async fn open(session: &Session) -> Result<Self, CommandError> {
         // A login needs the SSH settings, so a broken file looks like an unreachable cluster.
-        let connection = agent::open_if_any(session)
-            .await
-            .map_err(|error| configuration::load(session, None).err().unwrap_or(error))?;
+        let connection = agent::open_if_any(session).await.map_err(|error| {
+            configuration::load_merged_json(session, None).err().unwrap_or(error)
+        })?;
         match connection {
             Some(connection) => Self::read(connection).await,
             None => Ok(Self { connection: None, document: None }),
@@ -49,7 +49,7 @@ impl ConfigSource {
     /// # Errors
     ///
     /// Also fails if there is no cluster.
-    pub async fn of_cluster(session: &Session) -> Result<Self, CommandError> {
+    pub async fn open_requiring_cluster(session: &Session) -> Result<Self, CommandError> {
         Self::read(agent::open(session).await?).await
     }
 
@@ -69,9 +69,9 @@ impl ConfigSource {
     }
 
     /// Returns the layer that changes are written to.
-    pub(crate) fn own_layer(&self, session: &Session) -> Result<Value, CommandError> {
+    pub(crate) fn writable_layer(&self, session: &Session) -> Result<Value, CommandError> {
         let name = if self.document.is_some() { LayerName::Document } else { LayerName::File };
-        configuration::layer(session, name, self.document.as_ref())
+        configuration::read_layer(session, name, self.document.as_ref())
     }
 }
 
@@ -86,9 +86,9 @@ pub async fn read(session: &Session, layer: Option<LayerName>) -> Result<Value, 
         Some(_) => None,
     };
     match (layer, &document) {
-        (Some(name), _) => configuration::layer(session, name, document.as_ref()),
-        (None, Some(document)) => pending_edits::in_force(session, document),
-        (None, None) => configuration::load(session, None),
+        (Some(name), _) => configuration::read_layer(session, name, document.as_ref()),
+        (None, Some(document)) => pending_edits::effective_config(session, document),
+        (None, None) => configuration::load_merged_json(session, None),
     }
 }
 
@@ -99,7 +99,7 @@ pub async fn read(session: &Session, layer: Option<LayerName>) -> Result<Value, 
 /// Fails like [`read`].
 pub async fn export(session: &Session) -> Result<Value, CommandError> {
     let source = ConfigSource::open(session).await?;
-    let Some(document) = &source.document else { return source.own_layer(session) };
+    let Some(document) = &source.document else { return source.writable_layer(session) };
 
     let (layer, problems) = configuration::layer_without_invalid_values(session, document)?;
     for problem in &problems {
@@ -116,8 +116,8 @@ pub async fn export(session: &Session) -> Result<Value, CommandError> {
 /// # Errors
 ///
 /// Returns the problems of the file.
-pub fn check(session: &Session, file: Option<&Path>) -> Result<(), CommandError> {
-    let Some(file) = file else { return configuration::load(session, None).map(drop) };
+pub fn validate_file(session: &Session, file: Option<&Path>) -> Result<(), CommandError> {
+    let Some(file) = file else { return configuration::load_merged_json(session, None).map(drop) };
 
     let file = InputFile::open(session, file)?;
     match configuration::check_file(session, file.path()) {
@@ -129,7 +129,7 @@ pub fn check(session: &Session, file: Option<&Path>) -> Result<(), CommandError>
 }
 
 /// Returns whether `file` is this host's `mutable_config.json`.
-pub fn is_own_file(session: &Session, file: &Path) -> bool {
-    let own = session.mutable_config().canonicalize();
+pub fn is_mutable_config_file(session: &Session, file: &Path) -> bool {
+    let own = session.mutable_config_path().canonicalize();
     own.is_ok_and(|own| file.canonicalize().is_ok_and(|file| file == own))
 }

@@ -1,6 +1,6 @@
 //! Reads the value of `config set`: JSON, or a bare word where the schema allows a string.
 
-use raptor_machines::config::durations::{convert_durations, is_duration};
+use raptor_machines::config::durations::{convert_to_milliseconds, is_duration_setting};
 use raptor_machines::config::jsonc::find_inexact_number;
 use raptor_model::{FieldChange, FieldPath, Json};
 use serde_json::Value;
@@ -13,14 +13,14 @@ use crate::error::CommandError;
 /// # Errors
 ///
 /// Fails if `text` does not have the type of the setting.
-pub fn set(path: FieldPath, text: &str) -> Result<FieldChange, CommandError> {
+pub fn change_setting_path(path: FieldPath, text: &str) -> Result<FieldChange, CommandError> {
     let value = parse(&path, text)?;
     if find_inexact_number(value.as_str()).is_some() {
         return Ok(FieldChange::SetExact { path, value });
     }
 
     let mut value = value.to_value();
-    convert_durations(&path, &mut value);
+    convert_to_milliseconds(&path, &mut value);
     Ok(FieldChange::Set { path, value })
 }
 
@@ -36,7 +36,7 @@ fn parse(path: &FieldPath, text: &str) -> Result<Json, CommandError> {
     let expected = match (type_at(&configuration::schema(), path), json) {
         (Some("string"), _) | (None, Err(_)) => return Ok(Json::from(&Value::from(text))),
         (_, Ok(json)) => return Ok(json),
-        _ if is_duration(path) => match humantime::parse_duration(text) {
+        _ if is_duration_setting(path) => match humantime::parse_duration(text) {
             Ok(_) => return Ok(Json::from(&Value::from(text))),
             Err(_) => "milliseconds, or a duration such as 30s",
         },

@@ -12,8 +12,8 @@ use raptor_api::{WriteRequest, fields};
 use raptor_machines::config::{LayerName, Problem, jsonc};
 use raptor_model::FieldChange;
 use raptor_model::display::abridged_list;
-use raptor_model::shell::hint_argument;
-use raptor_store::document::CONFIG;
+use raptor_model::shell::quote_for_hint;
+use raptor_store::document::CONFIG_SECTION;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -29,7 +29,7 @@ use crate::settings::source::ConfigSource;
 const MAX_SHOWN_PROBLEMS: usize = 5;
 
 /// A planned write to the configuration, or its result if nothing would change.
-pub type ConfigWrite<'a> = Prepared<'a, WritePlan, Written>;
+pub type ConfigWrite<'a> = Prepared<'a, WritePlan, ConfigWritten>;
 
 /// Changes of the configuration that have not been validated yet.
 pub(crate) struct ConfigEdit {
@@ -63,7 +63,7 @@ pub struct WritePlan {
 
 /// The result of a write to the configuration.
 #[derive(Debug, Serialize)]
-pub struct Written {
+pub struct ConfigWritten {
     /// The note that describes the write, or `None` if nothing had to be changed.
     pub written: Option<String>,
     /// The message that tells the user where the change was saved.
@@ -72,8 +72,8 @@ pub struct Written {
 }
 
 /// Returns the result for a write that would change nothing.
-pub(crate) fn unchanged<'a>() -> ConfigWrite<'a> {
-    Prepared::Unneeded(Written { written: None, message: "no changes".to_owned() })
+pub(crate) fn unchanged_result<'a>() -> ConfigWrite<'a> {
+    Prepared::Unneeded(ConfigWritten { written: None, message: "no changes".to_owned() })
 }
 
 /// Plans to write `changes`. `note` is for the log.
@@ -87,14 +87,14 @@ pub async fn plan(
     note: Option<String>,
 ) -> Result<ConfigWrite<'_>, CommandError> {
     if changes.is_empty() {
-        return Ok(unchanged());
+        return Ok(unchanged_result());
     }
 
     let edit = ConfigEdit::new(changes, note);
     if edit.changes.iter().all(is_needed_to_connect) {
-        return plan_file(session, &configuration::file_text(session)?, edit);
+        return plan_file_write(session, &configuration::read_user_file(session)?, edit);
     }
-    plan_with(session, ConfigSource::open(session).await?, edit)
+    plan_with_source(session, ConfigSource::open(session).await?, edit)
 }
 
 /// Returns whether `change` sets a value that this host needs before it can read the cluster's document.
@@ -108,25 +108,25 @@ fn is_needed_to_connect(change: &FieldChange) -> bool {
 }
 
 /// Like [`plan`], with a `source` that the caller has read.
-pub(crate) fn plan_with(
+pub(crate) fn plan_with_source(
     session: &Session,
     source: ConfigSource,
     edit: ConfigEdit,
 ) -> Result<ConfigWrite<'_>, CommandError> {
     let (Some(connection), Some(document)) = (source.connection, source.document) else {
-        return plan_file(session, &configuration::file_text(session)?, edit);
+        return plan_file_write(session, &configuration::read_user_file(session)?, edit);
     };
     let ConfigEdit { changes: requested, note, lines, is_own } = edit;
 
-    let layer = &document[CONFIG];
-    let known = configuration::problems(session, &document)?;
+    let layer = &document[CONFIG_SECTION];
+    let known = configuration::validation_problems(session, &document)?;
     let changes = with_obstacles_removed(requested.clone(), layer, &known);
     let after = validate_document(session, &document, &known, &changes)?;
     if is_own {
-        trust::remember_changes(session, layer, &changes)?;
+        trust::trust_own_changes(session, layer, &changes)?;
     }
     if after == document {
-        return Ok(unchanged());
+        return Ok(unchanged_result());
     }
 
     let request =
@@ -136,8 +136,10 @@ pub(crate) fn plan_with(
         async move {
             warn_if_cut_off(session, &connection);
             let event = AuditEvent::config_change(&request.note);
-            journal::write_document(session, &connection.client, &request, Some(event)).await?;
-            for problem in configuration::problems(session, &after)?.iter().take(MAX_SHOWN_PROBLEMS)
+            journal::write_document_audited(session, &connection.client, &request, Some(event))
+                .await?;
+            for problem in
+                configuration::validation_problems(session, &after)?.iter().take(MAX_SHOWN_PROBLEMS)
             {
                 session
                     .note(&format!("still invalid: {}", configuration_problems::to_text(problem)));
@@ -145,17 +147,17 @@ pub(crate) fn plan_with(
             warn_if_still_in_file(session, &requested)?;
 
             let message = format!("saved for the whole cluster: {}", request.note);
-            Ok(Written { written: Some(request.note), message })
+            Ok(ConfigWritten { written: Some(request.note), message })
         },
     )))
 }
 
 /// Warns about each setting that `changes` remove but that this host's file still has.
 fn warn_if_still_in_file(session: &Session, changes: &[FieldChange]) -> Result<(), CommandError> {
-    let file = configuration::layer(session, LayerName::File, None)?;
+    let file = configuration::read_layer(session, LayerName::File, None)?;
     let removed = changes.iter().filter(|change| matches!(change, FieldChange::Unset { .. }));
-    for path in removed.map(FieldChange::path).filter(|path| path.find(&file).is_some()) {
-        let file = session.mutable_config();
+    for path in removed.map(FieldChange::path).filter(|path| path.value_in(&file).is_some()) {
+        let file = session.mutable_config_path();
         let message = format!("{path} is still set in {}; remove it there, too", file.display());
         session.note(&message);
     }
@@ -173,7 +175,7 @@ fn with_obstacles_removed(
         let ancestors =
             std::iter::successors(Some(change.path().parent()), |path| Some(path.parent()));
         blocked.extend(ancestors.take_while(|path| !path.is_root()).filter(|path| {
-            let is_in_the_way = path.find(layer).is_some_and(|value| !value.is_object());
+            let is_in_the_way = path.value_in(layer).is_some_and(|value| !value.is_object());
             is_in_the_way && known.iter().any(|problem| problem.path == *path)
         }));
     }
@@ -197,16 +199,16 @@ pub(crate) fn validate_document(
             let message = format!("{path} cannot be null");
             return Err(CommandError::config(message).with_hint(format!(
                 "run `raptor config unset {}` to remove it",
-                hint_argument(path)
+                quote_for_hint(path)
             )));
         }
         let in_document = fields::config_change(change);
-        change.check().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        change.check().map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
         in_document
             .apply(&mut after)
-            .map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
+            .map_err(|error| CommandError::from_error_chain(ErrorKind::Config, &error))?;
     }
-    configuration::check_document(session, document, known, &after)?;
+    configuration::check_document_change(session, document, known, &after)?;
     Ok(after)
 }
 
@@ -232,28 +234,30 @@ fn describe(changes: &[FieldChange]) -> Vec<String> {
 
 /// Plans to write to this host's file. `text` is the file's current or new text, whose comments and layout
 /// are kept.
-pub(crate) fn plan_file<'a>(
+pub(crate) fn plan_file_write<'a>(
     session: &'a Session,
     text: &str,
     edit: ConfigEdit,
 ) -> Result<ConfigWrite<'a>, CommandError> {
     let ConfigEdit { changes, note, lines, .. } = edit;
-    let mut tree = configuration::layer(session, LayerName::File, None)?;
+    let mut tree = configuration::read_layer(session, LayerName::File, None)?;
     let mut request = WriteRequest { note: note.clone(), changes: Vec::new() };
     for change in &changes {
-        change.apply(&mut tree).map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        change
+            .apply(&mut tree)
+            .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
         request.changes.push(change.clone());
     }
 
-    let text = jsonc::update(text, tree.as_object().unwrap_or(&Map::new()));
+    let text = jsonc::update_preserving_comments(text, tree.as_object().unwrap_or(&Map::new()));
     Ok(Prepared::Change(PlannedChange::new(WritePlan { request, lines }, async move {
-        let path = session.mutable_config();
+        let path = session.mutable_config_path();
         let draft = path.with_extension(format!("json.{}", std::process::id()));
         if let Err(error) = replace_file(session, &path, &draft, &text) {
             let _ = std::fs::remove_file(&draft);
             return Err(error);
         }
-        Ok(Written { written: Some(note), message: format!("written to {}", path.display()) })
+        Ok(ConfigWritten { written: Some(note), message: format!("written to {}", path.display()) })
     })))
 }
 
@@ -264,12 +268,13 @@ fn replace_file(
     draft: &Path,
     text: &str,
 ) -> Result<(), CommandError> {
-    let failed = |error| CommandError::file("write", path, &error);
+    let failed = |error| CommandError::file_operation("write", path, &error);
     write_draft(draft, text).map_err(failed)?;
 
     // The text is validated as a file, so that an error names its line.
     let checked = Session { config_file: Some(draft.to_owned()), ..session.clone() };
-    configuration::load(&checked, None).map_err(|error| error.naming(path, draft))?;
+    configuration::load_merged_json(&checked, None)
+        .map_err(|error| error.with_original_path(path, draft))?;
 
     std::fs::rename(draft, path).map_err(failed)?;
     let directory = path.parent().unwrap_or(path);
@@ -316,7 +321,7 @@ mod tests {
         let error = run(&session, typo, None).await.unwrap_err().render(false);
         assert!(error.contains("did you mean \"rings\"?"), "{error}");
 
-        let path = session.mutable_config();
+        let path = session.mutable_config_path();
         let written: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
         assert_eq!(written, json!({"mesh": {"rings": 4, "ping_interval_ms": 900}}));
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -329,7 +334,8 @@ mod tests {
         ] {
             run(&session, unset(path), None).await.unwrap();
             let written: Value =
-                serde_json::from_slice(&std::fs::read(session.mutable_config()).unwrap()).unwrap();
+                serde_json::from_slice(&std::fs::read(session.mutable_config_path()).unwrap())
+                    .unwrap();
             assert_eq!(written, left);
         }
 

@@ -9,11 +9,13 @@ use raptor_machines::binary::{Binary, own_architecture};
 use raptor_machines::config::artefact_directory::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Config};
 use raptor_machines::release::Release;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::is_valid_name;
 use raptor_model::version::{is_newer, is_version};
-use raptor_model::{BUILD, Progress};
-use raptor_planner::upgrade::{BinaryFile, Upgrade, UpgradeMember, UpgradeView, names};
+use raptor_model::{Progress, RELEASE_VERSION};
+use raptor_planner::upgrade::{
+    BinaryFile, Upgrade, UpgradeMember, UpgradeView, format_member_names,
+};
 use raptor_sys::files::{OWN_BINARY, read_bounded};
 
 use crate::error::{CommandError, ErrorKind};
@@ -58,10 +60,10 @@ impl BinarySource {
 
         let is_running = !view.pending().is_empty();
         let resumed = view.upgrade.as_ref().filter(|last| {
-            is_newer(&last.version, BUILD)
-                || (is_running && (last.version == BUILD || last.is_downgrade))
+            is_newer(&last.version, RELEASE_VERSION)
+                || (is_running && (last.version == RELEASE_VERSION || last.is_downgrade))
         });
-        let version = resumed.map_or(BUILD, |last| &last.version);
+        let version = resumed.map_or(RELEASE_VERSION, |last| &last.version);
         let is_agreed_downgrade = resumed.is_some_and(|last| last.is_downgrade && is_running);
         let is_ahead = |member: &&UpgradeMember| {
             !member.role.is_worker() && is_newer(&member.build, version) && !is_agreed_downgrade
@@ -72,7 +74,7 @@ impl BinarySource {
             ))
             .with_hint(format!(
                 "run `raptor upgrade --to {}` to upgrade the other members to that version",
-                hint_argument(build)
+                quote_for_hint(build)
             )));
         }
         Ok(if resumed.is_some() { Self::LastUpgrade } else { Self::ThisBinary })
@@ -115,7 +117,9 @@ impl BinarySearch<'_> {
                 }
             }
             _ if own_architecture().is_some() => read_files(self.session, &[OWN_BINARY.into()])?,
-            _ => TargetBinaries { version: BUILD.to_owned(), ..TargetBinaries::default() },
+            _ => {
+                TargetBinaries { version: RELEASE_VERSION.to_owned(), ..TargetBinaries::default() }
+            }
         };
 
         let mut needed = BTreeMap::<&str, Vec<&UpgradeMember>>::new();
@@ -123,7 +127,7 @@ impl BinarySearch<'_> {
             .view
             .members
             .iter()
-            .filter(|member| !member.build.is_empty() && member.obstacle().is_none())
+            .filter(|member| !member.build.is_empty() && member.skip_reason().is_none())
         {
             needed.entry(&member.architecture).or_default().push(member);
         }
@@ -183,7 +187,7 @@ impl BinarySearch<'_> {
         }
 
         let release = Release::of(version, &self.config.release).ok_or(MissingBinary::NoRelease)?;
-        let fetched = release.fetch(architecture, self.progress, architecture).await;
+        let fetched = release.download_binary(architecture, self.progress, architecture).await;
         match &fetched {
             Ok(_) => self.progress.done(architecture, "downloaded; its signature is valid"),
             Err(_) => self.progress.failed(architecture, "not downloaded"),
@@ -228,7 +232,7 @@ fn missing_binary_error(
     members: &[&UpgradeMember],
     error: &MissingBinary,
 ) -> CommandError {
-    let names = names(members);
+    let names = format_member_names(members);
     CommandError::user(format!(
         "raptor {version} for {architecture} ({names}) is missing, so nothing was changed: {error}"
     ))
@@ -243,7 +247,7 @@ fn read_files(session: &Session, files: &[PathBuf]) -> Result<TargetBinaries, Co
     let mut target = TargetBinaries::default();
     for file in files {
         let bytes = read_bounded(InputFile::open(session, file)?.path(), ARTEFACT_BYTES_MAX)
-            .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+            .map_err(|error| CommandError::from_error_chain(ErrorKind::User, &error))?;
         let rejected = |reason: String| {
             CommandError::user(format!("cannot upgrade to {}: {reason}", file.display()))
         };
@@ -324,7 +328,7 @@ mod tests {
 
     #[test]
     fn without_a_target_an_upgrade_is_resumed_and_no_member_is_downgraded() {
-        let mut view = view(BUILD, "x86_64", 1);
+        let mut view = view(RELEASE_VERSION, "x86_64", 1);
         let words =
             |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         assert_eq!(
@@ -333,7 +337,7 @@ mod tests {
         );
         assert!(BinarySource::of(&words(&["1.2.0", "./raptor"]), &view).is_err());
         assert_eq!(BinarySource::of(&[], &view).unwrap(), BinarySource::ThisBinary);
-        let version = BUILD.to_owned();
+        let version = RELEASE_VERSION.to_owned();
         let batches = vec![vec![key(1).node_id()]];
         view.upgrade = Some(Upgrade { id: "u".to_owned(), version, batches, ..Upgrade::default() });
         assert_eq!(BinarySource::of(&[], &view).unwrap(), BinarySource::LastUpgrade);

@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::snapshots::{ListBackedUpSnapshots, ListSnapshots};
 use raptor_model::display::abridged_list;
-use raptor_model::shell::hint_argument;
-use raptor_model::snapshot::{BEFORE_RESTORE, REPLACED, RepositoryId, Snapshot, SnapshotKind};
+use raptor_model::shell::quote_for_hint;
+use raptor_model::snapshot::{
+    BEFORE_RESTORE_PREFIX, REPLACED_FILES_PREFIX, RepositoryId, Snapshot, SnapshotKind,
+};
 use raptor_model::{Name, NodeId, Timestamp};
-use raptor_planner::services::volumes::{app_volumes, project_volume};
+use raptor_planner::services::volumes::{app_volumes, project_volume_name};
 use raptor_sys::clock::wall_clock;
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
 use crate::connect::agent::Connection;
@@ -21,10 +23,11 @@ use crate::session::Session;
 
 /// The prefixes of the snapshot names that raptor generates. In `--at`, a prefix alone selects the latest snapshot
 /// of its kind.
-pub(crate) const RESERVED_PREFIXES: [&str; 4] = ["before-deploy", BEFORE_RESTORE, REPLACED, FORK];
+pub(crate) const RESERVED_PREFIXES: [&str; 4] =
+    ["before-deploy", BEFORE_RESTORE_PREFIX, REPLACED_FILES_PREFIX, FORK];
 
 /// The maximum number of names that a message lists.
-pub(crate) const NAMES_MAX: usize = 5;
+pub(crate) const LISTED_NAMES_MAX: usize = 5;
 
 pub(crate) const FORK: &str = "fork";
 
@@ -97,7 +100,8 @@ pub(crate) async fn read_history(
     let client = &connection.client;
     let list = match from.cloned() {
         Some(target) => {
-            announced("the backup target", client.call(&ListBackedUpSnapshots { target })).await?
+            announce_if_slow("the backup target", client.call(&ListBackedUpSnapshots { target }))
+                .await?
         }
         None => client.call(&ListSnapshots).await?,
     };
@@ -132,7 +136,7 @@ pub(crate) async fn read_history(
         session.note(&format!("warning: {member} is unreachable, and may have more snapshots"));
     }
     if rows.is_empty() {
-        let used = app_volumes(&records(&client.app_sections().await?));
+        let used = app_volumes(&deployed_app_records(&client.app_sections().await?));
         let stored = list
             .repositories
             .iter()
@@ -141,7 +145,7 @@ pub(crate) async fn read_history(
         let known: BTreeSet<&str> =
             stored.chain(used.iter().map(|volume| &volume.name)).map(String::as_str).collect();
         if !known.contains(volume) {
-            return Err(CommandError::unknown(
+            return Err(CommandError::unknown_name(
                 "volume",
                 volume,
                 known,
@@ -159,7 +163,7 @@ pub(crate) async fn read_history(
 pub(crate) fn parse_time(word: &str, now: Timestamp) -> Option<Timestamp> {
     let word = word.trim_end_matches(" UTC");
 
-    let today = now.date_and_time();
+    let today = now.format_date_time();
     if word.contains(':')
         && let Some(time) = end_of_period(&format!("{}{word}", &today[..11]))
     {
@@ -189,7 +193,7 @@ fn end_of_period(text: &str) -> Option<Timestamp> {
 
 /// Returns the snapshot whose name or id is `word`. Failing that, returns the latest snapshot of the kind that
 /// `word` names, or the latest one up to the time that it names.
-pub(crate) fn choose<'a>(
+pub(crate) fn select_snapshot<'a>(
     rows: &'a [HistoryRow],
     word: &str,
     now: Timestamp,
@@ -200,8 +204,9 @@ pub(crate) fn choose<'a>(
 
     // An owner chooses the names of its snapshots. A later one must not pose as a time, or take the place of
     // an earlier snapshot. Only raptor's own names are used repeatedly.
-    let mut named =
-        rows.iter().filter(|row| is_named(row, word) && (until.is_none() || row.name != word));
+    let mut named = rows
+        .iter()
+        .filter(|row| matches_name_or_id(row, word) && (until.is_none() || row.name != word));
     let is_reused = RESERVED_PREFIXES.iter().any(|own| word.starts_with(own));
     let found = if is_reused { named.next_back() } else { named.next() };
     found
@@ -227,8 +232,11 @@ pub(crate) fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), C
     if names.len() < 2 {
         return Ok(());
     }
-    Err(CommandError::user(format!("there are several forks: {}", abridged_list(names, NAMES_MAX)))
-        .with_hint("choose a fork; to inspect it first, unpack it with `--as NEW`"))
+    Err(CommandError::user(format!(
+        "there are several forks: {}",
+        abridged_list(names, LISTED_NAMES_MAX)
+    ))
+    .with_hint("choose a fork; to inspect it first, unpack it with `--as NEW`"))
 }
 
 /// Fails if `word` names different snapshots. An unreachable member keeps a snapshot that was forgotten, and
@@ -248,12 +256,12 @@ pub(crate) fn check_unique_name(
     let differ = |first: &HistoryRow, second: &HistoryRow| {
         // Each owner of a project directory takes a snapshot of its own paths.
         let are_parts = first.repository != second.repository
-            && volume == project_volume(&first.repository.app);
+            && volume == project_volume_name(&first.repository.app);
         !are_parts && !first.snapshot.is_copy_of(&second.snapshot, volume)
     };
 
     if named.iter().any(|first| named.iter().any(|second| differ(first, second))) {
-        let hint = format!("use an id from `raptor volume history {}`", hint_argument(volume));
+        let hint = format!("use an id from `raptor volume history {}`", quote_for_hint(volume));
         return Err(CommandError::user(format!("{volume} has several snapshots called {word}"))
             .with_hint(hint));
     }
@@ -262,15 +270,15 @@ pub(crate) fn check_unique_name(
 
 /// Returns whether `word` is the name of the snapshot in `row`, or a prefix of its id with at least eight
 /// characters.
-pub(crate) fn is_named(row: &HistoryRow, word: &str) -> bool {
+pub(crate) fn matches_name_or_id(row: &HistoryRow, word: &str) -> bool {
     (!word.is_empty() && row.name == word) || (word.len() >= 8 && row.id.starts_with(word))
 }
 
-pub(crate) fn no_snapshot(volume: &str, word: &str, target: Option<&String>) -> CommandError {
+pub(crate) fn no_snapshot_error(volume: &str, word: &str, target: Option<&String>) -> CommandError {
     let now = wall_clock();
     let what = parse_time(word, now).map_or_else(
         || format!("with the name or id {word:?}"),
-        |time| format!("from {} or before", time.time_of_day(now)),
+        |time| format!("from {} or before", time.format_time_of_day(now)),
     );
     let from = target.map(|target| format!(" --from {target}")).unwrap_or_default();
     let place = if target.is_some() { "" } else { " on any reachable member" };
@@ -314,7 +322,7 @@ mod tests {
         ];
         let now = Timestamp::from_millis(50_000);
         let chosen = ["latest", "15s", "35s", "45s", "fork"]
-            .map(|word| choose(&rows, word, now).map(|row| row.id.as_str()));
+            .map(|word| select_snapshot(&rows, word, now).map(|row| row.id.as_str()));
         assert_eq!(chosen, [Some("20"), Some("20"), Some("10"), None, Some("40")]);
         let two = [rows[3].clone(), row(45, 1, SnapshotKind::Fork, "fork-b")];
         assert!(
@@ -329,7 +337,7 @@ mod tests {
             row(49, 0, SnapshotKind::Manual, "30s"),
         ];
         for word in ["good", "30s"] {
-            assert_eq!(choose(&rows, word, now).unwrap().id, "10", "{word}");
+            assert_eq!(select_snapshot(&rows, word, now).unwrap().id, "10", "{word}");
         }
 
         let mut rows = rows;

@@ -1,25 +1,25 @@
 //! Creates and deletes volumes.
 
-use raptor_api::deploy::{records, records_with_removed};
+use raptor_api::deploy::{all_app_records, deployed_app_records};
 use raptor_api::request::{CreateVolume, ListVolumes};
-use raptor_api::volume_history::{HistoryWriter, KeptVolume};
+use raptor_api::volume_history::{HistoryChangeBuilder, KeptVolume};
 use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{Name, Status};
-use raptor_planner::services::volumes::{AppVolume, UnusedData, is_working_volume};
-use raptor_store::document::{APPS, MACHINES, VOLUMES};
+use raptor_planner::services::volumes::{AppVolume, UnusedData, is_internal_volume};
+use raptor_store::document::{APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION};
 use serde::Serialize;
 
-use crate::apps::check_readable;
+use crate::apps::reject_newer_app_records;
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::session::Session;
-use crate::volumes::list::{classify, find, is_unchecked};
+use crate::volumes::list::{find, leftover_kind, may_have_unsaved_fork};
 use crate::volumes::{
-    self, VolumePlan, describe, forget_absent, forget_path, record_left_data, remove_volume, uses,
-    write_forgetting,
+    self, VolumePlan, forget_absent, forget_path, format_with_sizes, record_left_data,
+    remove_volume, uses_of_volume, write_forgetting,
 };
 
 /// The result of creating, deleting or forgetting a volume.
@@ -41,7 +41,7 @@ enum VolumeChange {
 
 /// Rejects a name that is reserved for raptor's working directories.
 pub(crate) fn check_new_name(name: &str) -> Result<(), CommandError> {
-    if is_working_volume(name) {
+    if is_internal_volume(name) {
         return Err(CommandError::usage(format!("a new volume cannot be called {name:?}"))
             .with_hint(
                 "raptor reserves that suffix for its own working directories; choose another name",
@@ -76,7 +76,7 @@ pub async fn remove(
         };
         let members = client.members().await?;
         let changes = forget_absent(
-            &client.sections(&[APPS, MACHINES, VOLUMES]).await?,
+            &client.sections(&[APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION]).await?,
             &members,
             &name,
             is_absent,
@@ -96,21 +96,21 @@ pub async fn remove(
     }
 
     let volume = find(&volumes, &name, node.as_ref())?.clone();
-    let apps = records_with_removed(&client.app_sections().await?);
+    let apps = all_app_records(&client.app_sections().await?);
     let members = client.members().await?;
-    if is_unchecked(&apps, &members, &volume) {
+    if may_have_unsaved_fork(&apps, &members, &volume) {
         session.note(&format!("warning: {name}{place} may have writes that exist nowhere else"));
         if !session.yes {
             session.note("hint: run `raptor status` to see how to keep them");
         }
     }
-    let remark = match classify(&apps, &members, &volume) {
+    let remark = match leftover_kind(&apps, &members, &volume) {
         Some(UnusedData::Kept) => ", which is the current data of its app",
         Some(UnusedData::Outdated) => ", which is from before another member took the volume over",
         None => "",
     };
     Ok(PlannedChange::new(VolumePlan { plan: "delete volume", volume: name }, async move {
-        let what = describe(std::slice::from_ref(&volume));
+        let what = format_with_sizes(std::slice::from_ref(&volume));
         confirm(session, &format!("delete the volume {what}{place} with its data{remark}")).await?;
         remove_volume(session, &connection.client, &volume).await?;
         let VolumeReport { name, driver, node, .. } = volume;
@@ -124,7 +124,7 @@ pub async fn remove(
 /// # Errors
 ///
 /// Fails unless exactly one machine, or the given `node`, has such a record.
-pub async fn forget(
+pub async fn forget_leftover_path(
     session: &Session,
     connection: Connection,
     path: String,
@@ -137,7 +137,10 @@ pub async fn forget(
         let question =
             format!("{action} (its files stay, but a rule may remove the machine with them)");
         confirm(session, &question).await?;
-        connection.client.write(&WriteRequest { note: action, changes: vec![change] }).await?;
+        connection
+            .client
+            .write_document(&WriteRequest { note: action, changes: vec![change] })
+            .await?;
         Ok(VolumeChanged {
             change: VolumeChange::Forgotten(path),
             driver: VolumeDriver::Directory,
@@ -172,9 +175,12 @@ pub async fn create(
     driver: Option<VolumeDriver>,
     node: Option<Name>,
 ) -> Result<PlannedChange<'_, VolumePlan, VolumeChanged>, CommandError> {
-    let document = connection.client.sections(&[APPS, MACHINES, VOLUMES]).await?;
-    check_readable(&document, |_| true)?;
-    let mut uses = uses(&records(&document), &name);
+    let document = connection
+        .client
+        .sections(&[APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION])
+        .await?;
+    reject_newer_app_records(&document, |_| true)?;
+    let mut uses = uses_of_volume(&deployed_app_records(&document), &name);
     let driver = match driver {
         Some(driver) => driver,
         None => uses.first().map_or(VolumeDriver::Docker, VolumeDriver::of),
@@ -214,7 +220,7 @@ pub async fn create(
 
     let members = connection.client.members().await?;
     let new_owner = volumes::find_member(&members, &node)?.id;
-    let apps = records_with_removed(&document);
+    let apps = all_app_records(&document);
     let mut kept = KeptVolume::find(&apps, &name);
     if uses.is_empty() && kept.is_empty() {
         check_new_name(&name)?;
@@ -248,7 +254,7 @@ pub async fn create(
         record_new_owner(session, &connection, &node, &uses, &staying).await?;
         if !changes.is_empty() {
             let summary = format!("the volume {name} is on {node}");
-            connection.client.write(&WriteRequest { note: summary, changes }).await?;
+            connection.client.write_document(&WriteRequest { note: summary, changes }).await?;
         }
         Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node: Some(node) })
     }))
@@ -283,9 +289,12 @@ async fn record_new_owner(
     staying: &[Name],
 ) -> Result<(), CommandError> {
     let members = connection.client.members().await?;
-    let document = connection.client.sections(&[APPS, MACHINES, VOLUMES]).await?;
+    let document = connection
+        .client
+        .sections(&[APPS_SECTION, MACHINES_SECTION, VOLUME_HISTORIES_SECTION])
+        .await?;
     let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
-    let apps = records(&document);
+    let apps = deployed_app_records(&document);
     let stays = |volume: &AppVolume| {
         let owner = members.iter().find(|member| Some(member.id) == volume.node);
         owner.is_some_and(|owner| owner.id == new.id || staying.contains(&owner.name))
@@ -300,7 +309,7 @@ async fn record_new_owner(
             volume
                 .ownership_keys
                 .iter()
-                .filter_map(|key| HistoryWriter { app, record }.set_owner(key, new.id)),
+                .filter_map(|key| HistoryChangeBuilder { app, record }.set_owner(key, new.id)),
         );
         if let Some(old) = volume.node
             && let Some(change) = record_left_data(&document, old, name, app)
@@ -312,7 +321,7 @@ async fn record_new_owner(
 
     if !changes.is_empty() {
         let request = WriteRequest { note: summary, changes };
-        connection.client.write(&request).await?;
+        connection.client.write_document(&request).await?;
         session.note(&request.note);
     }
     Ok(())

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use raptor_api::VolumeReport;
-use raptor_api::deploy::records_with_removed;
+use raptor_api::deploy::all_app_records;
 use raptor_api::request::ListVolumes;
-use raptor_model::snapshot::CopyStatus;
+use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{AppRecords, Member, Name, NodeId};
 use raptor_planner::services::forks::leftovers;
-use raptor_planner::services::volumes::{UnusedData, data_name, unused_data};
+use raptor_planner::services::volumes::{UnusedData, classify_unused_volume, data_name};
 use serde::Serialize;
 
 use crate::connect::agent::Connection;
@@ -21,7 +21,7 @@ pub struct VolumeRow {
     #[serde(flatten)]
     pub volume: VolumeReport,
     /// The state of the volume's replication. `None` if it is not replicated.
-    pub copy: Option<CopyStatus>,
+    pub copy: Option<VolumeProtectionStatus>,
     /// The kind of leftover data in a volume that no app uses. `None` for any other volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unused: Option<UnusedData>,
@@ -35,7 +35,7 @@ pub struct VolumeRow {
 pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandError> {
     let (volumes, apps) =
         tokio::try_join!(connection.client.call(&ListVolumes), connection.client.apps())?;
-    let all_apps = records_with_removed(&connection.client.app_sections().await?);
+    let all_apps = all_app_records(&connection.client.app_sections().await?);
     let members = connection.client.members().await?;
 
     let row = |mut volume: VolumeReport| {
@@ -49,7 +49,7 @@ pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandErro
             }
         }
 
-        let unused = classify(&all_apps, &members, &volume);
+        let unused = leftover_kind(&all_apps, &members, &volume);
         let mut copies =
             apps.iter().filter(|app| volume.apps.contains(&app.app)).flat_map(|app| &app.volumes);
         let copy =
@@ -66,7 +66,7 @@ fn member_with(members: &[Member], volume: &VolumeReport) -> Option<NodeId> {
 
 /// Returns what kind of leftover data `volume` has. Returns `None` if an app uses it, or if no app has left it
 /// behind.
-pub(crate) fn classify(
+pub(crate) fn leftover_kind(
     apps: &AppRecords,
     members: &[Member],
     volume: &VolumeReport,
@@ -74,11 +74,15 @@ pub(crate) fn classify(
     if !volume.apps.is_empty() {
         return None;
     }
-    unused_data(apps, &volume.name, member_with(members, volume)?)
+    classify_unused_volume(apps, &volume.name, member_with(members, volume)?)
 }
 
 /// Returns whether `volume` is on a former owner that has not yet saved its diverging writes as a fork.
-pub(crate) fn is_unchecked(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> bool {
+pub(crate) fn may_have_unsaved_fork(
+    apps: &AppRecords,
+    members: &[Member],
+    volume: &VolumeReport,
+) -> bool {
     let owner = member_with(members, volume);
     let mut unchecked = apps.iter().flat_map(|(app, record)| leftovers(app, record));
     unchecked
@@ -125,7 +129,7 @@ pub(crate) fn find<'v>(
                 Some(node) if known.clone().any(|other| other == name) => {
                     CommandError::user(format!("{node} lists no volume {name}")).with_hint(hint)
                 }
-                _ => CommandError::unknown("volume", name, known, hint),
+                _ => CommandError::unknown_name("volume", name, known, hint),
             };
             for unlisted in volumes.iter().filter(|volume| volume.name.is_empty()) {
                 if let (Some(member), Some(cause)) = (&unlisted.node, &unlisted.error) {

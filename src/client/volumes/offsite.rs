@@ -3,20 +3,21 @@
 use std::collections::BTreeSet;
 
 use raptor_api::ApiClient;
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::snapshots::{
-    BackUpVolumes, FetchAppFiles, RecoverVolume, Recovery, TakeSnapshot, VolumesBackedUp,
+    BackUpVolumes, FetchAppFiles, RecoverVolume, TakeSnapshot, VolumeBackupResult,
+    VolumeRecoveryResult,
 };
-use raptor_machines::config::usable::of_document;
+use raptor_machines::config::usable::config_from_sections;
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Name, NodeId};
 use raptor_planner::services::copies::{VolumeGroup, volume_groups};
-use raptor_store::document::CONFIG;
-use raptor_sys::wait::announced;
+use raptor_store::document::CONFIG_SECTION;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::apps::copies::{omissions, take};
+use crate::apps::copies::{omitted_volume_warnings, take_snapshot};
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;
@@ -30,13 +31,17 @@ use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 /// Returns the name and URL of each backup target that stores volumes. Only the shared configuration counts,
 /// because the members write to these targets.
 pub(crate) fn volume_targets(document: &Value) -> Vec<(String, String)> {
-    let targets = of_document(&document[CONFIG], &["backup"]).backup.targets.into_iter();
+    let targets =
+        config_from_sections(&document[CONFIG_SECTION], &["backup"]).backup.targets.into_iter();
     targets.filter(|(_, target)| target.volumes).map(|(name, target)| (name, target.url)).collect()
 }
 
 /// Returns the replicated volumes of all apps, grouped by app and owner.
-pub(crate) fn groups(document: &Value) -> Vec<VolumeGroup> {
-    records(document).iter().flat_map(|(app, record)| volume_groups(app, record)).collect()
+pub(crate) fn replicated_volume_groups(document: &Value) -> Vec<VolumeGroup> {
+    deployed_app_records(document)
+        .iter()
+        .flat_map(|(app, record)| volume_groups(app, record))
+        .collect()
 }
 
 /// The result of writing volumes to one backup target.
@@ -46,7 +51,7 @@ pub struct VolumeBackup {
     pub target: String,
     /// The volumes that the target has now, and the errors.
     #[serde(flatten)]
-    pub result: VolumesBackedUp,
+    pub result: VolumeBackupResult,
 }
 
 impl VolumeBackup {
@@ -74,8 +79,8 @@ pub(crate) async fn back_up(
             required: required.map(str::to_owned),
             ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Scheduled, "")
         };
-        match take(client, &request).await {
-            Ok(receipt) => unsaved.extend(omissions(group, &receipt)),
+        match take_snapshot(client, &request).await {
+            Ok(receipt) => unsaved.extend(omitted_volume_warnings(group, &receipt)),
             Err(error) => unsaved.push(format!("{} has no new snapshot: {error}", group.app)),
         }
     }
@@ -84,10 +89,11 @@ pub(crate) async fn back_up(
     for target in targets {
         let request = BackUpVolumes { target: target.clone() };
         let sent =
-            announced(&format!("{target} to store the volumes"), client.call(&request)).await;
-        let mut result = sent.unwrap_or_else(|error| VolumesBackedUp {
+            announce_if_slow(&format!("{target} to store the volumes"), client.call(&request))
+                .await;
+        let mut result = sent.unwrap_or_else(|error| VolumeBackupResult {
             errors: vec![error.to_string()],
-            ..VolumesBackedUp::default()
+            ..VolumeBackupResult::default()
         });
         if result.errors.is_empty() {
             let names = groups.iter().flat_map(|group| &group.volumes).map(|volume| &volume.name);
@@ -107,7 +113,7 @@ pub(crate) async fn back_up(
 /// # Errors
 ///
 /// Fails if no such target is configured, or if the volume is not replicated.
-pub async fn back_up_volume(
+pub async fn plan_volume_backup(
     session: &Session,
     connection: Connection,
     volume: String,
@@ -129,7 +135,7 @@ pub async fn back_up_volume(
         async move {
             let client = &connection.client;
             let cluster = connection.status.cluster_id;
-            throwaway::keep_key(session, client, &document, cluster).await?;
+            throwaway::remove_throwaway_mark(session, client, &document, cluster).await?;
             Ok(back_up(client, &groups, Some(&volume), targets).await)
         },
     ))
@@ -139,7 +145,7 @@ pub async fn back_up_volume(
 #[derive(Debug, Default, Serialize)]
 pub struct Recoveries {
     /// The recoveries that succeeded.
-    pub recovered: Vec<Recovery>,
+    pub recovered: Vec<VolumeRecoveryResult>,
     /// A message for each volume, project directory or image that was not recovered.
     pub errors: Vec<String>,
 }
@@ -149,7 +155,7 @@ pub struct Recoveries {
 async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
     let members: BTreeSet<NodeId> =
         client.members().await?.iter().map(|member| member.id).collect();
-    let mut lost = groups(&client.app_sections().await?);
+    let mut lost = replicated_volume_groups(&client.app_sections().await?);
     lost.retain(|group| !members.contains(&group.owner));
 
     // Avoid naming the project directory, because it may have other parts on other members.
@@ -180,7 +186,7 @@ pub(crate) async fn recover_all(
     for volume in lost_volumes(client).await? {
         let what = format!("{volume} to be unpacked");
         let from = Some(from.clone());
-        let operator = Some(journal::operator());
+        let operator = Some(journal::operator_name());
         let request =
             RecoverVolume { volume: volume.clone(), target, is_dry_run: false, from, operator };
         match until_interrupted(&what, async { Ok(client.call(&request).await) }, interrupt).await?
@@ -201,7 +207,7 @@ pub(crate) async fn recover_all(
 /// # Errors
 ///
 /// Fails if `node` is not a member, or if the agent is unreachable.
-pub async fn recover_lost(
+pub async fn plan_recover_all(
     session: &Session,
     connection: Connection,
     from: String,

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use raptor_api::snapshots::VolumeRestore;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{AppRecord, AppRecords, Member, NodeId, Timestamp};
-use raptor_planner::services::copies::{authored_paths, paths_on};
-use raptor_planner::services::volumes::{histories_of, project_volume, volumes_of};
+use raptor_planner::services::copies::{paths_owned_by_author, written_paths_on};
+use raptor_planner::services::volumes::{histories_of, project_volume_name, volumes_of};
 
 use crate::error::CommandError;
-use crate::volumes::history::{HistoryRow, choose};
+use crate::volumes::history::{HistoryRow, select_snapshot};
 use crate::volumes::restore_options::RestoreOptions;
 
 /// The project directory of an app, whose writable paths may each have a different owner.
-pub struct Project<'a> {
+pub struct ProjectDirectory<'a> {
     name: String,
     record: &'a AppRecord,
     /// The paths that the deployed app writes.
@@ -28,11 +28,11 @@ pub struct OtherPaths {
     pub commands: BTreeSet<String>,
 }
 
-impl<'a> Project<'a> {
+impl<'a> ProjectDirectory<'a> {
     /// Looks up the project directory that the volume `name` stands for. Returns `None` if the volume is restored
     /// as a whole instead. `apps` must include the removed apps.
     pub fn find(apps: &'a AppRecords, name: &str) -> Option<Self> {
-        let (app, record) = apps.iter().find(|(app, _)| project_volume(app) == name)?;
+        let (app, record) = apps.iter().find(|(app, _)| project_volume_name(app) == name)?;
         histories_of(app, record, name).next()?;
 
         let uses = volumes_of(app, record).into_iter().filter(|volume| volume.name == name);
@@ -41,8 +41,8 @@ impl<'a> Project<'a> {
     }
 
     /// Returns the paths that the snapshot of `row` may replace on `node`.
-    pub fn paths(&self, row: &HistoryRow, node: NodeId) -> BTreeSet<String> {
-        let mut paths = authored_paths(self.record, &row.repository, &row.snapshot);
+    pub fn replaceable_paths(&self, row: &HistoryRow, node: NodeId) -> BTreeSet<String> {
+        let mut paths = paths_owned_by_author(self.record, &row.repository, &row.snapshot);
 
         // A directory that no app uses can be restored on any member, which then owns the paths.
         if !self.used_paths.is_empty() {
@@ -52,14 +52,14 @@ impl<'a> Project<'a> {
     }
 
     /// Limits `volume` to the paths that the snapshot of `row` may replace. Fails if there are none.
-    pub fn limit(
+    pub fn limit_to_replaceable(
         &self,
         volume: &mut VolumeRestore,
         row: &HistoryRow,
         target: &Member,
     ) -> Result<(), CommandError> {
-        volume.keys = self.paths(row, target.id);
-        volume.kept_paths = &paths_on(self.record, target.id) - &volume.keys;
+        volume.keys = self.replaceable_paths(row, target.id);
+        volume.kept_paths = &written_paths_on(self.record, target.id) - &volume.keys;
         if volume.keys.is_empty() {
             let message = format!(
                 "the member that took this snapshot owned none of the paths of {} on {}",
@@ -93,20 +93,20 @@ impl<'a> Project<'a> {
             }
 
             let mut candidates = rows.to_vec();
-            candidates.retain(|row| self.paths(row, *owner).contains(path));
-            let Some(row) = choose(&candidates, &options.at, now) else { continue };
+            candidates.retain(|row| self.replaceable_paths(row, *owner).contains(path));
+            let Some(row) = select_snapshot(&candidates, &options.at, now) else { continue };
 
             let mut words = vec![format!(
                 "raptor volume restore {} --at {} --node {}",
-                hint_argument(&self.name),
-                hint_argument(row.id.get(..8).unwrap_or(&row.id)),
+                quote_for_hint(&self.name),
+                quote_for_hint(row.id.get(..8).unwrap_or(&row.id)),
                 member.name
             )];
             if options.all {
                 words.push("--all".to_owned());
             }
             if let Some(target) = &options.from {
-                words.push(format!("--from {}", hint_argument(target)));
+                words.push(format!("--from {}", quote_for_hint(target)));
             }
             others.commands.insert(words.join(" "));
         }

@@ -2,16 +2,16 @@
 
 use raptor_api::AppImage;
 use raptor_api::request::ListImages;
-use raptor_api::snapshots::{FetchAppFiles, RecoverVolume, Recovery};
+use raptor_api::snapshots::{FetchAppFiles, RecoverVolume, VolumeRecoveryResult};
 use raptor_model::display::abridged_list;
-use raptor_model::snapshot::CopyStatus;
+use raptor_model::snapshot::VolumeProtectionStatus;
 use raptor_model::{Member, Name, Status};
 use raptor_planner::services::copies::RecoveryPlan;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
-use crate::apps::readiness::unready_services;
+use crate::apps::readiness::wait_and_report_unready;
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;
@@ -19,7 +19,7 @@ use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::journal;
 use crate::session::Session;
-use crate::volumes::history::NAMES_MAX;
+use crate::volumes::history::LISTED_NAMES_MAX;
 use crate::volumes::{find_member, name_with_paths, until_interrupted};
 
 /// Describes what a recovery does, one sentence per line. `previous` is the name of the former owner, if it is
@@ -55,7 +55,7 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
                 format!(
                     "{} gets {part} of {}",
                     name_with_paths(&volume.name, &volume.keys),
-                    snapshot.current_at.time_of_day(wall_clock())
+                    snapshot.current_at.format_time_of_day(wall_clock())
                 )
             }
             None if volume.in_use.is_some() => format!("{} is in use there already", volume.name),
@@ -91,11 +91,11 @@ fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<
     let unreachable = members
         .iter()
         .filter(|member| member.id != plan.previous_owner && member.status == Status::Failed);
-    let unreachable = abridged_list(unreachable.map(|member| &member.name), NAMES_MAX);
+    let unreachable = abridged_list(unreachable.map(|member| &member.name), LISTED_NAMES_MAX);
     let missing =
         images.iter().filter(|image| image.nodes.is_empty() && image.apps.contains(&plan.app));
     let missing =
-        abridged_list(missing.filter_map(|image| image.image.split('@').next()), NAMES_MAX);
+        abridged_list(missing.filter_map(|image| image.image.split('@').next()), LISTED_NAMES_MAX);
 
     let mut lines = Vec::new();
     if !plan.fits_placement {
@@ -119,7 +119,7 @@ fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<
 #[derive(Debug, Serialize)]
 pub struct RecoveryReport {
     #[serde(flatten)]
-    recovery: Recovery,
+    recovery: VolumeRecoveryResult,
     /// The description for the user, one sentence per line.
     #[serde(skip)]
     pub lines: Vec<String>,
@@ -128,7 +128,7 @@ pub struct RecoveryReport {
 /// A recovery that the members have planned, and that has not begun.
 pub struct PlannedRecovery {
     request: RecoverVolume,
-    planned: Recovery,
+    planned: VolumeRecoveryResult,
     /// The plan, as `--dry-run` and the web UI show it.
     pub lines: Vec<String>,
 }
@@ -172,9 +172,10 @@ impl PlannedRecovery {
         let members = client.members().await?;
         let target =
             node.map(|name| find_member(&members, &name).map(|member| member.id)).transpose()?;
-        let operator = Some(journal::operator());
+        let operator = Some(journal::operator_name());
         let request = RecoverVolume { volume, target, is_dry_run: true, from, operator };
-        let planned = announced("the members to list their copies", client.call(&request)).await?;
+        let planned =
+            announce_if_slow("the members to list their copies", client.call(&request)).await?;
 
         // A recovery must work even if the images or the apps cannot be listed.
         let mut images = client.call(&ListImages).await.unwrap_or_default();
@@ -192,10 +193,11 @@ impl PlannedRecovery {
 
         let apps = if request.from.is_none() { client.apps().await.ok() } else { None };
         let copies = apps.iter().flatten().flat_map(|app| &app.volumes);
-        if let Some((target, at)) =
-            copies.filter(|copy| copy.volume == request.volume).find_map(CopyStatus::newer_backup)
+        if let Some((target, at)) = copies
+            .filter(|copy| copy.volume == request.volume)
+            .find_map(VolumeProtectionStatus::newer_backup)
         {
-            let time = at.time_of_day(wall_clock());
+            let time = at.format_time_of_day(wall_clock());
             session.note(&format!(
                 "warning: {target} has a newer copy, from {time}; `--from {target}` uses it"
             ));
@@ -237,21 +239,23 @@ impl PlannedRecovery {
 
         let recovering = client.call(&self.request);
         let recovery = until_interrupted("the copy to be unpacked", recovering, interrupt).await?;
-        let Recovery { plan, restored } = &recovery;
+        let VolumeRecoveryResult { plan, restored } = &recovery;
         session.warn_all(&restored.warnings);
 
         let mut services = Vec::new();
         if plan.stranded.is_empty() {
             services.extend(plan.services.iter().map(|name| (plan.app.clone(), name.clone())));
         }
-        session.warn_all(&unready_services(client, &services, &plan.owner_name, interrupt).await?);
+        session.warn_all(
+            &wait_and_report_unready(client, &services, &plan.owner_name, interrupt).await?,
+        );
 
         let lines = describe_result(&recovery);
         Ok(RecoveryReport { recovery, lines })
     }
 }
 
-fn describe_result(Recovery { plan, restored }: &Recovery) -> Vec<String> {
+fn describe_result(VolumeRecoveryResult { plan, restored }: &VolumeRecoveryResult) -> Vec<String> {
     let mut unpacked = plan.clone();
     unpacked.volumes.retain(|volume| !restored.shared.contains(&volume.name));
 

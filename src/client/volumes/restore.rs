@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 
 use raptor_api::VolumeDriver;
-use raptor_api::deploy::records_with_removed;
+use raptor_api::deploy::all_app_records;
 use raptor_api::snapshots::{
-    RestoreMode, RestoreSnapshots, RestoreVolumes, Restored, VolumeRestore,
+    RestoreMode, RestoreSnapshots, RestoreVolumes, VolumeRestore, VolumeRestoreResult,
 };
 use raptor_api::volume_history::KeptVolume;
 use raptor_model::display::abridged_list;
-use raptor_model::snapshot::{DataName, REPLACED, Snapshot, SnapshotKind};
+use raptor_model::snapshot::{DataName, REPLACED_FILES_PREFIX, Snapshot, SnapshotKind};
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::volume_group;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::apps::readiness::unready_services;
+use crate::apps::readiness::wait_and_report_unready;
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;
@@ -25,12 +25,13 @@ use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 use crate::volumes::history::{
-    HistoryRow, NAMES_MAX, check_single_fork, check_unique_name, choose, history, no_snapshot,
+    HistoryRow, LISTED_NAMES_MAX, check_single_fork, check_unique_name, history, no_snapshot_error,
+    select_snapshot,
 };
 use crate::volumes::lifecycle::check_new_name;
-use crate::volumes::project::Project;
+use crate::volumes::project::ProjectDirectory;
 use crate::volumes::restore_options::RestoreOptions;
-use crate::volumes::{VolumePlan, find_member, name_with_paths, until_interrupted, uses};
+use crate::volumes::{VolumePlan, find_member, name_with_paths, until_interrupted, uses_of_volume};
 
 impl RestoreOptions {
     /// Plans the restore: chooses the snapshot, and the member that unpacks it.
@@ -49,7 +50,7 @@ impl RestoreOptions {
             check_new_name(new_name)?;
         }
 
-        let apps = records_with_removed(&connection.client.app_sections().await?);
+        let apps = all_app_records(&connection.client.app_sections().await?);
         let members = connection.client.members().await?;
         let rows = history(session, &connection, &self.volume, self.from.as_ref()).await?;
 
@@ -77,7 +78,7 @@ impl RestoreOptions {
         let mut remaining = BTreeSet::new();
         for volume in &mut volumes {
             let Some(project) = self.project(apps, &volume.name) else { continue };
-            project.limit(volume, &row, target)?;
+            project.limit_to_replaceable(volume, &row, target)?;
             let left = project.other_paths(&volume.keys, self, rows, members, now);
             session.warn_all(&left.warnings);
             remaining.extend(left.commands);
@@ -116,14 +117,14 @@ impl RestoreOptions {
 
         check_unique_name(&rows, &self.volume, &self.at)?;
         check_single_fork(&rows, &self.at)?;
-        let chosen = choose(&rows, &self.at, now).cloned();
-        chosen.ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))
+        let chosen = select_snapshot(&rows, &self.at, now).cloned();
+        chosen.ok_or_else(|| no_snapshot_error(&self.volume, &self.at, self.from.as_ref()))
     }
 
     /// Returns the project directory whose paths are restored one by one, or `None` if the volume `name` is
     /// restored as a whole.
-    fn project<'a>(&self, apps: &'a AppRecords, name: &str) -> Option<Project<'a>> {
-        if self.new_name.is_some() { None } else { Project::find(apps, name) }
+    fn project<'a>(&self, apps: &'a AppRecords, name: &str) -> Option<ProjectDirectory<'a>> {
+        if self.new_name.is_some() { None } else { ProjectDirectory::find(apps, name) }
     }
 
     /// Returns the `rows` that can be restored. For a project directory, skips the snapshots that have no path of
@@ -139,7 +140,7 @@ impl RestoreOptions {
             && let Some(project) = self.project(apps, &self.volume)
         {
             let node = find_member(members, name)?.id;
-            let has_paths = |row: &HistoryRow| !project.paths(row, node).is_empty();
+            let has_paths = |row: &HistoryRow| !project.replaceable_paths(row, node).is_empty();
             // Otherwise a later check explains why this member cannot get the snapshot.
             if rows.iter().any(has_paths) {
                 rows.retain(has_paths);
@@ -157,7 +158,7 @@ impl RestoreOptions {
     ) -> Result<&'a Member, CommandError> {
         let named = self.node.as_ref().map(|name| find_member(members, name)).transpose()?;
         let owners: BTreeSet<NodeId> =
-            uses(apps, &self.volume).iter().filter_map(|volume| volume.node).collect();
+            uses_of_volume(apps, &self.volume).iter().filter_map(|volume| volume.node).collect();
         let reachable = || members.iter().filter(|member| member.status == Status::Alive);
         let find_reachable = |node: NodeId| reachable().find(|member| member.id == node);
 
@@ -180,7 +181,7 @@ impl RestoreOptions {
         if let Some(project) = self.project(apps, &self.volume)
             && owners.len() > 1
         {
-            fitting.retain(|owner| !project.paths(row, *owner).is_empty());
+            fitting.retain(|owner| !project.replaceable_paths(row, *owner).is_empty());
         }
         let only = if fitting.len() == 1 { fitting.first().copied() } else { None };
         let node = named.map(|member| member.id).or(only).unwrap_or(row.repository.owner);
@@ -214,7 +215,7 @@ impl RestoreOptions {
     ) -> Result<Vec<AppVolume>, CommandError> {
         let mut found = Vec::new();
         for VolumeRestore { name, .. } in volumes {
-            let users = uses(apps, name);
+            let users = uses_of_volume(apps, name);
             let Some(AppVolume { app, .. }) = users.first() else { continue };
             if self.new_name.is_some() {
                 return Err(CommandError::user(format!(
@@ -238,8 +239,10 @@ impl RestoreOptions {
         request: &RestoreSnapshots,
         row: &HistoryRow,
     ) {
-        let others =
-            abridged_list(row.volumes.iter().filter(|name| **name != self.volume), NAMES_MAX);
+        let others = abridged_list(
+            row.volumes.iter().filter(|name| **name != self.volume),
+            LISTED_NAMES_MAX,
+        );
         if !others.is_empty() && self.new_name.is_some() {
             session.note(&format!("the snapshot also has {others}, which --as does not unpack"));
         } else if !others.is_empty() && !self.all {
@@ -256,7 +259,7 @@ impl RestoreOptions {
         }
         session.warn_all(&missing_data(&row.snapshot, &wanted));
 
-        if row.kind == SnapshotKind::Fork || row.name.starts_with(REPLACED) {
+        if row.kind == SnapshotKind::Fork || row.name.starts_with(REPLACED_FILES_PREFIX) {
             session
                 .note("warning: this snapshot's data may be much older than the time it was saved");
         }
@@ -277,7 +280,7 @@ impl RestoreOptions {
         }
 
         let owner_in = |app: &str| apps.get(app)?.ownership.volumes.get(&self.volume).copied();
-        let users = uses(apps, &self.volume);
+        let users = uses_of_volume(apps, &self.volume);
         let mut owners: BTreeSet<NodeId> = if users.is_empty() {
             apps.keys().filter_map(|app| owner_in(app)).collect()
         } else {
@@ -306,7 +309,7 @@ impl RestoreOptions {
         }
 
         let was_container = snapshot.volumes.get(source).is_some_and(|taken| taken.is_container);
-        let users = uses(apps, source);
+        let users = uses_of_volume(apps, source);
         if users.iter().any(|user| user.is_docker_volume == was_container) {
             return was_container;
         }
@@ -346,8 +349,11 @@ fn describe(volumes: &[VolumeRestore], node: &Name, snapshot: &Snapshot, now: Ti
     let names = volumes.iter().map(|volume| name_with_paths(&volume.name, &volume.keys));
     let names = names.collect::<Vec<_>>().join(", ");
     let part = if snapshot.is_damaged { "what is left of the damaged" } else { "the" };
-    let time = snapshot.at.time_of_day(now);
-    format!("{names} on {node} from {part} snapshot {}, saved at {time}", snapshot.label())
+    let time = snapshot.at.format_time_of_day(now);
+    format!(
+        "{names} on {node} from {part} snapshot {}, saved at {time}",
+        snapshot.name_or_short_id()
+    )
 }
 
 /// Returns a warning for each of the `wanted` volumes that `snapshot` lacks in whole or in part.
@@ -404,15 +410,17 @@ impl PlannedRestore {
 
         let request = RestoreVolumes { restore: request, snapshot: snapshot.clone() };
         let unpacking = connection.client.call(&request);
-        let Restored { saved_as, warnings, .. } =
+        let VolumeRestoreResult { saved_as, warnings, .. } =
             until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
         session.warn_all(&warnings);
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(session, &connection.client, vec![event]).await;
-        session.warn_all(&unready_services(&connection.client, &services, &node, interrupt).await?);
+        session.warn_all(
+            &wait_and_report_unready(&connection.client, &services, &node, interrupt).await?,
+        );
 
         let at = snapshot.at;
-        let snapshot = snapshot.label().to_owned();
+        let snapshot = snapshot.name_or_short_id().to_owned();
         let saved_as = saved_as.into_iter().next();
         Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as, remaining })
     }

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::records_with_removed;
+use raptor_api::deploy::all_app_records;
 use raptor_api::snapshots::{
     CheckRepository, ForgetSnapshot, GetHosts, RepositoryCheck, TakeSnapshot,
 };
 use raptor_model::snapshot::{SnapshotKind, is_plain_name};
 use raptor_model::{EventKind, Name, NodeId};
 use raptor_sys::clock::wall_clock;
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use serde::Serialize;
 
-use crate::apps::copies::omissions;
+use crate::apps::copies::omitted_volume_warnings;
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;
@@ -20,8 +20,8 @@ use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 use crate::volumes::history::{
-    History, HistoryRow, LATEST, RESERVED_PREFIXES, check_unique_name, history, is_named,
-    no_snapshot, parse_time, read_history,
+    History, HistoryRow, LATEST, RESERVED_PREFIXES, check_unique_name, history, matches_name_or_id,
+    no_snapshot_error, parse_time, read_history,
 };
 use crate::volumes::{VolumePlan, groups_with};
 
@@ -49,7 +49,7 @@ pub async fn take(
     volume: String,
     name: Option<String>,
 ) -> Result<PlannedChange<'_, VolumePlan, SnapshotTaken>, CommandError> {
-    let name = name.unwrap_or_else(|| format!("manual-{}", wall_clock().compact()));
+    let name = name.unwrap_or_else(|| format!("manual-{}", wall_clock().format_compact()));
     let is_reserved = name == LATEST
         || RESERVED_PREFIXES.iter().any(|own| name.starts_with(own))
         || parse_time(&name, wall_clock()).is_some();
@@ -79,11 +79,12 @@ pub async fn take(
                     required: Some(volume.clone()),
                     ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Manual, &name)
                 };
-                let receipt = announced("the snapshot", connection.client.call(&request)).await?;
-                session.warn_all(&omissions(&group, &receipt));
+                let receipt =
+                    announce_if_slow("the snapshot", connection.client.call(&request)).await?;
+                session.warn_all(&omitted_volume_warnings(&group, &receipt));
 
                 let kept = receipt.holders;
-                if kept.iter().all(|holder| hosts.is_shared(*holder, group.owner)) {
+                if kept.iter().all(|holder| hosts.are_on_same_host(*holder, group.owner)) {
                     session
                         .note("warning: no other host has the snapshot; `raptor status` says why");
                 }
@@ -101,7 +102,7 @@ pub async fn take(
 
 /// The result of deleting a snapshot.
 #[derive(Debug, Serialize)]
-pub struct Forgotten {
+pub struct SnapshotForgotten {
     /// The name or id of the deleted snapshot, as the user gave it.
     pub forgotten: String,
     /// The names of all volumes that the snapshot contained.
@@ -121,14 +122,14 @@ pub async fn forget(
     connection: Connection,
     volume: String,
     name: String,
-) -> Result<PlannedChange<'_, VolumePlan, Forgotten>, CommandError> {
+) -> Result<PlannedChange<'_, VolumePlan, SnapshotForgotten>, CommandError> {
     let History { mut rows, mut unreachable } =
         read_history(session, &connection, &volume, None).await?;
-    rows.retain(|row| is_named(row, &name));
+    rows.retain(|row| matches_name_or_id(row, &name));
     check_unique_name(&rows, &volume, &name)?;
 
     // An id stands for one snapshot on one member. A name may also exist on any other member that stores copies.
-    let apps = records_with_removed(&connection.client.app_sections().await?);
+    let apps = all_app_records(&connection.client.app_sections().await?);
     let mut holders = BTreeSet::<NodeId>::new();
     for row in rows.iter().filter(|row| row.name == name) {
         if let Some(record) = apps.get(&row.repository.app) {
@@ -142,7 +143,8 @@ pub async fn forget(
         members.iter().any(|member| member.name == *missing && holders.contains(&member.id))
     });
 
-    let volumes = rows.first().ok_or_else(|| no_snapshot(&volume, &name, None))?.volumes.clone();
+    let volumes =
+        rows.first().ok_or_else(|| no_snapshot_error(&volume, &name, None))?.volumes.clone();
     let what = format!("{name} of {}", volumes.join(", "));
     Ok(PlannedChange::new(
         VolumePlan { plan: "delete the snapshot", volume: what.clone() },
@@ -157,14 +159,14 @@ pub async fn forget(
                 &format!("deleted the snapshot {what}"),
             );
             journal::record(session, &connection.client, vec![event]).await;
-            Ok(Forgotten { forgotten: name, volumes, unreachable })
+            Ok(SnapshotForgotten { forgotten: name, volumes, unreachable })
         },
     ))
 }
 
 /// The result of checking the repositories that have snapshots of a volume.
 #[derive(Debug, Serialize)]
-pub struct Checked {
+pub struct RepositoriesChecked {
     /// The name of the volume.
     pub volume: String,
     /// The result for each repository.
@@ -192,15 +194,15 @@ pub struct CheckedRepository {
 /// # Errors
 ///
 /// Fails if the volume is unknown or has no snapshots.
-pub async fn check(
+pub async fn verify_repositories(
     session: &Session,
     connection: Connection,
     volume: String,
     only_locates: bool,
-) -> Result<PlannedChange<'_, VolumePlan, Checked>, CommandError> {
+) -> Result<PlannedChange<'_, VolumePlan, RepositoriesChecked>, CommandError> {
     let rows = history(session, &connection, &volume, None).await?;
     if rows.is_empty() {
-        return Err(no_snapshot(&volume, LATEST, None));
+        return Err(no_snapshot_error(&volume, LATEST, None));
     }
     let places: BTreeSet<_> = rows
         .into_iter()
@@ -219,12 +221,12 @@ pub async fn check(
                 let what = format!("{holder} to read its repository");
                 let request = CheckRepository { node, repository, only_locates };
                 repositories.push(CheckedRepository {
-                    check: announced(&what, connection.client.call(&request)).await?,
+                    check: announce_if_slow(&what, connection.client.call(&request)).await?,
                     holder,
                     owner,
                 });
             }
-            Ok(Checked { volume, repositories, is_for_restic: only_locates })
+            Ok(RepositoriesChecked { volume, repositories, is_for_restic: only_locates })
         },
     ))
 }

@@ -6,7 +6,7 @@ use raptor_model::ServiceSpec;
 use raptor_model::service::{HealthTest, MountSource, Runtime};
 use serde_json::Value;
 
-use crate::Reading;
+use crate::ParsedProject;
 use crate::fields::parse_duration;
 use crate::tests::project::Project;
 
@@ -113,7 +113,7 @@ fn compare_health(name: &str, found: &ServiceSpec, expected: &Value) {
     assert_eq!(found.retries.map(u64::from), expected["retries"].as_u64(), "retries of {name}");
 }
 
-pub(super) fn compare(reading: &Reading, expected: &str) {
+pub(super) fn compare(reading: &ParsedProject, expected: &str) {
     assert_eq!(reading.errors, []);
     let expected: Value = serde_json::from_str(expected).unwrap();
     assert_eq!(expected["name"], reading.app.name);

@@ -2,7 +2,7 @@
 //! as the original files.
 
 use crate::tests::project::{DIRECTORY, Project};
-use crate::{Request, find_app_name, read, to_yaml};
+use crate::{ReadRequest, find_app_name, read, to_yaml};
 
 const FILE: &str = r#"include: [parts/more.yaml]
 services:
@@ -71,8 +71,8 @@ fn project() -> Project {
     ])
 }
 
-fn request(directory: &str) -> Request {
-    Request { directory: format!("{DIRECTORY}{directory}"), ..Request::default() }
+fn request(directory: &str) -> ReadRequest {
+    ReadRequest { directory: format!("{DIRECTORY}{directory}"), ..ReadRequest::default() }
 }
 
 #[test]
@@ -87,7 +87,8 @@ fn printed_file_has_the_final_values_and_means_the_same() {
 
 #[test]
 fn naming_a_service_activates_its_profile() {
-    let reading = read(&Request { services: vec!["tool".to_owned()], ..request("") }, &project());
+    let reading =
+        read(&ReadRequest { services: vec!["tool".to_owned()], ..request("") }, &project());
     assert_eq!(reading.errors, []);
     assert!(reading.app.services.contains_key("tool"));
 }

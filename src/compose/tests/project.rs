@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::ProjectFileError;
 use crate::load::relative_to;
-use crate::{ProjectFiles, Reading, Request, read};
+use crate::{ParsedProject, ProjectFiles, ReadRequest, read};
 
 pub(super) const DIRECTORY: &str = "/project";
 
@@ -19,23 +19,23 @@ impl Project {
         )
     }
 
-    pub(super) fn read(&self) -> Reading {
-        let request = Request {
+    pub(super) fn read(&self) -> ParsedProject {
+        let request = ReadRequest {
             directory: DIRECTORY.to_owned(),
             variables: [("HOME".to_owned(), "/home/ann".to_owned())].into(),
-            ..Request::default()
+            ..ReadRequest::default()
         };
         read(&request, self)
     }
 }
 
 /// Reads one Compose file.
-pub(super) fn read_text(text: &str) -> Reading {
+pub(super) fn read_text(text: &str) -> ParsedProject {
     Project::new(&[("compose.yaml", text)]).read()
 }
 
 /// Reads one Compose file, and asserts that it has no errors.
-pub(super) fn accept(text: &str) -> Reading {
+pub(super) fn accept(text: &str) -> ParsedProject {
     let reading = read_text(text);
     assert_eq!(reading.errors, [], "{text}");
     reading

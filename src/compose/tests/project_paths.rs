@@ -3,15 +3,15 @@
 use raptor_model::manifest::project_paths;
 use raptor_model::service::MountSource;
 
-use crate::Reading;
+use crate::ParsedProject;
 use crate::tests::project::{Project, accept};
 
-fn paths<'r>(reading: &'r Reading, service: &str) -> Vec<(&'r str, bool)> {
+fn paths<'r>(reading: &'r ParsedProject, service: &str) -> Vec<(&'r str, bool)> {
     let mounts = project_paths(&reading.app.services[service]);
     mounts.map(|mount| (mount.path, mount.is_written)).collect()
 }
 
-fn warns(reading: &Reading, part: &str) -> bool {
+fn warns(reading: &ParsedProject, part: &str) -> bool {
     reading.warnings.iter().any(|warning| warning.reason.contains(part))
 }
 

@@ -4,7 +4,7 @@ use raptor_model::ServiceSpec;
 use raptor_model::service::{MountSource, RestartCondition};
 
 use crate::tests::project::{Project, accept, read_text};
-use crate::{Reading, Request, read};
+use crate::{ParsedProject, ReadRequest, read};
 
 fn service(text: &str) -> ServiceSpec {
     accept(&format!("services: {{web: {text}}}")).app.services.remove("web").unwrap()
@@ -14,11 +14,14 @@ fn texts(findings: &[super::super::Finding]) -> Vec<String> {
     findings.iter().map(ToString::to_string).collect()
 }
 
-fn read_in(project: &Project, directory: &str, variables: &[(&str, &str)]) -> Reading {
+fn read_in(project: &Project, directory: &str, variables: &[(&str, &str)]) -> ParsedProject {
     let variables = variables.iter();
     let variables =
         variables.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-    read(&Request { directory: directory.to_owned(), variables, ..Request::default() }, project)
+    read(
+        &ReadRequest { directory: directory.to_owned(), variables, ..ReadRequest::default() },
+        project,
+    )
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::Reading;
+use crate::ParsedProject;
 use crate::tests::project::Project;
 
 const SCHEMA: &str =
@@ -222,7 +222,7 @@ fn set(file: &mut Value, path: &str, value: Value) {
     *node = value;
 }
 
-fn read(file: &Value) -> Reading {
+fn read(file: &Value) -> ParsedProject {
     let text = file.to_string();
     let mut files = FILES.to_vec();
     files.push(("compose.yaml", text.as_str()));

@@ -22,7 +22,7 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
 /// Finds the route of a request, and rewrites the request's path to the normalised path that was matched.
 ///
 /// Rejects a path that a lenient server could read as belonging to another, restricted route.
-pub(super) fn route(
+pub(super) fn normalise_and_find_route(
     routes: &Routes,
     host: &str,
     parts: &mut Parts,
@@ -44,7 +44,7 @@ pub(super) fn route(
     }
 
     if matches!(normalised, Cow::Owned(_)) || !normalised.starts_with(&route.key.path) {
-        let rest = path::after(&route.key.path, &normalised).unwrap_or_default();
+        let rest = path::strip_segment_prefix(&route.key.path, &normalised).unwrap_or_default();
         let matched = format!("{}{rest}", prefix(&route));
         parts.uri = with_path(&parts.uri, &matched)?;
     }
@@ -67,7 +67,8 @@ fn check_lenient_readings(
     for foldings in &path::lenient_readings(normalised) {
         for (folding, reading) in foldings.iter().enumerate() {
             let covers = |route: &&Arc<ActiveRoute>| {
-                route.covers(host) && path::after(&route.folded_paths[folding], reading).is_some()
+                route.covers(host)
+                    && path::strip_segment_prefix(&route.folded_paths[folding], reading).is_some()
             };
             let other = routes.iter().find(covers).filter(|other| !Arc::ptr_eq(other, matched));
             if other.is_some_and(is_restricted)
@@ -93,13 +94,14 @@ fn with_path(uri: &Uri, path: &str) -> Result<Uri, Rejection> {
 
 /// Removes the route's path from the start of the request's path, and returns the removed prefix.
 pub(super) fn strip_prefix(route: &ActiveRoute, parts: &mut Parts) -> Result<String, Rejection> {
-    let rest = path::after(&route.key.path, parts.uri.path()).ok_or(Rejection::AmbiguousPath)?;
+    let rest = path::strip_segment_prefix(&route.key.path, parts.uri.path())
+        .ok_or(Rejection::AmbiguousPath)?;
     parts.uri = with_path(&parts.uri, rest)?;
     Ok(prefix(route))
 }
 
 /// Checks a request against the route's list of allowed addresses and its basic authentication.
-pub(super) fn admit(
+pub(super) fn check_access(
     options: &RouteOptions,
     client: IpAddr,
     headers: &HeaderMap,
@@ -136,7 +138,7 @@ fn credentials(headers: &HeaderMap) -> Option<Vec<u8>> {
 
 /// Returns whether `credentials` matches one of the allowed users. The comparison takes constant time.
 fn is_known(auth: &BasicAuth, credentials: &[u8]) -> bool {
-    let digest = auth.digest(credentials);
+    let digest = auth.hash_login(credentials);
     let matches = auth.digests.iter().map(|known| known.as_bytes().ct_eq(digest.as_bytes()));
     matches.fold(0, |any, is_match| any | is_match.unwrap_u8()) == 1
 }

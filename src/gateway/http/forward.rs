@@ -28,11 +28,11 @@ use crate::connections::ConnectionGuard;
 use crate::hashing::hash_request;
 use crate::http::framing::{frame_request, frame_response};
 use crate::http::headers;
-use crate::http::http2::{SHARED_WINDOW, STREAM_WINDOW, note_waiting};
+use crate::http::http2::{SHARED_CONNECTION_WINDOW, STREAM_WINDOW, set_waiting_for_client};
 use crate::http::refused::Rejection;
 use crate::http::{HEADERS_MAX, HttpConnection, admission, own_response, redirect};
 use crate::picker::Picker;
-use crate::route::{ActiveRoute, Clients, RouteSettings, Upstream, WAITING_TIME};
+use crate::route::{ActiveRoute, BACKEND_WAIT_TIMEOUT, ClientKind, RouteSettings, Upstream};
 use crate::stream::Stream;
 use crate::table::RouteKey;
 use crate::target::{BackendGuard, Target};
@@ -89,7 +89,7 @@ pub(super) async fn handle_request(
                     entry.status = Some(response.status());
                     entry.reason = reason;
                 }
-                route.totals.add(started.elapsed(), response.status().is_server_error());
+                route.totals.record_request(started.elapsed(), response.status().is_server_error());
                 response
             }
         }
@@ -133,12 +133,14 @@ struct RouteMatch {
 
 /// Validates a request, and finds a route that is open to its client.
 fn find_route(connection: &HttpConnection, parts: &mut Parts) -> Result<RouteMatch, Rejection> {
-    headers::check(parts)?;
+    headers::reject_unsupported_request(parts)?;
     let host = headers::host(parts)?;
-    let route = admission::route(&connection.routes, &headers::host_name(&host), parts)?;
+    let route =
+        admission::normalise_and_find_route(&connection.routes, &headers::host_name(&host), parts)?;
     let Client { source, destination, .. } = connection.peer;
-    let client =
-        connection.visitor.client(&parts.headers, |address| connection.routes.is_trusted(address));
+    let client = connection
+        .visitor
+        .real_client_address(&parts.headers, |address| connection.routes.is_trusted_proxy(address));
     let route = route.filter(|route| {
         let RouteKey { access, host, .. } = &route.key;
         access.admits(source.ip(), destination.ip())
@@ -148,7 +150,7 @@ fn find_route(connection: &HttpConnection, parts: &mut Parts) -> Result<RouteMat
     match route {
         Some(route) => Ok(RouteMatch { route, host, client }),
         // The internal listener is removed with the last task, but other members' connections stay open.
-        None if connection.routes.clients() == Clients::Gateways => Err(Rejection::NotHere),
+        None if connection.routes.client_kind() == ClientKind::Gateways => Err(Rejection::NotHere),
         None => Err(Rejection::NoRoute),
     }
 }
@@ -181,7 +183,7 @@ async fn forward(
             return redirect(&origin(&connection.visitor.scheme, &host, other), &parts)
                 .ok_or(Rejection::NoRoute);
         }
-        admission::admit(options, address, &parts.headers)?;
+        admission::check_access(options, address, &parts.headers)?;
     }
 
     let protocol = headers::wanted_upgrade(&parts);
@@ -191,13 +193,13 @@ async fn forward(
     let is_http2 = headers::is_grpc(&parts);
     // PUT and DELETE are idempotent but not retried, because a late copy could undo what their client did next.
     let is_retryable = parts.method.is_safe();
-    let is_bound = headers::binds_connection(&parts.headers);
+    let is_bound = headers::uses_connection_auth(&parts.headers);
 
     let strips = settings.options.iter().any(|options| options.strip_prefix);
     let prefix = if strips { Some(admission::strip_prefix(route, &mut parts)?) } else { None };
-    headers::to_backend(&mut parts, &connection.visitor, host, protocol, is_http2)?;
+    headers::rewrite_for_backend(&mut parts, &connection.visitor, host, protocol, is_http2)?;
     if let Some(prefix) = prefix {
-        headers::add_prefix(&mut parts.headers, &prefix);
+        headers::append_forwarded_prefix(&mut parts.headers, &prefix);
     }
 
     let hashing = route.upstream.hashing();
@@ -207,8 +209,8 @@ async fn forward(
     let fault = body.fault();
     let request = Request::from_parts(parts, body);
 
-    let is_internal = connection.routes.clients() == Clients::Gateways;
-    let waiting_time = if is_internal { Duration::ZERO } else { WAITING_TIME };
+    let is_internal = connection.routes.client_kind() == ClientKind::Gateways;
+    let waiting_time = if is_internal { Duration::ZERO } else { BACKEND_WAIT_TIMEOUT };
     let deadline = Instant::now() + waiting_time;
     let reserved = if is_internal { lock(&connection.reserved).take() } else { None };
     let picker = Picker::new(&route.upstream, hash, deadline, reserved);
@@ -226,7 +228,7 @@ async fn forward(
         let (Some(client), Some(backend)) = (client, backend) else {
             return Err(Rejection::BrokenOff);
         };
-        headers::to_client(&mut head.headers, true);
+        headers::rewrite_for_client(&mut head.headers, true);
         spawn(relay_upgraded(
             client,
             backend,
@@ -237,7 +239,7 @@ async fn forward(
     }
 
     frame_response(&mut head.headers)?;
-    headers::to_client(&mut head.headers, false);
+    headers::rewrite_for_client(&mut head.headers, false);
     // A connection that is authenticated for one client must not return to the pool.
     let reusable = if is_bound { None } else { sender.into_http1() };
     let body = BackendBody::new(body, reusable, backend_guard);
@@ -264,23 +266,23 @@ async fn send(
     loop {
         let backend_guard = picker.next().await.map_err(|_| Rejection::NoneReady)?;
         let target = backend_guard.target();
-        let copy = if is_retryable || target.is_member() { copy(&request) } else { None };
+        let copy = if is_retryable || target.is_remote_gateway() { copy(&request) } else { None };
 
         // A member may no longer have a ready task. A new connection reveals that before the request is sent. gRPC
         // pays for a new connection only if it needs one specific replica, which is missing more often than all
         // replicas.
         let is_checked = picker.is_hashed() && target.in_flight().requests <= CHECKED_CALLS_MAX;
-        let may_reuse = copy.is_some() || !target.is_member() || (is_http2 && !is_checked);
+        let may_reuse = copy.is_some() || !target.is_remote_gateway() || (is_http2 && !is_checked);
         let connected = backend_guard.connect_http(is_http2, is_retryable, may_reuse).await;
         let (mut sender, is_new) = match connected {
             Ok(connected) => connected,
             Err(error) => {
-                picker.failed(target, error.kind() == io::ErrorKind::TimedOut);
+                picker.record_failure(target, error.kind() == io::ErrorKind::TimedOut);
                 continue;
             }
         };
 
-        let started = if upstream.has_members() { Some(Instant::now()) } else { None };
+        let started = if upstream.has_remote_backend() { Some(Instant::now()) } else { None };
         let may_fail_over = is_retryable && copy.is_some() && retries < RETRIES_MAX;
         let others = if may_fail_over { Some(upstream) } else { None };
         let mut failure = match send_watched(&mut sender, request, &backend_guard, others).await {
@@ -295,13 +297,13 @@ async fn send(
             }
             Some(Err(failure)) => failure,
             Some(Ok(_)) => {
-                picker.failed(target, false);
+                picker.record_failure(target, false);
                 request = copy.ok_or(Rejection::NoneReady)?;
                 continue;
             }
             // The member has become unreachable, but its task may have started to process the request.
             None => {
-                picker.failed(target, true);
+                picker.record_failure(target, true);
                 request = match copy {
                     Some(copy) if may_fail_over => copy,
                     _ => return Err(Rejection::MemberDied),
@@ -331,7 +333,7 @@ async fn send(
                 });
             }
         };
-        picker.broke_off(target, is_new);
+        picker.record_early_close(target, is_new);
     }
 }
 
@@ -346,13 +348,13 @@ async fn send_watched(
     others: Option<&Upstream>,
 ) -> Option<Result<Response<Incoming>, TrySendError<Request<RequestBody>>>> {
     let target = backend_guard.target();
-    if !target.is_member() {
+    if !target.is_remote_gateway() {
         return Some(sender.send(request).await);
     }
     let moving = async {
         loop {
             target.until_unresponsive().await;
-            if others.is_some_and(|others| others.has_other(target)) {
+            if others.is_some_and(|others| others.has_alternative_to(target)) {
                 return;
             }
         }
@@ -371,7 +373,7 @@ async fn send_watched(
 /// request.
 fn is_not_here(response: &Response<Incoming>, target: &Target) -> bool {
     response.status() == StatusCode::MISDIRECTED_REQUEST
-        && target.is_member()
+        && target.is_remote_gateway()
         && response.headers().contains_key(NOT_HERE_HEADER)
 }
 
@@ -578,7 +580,7 @@ impl BackendBody {
         sender: Option<Http1Sender>,
         backend_guard: BackendGuard,
     ) -> Self {
-        let is_remote = backend_guard.target().is_member() && !body.is_end_stream();
+        let is_remote = backend_guard.target().is_remote_gateway() && !body.is_end_stream();
         let member_death = if is_remote {
             Some(Box::pin(backend_guard.wait_for_member_death()) as _)
         } else {
@@ -625,7 +627,7 @@ impl Body for ResponseBody {
             Self::Text(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
             Self::Backend(backend) => backend.poll_frame(context),
         };
-        note_waiting(frame.is_ready());
+        set_waiting_for_client(frame.is_ready());
         frame
     }
 
@@ -768,7 +770,7 @@ impl BackendGuard {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(SHARED_WINDOW);
+            .initial_connection_window_size(SHARED_CONNECTION_WINDOW);
         let (sender, connection) =
             builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         spawn(async move { connection.await.ok() });

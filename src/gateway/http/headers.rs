@@ -10,7 +10,7 @@ use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
 use hyper::{Method, Uri, Version};
 
-use crate::client_address::{Caller, as_public};
+use crate::client_address::{CallerRole, public_or_pseudo_address};
 use crate::http::refused::Rejection;
 use crate::table::normalise_host;
 
@@ -57,13 +57,13 @@ pub(crate) struct Visitor {
     pub(crate) is_trusted: bool,
     /// The kind of member, if the visitor is another member's gateway. That gateway has already added the
     /// forwarding headers.
-    pub(crate) caller: Option<Caller>,
+    pub(crate) caller: Option<CallerRole>,
 }
 
 impl Visitor {
     /// Returns the address of a request's real client: the nearest hop in `X-Forwarded-For` that is not a trusted
     /// proxy.
-    pub(super) fn client(
+    pub(super) fn real_client_address(
         &self,
         headers: &HeaderMap,
         is_trusted: impl Fn(IpAddr) -> bool,
@@ -122,7 +122,7 @@ pub(super) fn host_name(host: &HeaderValue) -> String {
 }
 
 /// Rejects `CONNECT` requests, and transfer encodings that a backend could interpret differently from the gateway.
-pub(super) fn check(parts: &Parts) -> Result<(), Rejection> {
+pub(super) fn reject_unsupported_request(parts: &Parts) -> Result<(), Rejection> {
     if parts.method == Method::CONNECT {
         return Err(Rejection::ForwardProxy);
     }
@@ -157,7 +157,7 @@ pub(super) fn is_grpc(parts: &Parts) -> bool {
 
 /// Returns whether the request uses NTLM or Negotiate. Those authenticate the whole backend connection, so no other
 /// client may reuse it.
-pub(super) fn binds_connection(headers: &HeaderMap) -> bool {
+pub(super) fn uses_connection_auth(headers: &HeaderMap) -> bool {
     let mut schemes =
         headers.get_all(AUTHORIZATION).iter().filter_map(|value| value.as_bytes().get(..4));
     schemes.any(|start| start.eq_ignore_ascii_case(b"ntlm") || start.eq_ignore_ascii_case(b"nego"))
@@ -193,7 +193,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) -> bool {
 
 /// Rewrites a client's request for the backend: replaces the hop-by-hop and forwarding headers, and converts the
 /// URI to the backend's HTTP version.
-pub(super) fn to_backend(
+pub(super) fn rewrite_for_backend(
     parts: &mut Parts,
     visitor: &Visitor,
     host: HeaderValue,
@@ -218,8 +218,8 @@ pub(super) fn to_backend(
     }
     match visitor.caller {
         None => add_forwarded(headers, visitor, &host),
-        Some(Caller::Worker { .. }) => sanitise_forwarded(headers),
-        Some(Caller::FullMember) => {}
+        Some(CallerRole::Worker { .. }) => sanitise_forwarded(headers),
+        Some(CallerRole::FullMember) => {}
     }
 
     let target = parts.uri.path_and_query().cloned();
@@ -245,7 +245,7 @@ fn is_forwarding(name: &HeaderName) -> bool {
 }
 
 /// Appends the stripped `prefix` to `X-Forwarded-Prefix`, after any prefix that a trusted proxy has stripped.
-pub(super) fn add_prefix(headers: &mut HeaderMap, prefix: &str) {
+pub(super) fn append_forwarded_prefix(headers: &mut HeaderMap, prefix: &str) {
     let before =
         headers.get(FORWARDED_PREFIX).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if let Ok(value) = HeaderValue::try_from(format!("{}{prefix}", before.trim_end_matches('/'))) {
@@ -271,7 +271,8 @@ fn sanitise_forwarded(headers: &mut HeaderMap) {
         headers.remove(name);
     }
 
-    let shown = clients.into_iter().map(|ip| as_public((ip, 0).into()).ip().to_string());
+    let shown =
+        clients.into_iter().map(|ip| public_or_pseudo_address((ip, 0).into()).ip().to_string());
     if let Ok(chain) = HeaderValue::try_from(shown.collect::<Vec<_>>().join(", ")) {
         headers.insert(FORWARDED_FOR, chain);
     }
@@ -322,7 +323,7 @@ fn join_cookies(headers: &mut HeaderMap) {
 
 /// Rewrites the headers of a backend's response for the client. `upgrade` says that the connection is switching
 /// protocols.
-pub(super) fn to_client(headers: &mut HeaderMap, upgrade: bool) {
+pub(super) fn rewrite_for_client(headers: &mut HeaderMap, upgrade: bool) {
     let protocol = if upgrade { headers.get(UPGRADE).cloned() } else { None };
     remove_hop_by_hop(headers);
     if let Some(protocol) = protocol {
@@ -353,7 +354,7 @@ mod tests {
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, caller: None };
         let host = host(&parts).unwrap();
         let upgrade = wanted_upgrade(&parts);
-        to_backend(&mut parts, &visitor, host, upgrade, false).unwrap();
+        rewrite_for_backend(&mut parts, &visitor, host, upgrade, false).unwrap();
         let line = |(name, value): (&HeaderName, &HeaderValue)| {
             format!("{name}: {}", value.to_str().unwrap())
         };
@@ -440,7 +441,7 @@ mod tests {
         let encoded = |values: &[&str]| {
             let headers: Vec<_> =
                 values.iter().map(|value| ("transfer-encoding", *value)).collect();
-            check(&parts(Version::HTTP_11, "/", &headers)).is_ok()
+            reject_unsupported_request(&parts(Version::HTTP_11, "/", &headers)).is_ok()
         };
         assert!(encoded(&[]) && encoded(&["Chunked"]));
         assert!(!encoded(&["gzip, chunked"]) && !encoded(&["chunked", "chunked"]));
@@ -466,6 +467,6 @@ mod tests {
         let address = IpAddr::from([1, 2, 3, 4]);
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted: false, caller: None };
         let request = parts(Version::HTTP_11, "/", &[("x-forwarded-for", "9.9.9.9")]);
-        assert_eq!(visitor.client(&request.headers, |_| false), address);
+        assert_eq!(visitor.real_client_address(&request.headers, |_| false), address);
     }
 }

@@ -30,7 +30,7 @@ const CONNECTION_WINDOW: u32 = 1024 * 1024;
 
 /// The flow-control window of a connection that visitors share. It is the largest possible value, so that visitors
 /// who read nothing cannot use up the window of the others.
-pub(super) const SHARED_WINDOW: u32 = u32::MAX / 2;
+pub(super) const SHARED_CONNECTION_WINDOW: u32 = u32::MAX / 2;
 
 /// How often the gateway pings an idle client.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ tokio::task_local! {
 
 /// Records whether the current stream's response is waiting for the client, or for the backend. Does nothing for
 /// HTTP/1.1.
-pub(super) fn note_waiting(is_for_client: bool) {
+pub(super) fn set_waiting_for_client(is_for_client: bool) {
     let _ = OFFERED_AT.try_with(|offered_at| {
         offered_at.set(if is_for_client { Some(Instant::now()) } else { None });
     });
@@ -67,7 +67,7 @@ async fn until_stalled() {
 
 /// An executor that spawns the streams of one connection, and tracks their activity to detect an idle connection.
 #[derive(Clone, Default)]
-struct Streams(Arc<Mutex<StreamActivity>>);
+struct StreamExecutor(Arc<Mutex<StreamActivity>>);
 
 #[derive(Clone, Copy, Default)]
 struct StreamActivity {
@@ -76,7 +76,7 @@ struct StreamActivity {
     last_finished_at: Option<Instant>,
 }
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
         let state = Arc::clone(&self.0);
         lock(&state).open += 1;
@@ -93,7 +93,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     }
 }
 
-impl Streams {
+impl StreamExecutor {
     /// Returns when no stream has been open for `limit`, or after `unused` if there never was a stream.
     async fn until_idle(&self, unused: Duration, limit: Duration) {
         let mut pause = unused;
@@ -121,7 +121,7 @@ pub(super) async fn serve(
         async move { Ok::<_, Infallible>(forward::handle_request(&connection, request).await) }
     });
 
-    let streams = Streams::default();
+    let streams = StreamExecutor::default();
     let mut builder = Builder::new(streams.clone());
     builder
         .timer(TokioTimer::new())
@@ -129,12 +129,16 @@ pub(super) async fn serve(
         .max_concurrent_streams(if is_shared { SHARED_STREAMS_MAX } else { STREAMS_MAX })
         .max_header_list_size(u32::from(HEADER_SIZE_MAX))
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(if is_shared { SHARED_WINDOW } else { CONNECTION_WINDOW });
+        .initial_connection_window_size(if is_shared {
+            SHARED_CONNECTION_WINDOW
+        } else {
+            CONNECTION_WINDOW
+        });
 
     let mut serving = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
         result = serving.as_mut() => return result,
-        () = guard.leaving() => {}
+        () = guard.wait_for_handover() => {}
         () = streams.until_idle(FIRST_REQUEST_TIMEOUT, HEADER_TIMEOUT) => {}
     }
 

@@ -37,7 +37,7 @@ pub(super) fn without_dots(path: &str) -> Cow<'_, str> {
 
 /// Returns the rest of `path` after the segments of `prefix`, or `None` if `path` does not begin with those
 /// segments.
-pub(crate) fn after<'a>(prefix: &str, mut path: &'a str) -> Option<&'a str> {
+pub(crate) fn strip_segment_prefix<'a>(prefix: &str, mut path: &'a str) -> Option<&'a str> {
     for wanted in prefix.split('/').filter(|segment| !segment.is_empty()) {
         let rest = path.trim_start_matches('/');
         let (segment, remainder) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -57,7 +57,7 @@ pub(super) fn has_one_reading(path: &str) -> bool {
     path.bytes().all(is_plain) && !path.split('/').any(|segment| segment.ends_with('.'))
 }
 
-/// Returns the three ways in which the most lenient servers read a path, each with all its [`foldings`].
+/// Returns the three ways in which the most lenient servers read a path, each with all its [`case_and_trim_variants`].
 ///
 /// Such servers treat `%2f` and `\` as `/`, ignore case, drop `;parameters` before or after decoding, trim
 /// segments, and stop at a zero byte.
@@ -69,14 +69,14 @@ pub(super) fn lenient_readings(path: &str) -> [[String; 3]; 3] {
     };
     let decoded = drop_parameters(&decode(path));
     let until_zero = decoded.split('\0').next().unwrap_or_default();
-    [&decode(&drop_parameters(path)), &decoded, until_zero].map(foldings)
+    [&decode(&drop_parameters(path)), &decoded, until_zero].map(case_and_trim_variants)
 }
 
 /// Returns three forms of a path: unchanged, in lower case, and in lower case without the spaces and trailing dots
 /// that Java servers and Windows trim from a segment.
 ///
 /// All three are needed, because a server that folds less can reach a different route than one that folds more.
-pub(crate) fn foldings(path: &str) -> [String; 3] {
+pub(crate) fn case_and_trim_variants(path: &str) -> [String; 3] {
     // Convert to upper case first, which maps a dotless i and a long s to ASCII letters.
     let lower = path.to_uppercase().to_lowercase().replace("i\u{307}", "i");
     let is_blank = |character: char| character.is_whitespace() || character.is_control();
@@ -94,7 +94,10 @@ mod tests {
     use super::*;
 
     fn is_found(path: &str) -> bool {
-        lenient_readings(path).iter().flatten().any(|reading| after("/int", reading).is_some())
+        lenient_readings(path)
+            .iter()
+            .flatten()
+            .any(|reading| strip_segment_prefix("/int", reading).is_some())
     }
 
     #[test]

@@ -17,8 +17,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::helper::Step;
-use crate::peer::{Greeting, Hello, PeerRequest, PeerResponse, Token, receive, send};
+use crate::helper::PrivilegedStep;
+use crate::peer::{Hello, HelloReply, PeerRequest, PeerResponse, Token, receive, send};
 use crate::stream::Stream;
 use crate::tcp;
 
@@ -42,11 +42,11 @@ const HEAD_SIZE_MAX: usize = 1024;
 
 /// The transport by which a member's gateway is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Path {
+enum PeerPathState {
     Unknown,
     /// The mesh is being tried. New connections wait a moment for the result.
     Searching,
-    Mesh(Endpoint),
+    Mesh(PeerGatewayEndpoint),
     /// The agents carry the connections. Contains the time at which to try the mesh again, or `None` while an
     /// attempt is in progress.
     Streams(Option<Instant>),
@@ -54,7 +54,7 @@ enum Path {
 
 /// The mesh address of another member's gateway, with the tokens that authenticate both sides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Endpoint {
+struct PeerGatewayEndpoint {
     address: SocketAddr,
     own_token: Token,
     peer_token: Token,
@@ -91,15 +91,15 @@ pub(crate) struct PeerLink {
     agent: PathBuf,
     /// The mesh addresses of that agent's member.
     own_addresses: Mutex<Vec<IpAddr>>,
-    path: watch::Sender<Path>,
+    path: watch::Sender<PeerPathState>,
     round_trip: Mutex<RoundTrip>,
     /// The most recent probe. The lock is held while a probe runs, so that all requests share it.
-    last_probe: tokio::sync::Mutex<Option<Probe>>,
+    last_probe: tokio::sync::Mutex<Option<ProbeResult>>,
 }
 
 /// The result of a ping to a member's gateway.
 #[derive(Debug, Clone, Copy)]
-struct Probe {
+struct ProbeResult {
     finished_at: Instant,
     is_responsive: bool,
 }
@@ -110,7 +110,7 @@ impl PeerLink {
             node,
             agent,
             own_addresses: Mutex::default(),
-            path: watch::Sender::new(Path::Unknown),
+            path: watch::Sender::new(PeerPathState::Unknown),
             round_trip: Mutex::default(),
             last_probe: tokio::sync::Mutex::default(),
         })
@@ -120,7 +120,7 @@ impl PeerLink {
         let mut own = lock(&self.own_addresses);
         if *own != addresses {
             *own = addresses.to_vec();
-            self.path.send_replace(Path::Unknown);
+            self.path.send_replace(PeerPathState::Unknown);
         }
     }
 
@@ -131,15 +131,17 @@ impl PeerLink {
 
     /// Starts to find out whether the member is reachable over the mesh, if that is due, and waits a moment for the
     /// result. The caller's timeout should begin afterwards.
-    pub(crate) async fn find_path(self: &Arc<Self>) {
+    pub(crate) async fn check_mesh_reachability(self: &Arc<Self>) {
         if lock(&self.own_addresses).is_empty() {
             return;
         }
 
         let is_due = self.path.send_if_modified(|path| {
             *path = match *path {
-                Path::Unknown => Path::Searching,
-                Path::Streams(Some(due)) if due <= Instant::now() => Path::Streams(None),
+                PeerPathState::Unknown => PeerPathState::Searching,
+                PeerPathState::Streams(Some(due)) if due <= Instant::now() => {
+                    PeerPathState::Streams(None)
+                }
                 _ => return false,
             };
             true
@@ -149,30 +151,30 @@ impl PeerLink {
         }
 
         let mut path = self.path.subscribe();
-        let found = path.wait_for(|path| *path != Path::Searching);
+        let found = path.wait_for(|path| *path != PeerPathState::Searching);
         if timeout(self.response_timeout(), found).await.is_err() {
-            self.change_path(Path::Searching, Path::Streams(None));
+            self.change_path(PeerPathState::Searching, PeerPathState::Streams(None));
         }
     }
 
     /// Changes the path to `to`, unless another task has changed it from `from` meanwhile.
-    fn change_path(&self, from: Path, to: Path) {
+    fn change_path(&self, from: PeerPathState, to: PeerPathState) {
         self.path.send_modify(|path| *path = if *path == from { to } else { *path });
     }
 
     async fn search(self: Arc<Self>) {
         let path = match timeout(RESPONSE_TIMEOUT_MAX, self.endpoint()).await {
-            Ok(Ok(Some(endpoint))) => Path::Mesh(endpoint),
-            Ok(Ok(None)) => Path::Streams(Some(Instant::now() + MESH_RETRY_DELAY)),
+            Ok(Ok(Some(endpoint))) => PeerPathState::Mesh(endpoint),
+            Ok(Ok(None)) => PeerPathState::Streams(Some(Instant::now() + MESH_RETRY_DELAY)),
             // An agent is restarting, or the member is unreachable.
-            Ok(Err(_)) | Err(_) => Path::Unknown,
+            Ok(Err(_)) | Err(_) => PeerPathState::Unknown,
         };
         self.path.send_replace(path);
     }
 
     /// Finds a working mesh endpoint of the member. Returns `None` if the member responds through a stream, but not
     /// over the mesh.
-    async fn endpoint(&self) -> io::Result<Option<Endpoint>> {
+    async fn endpoint(&self) -> io::Result<Option<PeerGatewayEndpoint>> {
         let (_, greeting) = self.ask_by_stream(PeerRequest::Endpoints).await?;
         let PeerResponse::Endpoints { addresses, token } = greeting.answer else { return Ok(None) };
 
@@ -181,7 +183,8 @@ impl PeerLink {
             own.iter().any(|own_address| own_address.is_ipv4() == address.is_ipv4())
         };
         for address in addresses.into_iter().filter(is_usable) {
-            let endpoint = Endpoint { address, own_token: token, peer_token: greeting.token };
+            let endpoint =
+                PeerGatewayEndpoint { address, own_token: token, peer_token: greeting.token };
             match self.ask_over_mesh(endpoint, PeerRequest::Ping).await {
                 Ok(_) => return Ok(Some(endpoint)),
                 Err(error) => {
@@ -193,15 +196,18 @@ impl PeerLink {
     }
 
     /// Opens a connection and sends `request`, over the mesh if possible. This has no overall timeout. Call
-    /// [`Self::find_path`] first.
-    pub(crate) async fn ask(&self, request: PeerRequest) -> io::Result<(Stream, PeerResponse)> {
+    /// [`Self::check_mesh_reachability`] first.
+    pub(crate) async fn connect_and_request(
+        &self,
+        request: PeerRequest,
+    ) -> io::Result<(Stream, PeerResponse)> {
         let path = *self.path.borrow();
-        if let Path::Mesh(endpoint) = path {
+        if let PeerPathState::Mesh(endpoint) = path {
             if let Ok(asked) = self.ask_over_mesh(endpoint, request.clone()).await {
                 return Ok(asked);
             }
             // The member may have a new gateway, which listens on another port.
-            self.change_path(path, Path::Unknown);
+            self.change_path(path, PeerPathState::Unknown);
         }
         let (stream, greeting) = self.ask_by_stream(request).await?;
         Ok((stream, greeting.answer))
@@ -209,7 +215,7 @@ impl PeerLink {
 
     async fn ask_over_mesh(
         &self,
-        endpoint: Endpoint,
+        endpoint: PeerGatewayEndpoint,
         request: PeerRequest,
     ) -> io::Result<(Stream, PeerResponse)> {
         let started = Instant::now();
@@ -218,7 +224,7 @@ impl PeerLink {
         if !lock(&self.own_addresses).contains(&stream.local_addr()?.ip()) {
             return Err(io::Error::other("the route to it does not go through the mesh"));
         }
-        tcp::prepare(&stream);
+        tcp::set_nodelay_and_keepalive(&stream);
 
         let hello = Hello { token: Some(endpoint.own_token), request };
         let (stream, greeting) = self.greet(Stream::Tcp(stream), &hello, started).await?;
@@ -228,9 +234,9 @@ impl PeerLink {
         Ok((stream, greeting.answer))
     }
 
-    async fn ask_by_stream(&self, request: PeerRequest) -> io::Result<(Stream, Greeting)> {
+    async fn ask_by_stream(&self, request: PeerRequest) -> io::Result<(Stream, HelloReply)> {
         let started = Instant::now();
-        let open = Step::OpenStream { agent: self.agent.clone(), node: self.node };
+        let open = PrivilegedStep::OpenStream { agent: self.agent.clone(), node: self.node };
         let mut stream = UnixStream::from_std(open.run().await?.take_socket()?.into())?;
         // Nothing follows the HTTP head until the hello is sent, so this cannot read too much.
         let mut head = Vec::with_capacity(HEAD_SIZE_MAX);
@@ -248,7 +254,7 @@ impl PeerLink {
         mut stream: Stream,
         hello: &Hello,
         started: Instant,
-    ) -> io::Result<(Stream, Greeting)> {
+    ) -> io::Result<(Stream, HelloReply)> {
         send(&mut stream, hello).await?;
         let greeting = receive(&mut stream).await?;
         lock(&self.round_trip).add(started.elapsed());
@@ -267,10 +273,10 @@ impl PeerLink {
 
         let link = Arc::clone(self);
         let ping = spawn(async move {
-            timeout(RESPONSE_TIMEOUT_MAX, link.ask(PeerRequest::Ping)).await.is_ok()
+            timeout(RESPONSE_TIMEOUT_MAX, link.connect_and_request(PeerRequest::Ping)).await.is_ok()
         });
         let is_responsive = timeout(self.response_timeout(), ping).await.is_ok();
-        *last_probe = Some(Probe { finished_at: Instant::now(), is_responsive });
+        *last_probe = Some(ProbeResult { finished_at: Instant::now(), is_responsive });
         is_responsive
     }
 }

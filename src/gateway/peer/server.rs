@@ -9,7 +9,7 @@ use std::time::Duration;
 use hyper::http::uri::Scheme;
 use raptor_model::NodeId;
 use raptor_model::gateway::{Protocol, WorkerAccess};
-use raptor_sys::os::allow_foreign_address;
+use raptor_sys::os::allow_nonlocal_bind;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use socket2::{Domain, Socket, Type};
@@ -18,14 +18,14 @@ use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::client_address::{Caller, Client};
+use crate::client_address::{CallerRole, Client};
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::http::{self, HttpConnection, Visitor};
 use crate::listener::{BACKLOG, accept};
-use crate::peer::{Greeting, Hello, PeerRequest, PeerResponse, Token, receive, send};
+use crate::peer::{Hello, HelloReply, PeerRequest, PeerResponse, Token, receive, send};
 use crate::route::Routes;
 use crate::stream::Stream;
-use crate::tcp::{self, Unreachable};
+use crate::tcp::{self, BackendConnectError};
 use crate::udp;
 
 /// How long a caller may take to send its hello. A congested link may take seconds, and lose the packet once or
@@ -103,7 +103,7 @@ impl PeerServer {
     }
 
     async fn serve_mesh(self: Arc<Self>, mut stream: TcpStream, peer: IpAddr) {
-        tcp::prepare(&stream);
+        tcp::set_nodelay_and_keepalive(&stream);
         let guard = self.connections.admit(Transport::Tcp, peer);
         let mut hello: Option<Hello> = None;
         let receiving = timeout(HELLO_TIMEOUT, receive(&mut stream));
@@ -136,7 +136,7 @@ impl PeerServer {
     }
 
     async fn greet(&self, stream: &mut Stream, answer: PeerResponse) -> io::Result<()> {
-        send(stream, &Greeting { token: self.own_token, answer }).await
+        send(stream, &HelloReply { token: self.own_token, answer }).await
     }
 
     async fn respond(
@@ -155,10 +155,10 @@ impl PeerServer {
             PeerRequest::Connect { port, client } => (port, client),
         };
 
-        let caller = worker.map_or(Some(Caller::FullMember), |worker| {
+        let caller = worker.map_or(Some(CallerRole::FullMember), |worker| {
             let workers = lock(&self.workers);
-            let access = workers.get(&worker).filter(|access| access.reaches(&port))?;
-            Some(Caller::Worker { has_neighbours: access.is_neighbour(&port) })
+            let access = workers.get(&worker).filter(|access| access.may_connect_to(&port))?;
+            Some(CallerRole::Worker { has_neighbours: access.shares_network_with(&port) })
         });
         let routes = lock(&self.ports).get(&port).cloned();
         let (Some(routes), Some(caller)) = (routes, caller) else {
@@ -176,13 +176,13 @@ impl PeerServer {
     async fn connect(
         &self,
         mut stream: Stream,
-        caller: Caller,
+        caller: CallerRole,
         client: Client,
         routes: Arc<Routes>,
         guard: &ConnectionGuard,
     ) -> io::Result<()> {
         let protocol = routes.protocol();
-        let route = routes.only().filter(|route| route.upstream.has_ready());
+        let route = routes.single_route().filter(|route| route.upstream.has_non_draining_backend());
         let Some(route) = route else {
             return self.greet(&mut stream, PeerResponse::NotReady).await;
         };
@@ -191,7 +191,7 @@ impl PeerServer {
             return tokio::select! {
                 result = udp::serve_member(stream, caller, routes, Arc::clone(&self.connections)) => result,
                 // A busy link would never close by itself. The next datagram finds the successor.
-                () = guard.leaving() => Ok(()),
+                () = guard.wait_for_handover() => Ok(()),
             };
         }
 
@@ -203,8 +203,8 @@ impl PeerServer {
         let connected = tcp::connect_any(&route, &client, Instant::now()).await;
         let answer = match connected {
             Ok(_) => PeerResponse::Ready,
-            Err(Unreachable::NoneReady) => PeerResponse::NotReady,
-            Err(Unreachable::PortClosed) => PeerResponse::PortClosed,
+            Err(BackendConnectError::NoneReady) => PeerResponse::NotReady,
+            Err(BackendConnectError::PortClosed) => PeerResponse::PortClosed,
         };
         self.greet(&mut stream, answer).await?;
         let Ok((backend_guard, backend)) = connected else { return Ok(()) };
@@ -235,7 +235,7 @@ fn bind(address: IpAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into()).or_else(|_| {
-        allow_foreign_address(&socket, address.is_ipv6())?;
+        allow_nonlocal_bind(&socket, address.is_ipv6())?;
         socket.bind(&address.into())
     })?;
     socket.listen(BACKLOG)?;

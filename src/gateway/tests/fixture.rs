@@ -11,9 +11,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use raptor_model::exposure::Access;
+use raptor_model::exposure::RouteAccess;
 use raptor_model::gateway::{
-    Backend, BackendState, GatewayPart, Listener, ListenerReport, Protocol, Route,
+    Backend, BackendState, Listener, ListenerReport, Protocol, Route, RoutingTablePart,
 };
 use raptor_model::route_options::RouteOptions;
 use tempfile::TempDir;
@@ -73,8 +73,8 @@ impl Fixture {
         ([127, 0, 0, 1], port).into()
     }
 
-    pub(super) async fn put(&self, owner: &str, part: GatewayPart) -> Vec<ListenerReport> {
-        self.client.put(owner, &part).await.unwrap()
+    pub(super) async fn put(&self, owner: &str, part: RoutingTablePart) -> Vec<ListenerReport> {
+        self.client.put_part(owner, &part).await.unwrap()
     }
 
     /// Returns the number of requests and connections that are in flight to `task`.
@@ -83,7 +83,11 @@ impl Fixture {
     }
 }
 
-pub(super) fn part(protocol: Protocol, port: Option<u16>, backends: &[Backend]) -> GatewayPart {
+pub(super) fn part(
+    protocol: Protocol,
+    port: Option<u16>,
+    backends: &[Backend],
+) -> RoutingTablePart {
     let route = Route {
         host: None,
         path: "/".to_owned(),
@@ -91,7 +95,7 @@ pub(super) fn part(protocol: Protocol, port: Option<u16>, backends: &[Backend]) 
         backends: backends.to_vec(),
         hashing: None,
         options: RouteOptions::default(),
-        access: Access::default(),
+        access: RouteAccess::default(),
     };
     let listener = Listener {
         name: "shop/web:80".to_owned(),
@@ -102,7 +106,11 @@ pub(super) fn part(protocol: Protocol, port: Option<u16>, backends: &[Backend]) 
         is_internal: false,
         network: None,
     };
-    GatewayPart { cluster: "test".to_owned(), listeners: vec![listener], ..GatewayPart::default() }
+    RoutingTablePart {
+        cluster: "test".to_owned(),
+        listeners: vec![listener],
+        ..RoutingTablePart::default()
+    }
 }
 
 /// Polls until `is_true` holds, and panics after [`TIMEOUT`].

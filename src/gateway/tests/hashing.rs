@@ -13,7 +13,8 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, GatewayPart, Hashing, MemberPort, Protocol, Replica,
+    Backend, BackendAddress, BackendState, HashBalancing, HashReplica, MemberPort, Protocol,
+    RoutingTablePart,
 };
 use raptor_model::identity::testing::key;
 use raptor_model::{HashKey, NodeId};
@@ -25,8 +26,8 @@ use tokio::time::Instant;
 
 use crate::client_address::Client;
 use crate::hashing::tests::upstream;
-use crate::hashing::{hash, rank};
-use crate::peer::{self, Greeting, Hello, PeerRequest, PeerResponse};
+use crate::hashing::{hash, replica_sort_key};
+use crate::peer::{self, Hello, HelloReply, PeerRequest, PeerResponse};
 use crate::picker::Picker;
 use crate::tests::fixture::{Browser, Fixture, Task, part, until};
 use crate::tests::members::{Load, pass_on, requests};
@@ -90,7 +91,7 @@ impl Cluster {
 
     /// Returns the part that the agent of member `me` publishes. That agent does not know which tasks of the other
     /// member are ready.
-    fn part(&self, me: usize) -> GatewayPart {
+    fn part(&self, me: usize) -> RoutingTablePart {
         let internal = |slot: u32, backends: &[Backend]| {
             let mut listener = part(Protocol::Http, None, backends).listeners.remove(0);
             listener.name = slot.to_string();
@@ -111,13 +112,14 @@ impl Cluster {
             let name = slot.to_string();
             let node = node(*member);
             if let Some(backend) = backend {
-                replicas.push(Replica { name, node, backend });
+                replicas.push(HashReplica { name, node, backend });
             }
         }
         listeners.push(internal(ALL, &own));
         own.push(self.far(1 - me, ALL));
         let mut part = part(Protocol::Http, None, &own);
-        part.listeners[0].routes[0].hashing = Some(Hashing { key: self.key.clone(), replicas });
+        part.listeners[0].routes[0].hashing =
+            Some(HashBalancing { key: self.key.clone(), replicas });
         part.listeners.extend(listeners);
         part
     }
@@ -153,7 +155,9 @@ impl Cluster {
 fn owner(key: &str, slots: &[u32]) -> String {
     let names = slots.iter().map(u32::to_string);
     let node = node(0);
-    names.min_by_key(|name| rank(hash(key.as_bytes()), hash(name.as_bytes()), node)).unwrap()
+    names
+        .min_by_key(|name| replica_sort_key(hash(key.as_bytes()), hash(name.as_bytes()), node))
+        .unwrap()
 }
 
 async fn task(name: &'static str) -> Task {
@@ -189,7 +193,7 @@ async fn keys_of_a_dead_task_go_to_the_same_heirs_from_both_members_and_come_bac
         let request = Some(hash(path.as_bytes()));
         let mut picker = Picker::new(&upstream, request, Instant::now(), None);
         let dead = picker.next().await.unwrap();
-        picker.failed(dead.target(), false);
+        picker.record_failure(dead.target(), false);
         let rest: Vec<u32> =
             (1..=3_u32).filter(|slot| dead.target().task.parse::<u32>() != Ok(*slot)).collect();
         assert_eq!(picker.next().await.unwrap().target().task, owner(&path, &rest));
@@ -279,7 +283,7 @@ async fn member_that_said_ready_takes_one_request_and_then_sends_the_others_away
     let mut stream = gateway.client.connect_peer("member".to_owned(), None).await.unwrap();
     let request = PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
     peer::send(&mut stream, &Hello { token: None, request }).await.unwrap();
-    assert_eq!(peer::receive::<Greeting>(&mut stream).await.unwrap().answer, PeerResponse::Ready);
+    assert_eq!(peer::receive::<HelloReply>(&mut stream).await.unwrap().answer, PeerResponse::Ready);
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
     let mut ask = async || {
@@ -294,7 +298,7 @@ async fn member_that_said_ready_takes_one_request_and_then_sends_the_others_away
     gateway.put("member", internal).await;
     assert_eq!(gateway.in_flight("1").await, 1, "it must not be stopped yet");
     assert_eq!([ask().await, ask().await], [200, 421]);
-    gateway.put("member", GatewayPart::default()).await;
+    gateway.put("member", RoutingTablePart::default()).await;
     assert_eq!(ask().await, 421);
 }
 
@@ -307,7 +311,7 @@ async fn silent_member_with_many_replicas_does_not_hold_a_request_for_ever() {
     let cluster = Cluster::start("path", &tasks).await;
     cluster.is_cut.send_replace(true);
     // Use the path for which the local task ranks lowest.
-    let local_rank = |path: &String| rank(hash(path.as_bytes()), hash(b"1"), node(0));
+    let local_rank = |path: &String| replica_sort_key(hash(path.as_bytes()), hash(b"1"), node(0));
     let path = (0..KEYS).map(|number| format!("/{number}")).max_by_key(local_rank).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n");
     let response = Browser::new(cluster.entries[0]).ask(&request).await.unwrap();

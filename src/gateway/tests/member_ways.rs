@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use raptor_model::gateway::{Backend, BackendAddress, BackendState, GatewayPart, Protocol};
+use raptor_model::gateway::{Backend, BackendAddress, BackendState, Protocol, RoutingTablePart};
 use raptor_model::identity::testing::key;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UdpSocket};
@@ -110,7 +110,7 @@ async fn datagrams_reach_the_tasks_of_another_member_and_the_answers_their_clien
     exchange_datagrams(|backends| part_on_mesh(Protocol::Udp, backends)).await;
 }
 
-async fn exchange_datagrams(part: fn(&[Backend]) -> GatewayPart) {
+async fn exchange_datagrams(part: fn(&[Backend]) -> RoutingTablePart) {
     let task = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = BackendAddress::Task(task.local_addr().unwrap());
     let backend = Backend { task: "far".to_owned(), address, state: BackendState::Ready };

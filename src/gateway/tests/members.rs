@@ -9,7 +9,7 @@ use std::time::Duration;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, GatewayPart, MemberPort, Protocol, WorkerAccess,
+    Backend, BackendAddress, BackendState, MemberPort, Protocol, RoutingTablePart, WorkerAccess,
 };
 use raptor_model::identity::testing::key;
 use tempfile::TempDir;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::client::GatewayClient;
 use crate::client_address::Client;
-use crate::peer::{self, Greeting, Hello, PeerRequest, PeerResponse};
+use crate::peer::{self, Hello, HelloReply, PeerRequest, PeerResponse};
 use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, part, run, until};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
@@ -88,7 +88,7 @@ async fn publish(gateway: &Fixture, protocol: Protocol, tasks: &[Backend]) {
 }
 
 /// Returns the part of a member that has a mesh interface. Loopback stands in for the mesh.
-pub(super) fn part_on_mesh(protocol: Protocol, backends: &[Backend]) -> GatewayPart {
+pub(super) fn part_on_mesh(protocol: Protocol, backends: &[Backend]) -> RoutingTablePart {
     let mut part = part(protocol, None, backends);
     part.machine.mesh_addresses = vec![Ipv4Addr::LOCALHOST.into()];
     part
@@ -198,14 +198,14 @@ async fn program_on_the_mesh_reaches_no_task_without_the_token() {
     let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
     let mut stream = far.gateway.client.connect_peer("member".to_owned(), None).await.unwrap();
     peer::send(&mut stream, &Hello { token: None, request: PeerRequest::Endpoints }).await.unwrap();
-    let Greeting { token: wrong, answer: response } = peer::receive(&mut stream).await.unwrap();
+    let HelloReply { token: wrong, answer: response } = peer::receive(&mut stream).await.unwrap();
     let PeerResponse::Endpoints { addresses, token } = response else { panic!("{response:?}") };
     for (token, is_answered) in [(None, false), (Some(wrong), false), (Some(token), true)] {
         let mut stream = TcpStream::connect(addresses[0]).await.unwrap();
         let request =
             PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
         peer::send(&mut stream, &Hello { token, request }).await.unwrap();
-        assert_eq!(peer::receive::<Greeting>(&mut stream).await.is_ok(), is_answered);
+        assert_eq!(peer::receive::<HelloReply>(&mut stream).await.is_ok(), is_answered);
     }
 }
 
@@ -227,7 +227,7 @@ async fn worker_reaches_only_its_ports_and_cannot_name_a_private_client() {
     let ask = async |worker, request| {
         let mut stream = gateway.client.connect_peer("member".to_owned(), worker).await.unwrap();
         peer::send(&mut stream, &Hello { token: None, request }).await.unwrap();
-        (peer::receive::<Greeting>(&mut stream).await.unwrap().answer, stream)
+        (peer::receive::<HelloReply>(&mut stream).await.unwrap().answer, stream)
     };
     let connect =
         || PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
@@ -249,7 +249,7 @@ async fn worker_reaches_only_its_ports_and_cannot_name_a_private_client() {
     let PeerResponse::Endpoints { addresses, token } = response else { panic!("{response:?}") };
     let mut stream = TcpStream::connect(addresses[0]).await.unwrap();
     peer::send(&mut stream, &Hello { token: Some(token), request: connect() }).await.unwrap();
-    assert!(peer::receive::<Greeting>(&mut stream).await.is_err());
+    assert!(peer::receive::<HelloReply>(&mut stream).await.is_err());
 }
 
 #[tokio::test]

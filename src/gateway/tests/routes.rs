@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use hyper::body::Incoming;
 use hyper::{Request, Response};
-use raptor_model::gateway::{GatewayPart, Protocol, Route};
+use raptor_model::gateway::{Protocol, Route, RoutingTablePart};
 use raptor_model::route_options::{BasicAuth, RouteOptions};
 use raptor_sys::log_files::file_path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,7 +22,7 @@ async fn mirror() -> Task {
     .await
 }
 
-fn routes(task: &Task, routes: &[(&str, RouteOptions)]) -> GatewayPart {
+fn routes(task: &Task, routes: &[(&str, RouteOptions)]) -> RoutingTablePart {
     let mut part = part(Protocol::Http, None, &[task.ready()]);
     let first = part.listeners[0].routes.remove(0);
     for (path, options) in routes {
@@ -33,7 +33,7 @@ fn routes(task: &Task, routes: &[(&str, RouteOptions)]) -> GatewayPart {
     part
 }
 
-async fn publish(gateway: &Fixture, owner: &str, part: GatewayPart) -> SocketAddr {
+async fn publish(gateway: &Fixture, owner: &str, part: RoutingTablePart) -> SocketAddr {
     gateway.put(owner, part).await[0].address.unwrap()
 }
 
@@ -62,7 +62,7 @@ async fn ask(address: SocketAddr, target: &str, headers: &str) -> String {
 /// Returns options that require basic authentication, and accept `ann:secret`.
 fn with_password() -> RouteOptions {
     let mut auth = BasicAuth { salt: "salt".to_owned(), ..BasicAuth::default() };
-    auth.digests = vec![auth.digest(b"ann:secret"), auth.digest(b"bob:other")];
+    auth.digests = vec![auth.hash_login(b"ann:secret"), auth.hash_login(b"bob:other")];
     RouteOptions { basic_auth: Some(auth), ..RouteOptions::default() }
 }
 
@@ -180,7 +180,8 @@ async fn access_log_has_each_request_once_and_no_control_character() {
     publish(&gateway, "b", routes(&task, &both)).await;
     ask(address, "/x?\u{9b}2J", "x-forwarded-for: 192.0.2.1\r\n").await;
     ask(address, "/admin", "").await;
-    let directory = |owner| access_log::directory(gateway.directory.path(), owner, "shop/web");
+    let directory =
+        |owner| access_log::service_log_directory(gateway.directory.path(), owner, "shop/web");
     let read = || std::fs::read_to_string(file_path(&directory("a"), 1)).unwrap_or_default();
     until(async || read().lines().count() == 2).await;
     let log = read();

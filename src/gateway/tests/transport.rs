@@ -4,7 +4,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, GatewayPart, ListenerError, Protocol,
+    Backend, BackendAddress, BackendState, ListenerError, Protocol, RoutingTablePart,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -112,7 +112,7 @@ async fn published_port_stays_the_same_after_a_restart_of_the_gateway() {
     let address = gateway.publish(Protocol::Tcp, &[task.ready()]).await;
     gateway.restart(address).await;
     assert_eq!(gateway.publish(Protocol::Tcp, &[task.ready()]).await, address);
-    gateway.put("member", GatewayPart::default()).await;
+    gateway.put("member", RoutingTablePart::default()).await;
     until(async || TcpStream::connect(address).await.is_err()).await;
 }
 

@@ -38,7 +38,7 @@ use crate::compute::cloud::ec2::Ec2;
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::hetzner::Hetzner;
 use crate::compute::cloud::linode::Linode;
-use crate::compute::cloud::tags::{TagFilter, Tags};
+use crate::compute::cloud::tags::{IdentityTags, TagFilter};
 use crate::compute::cloud::vultr::Vultr;
 use crate::compute::{
     Availability, Catalog, ComputeCause, ComputeError, Driver, FIND_EXISTING_STEP, FailedStep,
@@ -260,7 +260,7 @@ impl CloudDriver {
         let mut found = self.provider.tagged(filter).await?;
         // Do not rely on the provider's filter.
         found.retain(|server| server.tags.matches(filter) && server.state != ServerState::Gone);
-        found.sort_by(Server::by_age);
+        found.sort_by(Server::cmp_oldest_first);
         Ok(found)
     }
 
@@ -311,7 +311,7 @@ impl CloudDriver {
                 Ok(id) => return Ok(id),
                 Err(cause) => cause,
             };
-            if !cause.is_uncertain() && !matches!(cause, CloudCause::Taken { .. }) {
+            if !cause.may_have_succeeded() && !matches!(cause, CloudCause::Taken { .. }) {
                 self.requested().remove(&spec.request_id);
                 return Err(FailedStep::new(step, cause.into()));
             }
@@ -462,7 +462,7 @@ fn create_request(spec: &MachineSpec) -> Result<CreateRequest<'_>, ComputeCause>
         why: "cannot be created: the system provides no random numbers",
     })?;
     let key = SshKey::from_seed(&seed);
-    let tags = Tags {
+    let tags = IdentityTags {
         request_id: spec.request_id,
         cluster: spec.cluster,
         name: spec.name.clone(),

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use data_encoding::BASE32_NOPAD;
 use futures_util::future::BoxFuture;
-use raptor_api::error::chain;
-use raptor_model::{ClusterId, Labels, Machine, MachineSpec, Name, Needs, RequestId};
+use raptor_api::error::format_error_chain;
+use raptor_model::{ClusterId, Labels, Machine, MachineCapabilities, MachineSpec, Name, RequestId};
 
 use crate::compute::{ComputeError, Driver};
 use crate::ssh::HostError;
@@ -60,7 +60,7 @@ pub enum LoginError {
     #[error("the plug-in does not return the machine's address (`ssh`)")]
     NoAddress,
     /// The SSH connection has failed.
-    #[error("{}", chain(.0.as_ref()))]
+    #[error("{}", format_error_chain(.0.as_ref()))]
     Ssh(Box<HostError>),
     /// The login succeeded, but the test command `true` failed.
     #[error("`true` exited with status {status}")]
@@ -224,7 +224,7 @@ impl<'a> Suite<'a> {
         let labels: Labels = [("zone".to_owned(), "home".to_owned())].into();
         let request_id = RequestId::from_bytes(random()?);
         let authorized_keys = self.options.authorized_keys.clone();
-        let needs = Needs::new();
+        let needs = MachineCapabilities::new();
         Ok(MachineSpec { request_id, cluster, name, labels, authorized_keys, ends_at: None, needs })
     }
 

@@ -1,7 +1,7 @@
 //! The arguments of `docker run` that give a container what its modules need
 //! (`docs/decisions/0027-modules-declare-their-needs.md`).
 
-use raptor_model::{Need, Needs};
+use raptor_model::{MachineCapabilities, MachineCapability};
 
 const DROP_SYS_RESOURCE: &str = "--cap-drop=SYS_RESOURCE";
 const TUN_DEVICE: &str = "--device=/dev/net/tun";
@@ -32,8 +32,9 @@ const NESTING: [&str; 11] = [
 ];
 
 /// Returns the options of `docker run` that grant the privileges in `needs`.
-pub(super) fn run_arguments(needs: &Needs) -> Vec<&'static str> {
-    match (needs.contains(&Need::Nesting), needs.contains(&Need::Network)) {
+pub(super) fn run_arguments(needs: &MachineCapabilities) -> Vec<&'static str> {
+    match (needs.contains(&MachineCapability::Nesting), needs.contains(&MachineCapability::Network))
+    {
         (true, true) => [NESTING.as_slice(), &[ENABLE_IPV6]].concat(),
         (true, false) => NESTING.to_vec(),
         (false, true) => NETWORK.to_vec(),
@@ -45,12 +46,15 @@ pub(super) fn run_arguments(needs: &Needs) -> Vec<&'static str> {
 /// that option.
 ///
 /// An engine inside a container cannot drop a capability that it lacks, and may have no TUN device.
-pub(super) fn dispensable_argument(needs: &Needs, refusal: &str) -> Option<&'static str> {
+pub(super) fn rejected_optional_argument(
+    needs: &MachineCapabilities,
+    refusal: &str,
+) -> Option<&'static str> {
     if refusal.contains("CAP_SYS_RESOURCE") {
         Some(DROP_SYS_RESOURCE)
-    } else if refusal.contains("/dev/net/tun") && !needs.contains(&Need::Network) {
+    } else if refusal.contains("/dev/net/tun") && !needs.contains(&MachineCapability::Network) {
         Some(TUN_DEVICE)
-    } else if refusal.contains("disable_ipv6") && needs.contains(&Need::Nesting) {
+    } else if refusal.contains("disable_ipv6") && needs.contains(&MachineCapability::Nesting) {
         // Swarm and Nomad use the IPv4 addresses.
         Some(ENABLE_IPV6)
     } else {

@@ -160,9 +160,9 @@ impl DockerDriver {
             let result = self.run_with(spec, &rights, image, keys).await;
             let Err(ComputeCause::Docker(error)) = &result else { return result };
 
-            let rejected = container_rights::dispensable_argument(
+            let rejected = container_rights::rejected_optional_argument(
                 &spec.needs,
-                error.refusal().unwrap_or_default(),
+                error.rejection_message().unwrap_or_default(),
             );
             let Some(index) = rights.iter().position(|right| Some(*right) == rejected) else {
                 return result;
@@ -196,7 +196,7 @@ impl DockerDriver {
         }
         arguments.extend_from_slice(rights);
         if self.publishes_ssh().await {
-            arguments.push(published_ssh::PUBLISH);
+            arguments.push(published_ssh::PUBLISH_SSH_OPTION);
         }
         arguments.extend(self.settings.run_arguments.iter().map(String::as_str));
         arguments.extend(["--entrypoint", "/bin/sh", image, "-c", BOOT_SCRIPT]);
@@ -241,7 +241,7 @@ impl DockerDriver {
         };
         let container =
             inspected.map_err(|cause| FailedStep::new("inspect its container", cause))?.pop();
-        let machine = container.and_then(|container| container.machine(keys));
+        let machine = container.and_then(|container| container.to_machine(keys));
         machine.ok_or_else(|| {
             let holder = format!("container {}", container_name(spec.request_id));
             FailedStep::new("inspect its container", ComputeCause::NameTaken { holder })
@@ -281,7 +281,7 @@ impl DockerDriver {
     }
 
     /// Pulls or builds the machines' image if the engine lacks it, and returns the name of the image.
-    pub(super) async fn ready_image(&self) -> Result<String, ComputeCause> {
+    pub(super) async fn ensure_image(&self) -> Result<String, ComputeCause> {
         self.settings.check()?;
         self.image.ensure(&self.client).await?;
         self.image.name().await
@@ -309,7 +309,7 @@ impl DockerDriver {
         let archive = match self.client.run(DockerCommand::new(&["cp", &source, "-"])).await {
             Ok(archive) => archive,
             Err(error) => {
-                let message = error.refusal().unwrap_or_default().to_ascii_lowercase();
+                let message = error.rejection_message().unwrap_or_default().to_ascii_lowercase();
                 let is_missing = MISSING.iter().any(|phrase| message.contains(phrase));
                 return if is_missing { Ok(Vec::new()) } else { Err(error.into()) };
             }
@@ -359,7 +359,7 @@ impl DockerDriver {
     async fn logged_host_keys(&self, id: &str) -> Option<Vec<String>> {
         let arguments = ["logs", "--follow", id];
         let command = DockerCommand::new(&arguments).timeout(LOG_TIMEOUT);
-        let console = self.client.lines_until(command, SSHD_READY_LINE).await.ok()??;
+        let console = self.client.run_until_line(command, SSHD_READY_LINE).await.ok()??;
         Some(host_key_parser::parse(&console)).filter(|keys| !keys.is_empty())
     }
 
@@ -399,7 +399,7 @@ impl DockerDriver {
             None
         };
         let is_sshd_ready = keys.is_some();
-        let mut machine = container.machine(keys.unwrap_or_default())?;
+        let mut machine = container.to_machine(keys.unwrap_or_default())?;
         if !is_sshd_ready {
             machine.access = None;
         }
@@ -466,7 +466,7 @@ impl DockerDriver {
 
     /// Returns one sentence for each known problem in the setup of the Docker engine.
     async fn engine_obstacles(&self) -> Vec<String> {
-        let info = self.client.query("info").await.unwrap_or_default();
+        let info = self.client.run_for_json("info").await.unwrap_or_default();
         let endpoint = self.client.endpoint().await.unwrap_or_default();
         let name = self.settings.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let network = ["network", "inspect", name];
@@ -475,7 +475,8 @@ impl DockerDriver {
 
         let mut found = obstacles(&info, &endpoint, name, &network);
         if self.settings.publish_ssh == Some(false)
-            && let Some(why) = published_ssh::why_unreachable(raptor_model::Platform::OWN, &info)
+            && let Some(why) =
+                published_ssh::why_unreachable(raptor_model::Platform::CURRENT, &info)
         {
             found.push(format!("{why}: set `publish_ssh` of the compute type to true"));
         }
@@ -704,7 +705,7 @@ impl DockerSettings {
     /// Returns the name of the image that a member runs machines from, and of the image that it must pull for that.
     ///
     /// The setting `dockerfile` is ignored, because members do not have that file.
-    pub fn images(&self) -> (String, String) {
+    pub fn run_and_pull_images(&self) -> (String, String) {
         match &self.image {
             Some(image) => (image.clone(), image.clone()),
             None => (built_image_name(DOCKERFILE, &self.base_image), self.base_image.clone()),
@@ -806,7 +807,7 @@ impl DockerImage {
             }
         };
         let Err(error) = result else { return Ok(()) };
-        Err(ComputeCause::Docker(match error.refusal() {
+        Err(ComputeCause::Docker(match error.rejection_message() {
             Some(why) => DockerError::ImageUnavailable {
                 image: name,
                 message: without_deprecation_notice(why).to_owned(),

@@ -20,7 +20,7 @@ use raptor_sys::files::{create_directory, subdirectories, sync_directory, write_
 use raptor_sys::process::{self, KILL_TIMEOUT, ProcessGroup, ProcessStat};
 use raptor_sys::retry::retry_until;
 use raptor_sys::task::spawn_blocking;
-use raptor_sys::wait::announced;
+use raptor_sys::wait::announce_if_slow;
 use rustix::fs::OFlags;
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
@@ -186,7 +186,7 @@ impl Driver for LocalDriver {
 
     async fn check(&self) -> Result<Availability, ComputeError> {
         super::check_platform(
-            raptor_model::Platform::OWN,
+            raptor_model::Platform::CURRENT,
             &self.compute_type,
             super::LOCAL_DRIVER,
         )?;
@@ -271,7 +271,7 @@ pub(super) fn remove_leftovers(cluster_directory: &Path) -> Result<(), ComputeCa
     for directory in list_subdirectories(cluster_directory)? {
         let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVING_PREFIX) {
-            raptor_sys::memory_directory::remove(&Home::new(&directory).memory_link());
+            raptor_sys::memory_directory::remove(&Home::new(&directory).secrets_directory_link());
             match fs::remove_dir_all(&directory) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(ComputeCause::io("remove", &directory, error));
@@ -292,7 +292,8 @@ pub(super) async fn lock_machines(machines: &Path) -> Result<FileLock, ComputeCa
     let _turn = QUEUE.lock().await;
     create_directory(machines)?;
     let path = machines.join(".lock");
-    let locked = announced("another raptor command that changes machines", FileLock::wait(&path));
+    let locked =
+        announce_if_slow("another raptor command that changes machines", FileLock::wait(&path));
     let lock = tokio::time::timeout(TIMEOUT, locked).await;
     let what = format!("waiting for the lock {}", path.display());
     Ok(lock.map_err(|_| ComputeCause::timed_out(what, TIMEOUT))??)

@@ -23,7 +23,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::OnceCell;
 use zeroize::Zeroizing;
 
-use crate::compute::plugin::process::{PREFIX, PluginCall};
+use crate::compute::plugin::process::{EXECUTABLE_PREFIX, PluginCall};
 use crate::compute::plugin::wire::{
     CallInput, Method, PluginDescription, PluginErrorCode, PluginMachine, ProtocolError, VERSION,
 };
@@ -74,7 +74,7 @@ impl PluginDriver {
     }
 
     /// Creates a driver for the plug-in executable at `path`. It has no access to the cluster's secrets.
-    pub fn at(compute_type: &str, settings: PluginSettings, path: &Path) -> Self {
+    pub fn from_executable(compute_type: &str, settings: PluginSettings, path: &Path) -> Self {
         Self::with_location(compute_type, settings, PluginLocation::At(path.to_owned()))
     }
 
@@ -165,7 +165,7 @@ impl PluginDriver {
             secrets: secrets.reveal(),
             deadline: timeout,
         };
-        let line = wire::request(verb, input).map_err(|source| {
+        let line = wire::encode_request(verb, input).map_err(|source| {
             ComputeCause::System(SystemError::UnreadableOutput {
                 command: verb.name().to_owned(),
                 source,
@@ -179,7 +179,7 @@ impl PluginDriver {
 
     fn malformed_response(&self, verb: Method, why: ProtocolError) -> ComputeCause {
         let name = match &self.location {
-            PluginLocation::Named(name, _) => format!("{}{name}", process::PREFIX),
+            PluginLocation::Named(name, _) => format!("{}{name}", process::EXECUTABLE_PREFIX),
             PluginLocation::At(path) => path.display().to_string(),
         };
         PluginCause::Malformed { call: format!("{name} {}", verb.name()), why }.into()
@@ -190,7 +190,7 @@ impl PluginDriver {
         verb: Method,
         response: PluginMachine,
     ) -> Result<Machine, ComputeCause> {
-        response.machine().map_err(|why| self.malformed_response(verb, why))
+        response.try_into_machine().map_err(|why| self.malformed_response(verb, why))
     }
 
     async fn available(&self) -> Result<Availability, ComputeCause> {
@@ -343,7 +343,7 @@ impl Driver for PluginDriver {
 #[derive(Debug, thiserror::Error)]
 pub enum PluginCause {
     /// The plug-in's executable is not installed.
-    #[error("cannot find the executable {PREFIX}{name} in {}", join_paths(directories))]
+    #[error("cannot find the executable {EXECUTABLE_PREFIX}{name} in {}", join_paths(directories))]
     Missing {
         /// The name of the plug-in, without the prefix `raptor-driver-`.
         name: String,
@@ -449,7 +449,7 @@ impl PluginCause {
                 let directory = directories.first().map(|directory| directory.display().to_string());
                 let directory = directory.unwrap_or_else(|| "a directory in PATH".to_owned());
                 format!(
-                    "put an executable {PREFIX}{name} into {directory}; run `raptor compute ls` to list the \
+                    "put an executable {EXECUTABLE_PREFIX}{name} into {directory}; run `raptor compute ls` to list the \
                      installed plug-ins"
                 )
             }

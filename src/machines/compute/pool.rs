@@ -14,12 +14,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::fleet::VisitPurpose;
 use raptor_model::data_note::DataMarker;
 use raptor_model::display::{abridged_list, printable_prefix};
-use raptor_model::pool::{MacAddress, POOL, SPARE_HOSTS_MAX, SpareHost, SpareHosts, SpareState};
-use raptor_model::secret::POOL_KEY;
+use raptor_model::pool::{
+    MacAddress, POOL_COMPUTE_TYPE, SPARE_HOSTS_MAX, SpareHost, SpareHosts, SpareState,
+};
+use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId, SshKey};
 use serde::Deserialize;
 use serde_json::Value;
@@ -50,7 +52,7 @@ const WAKE_PORT: u16 = 9;
 /// often configured to allow three keys in each.
 const KEYS_PER_LOGIN: usize = 3;
 
-/// The maximum number of leftover volumes that a [`Finding`] names.
+/// The maximum number of leftover volumes that a [`SpareHostStatus`] names.
 const VOLUMES_SHOWN: usize = 5;
 const DETAIL_LENGTH_MAX: usize = 400;
 
@@ -67,7 +69,7 @@ pub(crate) struct PoolSettings {
 impl PoolSettings {
     /// Returns the spare hosts whose entries are complete. An incomplete entry remains if one operator removes a host
     /// while another changes it.
-    pub(super) fn hosts(self) -> SpareHosts {
+    pub(super) fn complete_hosts(self) -> SpareHosts {
         let mut hosts = SpareHosts::new();
         for (name, entry) in self.hosts.into_iter().take(SPARE_HOSTS_MAX) {
             let Ok(mut host) = serde_json::from_value::<SpareHost>(entry) else { continue };
@@ -83,9 +85,9 @@ impl PoolSettings {
 
 /// Returns the usable spare hosts that `config` lists for the compute type `pool`.
 pub fn spare_hosts(config: &Config) -> SpareHosts {
-    let entry = config.compute_types.get(POOL);
+    let entry = config.compute_types.get(POOL_COMPUTE_TYPE);
     match entry.and_then(|entry| entry.parameters.get("hosts")) {
-        Some(Value::Object(hosts)) => PoolSettings { hosts: hosts.clone() }.hosts(),
+        Some(Value::Object(hosts)) => PoolSettings { hosts: hosts.clone() }.complete_hosts(),
         _ => SpareHosts::new(),
     }
 }
@@ -151,11 +153,11 @@ impl PoolError {
 
     /// Returns whether the spare host was reachable, but rejected the SSH login.
     pub fn is_login_refused(&self) -> bool {
-        matches!(self, Self::Ssh(error) if error.cause.is_refusal())
+        matches!(self, Self::Ssh(error) if error.cause.is_key_rejected())
     }
 
     /// Returns the state that this error implies for the spare host, such as unreachable or unusable.
-    pub fn state(&self) -> SpareState {
+    pub fn implied_host_state(&self) -> SpareState {
         match self {
             Self::Quarantined => SpareState::Quarantined,
             Self::Ssh(error) => match error.cause {
@@ -183,7 +185,7 @@ pub enum PoolKeyError {
     #[error(transparent)]
     Lookup(#[from] SecretLookupError),
     /// The value of the secret is not a valid [`Keyring`].
-    #[error("the secret {POOL_KEY} is damaged")]
+    #[error("the secret {POOL_SSH_KEY_SECRET} is damaged")]
     Damaged,
     /// The key cannot be written to a file for `ssh`.
     #[error(transparent)]
@@ -192,14 +194,14 @@ pub enum PoolKeyError {
 
 /// The state in which a visit has found a spare host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
+pub struct SpareHostStatus {
     /// Whether the host is free, in use, unreachable or otherwise unusable.
     pub state: SpareState,
     /// An explanation of why the host is not free. It is empty for a free host.
     pub detail: String,
 }
 
-impl Finding {
+impl SpareHostStatus {
     fn new(state: SpareState, detail: &str) -> Self {
         Self { state, detail: printable_prefix(detail, DETAIL_LENGTH_MAX) }
     }
@@ -257,19 +259,20 @@ impl PoolDriver {
     ///
     /// # Errors
     /// Fails if the secret does not exist, is damaged, or is not encrypted for this host.
-    pub fn keyring(&self) -> Result<Keyring, PoolError> {
-        let text = (self.secrets)(POOL_KEY).map_err(|error| PoolError::NoKey(error.into()))?;
+    pub fn decrypt_keyring(&self) -> Result<Keyring, PoolError> {
+        let text =
+            (self.secrets)(POOL_SSH_KEY_SECRET).map_err(|error| PoolError::NoKey(error.into()))?;
         Keyring::parse(&text).ok_or(PoolError::NoKey(PoolKeyError::Damaged))
     }
 
     /// Logs in to the spare host `name`, does what `purpose` asks for, and reports the host's state. Returns `None`
     /// if the pool does not list the host.
-    pub async fn visit(
+    pub async fn visit_host(
         &self,
         name: &str,
         cluster: ClusterId,
         purpose: VisitPurpose,
-    ) -> Option<Finding> {
+    ) -> Option<SpareHostStatus> {
         let host = self.hosts.get(name)?;
         let inspection = async {
             match purpose {
@@ -279,12 +282,14 @@ impl PoolDriver {
             }
         };
         Some(match inspection.await {
-            Ok(inspection) => Finding::from_inspection(&inspection, name, cluster),
+            Ok(inspection) => SpareHostStatus::from_inspection(&inspection, name, cluster),
             Err(PoolError::Ssh(error)) => {
-                let detail = chain(&error.cause);
-                Finding::new(PoolError::Ssh(error).state(), &detail)
+                let detail = format_error_chain(&error.cause);
+                SpareHostStatus::new(PoolError::Ssh(error).implied_host_state(), &detail)
             }
-            Err(error) => Finding::new(error.state(), &chain(&error)),
+            Err(error) => {
+                SpareHostStatus::new(error.implied_host_state(), &format_error_chain(&error))
+            }
         })
     }
 
@@ -303,9 +308,10 @@ impl PoolDriver {
             return Err(PoolError::NotFree { host: name.to_owned(), detail });
         }
 
-        let inspection = session.forget().await?;
-        let keys: Vec<String> = self.keyring()?.keys().map(|key| key.public_line()).collect();
-        session.update_keys(None, &keys).await?;
+        let inspection = session.forget_accepted_volumes().await?;
+        let keys: Vec<String> =
+            self.decrypt_keyring()?.keys().map(|key| key.public_line()).collect();
+        session.update_authorized_keys(None, &keys).await?;
         Ok(inspection)
     }
 
@@ -313,9 +319,9 @@ impl PoolDriver {
     ///
     /// # Errors
     /// Fails if the host is no longer listed, or if the pool's key is not available.
-    pub fn login(&self, request_id: RequestId) -> Result<SshTarget, PoolError> {
+    pub fn ssh_target_for(&self, request_id: RequestId) -> Result<SshTarget, PoolError> {
         let (name, host) = self.host_of(request_id).ok_or(PoolError::Unassigned)?;
-        self.target(name, host, &self.keyring()?.current_key())
+        self.target(name, host, &self.decrypt_keyring()?.current_key())
     }
 
     /// Returns the name and the entry of the spare host that `request_id` is bound to.
@@ -346,7 +352,7 @@ impl PoolDriver {
 
     /// Logs in with the newest key that the host accepts, and replaces all older keys there with the current key.
     async fn log_in(&self, name: &str, host: &SpareHost) -> Result<SpareSession, PoolError> {
-        let keyring = self.keyring()?;
+        let keyring = self.decrypt_keyring()?;
         let current = self.target(name, host, &keyring.current_key())?;
         let older: Vec<SshKey> = keyring.keys().skip(1).collect();
 
@@ -358,7 +364,7 @@ impl PoolDriver {
             result = open_with_any(current.clone(), keys).await;
             if let Ok(session) = &result {
                 // The old key stays until a login with the current key has succeeded.
-                session.update_keys(Some(&keyring.public_key()), &[]).await?;
+                session.update_authorized_keys(Some(&keyring.public_key()), &[]).await?;
                 result = SpareSession::open(current.clone()).await;
             }
         }
@@ -366,7 +372,7 @@ impl PoolDriver {
         let session = result?;
         if !older.is_empty() {
             let obsolete: Vec<String> = older.iter().map(SshKey::public_line).collect();
-            session.update_keys(None, &obsolete).await?;
+            session.update_authorized_keys(None, &obsolete).await?;
         }
         Ok(session)
     }
@@ -379,7 +385,8 @@ impl PoolDriver {
             let sent = wake(address).await;
             match self.open(name, host).await {
                 Err(error)
-                    if error.state() == SpareState::Unreachable && Instant::now() < deadline =>
+                    if error.implied_host_state() == SpareState::Unreachable
+                        && Instant::now() < deadline =>
                 {
                     sent.map_err(PoolError::Wake)?;
                     sleep(WAKE_INTERVAL).await;
@@ -398,7 +405,7 @@ impl PoolDriver {
         if inspection.claim.as_ref() == Some(&claim) {
             return Ok(machine(name, host, claim));
         }
-        let detail = Finding::from_inspection(&inspection, name, spec.cluster).detail;
+        let detail = SpareHostStatus::from_inspection(&inspection, name, spec.cluster).detail;
         Err(PoolError::NotFree { host: name.clone(), detail })
     }
 
@@ -448,7 +455,7 @@ async fn wake(address: MacAddress) -> io::Result<()> {
 #[async_trait]
 impl Driver for PoolDriver {
     fn name(&self) -> &str {
-        POOL
+        POOL_COMPUTE_TYPE
     }
 
     async fn check(&self) -> Result<Availability, ComputeError> {

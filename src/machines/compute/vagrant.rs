@@ -35,7 +35,7 @@ use tokio::sync::OnceCell;
 
 use crate::compute::docker::{DockerDriver, DockerSettings};
 use crate::compute::local::lock_machines;
-use crate::compute::vagrant::definition::{ContainerFacts, default_box, definition};
+use crate::compute::vagrant::definition::{DockerHostFacts, default_box, vagrant_json};
 use crate::compute::vagrant::project::{Project, SshAddress};
 use crate::compute::vagrant::provider::{DOCKER, LIBVIRT, Provider};
 use crate::compute::{Availability, ComputeCause, ComputeError, Driver, FailedStep};
@@ -111,7 +111,7 @@ impl VagrantDriver {
 
     /// Prepares the directory to use as `VAGRANT_HOME`. Returns `None` if that fails, and Vagrant then uses the user's.
     fn home(&self) -> Option<PathBuf> {
-        let prepared = project::prepare_home(&self.root, &project::users_home()?);
+        let prepared = project::prepare_vagrant_home(&self.root, &project::user_vagrant_home()?);
         prepared.inspect_err(|cause| tracing::warn!(%cause, "the user's VAGRANT_HOME is used")).ok()
     }
 
@@ -170,7 +170,7 @@ impl VagrantDriver {
         let after = self.settings.create_timeout();
         let deadline = Instant::now() + after;
         loop {
-            let log = project.log_file(arguments[0])?;
+            let log = project.new_log_path(arguments[0])?;
             let file =
                 File::create(&log).map_err(|source| ComputeCause::io("write", &log, source))?;
             let copy =
@@ -184,7 +184,7 @@ impl VagrantDriver {
             let Ok(ended) = tokio::time::timeout(left, child.wait()).await else {
                 // Send `SIGINT` first, because Vagrant cleans up when it is interrupted.
                 if let Some(group) = ProcessGroup::of(&child) {
-                    group.end(&mut child, Signal::INT, STOP_TIMEOUT).await;
+                    group.terminate(&mut child, Signal::INT, STOP_TIMEOUT).await;
                 }
                 return Err(ComputeCause::timed_out(format!("`{command}`"), after));
             };
@@ -235,10 +235,10 @@ impl VagrantDriver {
 
     /// Boots the machine of `project` with `vagrant up`, unless its sshd is already reachable.
     async fn boot(&self, project: &Project) -> Result<Machine, FailedStep> {
-        if let Some(endpoint) = project.endpoint()
+        if let Some(endpoint) = project.saved_ssh_address()
             && is_sshd_reachable(&endpoint).await
         {
-            return Ok(project.machine(Some(endpoint), true));
+            return Ok(project.to_machine(Some(endpoint), true));
         }
 
         // Always provision: an earlier run may have been killed, and provisioning prints the host key.
@@ -259,7 +259,7 @@ impl VagrantDriver {
         }
         let up = up.map_err(|cause| FailedStep::new("boot it", cause))?;
 
-        let host_keys = match project.container() {
+        let host_keys = match project.container_id() {
             Some(id) if definition["runs_boot_script"] == true => self
                 .docker
                 .wait_for_sshd(&id)
@@ -271,7 +271,7 @@ impl VagrantDriver {
         let step = "read its SSH address";
         let ssh_config = self.query(&project.directory, &["ssh-config", "--no-tty"]).await;
         let ssh_config = ssh_config.map_err(|cause| FailedStep::new(step, cause))?;
-        let endpoint = SshAddress::read(&ssh_config, host_keys).ok_or_else(|| {
+        let endpoint = SshAddress::parse_ssh_config(&ssh_config, host_keys).ok_or_else(|| {
             let command = "vagrant ssh-config".to_owned();
             FailedStep::new(
                 step,
@@ -282,23 +282,23 @@ impl VagrantDriver {
                 }),
             )
         })?;
-        project.save_endpoint(&endpoint).map_err(|cause| FailedStep::new(step, cause))?;
-        Ok(project.machine(Some(endpoint), true))
+        project.save_ssh_address(&endpoint).map_err(|cause| FailedStep::new(step, cause))?;
+        Ok(project.to_machine(Some(endpoint), true))
     }
 
     /// Prepares the image, and gathers the other facts about this host that Vagrant's `docker` provider needs.
-    async fn container_facts(&self) -> Result<ContainerFacts, ComputeCause> {
+    async fn container_facts(&self) -> Result<DockerHostFacts, ComputeCause> {
         let provider_settings = &self.settings.provider_settings;
         let is_built = provider_settings.contains_key("build_dir")
             || provider_settings.contains_key("git_repo");
-        let image = if is_built { None } else { Some(self.docker.ready_image().await?) };
+        let image = if is_built { None } else { Some(self.docker.ensure_image().await?) };
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr());
         let port =
             free.map_err(|source| ComputeCause::io("listen on", "127.0.0.1", source))?.port();
         // On other systems the engine runs in a virtual machine, which has both TUN devices and IPv6.
         let has = |path: &str| !cfg!(target_os = "linux") || Path::new(path).exists();
         let allows_interface = has("/dev/net/tun") && has("/proc/sys/net/ipv6");
-        Ok(ContainerFacts { image, port, allows_interface })
+        Ok(DockerHostFacts { image, port, allows_interface })
     }
 
     /// Adds a hint about the relevant settings to the error of a failed creation. The hint cannot point to the
@@ -343,12 +343,12 @@ impl VagrantDriver {
             ),
             _ => None,
         };
-        let definition = definition(spec, &self.settings, provider, container.as_ref(), ARCH);
+        let definition = vagrant_json(spec, &self.settings, provider, container.as_ref(), ARCH);
         let step = "create its directory";
         let project = {
             let lock =
                 lock_machines(&self.root).await.map_err(|cause| FailedStep::new(step, cause))?;
-            let result = Project::make(&self.root, spec, &definition, &lock);
+            let result = Project::find_or_create(&self.root, spec, &definition, &lock);
             result.map_err(|cause| FailedStep::new(step, cause))?
         };
         if project.record.cluster != spec.cluster {
@@ -389,12 +389,12 @@ impl VagrantDriver {
     }
 
     async fn machine_of(&self, project: Project) -> Machine {
-        let endpoint = project.endpoint();
+        let endpoint = project.saved_ssh_address();
         let running = match &endpoint {
             Some(endpoint) => is_sshd_reachable(endpoint).await,
             None => false,
         };
-        project.machine(endpoint, running)
+        project.to_machine(endpoint, running)
     }
 }
 
@@ -499,7 +499,7 @@ impl Driver for VagrantDriver {
     async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataMarker>>, ComputeError> {
         let to_error = |cause| self.error(Some(&machine.name), "look for its data", cause);
         let project = Project::find(&self.root, machine.request_id).map_err(to_error)?;
-        match project.and_then(|project| project.container()) {
+        match project.and_then(|project| project.container_id()) {
             Some(container) => {
                 self.docker.read_data_notes(&container).await.map(Some).map_err(to_error)
             }

@@ -81,7 +81,7 @@ impl ArtefactDirectory {
     }
 
     /// Returns the size in bytes of each file, keyed by file name, including files that are still incomplete.
-    pub fn sizes(&self) -> BTreeMap<String, u64> {
+    pub fn file_sizes(&self) -> BTreeMap<String, u64> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         entries
             .filter_map(|entry| {
@@ -106,7 +106,7 @@ impl ArtefactDirectory {
     /// # Errors
     ///
     /// Fails if `digest` is not a SHA-256 digest, or if the partial file cannot be opened.
-    pub fn resume(&self, digest: &str) -> Result<IncomingArtefact, ArtefactError> {
+    pub fn resume_download(&self, digest: &str) -> Result<IncomingArtefact, ArtefactError> {
         self.open(digest, PART_PREFIX.to_owned() + digest, false)
     }
 
@@ -115,7 +115,7 @@ impl ArtefactDirectory {
     /// # Errors
     ///
     /// Fails if `digest` is not a SHA-256 digest, or if the temporary file cannot be created.
-    pub fn begin(&self, digest: &str) -> Result<IncomingArtefact, ArtefactError> {
+    pub fn begin_write(&self, digest: &str) -> Result<IncomingArtefact, ArtefactError> {
         let number = NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("{NEW_PREFIX}{}-{number}", std::process::id());
         self.open(digest, name, true)
@@ -128,7 +128,7 @@ impl ArtefactDirectory {
     /// Fails if `bytes` exceeds the size limit, or if the file cannot be written.
     pub fn insert(&self, bytes: &[u8]) -> Result<String, ArtefactError> {
         let digest = digest_of(bytes);
-        let mut incoming = self.begin(&digest)?;
+        let mut incoming = self.begin_write(&digest)?;
         incoming.write(bytes)?;
         incoming.finish()?;
         Ok(digest)
@@ -167,7 +167,7 @@ impl ArtefactDirectory {
     /// # Errors
     ///
     /// Fails if the file cannot be renamed, for example because it is on another file system.
-    pub fn adopt(&self, path: &Path, digest: &str) -> Result<(), FileError> {
+    pub fn move_in_unverified(&self, path: &Path, digest: &str) -> Result<(), FileError> {
         fs::rename(path, self.directory.join(digest)).map_err(FileError::new("move", path))
     }
 
@@ -203,7 +203,7 @@ impl ArtefactDirectory {
     /// # Errors
     ///
     /// Fails if a file cannot be removed.
-    pub fn shrink(&self, bytes_max: u64, before: Timestamp) -> Result<(), FileError> {
+    pub fn shrink_to(&self, bytes_max: u64, before: Timestamp) -> Result<(), FileError> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let mut files: Vec<_> =
             entries.filter_map(|entry| StoredFile::from_entry(&entry)).collect();
@@ -336,22 +336,22 @@ mod tests {
     fn artefact_is_stored_only_if_its_checksum_matches_even_when_resumed() {
         let (_directory, artefacts) = artefacts();
         let digest = digest_of(b"one two");
-        let mut incoming = artefacts.resume(&digest).unwrap();
+        let mut incoming = artefacts.resume_download(&digest).unwrap();
         incoming.write(b"one ").unwrap();
         drop(incoming);
-        let mut incoming = artefacts.resume(&digest).unwrap();
+        let mut incoming = artefacts.resume_download(&digest).unwrap();
         assert_eq!(incoming.length(), 4);
         incoming.write(b"two").unwrap();
         assert_eq!(artefacts.find(&digest), None);
         incoming.finish().unwrap();
         assert_eq!(fs::read(artefacts.find(&digest).unwrap()).unwrap(), b"one two");
         let other = digest_of(b"x");
-        let mut incoming = artefacts.begin(&other).unwrap();
+        let mut incoming = artefacts.begin_write(&other).unwrap();
         incoming.write(b"y").unwrap();
         assert!(matches!(incoming.finish(), Err(ArtefactError::OtherBytes { .. })));
         assert_eq!(artefacts.find(&other), None);
         for wrong in ["", "../x", &digest.to_uppercase(), &digest[1..]] {
-            assert!(artefacts.begin(wrong).is_err(), "{wrong}");
+            assert!(artefacts.begin_write(wrong).is_err(), "{wrong}");
             assert_eq!(artefacts.find(wrong), None);
         }
     }
@@ -361,7 +361,7 @@ mod tests {
         let (directory, artefacts) = artefacts();
         let wanted = artefacts.insert(b"a").unwrap();
         let unwanted = artefacts.insert(b"b").unwrap();
-        drop(artefacts.resume(&digest_of(b"c")).unwrap());
+        drop(artefacts.resume_download(&digest_of(b"c")).unwrap());
         let stranger = directory.path().join("artefacts/notes");
         fs::write(&stranger, "").unwrap();
         let set = BTreeSet::from([wanted.as_str()]);
@@ -381,11 +381,11 @@ mod tests {
         let file = File::open(artefacts.find(&old).unwrap()).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         let found = || [&old, &new].map(|digest| artefacts.find(digest).is_some());
-        artefacts.shrink(6, Timestamp::from_millis(u64::MAX)).unwrap();
+        artefacts.shrink_to(6, Timestamp::from_millis(u64::MAX)).unwrap();
         assert_eq!(found(), [true, true]);
-        artefacts.shrink(5, Timestamp::from_millis(u64::MAX)).unwrap();
+        artefacts.shrink_to(5, Timestamp::from_millis(u64::MAX)).unwrap();
         assert_eq!(found(), [false, true]);
-        artefacts.shrink(0, Timestamp::from_millis(1)).unwrap();
+        artefacts.shrink_to(0, Timestamp::from_millis(1)).unwrap();
         assert_eq!(found(), [false, true]);
     }
 }

@@ -9,7 +9,7 @@ use jsonc_parser::{CollectOptions, parse_to_ast};
 use raptor_model::{FieldChange, FieldPath};
 use raptor_sys::files::FileError;
 
-use crate::config::jsonc::SYNTAX;
+use crate::config::jsonc::PARSE_OPTIONS;
 
 /// The origin of a configuration layer or a module, as error messages name it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,7 +70,7 @@ pub struct Problem {
 
 impl Problem {
     /// Returns whether the value is invalid, so that it is ignored if it comes from the document.
-    pub fn is_fault(&self) -> bool {
+    pub fn is_invalid_value(&self) -> bool {
         self.severity == Severity::Fault
     }
 }
@@ -111,7 +111,7 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    pub(crate) fn one(problem: Problem) -> Self {
+    pub(crate) fn from_problem(problem: Problem) -> Self {
         Self::Invalid(vec![problem])
     }
 }
@@ -122,7 +122,10 @@ fn join_lines(problems: &[Problem]) -> String {
 
 /// Returns the name in `known` with the smallest Damerau-Levenshtein distance to `found`, for a "did you mean"
 /// hint. Returns `None` if all names are too different.
-pub fn nearest<'k>(found: &str, known: impl IntoIterator<Item = &'k str>) -> Option<String> {
+pub fn most_similar_name<'k>(
+    found: &str,
+    known: impl IntoIterator<Item = &'k str>,
+) -> Option<String> {
     // A third of the characters may differ, roughly as in `git` and `cargo`.
     let limit = found.chars().count().max(3) / 3;
     known
@@ -160,8 +163,8 @@ impl Position {
 
 /// Returns the position in the JSON `text` of the key or list item at `path`, or else of its deepest existing
 /// ancestor. Returns `None` if `text` cannot be parsed.
-pub(super) fn find(text: &str, path: &FieldPath) -> Option<Position> {
-    let root = parse_to_ast(text, &CollectOptions::default(), &SYNTAX).ok()?.value?;
+pub(super) fn find_key_position(text: &str, path: &FieldPath) -> Option<Position> {
+    let root = parse_to_ast(text, &CollectOptions::default(), &PARSE_OPTIONS).ok()?.value?;
     let mut start = root.start();
     let mut here = &root;
     for key in path.keys() {
@@ -191,9 +194,9 @@ mod tests {
     #[test]
     fn misspelt_key_suggests_the_closest_known_key() {
         let known = ["listen", "rings", "link_timeout_ms"];
-        assert_eq!(nearest("lissten", known).as_deref(), Some("listen"));
-        assert_eq!(nearest("ring", known).as_deref(), Some("rings"));
-        assert_eq!(nearest("colour", known), None);
+        assert_eq!(most_similar_name("lissten", known).as_deref(), Some("listen"));
+        assert_eq!(most_similar_name("ring", known).as_deref(), Some("rings"));
+        assert_eq!(most_similar_name("colour", known), None);
     }
 
     const TEXT: &str = r#"{
@@ -205,7 +208,7 @@ mod tests {
 }"#;
 
     fn position(path: &str) -> (usize, usize) {
-        let position = find(TEXT, &path.parse().unwrap()).unwrap();
+        let position = find_key_position(TEXT, &path.parse().unwrap()).unwrap();
         (position.line, position.column)
     }
 
@@ -232,11 +235,11 @@ mod tests {
     fn arbitrary_text_never_panics() {
         let path = "a.b.1".parse().unwrap();
         bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
-            let _ = find(&String::from_utf8_lossy(bytes), &path);
+            let _ = find_key_position(&String::from_utf8_lossy(bytes), &path);
         });
         for end in 0..TEXT.len() {
             if TEXT.is_char_boundary(end) {
-                let _ = find(&TEXT[..end], &path);
+                let _ = find_key_position(&TEXT[..end], &path);
             }
         }
     }

@@ -68,7 +68,7 @@ impl Home {
     }
 
     /// Returns the path of the file with the digests of the document's settings that the user has trusted.
-    pub(crate) fn trusted_file(&self) -> PathBuf {
+    pub(crate) fn trusted_settings_file(&self) -> PathBuf {
         self.root.join("trusted")
     }
 
@@ -78,7 +78,7 @@ impl Home {
     }
 
     /// Returns the path of the symbolic link to the in-memory directory that contains the secrets of tasks.
-    pub fn memory_link(&self) -> PathBuf {
+    pub fn secrets_directory_link(&self) -> PathBuf {
         self.services_directory().join("memory")
     }
 
@@ -140,7 +140,7 @@ impl Home {
     }
 
     /// Returns the home directory of the `local` machine `name` in `cluster`.
-    pub fn machine(&self, cluster: &Name, name: &Name) -> Self {
+    pub fn local_machine_home(&self, cluster: &Name, name: &Name) -> Self {
         Self::new(self.machines_directory().join(cluster.as_str()).join(name.as_str()))
     }
 
@@ -184,13 +184,13 @@ impl Home {
     }
 
     /// Returns the directory with the recovery keys of the user's clusters.
-    pub fn recovery_directory(&self) -> PathBuf {
+    pub fn recovery_keys_directory(&self) -> PathBuf {
         self.root.join("recovery")
     }
 
     /// Returns the path of the recovery key of `cluster`, which decrypts secrets and backups when no member is left.
-    pub fn recovery_file(&self, cluster: ClusterId) -> PathBuf {
-        self.recovery_directory().join(format!("{cluster}.key"))
+    pub fn recovery_key_file(&self, cluster: ClusterId) -> PathBuf {
+        self.recovery_keys_directory().join(format!("{cluster}.key"))
     }
 
     /// Returns the path of the file in which the agent remembers its peers across restarts.
@@ -209,7 +209,7 @@ impl Home {
     }
 
     /// Returns the path of a copy of the document's settings, which an agent reads before it opens the document.
-    pub fn export_file(&self) -> PathBuf {
+    pub fn exported_settings_file(&self) -> PathBuf {
         self.agent_directory().join("mutable_config.json")
     }
 
@@ -269,7 +269,7 @@ mod tests {
     #[test]
     fn a_local_machine_has_a_home_of_its_own() {
         let home = Home::new("/h");
-        let machine = home.machine(&"default".parse().unwrap(), &"m-1".parse().unwrap());
+        let machine = home.local_machine_home(&"default".parse().unwrap(), &"m-1".parse().unwrap());
         assert_eq!(machine.socket_file(), Path::new("/h/machines/default/m-1/agent/agent.sock"));
         assert_eq!(machine.gateway_directory(), home.gateway_directory());
     }

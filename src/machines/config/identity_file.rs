@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use data_encoding::BASE32_NOPAD;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{IdentityError, SecretKey};
 use raptor_sys::files::{FileError, create_directory, read_bounded, write_atomic};
 use zeroize::Zeroizing;
@@ -27,7 +27,7 @@ pub enum IdentityFileError {
     /// The file's permissions give other users access to the key.
     #[error(
         "other users can read the key {path} (mode {mode:04o}); if nobody else has read it, run: chmod 600 {}",
-        hint_argument(path.display())
+        quote_for_hint(path.display())
     )]
     Exposed {
         /// The path of the key file.
@@ -58,7 +58,7 @@ pub enum IdentityFileError {
 ///
 /// Fails if the file is unreadable, is accessible to other users, or does not contain a valid key.
 pub fn load(path: &Path) -> Result<Option<SecretKey>, IdentityFileError> {
-    let Some(content) = read_private(path)? else { return Ok(None) };
+    let Some(content) = read_raw(path)? else { return Ok(None) };
     let seed =
         parse(&content).ok_or_else(|| IdentityFileError::Malformed { path: path.to_owned() })?;
     let unusable = |source| IdentityFileError::Unusable { path: path.to_owned(), source };
@@ -70,7 +70,7 @@ pub fn load(path: &Path) -> Result<Option<SecretKey>, IdentityFileError> {
 /// # Errors
 ///
 /// Fails if the file is unreadable, is accessible to other users, or is larger than 4 KiB.
-pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, IdentityFileError> {
+pub fn read_raw(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, IdentityFileError> {
     let metadata = match fs::metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

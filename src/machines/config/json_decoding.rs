@@ -5,9 +5,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::config::error::{self, LayerSource, Problem, Severity, nearest};
+use crate::config::error::{self, LayerSource, Problem, Severity, most_similar_name};
 
-/// The number of problems after which [`read`] stops looking for more.
+/// The number of problems after which [`deserialise_valid_parts`] stops looking for more.
 const PROBLEMS_MAX: usize = 50;
 
 /// The origin of a JSON value, which is needed to report problems with a file name and a line number.
@@ -23,10 +23,10 @@ pub(super) struct ValueLocation<'p> {
 impl ValueLocation<'_> {
     /// Creates a fault with the message `what` for the key at `path`, which is relative to this location.
     pub(super) fn problem(&self, path: &FieldPath, what: impl Into<String>) -> Problem {
-        let path = path.under(self.path);
+        let path = path.prefixed_with(self.path);
         Problem {
             source: self.source.clone(),
-            position: self.text.and_then(|text| error::find(text, &path)),
+            position: self.text.and_then(|text| error::find_key_position(text, &path)),
             path,
             what: what.into(),
             nearest: None,
@@ -39,7 +39,7 @@ impl ValueLocation<'_> {
 
 /// Deserialises `value` as `T`. Invalid parts are removed from `value` and reported, so that one call finds all
 /// problems. The first result is `None` if the remainder cannot be deserialised either.
-pub(super) fn read<T: DeserializeOwned>(
+pub(super) fn deserialise_valid_parts<T: DeserializeOwned>(
     value: &mut Value,
     location: ValueLocation<'_>,
 ) -> (Option<T>, Vec<Problem>) {
@@ -51,9 +51,9 @@ pub(super) fn read<T: DeserializeOwned>(
         };
         let message = error.inner().to_string();
         let unknown = UnknownKey::parse(&message);
-        let path = to_path(error.path());
-        let path = unknown.as_ref().map_or(path.clone(), |unknown| unknown.complete(path));
-        problems.push(explain(location.problem(&path, ""), &message, unknown));
+        let path = to_field_path(error.path());
+        let path = unknown.as_ref().map_or(path.clone(), |unknown| unknown.full_path(path));
+        problems.push(explain_serde_error(location.problem(&path, ""), &message, unknown));
         if !remove(value, &path) {
             break;
         }
@@ -61,13 +61,13 @@ pub(super) fn read<T: DeserializeOwned>(
     (None, problems)
 }
 
-/// Deserialises like [`read`], but also reports a list where an object is expected. serde would accept such a
+/// Deserialises like [`deserialise_valid_parts`], but also reports a list where an object is expected. serde would accept such a
 /// list as the object's fields in order, and an empty list as all defaults.
-pub(super) fn read_strictly<T: DeserializeOwned + Serialize>(
+pub(super) fn deserialise_strictly<T: DeserializeOwned + Serialize>(
     value: &mut Value,
     location: ValueLocation<'_>,
 ) -> (Option<T>, Vec<Problem>) {
-    let (typed, mut problems) = read::<T>(value, location);
+    let (typed, mut problems) = deserialise_valid_parts::<T>(value, location);
     // Types that serde can read can also be written as JSON.
     let written = typed.as_ref().and_then(|typed| serde_json::to_value(typed).ok());
     let mut lists = Vec::new();
@@ -93,11 +93,15 @@ fn find_misplaced_lists(here: &FieldPath, given: &Value, read: &Value, found: &m
 }
 
 /// Fills in the message of `problem` from serde's error `message`. For an unknown key, it also suggests known keys.
-pub(super) fn explain(problem: Problem, message: &str, unknown: Option<UnknownKey<'_>>) -> Problem {
+pub(super) fn explain_serde_error(
+    problem: Problem,
+    message: &str,
+    unknown: Option<UnknownKey<'_>>,
+) -> Problem {
     let Some(unknown) = unknown else {
         return Problem { what: explain_type(message), ..problem };
     };
-    let nearest = nearest(unknown.key, unknown.known.iter().copied());
+    let nearest = most_similar_name(unknown.key, unknown.known.iter().copied());
     let known = unknown.known.into_iter().map(str::to_owned).collect();
     Problem { what: "unknown key".to_owned(), nearest, known, ..problem }
 }
@@ -121,7 +125,7 @@ impl<'m> UnknownKey<'m> {
     }
 
     /// Returns the full path of the unknown key, given the `path` at which serde stopped.
-    pub(super) fn complete(&self, path: FieldPath) -> FieldPath {
+    pub(super) fn full_path(&self, path: FieldPath) -> FieldPath {
         if path.keys().last().map(String::as_str) == Some(self.key) {
             path
         } else {
@@ -159,7 +163,7 @@ fn explain_type(message: &str) -> String {
     format!("expected {expected}, found {found}")
 }
 
-pub(super) fn to_path(path: &serde_path_to_error::Path) -> FieldPath {
+pub(super) fn to_field_path(path: &serde_path_to_error::Path) -> FieldPath {
     let keys = path.iter().filter_map(|segment| match segment {
         serde_path_to_error::Segment::Seq { index } => Some(index.to_string()),
         serde_path_to_error::Segment::Map { key } => Some(key.clone()),

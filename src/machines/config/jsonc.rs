@@ -9,7 +9,7 @@ use jsonc_parser::{ParseOptions, Scanner, ScannerOptions};
 use serde_json::{Map, Value};
 
 /// The parser options for configuration files, which allow comments and trailing commas but no other extensions.
-pub(super) const SYNTAX: ParseOptions = ParseOptions {
+pub(super) const PARSE_OPTIONS: ParseOptions = ParseOptions {
     allow_comments: true,
     allow_trailing_commas: true,
     allow_loose_object_property_names: false,
@@ -75,7 +75,7 @@ pub fn to_json(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns `text` edited to contain exactly the values in `wanted`, preserving comments and layout where possible.
-pub fn update(text: &str, wanted: &Map<String, Value>) -> String {
+pub fn update_preserving_comments(text: &str, wanted: &Map<String, Value>) -> String {
     if let Some(edited) = edit_in_place(text, wanted) {
         return edited;
     }
@@ -86,7 +86,7 @@ pub fn update(text: &str, wanted: &Map<String, Value>) -> String {
 /// Edits the syntax tree of `text` to contain `wanted`. Returns `None` if `text` is not a JSON object, or if the
 /// edited text does not parse back to `wanted`.
 fn edit_in_place(text: &str, wanted: &Map<String, Value>) -> Option<String> {
-    let root = CstRootNode::parse(text, &SYNTAX).ok()?;
+    let root = CstRootNode::parse(text, &PARSE_OPTIONS).ok()?;
     update_object(&root.object_value()?, wanted);
     let edited = root.to_string();
 
@@ -222,19 +222,23 @@ mod tests {
         let text = "{\n  // How many.\n  \"mesh\": {\"rings\": 3, /* ms */ \"ping\": 5},\n  \
                     \"old\": 1, // gone\n  \"user\": {\n    \"a\": [1, 2],  // two\n  },\n}\n";
         let wanted = json!({"mesh": {"rings": 4, "ping": 5}, "user": {"a": [1, 2], "b": "ä\n"}});
-        let changed = update(text, wanted.as_object().unwrap());
+        let changed = update_preserving_comments(text, wanted.as_object().unwrap());
         assert_eq!(parsed(&changed).unwrap(), wanted);
         let expected = "{\n  // How many.\n  \"mesh\": {\"rings\": 4, /* ms */ \"ping\": 5},\n";
         assert!(changed.starts_with(expected), "{changed}");
         assert!(changed.contains("    \"a\": [1, 2],  // two\n"), "{changed}");
-        assert_eq!(update(&changed, wanted.as_object().unwrap()), changed);
+        assert_eq!(update_preserving_comments(&changed, wanted.as_object().unwrap()), changed);
     }
 
     #[test]
     fn text_that_cannot_be_changed_is_written_anew() {
         let wanted = json!({"a": 2});
         for text in ["", "[]", "{\"a\": 1, \"a\": 1}", "{\"a\": "] {
-            assert_eq!(update(text, wanted.as_object().unwrap()), "{\n  \"a\": 2\n}\n", "{text}");
+            assert_eq!(
+                update_preserving_comments(text, wanted.as_object().unwrap()),
+                "{\n  \"a\": 2\n}\n",
+                "{text}"
+            );
         }
     }
 
@@ -249,7 +253,7 @@ mod tests {
                 .collect();
             for text in [text, String::from_utf8_lossy(bytes).into_owned()] {
                 assert_eq!(to_json(&text).len(), text.len());
-                let changed = update(&text, wanted.as_object().unwrap());
+                let changed = update_preserving_comments(&text, wanted.as_object().unwrap());
                 assert_eq!(parsed(&changed).unwrap(), wanted);
             }
         });

@@ -7,10 +7,12 @@ use raptor_model::{FieldPath, text_decoding};
 use raptor_sys::files::{FileError, read_bounded};
 use serde_json::{Map, Value};
 
-use crate::config::durations::convert_durations;
-use crate::config::error::{ConfigError, LayerSource, Position, Problem, Severity, find};
+use crate::config::durations::convert_to_milliseconds;
+use crate::config::error::{
+    ConfigError, LayerSource, Position, Problem, Severity, find_key_position,
+};
 use crate::config::home::Home;
-use crate::config::json_decoding::{ValueLocation, read_strictly};
+use crate::config::json_decoding::{ValueLocation, deserialise_strictly};
 use crate::config::jsonc::{self, find_inexact_number};
 use crate::config::module::{InlineModule, Modules};
 use crate::config::schema::{AcceptConfig, Config};
@@ -134,7 +136,7 @@ pub fn read_patch(path: &Path) -> Result<Value, ConfigError> {
     let location =
         ValueLocation { source: &layer.source, text: layer.text.as_deref(), path: &root };
     let (_, problems) =
-        read_strictly::<Config>(&mut without_comments_and_nulls(&layer.value), location);
+        deserialise_strictly::<Config>(&mut without_comments_and_nulls(&layer.value), location);
     if problems.is_empty() { Ok(layer.value) } else { Err(ConfigError::Invalid(problems)) }
 }
 
@@ -152,7 +154,7 @@ fn document_layer(value: Value) -> Layer {
 ///
 /// To be safe, all permissions are denied if the section is invalid, or if the file cannot be parsed but contains
 /// the word "accept".
-pub fn accept(home: &Home) -> AcceptConfig {
+pub fn read_accept_section(home: &Home) -> AcceptConfig {
     let deny_all = AcceptConfig { commands: false, hooks: false, tasks: false, upgrades: false };
     let path = home.config_file();
     match read_file(&path, false) {
@@ -178,7 +180,7 @@ fn read_file(path: &Path, must_exist: bool) -> Result<Option<Layer>, ConfigError
         }
         Err(error) => return Err(error.into()),
     };
-    let text = text_decoding::decode_lines(&content).map_err(|error| {
+    let text = text_decoding::decode_with_unix_newlines(&content).map_err(|error| {
         let wrong = io::Error::new(io::ErrorKind::InvalidData, error);
         FileError::new("read", path)(wrong)
     })?;
@@ -191,7 +193,7 @@ fn read_file(path: &Path, must_exist: bool) -> Result<Option<Layer>, ConfigError
 /// Parses JSON text, which must contain an object. It may have comments and trailing commas.
 pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigError> {
     let problem = |position, what: String| {
-        ConfigError::one(Problem {
+        ConfigError::from_problem(Problem {
             source: source.clone(),
             position,
             path: FieldPath::root(),
@@ -212,11 +214,11 @@ pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigErr
         let what = format!("{number} cannot be stored exactly; write it as a string: \"{number}\"");
         return Err(problem(Some(Position::of_byte(text, offset)), what));
     }
-    convert_durations(&FieldPath::root(), &mut value);
+    convert_to_milliseconds(&FieldPath::root(), &mut value);
     if value.is_object() {
         Ok(value)
     } else {
-        Err(problem(find(text, &FieldPath::root()), "expected an object".to_owned()))
+        Err(problem(find_key_position(text, &FieldPath::root()), "expected an object".to_owned()))
     }
 }
 
@@ -235,7 +237,8 @@ fn resolve(layers: Layers, modules: Modules) -> Result<LoadedConfig, ConfigError
         let location =
             ValueLocation { source: &layer.source, text: layer.text.as_deref(), path: &root };
         problems.extend(
-            read_strictly::<Config>(&mut without_comments_and_nulls(&layer.value), location).1,
+            deserialise_strictly::<Config>(&mut without_comments_and_nulls(&layer.value), location)
+                .1,
         );
         merge(&mut base, &layer.value);
     }
@@ -250,12 +253,13 @@ fn resolve(layers: Layers, modules: Modules) -> Result<LoadedConfig, ConfigError
         problems.into_iter().map(|problem| locate(&layers, problem)).collect()
     };
     let to_error = |problems| ConfigError::Invalid(located(problems));
-    let usable = base_layers.with(document.unwrap_or(&empty_layer)).map_err(to_error)?;
+    let usable =
+        base_layers.merge_dropping_invalid(document.unwrap_or(&empty_layer)).map_err(to_error)?;
 
     let warnings = located(usable.problems);
     if warnings.iter().any(|problem| problem.source != LayerSource::Document) {
         // The document may have removed something that a file names. Otherwise the file itself is wrong.
-        let (_, problems) = base_layers.inspect(&empty_layer);
+        let (_, problems) = base_layers.merge_and_validate(&empty_layer);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(located(problems)));
         }
@@ -268,7 +272,8 @@ fn locate(layers: &Layers, problem: Problem) -> Problem {
     let mut path = problem.path.clone();
     while !path.is_root() {
         if let Some(layer) = layers.origin(&path) {
-            let position = layer.text.as_deref().and_then(|text| find(text, &problem.path));
+            let position =
+                layer.text.as_deref().and_then(|text| find_key_position(text, &problem.path));
             return Problem { source: layer.source.clone(), position, ..problem };
         }
         path = path.parent();
@@ -357,7 +362,7 @@ impl Layers {
     }
 
     /// Returns the merged values of all layers of the kind `name`, or an empty object if there are none.
-    pub fn value(&self, name: LayerName) -> Value {
+    pub fn merged_of_kind(&self, name: LayerName) -> Value {
         let mut value = Value::Object(Map::new());
         for layer in self.0.iter().filter(|layer| layer.name == name) {
             merge(&mut value, &layer.value);
@@ -367,17 +372,17 @@ impl Layers {
 
     /// Returns the values of the layer `name` exactly as written, including nulls, for showing or editing the layer.
     /// If there are several layers of that kind, they are merged.
-    pub fn value_raw(&self, name: LayerName) -> Value {
+    pub fn raw_of_kind(&self, name: LayerName) -> Value {
         let mut layers = self.0.iter().filter(|layer| layer.name == name);
         match (layers.next(), layers.next()) {
             (Some(only), None) => only.value.clone(),
-            _ => self.value(name),
+            _ => self.merged_of_kind(name),
         }
     }
 
     /// Returns the strongest layer that sets the value at `path`, or `None` if no layer sets it.
     pub fn origin(&self, path: &FieldPath) -> Option<&Layer> {
-        self.0.iter().rev().find(|layer| path.find(&layer.value).is_some())
+        self.0.iter().rev().find(|layer| path.value_in(&layer.value).is_some())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Loads modules. A module is a directory with a manifest and other files. Some modules are built into the binary,
 //! and a module of the same name in the home directory replaces a built-in one completely.
 //!
-//! A module can also be packed into the configuration, so that every member gets it. [`ordered`] sorts
+//! A module can also be packed into the configuration, so that every member gets it. [`resolve_dependency_order`] sorts
 //! modules so that each runs after the modules that it requires.
 
 pub(crate) mod manifest;
@@ -19,7 +19,7 @@ use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use walkdir::WalkDir;
 
-use crate::config::error::{ConfigError, LayerSource, nearest};
+use crate::config::error::{ConfigError, LayerSource, most_similar_name};
 use crate::config::home::Home;
 use crate::config::load::{Layer, LayerName};
 use crate::config::module::manifest::{ComputeTypeManifest, Manifest, ProvisioningManifest};
@@ -119,10 +119,12 @@ impl Modules {
         let source = |_: &str| LayerSource::Document;
         match inline.kind.as_str() {
             ProvisioningManifest::KIND => {
-                self.provisioning.insert(name.to_owned(), manifest::open(name, source, files)?);
+                self.provisioning
+                    .insert(name.to_owned(), manifest::load_module(name, source, files)?);
             }
             ComputeTypeManifest::KIND => {
-                self.compute_types.insert(name.to_owned(), manifest::open(name, source, files)?);
+                self.compute_types
+                    .insert(name.to_owned(), manifest::load_module(name, source, files)?);
             }
             other => return Err(AddModuleError::UnknownKind { kind: other.to_owned() }),
         }
@@ -130,12 +132,12 @@ impl Modules {
     }
 
     /// Returns the provisioning module called `name`, or `None` if there is none.
-    pub fn provisioning(&self, name: &str) -> Option<&ProvisioningModule> {
+    pub fn find_provisioning(&self, name: &str) -> Option<&ProvisioningModule> {
         self.provisioning.get(name)
     }
 
     #[cfg(test)]
-    pub(crate) fn compute_type(&self, name: &str) -> Option<&ComputeTypeModule> {
+    pub(crate) fn find_compute_type(&self, name: &str) -> Option<&ComputeTypeModule> {
         self.compute_types.get(name)
     }
 
@@ -196,7 +198,7 @@ impl Modules {
 pub fn find_modules(directory: &Path) -> Result<Vec<(String, &'static str, Files)>, ConfigError> {
     let files = read_module_files(directory)?;
     if let Some((name, kind)) =
-        manifest::identify(&files, |name| LayerSource::File(directory.join(name)))?
+        manifest::read_name_and_kind(&files, |name| LayerSource::File(directory.join(name)))?
     {
         return Ok(vec![(name, kind, files)]);
     }
@@ -230,13 +232,14 @@ fn load_kind<M: Manifest>(
         let mut files = Files::new();
         collect_bundled(directory, directory.path(), &mut files);
         let source = LayerSource::Bundled(name.clone());
-        let module = manifest::open(&name, |_| source.clone(), files)?;
+        let module = manifest::load_module(&name, |_| source.clone(), files)?;
         modules.insert(name, module);
     }
     for name in subdirectory_names(installed)? {
         let directory = installed.join(&name);
         let files = read_module_files(&directory)?;
-        let module = manifest::open(&name, |file| LayerSource::File(directory.join(file)), files)?;
+        let module =
+            manifest::load_module(&name, |file| LayerSource::File(directory.join(file)), files)?;
         modules.insert(name, module);
     }
     Ok(modules)
@@ -342,7 +345,7 @@ fn surround(before: &str, text: Option<&String>, after: &str) -> String {
 /// # Errors
 ///
 /// Fails if a module does not exist, or if the requirements form a cycle.
-pub fn ordered<'m>(
+pub fn resolve_dependency_order<'m>(
     modules: &'m Modules,
     names: &[String],
 ) -> Result<Vec<&'m ProvisioningModule>, OrderError> {
@@ -372,12 +375,12 @@ impl DependencyWalk<'_> {
             circle.push(name.to_owned());
             return Err(OrderError::Circle(circle));
         }
-        let Some(module) = self.modules.provisioning(name) else {
+        let Some(module) = self.modules.find_provisioning(name) else {
             let known = self.modules.provisioning_names();
             return Err(OrderError::Missing {
                 name: name.to_owned(),
                 by: self.path.last().cloned(),
-                nearest: nearest(name, known.iter().map(String::as_str)),
+                nearest: most_similar_name(name, known.iter().map(String::as_str)),
             });
         };
         self.path.push(name.to_owned());

@@ -24,7 +24,7 @@ pub struct PendingEdit {
 
 impl PendingEdit {
     /// Returns the change that applies this edit: it sets the key to the file's value, or unsets it.
-    pub fn change(&self) -> FieldChange {
+    pub fn to_change(&self) -> FieldChange {
         let path = self.path.clone();
         match &self.in_file {
             Some(value) => FieldChange::Set { path, value: value.clone() },
@@ -50,20 +50,20 @@ impl fmt::Display for PendingEdit {
 ///
 /// All three values are configuration layers without comments, and `file` has only shared keys.
 pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec<PendingEdit> {
-    let mut paths = leaves(file);
-    for path in leaves(baseline) {
+    let mut paths = leaf_paths(file);
+    for path in leaf_paths(baseline) {
         // A rule is removed as a whole. Keys that were added in the cluster would otherwise remain as a rule.
         let is_of_removed_rule = matches!(path.keys(), [section, _, _] if section == "rules")
-            && path.parent().find(file).is_none();
+            && path.parent().value_in(file).is_none();
         paths.insert(if is_of_removed_rule { path.parent() } else { path });
     }
 
     let ancestor = baseline.clone();
     let mut edits = Vec::new();
     for path in paths {
-        let in_baseline = path.find(&ancestor);
-        let in_file = path.find(file);
-        let in_cluster = path.find(cluster);
+        let in_baseline = path.value_in(&ancestor);
+        let in_file = path.value_in(file);
+        let in_cluster = path.value_in(cluster);
         // For an object, only its existence is compared here. Its keys are compared under their own paths.
         let agrees_with = |other: Option<&Value>| {
             in_file == other
@@ -81,7 +81,7 @@ pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec
         };
         if agrees_with(in_cluster) {
             // This fails only below a value that another pending edit replaces.
-            let _ = edit.change().apply(baseline);
+            let _ = edit.to_change().apply(baseline);
         } else {
             edits.push(edit);
         }
@@ -91,7 +91,7 @@ pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec
 
 /// Returns the paths of all values in `layer` that have no keys below them. An empty entry, such as a server type,
 /// counts as a leaf, but an empty top-level section does not.
-pub fn leaves(layer: &Value) -> BTreeSet<FieldPath> {
+pub fn leaf_paths(layer: &Value) -> BTreeSet<FieldPath> {
     let mut leaves = BTreeSet::new();
     let mut unvisited = vec![(FieldPath::root(), layer)];
     while let Some((path, value)) = unvisited.pop() {

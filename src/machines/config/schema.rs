@@ -93,7 +93,7 @@ impl Default for Config {
         Self {
             version: CONFIG_VERSION,
             cluster: ClusterConfig::default(),
-            default_compute_type: raptor_model::Platform::OWN.default_compute_type().to_owned(),
+            default_compute_type: raptor_model::Platform::CURRENT.default_compute_type().to_owned(),
             default_server_type: "headless".to_owned(),
             compute_types: BTreeMap::new(),
             server_types: BTreeMap::new(),
@@ -156,7 +156,7 @@ impl AcceptConfig {
 
     /// Returns only the permissions that both `self` and `other` grant.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn intersection(self, other: Self) -> Self {
         Self {
             commands: self.commands && other.commands,
             hooks: self.hooks && other.hooks,

@@ -79,7 +79,7 @@ impl Setting {
     }
 
     /// Returns the second key of the path, such as `deploy` for `hooks.deploy`, or `None` for a whole section.
-    pub fn name(&self) -> Option<&str> {
+    pub fn entry_name(&self) -> Option<&str> {
         self.path.keys().get(1).map(String::as_str)
     }
 
@@ -92,7 +92,7 @@ impl Setting {
 }
 
 /// Returns all settings in the configuration `layer` that need the user's trust.
-pub fn settings(layer: &Value) -> Vec<Setting> {
+pub fn settings_needing_trust(layer: &Value) -> Vec<Setting> {
     let mut found = Vec::new();
     collect(&FieldPath::root(), layer, &mut found);
     found
@@ -122,7 +122,7 @@ fn collect(section: &FieldPath, value: &Value, found: &mut Vec<Setting>) {
 }
 
 /// Returns a copy of `layer` from which `settings` are removed.
-pub fn without(layer: &Value, settings: &[Setting]) -> Value {
+pub fn without_settings(layer: &Value, settings: &[Setting]) -> Value {
     let mut layer = layer.clone();
     for Setting { path, .. } in settings {
         // Only the root cannot be removed.
@@ -132,8 +132,8 @@ pub fn without(layer: &Value, settings: &[Setting]) -> Value {
 }
 
 /// Returns the digests of the settings that the user of `home` trusts. If the file is unreadable, nothing is trusted.
-pub fn trusted(home: &Home) -> BTreeSet<String> {
-    let text = fs::read_to_string(home.trusted_file()).unwrap_or_default();
+pub fn load_trusted_digests(home: &Home) -> BTreeSet<String> {
+    let text = fs::read_to_string(home.trusted_settings_file()).unwrap_or_default();
     text.lines().map(str::to_owned).collect()
 }
 
@@ -142,14 +142,17 @@ pub fn trusted(home: &Home) -> BTreeSet<String> {
 /// # Errors
 ///
 /// Fails if the home directory cannot be created, or if the file of trusted digests cannot be written.
-pub fn remember(home: &Home, digests: impl IntoIterator<Item = String>) -> Result<(), FileError> {
-    let known = trusted(home);
+pub fn save_trusted_digests(
+    home: &Home,
+    digests: impl IntoIterator<Item = String>,
+) -> Result<(), FileError> {
+    let known = load_trusted_digests(home);
     let new: Vec<String> = digests.into_iter().filter(|digest| !known.contains(digest)).collect();
     if new.is_empty() {
         return Ok(());
     }
     create_directory(home.root())?;
-    let path = home.trusted_file();
+    let path = home.trusted_settings_file();
     // Append all digests in a single write, so that concurrent commands need no lock.
     let file = File::options().append(true).create(true).mode(0o600).open(&path);
     file.and_then(|mut file| file.write_all((new.join("\n") + "\n").as_bytes()))
@@ -162,7 +165,7 @@ mod tests {
     use crate::config::Config;
 
     fn paths(layer: &Value) -> Vec<String> {
-        settings(layer).iter().map(|setting| setting.path.to_string()).collect()
+        settings_needing_trust(layer).iter().map(|setting| setting.path.to_string()).collect()
     }
 
     #[test]
@@ -173,7 +176,7 @@ mod tests {
             paths(&layer),
             ["\"\"", "mesh.interface.up", "\"mesh.interface\"", "new", "spawn.script"]
         );
-        let rest = without(&layer, &settings(&layer));
+        let rest = without_settings(&layer, &settings_needing_trust(&layer));
         assert_eq!(
             rest,
             json!({"spawn": {"concurrent": 2}, "user": {"a": 1}, "mesh": {"interface": {"name": "m"}}})

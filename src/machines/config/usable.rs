@@ -9,7 +9,7 @@ use raptor_model::{FieldChange, FieldPath};
 use serde_json::{Map, Value};
 
 use crate::config::error::{LayerSource, Problem};
-use crate::config::json_decoding::{ValueLocation, read_strictly};
+use crate::config::json_decoding::{ValueLocation, deserialise_strictly};
 use crate::config::load::{merge, without_comments_and_nulls};
 use crate::config::module::ModuleVariables;
 use crate::config::schema::Config;
@@ -46,13 +46,16 @@ impl BaseLayers<'_> {
     /// # Errors
     ///
     /// Returns the remaining problems if removing values from `layer` cannot fix them.
-    pub(super) fn with(self, layer: &Value) -> Result<UsableConfig, Vec<Problem>> {
+    pub(super) fn merge_dropping_invalid(
+        self,
+        layer: &Value,
+    ) -> Result<UsableConfig, Vec<Problem>> {
         let mut layer = layer.clone();
         let mut ignored: Vec<Problem> = Vec::new();
         loop {
-            let (config, problems) = self.inspect(&layer);
+            let (config, problems) = self.merge_and_validate(&layer);
             let has_valid_types = match config {
-                Some(mut config) if !problems.iter().any(Problem::is_fault) => {
+                Some(mut config) if !problems.iter().any(Problem::is_invalid_value) => {
                     resolve_rule_conflicts(&mut config);
                     ignored.extend(problems.into_iter().map(|problem| with_fix(&layer, problem)));
                     return Ok(UsableConfig { config, problems: ignored });
@@ -62,7 +65,7 @@ impl BaseLayers<'_> {
 
             let has_too_many_faults = ignored.len() > FAULTS_MAX;
             let ignored_before = ignored.len();
-            for fault in problems.iter().filter(|problem| problem.is_fault()) {
+            for fault in problems.iter().filter(|problem| problem.is_invalid_value()) {
                 let path = match (has_too_many_faults, has_valid_types) {
                     (true, _) => section_of(&layer, fault),
                     // A value of a wrong type is itself the cause.
@@ -86,12 +89,12 @@ impl BaseLayers<'_> {
     /// Merges `layer` on top of the base layers, and returns the resulting configuration and its problems.
     ///
     /// If a value has the wrong type, the configuration is `None` and no other checks run.
-    pub(super) fn inspect(self, layer: &Value) -> (Option<Config>, Vec<Problem>) {
+    pub(super) fn merge_and_validate(self, layer: &Value) -> (Option<Config>, Vec<Problem>) {
         let mut merged = self.base.clone();
         merge(&mut merged, layer);
         let root = FieldPath::root();
         let location = ValueLocation { source: &LayerSource::Merged, text: None, path: &root };
-        match read_strictly::<Config>(&mut without_comments_and_nulls(&merged), location) {
+        match deserialise_strictly::<Config>(&mut without_comments_and_nulls(&merged), location) {
             (Some(config), problems) if problems.is_empty() => {
                 let problems = validate(&config, self.modules);
                 (Some(config), problems)
@@ -125,8 +128,8 @@ impl BaseLayers<'_> {
         let mut reduced = layer.clone();
         remove(&mut reduced, path);
 
-        let (config, problems) = self.inspect(&reduced);
-        let is_same = |problem: &Problem| problem.is_fault() && problem.path == fault.path;
+        let (config, problems) = self.merge_and_validate(&reduced);
+        let is_same = |problem: &Problem| problem.is_invalid_value() && problem.path == fault.path;
         config.is_some() && !problems.iter().any(is_same)
     }
 }
@@ -135,7 +138,7 @@ impl BaseLayers<'_> {
 /// Missing or invalid values get their defaults.
 ///
 /// Every member with the same document gets the same result, whatever files it has.
-pub fn of_document(layer: &Value, sections: &[&str]) -> Config {
+pub fn config_from_sections(layer: &Value, sections: &[&str]) -> Config {
     let mut selected = Map::new();
     for section in sections {
         if let Some(value) = layer.get(section) {
@@ -146,7 +149,10 @@ pub fn of_document(layer: &Value, sections: &[&str]) -> Config {
     let base = serde_json::json!({ "compute_types": { "local": { "driver": "local" } },
         "server_types": { "headless": {} } });
     let layers = BaseLayers { base: &base, modules: &ModuleVariables::new() };
-    layers.with(&Value::Object(selected)).map(|usable| usable.config).unwrap_or_default()
+    layers
+        .merge_dropping_invalid(&Value::Object(selected))
+        .map(|usable| usable.config)
+        .unwrap_or_default()
 }
 
 /// Returns the problems that a write introduces, which are those in `after` that are not in `before`.
@@ -158,7 +164,7 @@ pub fn new_problems(before: (&Value, &[Problem]), after: (&Value, Vec<Problem>))
     let (new_layer, mut new_problems) = after;
 
     new_problems.retain(|problem| {
-        let is_unchanged = problem.path.find(old_layer) == problem.path.find(new_layer);
+        let is_unchanged = problem.path.value_in(old_layer) == problem.path.value_in(new_layer);
         !old_problems.iter().any(|old| accounts_for(old, problem, is_unchanged))
     });
     new_problems
@@ -179,13 +185,13 @@ fn accounts_for(old: &Problem, new: &Problem, is_unchanged: bool) -> bool {
 /// Returns the path of the top-level section that contains `fault`, or `None` if `layer` lacks that section.
 fn section_of(layer: &Value, fault: &Problem) -> Option<FieldPath> {
     let section = FieldPath::root().join(fault.path.keys().first()?);
-    section.find(layer)?;
+    section.value_in(layer)?;
     Some(section)
 }
 
 /// Returns the paths of the keys of the object at `path`, except for the section `user`.
 fn child_paths(layer: &Value, path: &FieldPath) -> Vec<FieldPath> {
-    let object = path.find(layer).and_then(Value::as_object);
+    let object = path.value_in(layer).and_then(Value::as_object);
     let paths = object.into_iter().flat_map(Map::keys).map(|key| path.join(key));
     paths.filter(|path| path.keys() != ["user"]).collect()
 }

@@ -1,7 +1,7 @@
 //! Checks what types alone cannot express: that names exist, that numbers make sense, and that rules do not
 //! contradict each other or the fleet's limits.
 
-use raptor_model::scaling_rule::AUTO;
+use raptor_model::scaling_rule::AUTO_COMPUTE_TYPE;
 use raptor_model::{
     FieldChange, FieldPath, Ipv4Range, LinkMode, Name, ScalingRule, UNSELECTABLE_KEYS,
 };
@@ -16,8 +16,8 @@ use crate::compute::local::LocalSettings;
 use crate::compute::plugin::PluginSettings;
 use crate::compute::vagrant::VagrantSettings;
 use crate::compute::{DRIVERS, LOCAL_DRIVER};
-use crate::config::error::{LayerSource, Problem, Severity, nearest};
-use crate::config::json_decoding::{ValueLocation, read};
+use crate::config::error::{LayerSource, Problem, Severity, most_similar_name};
+use crate::config::json_decoding::{ValueLocation, deserialise_valid_parts};
 use crate::config::module::{ModuleVariables, VariableValues};
 use crate::config::schema::{
     ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, CONFIG_VERSION, Config, MeshEngine, is_digest,
@@ -140,7 +140,7 @@ impl Validator {
                 self.check_reference(&path, "variable", name, variables.keys());
                 if !value.is_null()
                     && let Some(variable) = variables.get(name)
-                    && let Some(fault) = variable.fault(value)
+                    && let Some(fault) = variable.validation_error(value)
                 {
                     self.reject(&path, fault.to_string());
                 }
@@ -187,7 +187,7 @@ impl Validator {
         }
         self.reject(path, format!("there is no {noun} {name:?}"));
         if let Some(problem) = self.problems.last_mut() {
-            problem.nearest = nearest(name, known.iter().map(String::as_str));
+            problem.nearest = most_similar_name(name, known.iter().map(String::as_str));
             problem.known = known;
         }
     }
@@ -266,7 +266,8 @@ impl Validator {
     ) {
         let path = FieldPath::root().join("compute_types").join(name);
         let location = ValueLocation { source: &LayerSource::Merged, text: None, path: &path };
-        let (_, problems) = read::<T>(&mut Value::Object(parameters.clone()), location);
+        let (_, problems) =
+            deserialise_valid_parts::<T>(&mut Value::Object(parameters.clone()), location);
         self.problems.extend(problems);
     }
 
@@ -425,7 +426,7 @@ impl Validator {
             }
             self.check_selection(config, name, rule);
             for (index, compute_type) in rule.compute_types.iter().enumerate() {
-                if compute_type == AUTO {
+                if compute_type == AUTO_COMPUTE_TYPE {
                     continue;
                 }
                 let index = index.to_string();

@@ -16,7 +16,7 @@ use raptor_model::{
     MachineRecords, Member, Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination,
     Timestamp, Tombstone,
 };
-use raptor_planner::machines::ADOPTED;
+use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
@@ -56,7 +56,7 @@ pub(super) struct BatchContext {
     pub(super) gate: BootstrapGate,
     /// The semaphore that limits how many machines are handled in parallel.
     pub(super) permits: Arc<Semaphore>,
-    pub(super) in_flight: InFlight,
+    pub(super) in_flight: InFlightCounter,
     pub(super) binaries: BinaryFinder,
 }
 
@@ -74,7 +74,7 @@ impl MachineExecutor {
         mut jobs: Vec<MachineToAdd>,
         client: Option<ApiClient>,
     ) -> Result<BatchReport> {
-        let drivers = self.drivers(&jobs)?;
+        let drivers = self.open_drivers_for(&jobs)?;
         record_driver_scopes(&mut jobs, &drivers).await;
         let (cluster_id, pending_cluster, created_recovery_key) = if let Some(client) = &client {
             (fetch_cluster_id(client).await?, None, false)
@@ -96,7 +96,7 @@ impl MachineExecutor {
             drivers,
             gate: BootstrapGate::new(client),
             permits: Arc::new(Semaphore::new(self.settings().max_parallel.max(1))),
-            in_flight: InFlight::default(),
+            in_flight: InFlightCounter::default(),
             binaries: BinaryFinder::default(),
         });
         if founder.is_some() {
@@ -158,7 +158,7 @@ impl MachineExecutor {
         if let Err(error) = self.publish_backup_signing_key(batch.cluster_id, client).await {
             notes.push(format!("members cannot sign backups: {}", executor::error_cause(&error)));
         }
-        if let Err(error) = batch.binaries.share(self.home(), client).await {
+        if let Err(error) = batch.binaries.upload_as_artefacts(self.home(), client).await {
             let cause = executor::error_text(&error);
             notes.push(format!(
                 "the members did not receive the raptor binary for the other architecture: {cause}"
@@ -176,7 +176,7 @@ impl MachineExecutor {
     }
 
     /// Opens the drivers for those `jobs` that create a machine. Returns them keyed by compute type.
-    pub(super) fn drivers(
+    pub(super) fn open_drivers_for(
         &self,
         jobs: &[MachineToAdd],
     ) -> Result<BTreeMap<String, Arc<dyn Driver>>> {
@@ -210,7 +210,7 @@ impl MachineExecutor {
         save(&pending_cluster)?;
 
         let created_recovery_key =
-            !self.home().recovery_file(pending_cluster.cluster_id()).exists();
+            !self.home().recovery_key_file(pending_cluster.cluster_id()).exists();
         let recovery =
             recovery_key::ensure(self.home(), pending_cluster.cluster_id(), self.cluster());
         let recovery = recovery.context("create the recovery key")?;
@@ -278,7 +278,8 @@ async fn run_all(
         let permit = if is_founder { founder_permit.take() } else { None };
         let mut guard = batch.in_flight.enter();
         guard.permit = permit;
-        tasks.spawn(async move { (index, batch.run(job, is_founder, guard).await) });
+        tasks
+            .spawn(async move { (index, batch.set_up_or_roll_back(job, is_founder, guard).await) });
     }
 
     let mut outcomes: Vec<(usize, MachineOutcome)> = Vec::new();
@@ -328,7 +329,7 @@ async fn write_requests(client: &ApiClient, jobs: &[MachineToAdd]) -> Result<()>
         return Ok(());
     }
     let names: Vec<&str> = jobs_to_record(jobs).map(|job| job.record.name.as_str()).collect();
-    write(client, &format!("request {}", names.join(", ")), changes).await
+    write_document_changes(client, &format!("request {}", names.join(", ")), changes).await
 }
 
 /// Writes the record of a machine that has joined to the document.
@@ -342,13 +343,17 @@ pub(super) async fn write_joined(
     if job.origin != MachineSource::Created {
         known = client.machines().await.context("look for its record")?;
     }
-    write(client, note, joined_changes(job, record, &known)).await
+    write_document_changes(client, note, joined_changes(job, record, &known)).await
 }
 
 /// Applies `changes` to the cluster's document. `note` describes them in the history.
-pub(super) async fn write(client: &ApiClient, note: &str, changes: Vec<FieldChange>) -> Result<()> {
+pub(super) async fn write_document_changes(
+    client: &ApiClient,
+    note: &str,
+    changes: Vec<FieldChange>,
+) -> Result<()> {
     let request = WriteRequest { note: note.to_owned(), changes };
-    client.write(&request).await.context("write to the document")
+    client.write_document(&request).await.context("write to the document")
 }
 
 /// How far a batch has got with bootstrapping its cluster.
@@ -425,7 +430,7 @@ impl BootstrapGate {
     }
 
     /// Reports that bootstrapping has failed, so that another machine may try.
-    pub(super) fn resign(&self) {
+    pub(super) fn resign_as_founder(&self) {
         self.transition(
             |state| matches!(state, BootstrapState::Bootstrapping),
             BootstrapState::Vacant,
@@ -462,9 +467,9 @@ impl BootstrapGate {
 
 /// A shared count of the machines of a batch that are queued or being set up.
 #[derive(Debug, Clone, Default)]
-pub(super) struct InFlight(Arc<AtomicUsize>);
+pub(super) struct InFlightCounter(Arc<AtomicUsize>);
 
-impl InFlight {
+impl InFlightCounter {
     /// Counts one machine as in progress until the returned guard is dropped.
     pub(super) fn enter(&self) -> InFlightGuard {
         self.0.fetch_add(1, Ordering::Relaxed);
@@ -481,7 +486,7 @@ impl InFlight {
 /// members to see it.
 #[derive(Debug)]
 pub(super) struct InFlightGuard {
-    in_flight: InFlight,
+    in_flight: InFlightCounter,
     /// The machine's share of the limit on parallel work, or `None` while the machine is queued.
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
@@ -609,7 +614,8 @@ fn machine_job(plan: &Plan, action: &PlanAction, now: Timestamp) -> Option<Machi
         } => {
             let machine_name =
                 name.clone().unwrap_or_else(|| Name::from_hostname(&destination.host));
-            let mut record = record(&machine_name, ADOPTED, server_type, labels, *role, now, *join);
+            let mut record =
+                record(&machine_name, ADOPTED_COMPUTE_TYPE, server_type, labels, *role, now, *join);
             record.access = Some(MachineAccess::Ssh {
                 destination: destination.clone(),
                 via: via.clone(),
@@ -719,7 +725,7 @@ mod tests {
         };
         let mut one = wait();
         let mut two = wait();
-        gate.resign();
+        gate.resign_as_founder();
         let (first, other) = tokio::select! {
             first = &mut one => (first, two),
             first = &mut two => (first, one),
@@ -733,7 +739,7 @@ mod tests {
 
     #[test]
     fn work_is_in_flight_until_the_last_guard_is_dropped() {
-        let in_flight = InFlight::default();
+        let in_flight = InFlightCounter::default();
         let one = in_flight.enter();
         let two = in_flight.enter();
         drop(one);

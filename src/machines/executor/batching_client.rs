@@ -74,7 +74,7 @@ impl Transport for BatchingTransport {
         } else if request.is::<ExecRequest>() {
             // The connection is in use until the remote command has exited.
             let _permit = self.permits.acquire().await;
-            Ok(RawResponse::new(self.client.read(request).await?.into()))
+            Ok(RawResponse::new(self.client.send_and_read_body(request).await?.into()))
         } else {
             self.client.send(request).await
         }
@@ -124,13 +124,13 @@ impl BatchingTransport {
         let changes = queue.iter().flat_map(|write| write.request.changes.iter().cloned());
         let all = WriteRequest { note: notes.join(", "), changes: changes.collect() };
         let _permit = self.permits.acquire().await;
-        let written = retry(|| self.client.write(&all)).await;
+        let written = retry(|| self.client.write_document(&all)).await;
 
         let is_merged = queue.len() > 1;
         for QueuedWrite { request, done } in queue {
             let result = match &written {
                 Err(error) if is_merged && !error.is_agent_gone() => {
-                    self.client.write(&request).await
+                    self.client.write_document(&request).await
                 }
                 written => written.clone(),
             };
@@ -145,7 +145,7 @@ async fn retry<T, F>(send: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    let delays = Backoff::constant(RESTART_INTERVAL).until(RESTART_TIMEOUT);
+    let delays = Backoff::constant(RESTART_INTERVAL).delays_within(RESTART_TIMEOUT);
     send.retry(delays).when(ClientError::is_agent_gone).await
 }
 
@@ -211,7 +211,7 @@ mod tests {
         let shared = with_batching(ApiClient::with_transport(counting.clone()));
         let closed = counting.gate.lock().await;
         let requests = ["one", "two", "bad", "four"].map(request);
-        let notes = requests.iter().map(|request| shared.write(request));
+        let notes = requests.iter().map(|request| shared.write_document(request));
         let reads = (0..5).map(|_| shared.members());
         let all = async {
             tokio::join!(

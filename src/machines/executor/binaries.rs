@@ -10,9 +10,9 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::BoxFuture;
 use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
 use raptor_api::{ApiClient, fields};
-use raptor_model::BUILD;
+use raptor_model::RELEASE_VERSION;
 use raptor_planner::upgrade::Upgrade;
-use raptor_store::document::{CONFIG, UPGRADES};
+use raptor_store::document::{CONFIG_SECTION, UPGRADES_SECTION};
 use raptor_sys::files::{create_directory, read_bounded, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};
@@ -22,13 +22,13 @@ use crate::binary::{self, own_architecture};
 use crate::config::artefact_directory::digest_of;
 use crate::config::trust::{self, Setting};
 use crate::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactDirectory, Home};
-use crate::executor::batch::write;
+use crate::executor::batch::write_document_changes;
 use crate::executor::{MachineExecutor, WithHint};
 use crate::provision::RaptorBinary;
 use crate::release::Release;
 
 /// A callback that asks the user a yes-or-no question. It resolves to `true` for yes.
-pub type Confirm = Arc<dyn Fn(String) -> BoxFuture<'static, bool> + Send + Sync>;
+pub type ConfirmCallback = Arc<dyn Fn(String) -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// An architecture for which raptor is released, with the names needed to cross-compile for it.
 struct ReleasedArchitecture {
@@ -63,10 +63,10 @@ const RELEASED_ARCHITECTURES: [ReleasedArchitecture; 3] = [
 /// Finds raptor binaries for other architectures, and caches the results. The machines of a batch thus share
 /// one prompt, and one download or failure for each architecture.
 #[derive(Default)]
-pub(super) struct BinaryFinder(Mutex<Searches>);
+pub(super) struct BinaryFinder(Mutex<BinarySearchCache>);
 
 #[derive(Default)]
-struct Searches {
+struct BinarySearchCache {
     /// Whether the user has agreed to download binaries, or `None` if the user has not been asked yet.
     has_agreed: Option<bool>,
     /// The result of each search, keyed by architecture.
@@ -91,12 +91,13 @@ impl BinaryFinder {
         uname_machine: &str,
     ) -> Result<RaptorBinary> {
         // Escape the text, because it comes from the machine and is printed.
-        let architecture = binary::architecture(uname_machine).escape_default().to_string();
+        let architecture =
+            binary::normalise_architecture(uname_machine).escape_default().to_string();
         if own_architecture().as_ref() == Some(&architecture) {
             return executor.own_binary();
         }
 
-        let step = format!("get raptor {BUILD} for its architecture, {architecture}");
+        let step = format!("get raptor {RELEASE_VERSION} for its architecture, {architecture}");
         executor.progress().stage(machine, &format!("looking for raptor for {architecture}"));
         let mut searches = self.0.lock().await;
         let found = if let Some(found) = searches.found.get(&architecture) {
@@ -118,7 +119,7 @@ impl BinaryFinder {
     }
 
     /// Uploads the binaries that only this host has to the cluster, as artefacts.
-    pub(super) async fn share(&self, home: &Home, client: &ApiClient) -> Result<()> {
+    pub(super) async fn upload_as_artefacts(&self, home: &Home, client: &ApiClient) -> Result<()> {
         for (architecture, found) in &self.0.lock().await.found {
             let Ok(FoundBinary { binary, is_shared: false }) = found else { continue };
             let content = tokio::fs::read(&binary.path).await.context("read the binary")?;
@@ -134,9 +135,9 @@ impl BinaryFinder {
             client.upload(&request, content).await.context("upload the binary")?;
             let name = binary::artefact_name(architecture);
             let setting = Setting::new(&["artefacts", name.as_str()], json!(artefact));
-            trust::remember(home, [setting.digest()])?;
+            trust::save_trusted_digests(home, [setting.digest()])?;
             let change = fields::setting(&setting.path).set(&setting.value);
-            write(client, &format!("add artefact {name}"), vec![change]).await?;
+            write_document_changes(client, &format!("add artefact {name}"), vec![change]).await?;
         }
         Ok(())
     }
@@ -154,10 +155,10 @@ impl MachineExecutor {
     ) -> Option<FoundBinary> {
         let fits = |artefact: &&Artefact| {
             artefact.target.as_deref() == Some(architecture)
-                && artefact.version.as_deref() == Some(BUILD)
+                && artefact.version.as_deref() == Some(RELEASE_VERSION)
         };
         let document = match client {
-            Some(client) => client.sections(&[CONFIG, UPGRADES]).await.ok()?,
+            Some(client) => client.sections(&[CONFIG_SECTION, UPGRADES_SECTION]).await.ok()?,
             None => Value::Null,
         };
 
@@ -176,19 +177,23 @@ impl MachineExecutor {
             spawn_blocking(move || artefacts_for_thread.insert(&bytes)).await.ok()?.ok()?;
         }
 
-        let binary =
-            RaptorBinary { path: artefacts.find(&sha256)?, sha256, version: BUILD.to_owned() };
+        let binary = RaptorBinary {
+            path: artefacts.find(&sha256)?,
+            sha256,
+            version: RELEASE_VERSION.to_owned(),
+        };
         Some(FoundBinary { binary, is_shared })
     }
 
     /// Returns the SHA-256 of the binary to which the members were last upgraded, if that upgrade has the
     /// current version. A user's command accepts only a binary that was confirmed on this host.
     fn upgrade_binary_sha256(&self, document: &Value, architecture: &str) -> Option<String> {
-        let mut upgrade =
-            Upgrade::latest(&document[UPGRADES]).filter(|upgrade| upgrade.version == BUILD)?;
+        let mut upgrade = Upgrade::latest(&document[UPGRADES_SECTION])
+            .filter(|upgrade| upgrade.version == RELEASE_VERSION)?;
         let sha256 = upgrade.binaries.remove(architecture)?.sha256;
         let is_trusted = self.settings().member.is_some()
-            || trust::trusted(self.home()).contains(&Setting::binary(&sha256).digest());
+            || trust::load_trusted_digests(self.home())
+                .contains(&Setting::binary(&sha256).digest());
         if is_trusted { Some(sha256) } else { None }
     }
 
@@ -204,7 +209,7 @@ impl MachineExecutor {
             RELEASED_ARCHITECTURES.iter().any(|released| released.name == architecture),
             "there is no raptor release for this architecture"
         );
-        let release = Release::of(BUILD, &self.config().release).context(
+        let release = Release::of(RELEASE_VERSION, &self.config().release).context(
             "the binary is not among the artefacts, and there is no release to download it from (see the \
              settings release.url and release.public_key)",
         )?;
@@ -213,21 +218,23 @@ impl MachineExecutor {
         // under another.
         let signer = digest_of(release.public_key.as_bytes());
         let directory = self.home().binaries_directory();
-        let path = directory.join(format!("raptor-{BUILD}-{architecture}-{signer:.12}"));
+        let path = directory.join(format!("raptor-{RELEASE_VERSION}-{architecture}-{signer:.12}"));
 
         let mut fetched = None;
         if !path.exists() {
             if let (None, Some(confirm)) = (*has_agreed, &self.settings().confirm) {
                 let url = &release.url;
                 let question = format!(
-                    "{machine} needs raptor {BUILD} for {architecture}: download it from {url}"
+                    "{machine} needs raptor {RELEASE_VERSION} for {architecture}: download it from {url}"
                 );
                 self.progress().hide(true);
                 *has_agreed = Some(confirm(question).await);
                 self.progress().hide(false);
             }
             ensure!(*has_agreed != Some(false), "you declined to download it");
-            fetched = Some(release.fetch(architecture, self.progress().as_ref(), machine).await?);
+            fetched = Some(
+                release.download_binary(architecture, self.progress().as_ref(), machine).await?,
+            );
         }
 
         spawn_blocking(move || {
@@ -255,7 +262,7 @@ fn build_hint(architecture: &str) -> String {
             "raptor needs ARMv7 or later: a Raspberry Pi 2 or Zero 2 is supported, but a Pi 1 or Zero is not".to_owned()
         } else {
             format!(
-                "build a static raptor {BUILD} for it (untested), then run `raptor artefact add FILE`"
+                "build a static raptor {RELEASE_VERSION} for it (untested), then run `raptor artefact add FILE`"
             )
         };
     };
@@ -263,7 +270,7 @@ fn build_hint(architecture: &str) -> String {
     let package = compiler.replace('_', "-");
     let variable = target.replace('-', "_").to_uppercase();
     format!(
-        "to build it yourself, run this on Debian or Ubuntu in the source directory of raptor {BUILD}, \
+        "to build it yourself, run this on Debian or Ubuntu in the source directory of raptor {RELEASE_VERSION}, \
          then try again:\n    rustup target add {target}\n    sudo apt-get install gcc-{package} \
          libc6-dev-{debian}-cross\n    export CARGO_TARGET_{variable}_LINKER={compiler}-gcc\n    cargo \
          build --release --target {target}\n    raptor artefact add target/{target}/release/raptor"
@@ -286,7 +293,7 @@ mod tests {
     /// A released architecture that differs from that of this host.
     const OTHER: &str = if cfg!(target_arch = "arm") { "aarch64" } else { "armv7" };
 
-    fn executor(home: &Home, config: Config, confirm: Option<Confirm>) -> MachineExecutor {
+    fn executor(home: &Home, config: Config, confirm: Option<ConfirmCallback>) -> MachineExecutor {
         MachineExecutor::new(ExecutorContext {
             infrastructure: Arc::new(crate::infrastructure::RealInfrastructure),
             home: home.clone(),
@@ -312,7 +319,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let home = Home::new(directory.path());
         let sha256 = ArtefactDirectory::new(&home).insert(b"binary").unwrap();
-        for (version, is_used) in [(Some(BUILD), true), (Some("0.0.1"), false), (None, false)] {
+        for (version, is_used) in
+            [(Some(RELEASE_VERSION), true), (Some("0.0.1"), false), (None, false)]
+        {
             let target = Some(OTHER.to_owned());
             let version = version.map(str::to_owned);
             let artefact =
@@ -329,7 +338,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let questions = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&questions);
-        let confirm: Confirm = Arc::new(move |_| {
+        let confirm: ConfirmCallback = Arc::new(move |_| {
             counter.fetch_add(1, Ordering::Relaxed);
             Box::pin(async { false })
         });

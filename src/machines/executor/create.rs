@@ -17,9 +17,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo, fields};
 use raptor_model::data_note::DataMarker;
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId};
-use raptor_planner::computers::Site;
+use raptor_planner::computers::DriverSite;
 use raptor_sys::files::{OWN_BINARY, rotate_log};
 use raptor_sys::task::spawn_blocking;
 use tokio::sync::OwnedMutexGuard;
@@ -29,7 +29,7 @@ use crate::config::Home;
 use crate::data_notes;
 use crate::executor::batch::{
     BatchContext, INTERRUPTED, InFlightGuard, JoinMode, MachineFailure, MachineOutcome,
-    MachineSource, MachineToAdd, record_change, write, write_joined,
+    MachineSource, MachineToAdd, record_change, write_document_changes, write_joined,
 };
 use crate::executor::batching_client::with_batching;
 use crate::executor::destroy::{DestroyResult, destroy_instance};
@@ -38,8 +38,8 @@ use crate::executor::failed_requests::{LOG_TIMEOUT, last_lines};
 use crate::executor::pending_cluster::PendingCluster;
 use crate::executor::wait_until_alive::{LocalProcessWatch, open_agent, wait_until_alive_in_batch};
 use crate::executor::{self, AgentLocation, Interrupted, WithHint, is_interrupted};
-use crate::initialise::{self, InitResponse};
-use crate::machine_file::{InitRequest, MachineDescription, NewCluster};
+use crate::initialise::{self, AgentInitResponse};
+use crate::machine_file::{AgentInitRequest, MachineDescription, NewCluster};
 use crate::provision::{Leftover, Rollback};
 use crate::ssh::{InstallPaths, KnownHosts};
 
@@ -79,7 +79,7 @@ pub(super) struct RollbackState {
 
 impl RollbackState {
     /// Records under which name and key the machine joins.
-    pub(super) fn joins_as(&mut self, name: &Name, membership: Membership) {
+    pub(super) fn record_join_identity(&mut self, name: &Name, membership: Membership) {
         self.node = Some(membership.node);
         self.name = Some(name.clone());
         self.membership = Some(membership);
@@ -94,7 +94,7 @@ impl RollbackState {
 impl BatchContext {
     /// Sets up one machine, and rolls back if that fails or is interrupted. First waits for a permit, unless
     /// `guard` already has one.
-    pub(super) async fn run(
+    pub(super) async fn set_up_or_roll_back(
         &self,
         job: MachineToAdd,
         is_founder: bool,
@@ -145,7 +145,7 @@ impl BatchContext {
                     error = error.with_hint("run `raptor slave` on it again to continue");
                 }
                 if state.is_founder {
-                    self.gate.resign();
+                    self.gate.resign_as_founder();
                 }
                 progress.failed(&title, "not set up");
                 Some(MachineFailure { error, rollback: state.rollback })
@@ -200,7 +200,7 @@ impl BatchContext {
             });
 
             let known = KnownHosts::new(self.executor.home().known_hosts_file());
-            let name = login.key_name();
+            let name = login.known_hosts_name();
             let is_first_contact = known.keys(&name).is_ok_and(|keys| keys.is_empty());
             let result = self.set_up_remote(job, login, state).await;
             // A host key that only this failed attempt has recorded would block a reinstalled machine at the
@@ -214,8 +214,9 @@ impl BatchContext {
         let machine = self.create(job).await?;
         state.machine = Some(machine.clone());
         state.access.clone_from(&machine.access);
-        if job.record.compute_type == POOL {
-            let login = self.executor.pool().login(job.request_id).context("log in")?;
+        if job.record.compute_type == POOL_COMPUTE_TYPE {
+            let login =
+                self.executor.pool_driver().ssh_target_for(job.request_id).context("log in")?;
             return self.set_up_remote(job, login, state).await;
         }
 
@@ -256,7 +257,10 @@ impl BatchContext {
             labels: job.record.labels.clone(),
             authorized_keys: self.authorized_keys(&job.record.compute_type).await?,
             ends_at: expires_at.map(|at| at.after(EXPIRY_GRACE).as_millis() / 1000),
-            needs: self.executor.grant_to(driver.as_ref(), &job.record, self.cluster_id).await?,
+            needs: self
+                .executor
+                .rights_to_grant(driver.as_ref(), &job.record, self.cluster_id)
+                .await?,
         };
         self.record_guest(job).context("record that the machine runs on this host")?;
         driver.create(&spec).await.context("create the machine")
@@ -272,7 +276,7 @@ impl BatchContext {
             *home == Home::new(InstallPaths::default().home()) && home.machine_file().exists();
         let compute_type = self.executor.config().compute_types.get(&job.record.compute_type);
         if is_installed_member
-            && compute_type.is_some_and(|compute_type| Site::is_used_by(&compute_type.driver))
+            && compute_type.is_some_and(|compute_type| DriverSite::is_used_by(&compute_type.driver))
         {
             data_notes::add(home, &DataMarker::Guest(job.request_id))?;
         }
@@ -313,7 +317,7 @@ impl BatchContext {
                 JoinMode::Existing(client) => {
                     let request =
                         admit_request(job, &job.record.name, response.node_id, Vec::new());
-                    let bootstrap = admit(&client, request).await?;
+                    let bootstrap = request_admission(&client, request).await?;
                     if response.genesis.is_some() {
                         undelivered = Some(bootstrap.clone());
                     }
@@ -374,10 +378,10 @@ impl BatchContext {
                     .collect();
                 let mut all = pending_cluster.machines.values().chain([&job.record]);
                 if all.all(|record| record.lifecycle.expires_at.is_some()) {
-                    changes.push(fields::throwaway().set(&true));
+                    changes.push(fields::throwaway_cluster_flag().set(&true));
                 }
                 if !changes.is_empty() {
-                    write(&founder, "request the first machines", changes).await?;
+                    write_document_changes(&founder, "request the first machines", changes).await?;
                 }
             }
             // Write the record before the gate opens, because from then on an interruption leaves this machine
@@ -410,8 +414,8 @@ impl BatchContext {
         tokio::try_join!(written, seen).map(drop)
     }
 
-    fn init_request(&self, job: &MachineToAdd, is_founder: bool) -> InitRequest {
-        InitRequest {
+    fn init_request(&self, job: &MachineToAdd, is_founder: bool) -> AgentInitRequest {
+        AgentInitRequest {
             description: MachineDescription {
                 name: job.record.name.clone(),
                 compute_type: job.record.compute_type.clone(),
@@ -534,7 +538,7 @@ impl BatchContext {
     /// partial changes remain on it.
     async fn withdraw_interrupted(&self, state: &mut RollbackState) {
         if let Some(membership) = &state.membership
-            && self.withdraw(membership, state.is_founder).await
+            && self.evict_failed_machine(membership, state.is_founder).await
         {
             state.rollback.undone.push("its key was removed from the cluster".to_owned());
         }
@@ -574,7 +578,10 @@ pub(super) fn admit_request(
 }
 
 /// Sends a join request, and returns what the new member needs to connect to the cluster.
-pub(super) async fn admit(client: &ApiClient, request: AdmitRequest) -> Result<BootstrapInfo> {
+pub(super) async fn request_admission(
+    client: &ApiClient,
+    request: AdmitRequest,
+) -> Result<BootstrapInfo> {
     let admitted = client.call(&request).await;
     admitted.context("join the cluster")
 }
@@ -593,9 +600,9 @@ pub type HomeLockGuard = OwnedMutexGuard<()>;
 /// Fails if the home directory cannot be locked or written, or if it belongs to another cluster.
 pub async fn initialise(
     home: Home,
-    request: InitRequest,
+    request: AgentInitRequest,
     home_lock: HomeLockGuard,
-) -> Result<InitResponse> {
+) -> Result<AgentInitResponse> {
     let work = move || {
         let _home_lock = home_lock;
         initialise::initialise(&home, &request)
@@ -626,7 +633,7 @@ pub async fn adopt(home: Home, bootstrap: BootstrapInfo, home_lock: HomeLockGuar
 /// # Errors
 ///
 /// Fails if the log cannot be opened, or if the process cannot be started.
-pub fn start_local(home: &Home) -> Result<u64> {
+pub fn start_local_supervisor(home: &Home) -> Result<u64> {
     let step = "start its agent";
     let mut command = raptor_command(home, home, step)?;
     let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
@@ -655,7 +662,7 @@ pub fn startup_error_in(log: &Path, start: u64) -> Option<String> {
 /// # Errors
 ///
 /// Fails if the log cannot be opened, or if the process cannot be started.
-pub fn destroy_from_outside(operator: &Home, own: &Home, name: &Name) -> Result<()> {
+pub fn spawn_detached_destroy(operator: &Home, own: &Home, name: &Name) -> Result<()> {
     let step = "start its removal";
     let mut command = raptor_command(operator, own, step)?;
     let socket = format!("unix:{}", own.socket_file().display());
@@ -691,7 +698,7 @@ fn raptor_command(home: &Home, own: &Home, step: &'static str) -> Result<Command
 ///
 /// For a local machine this is the home directory that contains it, because all local machines of a host must
 /// be in one directory. For other machines it is `home` itself.
-pub fn sibling_home(home: &Home) -> Home {
+pub fn home_for_new_machines(home: &Home) -> Home {
     let above = home.root().parent().and_then(Path::parent);
     let root = above.and_then(Path::parent);
     match root {
@@ -714,8 +721,11 @@ mod tests {
 
     #[test]
     fn home_of_a_local_machine_leads_to_the_home_that_contains_it() {
-        assert_eq!(sibling_home(&Home::new("/h/machines/abc/local-1")), Home::new("/h"));
-        assert_eq!(sibling_home(&Home::new("/var/lib/raptor")), Home::new("/var/lib/raptor"));
-        assert_eq!(sibling_home(&Home::new("/")), Home::new("/"));
+        assert_eq!(home_for_new_machines(&Home::new("/h/machines/abc/local-1")), Home::new("/h"));
+        assert_eq!(
+            home_for_new_machines(&Home::new("/var/lib/raptor")),
+            Home::new("/var/lib/raptor")
+        );
+        assert_eq!(home_for_new_machines(&Home::new("/")), Home::new("/"));
     }
 }

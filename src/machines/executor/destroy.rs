@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::deploy::records_with_removed;
-use raptor_api::error::chain;
+use raptor_api::deploy::all_app_records;
+use raptor_api::error::format_error_chain;
 use raptor_api::fleet::DestroyMachine;
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RefuseData;
@@ -20,15 +20,15 @@ use raptor_api::{
 };
 use raptor_gateway::client::GatewayClient;
 use raptor_model::data_note::DataMarker;
-use raptor_model::gateway::{GatewayPart, GatewayTls};
-use raptor_model::pool::POOL;
+use raptor_model::gateway::{GatewayTls, RoutingTablePart};
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{
     ClusterId, FieldChange, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan,
     PlanAction, RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
 use raptor_planner::machines::GuestKind;
-use raptor_planner::services::evacuation::{DiskCheck, Originals};
+use raptor_planner::services::evacuation::{DiskCheck, OriginalVolumes};
 use raptor_sys::clock::wall_clock;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
@@ -131,7 +131,7 @@ pub async fn may_have_data(
     request_id: RequestId,
     check: &DiskCheck,
     client: &ApiClient,
-    originals: &OnceCell<Originals>,
+    originals: &OnceCell<OriginalVolumes>,
 ) -> anyhow::Result<bool> {
     let Some(machine) = driver.find(request_id).await? else { return Ok(false) };
     let notes = driver.data_notes(&machine).await?;
@@ -141,21 +141,21 @@ pub async fn may_have_data(
     let originals = if has_copies {
         originals.get_or_try_init(|| find_originals(client)).await?
     } else {
-        &Originals::default()
+        &OriginalVolumes::default()
     };
     Ok(check.finds_data(notes.as_deref(), originals))
 }
 
 /// Fetches the apps, and the volumes that each member has. They tell whether a machine's copies of volumes are
 /// the last ones.
-async fn find_originals(client: &ApiClient) -> Result<Originals, ClientError> {
+async fn find_originals(client: &ApiClient) -> Result<OriginalVolumes, ClientError> {
     let reports = client.call(&ListVolumes).await?;
     let mut volumes = BTreeMap::new();
     for member in client.members().await? {
         let own = reports.iter().filter(|report| report.node.as_ref() == Some(&member.name));
-        volumes.insert(member.id, VolumeReport::listing(own));
+        volumes.insert(member.id, VolumeReport::to_removal_listing(own));
     }
-    Ok(Originals { apps: records_with_removed(&client.app_sections().await?), volumes })
+    Ok(OriginalVolumes { apps: all_app_records(&client.app_sections().await?), volumes })
 }
 
 /// Evicts a member by force. Succeeds if the member is already gone.
@@ -187,7 +187,7 @@ impl DestroyJob {
     /// Returns the result for the user if the job succeeds.
     fn summary(&self) -> &'static str {
         match &self.destroy {
-            Some((_, compute_type)) if compute_type == POOL => "returned to the pool",
+            Some((_, compute_type)) if compute_type == POOL_COMPUTE_TYPE => "returned to the pool",
             Some(_) => "destroyed",
             None => "evicted",
         }
@@ -238,7 +238,7 @@ impl DestroyJob {
     fn remains(&self, error: &anyhow::Error) -> String {
         let cause = executor::error_text(error);
         match &self.destroy {
-            Some((_, compute_type)) if compute_type == POOL => format!(
+            Some((_, compute_type)) if compute_type == POOL_COMPUTE_TYPE => format!(
                 "forgotten, but raptor is still installed there ({cause}); a member removes it when the host returns"
             ),
             Some((request_id, compute_type)) => format!(
@@ -562,14 +562,15 @@ impl MachineExecutor {
     ) -> Result<DestroyResult> {
         const STEP: &str = "destroy it";
 
-        if (self.is_guest_of_member(job) || compute_type == POOL)
+        if (self.is_guest_of_member(job) || compute_type == POOL_COMPUTE_TYPE)
             && let Some(client) = client
         {
             match client.call(&DestroyMachine { request_id, is_forwarded: false }).await {
                 Ok(()) => return Ok(DestroyResult::Destroyed),
                 Err(error) if job.is_stand_in() => return Err(anyhow!(error).context(STEP)),
-                Err(error) if compute_type == POOL => {
-                    let from_here = destroy_instance(&self.pool(), request_id, Some(cluster)).await;
+                Err(error) if compute_type == POOL_COMPUTE_TYPE => {
+                    let from_here =
+                        destroy_instance(&self.pool_driver(), request_id, Some(cluster)).await;
                     return from_here.map_err(|_| anyhow!(error).context(STEP));
                 }
                 Err(error) => tracing::info!(%error, "no member could destroy the machine"),
@@ -669,7 +670,7 @@ async fn close_ports(job: &DestroyJob) {
     if let (Some(MachineAccess::Local { home }), Some(node)) = (&record.access, record.node) {
         let gateway = GatewayClient::new(&Home::new(home).gateway_directory());
         // Ignore errors, because no gateway runs if no service ever published a port.
-        let _ = gateway.put(&node.to_string(), &GatewayPart::default()).await;
+        let _ = gateway.put_part(&node.to_string(), &RoutingTablePart::default()).await;
         let _ = gateway.put_tls(&node.to_string(), &GatewayTls::default()).await;
     }
 }
@@ -694,7 +695,7 @@ async fn addresses(client: Option<&ApiClient>, node: Option<NodeId>) -> Vec<IpAd
 /// then gone too.
 async fn write_removal(client: &ApiClient, name: &str, changes: Vec<FieldChange>) -> Result<()> {
     let note = format!("machine {name} removed");
-    match client.write(&WriteRequest { note, changes }).await {
+    match client.write_document(&WriteRequest { note, changes }).await {
         Ok(()) => Ok(()),
         Err(error) if error.is_agent_gone() => Ok(()),
         Err(error) => Err(anyhow!(error).context("remove its record")),
@@ -893,7 +894,7 @@ async fn log_in_to_member(
         SshCause::HostKeyNotRecorded | SshCause::HostKeyChanged { .. } => {
             UninstallError::OtherMachine
         }
-        cause => UninstallError::Raptor(chain(&cause)),
+        cause => UninstallError::Raptor(format_error_chain(&cause)),
     })?;
     match node {
         _ if belongs_to_another_cluster(&host, cluster, needs_sudo).await => {
@@ -942,13 +943,13 @@ pub(super) async fn uninstall_through_agent(
 ) -> bool {
     let script = install::uninstall_script(&InstallPaths::default(), redundant);
     let argv = ["sh", "-c", RUN_DETACHED, "sh", script.as_str()].map(str::to_owned).to_vec();
-    if !matches!(client.run(node, argv).await, Ok(Some(0))) {
+    if !matches!(client.run_on_member(node, argv).await, Ok(Some(0))) {
         return false;
     }
     // Wait until the script is done. Otherwise it could delete the new files of a machine that is added again
     // at once.
     let ended = async {
-        while matches!(client.run(node, vec!["true".to_owned()]).await, Ok(Some(0))) {
+        while matches!(client.run_on_member(node, vec!["true".to_owned()]).await, Ok(Some(0))) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         tokio::time::sleep(REMOVAL_TIME).await;
@@ -986,7 +987,8 @@ pub async fn uninstall_on(
     script.timeout = UNINSTALL_TIMEOUT;
 
     let output = host.script(script).await;
-    let output = output.map_err(|error| UninstallError::Raptor(chain(&error.cause)))?;
+    let output =
+        output.map_err(|error| UninstallError::Raptor(format_error_chain(&error.cause)))?;
     match UninstallReport::parse(&output.stdout) {
         Some(report) if report.left.is_empty() => Ok(report),
         Some(report) => {

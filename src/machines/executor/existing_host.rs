@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, anyhow};
 use data_encoding::HEXLOWER;
 use raptor_api::request::OpenRelay;
 use raptor_api::{ApiClient, BootstrapInfo, fields, member_overview};
-use raptor_model::pool::{LEAVE_POOL, NO_WORKERS};
+use raptor_model::pool::{LEAVE_POOL_HINT, NO_WORKERS_MESSAGE};
 use raptor_model::{
     Challenge, Genesis, MachineAccess, MachineRecords, Member, Name, NodeId, RequestId, Status,
 };
@@ -22,16 +22,20 @@ use tokio::time::Instant;
 
 use crate::binary::own_architecture;
 use crate::compute::pool::has_pool_key;
-use crate::executor::batch::{BatchContext, JoinMode, MachineSource, MachineToAdd, write};
-use crate::executor::create::{RollbackState, admit, admit_request};
-use crate::executor::failed_requests::log_end_on;
-use crate::executor::machine_records::{check_member, check_proof, copied_member_error};
+use crate::executor::batch::{
+    BatchContext, JoinMode, MachineSource, MachineToAdd, write_document_changes,
+};
+use crate::executor::create::{RollbackState, admit_request, request_admission};
+use crate::executor::failed_requests::fetch_remote_log_tail;
+use crate::executor::machine_records::{
+    check_not_disk_copy, copied_member_error, verify_key_ownership,
+};
 use crate::executor::ssh_ready::{log_in, wait_until_booted};
 use crate::executor::wait_until_alive::{open_agent, wait_until_alive, wait_until_unreachable};
 use crate::executor::{self, AgentLocation, WithHint as _, evict_member};
 use crate::provision::{
-    AgentSpec, InitResponse, Leftover, ProvisionError, ProvisionRun, ProvisionSpec, RaptorBinary,
-    Requirements,
+    AgentSpec, Leftover, ProvisionError, ProvisionRun, ProvisionSpec, RaptorBinary,
+    RemoteAgentInitResponse, Requirements,
 };
 use crate::ssh::shell::quote_all;
 use crate::ssh::{Command, Host, InstallPaths, SshTarget, configured_login};
@@ -57,7 +61,7 @@ impl BatchContext {
         progress.stage(&title, "logging in");
 
         let challenge =
-            Challenge::new(self.cluster_id, &clock::random().context("create a challenge")?);
+            Challenge::new(self.cluster_id, &clock::random_bytes().context("create a challenge")?);
         let spec = self.spec(job, &target, &challenge).await?;
 
         let needs_sudo = !target.destination.is_root();
@@ -74,7 +78,7 @@ impl BatchContext {
             && job.origin != MachineSource::Created
             && has_pool_key(host.as_ref(), needs_sudo).await.context("checking")?
         {
-            return Err(anyhow!(NO_WORKERS).context("checking").with_hint(LEAVE_POOL));
+            return Err(anyhow!(NO_WORKERS_MESSAGE).context("checking").with_hint(LEAVE_POOL_HINT));
         }
 
         state.has_started_provisioning = true;
@@ -137,7 +141,7 @@ impl BatchContext {
         spec: &ProvisionSpec,
         error: ProvisionError,
     ) -> Result<ProvisionSpec> {
-        let Some(architecture) = error.other_architecture() else { return Err(error.into()) };
+        let Some(architecture) = error.mismatched_architecture() else { return Err(error.into()) };
         let client = self.gate.client();
         let binary = self
             .binaries
@@ -272,7 +276,8 @@ impl JoiningMachine<'_> {
             if let Some(failed) = error.downcast_mut::<ProvisionError>() {
                 failed.log_path = None;
             }
-            state.rollback.log_end = log_end_on(self.host.as_ref(), self.needs_sudo).await;
+            state.rollback.log_end =
+                fetch_remote_log_tail(self.host.as_ref(), self.needs_sudo).await;
             return error;
         }
 
@@ -280,7 +285,7 @@ impl JoiningMachine<'_> {
         if let Some(membership) =
             state.membership.as_ref().filter(|membership| !membership.was_member)
             && !state.is_founder
-            && !self.batch.withdraw(membership, false).await
+            && !self.batch.evict_failed_machine(membership, false).await
         {
             left = Some(Leftover::MemberKey { node: membership.node });
         }
@@ -292,13 +297,13 @@ impl JoiningMachine<'_> {
 
     /// Installs the agent, has the cluster admit its key, starts it, and waits until the members see it.
     async fn enter(&self, run: &mut ProvisionRun<'_>, state: &mut RollbackState) -> Result<()> {
-        run.upload().await?;
+        run.upload_binary().await?;
         let is_founder = self.job.join && self.batch.claim_founder_role(self.job, state)?;
         let bootstrap_cluster =
             self.batch.cluster_to_create(is_founder).map(|request| json!(request));
         let Some(response) = run.install(bootstrap_cluster).await? else { return Ok(()) };
-        let bootstrap = self.admit(run.name(), &response, state).await?;
-        run.start(&json!(bootstrap)).await?;
+        let bootstrap = self.admit(run.machine_name(), &response, state).await?;
+        run.start_agent(&json!(bootstrap)).await?;
         self.wait_until_seen(&response, &bootstrap, state).await
     }
 
@@ -307,11 +312,11 @@ impl JoiningMachine<'_> {
     async fn admit(
         &self,
         name: &Name,
-        response: &InitResponse,
+        response: &RemoteAgentInitResponse,
         state: &mut RollbackState,
     ) -> Result<BootstrapInfo> {
         let node = response.node_id;
-        check_proof(&self.challenge, response)?;
+        verify_key_ownership(&self.challenge, response)?;
 
         let admission = match &response.genesis {
             Some(genesis) if state.is_founder => Admission::AsFounder(genesis.clone()),
@@ -339,9 +344,9 @@ impl JoiningMachine<'_> {
                 };
                 // Record this before sending the request, because after an interruption it is unknown whether
                 // the request succeeded.
-                state.joins_as(&name, Membership { node, was_member, note: None });
+                state.record_join_identity(&name, Membership { node, was_member, note: None });
                 let request = admit_request(self.job, &name, node, response.endpoints.clone());
-                (admit(&client, request).await?, name, was_member)
+                (request_admission(&client, request).await?, name, was_member)
             }
         };
 
@@ -349,7 +354,7 @@ impl JoiningMachine<'_> {
         if self.job.is_named || !was_member {
             reason = member_overview::rename_notice(&wanted, &bootstrap.name);
         }
-        state.joins_as(&bootstrap.name, Membership { node, was_member, note: reason });
+        state.record_join_identity(&bootstrap.name, Membership { node, was_member, note: reason });
         Ok(bootstrap)
     }
 
@@ -367,7 +372,7 @@ impl JoiningMachine<'_> {
             _ => &[],
         };
         let machine = RekeyedMachine { node, name, request_id: self.job.request_id, host_keys };
-        machine.former_name(client, self.job).await
+        machine.reclaim_former_name(client, self.job).await
     }
 
     /// Returns whether the machine's key already belongs to a member, and renames that member if the user gave
@@ -391,19 +396,26 @@ impl JoiningMachine<'_> {
             Some(false) => {
                 return Err(copied_member_error(member, &self.job.title(), self.needs_sudo));
             }
-            None => check_member(member, name, recorded, self.batch.executor.settings().force)?,
+            None => {
+                check_not_disk_copy(member, name, recorded, self.batch.executor.settings().force)?
+            }
         }
 
         if self.job.is_named && member.name != *name {
             let changes = vec![fields::member(node).name().set(name)];
-            write(client, &format!("rename {} to {name}", member.name), changes).await?;
+            write_document_changes(client, &format!("rename {} to {name}", member.name), changes)
+                .await?;
         }
         Ok(true)
     }
 
     /// Keeps sending the endpoints of newer members to the machine, because it may be able to reach only those.
     /// Never returns.
-    async fn send_newer_peers(&self, response: &InitResponse, bootstrap: &BootstrapInfo) {
+    async fn send_newer_peers(
+        &self,
+        response: &RemoteAgentInitResponse,
+        bootstrap: &BootstrapInfo,
+    ) {
         let mut known = peers_of(bootstrap);
         loop {
             tokio::time::sleep(INTRODUCE_INTERVAL).await;
@@ -436,7 +448,7 @@ impl JoiningMachine<'_> {
         command.stdin = Value::Object(init).to_string().into_bytes();
 
         let output = self.host.run(command).await.context(STEP)?;
-        let response: Option<InitResponse> = serde_json::from_slice(&output.stdout).ok();
+        let response: Option<RemoteAgentInitResponse> = serde_json::from_slice(&output.stdout).ok();
         let genesis = response.and_then(|response| response.genesis);
         genesis.ok_or_else(|| anyhow!(output.stderr_summary()).context(STEP))
     }
@@ -444,7 +456,7 @@ impl JoiningMachine<'_> {
     /// Waits until the members see the machine, and helps it to reach them.
     async fn wait_until_seen(
         &self,
-        response: &InitResponse,
+        response: &RemoteAgentInitResponse,
         bootstrap: &BootstrapInfo,
         state: &mut RollbackState,
     ) -> Result<()> {
@@ -479,7 +491,11 @@ fn peers_of(bootstrap: &BootstrapInfo) -> BTreeSet<NodeId> {
 impl BatchContext {
     /// Evicts a machine whose provisioning has failed, unless it is the founder or was a member before. Returns
     /// whether it was evicted.
-    pub(super) async fn withdraw(&self, membership: &Membership, is_founder: bool) -> bool {
+    pub(super) async fn evict_failed_machine(
+        &self,
+        membership: &Membership,
+        is_founder: bool,
+    ) -> bool {
         if is_founder || membership.was_member {
             return false;
         }
@@ -528,7 +544,11 @@ fn former_member<'m>(
 impl RekeyedMachine<'_> {
     /// Returns the name that the machine had in the cluster before, unless the user chose a name or the machine
     /// is new. If its old key is still a member, that member is evicted.
-    pub(super) async fn former_name(&self, client: &ApiClient, job: &MachineToAdd) -> Result<Name> {
+    pub(super) async fn reclaim_former_name(
+        &self,
+        client: &ApiClient,
+        job: &MachineToAdd,
+    ) -> Result<Name> {
         if job.origin == MachineSource::Created {
             return Ok(self.name.clone());
         }
@@ -561,7 +581,7 @@ pub(super) async fn runs_on_host(
     client: &ApiClient,
     node: NodeId,
 ) -> Option<bool> {
-    let random = clock::random::<8>().ok()?;
+    let random = clock::random_bytes::<8>().ok()?;
     let marker = format!("{}/here-{}", InstallPaths::default().home(), HEXLOWER.encode(&random));
     let run = async |program: &str| {
         let mut command = Command::new([program, marker.as_str()]);
@@ -573,7 +593,7 @@ pub(super) async fn runs_on_host(
         return None;
     }
     let test = ["test", "-d", marker.as_str()].map(str::to_owned).to_vec();
-    let seen = client.run(node, test).await;
+    let seen = client.run_on_member(node, test).await;
     run("rmdir").await;
 
     match seen {
@@ -681,7 +701,7 @@ impl RelayCandidate<'_> {
 mod tests {
     use raptor_model::identity::testing::key;
     use raptor_model::{MachineRecord, Timestamp};
-    use raptor_planner::machines::ADOPTED;
+    use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
     use serde_json::json;
 
     use super::*;
@@ -698,7 +718,7 @@ mod tests {
         serde_json::from_value(json!({
             "id": node(number), "name": name, "address": node(number).address(), "status": status,
             "type": "headless", "build": "", "protocol": 1, "dc": "default",
-            "compute_type": ADOPTED, "endpoints": [], "via": null, "rtt_ms": null,
+            "compute_type": ADOPTED_COMPUTE_TYPE, "endpoints": [], "via": null, "rtt_ms": null,
             "joined_at": Timestamp::from_millis(0), "labels": {},
         }))
         .unwrap()
@@ -707,7 +727,7 @@ mod tests {
     #[test]
     fn machine_with_a_new_key_is_recognised_by_its_record_or_host_key() {
         let record: MachineRecord = serde_json::from_value(json!({
-            "name": "c", "compute_type": ADOPTED, "server_type": "headless",
+            "name": "c", "compute_type": ADOPTED_COMPUTE_TYPE, "server_type": "headless",
             "created_at": Timestamp::from_millis(1_000), "node": node(1),
             "access": { "kind": "ssh", "destination": "root@c", "identity_file": null,
                 "host_keys": ["ssh-ed25519 c"] },

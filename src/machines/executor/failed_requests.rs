@@ -13,7 +13,7 @@ use raptor_sys::clock::wall_clock;
 
 use crate::compute::LOCAL_DRIVER;
 use crate::executor::batch::{
-    BootstrapGate, MachineOutcome, MachineToAdd, tombstone_changes, write,
+    BootstrapGate, MachineOutcome, MachineToAdd, tombstone_changes, write_document_changes,
 };
 use crate::executor::{MachineExecutor, PendingCluster};
 use crate::provision::{Leftover, Rollback};
@@ -39,7 +39,7 @@ impl MachineExecutor {
     ///
     /// Fails if a driver cannot be opened or its check fails, for example because Docker is not running.
     pub async fn check_drivers(&self, jobs: &[MachineToAdd]) -> Result<()> {
-        for (name, driver) in self.drivers(jobs)? {
+        for (name, driver) in self.open_drivers_for(jobs)? {
             // The local driver needs nothing but the home directory.
             let compute_type = self.config().compute_types.get(&name);
             if compute_type.is_some_and(|compute_type| compute_type.driver == LOCAL_DRIVER) {
@@ -103,7 +103,7 @@ async fn renew(client: &ApiClient, requests: &MachineRecords) -> Result<()> {
 
     let renewed = |id: &RequestId| fields::machine(*id).renewed_at().set(&wall_clock());
     let changes: Vec<_> = open.keys().map(renewed).collect();
-    write(client, "machines are still being created", changes).await
+    write_document_changes(client, "machines are still being created", changes).await
 }
 
 /// Withdraws the request of each failed machine from the document, or marks it for removal if the machine may
@@ -118,7 +118,7 @@ pub(super) async fn record_failures(
         let name = &record.name;
         let is_gone = rollback.left.is_empty();
         let changes = failure_changes(request_id, record, is_gone);
-        match write(client, &format!("machine {name} failed"), changes).await {
+        match write_document_changes(client, &format!("machine {name} failed"), changes).await {
             Ok(()) if is_gone => rollback.undone.push("the machine request".to_owned()),
             Ok(()) => {}
             Err(_) => rollback.left.push(Leftover::Record { name: name.clone() }),
@@ -163,10 +163,10 @@ pub(super) fn last_lines(log: &str) -> Vec<String> {
 
 /// Returns the last lines of the agent's log on `host`, or of the provisioning log if no agent has run. The
 /// list is empty if the log cannot be read in time.
-pub(super) async fn log_end_on(host: &dyn Host, needs_sudo: bool) -> Vec<String> {
+pub(super) async fn fetch_remote_log_tail(host: &dyn Host, needs_sudo: bool) -> Vec<String> {
     let paths = InstallPaths::default();
     let agent = format!("{}/agent/agent.log", paths.home());
-    let provisioning = paths.log();
+    let provisioning = paths.provisioning_log();
     let script = r#"tail -c 8192 "$1" || tail -c 8192 "$2""#;
     let mut command =
         Command::new(["sh", "-c", script, "sh", agent.as_str(), provisioning.as_str()]);

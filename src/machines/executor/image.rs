@@ -58,10 +58,10 @@ impl MachineExecutor {
         image: &str,
         client: Option<&ApiClient>,
     ) -> Result<()> {
-        let nonce = u64::from_le_bytes(clock::random().context(STEP)?);
+        let nonce = u64::from_le_bytes(clock::random_bytes().context(STEP)?);
         let compute = self.driver(compute_type)?;
         let spec = MachineSpec {
-            request_id: RequestId::from_bytes(clock::random().context(STEP)?),
+            request_id: RequestId::from_bytes(clock::random_bytes().context(STEP)?),
             cluster: ClusterId::derive(nonce, self.cluster()),
             name: Name::from_hostname("image"),
             labels: Labels::default(),
@@ -82,7 +82,7 @@ impl MachineExecutor {
 
         let destroyed = self.destroy_temporary(compute_type, spec.request_id).await;
         if destroyed.is_ok() {
-            temporary.forget();
+            temporary.delete_record();
         }
         result.and(destroyed.map(drop))
     }
@@ -169,7 +169,7 @@ impl MachineExecutor {
             identity_file.clone(),
             host_keys.clone(),
         );
-        let retry = LoginRetry::with_new(Duration::ZERO);
+        let retry = LoginRetry::for_new_machine(Duration::ZERO);
         Ok(Arc::new(log_in(target, retry, self.progress().as_ref(), None).await?))
     }
 
@@ -179,7 +179,7 @@ impl MachineExecutor {
         let release = release_name(&binary.version, &binary.sha256);
         let upload = Upload {
             source: FileContent::File(binary.path),
-            destination: InstallPaths::default().release(&release),
+            destination: InstallPaths::default().release_binary(&release),
             mode: 0o755,
             sha256: Some(binary.sha256),
             sudo: false,
@@ -206,7 +206,7 @@ struct CleanupRecord {
     request_id: RequestId,
 }
 
-/// The locked cleanup record of a temporary machine. If it is dropped without [`TemporaryMachine::forget`], the
+/// The locked cleanup record of a temporary machine. If it is dropped without [`TemporaryMachine::delete_record`], the
 /// next command destroys the machine.
 #[derive(Debug)]
 pub(super) struct TemporaryMachine {
@@ -243,7 +243,7 @@ impl TemporaryMachine {
     }
 
     /// Deletes the cleanup record. Call this after the machine has been destroyed.
-    pub(super) fn forget(self) {
+    pub(super) fn delete_record(self) {
         // A leftover record is harmless, because its machine no longer exists.
         let _left = fs::remove_file(&self.path);
     }
@@ -293,7 +293,7 @@ impl MachineExecutor {
             match self.destroy_temporary(&record.compute_type, record.request_id).await {
                 Ok(existed) => {
                     count += usize::from(existed);
-                    temporary.forget();
+                    temporary.delete_record();
                 }
                 Err(failure) => _ = first_error.get_or_insert(failure),
             }
@@ -330,7 +330,7 @@ mod tests {
         let found = abandoned_records(&home.temporary_machines_directory());
         assert_eq!(found.iter().map(|(record, _)| record.request_id).collect::<Vec<_>>(), [two]);
         for (_, temporary) in found {
-            temporary.forget();
+            temporary.delete_record();
         }
         assert!(abandoned_records(&home.temporary_machines_directory()).is_empty());
         drop(in_use);

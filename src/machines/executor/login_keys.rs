@@ -13,14 +13,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_model::{FieldChange, MachineAccess};
-use raptor_store::document::SSH_KEYS;
+use raptor_store::document::SSH_KEYS_SECTION;
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 use sha2::Digest;
 
 use crate::cluster_key::{self, is_valid_public_key};
 use crate::executor::MachineExecutor;
-use crate::executor::batch::{BatchContext, MachineToAdd, write};
+use crate::executor::batch::{BatchContext, MachineToAdd, write_document_changes};
 use crate::executor::create::RollbackState;
 use crate::executor::ssh_ready::{LoginRetry, log_in};
 use crate::ssh::{Host, Script, SshTarget};
@@ -54,7 +54,7 @@ impl MachineExecutor {
 
         let others = trusted_keys(&document).filter(|key| *key != own).take(KEYS_MAX);
         let others: Vec<String> = others.map(str::to_owned).collect();
-        let cluster_public_key = cluster_key::public_of(&document);
+        let cluster_public_key = cluster_key::public_key_in_document(&document);
         Ok(std::iter::once(own).chain(cluster_public_key).chain(others).collect())
     }
 
@@ -67,7 +67,7 @@ impl MachineExecutor {
     pub async fn publish_key(&self, compute_type: &str, client: &ApiClient) -> Result<()> {
         let Some(own) = self.own_key(compute_type).await? else { return Ok(()) };
         let document = client.document().await.context("publish raptor's SSH key")?;
-        let cluster = cluster_key::renewal(&document, wall_clock());
+        let cluster = cluster_key::renewal_change_if_due(&document, wall_clock());
         let mut changes: Vec<FieldChange> =
             cluster.context("create the cluster's SSH key")?.into_iter().collect();
 
@@ -85,13 +85,16 @@ impl MachineExecutor {
         }
 
         let note = "SSH keys for new machines".to_owned();
-        client.write(&WriteRequest { note, changes }).await.context("publish raptor's SSH key")
+        client
+            .write_document(&WriteRequest { note, changes })
+            .await
+            .context("publish raptor's SSH key")
     }
 }
 
 /// Returns the document changes that revoke the public key `line` of `owner`. New machines no longer get the
 /// key, and existing machines remove it.
-pub fn revocation(owner: &str, line: &str) -> [FieldChange; 2] {
+pub fn revocation_changes(owner: &str, line: &str) -> [FieldChange; 2] {
     [fields::ssh_key(owner).unset(), fields::revoked_ssh_key(&user_key_owner(line)).set(line)]
 }
 
@@ -111,7 +114,7 @@ fn trusted_keys(document: &Value) -> impl Iterator<Item = &str> {
         owner.starts_with(USER_OWNER_PREFIX)
             || member.is_some_and(|member| member.get("evicted") != Some(&Value::Bool(true)))
     };
-    let keys = document.get(SSH_KEYS).and_then(Value::as_object).into_iter().flatten();
+    let keys = document.get(SSH_KEYS_SECTION).and_then(Value::as_object).into_iter().flatten();
     let keys = keys.filter(move |(owner, _)| is_trusted(owner));
     keys.filter_map(|(_, key)| key.as_str().filter(|key| is_valid_public_key(key)))
 }
@@ -171,7 +174,7 @@ impl BatchContext {
         let mut renewed = target.clone();
         renewed.host_keys = vec![key.clone()];
         let progress = self.executor.progress().as_ref();
-        log_in(renewed, LoginRetry::with_new(LOGIN_TIMEOUT), progress, None).await?;
+        log_in(renewed, LoginRetry::for_new_machine(LOGIN_TIMEOUT), progress, None).await?;
         self.record_host_keys(job, state, vec![key]).await
     }
 
@@ -189,7 +192,7 @@ impl BatchContext {
         };
         let changes = vec![fields::machine(job.request_id).host_keys().set(&keys)];
         let note = format!("host key of {}", job.record.name);
-        write(&client, &note, changes).await?;
+        write_document_changes(&client, &note, changes).await?;
         *host_keys = keys;
         Ok(())
     }

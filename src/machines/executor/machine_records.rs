@@ -5,17 +5,17 @@
 
 use anyhow::{Result, anyhow};
 use raptor_api::{fields, member_overview};
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::{
     Challenge, FieldChange, MachineRecord, MachineRecords, Member, Name, NodeId, RequestId,
     Tombstones,
 };
-use raptor_planner::machines::ADOPTED;
+use raptor_planner::machines::ADOPTED_COMPUTE_TYPE;
 use serde_json::Value;
 
 use crate::executor::WithHint;
 use crate::executor::batch::{MachineSource, MachineToAdd, record_change};
-use crate::provision::InitResponse;
+use crate::provision::RemoteAgentInitResponse;
 
 /// Returns the machine records in `document`, keyed by request id. Skips records that cannot be parsed.
 pub fn machines(document: &Value) -> MachineRecords {
@@ -53,7 +53,7 @@ pub(super) fn joined_changes(
     let same = || known.iter().filter(|(id, other)| is_same(**id, other));
 
     // Prefer the record of a created machine, because its driver needs that request id to destroy it.
-    let created = same().find(|(_, other)| other.compute_type != ADOPTED);
+    let created = same().find(|(_, other)| other.compute_type != ADOPTED_COMPUTE_TYPE);
     let kept = created.or_else(|| same().min_by_key(|(id, other)| (other.created_at, **id)));
     let kept_id = kept.map_or(job.request_id, |(id, _)| *id);
 
@@ -73,7 +73,8 @@ pub(super) fn joined_changes(
         (None, None) => vec![record_change(kept_id, record)],
     };
 
-    let duplicates = same().filter(|(id, other)| **id != kept_id && other.compute_type == ADOPTED);
+    let duplicates =
+        same().filter(|(id, other)| **id != kept_id && other.compute_type == ADOPTED_COMPUTE_TYPE);
     changes.extend(duplicates.map(|(id, _)| fields::machine(*id).unset()));
     changes
 }
@@ -82,7 +83,10 @@ const STEP: &str = "join the cluster";
 
 /// Checks that a machine has signed `challenge` with the key that it claims. Otherwise it could claim a
 /// member's key.
-pub(super) fn check_proof(challenge: &Challenge, response: &InitResponse) -> Result<()> {
+pub(super) fn verify_key_ownership(
+    challenge: &Challenge,
+    response: &RemoteAgentInitResponse,
+) -> Result<()> {
     let proof = response.proof.as_deref().unwrap_or_default();
     if challenge.verify(response.node_id, proof) {
         return Ok(());
@@ -97,13 +101,14 @@ pub(super) fn check_proof(challenge: &Challenge, response: &InitResponse) -> Res
 ///
 /// The check passes if `name` matches the member's name, if the machine joined with this key before
 /// (`recorded`), or with `force`.
-pub(super) fn check_member(
+pub(super) fn check_not_disk_copy(
     member: &Member,
     name: &Name,
     recorded: Option<NodeId>,
     force: bool,
 ) -> Result<()> {
-    let is_same = recorded == Some(member.id) || member_overview::is_name_of(&member.name, name);
+    let is_same = recorded == Some(member.id)
+        || member_overview::is_same_or_numbered_name(&member.name, name);
     if is_same || force {
         return Ok(());
     }
@@ -124,7 +129,7 @@ pub(super) fn copied_member_error(
     let sudo = if needs_sudo { "sudo " } else { "" };
     let reason =
         format!("it is a copy of the member {name}, which runs elsewhere with the same key");
-    let machine = hint_argument(machine);
+    let machine = quote_for_hint(machine);
     anyhow!(reason).context(STEP).with_hint(format!(
         "run `ssh {machine} {sudo}raptor clean --yes` to remove the copied key; then run `raptor slave \
          {machine}` to add it as a separate member"
@@ -153,7 +158,7 @@ mod tests {
     /// epoch.
     fn record(name: &str, address: &str, member: u8, created_at: u64) -> MachineRecord {
         serde_json::from_value(json!({
-            "name": name, "compute_type": ADOPTED, "server_type": "headless",
+            "name": name, "compute_type": ADOPTED_COMPUTE_TYPE, "server_type": "headless",
             "created_at": Timestamp::from_millis(created_at), "node": node(member),
             "access": { "kind": "ssh", "destination": address, "identity_file": null,
                 "host_keys": [format!("ssh-ed25519 {name}")] },
@@ -219,8 +224,8 @@ mod tests {
         }
     }
 
-    fn response(number: u64, proof: Option<String>) -> InitResponse {
-        InitResponse {
+    fn response(number: u64, proof: Option<String>) -> RemoteAgentInitResponse {
+        RemoteAgentInitResponse {
             node_id: key(number).node_id(),
             cluster_id: None,
             genesis: None,
@@ -234,9 +239,9 @@ mod tests {
     fn machine_that_cannot_prove_its_key_is_refused() {
         let challenge = Challenge::new(ClusterId::derive(1, &"a".parse().unwrap()), &[7; 32]);
         let proof = Some(challenge.sign(&key(1)));
-        assert!(check_proof(&challenge, &response(1, proof.clone())).is_ok());
+        assert!(verify_key_ownership(&challenge, &response(1, proof.clone())).is_ok());
         for claimed in [response(2, proof), response(1, None)] {
-            let failure = check_proof(&challenge, &claimed).unwrap_err();
+            let failure = verify_key_ownership(&challenge, &claimed).unwrap_err();
             assert!(error_cause(&failure).starts_with("it cannot prove"), "{failure:?}");
         }
     }
@@ -271,13 +276,13 @@ mod tests {
         };
         // The second of two hosts that are both called "web".
         for own in ["web-2", "web"] {
-            assert!(check_member(&member, &name(own), None, false).is_ok(), "{own}");
+            assert!(check_not_disk_copy(&member, &name(own), None, false).is_ok(), "{own}");
         }
         for other in ["db", "web-3", "we"] {
-            let failure = check_member(&member, &name(other), None, false).unwrap_err();
+            let failure = check_not_disk_copy(&member, &name(other), None, false).unwrap_err();
             assert_eq!(error_cause(&failure), format!("{other} has the key of the member web-2"));
-            assert!(check_member(&member, &name(other), None, true).is_ok());
+            assert!(check_not_disk_copy(&member, &name(other), None, true).is_ok());
         }
-        assert!(check_member(&member, &name("db"), Some(id), false).is_ok());
+        assert!(check_not_disk_copy(&member, &name("db"), Some(id), false).is_ok());
     }
 }

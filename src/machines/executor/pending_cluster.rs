@@ -39,7 +39,7 @@ impl PendingCluster {
     ///
     /// Fails if the system provides no random numbers.
     pub fn new(cluster: Name) -> Result<Self> {
-        let nonce = u64::from_le_bytes(clock::random()?);
+        let nonce = u64::from_le_bytes(clock::random_bytes()?);
         let machines = MachineRecords::new();
         Ok(Self { version: 1, cluster, nonce, recovery: None, machines, founder: None })
     }

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_model::BUILD;
+use raptor_model::RELEASE_VERSION;
 use raptor_sys::files::{OWN_BINARY, sha256};
 
-use crate::config::module::ordered;
+use crate::config::module::resolve_dependency_order;
 use crate::config::module::variable::VariableError;
-use crate::config::module::variable::fill;
+use crate::config::module::variable::render_template;
 use crate::config::{ModuleStep, PlacedFile, ProvisioningModule, Script};
 use crate::executor::{MachineExecutor, WithHint};
 use crate::provision::{FileSpec, ModuleInput, RaptorBinary, StepSpec};
@@ -37,7 +37,7 @@ impl MachineExecutor {
                 .context(STEP)
                 .with_hint(format!("choose one of {}", known.join(", ")))
         })?;
-        let modules = ordered(self.modules(), &entry.modules).context(STEP)?;
+        let modules = resolve_dependency_order(self.modules(), &entry.modules).context(STEP)?;
 
         let mut inputs = Vec::new();
         for module in &modules {
@@ -68,7 +68,7 @@ impl MachineExecutor {
         let placed_files = manifest.steps.iter().flat_map(|step| &step.files);
         for file in placed_files.filter(|file| file.template) {
             let text = script_text(module, &Script::File(file.source.clone()))?;
-            let rendered = fill(&text, &values).map_err(|error| {
+            let rendered = render_template(&text, &values).map_err(|error| {
                 anyhow!("{}/{}: {error}", manifest.name, file.source).context(STEP)
             })?;
             let name = format!("{RENDERED_DIRECTORY}{}", file.source);
@@ -104,7 +104,7 @@ impl MachineExecutor {
         for (variable, declared) in &module.manifest.variables {
             let given = [server_type_values, global_values].into_iter().flatten();
             let given = given.filter_map(|map| map.get(variable)).find(|value| !value.is_null());
-            let text = declared.text(given).map_err(|error| {
+            let text = declared.resolve_to_string(given).map_err(|error| {
                 anyhow!("the variable {variable} of module {name}: {error}")
                     .context(STEP)
                     .with_hint(format!(
@@ -137,7 +137,7 @@ impl MachineExecutor {
                 File::open(&path).and_then(sha256).context("read raptor's own binary")?;
             self.binary_sha256().get_or_init(|| computed).clone()
         };
-        Ok(RaptorBinary { path, sha256, version: BUILD.to_owned() })
+        Ok(RaptorBinary { path, sha256, version: RELEASE_VERSION.to_owned() })
     }
 }
 
@@ -151,8 +151,9 @@ fn apply_overrides(
     for other in all.iter().map(|other| &other.manifest) {
         for (variable, value) in other.overrides.get(name).into_iter().flatten() {
             let declared = module.manifest.variables.get(variable).ok_or(VariableError::Undeclared);
-            let text =
-                declared.and_then(|declared| declared.text(Some(value))).map_err(|error| {
+            let text = declared
+                .and_then(|declared| declared.resolve_to_string(Some(value)))
+                .map_err(|error| {
                     anyhow!("{} sets the variable {variable} of module {name}: {error}", other.name)
                         .context(STEP)
                 })?;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_model::Progress;
 
 use crate::executor::WithHint;
@@ -57,7 +57,7 @@ impl LoginRetry {
     const NONE: Self = Self { boot: Duration::ZERO, reach: Duration::ZERO };
 
     /// Returns the policy for a machine that was just created, and may take the time `boot` to start.
-    pub(super) fn with_new(boot: Duration) -> Self {
+    pub(super) fn for_new_machine(boot: Duration) -> Self {
         Self { boot, reach: UNREACHABLE_TIMEOUT }
     }
 
@@ -95,7 +95,7 @@ impl BatchContext {
     pub(super) fn login_retry(&self, job: &MachineToAdd) -> LoginRetry {
         match job.origin {
             MachineSource::Created => {
-                LoginRetry::with_new(self.executor.boot_timeout(&job.record.compute_type))
+                LoginRetry::for_new_machine(self.executor.boot_timeout(&job.record.compute_type))
             }
             MachineSource::ExistingHost { .. } => LoginRetry::NONE,
         }
@@ -122,7 +122,7 @@ pub(super) async fn log_in(
             Err(error) => error,
         };
 
-        if !error.cause.is_refusal() {
+        if !error.cause.is_key_rejected() {
             retry_after_refusal = None;
         } else if retry_after_refusal.is_none() {
             retry_after_refusal = Some(retry.after_refusal(start.elapsed()));
@@ -151,7 +151,7 @@ pub(super) async fn log_in(
         }
         tracing::debug!(
             machine = target.name,
-            cause = chain(&error.cause),
+            cause = format_error_chain(&error.cause),
             "login failed, retrying"
         );
         tokio::time::sleep(pause).await;
@@ -204,11 +204,11 @@ mod tests {
         let unreachable = SshCause::Unreachable { detail: detail() };
         let refused = SshCause::LoginRefused { methods: "publickey".to_owned() };
         let second = Duration::from_secs(1);
-        let runs = LoginRetry::with_new(Duration::ZERO);
+        let runs = LoginRetry::for_new_machine(Duration::ZERO);
         assert_eq!(runs.pause(&unreachable, second), Some(UNREACHABLE_INTERVAL));
         assert_eq!(runs.pause(&unreachable, UNREACHABLE_TIMEOUT), None);
         assert_eq!(runs.pause(&refused, Duration::ZERO), None);
-        let boots = LoginRetry::with_new(second * 60);
+        let boots = LoginRetry::for_new_machine(second * 60);
         assert_eq!(boots.pause(&refused, second * 58), None);
         assert_eq!(boots.pause(&refused, second * 53), Some(REFUSED_INTERVAL));
         assert_eq!(boots.pause(&unreachable, second * 30), Some(LOGIN_INTERVAL));
@@ -222,7 +222,8 @@ mod tests {
     fn refused_key_ends_the_wait_long_before_the_boot_timeout() {
         let refused = SshCause::LoginRefused { methods: "publickey".to_owned() };
         let second = Duration::from_secs(1);
-        let retry_after_refusal = LoginRetry::with_new(second * 300).after_refusal(second * 20);
+        let retry_after_refusal =
+            LoginRetry::for_new_machine(second * 300).after_refusal(second * 20);
         assert_eq!(retry_after_refusal.pause(&refused, second * 100), Some(REFUSED_INTERVAL));
         assert_eq!(retry_after_refusal.pause(&refused, second * 120), None);
         assert_eq!(LoginRetry::NONE.after_refusal(second).pause(&refused, second), None);

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, ClientError, Duplex};
 use raptor_sys::files::SocketPath;
 use raptor_sys::sync::lock;
@@ -68,7 +68,7 @@ pub struct SessionError {
 
 impl SessionError {
     fn new(cause: &SshCause, machine: &str) -> Self {
-        let why = chain(cause);
+        let why = format_error_chain(cause);
         let hint = cause.hint(machine);
         Self {
             why: if hint.is_empty() { why } else { format!("{why}; {hint}") },
@@ -86,7 +86,7 @@ impl SshTunnel {
     ///
     /// # Errors
     ///
-    /// Fails if the socket cannot be created. A failed session is reported by [`Self::failure`] instead.
+    /// Fails if the socket cannot be created. A failed session is reported by [`Self::last_failure`] instead.
     pub async fn open(host: Arc<dyn Host>, sudo: bool) -> Result<Arc<Self>, TunnelError> {
         // The first session starts here, where no request's timeout limits a slow shell or a password prompt.
         let started_at = Instant::now();
@@ -126,13 +126,13 @@ impl SshTunnel {
     ///
     /// A client sees only a closed connection, so it should call this for the cause. The error is stored before
     /// the connection closes.
-    pub fn failure(&self) -> Option<SessionError> {
+    pub fn last_failure(&self) -> Option<SessionError> {
         lock(&self.failure).clone()
     }
 
     /// Returns the message of the last failed session, but only if every other session would fail too.
     pub(super) fn permanent_failure(&self) -> Option<String> {
-        self.failure().filter(|failure| failure.is_permanent).map(|failure| failure.why)
+        self.last_failure().filter(|failure| failure.is_permanent).map(|failure| failure.why)
     }
 }
 
@@ -288,7 +288,7 @@ mod tests {
 
         stream.set_read_timeout(None).unwrap();
         assert_eq!(io::Read::read(&mut stream, &mut [0]).unwrap(), 0);
-        let failure = tunnel.failure().unwrap();
+        let failure = tunnel.last_failure().unwrap();
         assert!(failure.is_binary_missing && failure.is_permanent, "{failure:?}");
     }
 

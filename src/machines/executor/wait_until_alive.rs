@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{ApiClient, ClientError};
 use raptor_model::{Member, NodeId, Status};
 use tokio::time::Instant;
@@ -55,7 +55,7 @@ pub(super) async fn wait_until_alive_in_batch(
                     None => "it is not listed".to_owned(),
                 }
             }
-            Err(error) => chain(&error),
+            Err(error) => format_error_chain(&error),
         };
 
         let now = Instant::now();
@@ -278,7 +278,7 @@ mod tests {
     use super::*;
     use crate::executor::error_cause;
     use crate::ssh::host::BoxedStream;
-    use crate::ssh::{CommandOutput, HostError, Script, SshCause, Upload, Uploaded};
+    use crate::ssh::{CommandOutput, HostError, Script, SshCause, Upload, UploadOutcome};
 
     const COUNT: u8 = 9;
 
@@ -403,7 +403,7 @@ mod tests {
         async fn script(&self, _: Script) -> Result<CommandOutput, HostError> {
             unimplemented!()
         }
-        async fn upload(&self, _: Upload) -> Result<Uploaded, HostError> {
+        async fn upload(&self, _: Upload) -> Result<UploadOutcome, HostError> {
             unimplemented!()
         }
         async fn bridge(&self, _: Vec<String>, _: bool) -> Result<BoxedStream, HostError> {

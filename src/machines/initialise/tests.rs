@@ -6,9 +6,9 @@ use super::*;
 use crate::machine_file::MachineDescription;
 
 /// Returns an init request. With a nonce, the request also bootstraps a cluster.
-fn request(found: Option<u64>) -> InitRequest {
+fn request(found: Option<u64>) -> AgentInitRequest {
     let cluster: Name = "default".parse().unwrap();
-    InitRequest {
+    AgentInitRequest {
         description: MachineDescription {
             name: "box".parse().unwrap(),
             compute_type: "local".to_owned(),
@@ -60,14 +60,14 @@ fn new_machine_description_takes_effect_when_the_agent_restarts() {
     changed.description.labels.insert("rack".to_owned(), "1".to_owned());
     changed.description.name = "other".parse().unwrap();
     assert_eq!(initialise(&home, &changed).unwrap(), first);
-    let (_, before) = load(&home).unwrap();
+    let (_, before) = load_key_and_machine_file(&home).unwrap();
     assert_eq!(before.description, request(None).description, "the agent's own file");
     drop(lock);
-    let (_, mut file) = load(&home).unwrap();
+    let (_, mut file) = load_key_and_machine_file(&home).unwrap();
     apply_next_description(&home, &mut file);
     assert_eq!(file.description.labels, changed.description.labels);
     assert_eq!(file.description.name.as_str(), "box", "the cluster gives the name");
-    assert_eq!(load(&home).unwrap().1, file);
+    assert_eq!(load_key_and_machine_file(&home).unwrap().1, file);
     assert!(!home.next_description_file().exists());
     // If the request equals the current description, there is nothing to do.
     let _lock = FileLock::acquire(&home.lock_file()).unwrap();
@@ -89,11 +89,11 @@ fn initialising_fails_while_another_process_sets_up_the_home() {
 fn evicted_machine_that_rejoins_is_no_longer_marked_as_evicted() {
     let (_directory, home) = home();
     let response = initialise(&home, &request(Some(1))).unwrap();
-    let (_, mut file) = load(&home).unwrap();
+    let (_, mut file) = load_key_and_machine_file(&home).unwrap();
     file.evicted = true;
     save_machine_file(&home, &file).unwrap();
     adopt(&home, &bootstrap(response.genesis.unwrap()), false).unwrap();
-    let (_, file) = load(&home).unwrap();
+    let (_, file) = load_key_and_machine_file(&home).unwrap();
     assert!(!file.evicted);
     assert_eq!(file.description.name.as_str(), "given");
     assert!(!DocumentStore::exists(&home.document_directory()), "the old document still says it");
@@ -113,7 +113,7 @@ fn machine_of_another_cluster_joins_only_with_force() {
 fn an_evicted_machine_can_join_or_create_another_cluster() {
     let (_directory, home) = home();
     let evict = || {
-        let (_, mut file) = load(&home).unwrap();
+        let (_, mut file) = load_key_and_machine_file(&home).unwrap();
         file.evicted = true;
         save_machine_file(&home, &file).unwrap();
     };
@@ -123,7 +123,7 @@ fn an_evicted_machine_can_join_or_create_another_cluster() {
     assert_ne!(again, founded);
     // `slave` also sends this to the first machine, which has the only document.
     adopt(&home, &bootstrap(again.clone()), false).unwrap();
-    assert!(!load(&home).unwrap().1.evicted, "its agent would not start");
+    assert!(!load_key_and_machine_file(&home).unwrap().1.evicted, "its agent would not start");
     assert!(
         DocumentStore::exists(&home.document_directory()),
         "the new cluster has lost its document"

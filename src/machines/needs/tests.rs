@@ -49,7 +49,7 @@ async fn each_pair_of_compute_type_and_server_type_gets_its_rights_or_is_refused
     let config = executor.config();
     let modules = executor.modules();
     let decide = async |compute_type: &str, server_type: &str| {
-        check_local(config, modules, compute_type, server_type).ok()?;
+        check_local_server_type(config, modules, compute_type, server_type).ok()?;
         let driver = executor.driver(compute_type).unwrap();
         let rights = rights_for(driver.as_ref(), config, modules, server_type).await.ok()?;
         Some(rights.into_iter().collect::<Vec<_>>())
@@ -57,15 +57,15 @@ async fn each_pair_of_compute_type_and_server_type_gets_its_rights_or_is_refused
     let table = [
         ("bare", true, Some(vec![])),
         ("both", false, None),
-        ("consul", false, Some(vec![Need::Network])),
-        ("docker", false, Some(vec![Need::Nesting])),
+        ("consul", false, Some(vec![MachineCapability::Network])),
+        ("docker", false, Some(vec![MachineCapability::Nesting])),
         ("fail2ban", false, None),
-        ("firewall", false, Some(vec![Need::Network])),
+        ("firewall", false, Some(vec![MachineCapability::Network])),
         ("hardening", false, None),
         ("headless", true, Some(vec![])),
-        ("monitoring", false, Some(vec![Need::Network])),
-        ("nomad", false, Some(vec![Need::Nesting, Need::Network])),
-        ("swarm", false, Some(vec![Need::Nesting, Need::Network])),
+        ("monitoring", false, Some(vec![MachineCapability::Network])),
+        ("nomad", false, Some(vec![MachineCapability::Nesting, MachineCapability::Network])),
+        ("swarm", false, Some(vec![MachineCapability::Nesting, MachineCapability::Network])),
         ("unattended-upgrades", false, None),
         ("workstation", false, Some(vec![])),
     ];
@@ -103,9 +103,12 @@ async fn member_grants_nesting_only_to_a_cluster_for_which_the_owner_has_agreed(
     assert!(refusal.contains("has not agreed"), "{refusal}");
     assert_eq!(
         agent.grant(driver, "firewall", cluster).await.unwrap(),
-        Needs::from([Need::Network])
+        MachineCapabilities::from([MachineCapability::Network])
     );
     command.grant(driver, "docker", cluster).await.unwrap();
-    assert_eq!(agent.grant(driver, "docker", cluster).await.unwrap(), Needs::from([Need::Nesting]));
+    assert_eq!(
+        agent.grant(driver, "docker", cluster).await.unwrap(),
+        MachineCapabilities::from([MachineCapability::Nesting])
+    );
     assert!(agent.grant(driver, "docker", fresh_cluster()).await.is_err());
 }

@@ -18,7 +18,7 @@ use crate::config::Home;
 use crate::provision::RaptorBinary;
 use crate::provision::probe::HostFacts;
 use crate::provision::script::{ProvisionStep, ScriptBuilder};
-use crate::provision::service::{Service, all_service_files, remove_all_services};
+use crate::provision::service::{Service, all_service_files, remove_services_script};
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
 
@@ -40,7 +40,7 @@ pub fn release_name(version: &str, sha256: &str) -> String {
 
 /// Returns shell code that makes an uploaded `release` the active one. It runs the binary first, so that a
 /// binary that cannot run on the machine never becomes active.
-pub(crate) fn activate_release(release: &str) -> String {
+pub(crate) fn activate_release_script(release: &str) -> String {
     let release = quote(release);
     format!(
         "title install\n\
@@ -48,19 +48,19 @@ pub(crate) fn activate_release(release: &str) -> String {
          if [ \"$(readlink \"$library/current\")\" != releases/{release} ]; then\n\
            changed=yes; must link releases/{release} \"$library/current\"\n\
          fi\n\
-         {LINK_COMMAND}"
+         {LINK_COMMAND_SCRIPT}"
     )
 }
 
 /// Shell code that links the `raptor` command to the active release, unless the user has put a file there.
-pub(super) const LINK_COMMAND: &str = "if [ -L \"$command\" ] || [ ! -e \"$command\" ]; then\n\
+pub(super) const LINK_COMMAND_SCRIPT: &str = "if [ -L \"$command\" ] || [ ! -e \"$command\" ]; then\n\
                                        must link \"$binary\" \"$command\"\nfi";
 
 /// Shell code that defines the function `flush`, which writes cached changes to disk.
-pub(super) const FLUSH: &str = include_str!("flush.sh");
+pub(super) const FLUSH_SHELL_FUNCTION: &str = include_str!("flush.sh");
 
 /// Returns shell code that removes all installed releases except those in `keep`.
-pub(crate) fn remove_other_releases(keep: &[&str]) -> String {
+pub(crate) fn prune_releases_script(keep: &[&str]) -> String {
     let patterns: Vec<String> = keep.iter().map(|release| quote(release)).collect();
     format!(
         "for old in \"$library\"/releases/*; do\n\
@@ -70,12 +70,12 @@ pub(crate) fn remove_other_releases(keep: &[&str]) -> String {
 }
 
 /// A shell command that succeeds if the agent responds.
-pub(super) const AGENT_RESPONDS: &str = "\"$binary\" --home \"$home\" agent status -o json \
+pub(super) const AGENT_CHECK_COMMAND: &str = "\"$binary\" --home \"$home\" agent status -o json \
                                   >\"$work/status\" 2>\"$work/out\" </dev/null 8>&-";
 
 /// Shell code that puts the snapshots on Docker's disk if that disk is much larger and there are no snapshots
 /// yet.
-pub(super) const PLACE_SNAPSHOTS: &str = include_str!("place_snapshots.sh");
+pub(super) const PLACE_SNAPSHOTS_SCRIPT: &str = include_str!("place_snapshots.sh");
 
 /// The key under which a script reports why the agent does not start.
 pub(super) const STARTUP_ERROR_KEY: &str = "fault";
@@ -97,8 +97,8 @@ impl AgentSetup<'_> {
 
     /// Adds the commands that activate the release and run `raptor agent init` with the input `init`. The
     /// script reports the output as the value `init`.
-    pub(super) fn install(&self, builder: &mut ScriptBuilder, init: &Value) {
-        builder.add(&activate_release(&self.release()));
+    pub(super) fn add_install_commands(&self, builder: &mut ScriptBuilder, init: &Value) {
+        builder.add(&activate_release_script(&self.release()));
         builder.add("title 'agent init'");
 
         let init = quote(&init.to_string());
@@ -117,7 +117,7 @@ impl AgentSetup<'_> {
 
     /// Adds the commands that store the cluster's `bootstrap` data, install and start the service, and wait
     /// until the agent responds. A healthy agent is restarted only if something has changed.
-    pub(super) fn start(
+    pub(super) fn add_start_commands(
         &self,
         builder: &mut ScriptBuilder,
         bootstrap: &Value,
@@ -143,20 +143,20 @@ impl AgentSetup<'_> {
             // Skip the cron entry on a machine without a cron directory, where nothing would read it.
             if file.path.contains("/cron.d/") {
                 builder.add("if [ -d \"$root/etc/cron.d\" ]; then");
-                builder.write_file(&file.path, file.mode, &file.text);
+                builder.add_write_file(&file.path, file.mode, &file.text);
                 builder.add("fi");
                 builder.add(&format!(
                     "if [ -n \"$changed\" ] && ! has cron && ! has crond; then note {}; fi",
                     quote(&no_autostart_note(self.layout))
                 ));
             } else {
-                builder.write_file(&file.path, file.mode, &file.text);
+                builder.add_write_file(&file.path, file.mode, &file.text);
             }
         }
 
-        builder.add(PLACE_SNAPSHOTS);
+        builder.add(PLACE_SNAPSHOTS_SCRIPT);
         builder.add(&self.service.prepare);
-        builder.add(&format!("if [ -n \"$changed\" ] || ! {AGENT_RESPONDS}; then"));
+        builder.add(&format!("if [ -n \"$changed\" ] || ! {AGENT_CHECK_COMMAND}; then"));
         builder.add(&self.restart_agent_on_exit());
         builder.add(&self.service.start);
         builder.add("revive=\nfi");
@@ -165,7 +165,7 @@ impl AgentSetup<'_> {
         let health_s = health_timeout.as_secs().max(1);
         let Service { while_waiting, diagnose, .. } = self.service;
         builder.add(&format!(
-            "end=$(($(date +%s) + {health_s}))\nuntil {AGENT_RESPONDS}; do\n\
+            "end=$(($(date +%s) + {health_s}))\nuntil {AGENT_CHECK_COMMAND}; do\n\
              if [ \"$(date +%s)\" -ge \"$end\" ]; then\n\
              {{ {diagnose}; }} >\"$work/why\" 2>&1 8>&-\ncat \"$work/why\" >>\"$work/out\"\n\
              cat \"$work/why\" >>\"$log\"\n\
@@ -180,8 +180,8 @@ impl AgentSetup<'_> {
         if let Some(previous) = &self.facts.release {
             keep.push(previous);
         }
-        builder.add(&remove_other_releases(&keep));
-        builder.flush();
+        builder.add(&prune_releases_script(&keep));
+        builder.add_flush();
     }
 
     /// Returns shell code for a `command` that may need the lock on the agent's home directory. The command is
@@ -203,7 +203,7 @@ impl AgentSetup<'_> {
 
 /// Returns the warning for a machine on which nothing starts the agent after a reboot.
 fn no_autostart_note(layout: &InstallPaths) -> String {
-    let boot = format!("{}/boot", layout.library());
+    let boot = format!("{}/boot", layout.install_directory());
     format!(
         "raptor will not start after a reboot, because there is no init system and no cron; run {boot} at boot"
     )
@@ -345,10 +345,10 @@ pub(crate) fn rollback_actions(
         add("the agent's key", format!("rm -rf {}/agent", quote(&layout.home())));
     }
     if checkpoint.installing && !facts.has_command {
-        add("the command", format!("rm -f {}", quote(&layout.command())));
+        add("the command", format!("rm -f {}", quote(&layout.command_symlink())));
     }
 
-    let library = quote(&layout.library());
+    let library = quote(&layout.install_directory());
     if checkpoint.release.is_some() || checkpoint.installing {
         if !facts.has_library {
             add("the binary", format!("rm -rf {library}"));
@@ -417,10 +417,14 @@ const AGENT_SSH_ENTRIES: [&str; 3] = ["known_hosts", "known_hosts.lock", "ssh"];
 /// to the installation only if it links to the installed binary.
 pub fn installed_paths(layout: &InstallPaths) -> Vec<String> {
     let mut traces = all_service_files(layout);
-    let library = format!("{}/", layout.library());
+    let library = format!("{}/", layout.install_directory());
     traces.retain(|path| !path.starts_with(&library));
-    traces.extend([layout.library(), log_directory(layout), layout.path(JOURNAL_LIMIT)]);
-    traces.extend([layout.path("/run/raptor"), layout.agent_access_rules()]);
+    traces.extend([
+        layout.install_directory(),
+        log_directory(layout),
+        layout.under_root(JOURNAL_LIMIT),
+    ]);
+    traces.extend([layout.under_root("/run/raptor"), layout.sudoers_file()]);
     traces.extend(HOME_ENTRIES.map(|name| format!("{}/{name}", layout.home())));
     traces
 }
@@ -447,7 +451,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
          PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n\
          cd /\n\
          root={root}; home={home}\n\
-         {functions}{FLUSH}\
+         {functions}{FLUSH_SHELL_FUNCTION}\
          {{\n\
          {services}\
          {binary} --home {home} agent protect --end\n\
@@ -470,13 +474,13 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<RepositoryId
          echo '@raptor end'\n",
         root = quote(layout.root()),
         functions = include_str!("uninstall.sh"),
-        services = remove_all_services(layout),
-        binary = quote(&layout.binary()),
+        services = remove_services_script(layout),
+        binary = quote(&layout.active_binary()),
         label = quote(&format!("label={HOME_LABEL}={}", layout.home())),
-        command = quote(&layout.command()),
-        library = quote(&layout.library()),
+        command = quote(&layout.command_symlink()),
+        library = quote(&layout.install_directory()),
         known = known.join(" "),
-        journal = quote(&layout.path("/etc/systemd/journald.conf.d")),
+        journal = quote(&layout.under_root("/etc/systemd/journald.conf.d")),
         all = all.join(" "),
     )
 }
@@ -521,7 +525,7 @@ impl UninstallReport {
 }
 
 fn log_directory(layout: &InstallPaths) -> String {
-    let log = layout.log();
+    let log = layout.provisioning_log();
     log.rsplit_once('/').map_or(log.clone(), |(directory, _)| directory.to_owned())
 }
 
@@ -565,10 +569,10 @@ mod tests {
                 format!("{path}/some/file")
             });
         }
-        write(format!("{}/boot", layout.library()));
+        write(format!("{}/boot", layout.install_directory()));
         write(format!("{}/known_hosts.lock", layout.home()));
         fs::create_dir_all(root.join("usr/local/bin")).unwrap();
-        symlink(layout.binary(), layout.command()).unwrap();
+        symlink(layout.active_binary(), layout.command_symlink()).unwrap();
         layout
     }
 
@@ -588,13 +592,13 @@ mod tests {
     fn uninstall_keeps_files_of_the_user() {
         let root = tempfile::tempdir().unwrap();
         let layout = installed(root.path());
-        fs::remove_file(layout.command()).unwrap();
-        write(layout.command());
+        fs::remove_file(layout.command_symlink()).unwrap();
+        write(layout.command_symlink());
         for name in ["contexts.json", "known_hosts", "recovery/a.key"] {
             write(format!("{}/{name}", layout.home()));
         }
         assert_eq!(run(&layout), Vec::<String>::new());
-        assert!(Path::new(&layout.command()).exists());
+        assert!(Path::new(&layout.command_symlink()).exists());
         for name in ["contexts.json", "known_hosts", "recovery/a.key"] {
             assert!(Path::new(&layout.home()).join(name).exists(), "{name}");
         }
@@ -606,7 +610,7 @@ mod tests {
         let root = directory.path().canonicalize().unwrap();
         let layout = installed(&root);
         let home = layout.home();
-        let stores = layout.path("/docker/raptor-snapshots");
+        let stores = layout.under_root("/docker/raptor-snapshots");
         let redundant = RepositoryId { app: "shop".to_owned(), owner: key(1).node_id() };
         write(format!("{stores}/{redundant}/password"));
         symlink(&stores, format!("{home}/snapshots")).unwrap();

@@ -1,6 +1,6 @@
 //! Checks a machine before anything is changed on it. This module does no I/O.
 //!
-//! [`probe_script`] collects facts on the machine, [`parse`] reads them, and [`check`] compares them with the
+//! [`probe_script`] collects facts on the machine, [`parse`] reads them, and [`check_requirements`] compares them with the
 //! requirements. [`elf_header`] tells which machines can run a binary (System V ABI, "Object Files").
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use raptor_model::version::is_newer;
-use raptor_model::{BUILD, ClusterId, Genesis, Timestamp};
+use raptor_model::{ClusterId, Genesis, RELEASE_VERSION, Timestamp};
 use serde_json::Value;
 
 use crate::binary;
@@ -30,7 +30,7 @@ const STATE_BYTES_MIN: u64 = 8 << 20;
 
 /// How the login user can run commands as root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Privilege {
+pub(crate) enum RootAccess {
     /// The login user is root.
     Root,
     /// sudo works without a password.
@@ -56,7 +56,7 @@ pub(crate) struct HostFacts {
     pub architecture: String,
     /// The machine's clock in seconds since the Unix epoch, if known.
     pub clock_s: Option<u64>,
-    pub privilege: Privilege,
+    pub privilege: RootAccess,
     /// The `ID` in os-release, such as `debian`.
     pub os_id: String,
     /// The `ID_LIKE` in os-release, split into words.
@@ -108,11 +108,11 @@ pub(crate) fn probe_script(layout: &InstallPaths) -> String {
     let services: Vec<String> = all_service_files(layout);
     format!(
         "log={}\nlibrary={}\nhome={}\ncommand={}\nbinary={}\nservice_files={}\n{}",
-        quote(&layout.log()),
-        quote(&layout.library()),
+        quote(&layout.provisioning_log()),
+        quote(&layout.install_directory()),
         quote(&layout.home()),
-        quote(&layout.command()),
-        quote(&layout.binary()),
+        quote(&layout.command_symlink()),
+        quote(&layout.active_binary()),
         quote(&services.join(" ")),
         include_str!("probe.sh")
     )
@@ -145,10 +145,10 @@ pub(crate) fn parse(output: &[u8]) -> Result<HostFacts, ProbeError> {
         architecture: text_of("architecture"),
         clock_s: word("clock_s").parse().ok(),
         privilege: match word("privilege") {
-            "root" => Privilege::Root,
-            "sudo" => Privilege::Sudo,
-            "password" => Privilege::SudoWithPassword,
-            _ => Privilege::None,
+            "root" => RootAccess::Root,
+            "sudo" => RootAccess::Sudo,
+            "password" => RootAccess::SudoWithPassword,
+            _ => RootAccess::None,
         },
         os_id: text_of("os_id"),
         os_like: word("os_like").split_whitespace().take(16).map(str::to_owned).collect(),
@@ -212,7 +212,7 @@ impl HostFacts {
     }
 
     /// Returns the words that a step's `when` list can match on this machine.
-    pub fn tags(&self) -> Vec<&str> {
+    pub fn when_tags(&self) -> Vec<&str> {
         let mut tags = vec![self.os_id.as_str(), self.architecture.as_str(), self.init.as_str()];
         tags.extend(self.os_like.iter().map(String::as_str));
         if let Some(package_manager) = &self.package_manager {
@@ -346,7 +346,7 @@ impl fmt::Display for HostProblem {
                 write!(formatter, "it is a member of another cluster ({cluster})")
             }
             Self::NewerRaptor { version } => {
-                write!(formatter, "it has raptor {version}, which is newer than {BUILD}")
+                write!(formatter, "it has raptor {version}, which is newer than {RELEASE_VERSION}")
             }
         }
     }
@@ -354,15 +354,15 @@ impl fmt::Display for HostProblem {
 
 /// Compares a machine with the requirements, and returns the warnings. If any problem is more than a warning,
 /// returns all problems as the error.
-pub(crate) fn check(
+pub(crate) fn check_requirements(
     facts: &HostFacts,
     needed: &Requirements,
 ) -> Result<Vec<HostProblem>, Vec<HostProblem>> {
     let mut problems = Vec::new();
     let user = || facts.user.clone();
     match facts.privilege {
-        Privilege::None => problems.push(HostProblem::NoRoot { user: user() }),
-        Privilege::SudoWithPassword if !needed.has_sudo_password => {
+        RootAccess::None => problems.push(HostProblem::NoRoot { user: user() }),
+        RootAccess::SudoWithPassword if !needed.has_sudo_password => {
             problems.push(HostProblem::SudoNeedsPassword { user: user() });
         }
         _ => {}
@@ -400,7 +400,7 @@ pub(crate) fn check(
     }
 
     let installed = facts.release.as_deref().and_then(|release| release.rsplit_once('-'));
-    if let Some((version, _)) = installed.filter(|(version, _)| is_newer(version, BUILD))
+    if let Some((version, _)) = installed.filter(|(version, _)| is_newer(version, RELEASE_VERSION))
         && needed.architecture.is_some()
         && !needed.force
     {
@@ -410,7 +410,7 @@ pub(crate) fn check(
     // Check this last. The caller fixes it by fetching another binary, which is pointless for a machine that
     // is rejected anyway.
     if let Some(own) = &needed.architecture
-        && own != binary::architecture(&facts.architecture)
+        && own != binary::normalise_architecture(&facts.architecture)
         && problems.iter().all(HostProblem::is_warning)
     {
         let found = facts.architecture.clone();
@@ -423,7 +423,7 @@ pub(crate) fn check(
 /// What the ELF header of a binary says about the machines that can run it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ElfHeader {
-    /// The architecture as [`binary::architecture`] names it, or `None` if it is unknown.
+    /// The architecture as [`binary::normalise_architecture`] names it, or `None` if it is unknown.
     pub architecture: Option<&'static str>,
     /// Whether the binary needs shared libraries.
     pub is_dynamic: bool,
@@ -483,7 +483,7 @@ mod tests {
     fn elf_header_gives_the_architecture_and_other_files_are_rejected() {
         let own = std::fs::read("/proc/self/exe").unwrap();
         let read = elf_header(&own).unwrap();
-        assert_eq!(read.architecture, Some(binary::architecture(std::env::consts::ARCH)));
+        assert_eq!(read.architecture, Some(binary::normalise_architecture(std::env::consts::ARCH)));
         let mut other = own;
         other[18..20].copy_from_slice(&183u16.to_le_bytes());
         assert_eq!(elf_header(&other).unwrap().architecture, Some("aarch64"));

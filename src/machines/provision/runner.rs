@@ -21,17 +21,19 @@ use tokio::sync::Notify;
 use crate::provision::install::{
     AgentSetup, Checkpoint, Leftover, Rollback, STARTUP_ERROR_KEY, release_name, rollback_actions,
 };
-use crate::provision::probe::{HostFacts, HostProblem, check, parse, probe_script};
+use crate::provision::probe::{HostFacts, HostProblem, check_requirements, parse, probe_script};
 use crate::provision::script::{
-    ProvisionStep, ScriptBuilder, ScriptReport, parse as parse_report, progress_title, steps,
-    undo_script,
+    ProvisionStep, ScriptBuilder, ScriptReport, applicable_steps, parse as parse_report,
+    progress_title, undo_script,
 };
 use crate::provision::service::{Service, service};
 use crate::provision::{
-    AgentSpec, InitResponse, ProvisionCause, ProvisionError, ProvisionSpec, Provisioned,
-    RaptorBinary,
+    AgentSpec, ProvisionCause, ProvisionError, ProvisionSpec, Provisioned, RaptorBinary,
+    RemoteAgentInitResponse,
 };
-use crate::ssh::{CommandOutput, FileContent, Host, HostError, Script, SshCause, Upload, Uploaded};
+use crate::ssh::{
+    CommandOutput, FileContent, Host, HostError, Script, SshCause, Upload, UploadOutcome,
+};
 
 /// The time that a script gets in addition to the timeouts of its steps.
 const SCRIPT_MARGIN: Duration = Duration::from_secs(120);
@@ -41,7 +43,7 @@ const PACKAGE_LOCK_TIMEOUT: Duration = Duration::from_secs(1000);
 
 /// One attempt to provision a machine. Repeating it is safe and fast.
 ///
-/// Call [`Self::begin`], [`Self::upload`], [`Self::install`], [`Self::start`] and [`Self::finish`] in this
+/// Call [`Self::begin`], [`Self::upload_binary`], [`Self::install`], [`Self::start_agent`] and [`Self::finish`] in this
 /// order. Before `start`, the caller adds the machine to the cluster. If any of this fails, [`Self::roll_back`]
 /// restores the machine.
 #[must_use = "finish it or roll it back"]
@@ -56,8 +58,8 @@ pub struct ProvisionRun<'a> {
     name: Name,
     checkpoint: Checkpoint,
     notes: Vec<String>,
-    /// The result of the upload that started during the probe, until [`Self::upload`] takes it.
-    upload_result: Option<Result<Uploaded, HostError>>,
+    /// The result of the upload that started during the probe, until [`Self::upload_binary`] takes it.
+    upload_result: Option<Result<UploadOutcome, HostError>>,
     /// Whether this run has actually transferred the binary.
     pub(super) uploaded: bool,
     /// Whether another command holds the provisioning lock on the machine.
@@ -92,7 +94,7 @@ async fn preflight(
         }
     })?;
 
-    match check(&facts, &spec.requirements) {
+    match check_requirements(&facts, &spec.requirements) {
         Ok(warnings) => Ok((facts, warnings)),
         Err(problems) => Err(failed(ProvisionCause::Unfit(problems))),
     }
@@ -135,7 +137,7 @@ impl<'a> ProvisionRun<'a> {
             None => progress,
         };
 
-        let steps = steps(&spec.modules, &facts)
+        let steps = applicable_steps(&spec.modules, &facts)
             .map_err(|error| ProvisionError::new(host, "checking", error))?;
         let requested = spec.join.as_ref().and_then(|join| join.init.get("name")?.as_str());
         let name = requested.and_then(|name| name.parse().ok());
@@ -159,13 +161,13 @@ impl<'a> ProvisionRun<'a> {
 
         if run.needs_early_upload() {
             run.progress.stage(host.name(), "copying raptor");
-            run.upload_result = early_upload.take().await;
+            run.upload_result = early_upload.allow_and_wait().await;
         }
         Ok(run)
     }
 
     /// Returns the name that was requested for the machine, or else the one derived from its hostname.
-    pub fn name(&self) -> &Name {
+    pub fn machine_name(&self) -> &Name {
         &self.name
     }
 
@@ -179,7 +181,7 @@ impl<'a> ProvisionRun<'a> {
     /// # Errors
     ///
     /// Fails if the transfer fails, for example because the machine's disk is full.
-    pub async fn upload(&mut self) -> Result<(), ProvisionError> {
+    pub async fn upload_binary(&mut self) -> Result<(), ProvisionError> {
         let Some(AgentSpec { binary, .. }) = &self.spec.join else { return Ok(()) };
         if self.upload_result.is_none() && self.is_installed(binary) {
             return Ok(());
@@ -217,7 +219,7 @@ impl<'a> ProvisionRun<'a> {
     pub async fn install(
         &mut self,
         new_cluster: Option<Value>,
-    ) -> Result<Option<InitResponse>, ProvisionError> {
+    ) -> Result<Option<RemoteAgentInitResponse>, ProvisionError> {
         if self.spec.join.is_none() && self.steps.is_empty() {
             return Ok(None);
         }
@@ -238,10 +240,10 @@ impl<'a> ProvisionRun<'a> {
             let mut init = join.init.clone();
             init.insert("name".to_owned(), Value::String(self.name.to_string()));
             init.insert("found".to_owned(), new_cluster.unwrap_or_default());
-            self.setup(join).install(&mut builder, &Value::Object(init));
+            self.setup(join).add_install_commands(&mut builder, &Value::Object(init));
         } else {
             // Flush now, because the script that starts the agent, and would flush, does not follow.
-            builder.flush();
+            builder.add_flush();
         }
 
         let report = self.script("provisioning", builder.finish()).await?;
@@ -266,11 +268,11 @@ impl<'a> ProvisionRun<'a> {
     ///
     /// Fails if the machine belongs to another cluster, if the service cannot be installed, or if the agent
     /// does not respond in time.
-    pub async fn start(&mut self, bootstrap: &Value) -> Result<(), ProvisionError> {
+    pub async fn start_agent(&mut self, bootstrap: &Value) -> Result<(), ProvisionError> {
         let Some(join) = &self.spec.join else { return Ok(()) };
 
         let mut builder = ScriptBuilder::new(&self.spec.layout);
-        self.setup(join).start(&mut builder, bootstrap, join.health_timeout);
+        self.setup(join).add_start_commands(&mut builder, bootstrap, join.health_timeout);
         self.checkpoint.starting = true;
         let report = self.script("starting", builder.finish()).await?;
         if let Some(note) = report.value("status").and_then(missing_interface_warning) {
@@ -295,7 +297,7 @@ impl<'a> ProvisionRun<'a> {
     /// Ends a successful run, and returns its warnings and a summary of its changes.
     pub fn finish(self) -> Provisioned {
         let machine = self.host.name();
-        let steps = self.applied();
+        let steps = self.started_step_titles();
         tracing::debug!(machine, uploaded = self.uploaded, ?steps, "provisioned");
         let applied = steps.iter().map(|step| format!("applied {step}"));
         let changes: Vec<String> = applied.chain(self.changes).collect();
@@ -304,7 +306,7 @@ impl<'a> ProvisionRun<'a> {
     }
 
     /// Returns the titles of the module steps that this run has started to apply.
-    pub(super) fn applied(&self) -> Vec<String> {
+    pub(super) fn started_step_titles(&self) -> Vec<String> {
         let applied = self.checkpoint.applied.iter();
         applied.filter_map(|index| self.steps.get(*index)).map(ProvisionStep::title).collect()
     }
@@ -313,8 +315,11 @@ impl<'a> ProvisionRun<'a> {
     pub async fn roll_back(self) -> Rollback {
         if self.is_busy {
             // Undo nothing, because the other command may rely on these changes.
-            let left =
-                self.applied().into_iter().map(|title| Leftover::ModuleStep { title }).collect();
+            let left = self
+                .started_step_titles()
+                .into_iter()
+                .map(|title| Leftover::ModuleStep { title })
+                .collect();
             return Rollback { left, ..Rollback::default() };
         }
 
@@ -348,7 +353,11 @@ impl<'a> ProvisionRun<'a> {
     }
 
     fn failure(&self, step: &str, cause: impl Into<ProvisionCause>) -> ProvisionError {
-        let log_path = if self.checkpoint.installing { Some(self.spec.layout.log()) } else { None };
+        let log_path = if self.checkpoint.installing {
+            Some(self.spec.layout.provisioning_log())
+        } else {
+            None
+        };
         ProvisionError { log_path, ..ProvisionError::new(self.host, step, cause) }
     }
 
@@ -392,7 +401,7 @@ impl<'a> ProvisionRun<'a> {
         let mut builder = ScriptBuilder::new(&self.spec.layout);
         let risky = self.steps[steps].iter().filter(|step| self.is_risky(step));
         let risky: Vec<ProvisionStep> = risky.cloned().collect();
-        let added = builder.add_confirmation(&self.spec.modules, &risky);
+        let added = builder.add_login_confirmation(&self.spec.modules, &risky);
         added.map_err(|error| self.failure("confirming", error))?;
         self.script("confirming", builder.finish()).await.map(drop)
     }
@@ -497,7 +506,7 @@ fn failure_cause(report: &ScriptReport, output: &CommandOutput) -> Option<Provis
 }
 
 /// The result of an early upload, or `None` if none was attempted.
-type UploadResult = Option<Result<Uploaded, HostError>>;
+type UploadResult = Option<Result<UploadOutcome, HostError>>;
 
 /// An upload of the raptor binary that runs during the probe. On a new machine it transfers at once. On other
 /// machines it only prepares the session, and waits for permission.
@@ -509,7 +518,7 @@ pub(super) struct SpeculativeUpload<'a> {
 
 impl<'a> SpeculativeUpload<'a> {
     /// Prepares the upload. It does nothing unless the login user is root, because the probe must first find
-    /// out how other users become root. No existing file is replaced before [`Self::take`].
+    /// out how other users become root. No existing file is replaced before [`Self::allow_and_wait`].
     pub(super) fn new(
         host: &'a dyn Host,
         spec: &'a ProvisionSpec,
@@ -541,7 +550,7 @@ impl<'a> SpeculativeUpload<'a> {
     }
 
     /// Allows the upload to change the machine, and waits until it has finished.
-    pub(super) async fn take(self) -> UploadResult {
+    pub(super) async fn allow_and_wait(self) -> UploadResult {
         self.permission.notify_one();
         match self.upload_result {
             Some(upload_result) => upload_result,
@@ -554,7 +563,7 @@ impl<'a> SpeculativeUpload<'a> {
 pub(super) fn binary_upload(spec: &ProvisionSpec, binary: &RaptorBinary, sudo: bool) -> Upload {
     Upload {
         source: FileContent::File(binary.path.clone()),
-        destination: spec.layout.release(&release_name(&binary.version, &binary.sha256)),
+        destination: spec.layout.release_binary(&release_name(&binary.version, &binary.sha256)),
         mode: 0o755,
         sha256: Some(binary.sha256.clone()),
         sudo,

@@ -46,11 +46,11 @@ impl ScriptBuilder {
         let text = format!(
             "root={}\nlibrary={}\nhome={}\ncommand={}\nbinary={}\nlog={}\n{}",
             quote(layout.root()),
-            quote(&layout.library()),
+            quote(&layout.install_directory()),
             quote(&layout.home()),
-            quote(&layout.command()),
-            quote(&layout.binary()),
-            quote(&layout.log()),
+            quote(&layout.command_symlink()),
+            quote(&layout.active_binary()),
+            quote(&layout.provisioning_log()),
             include_str!("prelude.sh")
         );
         Self { text }
@@ -63,7 +63,7 @@ impl ScriptBuilder {
     }
 
     /// Appends a command that writes a file, unless the file already has this content.
-    pub fn write_file(&mut self, path: &str, mode: u32, content: &str) {
+    pub fn add_write_file(&mut self, path: &str, mode: u32, content: &str) {
         let path = quote(path);
         let content = quote(content);
         self.add(&format!(
@@ -103,7 +103,7 @@ impl ScriptBuilder {
     /// Appends commands that tell the modules that a new login has succeeded, so that they keep their changes.
     /// If a module has already reverted its change, the check of one of the `steps` fails, and so does the
     /// script.
-    pub(crate) fn add_confirmation(
+    pub(crate) fn add_login_confirmation(
         &mut self,
         modules: &[ModuleInput],
         steps: &[ProvisionStep],
@@ -130,7 +130,7 @@ impl ScriptBuilder {
             self.add_files(module)?;
         }
         if !steps.is_empty() {
-            self.add(&format!("printf %s {} >\"$RAPTOR_TOOLS\"", quote(TOOLS)));
+            self.add(&format!("printf %s {} >\"$RAPTOR_TOOLS\"", quote(MODULE_SHELL_FUNCTIONS)));
         }
         Ok(())
     }
@@ -145,7 +145,7 @@ impl ScriptBuilder {
 
         let text = with_environment(module, &format!(". \"$RAPTOR_TOOLS\"\n{text}"));
         self.add(&format!("printf %s {} >\"$work/module\"", quote(&text)));
-        self.add(&format!("module {} {}", quote(name), module_stamp(module, steps)));
+        self.add(&format!("module {} {}", quote(name), module_fingerprint(module, steps)));
     }
 
     /// Appends the command that records the module `name` as installed, if that module has a check.
@@ -157,7 +157,7 @@ impl ScriptBuilder {
     ) {
         let module = modules.iter().find(|module| Some(&module.name) == name);
         if let Some(module) = module.filter(|module| module.check.is_some()) {
-            let stamp = module_stamp(module, steps);
+            let stamp = module_fingerprint(module, steps);
             self.add(&format!("module_done {} {stamp}", quote(&module.name)));
         }
     }
@@ -189,8 +189,8 @@ impl ScriptBuilder {
     }
 
     /// Appends commands that write all changes so far to disk, so that they survive a power cut.
-    pub(super) fn flush(&mut self) {
-        self.add(super::install::FLUSH);
+    pub(super) fn add_flush(&mut self) {
+        self.add(super::install::FLUSH_SHELL_FUNCTION);
         self.add("title 'writing to disk'\nmust flush \"$library\"");
     }
 
@@ -276,11 +276,11 @@ pub(crate) fn undo_script(layout: &InstallPaths, actions: &[UndoAction]) -> Stri
          RAPTOR_TOOLS=$(mktemp) && export RAPTOR_TOOLS && trap 'rm -f \"$RAPTOR_TOOLS\"' EXIT\n\
          printf %s {} >\"$RAPTOR_TOOLS\"\n",
         quote(layout.root()),
-        quote(&layout.library()),
+        quote(&layout.install_directory()),
         quote(&layout.home()),
-        quote(&layout.command()),
-        quote(&layout.binary()),
-        quote(TOOLS),
+        quote(&layout.command_symlink()),
+        quote(&layout.active_binary()),
+        quote(MODULE_SHELL_FUNCTIONS),
     );
     for (index, action) in actions.iter().enumerate() {
         let action = quote(&action.script);
@@ -296,7 +296,7 @@ pub(crate) fn undo_script(layout: &InstallPaths, actions: &[UndoAction]) -> Stri
 }
 
 /// The shell functions that the scripts of modules can call.
-pub(crate) const TOOLS: &str = include_str!("tools.sh");
+pub(crate) const MODULE_SHELL_FUNCTIONS: &str = include_str!("tools.sh");
 
 /// A step of a module, converted into complete scripts for one machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -321,11 +321,11 @@ impl ProvisionStep {
 
 /// Returns the steps of `modules` that apply to this machine, in order. Fails if a step has packages, but none
 /// for this machine's package manager.
-pub(crate) fn steps(
+pub(crate) fn applicable_steps(
     modules: &[ModuleInput],
     probe: &HostFacts,
 ) -> Result<Vec<ProvisionStep>, UnsupportedHostError> {
-    let tags = probe.tags();
+    let tags = probe.when_tags();
     let manager = probe.package_manager.as_deref().unwrap_or_default();
     let mut steps = Vec::new();
     for module in modules {
@@ -372,7 +372,7 @@ pub enum UnsupportedHostError {
 }
 
 /// Returns a hash over a module's check and all its `steps` for this machine.
-pub(crate) fn module_stamp(module: &ModuleInput, steps: &[ProvisionStep]) -> String {
+pub(crate) fn module_fingerprint(module: &ModuleInput, steps: &[ProvisionStep]) -> String {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 module");
     for part in steps.iter().filter(|step| step.module == module.name).map(|step| &step.stamp) {

@@ -90,7 +90,7 @@ pub(crate) fn all_service_files(layout: &InstallPaths) -> Vec<String> {
 
 /// Returns shell code that stops and removes each kind of service that is installed. Below a test directory, it
 /// never calls a real init system.
-pub(crate) fn remove_all_services(layout: &InstallPaths) -> String {
+pub(crate) fn remove_services_script(layout: &InstallPaths) -> String {
     let mut kinds = vec![supervised(layout)];
     if layout.is_real() {
         kinds.extend([systemd(layout), openrc(layout), runit(layout)]);
@@ -146,10 +146,10 @@ fn systemd(layout: &InstallPaths) -> Service {
          \n\
          [Install]\n\
          WantedBy=multi-user.target\n",
-        layout.binary(),
+        layout.active_binary(),
         home = layout.home()
     );
-    let path = layout.path("/etc/systemd/system/raptor.service");
+    let path = layout.under_root("/etc/systemd/system/raptor.service");
     let protection = protection_unit(layout);
     Service {
         prepare: tighten_sandbox(layout),
@@ -182,7 +182,7 @@ fn systemd(layout: &InstallPaths) -> Service {
 }
 
 /// The error message that [`restart_script`] prints if the machine has no service to restart.
-pub const NOT_INSTALLED: &str = "raptor is not installed there";
+pub const NOT_INSTALLED_MESSAGE: &str = "raptor is not installed there";
 
 /// Returns the systemd unit that blocks unencrypted traffic to members' addresses from early boot until the
 /// agent runs.
@@ -207,11 +207,11 @@ fn protection_unit(layout: &InstallPaths) -> ServiceFile {
          \n\
          [Install]\n\
          WantedBy=sysinit.target\n",
-        library = layout.library(),
+        library = layout.install_directory(),
         home = layout.home(),
-        binary = layout.binary(),
+        binary = layout.active_binary(),
     );
-    let path = layout.path("/etc/systemd/system/raptor-protect.service");
+    let path = layout.under_root("/etc/systemd/system/raptor-protect.service");
     ServiceFile { path, mode: 0o644, text }
 }
 
@@ -227,7 +227,7 @@ pub fn restart_script(layout: &InstallPaths) -> String {
          elif [ -e {openrc} ]; then rc-service raptor restart\n\
          elif [ -e {runit} ]; then sv restart raptor\n\
          elif [ -e {supervised} ]; then {supervised}\n\
-         else echo '{NOT_INSTALLED}' >&2; exit 1; fi\n"
+         else echo '{NOT_INSTALLED_MESSAGE}' >&2; exit 1; fi\n"
     )
 }
 
@@ -250,10 +250,10 @@ fn openrc(layout: &InstallPaths) -> Service {
          \tafter localmount net\n\
          \tbefore docker\n\
          }}\n",
-        layout.binary(),
+        layout.active_binary(),
         layout.home()
     );
-    let path = layout.path("/etc/init.d/raptor");
+    let path = layout.under_root("/etc/init.d/raptor");
     Service {
         prepare: String::new(),
         while_waiting: String::new(),
@@ -276,10 +276,10 @@ fn runit(layout: &InstallPaths) -> Service {
         "#!/bin/sh\n\
          exec 2>&1\n\
          exec {} --home {} agent supervise\n",
-        quote(&layout.binary()),
+        quote(&layout.active_binary()),
         quote(&layout.home())
     );
-    let path = layout.path("/etc/sv/raptor/run");
+    let path = layout.under_root("/etc/sv/raptor/run");
     let for_each_directory =
         "for place in /var/service /etc/service /etc/runit/runsvdir/default; do";
     Service {
@@ -295,7 +295,7 @@ fn runit(layout: &InstallPaths) -> Service {
         revive: "sv start raptor >/dev/null 2>&1 </dev/null 8>&-".to_owned(),
         remove: format!(
             "sv stop raptor || true; {for_each_directory} rm -f \"$place/raptor\"; done; rm -rf {}",
-            quote(&layout.path("/etc/sv/raptor"))
+            quote(&layout.under_root("/etc/sv/raptor"))
         ),
         files: vec![ServiceFile { path, mode: 0o755, text }],
     }
@@ -304,8 +304,8 @@ fn runit(layout: &InstallPaths) -> Service {
 /// Returns the service for machines without a supported init system: a script that starts raptor's own
 /// supervisor, and a cron entry that runs the script at boot.
 fn supervised(layout: &InstallPaths) -> Service {
-    let boot = format!("{}/boot", layout.library());
-    let binary = quote(&layout.binary());
+    let boot = format!("{}/boot", layout.install_directory());
+    let binary = quote(&layout.active_binary());
     let home = quote(&layout.home());
     let log = quote(&format!("{}/agent/agent.log", layout.home()));
     let boot_d = quote(&format!("{boot}.d"));
@@ -327,7 +327,7 @@ fn supervised(layout: &InstallPaths) -> Service {
     );
     let mut files = vec![ServiceFile { path: boot.clone(), mode: 0o755, text }];
     files.push(ServiceFile {
-        path: layout.path("/etc/cron.d/raptor"),
+        path: layout.under_root("/etc/cron.d/raptor"),
         mode: 0o644,
         text: format!("@reboot root {}\n", quote(&boot)),
     });
@@ -415,7 +415,7 @@ const WEAK_SANDBOX_NOTE: &str = "systemd cannot fully sandbox the agent here (22
                     a Proxmox or LXC container, set `nesting=1` and run `raptor slave` again";
 
 fn drop_in_directory(layout: &InstallPaths) -> String {
-    layout.path("/etc/systemd/system/raptor.service.d")
+    layout.under_root("/etc/systemd/system/raptor.service.d")
 }
 
 /// Returns the path of raptor's systemd drop-in. Its name sorts last, so it overrides other drop-ins.

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::provision::ProvisionCause;
 use crate::provision::tests::world::{FakeMachine, provision, step, suitable_probe_output};
-use crate::ssh::{CommandOutput, HostCall, HostResponse, MockHost, SshCause, Uploaded};
+use crate::ssh::{CommandOutput, HostCall, HostResponse, MockHost, SshCause, UploadOutcome};
 
 fn no_progress() -> Arc<dyn Progress> {
     Arc::new(NoProgress)
@@ -184,7 +184,7 @@ async fn provisioning_needs_four_sessions_and_ends_after_a_failed_probe() {
         "box",
         [
             message(&suitable_probe_output()),
-            HostResponse::Uploaded(Uploaded { skipped: false }),
+            HostResponse::Uploaded(UploadOutcome { skipped: false }),
             message(&init),
             message("@raptor end\n"),
         ],
@@ -255,7 +255,7 @@ fn snapshots_go_to_dockers_disk_only_if_it_is_much_larger_and_there_are_none_yet
             timeout() {{ echo /docker; }}
             df() {{ echo; case $2 in */docker) echo a {docker_size} 0 ;; *) echo b 100 0 ;; esac; }}
             {}",
-            super::install::PLACE_SNAPSHOTS
+            super::install::PLACE_SNAPSHOTS_SCRIPT
         );
         let status =
             std::process::Command::new("sh").args(["-c", &script]).current_dir(&root).status();

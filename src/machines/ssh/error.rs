@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raptor_model::SshDestination;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 
 const RAISE_TIMEOUT_HINT: &str =
     "to wait longer, run `raptor config set ssh.connect_timeout_ms 3m`";
@@ -282,10 +282,10 @@ fn with_message(message: &str) -> String {
 
 impl SshCause {
     /// Returns whether the host or a jump host has accepted none of the offered keys.
-    pub(crate) fn is_refusal(&self) -> bool {
+    pub(crate) fn is_key_rejected(&self) -> bool {
         match self {
             Self::LoginRefused { .. } => true,
-            Self::JumpHost { cause, .. } => cause.is_refusal(),
+            Self::JumpHost { cause, .. } => cause.is_key_rejected(),
             _ => false,
         }
     }
@@ -305,7 +305,7 @@ impl SshCause {
     }
 
     /// Returns whether the key of a jump host is not known yet.
-    pub(crate) fn is_unknown_jump(&self) -> bool {
+    pub(crate) fn is_jump_host_key_unknown(&self) -> bool {
         matches!(self, Self::JumpHost { cause, .. } if matches!(**cause, Self::HostKeyUnknown))
     }
 
@@ -395,10 +395,10 @@ impl SshCause {
                  (PermitRootLogin), use a user with sudo"
             ),
             Self::KeyLocked { file } => {
-                format!("unlock the key with `ssh-add {}`", hint_argument(file.display()))
+                format!("unlock the key with `ssh-add {}`", quote_for_hint(file.display()))
             }
             Self::KeyUnprotected { file } => {
-                format!("make the key private with `chmod 600 {}`", hint_argument(file.display()))
+                format!("make the key private with `chmod 600 {}`", quote_for_hint(file.display()))
             }
             Self::TooManyKeys => {
                 "pass the right key with -i KEY, so that ssh tries no other keys".to_owned()

@@ -68,7 +68,7 @@ pub trait Host: Send + Sync {
     ///
     /// Fails if the source cannot be read, if the destination cannot be written, or if the transfer stalls or
     /// damages the file.
-    async fn upload(&self, upload: Upload) -> Result<Uploaded, HostError>;
+    async fn upload(&self, upload: Upload) -> Result<UploadOutcome, HostError>;
 
     /// Runs one command, and connects its standard input and output to the returned stream.
     ///
@@ -224,7 +224,7 @@ impl Upload {
 
 /// The result of a successful [`Upload`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Uploaded {
+pub struct UploadOutcome {
     /// Whether the host already had an identical file, so that nothing was sent.
     pub skipped: bool,
 }
@@ -269,7 +269,7 @@ const PIPE_BYTES: usize = 1024 * 1024;
 /// The raw streams and the exit status of one session on a host.
 pub(crate) struct Channel {
     /// The session's standard input. Closing it tells the host that the caller has gone.
-    pub(crate) stdin: Input,
+    pub(crate) stdin: SessionInput,
     pub(crate) stdout: Box<dyn AsyncRead + Send + Unpin>,
     pub(crate) stderr: Box<dyn AsyncRead + Send + Unpin>,
     /// The exit status, which is 128 + N for signal N. It resolves after both outputs have closed.
@@ -277,13 +277,13 @@ pub(crate) struct Channel {
 }
 
 /// The standard input of a session.
-pub(crate) enum Input {
+pub(crate) enum SessionInput {
     /// A pipe, which the kernel can fill directly from a file.
     Pipe(pipe::Sender),
     Other(Box<dyn AsyncWrite + Send + Unpin>),
 }
 
-impl Input {
+impl SessionInput {
     fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Send + Unpin)> {
         match self {
             Self::Pipe(pipe) => Pin::new(pipe),
@@ -292,7 +292,7 @@ impl Input {
     }
 }
 
-impl AsyncWrite for Input {
+impl AsyncWrite for SessionInput {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -29,7 +29,7 @@ impl InstallPaths {
     /// Returns the command that runs `raptor agent VERB` with the installed binary and the machine's home
     /// directory.
     pub fn agent_command(&self, verb: &str, needs_sudo: bool) -> Command {
-        let binary = self.binary();
+        let binary = self.active_binary();
         let home = self.home();
         let mut command = Command::new([binary.as_str(), "--home", home.as_str(), "agent", verb]);
         command.sudo = needs_sudo;
@@ -37,49 +37,49 @@ impl InstallPaths {
     }
 
     /// Returns the directory that holds the installed releases, the `current` symlink and the boot script.
-    pub fn library(&self) -> String {
-        self.path("/usr/local/lib/raptor")
+    pub fn install_directory(&self) -> String {
+        self.under_root("/usr/local/lib/raptor")
     }
 
     /// Returns the path of the `raptor` command for users, which is a symlink to the active binary.
-    pub fn command(&self) -> String {
-        self.path("/usr/local/bin/raptor")
+    pub fn command_symlink(&self) -> String {
+        self.under_root("/usr/local/bin/raptor")
     }
 
     /// Returns the path of the binary of the active release.
-    pub fn binary(&self) -> String {
-        format!("{}/current/raptor", self.library())
+    pub fn active_binary(&self) -> String {
+        format!("{}/current/raptor", self.install_directory())
     }
 
     /// Returns the path of the binary of the given release.
-    pub fn release(&self, release: &str) -> String {
-        format!("{}/releases/{release}/raptor", self.library())
+    pub fn release_binary(&self, release: &str) -> String {
+        format!("{}/releases/{release}/raptor", self.install_directory())
     }
 
     /// Returns the home directory of the machine's agent.
     pub fn home(&self) -> String {
-        self.path("/var/lib/raptor")
+        self.under_root("/var/lib/raptor")
     }
 
     /// Returns the path of the sudoers file that lets login users reach the agent without a password. Its name
     /// sorts last, because sudo follows the last matching rule.
-    pub fn agent_access_rules(&self) -> String {
-        self.path("/etc/sudoers.d/zz-raptor")
+    pub fn sudoers_file(&self) -> String {
+        self.under_root("/etc/sudoers.d/zz-raptor")
     }
 
-    /// Returns the path of a file that exists whenever [`Self::agent_access_rules`] does. Unlike the sudoers
+    /// Returns the path of a file that exists whenever [`Self::sudoers_file`] does. Unlike the sudoers
     /// directory, its directory is accessible to all users.
-    pub fn agent_access_marker(&self) -> String {
-        format!("{}/agent-access", self.library())
+    pub fn sudoers_marker_file(&self) -> String {
+        format!("{}/agent-access", self.install_directory())
     }
 
     /// Returns the path of the provisioning log.
-    pub fn log(&self) -> String {
-        self.path("/var/log/raptor/provision.log")
+    pub fn provisioning_log(&self) -> String {
+        self.under_root("/var/log/raptor/provision.log")
     }
 
     /// Returns the absolute `path`, moved below the root directory.
-    pub fn path(&self, path: &str) -> String {
+    pub fn under_root(&self, path: &str) -> String {
         format!("{}{path}", self.root)
     }
 }

@@ -17,7 +17,7 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 
 use crate::ssh::error::SshCause;
-use crate::ssh::known_hosts::configured_keys;
+use crate::ssh::known_hosts::configured_identity_files;
 use crate::ssh::openssh::new_socket_path;
 use crate::ssh::target::SshTarget;
 
@@ -52,7 +52,7 @@ impl SecretFile {
     ///
     /// Fails if the file cannot be created or written.
     pub fn new(text: &str) -> io::Result<Self> {
-        Self::on(Platform::OWN, text)
+        Self::on(Platform::CURRENT, text)
     }
 
     fn on(platform: Platform, text: &str) -> io::Result<Self> {
@@ -92,8 +92,8 @@ pub type PassphraseCallback = fn(&Path);
 ///
 /// This does nothing on macOS, where the unlocked key would be written to disk. Errors there recommend
 /// `ssh-add` instead.
-pub fn ask_at_terminal(announce: PassphraseCallback) {
-    if Platform::OWN == Platform::Linux {
+pub fn allow_passphrase_prompts(announce: PassphraseCallback) {
+    if Platform::CURRENT == Platform::Linux {
         let _set_before = ANNOUNCE.set(announce);
     }
 }
@@ -186,7 +186,7 @@ async fn only_locked_key(target: &SshTarget) -> Option<PathBuf> {
 async fn key_files(target: &SshTarget) -> Vec<PathBuf> {
     let mut key_files = match &target.identity_file {
         Some(file) => vec![file.clone()],
-        None => configured_keys(target).await,
+        None => configured_identity_files(target).await,
     };
     key_files.truncate(KEYS_MAX);
     key_files

@@ -77,7 +77,7 @@ impl KnownHosts {
     /// # Errors
     ///
     /// Fails if either cannot be created.
-    pub fn prepare(&self) -> io::Result<()> {
+    pub fn create_if_missing(&self) -> io::Result<()> {
         if let Some(directory) = self.path.parent() {
             create_directory(directory).map_err(|error| error.source)?;
         }
@@ -94,7 +94,7 @@ impl KnownHosts {
 
     /// Rewrites the file atomically, under a lock, if `edit` changes it.
     fn change(&self, edit: impl FnOnce(&str) -> String) -> io::Result<()> {
-        self.prepare()?;
+        self.create_if_missing()?;
         let lock = open_or_create(&self.lock_file())?;
         File::lock(&lock)?;
         let before = self.read()?;
@@ -144,7 +144,7 @@ fn without_host(text: &str, name: &str) -> String {
 pub(crate) async fn known_keys(target: &SshTarget) -> Vec<String> {
     let name = match &target.host_key_alias {
         Some(alias) => alias.clone(),
-        None => configured_name(target).await.unwrap_or_else(|| target.key_name()),
+        None => configured_name(target).await.unwrap_or_else(|| target.known_hosts_name()),
     };
 
     // Names in raptor's own file are not hashed. ssh writes them in lower case.
@@ -171,7 +171,8 @@ pub(crate) async fn known_keys(target: &SshTarget) -> Vec<String> {
 /// Returns the jump hosts that the user's `ssh_config` sets for `target`, in the order in which they are
 /// passed. A `ProxyCommand` is returned as one descriptive entry.
 pub(crate) async fn configured_jumps(target: &SshTarget) -> Vec<String> {
-    let Some(config) = stdout_of(Command::new("ssh").args(target.query_arguments())).await else {
+    let Some(config) = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await
+    else {
         return Vec::new();
     };
     if let Some(jumps) = value_in(&config, "proxyjump").filter(|jumps| jumps != "none") {
@@ -211,7 +212,7 @@ pub(crate) async fn jumps_to_record(target: &SshTarget) -> Vec<SshDestination> {
 
 /// Returns the user name and the port that ssh uses for `target`, taking the user's `ssh_config` into account.
 pub(crate) async fn configured_login(target: &SshTarget) -> (Option<String>, Option<u16>) {
-    let config = stdout_of(Command::new("ssh").args(target.query_arguments())).await;
+    let config = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await;
     let (user, port) = login_in(&config.unwrap_or_default());
     let destination = &target.destination;
     (destination.user.clone().or(user), destination.port.or(port))
@@ -220,7 +221,7 @@ pub(crate) async fn configured_login(target: &SshTarget) -> (Option<String>, Opt
 /// Returns the destination of `target` with the user name, host name and port from this user's `ssh_config`.
 /// The result also works on hosts that lack this configuration.
 pub async fn resolved_destination(target: &SshTarget) -> SshDestination {
-    let config = stdout_of(Command::new("ssh").args(target.query_arguments())).await;
+    let config = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await;
     let config = config.unwrap_or_default();
     let (user, port) = login_in(&config);
 
@@ -237,8 +238,8 @@ fn login_in(config: &str) -> (Option<String>, Option<u16>) {
 }
 
 /// Returns the existing private key files that ssh offers to `target`.
-pub(crate) async fn configured_keys(target: &SshTarget) -> Vec<PathBuf> {
-    let config = stdout_of(Command::new("ssh").args(target.query_arguments())).await;
+pub(crate) async fn configured_identity_files(target: &SshTarget) -> Vec<PathBuf> {
+    let config = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await;
     let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
     let config = config.unwrap_or_default();
     let lines = config.lines().filter_map(|line| line.strip_prefix("identityfile "));
@@ -258,7 +259,7 @@ fn value_in(config: &str, key: &str) -> Option<String> {
 /// Returns the name under which ssh looks up the host key of `target`. The user's `ssh_config` may change that
 /// name.
 async fn configured_name(target: &SshTarget) -> Option<String> {
-    let config = stdout_of(Command::new("ssh").args(target.query_arguments())).await?;
+    let config = stdout_of(Command::new("ssh").args(target.print_config_arguments())).await?;
     host_key_name_in(&config)
 }
 

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use tokio::process;
 
 use crate::ssh::error::SshCause;
-use crate::ssh::host::{Channel, Input, Transport};
+use crate::ssh::host::{Channel, SessionInput, Transport};
 use crate::ssh::session::stream_error;
 use crate::ssh::session_runner::{SessionHost, SessionRunner};
 use crate::ssh::sudo::SudoAuth;
@@ -86,7 +86,7 @@ impl Transport for LocalHost {
             Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()))
         };
         Ok(Channel {
-            stdin: Input::Other(Box::new(stdin)),
+            stdin: SessionInput::Other(Box::new(stdin)),
             stdout: Box::new(stdout),
             stderr: Box::new(stderr),
             status: Box::pin(status),

@@ -8,7 +8,7 @@ use raptor_sys::sync::lock;
 
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{
-    BoxedStream, Command, CommandOutput, FileContent, Host, Script, Upload, Uploaded,
+    BoxedStream, Command, CommandOutput, FileContent, Host, Script, Upload, UploadOutcome,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(crate) enum HostCall {
 #[derive(Debug)]
 pub(crate) enum HostResponse {
     Output(CommandOutput),
-    Uploaded(Uploaded),
+    Uploaded(UploadOutcome),
     Fails(SshCause),
 }
 
@@ -90,7 +90,7 @@ impl Host for MockHost {
         Ok(output)
     }
 
-    async fn upload(&self, upload: Upload) -> Result<Uploaded, HostError> {
+    async fn upload(&self, upload: Upload) -> Result<UploadOutcome, HostError> {
         if let Some(permission) = &upload.permission {
             permission.notified().await;
         }

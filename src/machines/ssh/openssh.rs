@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::ssh::error::{HostError, SshCause};
-use crate::ssh::host::{self, Channel, Input, Transport};
+use crate::ssh::host::{self, Channel, SessionInput, Transport};
 use crate::ssh::keys::{locked_key_error, previously_unlocked, unlock};
 use crate::ssh::known_hosts::{KnownHosts, configured_jumps, jumps_to_record, known_keys};
 use crate::ssh::parent_death::spawn_tied;
@@ -31,8 +31,8 @@ use crate::ssh::session::stream_error;
 use crate::ssh::session_runner::{
     SessionHost, SessionLimit, SessionRunner, acquire_handshake_permit,
 };
-use crate::ssh::shell::{line_for_waiting, waiting_command};
-use crate::ssh::stderr_parser::{SshAttempt, classify, detail_of, mentions_proxy_pipe};
+use crate::ssh::shell::{spare_session_command, spare_session_input};
+use crate::ssh::stderr_parser::{SshAttempt, classify, mentions_proxy_pipe, summarise_stderr};
 use crate::ssh::target::SshTarget;
 
 /// How often a connection is retried if sshd drops it before the login.
@@ -78,7 +78,7 @@ impl OpenSshHost {
             };
             match &cause {
                 // ssh does not apply our options to the jump hosts in `ssh_config`.
-                _ if cause.is_unknown_jump() && target.via.is_empty() => {
+                _ if cause.is_jump_host_key_unknown() && target.via.is_empty() => {
                     target.via = jumps_to_record(&target).await;
                     if target.via.is_empty() {
                         return Err(HostError::new(&target.name, "connecting", cause));
@@ -147,8 +147,8 @@ impl Connection {
     async fn open(target: &SshTarget) -> Result<Self, SshCause> {
         let known = KnownHosts::new(&target.known_hosts);
         let prepared = match target.host_keys.as_slice() {
-            [] => known.prepare(),
-            keys => known.set(&target.key_name(), keys),
+            [] => known.create_if_missing(),
+            keys => known.set(&target.known_hosts_name(), keys),
         };
         prepared
             .map_err(|source| SshCause::LocalFile { path: target.known_hosts.clone(), source })?;
@@ -175,7 +175,7 @@ impl Connection {
         {
             return Ok(channel);
         }
-        self.opener.clone().open(waiting_command()).await
+        self.opener.clone().open(spare_session_command()).await
     }
 
     fn spares(&self) -> MutexGuard<'_, Vec<SpareSession>> {
@@ -185,12 +185,12 @@ impl Connection {
 
 /// Starts a master process for `target`. Retries if a busy host drops the connection, and once with a longer
 /// timeout if the host seems slow.
-async fn start_master(target: &SshTarget) -> Result<Master, SshCause> {
+async fn start_master(target: &SshTarget) -> Result<MasterProcess, SshCause> {
     let mut target = target.clone();
     let mut retries = 0;
     loop {
         let permit = acquire_handshake_permit(&target.via).await;
-        match Master::start(&target).await {
+        match MasterProcess::start(&target).await {
             // ssh has one timeout for a host that is off and for a slow one, so only its error tells them apart.
             Err(cause)
                 if cause.may_be_slow_login() && target.stall_timeout() < target.login_timeout =>
@@ -213,12 +213,12 @@ struct SessionFactory {
     /// The client for the master's control socket. It has no connection of its own.
     session: Arc<Session>,
     sessions: SessionLimit,
-    master: Arc<Master>,
+    master: Arc<MasterProcess>,
     target: Arc<SshTarget>,
 }
 
 impl SessionFactory {
-    fn new(master: Master, target: Arc<SshTarget>) -> Self {
+    fn new(master: MasterProcess, target: Arc<SshTarget>) -> Self {
         let socket: Box<Path> = master.socket().into();
         let session = Arc::new(Session::resume_mux(socket, None));
         Self { session, sessions: SessionLimit::new(), master: Arc::new(master), target }
@@ -265,7 +265,7 @@ impl SessionFactory {
             }
         };
         Ok(Channel {
-            stdin: Input::Pipe(pipe),
+            stdin: SessionInput::Pipe(pipe),
             stdout: Box::new(stdout),
             stderr: Box::new(stderr),
             status: Box::pin(status),
@@ -276,7 +276,7 @@ impl SessionFactory {
 #[async_trait]
 impl Transport for Connection {
     async fn open(&self, command_line: String) -> Result<Channel, SshCause> {
-        let Some(line) = line_for_waiting(&command_line) else {
+        let Some(line) = spare_session_input(&command_line) else {
             return self.opener.clone().open(command_line).await;
         };
         let mut channel = self.any_session().await?;
@@ -286,13 +286,14 @@ impl Transport for Connection {
     }
 
     fn prewarm(&self, sessions: usize) {
-        let opened = (0..sessions).map(|_| spawn(self.opener.clone().open(waiting_command())));
+        let opened =
+            (0..sessions).map(|_| spawn(self.opener.clone().open(spare_session_command())));
         self.spares().extend(opened);
     }
 }
 
 /// Converts the `error` of a session into its cause, and checks whether the whole connection is lost.
-async fn session_failure(master: &Master, error: openssh::Error) -> SshCause {
+async fn session_failure(master: &MasterProcess, error: openssh::Error) -> SshCause {
     let reason = std::error::Error::source(&error).map(|source| format!(": {source}"));
     let detail = format!("{error}{}", reason.unwrap_or_default());
     // Match the message of ssh's master process, because its protocol has no code for this failure.
@@ -311,7 +312,7 @@ async fn session_failure(master: &Master, error: openssh::Error) -> SshCause {
 }
 
 /// A running `ssh -M` process. Dropping it kills the process and all its sessions.
-struct Master {
+struct MasterProcess {
     child: Mutex<Child>,
     socket: PathBuf,
     stderr: Arc<Mutex<Vec<u8>>>,
@@ -319,7 +320,7 @@ struct Master {
     collector: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Master {
+impl MasterProcess {
     /// Connects and waits until sessions can be opened.
     async fn start(target: &SshTarget) -> Result<Self, SshCause> {
         let started = Self::launch(target).await?;
@@ -366,7 +367,7 @@ impl Master {
     }
 
     async fn disconnected(&self) -> SshCause {
-        SshCause::Disconnected { detail: detail_of(&self.collected_stderr().await) }
+        SshCause::Disconnected { detail: summarise_stderr(&self.collected_stderr().await) }
     }
 
     /// Waits until the control socket exists. Returns `false` if the process exits first.
@@ -402,14 +403,14 @@ async fn connect_failure(target: &SshTarget, stderr: &str) -> SshCause {
     let attempt = SshAttempt { jumps, connect_timeout: target.stall_timeout() };
     match classify(stderr, &attempt) {
         // A locked key that ssh could not offer is the more likely cause.
-        cause if cause.is_refusal() && target.secret_key.is_none() => {
+        cause if cause.is_key_rejected() && target.secret_key.is_none() => {
             locked_key_error(target).await.unwrap_or(cause)
         }
         cause => cause,
     }
 }
 
-impl Drop for Master {
+impl Drop for MasterProcess {
     fn drop(&mut self) {
         let mut child = lock(&self.child);
         let _ = child.kill();
@@ -497,8 +498,9 @@ fn control_directory_in(shared: &Path, user: u32) -> PathBuf {
         entry.file_name().to_string_lossy().starts_with(&prefix)
             && owner(&entry.path()) == Some((user, true))
     });
-    let random =
-        || shared.join(format!("{prefix}{:x}", clock::random().map_or(0, u64::from_le_bytes)));
+    let random = || {
+        shared.join(format!("{prefix}{:x}", clock::random_bytes().map_or(0, u64::from_le_bytes)))
+    };
     earlier.map_or_else(random, |entry| entry.path())
 }
 

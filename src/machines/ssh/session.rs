@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::Sleep;
 
 use crate::ssh::error::SshCause;
-use crate::ssh::host::{Channel, CommandOutput, Input, LineObserver};
+use crate::ssh::host::{Channel, CommandOutput, LineObserver, SessionInput};
 use crate::ssh::shell::{Elevation, OutputMark};
 use crate::ssh::stderr_parser::{FailedLogin, classify_failed_login, first_line};
 
@@ -32,7 +32,7 @@ const READ_BYTES: usize = 8 * 1024;
 
 /// One running command on a host, with its streams and its exit status.
 pub(crate) struct Session {
-    pub(crate) stdin: Input,
+    pub(crate) stdin: SessionInput,
     pub(crate) stdout: MarkedOutput,
     stderr_reader: StderrReader,
     stderr: Option<SessionOutput>,
@@ -80,10 +80,10 @@ impl Session {
     }
 
     /// Waits until the login shell, and sudo if it is used, have started the command.
-    pub(crate) async fn started(&mut self) -> Result<(), SshCause> {
+    pub(crate) async fn wait_until_started(&mut self) -> Result<(), SshCause> {
         poll_fn(|context| self.stdout.poll_mark(context)).await.map_err(stream_error)?;
         if !self.stdout.has_seen_mark {
-            poll_fn(|context| self.poll_end(context)).await?;
+            poll_fn(|context| self.poll_exit(context)).await?;
         }
         Ok(())
     }
@@ -104,7 +104,7 @@ impl Session {
 
     /// Polls for the exit status and the standard error of the command. This replaces [`Self::finish`] for
     /// callers that have read standard output themselves.
-    pub(crate) fn poll_end(
+    pub(crate) fn poll_exit(
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<CommandOutput, SshCause>> {

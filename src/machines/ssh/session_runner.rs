@@ -18,8 +18,8 @@ use zeroize::Zeroizing;
 
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{
-    BoxedStream, Command, CommandOutput, Host, Input, LineObserver, Script, Transport, Upload,
-    Uploaded,
+    BoxedStream, Command, CommandOutput, Host, LineObserver, Script, SessionInput, Transport,
+    Upload, UploadOutcome,
 };
 use crate::ssh::session::Session;
 use crate::ssh::shell::{
@@ -91,7 +91,7 @@ impl<T: SessionHost> Host for T {
         self.test_new_connection().await
     }
 
-    async fn upload(&self, file: Upload) -> Result<Uploaded, HostError> {
+    async fn upload(&self, file: Upload) -> Result<UploadOutcome, HostError> {
         upload(self.runner(), file).await
     }
 
@@ -142,20 +142,20 @@ impl SessionRunner<'_> {
     ) -> Result<BoxedStream, HostError> {
         let step = format!("running {}", argv.first().map_or("nothing", String::as_str));
         let work = async {
-            let session = self.open(&bridge_program(&argv)?, sudo).await?;
+            let session = self.start_session(&bridge_program(&argv)?, sudo).await?;
             Ok(Box::new(SessionStream { session, has_ended: false }) as BoxedStream)
         };
         work.await.map_err(|cause| HostError::new(self.machine, step, cause))
     }
 
     async fn connect_to_agent(self, sudo: bool) -> Result<BoxedStream, SshCause> {
-        let mut session = self.open(&agent_bridge(), sudo).await?;
-        session.started().await?;
+        let mut session = self.start_session(&agent_bridge(), sudo).await?;
+        session.wait_until_started().await?;
         Ok(Box::new(SessionStream { session, has_ended: false }))
     }
 
     /// Starts a command. On a terminal, this asks for the sudo password if the host needs one.
-    pub(crate) async fn open(
+    pub(crate) async fn start_session(
         self,
         program: &MarkedProgram,
         sudo: bool,
@@ -165,7 +165,7 @@ impl SessionRunner<'_> {
         }
 
         loop {
-            let attempt = self.sudo.attempt(self.login);
+            let attempt = self.sudo.password_to_try(self.login);
             let mut session = self.start(program, Some(&attempt)).await?;
             // Without a prompt, do not wait for the start. That costs a round trip, and the caller gets the
             // same error when it reads.
@@ -173,8 +173,10 @@ impl SessionRunner<'_> {
                 return Ok(session);
             }
 
-            let Err(cause) = session.started().await else { return Ok(session) };
-            if !cause.needs_sudo_password() || !self.sudo.ask(self.login, &attempt) {
+            let Err(cause) = session.wait_until_started().await else { return Ok(session) };
+            if !cause.needs_sudo_password()
+                || !self.sudo.ask_for_another_password(self.login, &attempt)
+            {
                 return Err(cause);
             }
         }
@@ -229,7 +231,7 @@ impl SessionRunner<'_> {
         observer: Option<&LineObserver>,
     ) -> Result<CommandOutput, SshCause> {
         // The timeout starts after this, because the user may be typing a password.
-        let mut session = self.open(&guarded_program(program.len()), sudo).await?;
+        let mut session = self.start_session(&guarded_program(program.len()), sudo).await?;
 
         let work = async {
             // Ignore write errors, because the exit status explains an early exit better than a broken pipe
@@ -272,7 +274,7 @@ impl SessionStream {
         if self.has_ended {
             return Poll::Ready(Ok(()));
         }
-        let ended = std::task::ready!(self.session.poll_end(context));
+        let ended = std::task::ready!(self.session.poll_exit(context));
         self.has_ended = true;
         let cause = match ended {
             Ok(output) if output.status == 0 => None,
@@ -313,7 +315,7 @@ impl AsyncWrite for SessionStream {
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Replace the pipe, because it closes only when it is dropped. Shutting it down does nothing.
         let flushed = std::task::ready!(Pin::new(&mut self.session.stdin).poll_shutdown(context));
-        self.session.stdin = Input::Other(Box::new(tokio::io::sink()));
+        self.session.stdin = SessionInput::Other(Box::new(tokio::io::sink()));
         Poll::Ready(flushed)
     }
 }

@@ -242,8 +242,8 @@ impl MarkedProgram {
         format!(
             "if test -e {marker} && sudo -n {binary} --version >/dev/null 2>&1 </dev/null; then \
              exec sh -c {bridge} sudo -n {arguments}; fi; ",
-            marker = paths.agent_access_marker(),
-            binary = paths.binary(),
+            marker = paths.sudoers_marker_file(),
+            binary = paths.active_binary(),
             bridge = quote_all(&[self.text, &mark.0]),
             arguments = quote_all(&self.arguments),
         )
@@ -274,13 +274,13 @@ impl MarkedProgram {
 }
 
 /// Returns the command for a session that receives its real command line later, on standard input.
-pub(crate) fn waiting_command() -> String {
+pub(crate) fn spare_session_command() -> String {
     WAITING.to_owned()
 }
 
-/// Returns the input that makes a [`waiting_command`] session run `command_line`. Returns `None` if the command has
+/// Returns the input that makes a [`spare_session_command`] session run `command_line`. Returns `None` if the command has
 /// several lines or is not ASCII, because shells read such input differently.
-pub(crate) fn line_for_waiting(command_line: &str) -> Option<String> {
+pub(crate) fn spare_session_input(command_line: &str) -> Option<String> {
     let is_plain = command_line.is_ascii() && !command_line.contains(['\n', '\0']);
     if !is_plain {
         return None;

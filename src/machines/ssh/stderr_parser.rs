@@ -96,7 +96,7 @@ fn classify_direct(stderr: &str, connect_timeout: Duration) -> SshCause {
     let greeting = between(stderr, "banner line 0: ", "\n").map(str::trim);
     let text = meaningful_lines(stderr).collect::<Vec<_>>().join("\n");
     let has = |part: &str| text.contains(part);
-    let detail = || detail_of(&text);
+    let detail = || summarise_stderr(&text);
 
     if let Some(cause) = classify_key_error(&text) {
         return cause;
@@ -190,7 +190,7 @@ fn between<'text>(text: &'text str, start: &str, end: &str) -> Option<&'text str
 }
 
 /// Returns the error output of `ssh` as one shortened line, without debug messages.
-pub(crate) fn detail_of(stderr: &str) -> String {
+pub(crate) fn summarise_stderr(stderr: &str) -> String {
     let text = meaningful_lines(stderr).collect::<Vec<_>>().join("; ");
     let text = text.strip_prefix("ssh: ").unwrap_or(&text);
     match text.char_indices().nth(DETAIL_LENGTH_MAX) {
@@ -372,14 +372,14 @@ mod tests {
         let end = "Host key verification failed.\r\nkex_exchange_identification: Connection closed by \
             remote host\r\nConnection closed by UNKNOWN port 65535\r\n";
         let unknown = classify(end, &attempt(Some("root@jump")));
-        assert!(unknown.is_unknown_jump(), "{unknown:?}");
+        assert!(unknown.is_jump_host_key_unknown(), "{unknown:?}");
         assert!(!unknown.hint("box").contains("pretending"), "{}", unknown.hint("box"));
         let changed = format!(
             "@ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @\r\n\
              Offending ED25519 key in /k:3\r\n{end}"
         );
         let changed = classify(&changed, &attempt(Some("root@jump")));
-        assert!(!changed.is_unknown_jump() && changed.hint("box").contains("pretending"));
+        assert!(!changed.is_jump_host_key_unknown() && changed.hint("box").contains("pretending"));
     }
 
     #[test]

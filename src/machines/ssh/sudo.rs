@@ -75,20 +75,20 @@ impl SudoAuth {
 
     /// Returns whether a password for `login` is known without asking.
     pub fn has_password(&self, login: &str) -> bool {
-        self.attempt(login).password.is_some()
+        self.password_to_try(login).password.is_some()
     }
 
     pub(crate) fn has_password_for_all(&self) -> bool {
         self.for_all.is_some()
     }
 
-    pub(crate) fn attempt(&self, login: &str) -> SudoAttempt {
+    pub(crate) fn password_to_try(&self, login: &str) -> SudoAttempt {
         let typed = lock(&self.typed).by_login.get(login).cloned();
         typed.unwrap_or_else(|| SudoAttempt { password: self.for_all.clone(), number: 0 })
     }
 
     /// Asks the user for another password after the attempt `failed`. Returns `false` if there is none to try.
-    pub(crate) fn ask(&self, login: &str, failed: &SudoAttempt) -> bool {
+    pub(crate) fn ask_for_another_password(&self, login: &str, failed: &SudoAttempt) -> bool {
         let Some(prompt) = self.prompt else { return false };
 
         // The lock is held during the prompt, because there is only one terminal.

@@ -87,7 +87,7 @@ impl SshTarget {
     }
 
     /// Returns the name of the host in `known_hosts`: its alias, or else `host` or `[host]:port`.
-    pub fn key_name(&self) -> String {
+    pub fn known_hosts_name(&self) -> String {
         let host = &self.destination.host;
         match (&self.host_key_alias, self.destination.port) {
             (Some(alias), _) => alias.clone(),
@@ -119,7 +119,7 @@ impl SshTarget {
 
     /// Returns an `ssh` command for interactive use, which logs in with the same keys and trusts the same host
     /// keys.
-    pub fn command_line(&self) -> Vec<String> {
+    pub fn interactive_command(&self) -> Vec<String> {
         let mut options = vec![known_hosts_option(&self.known_hosts, self.host_keys.is_empty())];
         options.extend(self.options.iter().cloned().chain(self.own_options()));
         let mut words = vec!["ssh".to_owned()];
@@ -130,7 +130,7 @@ impl SshTarget {
     }
 
     /// Returns the arguments that make `ssh` print its effective configuration for this target.
-    pub(crate) fn query_arguments(&self) -> Vec<String> {
+    pub(crate) fn print_config_arguments(&self) -> Vec<String> {
         let mut words = vec!["-G".to_owned()];
         words.extend(self.file_arguments());
         words.extend(as_arguments(&self.options));
@@ -252,12 +252,16 @@ mod tests {
         target.host_key_alias = Some("id".into());
         target.host_keys = vec!["ssh-ed25519 A".into()];
         assert_eq!(
-            target.command_line().join(" "),
+            target.interactive_command().join(" "),
             "ssh -o UserKnownHostsFile=\"/h/known_hosts\" -o HostKeyAlias=id -p 23 -l ann -- 10.0.0.1"
         );
         target.via = vec!["jump".parse().unwrap()];
         let has_jump = |word: &String| word.starts_with("ProxyCommand=") && word.ends_with(" jump");
-        assert!(target.command_line().iter().any(has_jump), "{:?}", target.command_line());
+        assert!(
+            target.interactive_command().iter().any(has_jump),
+            "{:?}",
+            target.interactive_command()
+        );
     }
 
     fn arguments(target: &SshTarget) -> String {
@@ -301,11 +305,11 @@ mod tests {
 
     #[test]
     fn host_key_names_follow_the_format_of_ssh() {
-        assert_eq!(target("box").key_name(), "box");
-        assert_eq!(target("box:22").key_name(), "box");
-        assert_eq!(target("[::1]:23").key_name(), "[::1]:23");
+        assert_eq!(target("box").known_hosts_name(), "box");
+        assert_eq!(target("box:22").known_hosts_name(), "box");
+        assert_eq!(target("[::1]:23").known_hosts_name(), "[::1]:23");
         let mut named = target("box:23");
         named.host_key_alias = Some("web".to_owned());
-        assert_eq!(named.key_name(), "web");
+        assert_eq!(named.known_hosts_name(), "web");
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::config::artefact_directory::digest_of;
 use crate::ssh::error::{HostError, SshCause};
-use crate::ssh::host::{self, CommandOutput, FileContent, Input, Upload, Uploaded};
+use crate::ssh::host::{self, CommandOutput, FileContent, SessionInput, Upload, UploadOutcome};
 use crate::ssh::session::{MarkedOutput, stream_error};
 use crate::ssh::session_runner::SessionRunner;
 use crate::ssh::shell::receive_program;
@@ -53,12 +53,12 @@ pub(crate) fn sha256_of_file(path: &Path) -> io::Result<String> {
 pub(crate) async fn upload(
     runner: SessionRunner<'_>,
     upload: Upload,
-) -> Result<Uploaded, HostError> {
+) -> Result<UploadOutcome, HostError> {
     let step = format!("copying to {}", upload.destination);
     send(runner, &upload).await.map_err(|cause| HostError::new(runner.machine, step, cause))
 }
 
-async fn send(runner: SessionRunner<'_>, upload: &Upload) -> Result<Uploaded, SshCause> {
+async fn send(runner: SessionRunner<'_>, upload: &Upload) -> Result<UploadOutcome, SshCause> {
     let path = &upload.destination;
     if !path.starts_with('/') || path.ends_with('/') || path.contains(['\0', '\n']) {
         return Err(SshCause::Invalid { detail: format!("{path:?} is not the path of a file") });
@@ -67,8 +67,8 @@ async fn send(runner: SessionRunner<'_>, upload: &Upload) -> Result<Uploaded, Ss
     let OpenedSource { content: bytes, length, sha256 } =
         open(&upload.source, upload.sha256.clone()).await?;
     let receiver = receive_program(path, upload.mode, length, &sha256);
-    let mut session = runner.open(&receiver, upload.sudo).await?;
-    session.started().await?;
+    let mut session = runner.start_session(&receiver, upload.sudo).await?;
+    session.wait_until_started().await?;
 
     let response = with_stall_timeout(first_line(&mut session.stdout)).await??;
     if response == "send" {
@@ -82,7 +82,7 @@ async fn send(runner: SessionRunner<'_>, upload: &Upload) -> Result<Uploaded, Ss
     if output.status != 0 {
         return Err(upload_failure(path, &output));
     }
-    Ok(Uploaded { skipped: response == "same" })
+    Ok(UploadOutcome { skipped: response == "same" })
 }
 
 /// Reads the host's response to the offer of a file: `same`, `send`, or an empty string if the receiver has
@@ -103,7 +103,7 @@ async fn first_line(stdout: &mut MarkedOutput) -> Result<String, SshCause> {
 /// Sends the content of the file. It is not an error if the receiver exits early, because its exit status
 /// reports the reason.
 async fn stream(
-    stdin: &mut Input,
+    stdin: &mut SessionInput,
     bytes: UploadSource,
     length: u64,
     upload: &Upload,
@@ -146,12 +146,12 @@ enum SpliceResult {
 
 /// Moves a file into the session's pipe with `splice(2)`, which avoids copying it through this process.
 async fn splice_into(
-    stdin: &mut Input,
+    stdin: &mut SessionInput,
     file: &File,
     length: u64,
     upload: &Upload,
 ) -> Result<SpliceResult, SshCause> {
-    let Input::Pipe(pipe) = stdin else { return Ok(SpliceResult::Unsupported) };
+    let SessionInput::Pipe(pipe) = stdin else { return Ok(SpliceResult::Unsupported) };
     let mut sent = 0u64;
     while sent < length {
         let left = usize::try_from(length - sent).unwrap_or(SPLICE_BYTES_MAX).min(SPLICE_BYTES_MAX);

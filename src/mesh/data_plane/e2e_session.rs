@@ -73,8 +73,8 @@ impl E2eSession {
             suite,
             created_at: now,
             initiator: ids.initiator,
-            sending: suite.key(&keys.sending, LABEL)?,
-            receiving: suite.key(&keys.receiving, LABEL)?,
+            sending: suite.derive_key(&keys.sending, LABEL)?,
+            receiving: suite.derive_key(&keys.receiving, LABEL)?,
             counter: AtomicU64::new(0),
             window: Mutex::default(),
             used: AtomicBool::new(false),
@@ -222,7 +222,7 @@ impl Suite {
 
     /// Derives the key for one purpose from `secret`: HMAC-SHA-256 over `label` and the cipher's number. Returns
     /// `None` only if the cipher rejects a key of the correct length.
-    pub fn key(self, secret: &[u8; 32], label: &[u8]) -> Option<aead::LessSafeKey> {
+    pub fn derive_key(self, secret: &[u8; 32], label: &[u8]) -> Option<aead::LessSafeKey> {
         let bytes = derive(secret, &[label, &[self as u8]].concat());
         let algorithm = match self {
             Self::ChaCha20Poly1305 => &aead::CHACHA20_POLY1305,
@@ -279,7 +279,7 @@ mod tests {
     fn each_purpose_and_cipher_suite_has_its_own_key() {
         let sealed = |suite: Suite, label: &[u8]| {
             let mut bytes = [0u8; 16];
-            let key = suite.key(&[7; 32], label).unwrap();
+            let key = suite.derive_key(&[7; 32], label).unwrap();
             let tag = key.seal_in_place_separate_tag(nonce(0), aead::Aad::empty(), &mut bytes);
             let _ = tag.unwrap();
             bytes

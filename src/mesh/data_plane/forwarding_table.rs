@@ -12,7 +12,7 @@ use raptor_model::Moment;
 use crate::data_plane::e2e_session::E2eSession;
 use crate::data_plane::fragment::{self, Fragments};
 use crate::data_plane::header::{self, Header, OVERHEAD, PayloadType, is_data_packet, write_ttl};
-use crate::data_plane::hop_mac::{CheckedPacket, HopSigner, HopVerifier};
+use crate::data_plane::hop_mac::{CounterComparison, HopSigner, HopVerifier};
 use crate::output::Endpoint;
 use crate::wire::DATAGRAM_LENGTH_MAX;
 
@@ -50,7 +50,7 @@ pub struct TrafficCounts {
 
 impl Traffic {
     /// Counts a received datagram whose counter is `advance` above the previous highest counter.
-    pub(super) fn received(&self, now: Moment, length: usize, advance: u64) {
+    pub(super) fn record_received(&self, now: Moment, length: usize, advance: u64) {
         let micros = u64::try_from(now.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.received_at_us.fetch_max(micros, Ordering::Relaxed);
         self.packets_received.fetch_add(1, Ordering::Relaxed);
@@ -58,7 +58,7 @@ impl Traffic {
         self.bytes_received.fetch_add(length as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn sent(&self, length: usize) {
+    pub(super) fn record_sent(&self, length: usize) {
         self.packets_sent.fetch_add(1, Ordering::Relaxed);
         self.bytes_sent.fetch_add(length as u64, Ordering::Relaxed);
         if length > LONG_DATAGRAM_BYTES && !self.is_long.load(Ordering::Relaxed) {
@@ -67,7 +67,7 @@ impl Traffic {
     }
 
     /// Returns whether a long datagram was sent since the last call. Some paths drop long datagrams.
-    pub(crate) fn take_sent_long(&self) -> bool {
+    pub(crate) fn take_long_datagram_flag(&self) -> bool {
         self.is_long.swap(false, Ordering::Relaxed)
     }
 
@@ -137,7 +137,7 @@ impl ForwardingTables {
         Some((Ipv6Addr::from_bits(*hop), self.outbound.get(hop)?))
     }
 
-    pub(super) fn sealing(&self, destination: Ipv6Addr) -> Option<&Arc<E2eSession>> {
+    pub(super) fn sealing_session(&self, destination: Ipv6Addr) -> Option<&Arc<E2eSession>> {
         self.sealing.get(&destination.to_bits())
     }
 }
@@ -167,7 +167,7 @@ impl DataPlane {
     }
 
     /// Returns this machine's mesh address.
-    pub fn own(&self) -> Ipv6Addr {
+    pub fn own_address(&self) -> Ipv6Addr {
         self.own
     }
 
@@ -261,9 +261,9 @@ impl DataPlane {
 
     /// Returns an encryptor for packets to `destination`, or `None` if there is no route or no usable session. A
     /// missing or old session is requested from the mesh. The caller queues or drops the packet in the meantime.
-    pub fn sender(&self, now: Moment, destination: Ipv6Addr) -> Option<PacketEncryptor> {
+    pub fn encryptor_for(&self, now: Moment, destination: Ipv6Addr) -> Option<PacketEncryptor> {
         let tables = self.read();
-        let session = tables.sealing(destination).cloned();
+        let session = tables.sealing_session(destination).cloned();
         let hop = tables.first_hop(destination).map(|(peer, outbound)| (peer, outbound.clone()));
         drop(tables);
 
@@ -376,7 +376,7 @@ impl DataPlane {
         source: Endpoint,
         inbound: &InboundLink,
         length: usize,
-        checked: CheckedPacket,
+        checked: CounterComparison,
     ) {
         let peer = inbound.peer;
         let index = inbound.keys.index();
@@ -384,8 +384,8 @@ impl DataPlane {
             self.push(PlaneEvent::LinkUsed { peer, index, source });
         }
         if let Some(outbound) = tables.outbound(peer) {
-            outbound.traffic.received(now, length, checked.advance);
-            if checked.newest && !outbound.endpoint.is_at(&source) {
+            outbound.traffic.record_received(now, length, checked.advance);
+            if checked.newest && !outbound.endpoint.has_same_addresses(&source) {
                 self.push(PlaneEvent::LinkMoved { peer, index, source });
             }
         }
@@ -419,7 +419,7 @@ impl DataPlane {
             self.push(PlaneEvent::LinkInUse(peer));
         }
 
-        outbound.traffic.sent(datagram.len());
+        outbound.traffic.record_sent(datagram.len());
         let fragments = outbound.keys.fragment(datagram, outbound.datagram_max);
         PacketAction::Forward { destination: outbound.endpoint, fragments }
     }
@@ -457,7 +457,7 @@ impl PacketEncryptor {
     pub fn seal(&self, protocol: PayloadType, datagram: &mut [u8]) -> Option<()> {
         self.session.seal(self.own, protocol, datagram)?;
         self.hop.keys.sign(datagram)?;
-        self.hop.traffic.sent(datagram.len());
+        self.hop.traffic.record_sent(datagram.len());
         Some(())
     }
 

@@ -41,7 +41,10 @@ impl Fragments {
 
 /// Returns the number of fragments for a datagram of `length` bytes, and the payload length of each. Returns
 /// `None` if the datagram fits as it is, is too long, or needs too many fragments.
-pub(super) fn plan(length: usize, datagram_max: usize) -> Option<(usize, usize)> {
+pub(super) fn fragment_count_and_length(
+    length: usize,
+    datagram_max: usize,
+) -> Option<(usize, usize)> {
     let capacity = datagram_max.checked_sub(HEADER_LENGTH).filter(|capacity| *capacity > 0)?;
     let count = length.div_ceil(capacity);
     if length <= datagram_max || length > DATAGRAM_MAX || count > COUNT_MAX {
@@ -107,7 +110,11 @@ pub(super) struct Reassembly(VecDeque<PartialDatagram>);
 
 impl Reassembly {
     /// Adds a fragment. Returns the datagram once it is complete.
-    pub(super) fn take(&mut self, header: &FragmentHeader, fragment: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn add_fragment(
+        &mut self,
+        header: &FragmentHeader,
+        fragment: &[u8],
+    ) -> Option<Vec<u8>> {
         let whole = usize::from(header.whole);
         let offset = usize::from(header.offset);
         let end = offset.checked_add(fragment.len())?;
@@ -230,9 +237,9 @@ mod tests {
         for identification in 0..1_000 {
             let header =
                 FragmentHeader { receiver: 1, counter: 1, identification, whole: 8_000, offset: 0 };
-            assert_eq!(pending.take(&header, &[1; 10]), None);
+            assert_eq!(pending.add_fragment(&header, &[1; 10]), None);
             let beyond = FragmentHeader { offset: 7_995, ..header };
-            assert_eq!(pending.take(&beyond, &[1; 10]), None);
+            assert_eq!(pending.add_fragment(&beyond, &[1; 10]), None);
         }
         assert_eq!(pending.0.len(), PENDING_MAX);
     }

@@ -65,7 +65,7 @@ impl HopSigner {
     /// Splits a datagram into fragments of at most `datagram_max` bytes. Returns `None` if it fits as it is, or
     /// once the key is used up.
     pub fn fragment(&self, datagram: &[u8], datagram_max: usize) -> Option<Fragments> {
-        let (count, length) = fragment::plan(datagram.len(), datagram_max)?;
+        let (count, length) = fragment::fragment_count_and_length(datagram.len(), datagram_max)?;
         let count = u64::try_from(count).ok()?;
         let first = self.counter.fetch_add(count, Ordering::Relaxed);
         if first.saturating_add(count) > REJECT_AFTER_PACKETS {
@@ -101,7 +101,7 @@ impl HopSigner {
 
 /// How an authenticated packet's counter compares with earlier packets on the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CheckedPacket {
+pub struct CounterComparison {
     /// Whether the packet has the highest counter so far.
     pub newest: bool,
     /// How far the packet's counter is above the previous highest counter, or 0 for a late packet.
@@ -126,11 +126,15 @@ impl HopVerifier {
     }
 
     /// Authenticates a datagram with this `counter`. Returns `None` if it is forged or replayed.
-    pub fn check(&self, counter: u64, datagram: &[u8]) -> Option<CheckedPacket> {
+    pub fn check(&self, counter: u64, datagram: &[u8]) -> Option<CounterComparison> {
         self.admit(counter, datagram, self.key.mac(datagram)?)
     }
 
-    pub(super) fn check_fragment(&self, counter: u64, datagram: &[u8]) -> Option<CheckedPacket> {
+    pub(super) fn check_fragment(
+        &self,
+        counter: u64,
+        datagram: &[u8],
+    ) -> Option<CounterComparison> {
         self.admit(counter, datagram, self.key.mac_of_fragment(datagram)?)
     }
 
@@ -141,11 +145,11 @@ impl HopVerifier {
         piece: &[u8],
     ) -> Option<Vec<u8>> {
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
-        pending.take(header, piece)
+        pending.add_fragment(header, piece)
     }
 
     /// Accepts a datagram if it carries the expected `mac` and its `counter` is new.
-    fn admit(&self, counter: u64, datagram: &[u8], mac: u128) -> Option<CheckedPacket> {
+    fn admit(&self, counter: u64, datagram: &[u8], mac: u128) -> Option<CounterComparison> {
         let claimed = datagram.get(MAC_OFFSET..ROUTE_OFFSET)?.try_into().ok()?;
         // One comparison of all bits takes constant time.
         if mac ^ u128::from_le_bytes(claimed) != 0 {
@@ -154,14 +158,14 @@ impl HopVerifier {
 
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         let newest = window.is_newest(counter);
-        let advance = window.advance(counter);
+        let advance = window.distance_ahead(counter);
         if !window.accept(counter) {
             return None;
         }
         drop(window);
 
         let first = !self.used.load(Ordering::Relaxed) && !self.used.swap(true, Ordering::Relaxed);
-        Some(CheckedPacket { newest, advance, first })
+        Some(CounterComparison { newest, advance, first })
     }
 }
 

@@ -49,7 +49,7 @@ fn link(from: &DataPlane, to: &DataPlane, here: u16, there: u16, sending: u8, re
         datagram_max: 1_452,
         traffic: Arc::default(),
     };
-    from.set_link(to.own(), Some(outbound), [Arc::new(receiver)]);
+    from.set_link(to.own_address(), Some(outbound), [Arc::new(receiver)]);
 }
 
 /// Returns the data planes of machines 1, 2 and 3 in a row, with a session between 1 and 3.
@@ -79,7 +79,7 @@ fn row(suite: Suite) -> [DataPlane; 3] {
 
 /// Returns a datagram from the first to the third machine.
 fn sealed(planes: &[DataPlane; 3], payload: &[u8]) -> Vec<u8> {
-    let sender = planes[0].sender(NOW, address(3)).unwrap();
+    let sender = planes[0].encryptor_for(NOW, address(3)).unwrap();
     let mut datagram = vec![0; PacketEncryptor::HEADROOM];
     datagram.extend_from_slice(payload);
     datagram.resize(datagram.len() + PacketEncryptor::TAILROOM, 0);
@@ -154,10 +154,10 @@ fn relay_fragments_datagrams_that_exceed_the_next_path_mtu() {
 #[test]
 fn data_plane_sends_nothing_without_a_session_or_route() {
     let planes = row(Suite::Aes256Gcm);
-    assert!(planes[0].sender(NOW, address(2)).is_none());
+    assert!(planes[0].encryptor_for(NOW, address(2)).is_none());
     assert_eq!(planes[0].take_events(), [PlaneEvent::SessionWanted(address(2))]);
     planes[0].set_routes([]);
-    assert!(planes[0].sender(NOW, address(3)).is_none());
+    assert!(planes[0].encryptor_for(NOW, address(3)).is_none());
     assert!(planes[0].take_events().is_empty());
 }
 
@@ -165,7 +165,8 @@ fn data_plane_sends_nothing_without_a_session_or_route() {
 fn session_is_renewed_after_two_minutes_and_unusable_after_three() {
     let planes = row(Suite::Aes256Gcm);
     let wanted = |plane: &DataPlane, peer: u16, seconds: u64| {
-        let usable = plane.sender(NOW + Duration::from_secs(seconds), address(peer)).is_some();
+        let usable =
+            plane.encryptor_for(NOW + Duration::from_secs(seconds), address(peer)).is_some();
         let is_wanted = |event: &PlaneEvent| matches!(event, PlaneEvent::SessionWanted(_));
         (usable, plane.take_events().iter().filter(|event| is_wanted(event)).count())
     };
@@ -208,7 +209,7 @@ fn packets_are_dropped_when_their_ttl_ends_or_they_would_go_back() {
     let mut hops = 0;
     let mut datagram = sealed(&planes, b"payload");
     crate::data_plane::header::write_ttl(&mut datagram, 1);
-    let sender = planes[0].sender(NOW, address(3)).unwrap();
+    let sender = planes[0].encryptor_for(NOW, address(3)).unwrap();
     sender.seal(PayloadType::Stream, &mut datagram).unwrap();
     while let PacketAction::Forward { .. } = planes[1].receive(NOW, endpoint(1), &mut datagram) {
         hops += 1;

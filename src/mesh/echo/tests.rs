@@ -27,7 +27,7 @@ fn send_echo(
 ) -> Result<EchoToken, SendError> {
     let now = sim.now;
     let id = key(to).node_id();
-    sim.with(from, |mesh| mesh.echo(now, id, ttl))
+    sim.with_mesh(from, |mesh| mesh.send_echo_request(now, id, ttl))
 }
 
 #[derive(Debug, PartialEq)]
@@ -103,7 +103,7 @@ fn inject(sim: &mut NetworkSimulation, from: usize, to: usize, payload: &[u8]) {
     let now = sim.now;
     let [source, destination] = [from, to].map(|index| key(index).node_id().address());
     let routed = RoutedPayload { ttl: 5, destination, source, protocol: PROTOCOL_ECHO, payload };
-    sim.with(to, |mesh| mesh.receive_echo(now, &routed));
+    sim.with_mesh(to, |mesh| mesh.receive_echo(now, &routed));
 }
 
 /// Sends an echo request from `from` to `to`. Returns its token and its encoded form.

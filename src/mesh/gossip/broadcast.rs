@@ -169,7 +169,7 @@ impl FactsTable {
 
     /// Stores the facts in `encoded` if they are newer than the stored ones and signed by their owner.
     /// Returns whether they were stored.
-    pub(super) fn accept(&mut self, encoded: &EncodedFacts) -> bool {
+    pub(super) fn store_if_newer(&mut self, encoded: &EncodedFacts) -> bool {
         if encoded.version <= self.version(encoded.address) {
             return false;
         }
@@ -181,7 +181,7 @@ impl FactsTable {
 
     /// Returns the facts in `encoded` if they are signed by their owner and differ from the stored facts, even if
     /// they are older.
-    pub(super) fn differing(&self, encoded: &EncodedFacts) -> Option<Facts> {
+    pub(super) fn verify_if_different(&self, encoded: &EncodedFacts) -> Option<Facts> {
         let is_held = self.held.get(&encoded.address).is_some_and(|held| held.blob == encoded.blob);
         if is_held { None } else { Self::verify(encoded) }
     }
@@ -195,7 +195,7 @@ impl FactsTable {
         if signed.version() != encoded.version || signed.node().address() != encoded.address {
             return None;
         }
-        signed.open().ok()
+        signed.verify_and_decode().ok()
     }
 }
 

@@ -177,7 +177,7 @@ impl Gossip {
     }
 
     /// Contacts a member at once because it has become reachable.
-    pub fn announce(&mut self, now: Moment, node: NodeId) {
+    pub fn contact_member(&mut self, now: Moment, node: NodeId) {
         let Some((address, status)) = self.members.address(node).zip(self.status(node)) else {
             return;
         };
@@ -191,7 +191,7 @@ impl Gossip {
     /// ignored.
     pub fn set_own_facts(&mut self, now: Moment, signed: &SignedFacts) {
         let Some(encoded) = EncodedFacts::pack(signed) else { return };
-        if encoded.address == self.address && self.facts.accept(&encoded) {
+        if encoded.address == self.address && self.facts.store_if_newer(&encoded) {
             self.queue_broadcast(now, &Broadcast::Facts(encoded));
         }
     }
@@ -296,7 +296,12 @@ impl Gossip {
                     self.notify_suspect(now, identity, incarnation, repeats);
                 }
                 GossipTimer::Verify { identity, greetings } => {
-                    self.verify(now, identity, greetings, link_health(identity.address));
+                    self.verify_reported_death(
+                        now,
+                        identity,
+                        greetings,
+                        link_health(identity.address),
+                    );
                 }
             }
             self.process_swim_output(now);
@@ -328,7 +333,8 @@ impl Gossip {
             }
             Timer::ChangeSuspectToDown { member_id, incarnation, .. } => {
                 let member = self.members.get(member_id.address)?;
-                if self.swim.suspicion(member_id.address) != Some((*member_id, *incarnation))
+                if self.swim.suspected_identity(member_id.address)
+                    != Some((*member_id, *incarnation))
                     || now.since(member.since) >= LINKED_SUSPICION_MAX
                     || link_health(member_id.address) == LinkHealth::Closed
                 {
@@ -393,7 +399,7 @@ impl Gossip {
         incarnation: u16,
         repeats: u8,
     ) {
-        if self.swim.suspicion(identity.address) == Some((identity, incarnation)) {
+        if self.swim.suspected_identity(identity.address) == Some((identity, incarnation)) {
             self.send(
                 identity.address,
                 GossipPacket::frame_suspected(identity.generation, incarnation),
@@ -432,7 +438,7 @@ impl Gossip {
 
     /// Processes foca's outputs and reports changes.
     pub(super) fn process_swim_output(&mut self, now: Moment) {
-        for address in self.swim.refresh() {
+        for address in self.swim.sync_lookup_table() {
             self.update_status(now, address);
         }
 
@@ -459,7 +465,7 @@ impl Gossip {
             // section IV-C). An acknowledgement alone refutes nothing, and an update about a suspicion can be
             // lost. Without this notice, a suspicion could last for ever.
             if is_anybody_suspected
-                && let Some((identity, incarnation)) = self.swim.suspicion(address)
+                && let Some((identity, incarnation)) = self.swim.suspected_identity(address)
                 && SwimPacket::is_probe(&body)
             {
                 self.send(address, GossipPacket::frame_suspected(identity.generation, incarnation));
@@ -546,7 +552,7 @@ impl Gossip {
     fn handle_swim(&mut self, now: Moment, source: Ipv6Addr, mut packet: SwimPacket) {
         let sender = packet.header.src;
         let known_third = packet
-            .third_party()
+            .indirect_probe_peer()
             .is_none_or(|third| third == self.address || self.members.contains(third));
         // A worker could acknowledge probes for a dead member for ever, and so prevent its failover.
         let is_forged = self.workers.contains(&source)
@@ -653,7 +659,7 @@ impl Gossip {
         let is_news = self.members.record_leave(identity);
         if is_news {
             self.swim.apply(vec![Member::down(identity)], false);
-            for address in self.swim.refresh() {
+            for address in self.swim.sync_lookup_table() {
                 self.update_status(now, address);
             }
             // The member may have been declared dead before its goodbye arrived.
@@ -668,7 +674,7 @@ impl Gossip {
         if encoded.address == self.address {
             // Older facts are reported too. Another machine with this key may have published them, and this
             // member may have published newer facts before it heard of them.
-            if let Some(facts) = self.facts.differing(encoded) {
+            if let Some(facts) = self.facts.verify_if_different(encoded) {
                 self.outputs.push_back(GossipOutput::OwnFacts(Box::new(facts)));
             }
             return false;
@@ -679,7 +685,7 @@ impl Gossip {
         let start = |store: &FactsTable| store.get(encoded.address).map(|facts| facts.started_at);
         let before = start(&self.facts);
 
-        let is_kept = self.facts.accept(encoded);
+        let is_kept = self.facts.store_if_newer(encoded);
         if is_kept {
             let has_restarted = before.is_some() && before != start(&self.facts);
             self.state_digest.touch(encoded.address);

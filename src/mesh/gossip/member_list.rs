@@ -154,14 +154,14 @@ impl MemberList {
 
 /// A hash map for keys that are already hashes: the addresses and keys of members. Every packet needs several
 /// lookups. The order of iteration depends only on insertions and removals, so simulations are reproducible.
-pub(super) type MemberTable<K, V> = IndexMap<K, V, BuildHasherDefault<KeyBits>>;
+pub(super) type MemberTable<K, V> = IndexMap<K, V, BuildHasherDefault<LastBytesHasher>>;
 
 /// A hasher that uses the last eight bytes of a key as its hash. An attacker with many keys that share these bytes
 /// could make lookups linear, but would have to get all of the keys admitted first.
 #[derive(Default)]
-pub(super) struct KeyBits(u64);
+pub(super) struct LastBytesHasher(u64);
 
-impl Hasher for KeyBits {
+impl Hasher for LastBytesHasher {
     fn write(&mut self, bytes: &[u8]) {
         self.0 = bytes.last_chunk().map_or(0, |last| u64::from_le_bytes(*last));
     }
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn hash_of_a_key_is_its_last_eight_bytes() {
-        let hasher = BuildHasherDefault::<KeyBits>::default();
+        let hasher = BuildHasherDefault::<LastBytesHasher>::default();
         let address = Ipv6Addr::new(0xfc00, 1, 2, 3, 0x0100, 0, 0, 0x0002);
         assert_eq!(hasher.hash_one(address), 0x0200_0000_0000_0001);
         let node = key(0).node_id();

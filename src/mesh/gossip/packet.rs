@@ -94,7 +94,7 @@ impl SwimPacket {
     }
 
     /// Returns the address of the third member in an indirect probe, or `None` for other messages.
-    pub(super) fn third_party(&self) -> Option<Ipv6Addr> {
+    pub(super) fn indirect_probe_peer(&self) -> Option<Ipv6Addr> {
         match &self.header.message {
             Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => {
                 Some(target.address)
@@ -209,7 +209,7 @@ mod tests {
         };
         assert_eq!(read, ping());
         assert_eq!(read.encode().unwrap(), body);
-        assert_eq!(read.third_party(), Some(identity(3).address));
+        assert_eq!(read.indirect_probe_peer(), Some(identity(3).address));
         let mut probe = ping();
         probe.header.message = Message::Ping(7);
         assert!(SwimPacket::is_probe(&probe.encode().unwrap()) && !SwimPacket::is_probe(&body));

@@ -204,8 +204,9 @@ impl Gossip {
     }
 
     fn fingerprint(&mut self) -> [u8; 16] {
-        let others =
-            self.state_digest.sum(|address| known(&self.members, &self.swim, &self.facts, address));
+        let others = self
+            .state_digest
+            .recompute(|address| known(&self.members, &self.swim, &self.facts, address));
         let all = others.wrapping_add(entry_hash(&self.own_entry())).to_le_bytes();
         debug_assert_eq!(all, fingerprint(&self.digest()), "a change was not followed");
         all
@@ -375,7 +376,7 @@ impl StateDigest {
 
     /// Returns the digest, after rehashing the members that were marked as changed. `known` returns a member's
     /// entry, or `None` if the member was removed.
-    pub(super) fn sum(&mut self, known: impl Fn(Ipv6Addr) -> Option<MemberEntry>) -> u128 {
+    pub(super) fn recompute(&mut self, known: impl Fn(Ipv6Addr) -> Option<MemberEntry>) -> u128 {
         for address in std::mem::take(&mut self.touched) {
             let later = known(address).map(|entry| entry_hash(&entry));
             let earlier = match later {
@@ -482,7 +483,7 @@ mod tests {
             state_digest.touch(address);
             if step % 3 == 0 {
                 let all: Vec<MemberEntry> = known.values().copied().collect();
-                let sum = state_digest.sum(|address| known.get(&address).copied());
+                let sum = state_digest.recompute(|address| known.get(&address).copied());
                 assert_eq!(sum.to_le_bytes(), fingerprint(&all));
             }
         }

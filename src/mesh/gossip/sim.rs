@@ -129,7 +129,7 @@ impl GossipSimulation {
     }
 
     /// Starts `count` machines, and runs until all know each other as alive.
-    pub(super) fn settled(count: usize, faults: FaultProfile, seed: u64) -> Self {
+    pub(super) fn start_converged(count: usize, faults: FaultProfile, seed: u64) -> Self {
         let mut world = Self::new(count, faults, seed);
         for number in 0..count {
             world.start(number);
@@ -180,14 +180,14 @@ impl GossipSimulation {
     }
 
     /// Moves machines to one side of a partition.
-    pub(super) fn cut(&mut self, numbers: std::ops::Range<usize>, partition: u8) {
+    pub(super) fn partition(&mut self, numbers: std::ops::Range<usize>, partition: u8) {
         for machine in &mut self.machines[numbers] {
             machine.partition = partition;
         }
     }
 
     /// Calls a function on a running machine's agent.
-    pub(super) fn act(&mut self, number: usize, action: impl FnOnce(&mut Gossip, Moment)) {
+    pub(super) fn with_agent(&mut self, number: usize, action: impl FnOnce(&mut Gossip, Moment)) {
         let now = self.now;
         if let Some(gossip) = &mut self.machines[number].gossip {
             action(gossip, now);
@@ -212,7 +212,7 @@ impl GossipSimulation {
             .all(|number| self.all_see(number, Status::Alive))
     }
 
-    pub(super) fn all_hold(&self, subject: usize, version: u64) -> bool {
+    pub(super) fn all_have_facts_version(&self, subject: usize, version: u64) -> bool {
         let id = self.id(subject);
         let running = self.machines.iter().filter_map(|machine| machine.gossip.as_ref());
         running

@@ -109,7 +109,10 @@ impl Swim {
     }
 
     /// Returns the identity and incarnation of the member at `address`, if it is suspected.
-    pub(super) fn suspicion(&self, address: Ipv6Addr) -> Option<(MemberIdentity, Incarnation)> {
+    pub(super) fn suspected_identity(
+        &self,
+        address: Ipv6Addr,
+    ) -> Option<(MemberIdentity, Incarnation)> {
         let suspected = self.get(address).filter(|member| member.state() == State::Suspect)?;
         Some((*suspected.id(), suspected.incarnation()))
     }
@@ -183,7 +186,7 @@ impl Swim {
     }
 
     /// Copies foca's changes into the lookup table. Returns the members whose entries have changed.
-    pub(super) fn refresh(&mut self) -> Vec<Ipv6Addr> {
+    pub(super) fn sync_lookup_table(&mut self) -> Vec<Ipv6Addr> {
         if self.effects.touched.is_empty() {
             return Vec::new();
         }

@@ -18,7 +18,7 @@ fn seconds(count: u64) -> Duration {
 
 /// Returns how long it takes until all other members have detected that a member was killed.
 fn detection(count: usize, seed: u64) -> Duration {
-    let mut world = GossipSimulation::settled(count, FaultProfile::default(), seed);
+    let mut world = GossipSimulation::start_converged(count, FaultProfile::default(), seed);
     world.run(Duration::from_millis(seed * 137 % 1_000));
     let killed_at = world.now;
     world.kill(0);
@@ -39,7 +39,7 @@ fn no_running_member_is_reported_as_failed_on_overloaded_machines() {
     // Agents run for a third of the time, and pause for up to two seconds.
     let faults = FaultProfile { delay_ms: 1..40, loss: 0.01, starvation_ms: Some((2_000, 1_000)) };
     for seed in 0..3 {
-        let mut world = GossipSimulation::settled(10, faults.clone(), seed);
+        let mut world = GossipSimulation::start_converged(10, faults.clone(), seed);
         world.run(seconds(600));
         let histories = world.machines.iter().flat_map(|machine| &machine.history);
         let failed: Vec<_> =
@@ -80,7 +80,7 @@ fn three_members_that_start_at_once_find_each_other_within_half_a_second() {
 
 #[test]
 fn an_idle_member_sends_less_than_two_hundred_bytes_a_second() {
-    let mut world = GossipSimulation::settled(10, FaultProfile::default(), 1);
+    let mut world = GossipSimulation::start_converged(10, FaultProfile::default(), 1);
     world.run(seconds(60));
     let before: usize = world.machines.iter().map(|machine| machine.bytes_sent).sum();
     world.run(seconds(100));
@@ -96,7 +96,7 @@ fn new_member_learns_which_members_left_and_which_failed() {
         world.start(number);
     }
     world.run(seconds(10));
-    world.act(0, Gossip::leave);
+    world.with_agent(0, Gossip::leave);
     assert!(world.run_until(seconds(1), |world| world.all_see(0, Status::Left)));
     world.kill(0);
     world.kill(1);
@@ -115,7 +115,7 @@ fn new_member_learns_which_members_left_and_which_failed() {
 
 #[test]
 fn member_that_restarts_with_its_clock_set_back_is_seen_as_alive() {
-    let mut world = GossipSimulation::settled(5, FaultProfile::default(), 4);
+    let mut world = GossipSimulation::start_converged(5, FaultProfile::default(), 4);
     world.kill(0);
     world.run(Duration::from_millis(300));
     world.start_at(0, EPOCH_MILLIS - 3_600_000);
@@ -130,10 +130,10 @@ fn member_that_restarts_with_its_clock_set_back_is_seen_as_alive() {
 
 #[test]
 fn member_refutes_a_suspicion_that_was_not_broadcast() {
-    let mut world = GossipSimulation::settled(4, FaultProfile::default(), 7);
+    let mut world = GossipSimulation::start_converged(4, FaultProfile::default(), 7);
     let suspect = world.id(1).address();
     // This is the state after a partition: the source of the updates is gone, and no suspicion times out.
-    world.act(0, |gossip, now| {
+    world.with_agent(0, |gossip, now| {
         let identity = *gossip.swim.get(suspect).unwrap().id();
         gossip.swim.apply(vec![Member::new(identity, 0, State::Suspect)], false);
         gossip.process_swim_output(now);
@@ -144,8 +144,8 @@ fn member_refutes_a_suspicion_that_was_not_broadcast() {
 
 #[test]
 fn members_reconnect_after_a_long_network_partition() {
-    let mut world = GossipSimulation::settled(10, FaultProfile::default(), 5);
-    world.cut(0..4, 1);
+    let mut world = GossipSimulation::start_converged(10, FaultProfile::default(), 5);
+    world.partition(0..4, 1);
     assert!(world.run_until(seconds(60), |world| {
         (0..4).all(|left| {
             (4..10).all(|right| {
@@ -154,7 +154,7 @@ fn members_reconnect_after_a_long_network_partition() {
             })
         })
     }));
-    world.cut(0..4, 0);
+    world.partition(0..4, 0);
     assert!(world.run_until(seconds(20), GossipSimulation::all_alive));
     world.run(seconds(30));
     assert!(world.all_alive());
@@ -162,7 +162,7 @@ fn members_reconnect_after_a_long_network_partition() {
 
 #[test]
 fn single_remaining_member_sees_the_other_one_return() {
-    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 6);
+    let mut world = GossipSimulation::start_converged(2, FaultProfile::default(), 6);
     world.kill(0);
     assert!(world.run_until(seconds(15), |world| world.all_see(0, Status::Failed)));
     world.run(seconds(120));
@@ -173,15 +173,17 @@ fn single_remaining_member_sees_the_other_one_return() {
 #[test]
 fn changed_facts_reach_everybody_within_a_second() {
     for padding in [0, 8_000] {
-        let mut world = GossipSimulation::settled(
+        let mut world = GossipSimulation::start_converged(
             10,
             FaultProfile { loss: 0.01, ..FaultProfile::default() },
             7,
         );
         let signed = facts(world.key(3), EPOCH_MILLIS, padding);
-        world.act(3, |gossip, now| gossip.set_own_facts(now, &signed));
+        world.with_agent(3, |gossip, now| gossip.set_own_facts(now, &signed));
         let began = world.now;
-        assert!(world.run_until(seconds(20), |world| world.all_hold(3, EPOCH_MILLIS)));
+        assert!(
+            world.run_until(seconds(20), |world| world.all_have_facts_version(3, EPOCH_MILLIS))
+        );
         let took = world.now.since(began);
         assert!(took < seconds(if padding == 0 { 1 } else { 4 }), "{took:?}");
     }
@@ -193,18 +195,19 @@ fn new_member_receives_all_facts_by_push_pull() {
     for number in 0..5 {
         world.start(number);
         let signed = facts(world.key(number), EPOCH_MILLIS, 0);
-        world.act(number, |gossip, now| gossip.set_own_facts(now, &signed));
+        world.with_agent(number, |gossip, now| gossip.set_own_facts(now, &signed));
     }
     world.run(seconds(20));
     world.start(5);
-    let informed =
-        |world: &GossipSimulation| (0..5).all(|number| world.all_hold(number, EPOCH_MILLIS));
+    let informed = |world: &GossipSimulation| {
+        (0..5).all(|number| world.all_have_facts_version(number, EPOCH_MILLIS))
+    };
     assert!(world.run_until(seconds(3), informed));
 }
 
 #[test]
 fn push_pull_between_members_in_sync_takes_at_most_forty_bytes() {
-    let mut world = GossipSimulation::settled(10, FaultProfile::default(), 9);
+    let mut world = GossipSimulation::start_converged(10, FaultProfile::default(), 9);
     let request = world.machines[0].gossip.as_mut().unwrap().exchange_request();
     let now = world.now;
     let source = world.id(0);
@@ -215,16 +218,16 @@ fn push_pull_between_members_in_sync_takes_at_most_forty_bytes() {
 
 #[test]
 fn removed_member_is_forgotten_and_its_messages_are_refused() {
-    let mut world = GossipSimulation::settled(3, FaultProfile::default(), 10);
+    let mut world = GossipSimulation::start_converged(3, FaultProfile::default(), 10);
     let first = world.id(0);
     let second = world.id(1);
     let third = world.id(2);
     let signed = facts(world.key(2), EPOCH_MILLIS, 0);
-    world.act(2, |gossip, now| gossip.set_own_facts(now, &signed));
+    world.with_agent(2, |gossip, now| gossip.set_own_facts(now, &signed));
     world.run(seconds(2));
     for number in [0, 1] {
         let members = BTreeSet::from([first, second]);
-        world.act(number, |gossip, now| gossip.set_members(now, &members));
+        world.with_agent(number, |gossip, now| gossip.set_members(now, &members));
     }
     world.run(seconds(20));
     assert_eq!(world.status(0, 2), None);
@@ -239,14 +242,14 @@ fn removed_member_is_forgotten_and_its_messages_are_refused() {
 
 #[test]
 fn forged_facts_are_not_kept() {
-    let mut world = GossipSimulation::settled(3, FaultProfile::default(), 11);
+    let mut world = GossipSimulation::start_converged(3, FaultProfile::default(), 11);
     let victim = key(1);
     let forged = facts(&key(0), EPOCH_MILLIS, 0);
     let mut bytes = postcard::to_allocvec(&forged).unwrap();
     bytes[..32].copy_from_slice(victim.node_id().as_bytes());
     let forged = postcard::from_bytes(&bytes).unwrap();
-    world.act(0, |gossip, now| gossip.set_own_facts(now, &forged));
-    world.act(1, |gossip, now| gossip.set_own_facts(now, &forged));
+    world.with_agent(0, |gossip, now| gossip.set_own_facts(now, &forged));
+    world.with_agent(1, |gossip, now| gossip.set_own_facts(now, &forged));
     world.run(seconds(20));
     assert!(world.machines[2].gossip.as_ref().unwrap().facts(victim.node_id()).is_none());
     assert!(world.machines[1].gossip.as_ref().unwrap().facts(victim.node_id()).is_none());
@@ -254,9 +257,9 @@ fn forged_facts_are_not_kept() {
 
 #[test]
 fn member_with_outdated_facts_receives_the_newer_ones() {
-    let mut world = GossipSimulation::settled(3, FaultProfile::default(), 12);
+    let mut world = GossipSimulation::start_converged(3, FaultProfile::default(), 12);
     let later = facts(world.key(0), EPOCH_MILLIS + 5, 0);
-    world.act(0, |gossip, now| gossip.set_own_facts(now, &later));
+    world.with_agent(0, |gossip, now| gossip.set_own_facts(now, &later));
     world.run(seconds(2));
     let me = world.id(0);
     let peer = world.id(1);
@@ -284,14 +287,14 @@ fn member_with_outdated_facts_receives_the_newer_ones() {
 
 #[test]
 fn facts_with_another_start_tell_of_a_restart() {
-    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 14);
+    let mut world = GossipSimulation::start_converged(2, FaultProfile::default(), 14);
     let me = world.id(0);
     let peer = world.id(1);
     let now = world.now;
     let [one, other] = &mut world.machines[..] else { panic!() };
     let one = one.gossip.as_mut().unwrap();
     let other = other.gossip.as_mut().unwrap();
-    let mut own = facts(&key(0), EPOCH_MILLIS, 0).open().unwrap();
+    let mut own = facts(&key(0), EPOCH_MILLIS, 0).verify_and_decode().unwrap();
     for (start, expected) in [(0, false), (0, false), (1, true), (1, false)] {
         own.version += 1;
         own.started_at = Timestamp::from_millis(EPOCH_MILLIS + start);
@@ -311,7 +314,7 @@ fn facts_with_another_start_tell_of_a_restart() {
 fn simulation_is_deterministic_for_a_given_seed() {
     let run = || {
         let faults = FaultProfile { loss: 0.1, ..FaultProfile::default() };
-        let mut world = GossipSimulation::settled(6, faults, 13);
+        let mut world = GossipSimulation::start_converged(6, faults, 13);
         world.kill(2);
         world.run(seconds(20));
         let machines = world.machines.iter();
@@ -328,9 +331,9 @@ fn gossip_state_can_move_between_threads() {
 
 /// Isolates the first member for `time`, and waits until the cluster has recovered.
 fn isolate_first(world: &mut GossipSimulation, time: Duration) {
-    world.cut(0..1, 1);
+    world.partition(0..1, 1);
     world.run(time);
-    world.cut(0..1, 0);
+    world.partition(0..1, 0);
     world.run(seconds(30));
     assert!(world.all_alive());
 }
@@ -344,7 +347,7 @@ fn flapping_members(world: &GossipSimulation) -> Vec<usize> {
 #[test]
 fn only_the_member_that_was_absent_twice_flaps() {
     for seed in 0..20 {
-        let mut world = GossipSimulation::settled(3, FaultProfile::default(), seed);
+        let mut world = GossipSimulation::start_converged(3, FaultProfile::default(), seed);
         isolate_first(&mut world, seconds(12));
         assert!(flapping_members(&world).is_empty(), "seed {seed}");
 
@@ -358,9 +361,9 @@ fn only_the_member_that_was_absent_twice_flaps() {
 
 #[test]
 fn flapping_member_is_suspected_for_longer_but_not_for_ever() {
-    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 1);
+    let mut world = GossipSimulation::start_converged(2, FaultProfile::default(), 1);
     let flapping = BTreeSet::from([world.id(0)]);
-    world.act(1, |gossip, _| gossip.set_flapping_members(&flapping));
+    world.with_agent(1, |gossip, _| gossip.set_flapping_members(&flapping));
 
     world.kill(0);
     world.run(seconds(12));
@@ -373,11 +376,11 @@ fn flapping_member_is_suspected_for_longer_but_not_for_ever() {
 fn false_suspicion_lengthens_the_timeouts_but_real_deaths_do_not() {
     let is_slow =
         |world: &GossipSimulation| world.machines[0].gossip.as_ref().unwrap().slowdown() > 1;
-    let mut world = GossipSimulation::settled(5, FaultProfile::default(), 1);
+    let mut world = GossipSimulation::start_converged(5, FaultProfile::default(), 1);
 
-    world.cut(0..1, 1);
+    world.partition(0..1, 1);
     world.run(Duration::from_millis(2_100));
-    world.cut(0..1, 0);
+    world.partition(0..1, 0);
     assert!(world.run_until(seconds(3), is_slow));
     world.run(seconds(30));
 
@@ -389,7 +392,7 @@ fn false_suspicion_lengthens_the_timeouts_but_real_deaths_do_not() {
 
 #[test]
 fn member_with_slow_links_stays_suspected_until_its_links_close() {
-    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 1);
+    let mut world = GossipSimulation::start_converged(2, FaultProfile::default(), 1);
     world.link_health = LinkHealth::Suspect;
 
     world.kill(0);
@@ -405,7 +408,7 @@ fn member_with_slow_links_stays_suspected_until_its_links_close() {
 
 #[test]
 fn working_links_do_not_hide_a_silent_member_for_ever() {
-    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 1);
+    let mut world = GossipSimulation::start_converged(2, FaultProfile::default(), 1);
     world.link_health = LinkHealth::Routed;
 
     world.kill(0);

@@ -56,7 +56,7 @@ impl Gossip {
 
     /// Contacts a member again that a worker has reported as dead, or declares it dead after the last attempt.
     /// Without the reports of workers, a few full members would need minutes to probe all of many workers.
-    pub(super) fn verify(
+    pub(super) fn verify_reported_death(
         &mut self,
         now: Moment,
         identity: MemberIdentity,
@@ -99,10 +99,10 @@ mod tests {
 
     /// Starts a cluster in which all but the first two members are workers.
     fn cluster(count: usize) -> GossipSimulation {
-        let mut world = GossipSimulation::settled(count, FaultProfile::default(), 1);
+        let mut world = GossipSimulation::start_converged(count, FaultProfile::default(), 1);
         let workers: Vec<NodeId> = (2..count).map(|number| world.id(number)).collect();
         for number in 0..count {
-            world.act(number, |gossip, _| gossip.set_workers(workers.clone()));
+            world.with_agent(number, |gossip, _| gossip.set_workers(workers.clone()));
         }
         world
     }
@@ -114,7 +114,7 @@ mod tests {
         let began = world.now;
         for round in 0..60 {
             // Through SWIM, the broadcasts and the exchanges; in the end with the last generation.
-            world.act(4, |liar, now| {
+            world.with_agent(4, |liar, now| {
                 let known = liar.swim.get(address).unwrap().id().generation;
                 let generation = if round < 50 { known } else { GENERATION_MAX - 1 };
                 liar.swim.apply(vec![Member::down(MemberIdentity { address, generation })], true);
@@ -149,7 +149,7 @@ mod tests {
         world.link_health = LinkHealth::Suspect;
         world.kill(1);
 
-        world.act(2, |worker, now| {
+        world.with_agent(2, |worker, now| {
             let identity = *worker.swim.get(address).unwrap().id();
             worker.swim.apply(vec![Member::down(identity)], true);
             worker.process_swim_output(now);

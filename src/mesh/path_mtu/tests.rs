@@ -27,13 +27,13 @@ impl World {
         let mut count = 0;
         while self.now < end {
             if is_used {
-                self.search.record_use(self.now);
+                self.search.record_long_datagram(self.now);
             }
             let probe = self.search.step(self.now, WAIT, Some(self.now), count);
             if let Some(probe) = probe {
                 count += 1;
                 if probe.mtu <= self.path_mtu && (self.supports_offload || !probe.is_pair) {
-                    assert!(self.search.answered(self.now, probe.token));
+                    assert!(self.search.handle_pong(self.now, probe.token));
                 }
             }
             self.now = self.now + Duration::from_millis(1);
@@ -91,7 +91,7 @@ fn total_silence_does_not_change_the_path_mtu() {
     world.run(Duration::from_secs(5), true);
     let before = world.search.outcome();
     for milli in 5_000..60_000 {
-        world.search.record_use(at(milli));
+        world.search.record_long_datagram(at(milli));
         world.search.step(at(milli), WAIT, Some(at(4_999)), 7);
     }
     assert_eq!(world.search.outcome(), before);

@@ -14,16 +14,16 @@ fn settings() -> MeshSettings {
 fn working_link() -> LinkQuality {
     let mut quality = LinkQuality::new(at(0), Suspicion::default());
     quality.record_ping(1, at(0));
-    assert_eq!(quality.on_pong(1, at(20), &settings()), PingResult::First);
+    assert_eq!(quality.on_pong(1, at(20), &settings()), PongEffect::First);
     quality
 }
 
 /// Handles a pong. Returns whether the link would be advertised again, if no other limit applied.
 fn is_advertised_after_pong(quality: &mut LinkQuality, token: u32, now: Moment) -> bool {
     match quality.on_pong(token, now, &settings()) {
-        PingResult::Nothing => false,
-        PingResult::CostDiffers => quality.advertise_if_changed(now, &settings()),
-        PingResult::First | PingResult::Changed => true,
+        PongEffect::Nothing => false,
+        PongEffect::CostDiffers => quality.advertise_if_changed(now, &settings()),
+        PongEffect::First | PongEffect::Changed => true,
     }
 }
 
@@ -228,8 +228,8 @@ fn packet_loss_is_advertised_without_delay() {
         quality.record_received(20, 15);
         quality.record_ping(1, at(step * 1_000));
         let answered = quality.on_pong(1, at(step * 1_000 + 20), &settings());
-        assert_ne!(answered, PingResult::CostDiffers, "step {step}");
-        answered == PingResult::Changed
+        assert_ne!(answered, PongEffect::CostDiffers, "step {step}");
+        answered == PongEffect::Changed
     });
     assert!(changed);
 }
@@ -265,25 +265,25 @@ fn at_second(second: u64) -> Moment {
 fn lower_rtt_counts_at_once_and_higher_rtt_after_a_minute() {
     let mut least = LeastRtt::default();
     assert_eq!(least.rtt_us(), None);
-    least.take(500, at_second(0), false);
-    least.take(90, at_second(1), false);
+    least.add_sample(500, at_second(0), false);
+    least.add_sample(90, at_second(1), false);
     assert_eq!(least.rtt_us(), Some(90));
     for second in 2..61 {
-        least.take(9_000 - u32::try_from(second).unwrap(), at_second(second), false);
+        least.add_sample(9_000 - u32::try_from(second).unwrap(), at_second(second), false);
         assert_eq!(least.rtt_us(), Some(90));
     }
-    least.take(9_000, at_second(61), false);
+    least.add_sample(9_000, at_second(61), false);
     assert_eq!(least.rtt_us(), Some(8_940));
 }
 
 #[test]
 fn higher_rtt_of_a_busy_link_counts_only_after_ten_minutes() {
     let mut least = LeastRtt::default();
-    least.take(90, at_second(0), false);
+    least.add_sample(90, at_second(0), false);
     for second in 1..600 {
-        least.take(16_000, at_second(second), true);
+        least.add_sample(16_000, at_second(second), true);
     }
     assert_eq!(least.rtt_us(), Some(90));
-    least.take(16_000, at_second(600), true);
+    least.add_sample(16_000, at_second(600), true);
     assert_eq!(least.rtt_us(), Some(16_000));
 }

@@ -24,7 +24,7 @@ impl Graph {
     }
 
     /// Returns how many pairs of nodes are at each distance, the shortest distance first.
-    pub(super) fn distribution(&self) -> Vec<HopCount> {
+    pub(super) fn distance_histogram(&self) -> Vec<HopCount> {
         let nodes = self.neighbours.len();
         let mut ends = vec![0; nodes];
         for start in 0..nodes {

@@ -23,7 +23,7 @@ const NETWORKX: &str = "\
     SmallWorld 1000 0 2 0.3 7 0 | 2305 1 13 6.897892 7 7 3.138716e-02
 ";
 
-fn scenario(rule: Rule, hosts: usize) -> Scenario {
+fn scenario(rule: NeighbourRule, hosts: usize) -> Scenario {
     Scenario { hosts, rule, ..Scenario::default() }
 }
 
@@ -36,11 +36,12 @@ fn statistics_are_those_of_networkx() {
     for line in NETWORKX.lines() {
         let (given, expected) = line.trim().split_once(" | ").unwrap();
         let given: Vec<&str> = given.split(' ').collect();
-        let rule = Rule::ALL.into_iter().find(|rule| format!("{rule:?}") == given[0]).unwrap();
+        let rule =
+            NeighbourRule::ALL.into_iter().find(|rule| format!("{rule:?}") == given[0]).unwrap();
         let scenario = Scenario {
             hubs: given[2].parse().unwrap(),
             k: given[3].parse().ok(),
-            p: if rule == Rule::SmallWorld { given[4].parse().ok() } else { None },
+            p: if rule == NeighbourRule::SmallWorld { given[4].parse().ok() } else { None },
             seed: given[5].parse().ok(),
             kill: given[6].parse().unwrap(),
             ..scenario(rule, given[1].parse().unwrap())
@@ -59,7 +60,7 @@ fn statistics_are_those_of_networkx() {
 
 #[test]
 fn ring_of_twenty_has_the_known_figures() {
-    let stats = simulate(&scenario(Rule::Ring, 20)).unwrap().statistics;
+    let stats = simulate(&scenario(NeighbourRule::Ring, 20)).unwrap().statistics;
     assert_eq!(format!("{:.2} {}", stats.hops_average, stats.hops_max), "5.26 10");
     assert_eq!((stats.extra_edges, stats.degree_max, stats.distribution[9].pairs), (0, 2, 10));
     assert_eq!(stats.links_changed_by_one_death.to_string(), "1");
@@ -70,26 +71,28 @@ fn ring_of_twenty_has_the_known_figures() {
 
 #[test]
 fn one_death_changes_few_of_raptors_links_and_most_of_a_small_worlds() {
-    let [raptor, _, small] = Rule::ALL.map(|rule| {
+    let [raptor, _, small] = NeighbourRule::ALL.map(|rule| {
         simulate(&Scenario { remove: names(&["h9", "h3"]), ..scenario(rule, 100) }).unwrap()
     });
     assert!((2.0..=3.0).contains(&raptor.statistics.links_changed_by_one_death));
     assert!(small.statistics.links_changed_by_one_death > 100.0);
     assert_eq!(small.statistics.extra_edges, small.statistics.edges - 98);
-    let Removal { name, lost, made } = raptor.last_removal.unwrap();
+    let HostRemovalEffect { name, lost, made } = raptor.last_removal.unwrap();
     assert!(name == "h3" && lost.iter().all(|link| link.contains(&name)), "{lost:?}");
     assert!(!lost.is_empty() && (1..=3).contains(&made.len()), "{made:?}");
 }
 
 #[test]
 fn links_changed_by_one_death_are_the_average_of_all_removals() {
-    for (rule, hubs) in Rule::ALL.into_iter().zip([0; 3]).chain([(Rule::Raptor, 7)]) {
+    for (rule, hubs) in
+        NeighbourRule::ALL.into_iter().zip([0; 3]).chain([(NeighbourRule::Raptor, 7)])
+    {
         let whole = Scenario { hubs, ..scenario(rule, 15) };
         let Simulation { hosts, statistics, .. } = simulate(&whole).unwrap();
         let mut changed = 0;
         for host in &hosts {
             let without = simulate(&Scenario { remove: names(&[&host.name]), ..whole.clone() });
-            let Removal { name, lost, made } = without.unwrap().last_removal.unwrap();
+            let HostRemovalEffect { name, lost, made } = without.unwrap().last_removal.unwrap();
             changed += lost.iter().chain(&made).filter(|link| !link.contains(&name)).count();
         }
         assert!((statistics.links_changed_by_one_death - mean(changed, hosts.len())).abs() < 1e-9);
@@ -99,7 +102,7 @@ fn links_changed_by_one_death_are_the_average_of_all_removals() {
 #[test]
 fn new_host_moves_no_other_on_the_ring() {
     let order = |hosts| {
-        let hosts = simulate(&scenario(Rule::Raptor, hosts)).unwrap().hosts.into_iter();
+        let hosts = simulate(&scenario(NeighbourRule::Raptor, hosts)).unwrap().hosts.into_iter();
         hosts.map(|host| host.name).filter(|name| name != "h21").collect::<Vec<_>>()
     };
     assert_eq!(order(20), order(21));
@@ -112,21 +115,21 @@ fn hosts_behind_routers_link_only_to_hubs() {
             .unwrap()
             .statistics
     };
-    let star = run(Rule::Raptor, &[]);
+    let star = run(NeighbourRule::Raptor, &[]);
     assert_eq!((star.edges, star.degree_max, star.blocked_edges), (10, 10, 0));
-    assert_eq!(run(Rule::Raptor, &["hub1"]).pieces, 10);
-    assert_eq!(run(Rule::Ring, &[]).blocked_edges, 9);
+    assert_eq!(run(NeighbourRule::Raptor, &["hub1"]).pieces, 10);
+    assert_eq!(run(NeighbourRule::Ring, &[]).blocked_edges, 9);
 }
 
 #[test]
 fn impossible_scenarios_are_refused() {
-    let five = || scenario(Rule::SmallWorld, 5);
+    let five = || scenario(NeighbourRule::SmallWorld, 5);
     for (scenario, error) in [
         (Scenario { hubs: usize::MAX, ..five() }, ScenarioError::TooMany),
         (Scenario { k: Some(0), ..five() }, ScenarioError::InvalidK),
         (Scenario { k: Some(K_MAX + 1), ..five() }, ScenarioError::InvalidK),
         (Scenario { p: Some(f64::NAN), ..five() }, ScenarioError::InvalidP),
-        (Scenario { p: Some(0.5), rule: Rule::Ring, ..five() }, ScenarioError::UnusedP),
+        (Scenario { p: Some(0.5), rule: NeighbourRule::Ring, ..five() }, ScenarioError::UnusedP),
         (Scenario { remove: names(&["h6"]), ..five() }, ScenarioError::UnknownName("h6".into())),
         (
             Scenario { remove: names(&["h1"; 2]), ..five() },
@@ -147,7 +150,7 @@ proptest! {
         let k = Some(k);
         let seed = Some(seed);
         let kill = kill.min(hosts + hubs);
-        let all = simulate(&Scenario { hubs, k, seed, kill, ..scenario(Rule::ALL[rule], hosts) }).unwrap();
+        let all = simulate(&Scenario { hubs, k, seed, kill, ..scenario(NeighbourRule::ALL[rule], hosts) }).unwrap();
         let stats = all.statistics;
         prop_assert_eq!(all.hosts.iter().filter(|host| host.is_dead).count(), kill);
         prop_assert_eq!(stats.nodes, hosts + hubs - kill);

@@ -201,8 +201,8 @@ impl StreamEndpoint {
 
     /// Makes the next [`Self::connect`] to `node` open a new connection, while the streams of the old connection
     /// continue. This helps after an outage, when the old connection may wait for seconds before it sends again.
-    pub fn replace(&self, node: NodeId) {
-        self.inner.connections.replace(node);
+    pub fn force_reconnect(&self, node: NodeId) {
+        self.inner.connections.force_reconnect(node);
     }
 
     /// Waits for the next connection that a member has opened. Returns `None` once the endpoint is closed.
@@ -373,7 +373,7 @@ fn client_config(
 }
 
 fn transport_of(side: Side, idle_limit: Duration) -> Result<Arc<TransportConfig>, StreamError> {
-    transport(side, idle_limit).map_err(start_error)
+    transport_config(side, idle_limit).map_err(start_error)
 }
 
 fn start_error(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> StreamError {
@@ -382,8 +382,8 @@ fn start_error(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> S
 
 #[cfg(test)]
 impl StreamEndpoint {
-    pub(super) fn peers(&self) -> usize {
-        self.inner.connections.peers()
+    pub(super) fn peer_count(&self) -> usize {
+        self.inner.connections.peer_count()
     }
 }
 
@@ -474,7 +474,7 @@ impl PeerConnections {
     }
 
     /// Makes the next [`Self::dial`] open a new connection to `node`. The streams of the old connection continue.
-    pub(super) fn replace(&self, node: NodeId) {
+    pub(super) fn force_reconnect(&self, node: NodeId) {
         let mut peers = self.lock();
         let Some(peer) = peers.get_mut(&node) else { return };
         peer.prune();
@@ -545,7 +545,7 @@ impl PeerConnections {
     }
 
     #[cfg(test)]
-    pub(super) fn peers(&self) -> usize {
+    pub(super) fn peer_count(&self) -> usize {
         self.lock().len()
     }
 }
@@ -632,7 +632,7 @@ pub(super) enum Side {
 
 /// Returns the transport settings for one side of a connection. An idle connection sends nothing, and closes after
 /// `idle`.
-pub(super) fn transport(
+pub(super) fn transport_config(
     side: Side,
     idle: Duration,
 ) -> Result<Arc<TransportConfig>, VarIntBoundsExceeded> {

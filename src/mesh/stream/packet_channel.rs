@@ -57,18 +57,18 @@ pub struct PacketChannelDriver {
 impl PacketChannelDriver {
     /// Waits for the next QUIC packet to send, and returns it with its destination. Returns `None` once the
     /// endpoint is closed. This method is cancel safe.
-    pub async fn outgoing(&mut self) -> Option<(Ipv6Addr, Bytes)> {
+    pub async fn next_outgoing(&mut self) -> Option<(Ipv6Addr, Bytes)> {
         poll_fn(|context| self.outgoing.poll_pop(context)).await
     }
 
     /// Returns the next QUIC packet to send without waiting. Use this after [`outgoing`](Self::outgoing) to get
     /// the rest of a burst.
-    pub fn try_outgoing(&mut self) -> Option<(Ipv6Addr, Bytes)> {
+    pub fn try_next_outgoing(&mut self) -> Option<(Ipv6Addr, Bytes)> {
         self.outgoing.try_pop()
     }
 
     /// Delivers a packet from `source`. It is dropped if the queue is full, as in a network.
-    pub fn incoming(&mut self, source: NodeId, payload: Bytes) {
+    pub fn deliver_incoming(&mut self, source: NodeId, payload: Bytes) {
         if self.addresses.len() >= ADDRESSES_MAX {
             self.addresses.clear();
         }
@@ -79,7 +79,7 @@ impl PacketChannelDriver {
     }
 
     /// Returns the number of incoming packets that were dropped because the queue was full or closed.
-    pub fn dropped(&self) -> u64 {
+    pub fn dropped_count(&self) -> u64 {
         self.dropped
     }
 }

@@ -84,7 +84,7 @@ async fn many_streams_share_a_connection() {
     });
     let ids = join_all(requests).await;
     assert!(ids.iter().all(|id| *id == ids[0]), "one dial for all");
-    assert_eq!((client.streams.peers(), server.streams.peers()), (1, 1));
+    assert_eq!((client.streams.peer_count(), server.streams.peer_count()), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,7 +98,7 @@ async fn connecting_to_a_peer_with_the_wrong_key_fails() {
     network.impersonate(node, impostor.node);
     let error = client.streams.connect(node).await.unwrap_err();
     assert!(matches!(error, StreamError::WrongKey(named) if named == node), "{error}");
-    assert_eq!(impostor.streams.peers(), 0);
+    assert_eq!(impostor.streams.peer_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,7 +112,7 @@ async fn an_untrusted_client_is_refused_at_once() {
     let error = client.streams.connect(server.node).await.unwrap_err();
     assert!(matches!(error, StreamError::Refused(node) if node == server.node), "{error}");
     assert!(start.elapsed() < Duration::from_secs(1));
-    assert_eq!((client.streams.peers(), server.streams.peers()), (0, 0));
+    assert_eq!((client.streams.peer_count(), server.streams.peer_count()), (0, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -205,7 +205,7 @@ async fn dialling_continues_when_its_caller_gives_up() {
     assert!(poll_immediate(client.streams.connect(server.node)).await.is_none());
     let connection = client.streams.connect(server.node).await.unwrap();
     assert!(request(&connection, b"hello").await.is_some());
-    assert_eq!(server.streams.peers(), 1);
+    assert_eq!(server.streams.peer_count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -224,7 +224,11 @@ async fn idle_connection_is_closed_unless_it_is_kept_alive() {
     assert!(request(&again, b"again").await.is_some());
     drop(again);
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!((client.streams.peers(), server.streams.peers()), (0, 0), "nothing is kept");
+    assert_eq!(
+        (client.streams.peer_count(), server.streams.peer_count()),
+        (0, 0),
+        "nothing is kept"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,7 +243,7 @@ async fn peer_can_reconnect_after_its_connection_was_closed() {
     assert!(request(&second, b"two").await.is_some());
     client.streams.close_peer(server.node);
     assert!(second.close_reason().is_some());
-    assert_eq!(client.streams.peers(), 0);
+    assert_eq!(client.streams.peer_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -268,16 +272,16 @@ async fn packet_queues_of_a_stream_endpoint_are_bounded() {
     let error = streams.connect(keys[1].node_id()).await.unwrap_err();
     assert!(matches!(error, StreamError::Timeout { .. }), "{error}");
     let mut waiting = 0;
-    while let Some((address, packet)) = driver.try_outgoing() {
+    while let Some((address, packet)) = driver.try_next_outgoing() {
         assert_eq!(address, keys[1].node_id().address());
         assert!(packet.len() <= 1_300);
         waiting += 1;
     }
     assert!((1..=CAPACITY).contains(&waiting), "{waiting} packets waited");
     for _ in 0..100 {
-        driver.incoming(keys[1].node_id(), Bytes::from_static(b"no QUIC packet"));
+        driver.deliver_incoming(keys[1].node_id(), Bytes::from_static(b"no QUIC packet"));
     }
-    assert_eq!(driver.dropped(), 92);
+    assert_eq!(driver.dropped_count(), 92);
 }
 
 #[tokio::test(start_paused = true)]
@@ -298,5 +302,5 @@ async fn packet_channel_closes_when_its_stream_endpoint_is_dropped() {
     let (channel, mut driver) = packet_channel(keys[0].node_id(), 8);
     let trust: Arc<dyn TrustPolicy> = Members::of(&keys);
     drop(StreamEndpoint::new(&keys[0], trust, channel).unwrap());
-    assert_eq!(driver.outgoing().await, None);
+    assert_eq!(driver.next_outgoing().await, None);
 }

@@ -17,11 +17,13 @@ fn joining(loss_percent: u32, request: &[u8]) -> NetworkSimulation {
         sim.set_peers(index, only);
     }
     let invitations = BTreeSet::from([key(TICKET).node_id()]);
-    sim.with(0, |mesh| mesh.set_invitations(invitations));
+    sim.with_mesh(0, |mesh| mesh.set_invitations(invitations));
     let now = sim.now;
     let host = sim.machines[0].id;
     let endpoints = vec![sim.machines[0].endpoint];
-    sim.with(1, |mesh| mesh.request_join(now, &key(TICKET), host, endpoints, request.to_vec()));
+    sim.with_mesh(1, |mesh| {
+        mesh.request_join(now, &key(TICKET), host, endpoints, request.to_vec())
+    });
     sim
 }
 
@@ -52,7 +54,7 @@ fn join_request_and_response_arrive_despite_packet_loss() {
     assert_eq!(delivered_request, request);
     sim.run(seconds(3));
     let now = sim.now;
-    sim.with(0, |mesh| mesh.respond_to_join(now, join_request, response.clone()));
+    sim.with_mesh(0, |mesh| mesh.respond_to_join(now, join_request, response.clone()));
     sim.run_until(seconds(20), |sim| received_response(sim).is_some());
     assert_eq!(received_response(&sim), Some(response));
     sim.run(seconds(70));
@@ -67,20 +69,20 @@ fn empty_join_request_and_response_are_delivered() {
     let (join_request, request) = received_request(&sim).unwrap();
     assert!(request.is_empty());
     let now = sim.now;
-    sim.with(0, |mesh| mesh.respond_to_join(now, join_request, Vec::new()));
+    sim.with_mesh(0, |mesh| mesh.respond_to_join(now, join_request, Vec::new()));
     sim.run_until(seconds(1), |sim| received_response(sim).is_some());
 }
 
 #[test]
 fn revoked_ticket_cannot_request_to_join() {
     let mut sim = joining(0, b"please");
-    sim.with(0, |mesh| mesh.set_invitations(BTreeSet::new()));
+    sim.with_mesh(0, |mesh| mesh.set_invitations(BTreeSet::new()));
     sim.run(seconds(30));
     assert_eq!(received_request(&sim), None);
     let invitations = BTreeSet::from([key(TICKET).node_id()]);
-    sim.with(0, |mesh| mesh.set_invitations(invitations));
+    sim.with_mesh(0, |mesh| mesh.set_invitations(invitations));
     sim.run_until(seconds(40), |sim| received_request(sim).is_some());
-    sim.with(0, |mesh| mesh.set_invitations(BTreeSet::new()));
+    sim.with_mesh(0, |mesh| mesh.set_invitations(BTreeSet::new()));
     assert_eq!(sim.mesh(0).indices.len(), 0);
 }
 
@@ -92,7 +94,7 @@ fn join_request_is_repeated_when_the_member_restarts() {
     let own_only: Vec<_> = sim.peers(|_| true).into_iter().take(1).collect();
     sim.set_peers(0, own_only);
     let invitations = BTreeSet::from([key(TICKET).node_id()]);
-    sim.with(0, |mesh| mesh.set_invitations(invitations));
+    sim.with_mesh(0, |mesh| mesh.set_invitations(invitations));
     sim.machines[0].outputs.clear();
     sim.run_until(seconds(10), |sim| received_request(sim).is_some());
 }
@@ -105,7 +107,7 @@ fn ticket_key_cannot_create_a_mesh_link() {
     let own_only: Vec<_> = sim.peers(|_| true).into_iter().take(1).collect();
     sim.set_peers(0, own_only);
     let invitations = BTreeSet::from([key(TICKET).node_id()]);
-    sim.with(0, |mesh| mesh.set_invitations(invitations));
+    sim.with_mesh(0, |mesh| mesh.set_invitations(invitations));
     sim.run(seconds(10));
     assert_eq!(sim.link_count(0), 0);
     assert_eq!(received_request(&sim), None);

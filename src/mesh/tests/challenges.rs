@@ -58,7 +58,7 @@ fn initiation_shorter_than_a_challenge_is_not_challenged() {
     let mut responses = |noise: &[u8]| {
         let datagram = write_initiation(7, noise, &mac_key(&target, cluster(0)));
         let responses = (0..300).map(|number| {
-            sim.with(0, |mesh| {
+            sim.with_mesh(0, |mesh| {
                 mesh.handle_datagram(now, false_source(number), &mut datagram.clone());
                 let response = mesh.poll_output();
                 assert!(mesh.poll_output().is_none());
@@ -86,7 +86,7 @@ fn at_most_four_challenges_from_the_dialled_endpoint_are_answered() {
     sim.capture = Some(Vec::new());
     sim.start(0);
     let now = sim.now;
-    sim.with(0, |mesh| mesh.handle_timeout(now));
+    sim.with_mesh(0, |mesh| mesh.handle_timeout(now));
     let captured = sim.capture.take().unwrap();
     let initiation = &captured[0].datagram;
     let index = u32::from_be_bytes(initiation[4..8].try_into().unwrap());
@@ -96,7 +96,7 @@ fn at_most_four_challenges_from_the_dialled_endpoint_are_answered() {
         let sealed = cookie::seal(&responder, cluster(0), &[salt; 16], first_mac, [7; 16]).unwrap();
         let mut challenge = write_challenge(index, &[salt; 16], &sealed);
         let now = sim.now;
-        sim.with(0, |mesh| {
+        sim.with_mesh(0, |mesh| {
             mesh.handle_datagram(now, source, &mut challenge);
             mesh.poll_output()
         })

@@ -20,7 +20,9 @@ fn lie(liar: usize, links: &[(usize, Metric)]) -> Advertisement {
 
 fn send_advertisement(sim: &mut NetworkSimulation, from: usize, to: usize, bytes: &[u8]) {
     let peer = sim.machines[to].id.address();
-    assert!(sim.with(from, |mesh| mesh.transmit(peer, &Frame::LinkStateUpdate(vec![bytes]))));
+    assert!(sim.with_mesh(from, |mesh| {
+        mesh.send_to_neighbour(peer, &Frame::LinkStateUpdate(vec![bytes]))
+    }));
 }
 
 fn sequence(sim: &NetworkSimulation, at: usize, of: usize) -> u64 {
@@ -35,7 +37,7 @@ fn free() -> Metric {
 fn falsely_advertised_links_attract_no_traffic() {
     // The liar, machine 3, has one link. It advertises links to all others and to a machine that does not
     // exist.
-    let mut sim = NetworkSimulation::joined(4, 140, &[(0, 1), (1, 2), (0, 3)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(4, 140, &[(0, 1), (1, 2), (0, 3)]);
     sim.run(seconds(5));
     let advertisement = lie(3, &[(0, free()), (1, free()), (2, free()), (77, free())]);
     send_advertisement(&mut sim, 3, 0, &advertisement.bytes);
@@ -49,7 +51,7 @@ fn falsely_advertised_links_attract_no_traffic() {
 
 #[test]
 fn link_cost_cannot_be_lowered_by_only_one_end() {
-    let mut sim = NetworkSimulation::joined(4, 141, &[(0, 1), (1, 2), (0, 3), (2, 3)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(4, 141, &[(0, 1), (1, 2), (0, 3), (2, 3)]);
     sim.run(seconds(5));
     let id = sim.machines[2].id;
     let costs = |sim: &NetworkSimulation| -> Vec<(Vec<usize>, f64)> {
@@ -75,7 +77,7 @@ fn link_cost_cannot_be_lowered_by_only_one_end() {
 
 #[test]
 fn advertising_huge_costs_diverts_only_the_traffic_of_the_advertiser() {
-    let mut sim = NetworkSimulation::joined(4, 142, &[(0, 1), (1, 2), (0, 3), (2, 3)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(4, 142, &[(0, 1), (1, 2), (0, 3), (2, 3)]);
     sim.run(seconds(5));
     let expensive = Metric::from_bits(u32::MAX);
     let advertisement = lie(3, &[(0, expensive), (2, expensive)]);
@@ -88,7 +90,7 @@ fn advertising_huge_costs_diverts_only_the_traffic_of_the_advertiser() {
 
 #[test]
 fn highest_sequence_number_affects_only_the_member_that_uses_it() {
-    let mut sim = NetworkSimulation::joined(3, 143, &[(0, 1), (0, 2)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(3, 143, &[(0, 1), (0, 2)]);
     sim.run(seconds(5));
     let before = sequence(&sim, 0, 2);
     let links = BTreeMap::from([(sim.machines[0].id.address(), free())]);
@@ -108,7 +110,7 @@ fn highest_sequence_number_affects_only_the_member_that_uses_it() {
 
 #[test]
 fn flood_of_advertisements_is_forwarded_at_a_bounded_rate() {
-    let mut sim = NetworkSimulation::joined(4, 144, &[(0, 1), (0, 2), (1, 2), (0, 3)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(4, 144, &[(0, 1), (0, 2), (1, 2), (0, 3)]);
     sim.run(seconds(30));
     let passed_on = |sim: &NetworkSimulation| sim.mesh(0).report().flood.sent;
     let before = passed_on(&sim);
@@ -132,7 +134,7 @@ fn flood_of_advertisements_is_forwarded_at_a_bounded_rate() {
 
 #[test]
 fn forged_advertisements_are_ignored_and_not_forwarded() {
-    let mut sim = NetworkSimulation::joined(4, 145, &[(0, 1), (0, 2), (1, 2), (0, 3)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(4, 145, &[(0, 1), (0, 2), (1, 2), (0, 3)]);
     sim.run(seconds(5));
     let before = sequence(&sim, 0, 1);
     let passed_on = sim.mesh(0).report().flood.sent;
@@ -154,7 +156,7 @@ fn forged_advertisements_are_ignored_and_not_forwarded() {
 
 #[test]
 fn replayed_advertisements_do_not_restore_old_links() {
-    let mut sim = NetworkSimulation::joined(4, 146, &[(0, 1), (1, 2), (0, 2), (0, 3)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(4, 146, &[(0, 1), (1, 2), (0, 2), (0, 3)]);
     sim.run(seconds(5));
     let old = |sim: &NetworkSimulation, of: usize| {
         sim.mesh(0).link_state.db().get(sim.machines[of].id.address()).unwrap().bytes.clone()

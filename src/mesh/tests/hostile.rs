@@ -76,7 +76,7 @@ fn replayed_packets_do_not_disturb_a_link() {
     let endpoint = sim.machines[1].endpoint;
     replay(&mut sim, &captured, 0);
     assert_eq!(sim.mesh(0).link_endpoint(sim.machines[1].id), Some(endpoint));
-    assert_eq!(sim.count(0, is_down) + sim.count(1, is_down), 0);
+    assert_eq!(sim.count_outputs(0, is_down) + sim.count_outputs(1, is_down), 0);
     assert!(delivers(&mut sim, 0, 1) && delivers(&mut sim, 1, 0));
     // A restarted machine remembers no timestamps. It responds to old handshakes, but they achieve nothing.
     sim.start(0);
@@ -86,7 +86,7 @@ fn replayed_packets_do_not_disturb_a_link() {
     assert_eq!(sim.mesh(0).link_endpoint(sim.machines[1].id), Some(endpoint));
     assert!(delivers(&mut sim, 0, 1) && delivers(&mut sim, 1, 0));
     sim.run(seconds(10));
-    assert_eq!(sim.count(1, is_down), 0);
+    assert_eq!(sim.count_outputs(1, is_down), 0);
 }
 
 #[test]

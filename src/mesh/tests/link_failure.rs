@@ -17,9 +17,10 @@ fn longest_gap(sim: &mut NetworkSimulation, from: usize, to: usize, time: Durati
     while sim.now < end {
         sim.machines[to].outputs.clear();
         let now = sim.now;
-        let _ = sim.with(from, |mesh| mesh.send(now, destination, AgentProtocol::Stream, b"tick"));
+        let _ =
+            sim.with_mesh(from, |mesh| mesh.send(now, destination, AgentProtocol::Stream, b"tick"));
         sim.run(TICK);
-        if sim.count(to, |output| matches!(output, MeshOutput::Deliver { .. })) > 0 {
+        if sim.count_outputs(to, |output| matches!(output, MeshOutput::Deliver { .. })) > 0 {
             last = sim.now;
         }
         longest = longest.max(sim.now.since(last));
@@ -30,7 +31,11 @@ fn longest_gap(sim: &mut NetworkSimulation, from: usize, to: usize, time: Durati
 
 /// Returns six machines with two paths of three links from the first to the last.
 fn two_paths(seed: u8) -> NetworkSimulation {
-    NetworkSimulation::joined(6, seed, &[(0, 1), (1, 2), (2, 5), (0, 3), (3, 4), (4, 5)])
+    NetworkSimulation::connected_by_pairs(
+        6,
+        seed,
+        &[(0, 1), (1, 2), (2, 5), (0, 3), (3, 4), (4, 5)],
+    )
 }
 
 /// Returns the members on the path from the first to the last.
@@ -75,7 +80,7 @@ fn route_leaves_a_dead_idle_link_within_the_time_limit() {
 
 #[test]
 fn suspect_link_is_used_while_there_is_no_other_path() {
-    let mut sim = NetworkSimulation::joined(3, 120, &[(0, 1), (1, 2)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(3, 120, &[(0, 1), (1, 2)]);
     sim.run(seconds(5));
     sim.cut(1, 2);
     sim.run(seconds(3));
@@ -88,22 +93,22 @@ fn suspect_link_is_used_while_there_is_no_other_path() {
     assert!(delivers(&mut sim, 0, 2));
     sim.run(seconds(5));
     assert!(!suspect(&sim));
-    assert_eq!(sim.count(1, is_down), 0);
+    assert_eq!(sim.count_outputs(1, is_down), 0);
 }
 
 #[test]
 fn link_that_works_in_only_one_direction_is_closed() {
-    let mut sim = NetworkSimulation::joined(3, 121, &[(0, 1), (1, 2), (0, 2)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(3, 121, &[(0, 1), (1, 2), (0, 2)]);
     sim.run(seconds(5));
     sim.cut_one_way(0, 1);
     sim.run(seconds(12));
-    assert_eq!((sim.count(0, is_down), sim.count(1, is_down)), (1, 1));
+    assert_eq!((sim.count_outputs(0, is_down), sim.count_outputs(1, is_down)), (1, 1));
     assert!(delivers(&mut sim, 0, 1) && delivers(&mut sim, 1, 0));
 }
 
 #[test]
 fn unstable_link_is_used_less_and_less() {
-    let mut sim = NetworkSimulation::joined(3, 122, &[(0, 1), (1, 2), (0, 2)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(3, 122, &[(0, 1), (1, 2), (0, 2)]);
     sim.run(seconds(5));
     sim.machines[0].outputs.clear();
     for _ in 0..60 {
@@ -112,7 +117,7 @@ fn unstable_link_is_used_less_and_less() {
         sim.mend(0, 1);
         sim.run(seconds(3));
     }
-    let changes = sim.count(0, |output| *output == MeshOutput::RoutesChanged);
+    let changes = sim.count_outputs(0, |output| *output == MeshOutput::RoutesChanged);
     assert!(changes <= 20, "the first hop changed {changes} times in 5 minutes");
     sim.run(seconds(70));
     assert_eq!(sim.route(0, 1), Some((1, 1)), "it is trusted again");
@@ -139,10 +144,10 @@ fn five_percent_packet_loss_causes_no_route_flapping() {
             assert!(links.iter().all(|link| !link.cost.is_suspect));
         }
     }
-    let downs: usize = all.iter().map(|index| sim.count(*index, is_down)).sum();
+    let downs: usize = all.iter().map(|index| sim.count_outputs(*index, is_down)).sum();
     let changes: usize = all
         .iter()
-        .map(|index| sim.count(*index, |output| *output == MeshOutput::RoutesChanged))
+        .map(|index| sim.count_outputs(*index, |output| *output == MeshOutput::RoutesChanged))
         .sum();
     assert_eq!(downs, 0);
     assert!(changes <= 40, "{changes} changes of routes in 10 minutes on 10 machines");
@@ -157,7 +162,7 @@ fn five_percent_packet_loss_causes_no_route_flapping() {
 
 #[test]
 fn routes_do_not_flap_between_two_equal_noisy_paths() {
-    let mut sim = NetworkSimulation::joined(4, 124, &[(0, 1), (1, 3), (0, 2), (2, 3)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(4, 124, &[(0, 1), (1, 3), (0, 2), (2, 3)]);
     sim.delay = Duration::from_millis(10);
     sim.noise = Duration::from_millis(20);
     sim.run(seconds(60));
@@ -172,7 +177,7 @@ fn routes_do_not_flap_between_two_equal_noisy_paths() {
 
 #[test]
 fn route_avoids_a_lossy_direct_link() {
-    let mut sim = NetworkSimulation::joined(3, 125, &[(0, 1), (1, 2), (0, 2)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(3, 125, &[(0, 1), (1, 2), (0, 2)]);
     sim.run(seconds(5));
     assert_eq!(sim.route(0, 2), Some((2, 1)));
     // That link loses one packet in ten. The other path takes 4 ms longer.
@@ -195,12 +200,12 @@ fn overloaded_members_keep_a_link_whose_packets_are_late() {
         let mut sim = NetworkSimulation::running(2, 1);
         sim.run(seconds(3));
         for index in 0..2 {
-            sim.with(index, |mesh| mesh.set_slowdown(factor));
+            sim.with_mesh(index, |mesh| mesh.set_slowdown(factor));
         }
 
         sim.delay = seconds(3);
         sim.run(seconds(20));
-        sim.count(0, |output| matches!(output, MeshOutput::LinkDown(_)))
+        sim.count_outputs(0, |output| matches!(output, MeshOutput::LinkDown(_)))
     };
 
     assert!(link_failures(1) > 0);

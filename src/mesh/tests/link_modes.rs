@@ -61,7 +61,7 @@ fn leaf_links_only_to_its_parent_and_outbound_members_are_not_dialled() {
     // Either side renews the keys, and no other machine tries to connect.
     sim.run(seconds(600));
     assert!(initiators(&sim, 4).is_subset(&[1].into()));
-    assert!((0..5).all(|index| sim.count(index, is_down) == 0));
+    assert!((0..5).all(|index| sim.count_outputs(index, is_down) == 0));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn leaf_links_to_all_members_until_it_knows_its_parent() {
     assert_eq!(neighbours(&sim, 3), [0, 1, 2].into());
     let now = sim.now;
     let parent = sim.machines[2].id;
-    sim.with(3, |mesh| mesh.set_parent(now, Some(parent)));
+    sim.with_mesh(3, |mesh| mesh.set_parent(now, Some(parent)));
     sim.run(seconds(5));
     assert_eq!(neighbours(&sim, 3), [2].into());
     assert!(sim.is_connected(&[0, 1, 2, 3]) && delivers(&mut sim, 0, 3));
@@ -133,8 +133,8 @@ fn outbound_member_connects_through_its_own_nat_and_that_of_others() {
         sim.machines[3].link_mode = LinkMode::Outbound;
         let near = sim.routers.add(kind, "203.0.113.1", None);
         let far = sim.routers.add(SimulatedNatKind::Restricted, "203.0.113.2", None);
-        sim.routers.put(sim.machines[3].endpoint, near);
-        sim.routers.put(sim.machines[2].endpoint, far);
+        sim.routers.place_behind_router(sim.machines[3].endpoint, near);
+        sim.routers.place_behind_router(sim.machines[2].endpoint, far);
         for index in 0..4 {
             sim.start(index);
         }

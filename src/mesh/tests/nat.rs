@@ -14,8 +14,8 @@ fn behind_nats(one: SimulatedNatKind, other: SimulatedNatKind, seed: u8) -> Netw
     let mut sim = NetworkSimulation::new(4, seed);
     let first = sim.routers.add(one, "203.0.113.1", None);
     let second = sim.routers.add(other, "203.0.113.2", None);
-    sim.routers.put(sim.machines[2].endpoint, first);
-    sim.routers.put(sim.machines[3].endpoint, second);
+    sim.routers.place_behind_router(sim.machines[2].endpoint, first);
+    sim.routers.place_behind_router(sim.machines[3].endpoint, second);
     for index in 0..4 {
         sim.start(index);
     }
@@ -88,7 +88,7 @@ fn machines_behind_the_same_nat_connect_by_local_address() {
         let mut sim = NetworkSimulation::new(4, 71);
         let router = sim.routers.add(kind, "203.0.113.1", None);
         for index in [2, 3] {
-            sim.routers.put(sim.machines[index].endpoint, router);
+            sim.routers.place_behind_router(sim.machines[index].endpoint, router);
         }
         for index in 0..4 {
             sim.start(index);
@@ -108,7 +108,7 @@ fn machines_behind_two_nats_each_connect_directly() {
     {
         let carrier = sim.routers.add(SimulatedNatKind::PortRestricted, outer, None);
         let home = sim.routers.add(SimulatedNatKind::PortRestricted, inner, Some(carrier));
-        sim.routers.put(sim.machines[index + 2].endpoint, home);
+        sim.routers.place_behind_router(sim.machines[index + 2].endpoint, home);
     }
     for index in 0..4 {
         sim.start(index);
@@ -127,27 +127,29 @@ fn failing_hole_punching_is_retried_at_a_low_rate() {
     let rate = (sim.sent_count - before) / 600;
     assert!(rate <= 13, "{rate} datagrams a second");
     assert!(!is_direct(&sim, 2, 3) && delivers(&mut sim, 2, 3));
-    assert!((2..4).all(|index| sim.count(index, is_down) == 0));
+    assert!((2..4).all(|index| sim.count_outputs(index, is_down) == 0));
 }
 
 /// Sends a numbered packet every five milliseconds for `time`. Returns the number of lost packets.
 fn lost_while(sim: &mut NetworkSimulation, from: usize, to: usize, time: Duration) -> usize {
     let destination = sim.machines[to].id;
-    let before = sim.count(to, |output| matches!(output, MeshOutput::Deliver { .. }));
+    let before = sim.count_outputs(to, |output| matches!(output, MeshOutput::Deliver { .. }));
     let mut sent = 0;
     let end = sim.now + time;
     while sim.now < end {
         for _ in 0..200 {
             let now = sim.now;
             let payload = vec![1; SEND_LENGTH_MAX];
-            sim.with(from, |mesh| mesh.send(now, destination, AgentProtocol::Stream, &payload))
-                .unwrap();
+            sim.with_mesh(from, |mesh| {
+                mesh.send(now, destination, AgentProtocol::Stream, &payload)
+            })
+            .unwrap();
             sent += 1;
             sim.run(Duration::from_millis(5));
         }
     }
     sim.run(Duration::from_millis(20));
-    sent + before - sim.count(to, |output| matches!(output, MeshOutput::Deliver { .. }))
+    sent + before - sim.count_outputs(to, |output| matches!(output, MeshOutput::Deliver { .. }))
 }
 
 #[test]
@@ -155,8 +157,8 @@ fn traffic_moves_from_a_relay_to_the_direct_link_without_loss() {
     let mut sim = NetworkSimulation::new(4, 74);
     let first = sim.routers.add(SimulatedNatKind::PortRestricted, "203.0.113.1", None);
     let second = sim.routers.add(SimulatedNatKind::PortRestricted, "203.0.113.2", None);
-    sim.routers.put(sim.machines[2].endpoint, first);
-    sim.routers.put(sim.machines[3].endpoint, second);
+    sim.routers.place_behind_router(sim.machines[2].endpoint, first);
+    sim.routers.place_behind_router(sim.machines[3].endpoint, second);
     for index in 0..3 {
         sim.start(index);
     }
@@ -176,10 +178,10 @@ fn machine_that_moves_behind_another_nat_reconnects_directly() {
     assert!(is_direct(&sim, 2, 3));
     let router = sim.routers.add(SimulatedNatKind::PortRestricted, "203.0.113.3", None);
     let moved = "10.3.0.9:4863".parse().unwrap();
-    sim.routers.put(moved, router);
+    sim.routers.place_behind_router(moved, router);
     sim.machines[2].endpoint = moved;
     let now = sim.now;
-    sim.with(2, |mesh| mesh.set_local_endpoints(now, vec![moved]));
+    sim.with_mesh(2, |mesh| mesh.set_local_endpoints(now, vec![moved]));
     // The machines on the internet learn it from the first packet.
     sim.run(Duration::from_millis(10));
     assert!(delivers(&mut sim, 0, 2));
@@ -195,7 +197,7 @@ fn machine_that_moves_behind_another_nat_reconnects_directly() {
 fn direct_link_returns_after_a_nat_loses_its_mappings() {
     let mut sim = behind_nats(SimulatedNatKind::PortRestricted, SimulatedNatKind::Restricted, 76);
     run_with_gossip(&mut sim, 20);
-    sim.routers.forget(0);
+    sim.routers.clear_mappings(0);
     run_with_gossip(&mut sim, 15);
     assert!(is_direct(&sim, 2, 3) && is_direct(&sim, 3, 2));
 }

@@ -23,7 +23,7 @@ fn path_with_a_reduced_mtu_delivers_again_within_seconds() {
     }
     assert!(delivers(&mut sim, 1, 0));
     assert_eq!((mtu(&sim, 0), mtu(&sim, 1)), (1_280, 9_000));
-    assert_eq!(sim.count(0, is_down) + sim.count(1, is_down), 0);
+    assert_eq!(sim.count_outputs(0, is_down) + sim.count_outputs(1, is_down), 0);
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn packets_cross_a_relayed_path_with_a_small_mtu_in_fragments() {
 
 #[test]
 fn route_avoids_a_path_that_carries_only_pings() {
-    let mut sim = NetworkSimulation::joined(3, 152, &[(0, 1), (1, 2), (0, 2)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(3, 152, &[(0, 1), (1, 2), (0, 2)]);
     sim.run(seconds(10));
     assert_eq!(sim.route(0, 1), Some((1, 1)));
     for pair in [(0, 1), (1, 0)] {

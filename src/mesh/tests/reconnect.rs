@@ -62,7 +62,7 @@ fn machines_that_all_move_to_another_network_reconnect() {
 /// Two halves of a cluster have moved while running. Each is connected internally and misses the other.
 #[test]
 fn separated_halves_of_a_cluster_merge_in_a_shared_network() {
-    let mut sim = NetworkSimulation::joined(4, 142, &[(0, 1), (2, 3), (1, 2)]);
+    let mut sim = NetworkSimulation::connected_by_pairs(4, 142, &[(0, 1), (2, 3), (1, 2)]);
     sim.cut(1, 2);
     sim.run(seconds(400));
     let endpoints = new_addresses(4);
@@ -71,7 +71,7 @@ fn separated_halves_of_a_cluster_merge_in_a_shared_network() {
     for (index, endpoint) in endpoints.iter().enumerate() {
         sim.machines[index].endpoint = *endpoint;
         let now = sim.now;
-        sim.with(index, |mesh| mesh.set_local_endpoints(now, vec![*endpoint]));
+        sim.with_mesh(index, |mesh| mesh.set_local_endpoints(now, vec![*endpoint]));
     }
     sim.run_until(seconds(20), |sim| sim.is_connected(&[0, 1, 2, 3]));
 }
@@ -119,7 +119,7 @@ fn machine_behind_a_nat_reconnects_after_its_clock_was_set_back() {
     {
         let mut sim = NetworkSimulation::new(3, 144);
         let router = sim.routers.add(kind, "203.0.113.1", None);
-        sim.routers.put(sim.machines[2].endpoint, router);
+        sim.routers.place_behind_router(sim.machines[2].endpoint, router);
         sim.start(0);
         sim.start(1);
         sim.start_at(2, Timestamp::from_millis(90_000_000));
@@ -127,13 +127,13 @@ fn machine_behind_a_nat_reconnects_after_its_clock_was_set_back() {
         sim.run(seconds(5));
         sim.machines[2].mesh = None;
         sim.run(seconds(200));
-        sim.routers.forget(router);
+        sim.routers.clear_mappings(router);
         sim.start(2);
         sim.run_until(seconds(10), |sim| sim.is_connected(&[0, 1, 2]));
         assert!(delivers(&mut sim, 0, 2) && delivers(&mut sim, 2, 1));
         // Keys are renewed although the machine's timestamps are older than the remembered ones.
         sim.run(seconds(300));
-        assert_eq!(sim.count(2, is_down), 0);
+        assert_eq!(sim.count_outputs(2, is_down), 0);
         let clocks = sim.mesh(2).neighbours_clocks(sim.now, |_| true);
         assert!(!clocks.is_empty() && clocks.iter().all(|clock| clock.as_millis() < 2_000_000));
     }

@@ -33,7 +33,7 @@ fn initiations(count: u64, by: usize) -> Vec<Vec<u8>> {
 fn inject(sim: &mut NetworkSimulation, source: Ipv6Addr, messages: &[Vec<u8>]) -> usize {
     let now = sim.now;
     let neighbour = sim.machines[1].id.address();
-    sim.with(0, |mesh| {
+    sim.with_mesh(0, |mesh| {
         let before = mesh.outputs.len();
         for message in messages {
             mesh.receive_session_message(now, neighbour, source, message);
@@ -86,13 +86,13 @@ fn evicted_member_cannot_open_a_session_through_a_relay() {
     // The relay still knows the evicted machine, but the packets of its old session are rejected.
     send_from(&mut sim, 2);
     sim.run(seconds(2));
-    assert_eq!(sim.count(0, |output| matches!(output, MeshOutput::Deliver { .. })), 0);
+    assert_eq!(sim.count_outputs(0, |output| matches!(output, MeshOutput::Deliver { .. })), 0);
 }
 
 fn send_from(sim: &mut NetworkSimulation, from: usize) {
     let now = sim.now;
     let to = sim.machines[0].id;
-    let _ = sim.with(from, |mesh| mesh.send(now, to, AgentProtocol::Gossip, b"let me in"));
+    let _ = sim.with_mesh(from, |mesh| mesh.send(now, to, AgentProtocol::Gossip, b"let me in"));
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn eviction_ends_the_sessions_of_the_member_at_once() {
     send_from(&mut sim, 2);
     sim.run(seconds(1));
     let delivered = |sim: &NetworkSimulation| {
-        sim.count(0, |output| matches!(output, MeshOutput::Deliver { .. }))
+        sim.count_outputs(0, |output| matches!(output, MeshOutput::Deliver { .. }))
     };
     assert_eq!(delivered(&sim), 1);
     let without: Vec<_> = sim.peers(|_| true).into_iter().take(2).collect();
@@ -127,7 +127,7 @@ fn flood_of_session_initiations_is_limited_without_blocking_others() {
         .filter(|number| {
             let claimed = Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, *number);
             let now = sim.now;
-            sim.with(0, |mesh| mesh.peer_sessions.rate_limit().take(now, one, claimed))
+            sim.with_mesh(0, |mesh| mesh.peer_sessions.rate_limit().take(now, one, claimed))
         })
         .count();
     assert!(read < 256, "{read}");
@@ -142,7 +142,7 @@ fn relay_cannot_read_the_payload() {
     let now = sim.now;
     let to = sim.machines[2].id;
     let payload = [0x5a; 600];
-    sim.with(0, |mesh| mesh.send(now, to, AgentProtocol::Stream, &payload)).unwrap();
+    sim.with_mesh(0, |mesh| mesh.send(now, to, AgentProtocol::Stream, &payload)).unwrap();
     sim.run(seconds(1));
     let captured = sim.capture.take().unwrap();
     let long = captured.iter().filter(|sent| sent.datagram.len() > 600).count();
@@ -168,7 +168,7 @@ fn replayed_relay_packets_are_not_delivered_again() {
     }
     let captured = sim.capture.take().unwrap();
     let delivered = |sim: &NetworkSimulation| {
-        sim.count(0, |output| matches!(output, MeshOutput::Deliver { .. }))
+        sim.count_outputs(0, |output| matches!(output, MeshOutput::Deliver { .. }))
     };
     assert_eq!(delivered(&sim), 20);
     let endpoints: Vec<SocketAddr> = sim.machines.iter().map(|machine| machine.endpoint).collect();

@@ -31,11 +31,11 @@ fn send(
 ) -> Result<(), SendError> {
     let now = sim.now;
     let id = sim.machines[to].id;
-    sim.with(from, |mesh| mesh.send(now, id, AgentProtocol::Stream, payload))
+    sim.with_mesh(from, |mesh| mesh.send(now, id, AgentProtocol::Stream, payload))
 }
 
 fn received(sim: &NetworkSimulation, by: usize) -> usize {
-    sim.count(by, |output| matches!(output, MeshOutput::Deliver { .. }))
+    sim.count_outputs(by, |output| matches!(output, MeshOutput::Deliver { .. }))
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn lost_session_is_replaced_after_the_next_packet() {
     sim.run(seconds(5));
     let address = sim.machines[0].id.address();
     // The machine loses only this session.
-    sim.with(2, |mesh| mesh.drop_sessions(address));
+    sim.with_mesh(2, |mesh| mesh.drop_sessions(address));
     send(&mut sim, 0, 2, b"lost").unwrap();
     sim.run(Duration::from_millis(12));
     send(&mut sim, 0, 2, b"two").unwrap();
@@ -213,7 +213,7 @@ fn unused_session_is_deleted() {
         assert_eq!(sealing(&sim, of, with), None);
         assert_eq!(sim.mesh(of).peer_sessions.index_count(), 0);
         let now = sim.now;
-        assert!(sim.mesh(of).plane.sender(now, sim.machines[with].id.address()).is_none());
+        assert!(sim.mesh(of).plane.encryptor_for(now, sim.machines[with].id.address()).is_none());
     }
     send(&mut sim, 2, 0, b"two").unwrap();
     sim.run(Duration::from_millis(20));

@@ -21,11 +21,11 @@ fn listen(mut sim: NetworkSimulation, text: &[u8]) -> Vec<Vec<u8>> {
     let now = sim.now;
     let to = sim.machines[1].id;
     for _ in 0..40 {
-        sim.with(0, |mesh| mesh.send(now, to, AgentProtocol::Stream, text)).unwrap();
+        sim.with_mesh(0, |mesh| mesh.send(now, to, AgentProtocol::Stream, text)).unwrap();
     }
     sim.run(seconds(1));
     let is_text = |output: &MeshOutput| matches!(output, MeshOutput::Deliver { payload, .. } if payload == text);
-    assert_eq!(sim.count(1, is_text), 40);
+    assert_eq!(sim.count_outputs(1, is_text), 40);
     sim.capture.unwrap().into_iter().map(|sent| sent.datagram).collect()
 }
 
@@ -49,7 +49,7 @@ fn resumed_snapshot_reveals_nothing_once_its_keys_are_renewed() {
         let mut sim = resume();
         if is_second {
             let now = sim.now;
-            sim.with(0, |mesh| mesh.renew_keys(now, [1; 32]));
+            sim.with_mesh(0, |mesh| mesh.reset_sessions_and_reseed(now, [1; 32]));
             sim.set_peers(0, sim.peers(|_| true));
             sim.run(seconds(1));
             assert!(delivers(&mut sim, 0, 1) && delivers(&mut sim, 1, 0));

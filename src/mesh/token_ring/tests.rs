@@ -33,12 +33,18 @@ fn ring(is_alive: impl Fn(usize) -> bool) -> Ring {
     Ring::new((0..MEMBERS).rev().map(member).collect())
 }
 
-fn station(member: usize) -> Station {
-    Station::new(KEYS[member].clone(), member as u64)
+fn station(member: usize) -> TokenRingNode {
+    TokenRingNode::new(KEYS[member].clone(), member as u64)
 }
 
-fn start(station: &mut Station, now: Moment) -> Handover {
-    match station.watch(now, Timestamp::default(), &ring(|_| true), station.latest_lap(), EVERY) {
+fn start(station: &mut TokenRingNode, now: Moment) -> HeldToken {
+    match station.handle_watch_request(
+        now,
+        Timestamp::default(),
+        &ring(|_| true),
+        station.latest_lap(),
+        EVERY,
+    ) {
         MonitorStep::Start(handover) => handover,
         other => panic!("{other:?}"),
     }
@@ -69,7 +75,7 @@ fn forged_replayed_and_duplicate_tokens_are_dropped_and_counted() {
     let counts = TokenCounts { ticks: 1, ticks_dropped: 0, forged, replayed: 1, duplicate: 1 };
     assert_eq!(next.counts(), counts);
 
-    let restarted = Station::new(KEYS[1].clone(), 99);
+    let restarted = TokenRingNode::new(KEYS[1].clone(), 99);
     for mut other in [station(2), restarted] {
         assert_eq!(other.receive(now, &ring, &token).err(), Some(TokenError::Replayed));
     }
@@ -117,7 +123,7 @@ enum Health {
 /// A token that a member holds.
 struct Held {
     holder: usize,
-    handover: Handover,
+    handover: HeldToken,
     /// The member that the token was offered to, and when.
     offer: Option<(usize, Moment)>,
     signed: Option<Vec<u8>>,
@@ -130,7 +136,7 @@ type Watcher = (Option<(usize, u64)>, Vec<Lap>);
 struct World {
     random: SplitMix,
     now: Moment,
-    stations: Vec<Station>,
+    stations: Vec<TokenRingNode>,
     health: [Health; MEMBERS],
     sides: [usize; MEMBERS],
     /// Each member's view of the ring, which lags behind the truth as gossip does.
@@ -172,7 +178,7 @@ impl World {
         if health == Health::Dead {
             self.held.retain(|held| held.holder != member);
             let run = self.random.below(usize::MAX) as u64;
-            self.stations[member] = Station::new(KEYS[member].clone(), run);
+            self.stations[member] = TokenRingNode::new(KEYS[member].clone(), run);
             self.hook_laps[member] = 0;
             self.missed.insert(name(member));
         }
@@ -219,7 +225,13 @@ impl World {
         let seen =
             last.filter(|last| last.0 == monitor).map_or(station.latest_lap(), |last| last.1);
         *last = Some((monitor, station.latest_lap()));
-        match station.watch(self.now, Timestamp::default(), &self.views[monitor], seen, EVERY) {
+        match station.handle_watch_request(
+            self.now,
+            Timestamp::default(),
+            &self.views[monitor],
+            seen,
+            EVERY,
+        ) {
             MonitorStep::Respond(lap) => laps.push(lap),
             MonitorStep::Start(handover) if is_first => {
                 self.held.push(Held { holder: monitor, handover, offer: None, signed: None });
@@ -248,7 +260,7 @@ impl World {
             return Some(held);
         };
         match self.stations[to].receive(self.now, &self.views[to], signed) {
-            Ok(Arrival { tick, onward }) => {
+            Ok(ArrivalActions { tick, onward }) => {
                 if let Some(tick) = tick {
                     assert!(tick.lap > self.hook_laps[to], "m{to} ticks again for {tick:?}");
                     self.hook_laps[to] = tick.lap;

@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use crate::tun::address_protection::filter::{FilterBuilder, TABLE_PREFIX};
 use crate::tun::address_protection::routes::{MESH_NETWORK, RULE_PRIORITY};
 use crate::tun::device::DeviceFile;
-use crate::tun::packet::{UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, build};
+use crate::tun::packet::{UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, build_ip_packet};
 
 /// The number of members whose routes are restored in one renewal.
 const RENEW_BATCH: usize = 64;
@@ -102,7 +102,7 @@ impl AddressProtection {
     /// # Errors
     ///
     /// Fails if the kernel rejects a route or a routing rule. A rejected packet filter is reported by
-    /// [`Self::problem`] instead.
+    /// [`Self::filter_error`] instead.
     pub fn protect(
         &mut self,
         members: impl Iterator<Item = IpAddr>,
@@ -142,7 +142,7 @@ impl AddressProtection {
     /// # Errors
     ///
     /// Fails if the kernel rejects a route or a routing rule.
-    pub fn renew(&mut self) -> io::Result<()> {
+    pub fn restore_rules_and_routes(&mut self) -> io::Result<()> {
         let batch = self.members.range(self.next..).chain(self.members.range(..self.next));
         let batch: Vec<_> = batch.copied().take(RENEW_BATCH + 1).collect();
         self.next = batch.get(RENEW_BATCH).copied().unwrap_or(self.next);
@@ -168,13 +168,13 @@ impl AddressProtection {
     pub fn prioritise_rule(&mut self, member: IpAddr, index: u32) -> io::Result<bool> {
         let network = if member.is_ipv4() { self.ipv4_network() } else { MESH_NETWORK };
         routes::delete_rules(&mut self.netlink, network);
-        self.netlink.execute(routes::host_routes_rule(network, None).create())?;
+        self.netlink.execute(routes::host_routes_rule(network, None).create_request())?;
         Ok(self.is_routed_to(member, index))
     }
 
     /// Returns the error with which the kernel rejected the packet filter, or `None` if it did not. Without the
     /// filter, other hosts can reach the mesh address without a key.
-    pub fn problem(&self) -> Option<&str> {
+    pub fn filter_error(&self) -> Option<&str> {
         self.problem.as_deref()
     }
 
@@ -189,14 +189,16 @@ impl AddressProtection {
     }
 
     fn set_unreachable(&mut self, members: &[IpAddr]) -> io::Result<()> {
-        let requests: Vec<_> =
-            members.iter().map(|member| routes::unreachable(*member).create()).collect();
+        let requests: Vec<_> = members
+            .iter()
+            .map(|member| routes::unreachable_route(*member).create_request())
+            .collect();
         ignore_unsupported(self.netlink.execute_each(&requests, Errno::EXIST))
     }
 
     fn set_rule(&mut self) -> io::Result<()> {
         let requests = [MESH_NETWORK, self.ipv4_network()]
-            .map(|network| routes::host_routes_rule(network, Some(RULE_PRIORITY)).create());
+            .map(|network| routes::host_routes_rule(network, Some(RULE_PRIORITY)).create_request());
         ignore_unsupported(self.netlink.execute_each(&requests, Errno::EXIST))
     }
 
@@ -204,7 +206,7 @@ impl AddressProtection {
         let Ok(mut nftables) = Nftables::open() else { return false };
         FilterBuilder::both(self.own).iter().all(|filter| {
             let table = filter.table(&self.interface, &self.settings, &[]);
-            nftables.is_intact(&table).unwrap_or(false)
+            nftables.is_table_intact(&table).unwrap_or(false)
         })
     }
 
@@ -229,7 +231,7 @@ impl AddressProtection {
             let [ipv6, ipv4] = FilterBuilder::both(self.own).map(|filter| {
                 let members = self.members.iter().copied().filter(|member| filter.is_for(*member));
                 let members: Vec<_> = members.take(FILTERED_MAX).collect();
-                nftables.replace(&filter.table(&self.interface, &self.settings, &members))
+                nftables.replace_table(&filter.table(&self.interface, &self.settings, &members))
             });
             ipv6.and(ipv4)
         });
@@ -252,12 +254,12 @@ fn ignore_unsupported(outcome: io::Result<()>) -> io::Result<()> {
 /// # Errors
 ///
 /// Fails if the routes cannot be listed or deleted.
-pub fn release(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
+pub fn remove_protection(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
     let mut has_others = false;
     // A kernel without nftables has no table to remove.
     if let Ok(mut nftables) = Nftables::open() {
         for filter in FilterBuilder::both(own) {
-            let _ = nftables.delete(&filter.table_id());
+            let _ = nftables.delete_table(&filter.table_id());
         }
         let tables = nftables.table_names(Family::Ipv6);
         has_others =
@@ -277,11 +279,11 @@ pub fn release(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
 }
 
 /// Returns whether a packet filter is installed for the member at `own`.
-pub fn is_filtered(own: Ipv6Addr) -> bool {
+pub fn has_packet_filter(own: Ipv6Addr) -> bool {
     let Ok(mut nftables) = Nftables::open() else { return false };
     FilterBuilder::both(own)
         .iter()
-        .any(|filter| nftables.exists(&filter.table_id()).unwrap_or(false))
+        .any(|filter| nftables.table_exists(&filter.table_id()).unwrap_or(false))
 }
 
 /// Returns the addresses that are currently protected by raptor's `unreachable` routes.
@@ -289,7 +291,7 @@ pub fn is_filtered(own: Ipv6Addr) -> bool {
 /// # Errors
 ///
 /// Fails if the routes cannot be listed.
-pub fn protected() -> io::Result<Vec<IpAddr>> {
+pub fn protected_addresses() -> io::Result<Vec<IpAddr>> {
     routes::unreachable_addresses(&mut Netlink::open()?)
 }
 
@@ -297,7 +299,8 @@ fn delete_unreachable(
     netlink: &mut Netlink,
     addresses: impl Iterator<Item = IpAddr>,
 ) -> io::Result<()> {
-    let requests: Vec<_> = addresses.map(|address| routes::unreachable(address).delete()).collect();
+    let requests: Vec<_> =
+        addresses.map(|address| routes::unreachable_route(address).delete_request()).collect();
     netlink.execute_each(&requests, Errno::SRCH)
 }
 
@@ -347,14 +350,15 @@ fn datagram(source: IpAddr, destination: IpAddr, port: u16) -> Option<Vec<u8>> {
     let length = u16::try_from(UDP_HEADER + PROBE_CONTENT.len()).ok()?;
     let header = [port, port, length, 0].map(u16::to_be_bytes);
     let message = [header.as_flattened(), PROBE_CONTENT].concat();
-    build(source, destination, UDP, &message, UDP_CHECKSUM_OFFSET)
+    build_ip_packet(source, destination, UDP, &message, UDP_CHECKSUM_OFFSET)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::tun::packet::{
-        IPV6_HEADER, Transport, addresses, fold, pseudo_header_sum, sum, transport,
+        IPV6_HEADER, Transport, addresses, fold, ones_complement_sum, parse_transport_header,
+        pseudo_header_sum,
     };
 
     #[test]
@@ -363,9 +367,13 @@ mod tests {
         let own = "fc00::2".parse().unwrap();
         let packet = datagram(member, own, 40_001).unwrap();
         assert_eq!(addresses(&packet), Some((member, own)));
-        assert_eq!(transport(&packet), Some((Transport::Udp, IPV6_HEADER + UDP_HEADER)));
+        assert_eq!(
+            parse_transport_header(&packet),
+            Some((Transport::Udp, IPV6_HEADER + UDP_HEADER))
+        );
         let length = u32::try_from(packet.len() - IPV6_HEADER).unwrap();
-        let total = sum(pseudo_header_sum(&packet, UDP) + length, &packet[IPV6_HEADER..]);
+        let total =
+            ones_complement_sum(pseudo_header_sum(&packet, UDP) + length, &packet[IPV6_HEADER..]);
         assert_eq!(fold(total), 0xffff);
     }
 }

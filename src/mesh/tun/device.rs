@@ -145,7 +145,7 @@ impl Device {
 
         allow_ipv6(name);
         netlink
-            .execute(link::set_packet_sizes(index, as_u32(mtu), as_u32(segments)))
+            .execute(link::set_mtu_and_gso_segments(index, as_u32(mtu), as_u32(segments)))
             .and_then(|()| netlink.execute(link::set_queue_length(index, QUEUE_LENGTH)))
             .map_err(step_failed("set its properties"))?;
 
@@ -230,7 +230,7 @@ impl Device {
     /// # Errors
     ///
     /// Fails if the kernel rejects a route. The other routes are still set, and the next call tries again.
-    pub fn set_members(&mut self, members: &BTreeMap<IpAddr, usize>) -> io::Result<()> {
+    pub fn set_member_routes(&mut self, members: &BTreeMap<IpAddr, usize>) -> io::Result<()> {
         let own = self.mtu;
         let addresses = self.addresses();
         let source =
@@ -242,7 +242,8 @@ impl Device {
             .collect();
 
         let removed = self.routes.keys().filter(|known| !wanted.contains_key(known));
-        let removed: Vec<_> = removed.map(|removed| self.route_to(*removed).delete()).collect();
+        let removed: Vec<_> =
+            removed.map(|removed| self.route_to(*removed).delete_request()).collect();
         // The route may already be gone.
         let _ = self.netlink.execute_each(&removed, Errno::SRCH);
         self.routes.retain(|known, _| wanted.contains_key(known));
@@ -254,7 +255,7 @@ impl Device {
             {
                 let route =
                     Route { source: Some(*source), mtu: mtu.map(as_u32), ..self.route_to(*member) };
-                new.push(route.replace());
+                new.push(route.replace_request());
             }
         }
         self.netlink.execute_each(&new, Errno::EXIST)?;
@@ -276,7 +277,7 @@ impl Device {
         }
 
         self.routes.clear();
-        self.set_members(members)
+        self.set_member_routes(members)
     }
 
     /// Changes the MTU, and the maximum number of packets in an offloaded buffer.
@@ -284,12 +285,16 @@ impl Device {
     /// # Errors
     ///
     /// Fails if the kernel rejects the new values.
-    pub fn resize(&mut self, mtu: usize, segments: usize) -> io::Result<()> {
+    pub fn set_mtu_and_segments(&mut self, mtu: usize, segments: usize) -> io::Result<()> {
         if (mtu, segments) == (self.mtu, self.segments) {
             return Ok(());
         }
 
-        self.netlink.execute(link::set_packet_sizes(self.index, as_u32(mtu), as_u32(segments)))?;
+        self.netlink.execute(link::set_mtu_and_gso_segments(
+            self.index,
+            as_u32(mtu),
+            as_u32(segments),
+        ))?;
         self.mtu = mtu;
         self.segments = segments;
         Ok(())

@@ -9,8 +9,8 @@ use std::io::IoSlice;
 
 use crate::tun::packet::{
     ACK, CWR, FIN, IPV4_ID_AT, PSH, TCP_FLAGS_AT, TCP_SEQUENCE_AT, Transport, UDP_LENGTH_AT,
-    get_u16, ip_header_length, is_ipv4, partial_checksum, pseudo_header_sum, put_u16, set_length,
-    transport,
+    get_u16, ip_header_length, is_ipv4, parse_transport_header, partial_checksum,
+    pseudo_header_sum, put_u16, set_length,
 };
 
 /// The length of the virtio header in bytes, which is the kernel's default for a TUN device.
@@ -107,9 +107,9 @@ pub struct Segmenter<'a> {
 impl<'a> Segmenter<'a> {
     /// Plans the split of a packet that came from the kernel with `header`. Returns `None` if the two do not
     /// match. If the receiver cannot complete the checksum (extension headers, another protocol), the caller
-    /// must do so before: see [`needs_completion`].
+    /// must do so before: see [`pending_checksum_offsets`].
     pub fn new(header: &VirtioHeader, packet: &'a [u8]) -> Option<Self> {
-        let transport_header = transport(packet);
+        let transport_header = parse_transport_header(packet);
         let (size, wanted) = match header.segmentation {
             Segmentation::Whole => {
                 return Some(Self {
@@ -146,11 +146,11 @@ impl<'a> Segmenter<'a> {
 
     /// Reduces the segment size so that no packet is longer than `longest` bytes. This only affects TCP, whose
     /// data can be split anywhere.
-    pub fn fit(&mut self, longest: usize) {
-        if self.longest() <= longest || !self.is_partial {
+    pub fn limit_packet_length(&mut self, longest: usize) {
+        if self.max_packet_length() <= longest || !self.is_partial {
             return;
         }
-        let Some((Transport::Tcp, headers)) = transport(self.packet) else { return };
+        let Some((Transport::Tcp, headers)) = parse_transport_header(self.packet) else { return };
         let Some(segment) = longest.checked_sub(headers).filter(|segment| *segment > 0) else {
             return;
         };
@@ -170,16 +170,16 @@ impl<'a> Segmenter<'a> {
         };
     }
 
-    pub fn longest(&self) -> usize {
+    pub fn max_packet_length(&self) -> usize {
         self.packet.len().min(self.headers + self.segment)
     }
 
-    pub fn length(&self, index: usize) -> usize {
+    pub fn packet_length(&self, index: usize) -> usize {
         let start = (self.headers + index * self.segment).min(self.packet.len());
         self.headers + self.segment.min(self.packet.len() - start)
     }
 
-    /// Writes packet `index` to `out`, whose length must be [`Segmenter::length`].
+    /// Writes packet `index` to `out`, whose length must be [`Segmenter::packet_length`].
     pub fn write(&self, index: usize, out: &mut [u8]) {
         let start = (self.headers + index * self.segment).min(self.packet.len());
         let payload = &self.packet[start..(start + self.segment).min(self.packet.len())];
@@ -228,10 +228,10 @@ impl<'a> Segmenter<'a> {
 
 /// Returns the start and the field offset of a checksum that the sender must complete, if there is one. The
 /// receiver only completes the checksums of TCP and UDP headers that directly follow the IP header.
-pub fn needs_completion(header: &VirtioHeader, packet: &[u8]) -> Option<(usize, usize)> {
+pub fn pending_checksum_offsets(header: &VirtioHeader, packet: &[u8]) -> Option<(usize, usize)> {
     let (start, offset) = header.checksum?;
     let place = (usize::from(start), usize::from(offset));
-    let is_plain = transport(packet)
+    let is_plain = parse_transport_header(packet)
         .is_some_and(|(found, _)| place == (ip_header_length(packet), found.checksum_offset()));
     if header.segmentation != Segmentation::Whole || is_plain {
         return None;
@@ -281,7 +281,7 @@ fn layout(packet: &[u8], is_partial: bool) -> Option<PacketLayout> {
     if !is_partial {
         return None;
     }
-    let (transport, headers) = transport(packet)?;
+    let (transport, headers) = parse_transport_header(packet)?;
     let payload = packet.len() - headers;
     let is_plain = match transport {
         Transport::Tcp => flags(packet) & !(FIN | PSH) == ACK,
@@ -331,7 +331,7 @@ impl<'a> CoalescedPackets<'a> {
     }
 
     /// Adds a packet to the run. If the packet does not continue the run, it is returned as the error, and the
-    /// caller must call [`CoalescedPackets::take`] first. An empty run accepts every packet.
+    /// caller must call [`CoalescedPackets::flush`] first. An empty run accepts every packet.
     pub fn push(&mut self, packet: &'a mut [u8], is_partial: bool) -> Result<(), &'a mut [u8]> {
         let found = layout(packet, is_partial);
         let Some(first) = &self.first else {
@@ -376,11 +376,12 @@ impl<'a> CoalescedPackets<'a> {
 
     /// Empties the run and passes the joined packet to `write`: the device's header and the slices of the
     /// packet. Does nothing if the run is empty.
-    pub fn take(&mut self, write: impl FnOnce(&[IoSlice<'_>])) {
+    pub fn flush(&mut self, write: impl FnOnce(&[IoSlice<'_>])) {
         let Some(FirstPacket { packet, is_partial, layout }) = self.first.take() else { return };
         let is_joined = !self.payloads.is_empty();
         let known = layout.map(|layout| (layout.transport, layout.headers, layout.payload));
-        let known = known.or_else(|| transport(packet).map(|(found, headers)| (found, headers, 0)));
+        let known = known
+            .or_else(|| parse_transport_header(packet).map(|(found, headers)| (found, headers, 0)));
         let header = match known {
             Some((transport, headers, payload)) if is_partial => {
                 self.rewrite(packet, transport, is_joined);

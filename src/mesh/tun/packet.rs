@@ -113,13 +113,14 @@ pub(crate) fn set_length(packet: &mut [u8], length: usize) {
 
     put_u16(packet, 2, field(length));
     put_u16(packet, IPV4_CHECKSUM_AT, [0; 2]);
-    let checksum = !fold(sum(0, packet.get(..ip_header_length(packet)).unwrap_or_default()));
+    let checksum =
+        !fold(ones_complement_sum(0, packet.get(..ip_header_length(packet)).unwrap_or_default()));
     put_u16(packet, IPV4_CHECKSUM_AT, checksum.to_be_bytes());
 }
 
 /// Returns the transport protocol and the length of both headers. Returns `None` if TCP or UDP does not follow the
 /// IP header directly, for a fragment, or if the header is incomplete.
-pub(crate) fn transport(packet: &[u8]) -> Option<(Transport, usize)> {
+pub(crate) fn parse_transport_header(packet: &[u8]) -> Option<(Transport, usize)> {
     let is_ipv4 = is_ipv4(packet);
     if is_ipv4 && get_u16(packet, 6)? & (MORE_FRAGMENTS | FRAGMENT_OFFSET) != 0 {
         return None;
@@ -145,7 +146,7 @@ pub(crate) fn transport(packet: &[u8]) -> Option<(Transport, usize)> {
 }
 
 /// Adds `bytes` to a ones' complement sum as 16-bit words, an odd last byte padded with zero.
-pub(crate) fn sum(start: u32, bytes: &[u8]) -> u32 {
+pub(crate) fn ones_complement_sum(start: u32, bytes: &[u8]) -> u32 {
     let mut total = u64::from(start);
     let words = bytes.chunks_exact(2);
     if let [last] = words.remainder() {
@@ -174,7 +175,7 @@ pub(crate) fn fold(total: u32) -> u16 {
 /// protocol.
 pub(crate) fn pseudo_header_sum(packet: &[u8], protocol: u8) -> u32 {
     let addresses = if is_ipv4(packet) { 12..IPV4_HEADER } else { 8..IPV6_HEADER };
-    sum(u32::from(protocol), packet.get(addresses).unwrap_or_default())
+    ones_complement_sum(u32::from(protocol), packet.get(addresses).unwrap_or_default())
 }
 
 /// Returns the value of a checksum field that the receiver completes: the sum of the pseudo-header, including the
@@ -188,7 +189,7 @@ pub(crate) fn partial_checksum(pseudo_header: u32, length: usize) -> [u8; 2] {
 /// sum of the pseudo-header. Returns `false` if the field is outside the packet.
 pub(crate) fn complete_checksum(packet: &mut [u8], start: usize, offset: usize) -> bool {
     let Some(covered) = packet.get(start..) else { return false };
-    let value = !fold(sum(0, covered));
+    let value = !fold(ones_complement_sum(0, covered));
     // For UDP zero means "no checksum". All ones are the same number.
     let value = if value == 0 { 0xffff } else { value };
 
@@ -228,7 +229,7 @@ pub(crate) fn packet_too_big(packet: &[u8], mtu: usize) -> Option<Vec<u8>> {
 
 /// Builds the ICMP error for an IP `packet` whose destination has no route. Returns `None` if no error may be
 /// sent, such as for a multicast packet or another ICMP error.
-pub fn unreachable(packet: &[u8]) -> Option<Vec<u8>> {
+pub fn destination_unreachable(packet: &[u8]) -> Option<Vec<u8>> {
     error_about(packet, ADDRESS_UNREACHABLE, 0)
 }
 
@@ -255,12 +256,12 @@ fn error_about(packet: &[u8], kinds: [[u8; 2]; 2], value: u32) -> Option<Vec<u8>
     };
     let quoted = &packet[..packet.len().min(message_max - ERROR_HEADER)];
     let message = [&kind[..], &[0; 2], &value.to_be_bytes(), quoted].concat();
-    build(destination, sender, protocol, &message, 2)
+    build_ip_packet(destination, sender, protocol, &message, 2)
 }
 
 /// Builds an IP packet around `message`, and fills in the message's checksum at the offset `checksum_at`. Returns
 /// `None` if the addresses are of different IP versions.
-pub(crate) fn build(
+pub(crate) fn build_ip_packet(
     source: IpAddr,
     destination: IpAddr,
     protocol: u8,
@@ -323,7 +324,8 @@ mod tests {
         assert_eq!(error[44..48], 1_356u32.to_be_bytes());
         assert_eq!(error[48..], long[..MTU_MIN - 48]);
         let length = u32::try_from(error.len() - IPV6_HEADER).unwrap();
-        let total = sum(pseudo_header_sum(&error, ICMPV6) + length, &error[IPV6_HEADER..]);
+        let total =
+            ones_complement_sum(pseudo_header_sum(&error, ICMPV6) + length, &error[IPV6_HEADER..]);
         assert_eq!(fold(total), 0xffff);
     }
 
@@ -331,21 +333,24 @@ mod tests {
     fn ipv4_errors_are_valid_and_answer_no_error_or_later_fragment() {
         let from = [198, 19, 0, 1].into();
         let to = [198, 19, 0, 2].into();
-        let mut long = build(from, to, UDP, &[0; 3_000], UDP_CHECKSUM_OFFSET).unwrap();
+        let mut long = build_ip_packet(from, to, UDP, &[0; 3_000], UDP_CHECKSUM_OFFSET).unwrap();
         let error = packet_too_big(&long, 1_356).unwrap();
         assert_eq!((addresses(&error), error.len()), (Some((to, from)), IPV4_ERROR_MAX));
         assert_eq!((&error[20..22], get_u16(&error, 26)), (&[3, 4][..], Some(1_356)));
-        assert_eq!([&error[..20], &error[20..]].map(|part| fold(sum(0, part))), [0xffff; 2]);
-        assert_eq!(unreachable(&long).unwrap()[20..22], [3, 1]);
-        assert_eq!(unreachable(&error), None);
+        assert_eq!(
+            [&error[..20], &error[20..]].map(|part| fold(ones_complement_sum(0, part))),
+            [0xffff; 2]
+        );
+        assert_eq!(destination_unreachable(&long).unwrap()[20..22], [3, 1]);
+        assert_eq!(destination_unreachable(&error), None);
         long[7] = 1;
-        assert_eq!((unreachable(&long), transport(&long)), (None, None));
+        assert_eq!((destination_unreachable(&long), parse_transport_header(&long)), (None, None));
     }
 
     #[test]
     fn undeliverable_packet_gets_an_icmp_unreachable_error() {
         let lost = packet(6, 20);
-        let error = unreachable(&lost).unwrap();
+        let error = destination_unreachable(&lost).unwrap();
         assert_eq!(error[40..42], [1, 3]);
         assert_eq!(error[44..48], [0; 4]);
         assert_eq!(error[48..], lost);

@@ -14,7 +14,7 @@ pub trait PacketTransport: Send + Sync + 'static {
     type Seal: Seal;
 
     /// Returns an encryptor for packets to `destination`, or `None` if they cannot be sent yet. See
-    /// [`DataPlane::sender`].
+    /// [`DataPlane::encryptor_for`].
     fn sender(&self, now: Moment, destination: Ipv6Addr) -> Option<Self::Seal>;
 
     /// Authenticates a datagram, and returns what to do with it. See [`DataPlane::receive`].
@@ -55,7 +55,7 @@ impl PacketTransport for DataPlane {
     type Seal = PacketEncryptor;
 
     fn sender(&self, now: Moment, destination: Ipv6Addr) -> Option<PacketEncryptor> {
-        Self::sender(self, now, destination)
+        Self::encryptor_for(self, now, destination)
     }
 
     fn receive<'a>(

@@ -77,7 +77,7 @@ impl<C: PacketTransport> RxPath<C> {
             has_sent |= self.handle(now, source_of(meta), meta.stride.max(1), batch);
         }
 
-        self.shared.wake();
+        self.shared.wake_agent_if_needed();
         Ok(if has_sent { PollResult::Sent } else { PollResult::Worked })
     }
 
@@ -97,10 +97,10 @@ impl<C: PacketTransport> RxPath<C> {
                         let is_partial = protocol == PayloadType::IpPartial;
                         // Accept only a single well-formed packet from the session's peer to this machine.
                         if ipv4.mesh_addresses(payload) == Some((source, shared.own)) {
-                            shared.counters.received(payload.len());
+                            shared.counters.record_received(payload.len());
                             deliver(shared, &mut run, payload, is_partial);
                         } else {
-                            shared.counters.refused();
+                            shared.counters.record_refused();
                         }
                     }
                     _ => {
@@ -181,9 +181,9 @@ fn deliver<'a, C: PacketTransport>(
 }
 
 fn flush<C: PacketTransport>(shared: &WorkerContext<C>, run: &mut CoalescedPackets<'_>) {
-    run.take(|slices| {
+    run.flush(|slices| {
         if shared.device.write(slices).is_err() {
-            shared.counters.refused();
+            shared.counters.record_refused();
         }
     });
 }

@@ -5,11 +5,12 @@ use std::io::IoSlice;
 use proptest::prelude::*;
 
 use crate::tun::offload::{
-    CoalescedPackets, Segmentation, Segmenter, VirtioHeader, needs_completion,
+    CoalescedPackets, Segmentation, Segmenter, VirtioHeader, pending_checksum_offsets,
 };
 use crate::tun::packet::{
     ACK, CWR, FIN, IPV6_HEADER, PSH, SYN, Transport, addresses, complete_checksum, fold,
-    ip_header_length, partial_checksum, pseudo_header_sum, put_u16, set_length, sum,
+    ip_header_length, ones_complement_sum, partial_checksum, pseudo_header_sum, put_u16,
+    set_length,
 };
 
 const TCP_SEQUENCE_AT: usize = IPV6_HEADER + 4;
@@ -70,12 +71,12 @@ fn header(transport: Transport, segmentation: Segmentation) -> VirtioHeader {
 fn segment(header: &VirtioHeader, packet: &[u8]) -> Vec<Vec<u8>> {
     let segmenter = Segmenter::new(header, packet).unwrap();
     let packets = (0..segmenter.count).map(|index| {
-        let mut out = vec![0; segmenter.length(index)];
+        let mut out = vec![0; segmenter.packet_length(index)];
         segmenter.write(index, &mut out);
         out
     });
     let packets: Vec<_> = packets.collect();
-    assert_eq!(packets.iter().map(Vec::len).max().unwrap(), segmenter.longest());
+    assert_eq!(packets.iter().map(Vec::len).max().unwrap(), segmenter.max_packet_length());
     packets
 }
 
@@ -84,7 +85,7 @@ fn coalesce(packets: &mut [Vec<u8>], is_partial: bool) -> Vec<(VirtioHeader, Vec
     let mut pieces = Vec::new();
     let mut run = CoalescedPackets::default();
     let mut take = |run: &mut CoalescedPackets<'_>| {
-        run.take(|slices: &[IoSlice<'_>]| {
+        run.flush(|slices: &[IoSlice<'_>]| {
             let bytes = slices.iter().flat_map(|slice| slice.iter().copied()).collect::<Vec<_>>();
             let (header, packet) = VirtioHeader::read(&bytes).unwrap();
             pieces.push((header, packet.to_vec()));
@@ -108,8 +109,9 @@ fn has_valid_checksum(transport: Transport, packet: &[u8]) -> bool {
     let length = u32::try_from(packet.len() - start).unwrap();
     assert!(complete_checksum(&mut packet, start, transport.checksum_offset()));
     let pseudo = pseudo_header_sum(&packet, transport.number()) + length;
-    let is_header_sound = packet[0] >> 4 == 6 || fold(sum(0, &packet[..start])) == 0xffff;
-    is_header_sound && fold(sum(pseudo, &packet[start..])) == 0xffff
+    let is_header_sound =
+        packet[0] >> 4 == 6 || fold(ones_complement_sum(0, &packet[..start])) == 0xffff;
+    is_header_sound && fold(ones_complement_sum(pseudo, &packet[start..])) == 0xffff
 }
 
 proptest! {
@@ -173,14 +175,14 @@ fn process_arbitrary_bytes(mut bytes: Vec<u8>, kind: u8) {
         *place = [0, 4, 5, 0x84, 1, *place][usize::from(kind % 6)];
     }
     let Some((header, packet)) = VirtioHeader::read(&bytes) else { return };
-    let _ = needs_completion(&header, packet);
+    let _ = pending_checksum_offsets(&header, packet);
     let _ = crate::tun::packet::packet_too_big(packet, 1_280);
     if let Some((start, offset)) = header.checksum {
         complete_checksum(&mut packet.to_vec(), usize::from(start), usize::from(offset));
     }
     let Some(found) = Segmenter::new(&header, packet) else { return };
     for index in 0..found.count.min(100) {
-        let mut out = vec![0; found.length(index)];
+        let mut out = vec![0; found.packet_length(index)];
         found.write(index, &mut out);
     }
     let mut packets: Vec<_> = packet.chunks(60).map(<[u8]>::to_vec).collect();
@@ -265,9 +267,9 @@ fn tcp_push_flag_ends_a_coalesced_packet_and_stays_on_the_last_segment() {
 #[test]
 fn only_checksums_that_the_receiver_cannot_complete_are_completed() {
     let mut echo = packet(Transport::Udp, 0, b"ping");
-    assert_eq!(needs_completion(&header(Transport::Udp, Segmentation::Whole), &echo), None);
+    assert_eq!(pending_checksum_offsets(&header(Transport::Udp, Segmentation::Whole), &echo), None);
     echo[6] = 58;
-    let place = needs_completion(&header(Transport::Udp, Segmentation::Whole), &echo);
+    let place = pending_checksum_offsets(&header(Transport::Udp, Segmentation::Whole), &echo);
     assert_eq!(place, Some((40, 6)));
     assert!(!complete_checksum(&mut echo, 40, 20));
     assert!(!complete_checksum(&mut echo, 4_000, 6));

@@ -7,7 +7,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use crate::data_plane::{Fragments, PayloadType};
 use crate::output::Endpoint;
 use crate::socket::data_socket::{DataSocket, SEND_BYTES_MAX};
-use crate::tun::offload::{HEADER_LENGTH, Segmenter, VirtioHeader, needs_completion};
+use crate::tun::offload::{HEADER_LENGTH, Segmenter, VirtioHeader, pending_checksum_offsets};
 use crate::tun::packet::{MTU_MIN, complete_checksum, packet_too_big};
 use crate::tun::packet_transport::{PacketTransport, Seal};
 use crate::tun::worker::{ControlEvent, PollResult, WorkerContext};
@@ -117,7 +117,7 @@ impl<C: PacketTransport> TxPath<C> {
         self.buffer = buffer;
         if reads > 0 {
             self.batch.send(&mut self.socket);
-            self.shared.wake();
+            self.shared.wake_agent_if_needed();
         }
         outcome.map(|()| if reads > 0 { PollResult::Sent } else { PollResult::Idle })
     }
@@ -132,7 +132,7 @@ impl<C: PacketTransport> TxPath<C> {
             return;
         }
 
-        if let Some((start, offset)) = needs_completion(&header, packet) {
+        if let Some((start, offset)) = pending_checksum_offsets(&header, packet) {
             let finished = VirtioHeader::WHOLE;
             let Some(packet) = bytes.get_mut(HEADER_LENGTH..) else { return };
             if complete_checksum(packet, start, offset) {
@@ -153,15 +153,15 @@ impl<C: PacketTransport> TxPath<C> {
         };
 
         let payload_max = sender.payload_max();
-        segmenter.fit(payload_max);
-        if segmenter.longest() > payload_max.max(MTU_MIN) {
+        segmenter.limit_packet_length(payload_max);
+        if segmenter.max_packet_length() > payload_max.max(MTU_MIN) {
             self.reject_too_long(packet, payload_max);
             return;
         }
 
         let endpoint = sender.endpoint();
         for index in 0..segmenter.count {
-            let length = segmenter.length(index);
+            let length = segmenter.packet_length(index);
             let datagram_length = C::Seal::HEADROOM + length + C::Seal::TAILROOM;
             if length > payload_max {
                 self.send_in_fragments(&sender, &segmenter, index);
@@ -179,13 +179,13 @@ impl<C: PacketTransport> TxPath<C> {
                 return;
             }
         }
-        self.shared.counters.sent(segmenter.count, packet.len());
+        self.shared.counters.record_sent(segmenter.count, packet.len());
     }
 
     /// Sends packet `index` in fragments, because it is longer than the path allows and cannot be segmented
     /// further.
     fn send_in_fragments(&mut self, sender: &C::Seal, segmenter: &Segmenter<'_>, index: usize) {
-        let length = segmenter.length(index);
+        let length = segmenter.packet_length(index);
         let mut datagram = vec![0; C::Seal::HEADROOM + length + C::Seal::TAILROOM];
         if let Some(payload) = datagram.get_mut(C::Seal::HEADROOM..C::Seal::HEADROOM + length) {
             segmenter.write(index, payload);
@@ -207,7 +207,7 @@ impl<C: PacketTransport> TxPath<C> {
         destination: Ipv6Addr,
     ) {
         for index in 0..segmenter.count {
-            let mut payload = vec![0; segmenter.length(index)];
+            let mut payload = vec![0; segmenter.packet_length(index)];
             segmenter.write(index, &mut payload);
             self.shared.send_event(ControlEvent::Unsent { destination, protocol, payload });
         }
@@ -215,7 +215,7 @@ impl<C: PacketTransport> TxPath<C> {
 
     /// Drops a packet that is too long for its path, and sends an ICMP error to the process that sent it.
     fn reject_too_long(&self, packet: &[u8], payload_max: usize) {
-        self.shared.counters.refused();
+        self.shared.counters.record_refused();
         if let Some(error) = packet_too_big(packet, payload_max) {
             // If this fails, the next long packet causes another error packet.
             let _ = self.shared.device.write_packet(&error);

@@ -94,17 +94,17 @@ pub struct DeviceCounts {
 }
 
 impl Counters {
-    pub(super) fn sent(&self, packets: usize, bytes: usize) {
+    pub(super) fn record_sent(&self, packets: usize, bytes: usize) {
         self.packets_sent.fetch_add(packets as u64, Ordering::Relaxed);
         self.bytes_sent.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn received(&self, bytes: usize) {
+    pub(super) fn record_received(&self, bytes: usize) {
         self.packets_received.fetch_add(1, Ordering::Relaxed);
         self.bytes_received.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn refused(&self) {
+    pub(super) fn record_refused(&self) {
         self.refused.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -177,7 +177,7 @@ impl<C: PacketTransport> WorkerContext<C> {
     }
 
     /// Wakes the agent's loop if the transport has events.
-    pub(super) fn wake(&self) {
+    pub(super) fn wake_agent_if_needed(&self) {
         if self.transport.has_events() {
             self.events.notify_one();
         }
@@ -251,7 +251,7 @@ impl TunWorker {
 
     /// Waits for the next message from the threads. Returns `None` if the data plane has events to handle instead.
     /// This method is cancel safe.
-    pub async fn next(&mut self) -> Option<ControlEvent> {
+    pub async fn next_event(&mut self) -> Option<ControlEvent> {
         tokio::select! {
             arrival = self.arrivals.recv() => match arrival {
                 Some(arrival) => Some(arrival),
@@ -263,12 +263,12 @@ impl TunWorker {
     }
 
     /// Returns the next message from the threads without waiting, or `None` if there is none.
-    pub fn try_next(&mut self) -> Option<ControlEvent> {
+    pub fn try_next_event(&mut self) -> Option<ControlEvent> {
         self.arrivals.try_recv().ok()
     }
 
     /// Sets the members' IPv4 addresses. IPv4 packets with any other address are dropped.
-    pub fn set_ipv4(&self, members: Ipv4Members) {
+    pub fn set_ipv4_members(&self, members: Ipv4Members) {
         self.ipv4.send_replace(Arc::new(members));
     }
 
@@ -422,9 +422,9 @@ impl<C: PacketTransport> Workers<C> {
         let stop = self.stop.as_fd();
         let wake_primary = self.wake_primary.as_fd();
         let [_, _, returned, _] = if is_secondary_sending {
-            wait([socket, stop, wake_primary, stop], None)?
+            wait_readable([socket, stop, wake_primary, stop], None)?
         } else {
-            wait([socket, stop, wake_primary, self.device.as_fd()], None)?
+            wait_readable([socket, stop, wake_primary, self.device.as_fd()], None)?
         };
         if returned {
             self.wake_primary.clear();
@@ -457,7 +457,8 @@ impl<C: PacketTransport> Workers<C> {
 
     pub(super) fn run_secondary(&self) -> io::Result<()> {
         while !self.stop.is_set() {
-            let [called, _] = wait([self.wake_secondary.as_fd(), self.stop.as_fd()], None)?;
+            let [called, _] =
+                wait_readable([self.wake_secondary.as_fd(), self.stop.as_fd()], None)?;
             if !called {
                 continue;
             }
@@ -467,7 +468,7 @@ impl<C: PacketTransport> Workers<C> {
             while has_packets && !self.stop.is_set() {
                 while self.tx().poll_once()? != PollResult::Idle && !self.stop.is_set() {}
                 [has_packets, _] =
-                    wait([self.device.as_fd(), self.stop.as_fd()], Some(HAND_BACK_AFTER))?;
+                    wait_readable([self.device.as_fd(), self.stop.as_fd()], Some(HAND_BACK_AFTER))?;
             }
 
             self.is_secondary_sending.store(false, Ordering::Release);
@@ -514,7 +515,7 @@ impl EventFd {
 }
 
 /// Waits until one of `files` is readable, or until `time` has passed. Returns which files are readable.
-pub(super) fn wait<const N: usize>(
+pub(super) fn wait_readable<const N: usize>(
     files: [BorrowedFd<'_>; N],
     time: Option<Duration>,
 ) -> io::Result<[bool; N]> {

@@ -365,7 +365,7 @@ impl Reason {
     /// Returns whether only the affected member reports such a problem.
     ///
     /// That member cannot reach the others, or they already know the cause: a wrong clock.
-    pub fn is_local(self) -> bool {
+    pub fn is_reported_locally(self) -> bool {
         matches!(
             self,
             Self::MemberIsolated

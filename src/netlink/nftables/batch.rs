@@ -26,7 +26,7 @@ impl Batch {
     }
 
     /// Returns a batch that creates the table, or replaces all of its content.
-    pub fn replacing(table: &Table) -> Self {
+    pub fn replacing_table(table: &Table) -> Self {
         let mut batch = Self::new();
 
         // Create the table first, because deleting a missing table would fail the batch.

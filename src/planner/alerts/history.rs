@@ -22,7 +22,7 @@ pub(super) struct Episode {
 
 impl Episode {
     /// Returns whether an episode that lasts until `until` is long enough to cause a notification.
-    pub(super) fn is_lasting(&self, until: Timestamp) -> bool {
+    pub(super) fn is_long_enough_to_notify(&self, until: Timestamp) -> bool {
         until.since(self.start.at) >= NOTIFY_AFTER
     }
 }
@@ -109,7 +109,9 @@ impl History {
         let began_at = episode.start.at;
         self.recurrences_of(episode).any(|earlier| {
             let Some(end) = &earlier.end else { return false };
-            earlier.is_lasting(end.at) && end.at <= began_at && began_at.since(end.at) < FLAP_WINDOW
+            earlier.is_long_enough_to_notify(end.at)
+                && end.at <= began_at
+                && began_at.since(end.at) < FLAP_WINDOW
         })
     }
 

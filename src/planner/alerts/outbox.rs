@@ -8,7 +8,7 @@ use raptor_model::{EventDetail, EventKind, NewEvent, Problem, ProblemKey, Reason
 
 use crate::alerts::history::{Episode, EpisodeEnd, History};
 use crate::alerts::tracker::{ObservedProblems, ProblemTracker};
-use crate::alerts::wording::{self, Entries, MessageSender};
+use crate::alerts::wording::{self, MessageSender, NotificationContents};
 use crate::alerts::{FLAP_WINDOW, NOTIFY_AFTER, derived_id};
 
 /// How long a new coordinator waits before its first message. Its predecessor may still be sending, and the receipt
@@ -92,7 +92,7 @@ impl<'a> Outbox<'a> {
             self.is_announced(recipient, problem)
                 && problems.iter().all(|firing| firing.problem != **problem)
         };
-        let entries = Entries {
+        let entries = NotificationContents {
             remaining: self.observation.problems.iter().filter(is_still_open).collect(),
             resolved: ended.iter().map(resolved_problem).collect(),
             flapping: self.flapping_subjects(recipient, &reported),
@@ -113,7 +113,8 @@ impl<'a> Outbox<'a> {
 
     /// Returns whether an earlier message has reported `problem`, or one of its consequences.
     fn is_announced(&self, recipient: &Recipient, problem: &Problem) -> bool {
-        let mut keys = problem.and_consequences().flat_map(|part| self.observation.keys_of(part));
+        let mut keys =
+            problem.iter_with_consequences().flat_map(|part| self.observation.keys_of(part));
         keys.any(|key| {
             self.history
                 .open_episodes_of(&key)
@@ -145,7 +146,8 @@ impl<'a> Outbox<'a> {
     fn is_stable(&self, episode: &Episode) -> bool {
         self.history.recurrences_of(episode).all(|other| match &other.end {
             Some(end) => {
-                !other.is_lasting(end.at) || self.observation.now.since(end.at) >= FLAP_WINDOW
+                !other.is_long_enough_to_notify(end.at)
+                    || self.observation.now.since(end.at) >= FLAP_WINDOW
             }
             None => false,
         })
@@ -185,7 +187,9 @@ impl<'a> Outbox<'a> {
         for problem in &self.observation.problems {
             let mut ids = Vec::new();
             let mut undelivered_age = Duration::ZERO;
-            for key in problem.and_consequences().flat_map(|part| self.observation.keys_of(part)) {
+            for key in
+                problem.iter_with_consequences().flat_map(|part| self.observation.keys_of(part))
+            {
                 let episodes: Vec<&Episode> = self.history.open_episodes_of(&key).collect();
                 ids.extend(episodes.iter().map(|episode| episode.id.clone()));
 
@@ -223,7 +227,8 @@ impl<'a> Outbox<'a> {
             };
 
             // The target, or all full members, may have been down for as long as the problem lasted.
-            let is_missed = episode.is_lasting(end.at) && self.is_news(recipient, end.at);
+            let is_missed =
+                episode.is_long_enough_to_notify(end.at) && self.is_news(recipient, end.at);
             if !(is_announced || is_missed) || !self.awaits_resolution(recipient, episode) {
                 continue;
             }
@@ -266,7 +271,7 @@ fn resolved_problem(EndedEpisode { episode, end }: &EndedEpisode<'_>) -> Resolve
     ResolvedProblem {
         id: episode.id.clone(),
         key: episode.start.key.clone(),
-        message: wording::summary(episode, end),
+        message: wording::ended_episode_summary(episode, end),
         began_at: episode.start.at,
         ended_at: end.at,
     }

@@ -108,7 +108,7 @@ fn titles(messages: &[Notification]) -> Vec<&str> {
 #[test]
 fn short_problem_is_recorded_but_not_sent_and_a_warning_is_neither() {
     let mut sender = Sender::new();
-    let warning = member_problem(Reason::DiskNearlyFull, "c").warning();
+    let warning = member_problem(Reason::DiskNearlyFull, "c").into_warning();
 
     assert_eq!(sender.observe(&[member_problem(Reason::MemberSuspect, "b")], 10), []);
     assert_eq!(sender.observe(&[member_problem(Reason::MemberFailed, "b")], 30), []);
@@ -389,9 +389,10 @@ fn wrong_clock_is_not_resolved_while_there_is_no_other_clock_to_compare() {
 
 #[test]
 fn failed_job_is_not_resolved_by_a_failed_deploy_or_a_run_without_a_known_outcome() {
-    for later in
-        [service_problem(Reason::RolledBack).warning(), service_problem(Reason::JobOutcomeUnknown)]
-    {
+    for later in [
+        service_problem(Reason::RolledBack).into_warning(),
+        service_problem(Reason::JobOutcomeUnknown),
+    ] {
         let mut sender = Sender::new();
         sender.observe(&[service_problem(Reason::JobFailed)], 100);
 

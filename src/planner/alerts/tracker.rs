@@ -83,11 +83,11 @@ impl ObservedProblems {
 
         // The next coordinator could not see a local problem, and would report it as resolved.
         let all = self.problems.iter().chain(consequences.filter(is_own_news));
-        all.filter(|problem| !problem.is_warning() && !problem.reason.is_local())
+        all.filter(|problem| !problem.is_warning() && !problem.reason.is_reported_locally())
     }
 
     fn present_keys(&self) -> BTreeSet<ProblemKey> {
-        let all = self.problems.iter().flat_map(Problem::and_consequences);
+        let all = self.problems.iter().flat_map(Problem::iter_with_consequences);
         all.filter(|problem| !problem.is_warning())
             .flat_map(|problem| self.keys_of(problem))
             .collect()
@@ -198,7 +198,7 @@ impl ProblemTracker {
                     continue;
                 }
 
-                let members = problem.names_of(SubjectKind::Member).take(MEMBERS_MAX);
+                let members = problem.subject_names(SubjectKind::Member).take(MEMBERS_MAX);
                 let start = ProblemStart {
                     key,
                     cause: observation.cause_of(problem),
@@ -296,19 +296,19 @@ fn start_event(start: ProblemStart, problem: &Problem, history: &History) -> New
     // Two members that record the same episode choose the same id, so the journal lists it once. The day
     // distinguishes it from an episode that has expired from the journal.
     let earlier = history.episodes_of(&start.key);
-    let day = start.at.date_and_time();
+    let day = start.at.format_date_time();
     let day = day.split(' ').next().unwrap_or(&day);
     let key = json!(start.key).to_string();
     let earlier_ids = earlier.iter().map(|episode| episode.id.as_str());
     let id = derived_id([key.as_str(), day].into_iter().chain(earlier_ids));
 
-    let text = wording::beginning(&start, problem);
+    let text = wording::problem_start_text(&start, problem);
     let event = NewEvent::new(id, EventKind::Problem, subject_name(&start.key), text);
     NewEvent { detail: Some(EventDetail::ProblemBegan(start)), ..event }
 }
 
 fn end_event(episode: &Episode, end: EpisodeEnd) -> NewEvent {
-    let text = format!("resolved: {}", wording::summary(episode, &end));
+    let text = format!("resolved: {}", wording::ended_episode_summary(episode, &end));
     let EpisodeEnd { id, at, is_upper_bound } = end;
     let detail = EventDetail::ProblemEnded { began: episode.id.clone(), at, is_upper_bound };
 

@@ -34,7 +34,7 @@ pub struct MessageSender {
 
 /// The contents of a notification, before they are formatted.
 #[derive(Debug, Default)]
-pub(super) struct Entries<'a> {
+pub(super) struct NotificationContents<'a> {
     pub(super) problems: Vec<FiringProblem>,
     pub(super) resolved: Vec<ResolvedProblem>,
     pub(super) machines: Vec<MachineChange>,
@@ -45,7 +45,7 @@ pub(super) struct Entries<'a> {
 }
 
 /// Returns the text of the event that records the beginning of `problem` for one subject.
-pub(super) fn beginning(start: &ProblemStart, problem: &Problem) -> String {
+pub(super) fn problem_start_text(start: &ProblemStart, problem: &Problem) -> String {
     match &start.key.subject {
         Some(member) if start.key.reason.is_outage() => match &start.isolated_observer {
             Some(observer) => format!("{} is unreachable from {observer}", member.name),
@@ -56,7 +56,7 @@ pub(super) fn beginning(start: &ProblemStart, problem: &Problem) -> String {
 }
 
 /// Describes an episode that has ended, as in "shop/db was down for 12m 5s".
-pub(super) fn summary(episode: &Episode, end: &EpisodeEnd) -> String {
+pub(super) fn ended_episode_summary(episode: &Episode, end: &EpisodeEnd) -> String {
     let ProblemStart { key, at, isolated_observer, .. } = &episode.start;
     let name = key.subject.as_ref().map_or("", |subject| &subject.name);
 
@@ -78,15 +78,15 @@ pub(super) fn summary(episode: &Episode, end: &EpisodeEnd) -> String {
 
 /// Returns the message of `raptor notify test`.
 pub fn test_notification(id: String, sender: &MessageSender) -> Notification {
-    notification(id, sender, Entries::default())
+    notification(id, sender, NotificationContents::default())
 }
 
 pub(super) fn notification(
     id: String,
     sender: &MessageSender,
-    entries: Entries<'_>,
+    entries: NotificationContents<'_>,
 ) -> Notification {
-    let Entries { problems, resolved, machines, remaining, flapping } = entries;
+    let NotificationContents { problems, resolved, machines, remaining, flapping } = entries;
 
     let (status, title) = if let Some(firing) = problems.first() {
         (NotificationStatus::Firing, shortened(&firing.problem.message))

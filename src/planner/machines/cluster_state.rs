@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{
     MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction, RequestId, Role, Status,
 };
 
 /// The compute type of existing machines that an operator added to the cluster.
-pub const ADOPTED: &str = "adopted";
+pub const ADOPTED_COMPUTE_TYPE: &str = "adopted";
 
 /// Returns whether the machines of a compute type existed before raptor, and are reached with their owner's SSH
 /// key.
 pub fn is_existing_host(compute_type: &str) -> bool {
-    compute_type == ADOPTED || compute_type == POOL
+    compute_type == ADOPTED_COMPUTE_TYPE || compute_type == POOL_COMPUTE_TYPE
 }
 
 /// The minimum length of a node id prefix that is accepted in place of a name.
@@ -41,14 +41,14 @@ pub struct KnownMember {
     /// The time since the member stopped for a restart. `None` if it announced no restart.
     pub restarting_for: Option<Duration>,
     /// The result of checking the member directly, without the mesh.
-    pub checked: Checked,
+    pub checked: DirectCheckResult,
     /// The member inside whose machine this stand-in runs. `None` if this member is not a stand-in.
     pub stand_in_host: Option<Name>,
 }
 
 /// The result of checking an unreachable member directly, without the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Checked {
+pub enum DirectCheckResult {
     /// The member was not checked, or the check was inconclusive.
     #[default]
     Unknown,
@@ -93,7 +93,7 @@ pub struct MachineRef {
 
 impl ClusterState {
     /// Returns every machine and every member once, sorted by name, except that the executor comes last.
-    pub fn subjects(&self) -> Vec<MachineRef> {
+    pub fn machine_refs(&self) -> Vec<MachineRef> {
         let mut subjects = Vec::new();
         let mut paired = BTreeSet::new();
         for (request_id, record) in &self.machines {
@@ -148,7 +148,9 @@ impl ClusterState {
 
         let mut names = BTreeSet::new();
         for record in self.machines.values() {
-            if record.compute_type != ADOPTED || record.node.as_ref().is_none_or(is_present) {
+            if record.compute_type != ADOPTED_COMPUTE_TYPE
+                || record.node.as_ref().is_none_or(is_present)
+            {
                 names.insert(record.name.clone());
             }
         }
@@ -199,7 +201,7 @@ impl ClusterState {
         }
 
         for (request_id, record) in self.records(subject) {
-            if record.compute_type == ADOPTED {
+            if record.compute_type == ADOPTED_COMPUTE_TYPE {
                 plan.push(
                     PlanAction::Forget { request_id, name: name.clone(), uninstalls },
                     format!("{reason}; the machine itself is not destroyed"),
@@ -224,7 +226,7 @@ impl ClusterState {
     }
 
     /// Describes the service data that the cluster would lose with the machines that `plan` removes.
-    pub fn lost_data(&self, plan: &Plan) -> Vec<String> {
+    pub fn describe_lost_data(&self, plan: &Plan) -> Vec<String> {
         let is_removed = |subject: &MachineRef| {
             plan.steps.iter().any(|step| match &step.action {
                 PlanAction::Evict { node, .. } => Some(*node) == subject.node,
@@ -236,7 +238,7 @@ impl ClusterState {
         };
 
         let mut lost = Vec::new();
-        for subject in self.subjects() {
+        for subject in self.machine_refs() {
             if let Some(data) = self.data_of(&subject)
                 && is_removed(&subject)
             {
@@ -253,7 +255,7 @@ impl ClusterState {
     ///
     /// Fails if nothing matches `text`, or if several machines or members do.
     pub fn resolve(&self, text: &str) -> Result<MachineRef, ResolveError> {
-        let subjects = self.subjects();
+        let subjects = self.machine_refs();
         let named = subjects.iter().filter(|subject| self.has_name(subject, text));
         let mut matching: Vec<&MachineRef> = named.collect();
         if matching.is_empty() {

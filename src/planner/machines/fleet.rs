@@ -34,18 +34,22 @@ pub fn reconcile(view: &FleetView) -> FleetPlan {
         return builder.finish();
     }
     if let Some(reason) = &view.not_synced {
-        builder.wait(None, BlockReason::NotSynced, reason.clone());
+        builder.push_blocked(None, BlockReason::NotSynced, reason.clone());
         return builder.finish();
     }
 
-    removal::remove_marked(&mut builder);
+    removal::plan_marked_removals(&mut builder);
     if view.limits.paused {
-        builder.wait(None, BlockReason::Paused, "the fleet is paused (fleet.paused)".to_owned());
+        builder.push_blocked(
+            None,
+            BlockReason::Paused,
+            "the fleet is paused (fleet.paused)".to_owned(),
+        );
         return builder.finish();
     }
 
     claims::plan_claims(&mut builder);
-    instance_health::check_health(&mut builder);
+    instance_health::plan_health_checks(&mut builder);
     removal::plan_expiry(&mut builder);
     removal::mark_dead(&mut builder);
     removal::handle_orphans(&mut builder);

@@ -11,7 +11,7 @@ use raptor_model::{
 };
 
 use crate::machines::cluster_state::{
-    Checked, ClusterState, KnownMember, MachineRef, ResolveError,
+    ClusterState, DirectCheckResult, KnownMember, MachineRef, ResolveError,
 };
 
 /// The maximum number of names in one message.
@@ -61,7 +61,7 @@ pub fn plan_destroy(
     cluster: &ClusterState,
 ) -> Result<Plan, ResolveError> {
     let named = match request {
-        DestroyRequest::All => cluster.subjects(),
+        DestroyRequest::All => cluster.machine_refs(),
         DestroyRequest::Named(texts) => {
             texts.iter().map(|text| cluster.resolve(text)).collect::<Result<_, _>>()?
         }
@@ -69,7 +69,7 @@ pub fn plan_destroy(
 
     // In this order, the executor comes last and no machine comes twice.
     let mut plan = Plan::default();
-    for subject in &cluster.subjects() {
+    for subject in &cluster.machine_refs() {
         if named.contains(subject) {
             cluster.plan_removal(&mut plan, subject, "destroy requested", true);
         } else if let Some(host) = cluster.stand_in_host(subject)
@@ -151,7 +151,7 @@ pub fn plan_prune(request: &PruneRequest, cluster: &ClusterState) -> Result<Prun
     }
 
     let mut pruned = PrunePlan::default();
-    for subject in cluster.subjects() {
+    for subject in cluster.machine_refs() {
         let is_named = named.contains(&subject);
         if !named.is_empty() && !is_named {
             continue;
@@ -193,7 +193,7 @@ pub fn plan_prune(request: &PruneRequest, cluster: &ClusterState) -> Result<Prun
 /// Fails if the executor may be cut off from the cluster, because all healthy members would then look dead to it.
 fn check_not_cut_off(cluster: &ClusterState) -> Result<(), PruneError> {
     let is_missed = |member: &&KnownMember| {
-        member.status == Status::Failed && member.checked != Checked::NotRunning
+        member.status == Status::Failed && member.checked != DirectCheckResult::NotRunning
     };
     let missed: Vec<Name> =
         cluster.members.values().filter(is_missed).map(|member| member.name.clone()).collect();
@@ -215,7 +215,7 @@ fn return_reason(request: &PruneRequest, member: &KnownMember) -> Option<String>
     if member.is_alive() {
         return None;
     }
-    if member.checked == Checked::Answers {
+    if member.checked == DirectCheckResult::Answers {
         return Some(
             "its agent is reachable from this computer, but not from the other members".to_owned(),
         );
@@ -291,7 +291,11 @@ impl Selectable for SelectableMember<'_> {
 
 /// Returns a warning for each rule that would replace the machines that `plan` removes. Each warning says how to
 /// prevent that.
-pub fn replacements(plan: &Plan, cluster: &ClusterState, rules: &ScalingRules) -> Vec<String> {
+pub fn replacement_warnings(
+    plan: &Plan,
+    cluster: &ClusterState,
+    rules: &ScalingRules,
+) -> Vec<String> {
     let evicted = plan.steps.iter().filter_map(|step| match &step.action {
         PlanAction::Evict { node, .. } => Some(*node),
         _ => None,
@@ -328,7 +332,7 @@ pub fn replacements(plan: &Plan, cluster: &ClusterState, rules: &ScalingRules) -
 }
 
 /// Returns a warning for each server type whose software stays on machines from which `plan` uninstalls raptor.
-pub fn leftovers(
+pub fn leftover_software_warnings(
     plan: &Plan,
     cluster: &ClusterState,
     has_modules: impl Fn(&str) -> bool,
@@ -358,7 +362,7 @@ mod tests {
     use raptor_model::identity::testing::key;
 
     use super::*;
-    use crate::machines::cluster_state::{Checked, KnownMember};
+    use crate::machines::cluster_state::{DirectCheckResult, KnownMember};
 
     #[test]
     fn destroy_warns_when_a_rule_will_replace_the_machine() {
@@ -370,7 +374,7 @@ mod tests {
                 status: Status::Alive,
                 status_for: None,
                 restarting_for: None,
-                checked: Checked::Unknown,
+                checked: DirectCheckResult::Unknown,
                 stand_in_host: None,
             };
             (key(number).node_id(), member)
@@ -380,7 +384,7 @@ mod tests {
         let warnings = |min, request| {
             let rules =
                 [("default".to_owned(), ScalingRule { min, ..ScalingRule::default() })].into();
-            replacements(&plan_destroy(&request, &cluster).unwrap(), &cluster, &rules)
+            replacement_warnings(&plan_destroy(&request, &cluster).unwrap(), &cluster, &rules)
         };
         let one = || DestroyRequest::Named(vec!["web-2".to_owned()]);
         let expected = "rule default wants 3 machines, so each removed machine will be replaced; run `raptor scale \

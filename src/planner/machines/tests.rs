@@ -9,7 +9,9 @@ use raptor_model::{
     Timestamp,
 };
 
-use crate::machines::cluster_state::{ADOPTED, Checked, ClusterState, KnownMember};
+use crate::machines::cluster_state::{
+    ADOPTED_COMPUTE_TYPE, ClusterState, DirectCheckResult, KnownMember,
+};
 use crate::machines::keep::{Nesting, plan_keep};
 use crate::machines::remove::{DestroyRequest, PruneRequest, plan_destroy, plan_prune};
 use crate::machines::spawn::{SlaveRequest, SlaveTarget, SpawnRequest, plan_slave, plan_spawn};
@@ -41,7 +43,7 @@ impl ClusterBuilder {
             status,
             status_for: Some(status_for),
             restarting_for: None,
-            checked: Checked::Unknown,
+            checked: DirectCheckResult::Unknown,
             stand_in_host: None,
         };
         self.0.members.insert(node(number), member);
@@ -203,8 +205,11 @@ fn a_machine_named_twice_is_slaved_once() {
 
 #[test]
 fn slaving_a_known_machine_repairs_it_under_its_existing_request() {
-    let mut cluster =
-        ClusterBuilder::founded().member(1, "old", Status::Alive, DAY).machine(1, "old", ADOPTED);
+    let mut cluster = ClusterBuilder::founded().member(1, "old", Status::Alive, DAY).machine(
+        1,
+        "old",
+        ADOPTED_COMPUTE_TYPE,
+    );
     cluster.record(1).access = Some(MachineAccess::Ssh {
         destination: "root@a".parse().unwrap(),
         via: None,
@@ -238,7 +243,7 @@ fn destroy_evicts_first_and_keeps_machines_raptor_did_not_create() {
         .member(2, "desk", Status::Alive, DAY)
         .member(3, "guest", Status::Alive, DAY)
         .machine(1, "web-1", "docker")
-        .machine(2, "desk", ADOPTED)
+        .machine(2, "desk", ADOPTED_COMPUTE_TYPE)
         .machine(4, "half-made", "docker");
     let expected = [
         "evict desk (destroy requested)",
@@ -317,7 +322,7 @@ fn prune_removes_only_dead_members_and_abandoned_machines() {
         .member(6, "doubted", Status::Suspect, DAY)
         .machine(1, "alive", "docker")
         .machine(2, "dead", "docker")
-        .machine(4, "gone", ADOPTED)
+        .machine(4, "gone", ADOPTED_COMPUTE_TYPE)
         .machine(7, "half-made", "docker")
         .machine(8, "loner", "docker")
         .machine(9, "put-out", "docker");
@@ -364,8 +369,8 @@ fn prune_refuses_the_view_of_a_member_that_may_be_cut_off() {
     let forced = plan_prune(&prune(&["b"], true), &cluster.0).unwrap();
     assert_plan(&forced.plan, &["evict b (failed 1day ago)"]);
     // The driver's report is independent of the network.
-    cluster.member_mut(2).checked = Checked::NotRunning;
-    cluster.member_mut(3).checked = Checked::NotRunning;
+    cluster.member_mut(2).checked = DirectCheckResult::NotRunning;
+    cluster.member_mut(3).checked = DirectCheckResult::NotRunning;
     assert_eq!(plan_prune(&prune(&[], false), &cluster.0).unwrap().plan.steps.len(), 2);
 }
 
@@ -380,7 +385,7 @@ fn prune_keeps_members_that_may_return_unless_they_are_named() {
     cluster.0.executor = Some(node(1));
     cluster.member_mut(2).status_for = None;
     cluster.member_mut(2).restarting_for = Some(Duration::from_secs(5));
-    cluster.member_mut(3).checked = Checked::Answers;
+    cluster.member_mut(3).checked = DirectCheckResult::Answers;
     let pruned = plan_prune(&prune(&[], false), &cluster.0).unwrap();
     assert_plan(&pruned.plan, &[]);
     assert_eq!(
@@ -407,8 +412,8 @@ fn member_with_two_records_is_one_machine() {
     let mut cluster = ClusterBuilder::founded()
         .member(1, "a", Status::Alive, DAY)
         .member(2, "b", Status::Alive, DAY)
-        .machine(1, "a", ADOPTED)
-        .machine(3, "a", ADOPTED);
+        .machine(1, "a", ADOPTED_COMPUTE_TYPE)
+        .machine(3, "a", ADOPTED_COMPUTE_TYPE);
     cluster.record(3).node = Some(node(1));
     let expected = [
         "evict a (destroy requested)",
@@ -428,8 +433,8 @@ fn the_name_of_a_machine_that_left_is_free_for_an_added_one() {
         .member(1, "here", Status::Alive, DAY)
         .member(2, "left", Status::Left, DAY)
         .member(3, "dead", Status::Failed, DAY)
-        .machine(2, "left", ADOPTED)
-        .machine(3, "dead", ADOPTED);
+        .machine(2, "left", ADOPTED_COMPUTE_TYPE)
+        .machine(3, "dead", ADOPTED_COMPUTE_TYPE);
     let named = |name: &str| {
         let mut request = slave_request(&["root@c"]);
         request.targets[0].name = Some(name.parse().unwrap());
@@ -453,8 +458,8 @@ fn destroy_names_data_that_exists_nowhere_else() {
         plan_destroy(&DestroyRequest::Named(vec![name.to_owned()]), &cluster.0).unwrap()
     };
     assert!(plan("a").to_string().contains("it has data: shop_db of shop"));
-    assert_eq!(cluster.0.lost_data(&plan("a")), ["shop_db of shop on a"]);
-    assert!(cluster.0.lost_data(&plan("b")).is_empty());
+    assert_eq!(cluster.0.describe_lost_data(&plan("a")), ["shop_db of shop on a"]);
+    assert!(cluster.0.describe_lost_data(&plan("b")).is_empty());
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raptor_model::ServiceSpec;
 
-use crate::services::plan::can_execute;
+use crate::services::plan::is_architecture_compatible;
 use crate::services::survey::MemberInventory;
 
 /// The platform to build an image for, as returned by [`choose`].
@@ -81,7 +81,7 @@ fn incompatible_members(
 ) -> Option<String> {
     let mut groups = Vec::new();
     for (architecture, names) in members_by_architecture {
-        if !can_execute(architecture, image_architecture) {
+        if !is_architecture_compatible(architecture, image_architecture) {
             groups.push(format!("{} ({architecture})", names.join(", ")));
         }
     }

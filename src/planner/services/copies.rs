@@ -15,12 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::service::{MountSource, Replicas};
-use raptor_model::snapshot::{CopyPolicy, RepositoryReport, Snapshot};
+use raptor_model::snapshot::{RepositoryReport, Snapshot, SnapshotPolicy};
 use raptor_model::volume_history::{Generation, VolumeHistory};
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 
 use crate::services::desired::volume_name;
-use crate::services::volumes::{AppVolume, histories_of, project_volume, volumes_of};
+use crate::services::volumes::{AppVolume, histories_of, project_volume_name, volumes_of};
 
 pub(crate) use failover::keep_tasks_until_release;
 pub use failover::{
@@ -28,15 +28,16 @@ pub use failover::{
     may_fail_over, needs_lease, plan_failover, shared_volume_obstacle, tenure,
 };
 pub(crate) use project_paths::split_by_path;
-pub use project_paths::{authored_paths, paths_on};
+pub use project_paths::{paths_owned_by_author, written_paths_on};
 pub use protection::{
     MissingCopy, assess_protection, missing_copies, protecting_standbys, unprotected_snapshots,
 };
 pub use recovery::{
-    RecoveredVolume, RecoveryError, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
+    RecoveredVolume, RecoveryError, RecoveryPlan, plan_recovery, plan_recovery_in_place,
+    snapshot_origin,
 };
-pub use retention::{Retention, expire_snapshots, is_past_grace, unreplaced_copies};
-pub use status::{CopyMember, assess_replication};
+pub use retention::{RetentionInput, expire_snapshots, is_past_grace, unreplaced_copies};
+pub use status::{MemberWithCopyReport, assess_replication};
 pub use workers::{UploadError, WorkerUpload, destinations_for_workers};
 
 /// The time between two snapshots, unless the Compose file sets `every`.
@@ -60,19 +61,20 @@ pub struct VolumeGroup {
     /// The volumes in the group. There is at least one.
     pub volumes: Vec<AppVolume>,
     /// The copy policy of each entry of `volumes`, in the same order.
-    policies: Vec<CopyPolicy>,
+    policies: Vec<SnapshotPolicy>,
 }
 
 impl VolumeGroup {
     /// Returns the number of standbys that the group needs: the highest `copies` among its volumes, or 1 by default.
-    pub fn copies(&self) -> usize {
+    pub fn required_standbys(&self) -> usize {
         self.policies.iter().filter_map(|policy| policy.copies).max().unwrap_or(1) as usize
     }
 
     /// Returns the shortest snapshot interval among the volumes. A volume without `every` counts as five minutes.
     pub fn interval(&self) -> Duration {
-        let interval =
-            |policy: &CopyPolicy| policy.every_ms.map_or(DEFAULT_INTERVAL, Duration::from_millis);
+        let interval = |policy: &SnapshotPolicy| {
+            policy.every_ms.map_or(DEFAULT_INTERVAL, Duration::from_millis)
+        };
         self.policies.iter().map(interval).min().unwrap_or(DEFAULT_INTERVAL)
     }
 
@@ -96,7 +98,7 @@ impl VolumeGroup {
 /// Returns the copy policy of the volume `key`, completed with the app's defaults.
 ///
 /// `key` is empty for a volume that the Compose file does not declare.
-fn policy_in(spec: &AppSpec, key: &str) -> CopyPolicy {
+fn policy_in(spec: &AppSpec, key: &str) -> SnapshotPolicy {
     let declared = |key: &str| spec.copy_policies.get(key).copied().unwrap_or_default();
     declared(key).or(declared(""))
 }
@@ -109,7 +111,7 @@ fn declaring_spec<'a>(record: &'a AppRecord, volume: &AppVolume) -> Option<&'a A
 }
 
 /// Returns the copy policy of `volume`, or the default policy if no current revision declares the volume.
-pub fn copy_policy(record: &AppRecord, volume: &AppVolume) -> CopyPolicy {
+pub fn copy_policy(record: &AppRecord, volume: &AppVolume) -> SnapshotPolicy {
     declaring_spec(record, volume).map(|spec| policy_in(spec, &volume.key)).unwrap_or_default()
 }
 
@@ -143,7 +145,7 @@ fn is_copied(record: &AppRecord, volume: &AppVolume) -> bool {
 /// Lists the volumes and written paths of a Compose file by name.
 ///
 /// The value is the reason why the data is not replicated, or `None` if it is replicated.
-pub fn copied_data(spec: &AppSpec) -> BTreeMap<String, Option<&'static str>> {
+pub fn copy_exclusions_by_name(spec: &AppSpec) -> BTreeMap<String, Option<&'static str>> {
     let mut data = BTreeMap::new();
     for (name, service) in &spec.services {
         for mount in &service.mounts {
@@ -154,7 +156,7 @@ pub fn copied_data(spec: &AppSpec) -> BTreeMap<String, Option<&'static str>> {
                 _ if !mount.is_local_data() => continue,
                 MountSource::HostPath { path } => (path.clone(), Some("a directory on the host")),
                 MountSource::Project { .. } => {
-                    (project_volume(&spec.name), exclusion_reason(spec, ""))
+                    (project_volume_name(&spec.name), exclusion_reason(spec, ""))
                 }
                 _ => (format!("{} of {name}", mount.target), exclusion_reason(spec, "")),
             };
@@ -195,14 +197,14 @@ pub fn volume_group(app: &str, record: &AppRecord, owner: NodeId) -> Option<Volu
 
 /// Returns the epoch of the current generation of `volume`, or 0 if the volume has no history.
 pub fn current_epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
-    let generations = volume.ownership_keys.iter().filter_map(|key| record.generation(key));
+    let generations = volume.ownership_keys.iter().filter_map(|key| record.volume_generation(key));
     generations.map(|generation| generation.epoch).max().unwrap_or(0)
 }
 
 /// Returns whether a move or a recovery has given a volume of `service` to a member other than `node`.
 ///
 /// `names` are the volumes that the service's task on `node` mounts.
-pub fn is_given_away(
+pub fn has_volume_moved_away(
     (app, record): (&str, &AppRecord),
     (service, names): (&str, &[String]),
     node: NodeId,
@@ -227,7 +229,7 @@ fn generations<'a>(
 }
 
 /// Returns the volumes of an app that `node` once owned, and that another member owns now.
-pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<AppVolume> {
+pub fn formerly_owned_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<AppVolume> {
     let volumes = volumes_of(app, record);
     let is_lost = |volume: &&AppVolume| {
         volume.node.is_some()
@@ -238,13 +240,13 @@ pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<AppVolum
 }
 
 /// Returns the content hashes of the earlier states from which the current data of an app's volumes descends.
-pub fn superseded_contents(record: &AppRecord) -> BTreeSet<String> {
+pub fn ancestor_content_hashes(record: &AppRecord) -> BTreeSet<String> {
     record
         .ownership
         .data
         .histories
         .values()
-        .flat_map(VolumeHistory::earlier_contents)
+        .flat_map(VolumeHistory::earlier_content_hashes)
         .cloned()
         .collect()
 }
@@ -297,7 +299,7 @@ pub fn latest_copy<'a>(
     let latest = repositories.filter_map(|repository| {
         let usable = repository.snapshots.iter().filter(is_usable).filter(|snapshot| {
             !is_project
-                || !authored_paths(record, &repository.id, snapshot)
+                || !paths_owned_by_author(record, &repository.id, snapshot)
                     .is_disjoint(&volume.ownership_keys)
         });
         Some((repository, usable.max_by_key(|snapshot| !snapshot.is_damaged)?))
@@ -313,7 +315,7 @@ pub fn latest_copy<'a>(
 ///
 /// A restored document may be older than a move or a recovery, and would otherwise ignore the newest snapshots.
 /// Call this only for the repositories of a backup target, which members have checked.
-pub fn accept_later_owners(apps: &AppRecords, repositories: &mut [RepositoryReport]) {
+pub fn reattribute_repositories(apps: &AppRecords, repositories: &mut [RepositoryReport]) {
     for (app, record) in apps {
         for volume in volume_groups(app, record).iter().flat_map(|group| &group.volumes) {
             // If several members own paths of a project directory, an epoch does not tell which have moved.
@@ -346,7 +348,7 @@ pub fn accept_later_owners(apps: &AppRecords, repositories: &mut [RepositoryRepo
 ///
 /// These are the standbys or predecessors of unreachable owners, and the members with snapshots that never expire.
 /// Each member comes with a description of that data for the user.
-pub fn last_copies(
+pub fn last_copy_holders(
     apps: &AppRecords,
     is_reachable: impl Fn(NodeId) -> bool,
 ) -> Vec<(NodeId, String)> {

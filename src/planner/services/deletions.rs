@@ -3,7 +3,7 @@
 //! The members never delete these volumes by themselves. The removal may come from the other side of a network
 //! partition, and a merge must not delete data. Instead, `status` names the volumes until the user repeats the command.
 
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{AppRecords, Name, NodeId, Problem, Reason, Subject};
 
@@ -56,14 +56,14 @@ pub fn deletion_problems(
             message,
             deletion_remedy(app),
         );
-        problems.push(problem.warning());
+        problems.push(problem.into_warning());
     }
     problems
 }
 
 /// Tells the user how to complete or cancel the pending deletions of `app`.
 pub fn deletion_remedy(app: &str) -> String {
-    let app = hint_argument(app);
+    let app = quote_for_hint(app);
     format!(
         "run `raptor service rm {app} --volumes` to delete them, or `raptor service rm {app}` to keep them"
     )

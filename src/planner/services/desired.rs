@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::services::copies::needs_lease;
-use crate::services::plan::{Condition, HostResource, JobKind, Need, ServiceTarget};
+use crate::services::plan::{Condition, HostResource, JobKind, ServiceDependency, ServiceTarget};
 
 /// Docker's default interval between two health checks.
 const DEFAULT_CHECK_INTERVAL_MS: u64 = 30_000;
@@ -32,7 +32,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(1);
 const FINGERPRINT_DIGITS: usize = 16;
 
 /// Returns `spec` with each `pre_start` command turned into a job on which its service depends.
-pub fn with_jobs(spec: &AppSpec) -> AppSpec {
+pub fn with_pre_start_jobs(spec: &AppSpec) -> AppSpec {
     let mut spec = spec.clone();
     let mut jobs = BTreeMap::new();
     for (name, service) in &mut spec.services {
@@ -60,7 +60,7 @@ fn completion_dependency() -> Dependency {
     Dependency { condition, ..Dependency::default() }
 }
 
-/// Returns whether `service` names a job that [`with_jobs`] has made from a `pre_start` command.
+/// Returns whether `service` names a job that [`with_pre_start_jobs`] has made from a `pre_start` command.
 pub fn is_pre_start(service: &str) -> bool {
     service.contains(".pre-start-")
 }
@@ -74,7 +74,7 @@ pub fn owning_service(service: &str) -> &str {
 
 /// Returns why the service `name` is a job, or `None` if it is a long-running server or does not exist.
 ///
-/// `spec` must be the result of [`with_jobs`].
+/// `spec` must be the result of [`with_pre_start_jobs`].
 pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> {
     let dependents: Vec<&Dependency> =
         spec.services.values().filter_map(|other| other.depends_on.get(name)).collect();
@@ -363,7 +363,8 @@ fn binds(
     for mount in service.mounts.iter().filter(|mount| !mount.is_local_data()) {
         match mounted_data(spec, mount) {
             Some(HostResource::Directory(path)) => {
-                let now = spec.services.values().flat_map(|other| written_keys(spec, other));
+                let now =
+                    spec.services.values().flat_map(|other| written_ownership_keys(spec, other));
                 // An absolute path that is no longer written binds nothing: each deploy asks which members have it.
                 let earlier =
                     app.ownership.volumes.keys().filter(|key| key.starts_with('.')).cloned();
@@ -390,7 +391,7 @@ pub(super) fn mounted_data(spec: &AppSpec, mount: &Mount) -> Option<HostResource
 }
 
 /// Returns the ownership keys of the named volumes and the paths that a service writes.
-pub(super) fn written_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
+pub(super) fn written_ownership_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
     let mounts = service.mounts.iter().filter(|mount| mount.is_local_data());
     mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
 }
@@ -420,9 +421,9 @@ pub fn volume_name(spec: &AppSpec, key: &str) -> String {
     own.unwrap_or_else(|| format!("{}_{key}", spec.name))
 }
 
-fn needs(spec: &AppSpec, service: &ServiceSpec) -> Vec<Need> {
+fn needs(spec: &AppSpec, service: &ServiceSpec) -> Vec<ServiceDependency> {
     let known = service.depends_on.iter().filter(|(name, _)| spec.services.contains_key(*name));
-    let need = |(name, dependency): (&String, &Dependency)| Need {
+    let need = |(name, dependency): (&String, &Dependency)| ServiceDependency {
         service: name.clone(),
         condition: match dependency.condition {
             DependencyCondition::Started => Condition::Started,
@@ -446,7 +447,7 @@ fn settling_time(service: &ServiceSpec) -> Duration {
 }
 
 /// Returns for how long a new task must stay ready before it counts as working.
-pub fn watch_time(service: &ServiceSpec) -> Duration {
+pub fn min_ready_time(service: &ServiceSpec) -> Duration {
     monitor_time(service).max(settling_time(service))
 }
 

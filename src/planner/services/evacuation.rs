@@ -19,18 +19,19 @@ use raptor_model::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::machines::ADOPTED;
+use crate::machines::ADOPTED_COMPUTE_TYPE;
 use crate::services::copies::{latest_copy, split_by_path, volume_groups};
 use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
 use crate::services::volumes::{
-    AppVolume, MODULE_DATA, app_data, can_have_copies, data_name, is_working_volume, volumes_of,
+    AppVolume, MODULE_DATA_KEY, app_data_locations, can_have_copies, data_name, is_internal_volume,
+    volumes_of,
 };
 
-pub use disk_check::{DiskCheck, Originals, UnreachableMember, may_run_unseen};
+pub use disk_check::{DiskCheck, OriginalVolumes, UnreachableMember, may_run_unseen};
 pub use listing::{FoundVolume, VolumeListing};
 pub use loss::{Loss, LossReason};
-pub use staleness::Contact;
+pub use staleness::ClusterReachability;
 
 /// The consequences for the cluster's data of removing some members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +41,7 @@ pub struct EvacuationPlan {
     /// The data that is lost even after those moves. Only `--force` accepts a loss.
     pub losses: Vec<Loss>,
     /// The volumes that would have to start again from an older copy if the members were removed right now.
-    pub orphans: Vec<Orphan>,
+    pub orphans: Vec<OrphanedApp>,
     /// For each leaving member, the repositories that can be deleted from its machine without losing a last copy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub redundant_repositories: BTreeMap<NodeId, BTreeSet<RepositoryId>>,
@@ -53,8 +54,8 @@ impl EvacuationPlan {
     }
 
     /// Names all data that is lost if the members are removed right now.
-    pub fn remaining_data(&self) -> Vec<String> {
-        let mut subjects: Vec<String> = self.losses.iter().map(Loss::subject).collect();
+    pub fn data_at_risk(&self) -> Vec<String> {
+        let mut subjects: Vec<String> = self.losses.iter().map(Loss::describe_data).collect();
         for planned in &self.moves {
             for volume in &planned.volumes {
                 subjects.push(format!("{volume} of {} on {}", planned.app, planned.source_name));
@@ -68,7 +69,7 @@ impl EvacuationPlan {
 ///
 /// The app's services wait until the operator recovers the volumes. `Display` prints the command for that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Orphan {
+pub struct OrphanedApp {
     /// The name of the app.
     pub app: String,
     /// The removed member that owns the volumes.
@@ -77,7 +78,7 @@ pub struct Orphan {
     pub volume: String,
 }
 
-impl fmt::Display for Orphan {
+impl fmt::Display for OrphanedApp {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { app, volume, .. } = self;
         write!(
@@ -88,11 +89,11 @@ impl fmt::Display for Orphan {
 }
 
 /// Finds the volumes whose owner is gone, and that have a standby or a copy in `repositories` that is not gone.
-pub fn orphans(
+pub fn find_orphaned_volumes(
     apps: &AppRecords,
     repositories: &[RepositoryReport],
     is_gone: impl Fn(NodeId) -> bool,
-) -> Vec<Orphan> {
+) -> Vec<OrphanedApp> {
     let mut orphans = Vec::new();
     for (app, record) in apps {
         for group in volume_groups(app, record).iter().filter(|group| is_gone(group.owner)) {
@@ -107,7 +108,7 @@ pub fn orphans(
             // A standby that has not listed its repositories may still have a copy.
             let presumed = if has_standby { group.volumes.first() } else { None };
             if let Some(volume) = copied.or(presumed) {
-                orphans.push(Orphan {
+                orphans.push(OrphanedApp {
                     app: app.clone(),
                     owner: group.owner,
                     volume: volume.name.clone(),
@@ -130,7 +131,7 @@ pub struct Departure {
     /// The members that have listed their repositories.
     pub reachable: BTreeSet<NodeId>,
     /// The unreachable members that may have data which `apps` does not show. See
-    /// [`Contact::members_with_unknown_data`].
+    /// [`ClusterReachability::members_with_unknown_data`].
     pub with_unknown_data: BTreeSet<NodeId>,
     /// The snapshot repositories that the reachable members have listed.
     pub repositories: Vec<RepositoryReport>,
@@ -163,7 +164,9 @@ impl Departure {
         EvacuationPlan {
             moves: self.moves().cloned().collect(),
             losses: losses.into_iter().collect(),
-            orphans: orphans(&self.apps, &self.repositories, |node| !self.stays(node)),
+            orphans: find_orphaned_volumes(&self.apps, &self.repositories, |node| {
+                !self.stays(node)
+            }),
             redundant_repositories: self.redundant_repositories(),
         }
     }
@@ -207,10 +210,9 @@ impl Departure {
     fn original_survives(&self, app: &str, volume: &str) -> bool {
         let Some(record) = self.apps.get(app) else { return false };
         record.ownership.volumes.iter().any(|(key, owner)| {
-            let is_added = self
-                .machines
-                .values()
-                .any(|machine| machine.node == Some(*owner) && machine.compute_type == ADOPTED);
+            let is_added = self.machines.values().any(|machine| {
+                machine.node == Some(*owner) && machine.compute_type == ADOPTED_COMPUTE_TYPE
+            });
             data_name(app, key) == volume
                 && self.has_original(*owner, volume)
                 && (self.stays(*owner) || is_added)
@@ -261,7 +263,7 @@ impl Departure {
 
     /// Returns whether `owner` has confirmed that it still has the files of `volume`.
     fn has_original(&self, owner: NodeId, volume: &str) -> bool {
-        self.volumes.get(&owner).is_some_and(|listing| listing.confirms(volume))
+        self.volumes.get(&owner).is_some_and(|listing| listing.has_expected_data(volume))
     }
 
     /// Returns the reachable owners that must list their volumes, because a leaving member may have a copy of one.
@@ -278,7 +280,7 @@ impl Departure {
                         .data
                         .histories
                         .values()
-                        .any(|history| history.has_been_on(*node))
+                        .any(|history| history.was_ever_owned_by(*node))
             };
             if self.leaving.keys().any(may_have_copy) {
                 owners.extend(record.ownership.volumes.values());
@@ -339,7 +341,8 @@ impl<'a> LeavingMember<'a> {
     }
 
     fn owned_data(&self, app: &str, record: &AppRecord) -> Vec<String> {
-        let owned = app_data(app, record).into_iter().filter(|(owner, _)| *owner == self.node);
+        let owned =
+            app_data_locations(app, record).into_iter().filter(|(owner, _)| *owner == self.node);
         owned.map(|(_, name)| name).collect()
     }
 
@@ -354,7 +357,9 @@ impl<'a> LeavingMember<'a> {
         }
 
         for machine in self.machines() {
-            if let Some(module) = machine.rest.get(MODULE_DATA).and_then(|module| module.as_str()) {
+            if let Some(module) =
+                machine.rest.get(MODULE_DATA_KEY).and_then(|module| module.as_str())
+            {
                 let why = "raptor does not manage the data of modules".to_owned();
                 self.record_loss(Some(module), "volumes", LossReason::Unmovable { why });
             }
@@ -403,7 +408,7 @@ impl<'a> LeavingMember<'a> {
 
         let mut unused = BTreeMap::<String, Option<&str>>::new();
         for volume in listing.iter().flat_map(|listing| &listing.found) {
-            if !volume.is_empty && !is_working_volume(&volume.name) {
+            if !volume.is_empty && !is_internal_volume(&volume.name) {
                 unused.insert(volume.name.clone(), None);
             }
         }
@@ -418,7 +423,7 @@ impl<'a> LeavingMember<'a> {
             });
 
             for (key, history) in &record.ownership.data.histories {
-                let Some(last) = history.last_on(self.node) else { continue };
+                let Some(last) = history.last_generation_owned_by(self.node) else { continue };
                 let is_former_owner =
                     history.current().is_some_and(|current| current.owner != self.node);
                 if !is_former_owner || key.starts_with('/') {
@@ -436,7 +441,7 @@ impl<'a> LeavingMember<'a> {
                     self.record_loss(Some(app), &name, LossReason::LastFiles);
                 }
 
-                let lacks_fork = history.check(last).is_some_and(|check| {
+                let lacks_fork = history.valid_fork_check(last).is_some_and(|check| {
                     check.is_partial
                         || check
                             .fork_holder
@@ -519,7 +524,10 @@ impl<'a> LeavingMember<'a> {
 
         let content = |part: &AppVolume, repositories: Vec<&'a RepositoryReport>| {
             let (_, snapshot) = latest_copy(record, part, repositories)?;
-            Some((&snapshot.volumes.get(&volume.name)?.content, snapshot.has_all_of(&volume.name)))
+            Some((
+                &snapshot.volumes.get(&volume.name)?.content,
+                snapshot.has_complete_volume(&volume.name),
+            ))
         };
         split_by_path(volume).iter().any(|part| {
             let own =
@@ -582,7 +590,7 @@ impl<'a> LeavingMember<'a> {
                         .any(|other| other.is_copy_of(snapshot, volume))
                 };
                 for volume in snapshot.volumes.keys().filter(|volume| !is_elsewhere(volume)) {
-                    let snapshot = snapshot.label().to_owned();
+                    let snapshot = snapshot.name_or_short_id().to_owned();
                     self.record_loss(Some(app), volume, LossReason::OnlySnapshot { snapshot });
                 }
             }

@@ -11,7 +11,7 @@ use crate::certificates::is_private_host;
 
 /// The facts that decide how one member opens the published ports of one service.
 #[derive(Debug, Clone, Copy)]
-pub struct Site<'a> {
+pub struct ExposureContext<'a> {
     /// The member's name and addresses.
     pub network: &'a MemberNetwork,
     /// The service's ports that a user has allowed this member to open to the internet, if any.
@@ -22,14 +22,14 @@ pub struct Site<'a> {
 
 /// The reach with which a member opens a published port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Opening {
+pub struct PortReach {
     /// The clients that may connect to the port.
     pub scope: Scope,
     /// Whether the scope would be [`Scope::Public`] if a user had consented.
     pub lacks_consent: bool,
 }
 
-impl<'a> Site<'a> {
+impl<'a> ExposureContext<'a> {
     /// Looks up the site of `service` on the member `node` in the app's record.
     pub fn of(
         record: &'a AppRecord,
@@ -49,7 +49,7 @@ impl<'a> Site<'a> {
     }
 
     /// Returns how the member opens `port`, or `None` if it does not open the port at all.
-    pub fn opening(&self, port: &PublishedPort) -> Option<Opening> {
+    pub fn port_reach(&self, port: &PublishedPort) -> Option<PortReach> {
         let limits = &port.limits;
         let network = self.network;
         let is_named = limits.members.is_empty() || limits.members.contains(&network.name);
@@ -68,9 +68,9 @@ impl<'a> Site<'a> {
             (_, Some(scope)) => scope,
             (None, None) if network.is_local => Scope::Loopback,
             _ if has_public_host || is_agreed => Scope::Public,
-            _ => return Some(Opening { scope: Scope::Private, lacks_consent: true }),
+            _ => return Some(PortReach { scope: Scope::Private, lacks_consent: true }),
         };
-        Some(Opening { scope, lacks_consent: false })
+        Some(PortReach { scope, lacks_consent: false })
     }
 
     /// Returns the known public addresses at which clients reach the socket of `port`.
@@ -105,17 +105,17 @@ pub(super) fn label(port: &PublishedPort) -> String {
 }
 
 /// Summarises the ports that members open. Members that open the same ports in the same way share an entry.
-pub fn open_ports<'a>(
-    ports: impl IntoIterator<Item = (Site<'a>, &'a PublishedPort)>,
+pub fn summarise_open_ports<'a>(
+    ports: impl IntoIterator<Item = (ExposureContext<'a>, &'a PublishedPort)>,
 ) -> Vec<OpenPorts> {
     let mut by_member = BTreeMap::<_, Vec<String>>::new();
     for (site, port) in ports {
-        let Some(Opening { scope, lacks_consent }) = site.opening(port) else { continue };
+        let Some(PortReach { scope, lacks_consent }) = site.port_reach(port) else { continue };
         let mut public = site.public_addresses(port);
         if scope != Scope::Public && !lacks_consent {
             public.clear();
         }
-        let binding = Binding {
+        let binding = PortGroupKey {
             scope,
             address: port.host_ip,
             awaits_consent: lacks_consent && !public.is_empty(),
@@ -125,7 +125,7 @@ pub fn open_ports<'a>(
 
     let mut groups = BTreeMap::new();
     for ((binding, member, public), ports) in by_member {
-        let Binding { scope, address, awaits_consent } = binding;
+        let PortGroupKey { scope, address, awaits_consent } = binding;
         let group = groups.entry((ports.clone(), binding)).or_insert_with(|| OpenPorts {
             ports,
             members: Vec::new(),
@@ -140,9 +140,9 @@ pub fn open_ports<'a>(
     groups.into_values().collect()
 }
 
-/// The properties that ports must share to appear in the same entry of [`open_ports`].
+/// The properties that ports must share to appear in the same entry of [`summarise_open_ports`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Binding {
+struct PortGroupKey {
     scope: Scope,
     address: Option<IpAddr>,
     awaits_consent: bool,
@@ -244,14 +244,15 @@ pub fn plan_exposure(
         let mut asked = Vec::new();
         let mut sites = Vec::new();
         for (node, network) in members {
-            let site = Site::of(record, name, *node, network);
+            let site = ExposureContext::of(record, name, *node, network);
             let mut consent = site.consent.cloned().unwrap_or_default();
             let is_there = |port: &&PublishedPort| {
-                network.may_publish(service, port) && port.host_ip.is_none_or(|ip| network.has(ip))
+                network.may_publish(service, port)
+                    && port.host_ip.is_none_or(|ip| network.can_listen_on(ip))
             };
             for port in service.ports.iter().filter(is_there) {
                 sites.push((*node, site, port));
-                if !site.opening(port).is_some_and(|opening| opening.lacks_consent) {
+                if !site.port_reach(port).is_some_and(|opening| opening.lacks_consent) {
                     continue;
                 }
 
@@ -275,13 +276,16 @@ pub fn plan_exposure(
             }
         }
 
-        plan.questions
-            .extend(open_ports(asked).iter().map(|ports| format!("{name} {}", ports.place())));
+        plan.questions.extend(
+            summarise_open_ports(asked)
+                .iter()
+                .map(|ports| format!("{name} {}", ports.describe_exposure())),
+        );
         let after = sites.into_iter().map(|(node, site, port)| {
             let consent = plan.consents.get(&(name.clone(), node)).or(site.consent);
-            (Site { consent, ..site }, port)
+            (ExposureContext { consent, ..site }, port)
         });
-        plan.open.insert(name.clone(), open_ports(after));
+        plan.open.insert(name.clone(), summarise_open_ports(after));
     }
     plan
 }

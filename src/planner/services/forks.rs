@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::snapshot::{RepositoryId, Snapshot, SnapshotKind};
 use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
 use raptor_model::{AppRecord, AppRecords, Name, NodeId, Problem, Reason, Subject, Timestamp};
 
 use crate::services::copies::volume_groups;
 use crate::services::volumes::{
-    AppVolume, app_data, can_have_copies, data_name, histories_of, volumes_of,
+    AppVolume, app_data_locations, can_have_copies, data_name, histories_of, volumes_of,
 };
 
 /// The files of a former owner, which nobody has compared with the current data yet.
@@ -48,13 +48,15 @@ pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
             history.generations.values().map(|generation| generation.owner).collect();
         former_owners.remove(&current.owner);
 
-        for generation in former_owners.into_iter().filter_map(|owner| history.last_on(owner)) {
+        for generation in
+            former_owners.into_iter().filter_map(|owner| history.last_generation_owned_by(owner))
+        {
             let same_files = DataOrigin::SameVolume { parent: generation.id() };
             let has_successor = history.generations.values().any(|next| next.origin == same_files);
             if !has_successor
                 && !generation.is_end()
-                && !history.includes(generation)
-                && history.check(generation).is_none()
+                && !history.includes_writes_of(generation)
+                && history.valid_fork_check(generation).is_none()
             {
                 found.push(Leftover {
                     app,
@@ -101,11 +103,11 @@ fn forked_volumes(app: &str, record: &AppRecord) -> Vec<ForkedVolume> {
     for (key, history) in &record.ownership.data.histories {
         for generation in history.generations.values() {
             // A member is no longer a snapshot holder once a user has forgotten its forks.
-            if let Some(check) = history.check(generation)
+            if let Some(check) = history.valid_fork_check(generation)
                 && let Some(holder) = check.fork_holder
                 && check.had_files
                 && record.ownership.snapshot_holders.contains(&holder)
-                && history.last_on(generation.owner) == Some(generation)
+                && history.last_generation_owned_by(generation.owner) == Some(generation)
             {
                 found.push(ForkedVolume {
                     name: data_name(app, key),
@@ -165,7 +167,7 @@ impl Leftover<'_> {
     fn is_reused_as(&self, volume: &AppVolume) -> bool {
         // A path that was added during a concurrent recovery has the epoch of the old files.
         let mut generations =
-            volume.ownership_keys.iter().filter_map(|key| self.record.generation(key));
+            volume.ownership_keys.iter().filter_map(|key| self.record.volume_generation(key));
         volume.name == self.name
             && volume.node == Some(self.generation.owner)
             && generations.all(|generation| generation.epoch > self.generation.epoch)
@@ -174,7 +176,7 @@ impl Leftover<'_> {
     /// Returns whether this outdated volume is in use again, because one of `apps` has moved or recovered its data
     /// back to the same member.
     pub(crate) fn is_current_data_of<'r>(&self, apps: impl Iterator<Item = &'r AppRecord>) -> bool {
-        apps.filter_map(|record| record.generation(&self.name)).any(|current| {
+        apps.filter_map(|record| record.volume_generation(&self.name)).any(|current| {
             current.owner == self.generation.owner && current.previous_owner.is_some()
         })
     }
@@ -182,7 +184,7 @@ impl Leftover<'_> {
     /// Returns the volume as the app uses it now, or `None` if raptor takes no snapshots of it.
     ///
     /// The former owner compares its files and saves them as a fork only if there are snapshots.
-    pub fn copied_volume(&self) -> Option<AppVolume> {
+    pub fn current_replicated_volume(&self) -> Option<AppVolume> {
         let mut volumes =
             volume_groups(self.app, self.record).into_iter().flat_map(|group| group.volumes);
         volumes.find(|volume| volume.ownership_keys.contains(self.key))
@@ -222,7 +224,7 @@ pub fn leftover_problems(
         }
 
         let Some(member) = find_member(leftover.generation.owner) else { continue };
-        let volume = hint_argument(&leftover.name);
+        let volume = quote_for_hint(&leftover.name);
         let node = &member.name;
         let subjects = [Subject::volume(&leftover.name), Subject::member(node)];
 
@@ -232,7 +234,7 @@ pub fn leftover_problems(
             );
             let delete =
                 format!("run `raptor volume rm {volume} --node {node}` to discard those writes");
-            let remedy = if leftover.copied_volume().is_some() {
+            let remedy = if leftover.current_replicated_volume().is_some() {
                 format!("wait until {node} has compared them and saved them as a fork")
             } else {
                 format!("copy what you need from the path that `raptor volume ls` shows; {delete}")
@@ -243,14 +245,14 @@ pub fn leftover_problems(
             let message = match leftover.recovered_until() {
                 Some(time) if !was_moved => format!(
                     "{volume}: recovered with the copy from {}. Later writes are only on {node}",
-                    time.time_of_day(now)
+                    time.format_time_of_day(now)
                 ),
                 _ => format!("{volume}: {node} may have writes that the current data lacks"),
             };
             let remedy = format!(
                 "bring {node} back to keep those writes; run `raptor evict {node} --force` to discard them"
             );
-            Problem::new(Reason::OldVolumeHasWrites, subjects, message, remedy).warning()
+            Problem::new(Reason::OldVolumeHasWrites, subjects, message, remedy).into_warning()
         };
 
         // Each path of a project directory has its own history.
@@ -275,12 +277,14 @@ pub fn lost_fork_problems(
     }
 
     // Other data may have replaced the old files.
-    old_volumes.retain(|old| !apps.iter().any(|(app, record)| app_data(app, record).contains(old)));
+    old_volumes.retain(|old| {
+        !apps.iter().any(|(app, record)| app_data_locations(app, record).contains(old))
+    });
 
     let mut problems = Vec::new();
     for (owner, name) in old_volumes {
         let Some(node) = name_of(owner) else { continue };
-        let volume = hint_argument(&name);
+        let volume = quote_for_hint(&name);
         let message = format!(
             "{volume}: a fork was on a member that has been removed, so its writes may be only in the old \
              volume on {node}"
@@ -290,13 +294,13 @@ pub fn lost_fork_problems(
              {volume} --node {node}` to discard those writes"
         );
         let subjects = [Subject::volume(&name), Subject::member(&node)];
-        problems.push(Problem::new(Reason::ForkLost, subjects, message, remedy).warning());
+        problems.push(Problem::new(Reason::ForkLost, subjects, message, remedy).into_warning());
     }
     problems
 }
 
 /// Returns whether a user has restored every volume of `fork`, and the app still continues from that data.
-pub fn is_adopted(app: &str, record: &AppRecord, fork: &Snapshot) -> bool {
+pub fn is_fork_restored(app: &str, record: &AppRecord, fork: &Snapshot) -> bool {
     fork.volumes.keys().all(|volume| {
         let keys: Vec<&String> =
             record.ownership.volumes.keys().filter(|key| data_name(app, key) == *volume).collect();
@@ -333,7 +337,7 @@ pub fn unpacking_remedy<'a>(
 pub type ForkedUntil = BTreeMap<String, BTreeMap<u64, Timestamp>>;
 
 /// A search of one repository for snapshots with writes that the current data lacks.
-pub struct RepositoryReview<'a> {
+pub struct ForkSearch<'a> {
     /// The repository to search.
     pub repository: &'a RepositoryId,
     /// The name of the member that took the snapshots.
@@ -354,7 +358,7 @@ enum Verdict {
     Fork,
 }
 
-impl RepositoryReview<'_> {
+impl ForkSearch<'_> {
     /// Turns the snapshots with missing writes into forks, which never expire. `snapshots` are in the
     /// order of their arrival. Returns the volumes whose snapshots must stay until a later review.
     pub fn mark_forks(
@@ -419,7 +423,11 @@ impl RepositoryReview<'_> {
         leftovers: &[Leftover<'_>],
     ) -> Verdict {
         let writers = with_successors(history, generation);
-        if writers.iter().filter_map(|writer| history.check(writer)).any(|check| check.had_files) {
+        if writers
+            .iter()
+            .filter_map(|writer| history.valid_fork_check(writer))
+            .any(|check| check.had_files)
+        {
             return Verdict::Accounted;
         }
 
@@ -439,7 +447,7 @@ impl RepositoryReview<'_> {
 
         snapshot.kind = SnapshotKind::Fork;
         if snapshot.name.is_empty() {
-            snapshot.name = format!("fork-{}-{}", self.owner_name, snapshot.at.compact());
+            snapshot.name = format!("fork-{}-{}", self.owner_name, snapshot.at.format_compact());
         }
     }
 }
@@ -457,8 +465,8 @@ fn has_writes(
         }
         _ => false,
     };
-    history.includes(generation)
-        || history.earlier_contents().any(|earlier| earlier == content)
+    history.includes_writes_of(generation)
+        || history.earlier_content_hashes().any(|earlier| earlier == content)
         || history.lineage().any(started_from_later_snapshot)
 }
 

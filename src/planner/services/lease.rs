@@ -151,7 +151,7 @@ impl GrantorRecord {
     /// grantor's agent, because the previous agent may have granted the lease just before.
     pub fn revoked(self, lease: Lease, silence: Duration) -> Option<Self> {
         let is_revocable = self.lease == lease && self.state != LeaseState::Released;
-        if is_revocable && silence >= lease.terms.failover() {
+        if is_revocable && silence >= lease.terms.failover_delay() {
             Some(Self { lease, state: LeaseState::Revoked })
         } else {
             None

@@ -30,28 +30,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{Placer, replica_members};
-use crate::services::plan::rollout::{Rollout, retire};
+use crate::services::plan::rollout::{Rollout, next_retirement_step};
 use crate::services::plan::task_index::TaskIndex;
 
 pub use drain::{DrainForecast, forecast_drain};
 pub use dry_run::dry_run;
 pub use moves::{DataMove, MovePlan, MovePlanner};
 pub use one_off::{OneOffError, place_one_off};
-pub(crate) use placement::can_execute;
-pub use placement::{MemberView, MemberViews, PlacementError, successor};
+pub(crate) use placement::is_architecture_compatible;
+pub use placement::{MemberView, MemberViews, PlacementError, fallback_member};
 pub use relocations::MoveOutcome;
 pub(crate) use standbys::ZONE_LABEL;
 pub use standbys::{choose_grantors, choose_standbys};
 pub use view::{
-    AppView, Condition, EXIT_UNKNOWN, FetchState, FetchView, HostResource, JobKind, JobRuns, Need,
-    ProgramState, ServiceTarget, TaskState, TaskView, Traffic,
+    AppView, Condition, DrainState, EXIT_UNKNOWN, FetchState, FetchView, HostResource, JobKind,
+    JobRuns, ProgramState, ServiceDependency, ServiceTarget, TaskState, TaskView,
 };
 
 /// The reason for waiting of a service whose update has failed with `failure_action: pause`.
 const PAUSED: &str =
     "its update failed and is paused (`failure_action: pause`); deploy again to continue";
 
-/// The reason for waiting of a service whose new task is late but must not be stopped. See [`failure::is_spared`].
+/// The reason for waiting of a service whose new task is late but must not be stopped. See [`failure::is_protected_from_stop`].
 const SPARED: &str = "it is running and has data, so raptor keeps waiting for it; add a \
                       `healthcheck` to set a time limit";
 
@@ -144,7 +144,7 @@ impl Step {
 
 /// A service that cannot make progress now, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Waiting {
+pub struct BlockedService {
     /// The name of the service within its app.
     pub service: String,
     /// An explanation for the user, such as `waits until db is ready`.
@@ -175,7 +175,7 @@ pub struct ServicePlan {
     /// The services with several replicas on one host, of which another member could take one.
     pub uneven: BTreeSet<String>,
     /// The services that cannot make progress now. A service may appear with several reasons.
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<BlockedService>,
     /// The number of tasks that each service must have.
     pub replicas: BTreeMap<String, u32>,
     /// Whether all tasks of the revision are ready, and no other task takes requests.
@@ -185,15 +185,15 @@ pub struct ServicePlan {
     pub is_settled: bool,
 }
 
-/// Plans the next steps of one app. `members` must already have the load of the other apps (see [`with_load`]).
+/// Plans the next steps of one app. `members` must already have the load of the other apps (see [`members_with_load`]).
 pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
-    let changed_runs = jobs::observe(view, members);
+    let changed_runs = jobs::changed_runs(view, members);
     let mut view = Cow::Borrowed(view);
     if !changed_runs.is_empty() {
         view.to_mut().job_runs.extend(changed_runs.clone());
     }
-    stand_ins::note_image_volumes(&mut view, members);
-    let ended_moves = relocations::ended(&view, members);
+    stand_ins::mark_image_volumes_as_data(&mut view, members);
+    let ended_moves = relocations::finished_move_outcomes(&view, members);
     for service in ended_moves.keys() {
         view.to_mut().moves.remove(service);
     }
@@ -210,7 +210,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
         ..ServicePlan::default()
     };
     let tasks = TaskIndex::new(view);
-    jobs::discover(&tasks, &mut plan);
+    jobs::detect_undeclared_jobs(&tasks, &mut plan);
     jobs::cancel_withdrawn(view, &mut plan);
     if view.takeover.is_some() && view.failed.contains(&view.desired) {
         // The takeover has failed. All tasks stop, so that Compose's containers get their data back.
@@ -227,9 +227,10 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     }
 
     let failed_fetch = gate.finish(&mut plan);
-    let may_fail = view.is_attempt() && !view.is_member_missing;
+    let may_fail = view.is_deploying() && !view.is_member_missing;
     // Stopping tasks may free memory or ports, so a shortage counts only when nothing is changing.
-    let is_at_rest = plan.steps.is_empty() && !view.tasks.iter().any(TaskView::is_ending);
+    let is_at_rest =
+        plan.steps.is_empty() && !view.tasks.iter().any(TaskView::is_draining_or_stopping);
     plan.is_settled &= !may_fail || placer.shortage.is_none();
     let shortage = if is_at_rest { placer.shortage } else { None };
     let obstacle = failed_fetch.or(shortage);
@@ -266,7 +267,7 @@ fn plan_service<'a>(
 ) {
     let view = tasks.view;
     let wait = |plan: &mut ServicePlan, reason: String| {
-        plan.waiting.push(Waiting { service: name.clone(), reason });
+        plan.waiting.push(BlockedService { service: name.clone(), reason });
     };
     plan.replicas.insert(name.clone(), target.replicas);
     if view.is_paused(name) {
@@ -274,7 +275,7 @@ fn plan_service<'a>(
         plan.is_complete = false;
         return;
     }
-    if let Some(reason) = jobs::blocker(tasks, name, target) {
+    if let Some(reason) = jobs::wait_reason(tasks, name, target) {
         wait(plan, reason);
         plan.is_complete = false;
         plan.is_settled = false;
@@ -286,7 +287,7 @@ fn plan_service<'a>(
         name,
         revision: view.target_revision(),
         target,
-        good_fingerprint: view.good_service(name).map(|good| &good.fingerprint),
+        good_fingerprint: view.last_good_service(name).map(|good| &good.fingerprint),
         tasks: tasks.of_service(name).to_vec(),
         blocking_tasks: blocking_tasks(tasks, name, target),
         can_start: may_start && missing_need.is_none(),
@@ -303,13 +304,14 @@ fn plan_service<'a>(
     if !is_complete && let Some(need) = missing_need {
         wait(plan, need.to_string());
     }
-    let is_late = |task: &TaskView| failure::is_spared(view, task) && task.has_given_up(target);
-    if view.is_attempt() && rollout.tasks.iter().copied().any(is_late) {
+    let is_late =
+        |task: &TaskView| failure::is_protected_from_stop(view, task) && task.has_given_up(target);
+    if view.is_deploying() && rollout.tasks.iter().copied().any(is_late) {
         wait(plan, SPARED.to_owned());
     }
 
     // A service that the deploy does not change must not delay the deploy.
-    let waits = missing_need.is_some() && target.job.is_none() && !view.is_changed(name);
+    let waits = missing_need.is_some() && target.job.is_none() && !view.needs_new_tasks(name);
     plan.is_complete &= is_complete;
     plan.is_settled &= is_complete || is_stuck || waits || gate.is_stuck(name);
 }
@@ -325,13 +327,13 @@ struct Progress {
 /// Starts the tasks that their engine has left stopped after a boot, in the order of their dependencies.
 fn plan_resumes(view: &AppView, plan: &mut ServicePlan) {
     for task in view.tasks.iter().filter(|task| task.state == TaskState::Held) {
-        let is_retired = retire(task).is_some_and(|step| plan.steps.contains(&step));
+        let is_retired = next_retirement_step(task).is_some_and(|step| plan.steps.contains(&step));
         let may_run = view.service(&task.service).is_none_or(|target| {
             target.needs.iter().all(|need| is_met(need, view))
                 // A job of the new revision holds back only the new tasks.
                 || (task.fingerprint != target.fingerprint && !target.is_stop_first)
         });
-        if may_run && !is_retired && !task.is_ending() {
+        if may_run && !is_retired && !task.is_draining_or_stopping() {
             plan.steps.push(Step::Resume { task: task.id.clone(), node: task.node });
         }
     }
@@ -350,13 +352,13 @@ fn plan_removed(
         if jobs::is_active(view, task) {
             continue;
         }
-        if is_ready || task.traffic != Traffic::Open {
-            if let Some(step) = retire(task)
+        if is_ready || task.traffic != DrainState::Open {
+            if let Some(step) = next_retirement_step(task)
                 && !plan.steps.contains(&step)
             {
                 plan.steps.push(step);
             }
-            let is_over = task.traffic != Traffic::Open || !task.is_alive();
+            let is_over = task.traffic != DrainState::Open || !task.is_alive();
             plan.is_complete &= is_over;
             plan.is_settled &= is_over;
         }
@@ -374,8 +376,9 @@ fn blocking_tasks<'a>(
     let view = tasks.view;
     let is_holder = |task: &&TaskView| {
         let gives_way = view.service(&task.service).is_none_or(|own| {
-            let awaits =
-                |need: &Need| need.service == name && need.condition == Condition::Completed;
+            let awaits = |need: &ServiceDependency| {
+                need.service == name && need.condition == Condition::Completed
+            };
             own.is_stop_first && own.needs.iter().any(awaits)
         });
         task.is_alive()
@@ -387,10 +390,10 @@ fn blocking_tasks<'a>(
 }
 
 /// Returns whether the dependency `need` is satisfied, so that the dependent service may start.
-fn is_met(need: &Need, view: &AppView) -> bool {
+fn is_met(need: &ServiceDependency, view: &AppView) -> bool {
     let Some(target) = view.service(&need.service) else { return true };
     if target.job.is_some() {
-        return jobs::is_met(view, need);
+        return jobs::is_dependency_met(view, need);
     }
     // A service that is scaled to zero keeps nobody waiting.
     target.replicas == 0
@@ -411,7 +414,7 @@ pub fn plan_all(
     views: &BTreeMap<String, AppView>,
     members: &MemberViews,
 ) -> BTreeMap<String, ServicePlan> {
-    let mut members = with_load(members, views.values());
+    let mut members = members_with_load(members, views.values());
     let mut plans = BTreeMap::new();
     for (name, view) in views {
         let mut replicas = replica_members(view);
@@ -432,7 +435,7 @@ pub fn plan_all(
 }
 
 /// Returns a copy of `members` whose task counts and reserved memory include the replicas of `apps`.
-pub fn with_load<'a>(
+pub fn members_with_load<'a>(
     members: &MemberViews,
     apps: impl Iterator<Item = &'a AppView>,
 ) -> MemberViews {

@@ -17,10 +17,10 @@ use raptor_model::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::services::desired::{mounted_data, written_keys};
+use crate::services::desired::{mounted_data, written_ownership_keys};
 
 pub use host::{HostFirewall, PortBinding};
-pub use takeover::{TakeoverError, find_takeover, use_in_place};
+pub use takeover::{TakeoverError, find_takeover, mount_existing_data};
 
 /// The request that every member gets before a deploy, as the body of `POST /v1/survey`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +93,7 @@ pub struct Inventory {
     /// The member's architecture as Docker names it, or `None` if it has no Docker engine.
     pub docker_architecture: Option<String>,
     /// The data on the member, by ownership key. It covers the requested data and all written project paths.
-    pub found: BTreeMap<String, Found>,
+    pub found: BTreeMap<String, FoundContents>,
     /// The volumes in [`Self::found`] that Docker Compose has created.
     pub compose_volumes: BTreeSet<String>,
     /// The volumes in [`Self::found`] that somebody has deleted and created again since an app used them.
@@ -125,7 +125,7 @@ pub enum EngineState {
 /// The contents of a volume or path that exists on a member. `Data` is greater than `Empty`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Found {
+pub enum FoundContents {
     /// The volume or directory exists, but has no files.
     Empty,
     /// The volume or path has data, or cannot be inspected.
@@ -220,7 +220,7 @@ impl Survey {
 }
 
 impl MemberInventory {
-    fn found(&self, key: &str) -> Option<Found> {
+    fn found(&self, key: &str) -> Option<FoundContents> {
         self.inventory.as_ref()?.found.get(key).copied()
     }
 
@@ -283,13 +283,13 @@ pub struct DataPlanInput<'a> {
     pub record: &'a AppRecord,
     /// All apps, including removed apps.
     pub apps: &'a AppRecords,
-    /// The members and names of the data outside this app's record. See [`crate::services::volumes::other_data`].
+    /// The members and names of the data outside this app's record. See [`crate::services::volumes::data_outside_app`].
     pub other_data: &'a BTreeSet<(NodeId, String)>,
     /// The members with their responses. Of several members on one host, the first is chosen for that host's data.
     pub members: &'a [MemberInventory],
     /// The takeover that this deploy begins or continues, as [`find_takeover`] returns it.
     pub takeover: Option<&'a Takeover>,
-    /// The absolute paths that replace project paths after a takeover, as [`use_in_place`] returns them.
+    /// The absolute paths that replace project paths after a takeover, as [`mount_existing_data`] returns them.
     pub in_place: &'a BTreeSet<String>,
     /// The project directory on the user's machine.
     pub directory: &'a str,
@@ -355,23 +355,26 @@ pub fn plan_data(situation: &DataPlanInput<'_>) -> DataPlan {
     let mut data_uses: Vec<(&String, &DataUse<'_>)> = data_uses.iter().collect();
     data_uses.sort_by_key(|(key, data_use)| {
         (
-            situation.members.iter().all(|member| member.found(key) != Some(Found::Data)),
+            situation.members.iter().all(|member| member.found(key) != Some(FoundContents::Data)),
             data_use.kind,
         )
     });
     for (key, data_use) in data_uses {
-        places::plan(situation, key, data_use, taken, &mut plan);
+        places::plan_data_owner(situation, key, data_use, taken, &mut plan);
     }
     host::check_engines(situation, &mut plan);
     plan
 }
 
 /// Returns the ownership keys of the volumes and paths that the tasks of `service` write, including unnamed volumes.
-pub fn written_data(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<String> {
+pub fn written_data_keys(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<String> {
     let Some(own) = spec.services.get(service) else { return Vec::new() };
     let unnamed =
         record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == service);
-    written_keys(spec, own).into_iter().chain(unnamed.map(|(name, _)| name.clone())).collect()
+    written_ownership_keys(spec, own)
+        .into_iter()
+        .chain(unnamed.map(|(name, _)| name.clone()))
+        .collect()
 }
 
 /// A volume or path that the app mounts, and how its services use it.

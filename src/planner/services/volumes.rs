@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use data_encoding::HEXLOWER;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, paths_overlap};
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_model::volume_history::{DataOrigin, VolumeHistory};
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, ClusterId, MachineRecords, NodeId, Revision,
@@ -42,25 +42,25 @@ pub struct AppVolume {
 }
 
 /// Returns `APP.project`, the name of the volume with the paths of an app's project directory that services write.
-pub fn project_volume(app: &str) -> String {
+pub fn project_volume_name(app: &str) -> String {
     format!("{app}.project")
 }
 
 /// Returns whether `name` has the suffix of a volume that raptor creates for its own use.
 ///
 /// The removal of a member gives up such volumes, unless the document lists them as data.
-pub fn is_working_volume(name: &str) -> bool {
+pub fn is_internal_volume(name: &str) -> bool {
     [".raptor-unpacking", ".restoring", ".project"].iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// Returns the name of the marker volume that exists while a restore of the volume `name` is incomplete.
-pub fn restore_marker(name: &str) -> String {
+pub fn restore_marker_name(name: &str) -> String {
     format!("{name}.restoring")
 }
 
 /// Returns the volume name or the absolute path that a key of [`raptor_model::DataOwnership::volumes`] stands for.
 pub fn data_name(app: &str, key: &str) -> String {
-    if key.starts_with('.') { project_volume(app) } else { key.to_owned() }
+    if key.starts_with('.') { project_volume_name(app) } else { key.to_owned() }
 }
 
 /// Returns the ownership keys of the named volumes that a service mounts, and of the paths that it writes.
@@ -161,7 +161,7 @@ pub enum UnusedData {
 
 /// Classifies the unused volume `name` on `node`. Returns `None` if no history tells. `apps` includes the
 /// removed apps.
-pub fn unused_data(apps: &AppRecords, name: &str, node: NodeId) -> Option<UnusedData> {
+pub fn classify_unused_volume(apps: &AppRecords, name: &str, node: NodeId) -> Option<UnusedData> {
     let mut found = None;
     for history in apps.iter().flat_map(|(app, record)| histories_of(app, record, name)) {
         if history.owner() == Some(node) {
@@ -169,7 +169,7 @@ pub fn unused_data(apps: &AppRecords, name: &str, node: NodeId) -> Option<Unused
         }
 
         // A former owner that shares its Docker engine with its successor may list the current files.
-        let Some(last) = history.last_on(node) else { continue };
+        let Some(last) = history.last_generation_owned_by(node) else { continue };
         let shared = DataOrigin::SameVolume { parent: last.id() };
         if history.owner().is_some() && history.lineage().all(|later| later.origin != shared) {
             found = Some(UnusedData::Outdated);
@@ -187,14 +187,14 @@ fn declarations<'a>(record: &'a AppRecord, name: &'a str) -> impl Iterator<Item 
 }
 
 /// Returns whether an ownership key only ties an exclusive service to its member, and stands for no data.
-pub fn is_exclusive(record: &AppRecord, key: &str) -> bool {
+pub fn is_exclusivity_key(record: &AppRecord, key: &str) -> bool {
     record.all_specs().any(|spec| spec.services.get(key).is_some_and(|service| service.exclusive))
         && declarations(record, key).next().is_none()
 }
 
 /// Returns whether an ownership key can have snapshots. An absolute path or an exclusive service cannot.
 pub(super) fn can_have_copies(record: &AppRecord, key: &str) -> bool {
-    !key.starts_with('/') && !is_exclusive(record, key)
+    !key.starts_with('/') && !is_exclusivity_key(record, key)
 }
 
 /// Returns whether the history of `key` is kept when the app is removed, so that the next app of that name must
@@ -203,7 +203,7 @@ pub(super) fn can_have_copies(record: &AppRecord, key: &str) -> bool {
 /// `is_empty` says that the owner has reported the volume as empty or missing.
 pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> bool {
     let Some(record) = apps.get(app) else { return false };
-    let Some(current) = record.generation(key) else { return false };
+    let Some(current) = record.volume_generation(key) else { return false };
     if !can_have_copies(record, key) {
         return false;
     }
@@ -213,12 +213,12 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> 
         let history = apps[&other.app].ownership.data.histories.get(key);
         other.app != app
             && other.name == key
-            && history.is_some_and(|history| history.has_been_on(current.owner))
+            && history.is_some_and(|history| history.was_ever_owned_by(current.owner))
     };
     if app_volumes(apps).iter().any(is_shared) {
         return false;
     }
-    if current.previous_owner.is_some() || record.ownership.data.is_inherited(key) {
+    if current.previous_owner.is_some() || record.ownership.data.predates_app_removal(key) {
         return true;
     }
 
@@ -245,8 +245,9 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> 
 }
 
 /// Returns the member and the name of each volume and written path that an app has or once had.
-pub fn app_data(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
-    let pinned = record.ownership.volumes.iter().filter(|(key, _)| !is_exclusive(record, key));
+pub fn app_data_locations(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
+    let pinned =
+        record.ownership.volumes.iter().filter(|(key, _)| !is_exclusivity_key(record, key));
     let global = record.ownership.global_volumes.iter();
     let global = global.flat_map(|(key, nodes)| nodes.iter().map(move |node| (key, node)));
     pinned.chain(global).map(|(key, node)| (*node, data_name(app, key))).collect()
@@ -263,13 +264,13 @@ pub fn occupying_app<'a>(
 ) -> Option<&'a String> {
     let data = (node, name.to_owned());
     apps.iter()
-        .find(|(other, record)| *other != app && app_data(other, record).contains(&data))
+        .find(|(other, record)| *other != app && app_data_locations(other, record).contains(&data))
         .map(|(other, _)| other)
 }
 
 /// Explains that a container cannot use the volume of a process, or the reverse, and how to copy the data.
 pub fn driver_change_error(name: &str, wants_docker: bool) -> String {
-    let name = hint_argument(name);
+    let name = quote_for_hint(name);
     let users = if wants_docker { "processes" } else { "containers" };
     let driver = if wants_docker { "docker" } else { "directory" };
     format!(
@@ -281,46 +282,49 @@ pub fn driver_change_error(name: &str, wants_docker: bool) -> String {
 }
 
 /// Data that a removed app has left on a member, as the record of the member's machine lists it.
-struct LeftData<'a> {
+struct RemovedAppData<'a> {
     node: NodeId,
     name: &'a String,
     app: &'a String,
 }
 
-fn left_data(machines: &MachineRecords) -> impl Iterator<Item = LeftData<'_>> {
+fn left_data(machines: &MachineRecords) -> impl Iterator<Item = RemovedAppData<'_>> {
     machines.values().flat_map(|machine| {
         let left = machine.lifecycle.left_data.iter();
-        left.filter_map(move |(name, app)| Some(LeftData { node: machine.node?, name, app }))
+        left.filter_map(move |(name, app)| Some(RemovedAppData { node: machine.node?, name, app }))
     })
 }
 
 /// Returns the member and the name of all data that the document lists outside the record of `app`.
-pub fn other_data(
+pub fn data_outside_app(
     app: &str,
     apps: &AppRecords,
     machines: &MachineRecords,
 ) -> BTreeSet<(NodeId, String)> {
     let others = apps.iter().filter(|(name, _)| *name != app);
     let left = left_data(machines).map(|left| (left.node, left.name.clone()));
-    others.flat_map(|(name, record)| app_data(name, record)).chain(left).collect()
+    others.flat_map(|(name, record)| app_data_locations(name, record)).chain(left).collect()
 }
 
 /// The key in a machine's record whose value names a module, such as `swarm`, that has data on the machine.
-pub const MODULE_DATA: &str = "module_data";
+pub const MODULE_DATA_KEY: &str = "module_data";
 
 /// Describes the data on each member that has any, as a list for the user such as `shop_db of shop, /srv of blog`.
-pub fn data_by_member(apps: &AppRecords, machines: &MachineRecords) -> BTreeMap<NodeId, String> {
+pub fn describe_data_by_member(
+    apps: &AppRecords,
+    machines: &MachineRecords,
+) -> BTreeMap<NodeId, String> {
     let mut data: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
     for (app, record) in apps {
-        for (node, name) in app_data(app, record) {
+        for (node, name) in app_data_locations(app, record) {
             data.entry(node).or_default().insert(format!("{name} of {app}"));
         }
     }
-    for LeftData { node, name, app } in left_data(machines) {
+    for RemovedAppData { node, name, app } in left_data(machines) {
         data.entry(node).or_default().insert(format!("{name} of {app}"));
     }
     for machine in machines.values() {
-        let module = machine.rest.get(MODULE_DATA).and_then(|module| module.as_str());
+        let module = machine.rest.get(MODULE_DATA_KEY).and_then(|module| module.as_str());
         if let Some((node, module)) = machine.node.zip(module) {
             data.entry(node).or_default().insert(format!("volumes of {module}"));
         }
@@ -531,7 +535,7 @@ mod tests {
             ..AppRecord::default()
         };
         let apps: AppRecords = [("shop".to_owned(), record.into())].into();
-        let data = data_by_member(&apps, &MachineRecords::new());
+        let data = describe_data_by_member(&apps, &MachineRecords::new());
         assert_eq!(data[&one], "/srv of shop, shop.project of shop, shop_logs of shop");
         assert_eq!(data[&two], "shop_logs of shop");
         assert!(!data.contains_key(&three));

@@ -21,7 +21,7 @@ fn member(number: u64) -> UpgradeMember {
 }
 
 fn started(members: Vec<UpgradeMember>, size: Option<usize>) -> UpgradeView {
-    let (batches, later) = batches(&members, size);
+    let (batches, later) = split_into_batches(&members, size);
     let id = "u".to_owned();
     let version = "2.0.0".to_owned();
     UpgradeView {
@@ -40,7 +40,7 @@ fn set_phase(view: &mut UpgradeView, index: usize, phase: UpgradePhase) {
 }
 
 fn predecessor_name(view: &UpgradeView, index: usize) -> Option<&str> {
-    view.predecessor(view.members[index].id).map(|member| member.name.as_str())
+    view.member_to_wait_for(view.members[index].id).map(|member| member.name.as_str())
 }
 
 fn messages(view: &UpgradeView) -> Vec<String> {
@@ -55,7 +55,7 @@ fn first_full_member_of_each_architecture_goes_alone() {
     members[4].status = Status::Failed;
     members[5].takes_upgrades = false;
     members[6].progress = None;
-    let (batches, later) = batches(&members, None);
+    let (batches, later) = split_into_batches(&members, None);
     let ids = |numbers: &[u64]| numbers.iter().map(|number| member(*number).id).collect::<Vec<_>>();
     assert_eq!(batches, [&[1][..], &[3], &[2, 7], &[8, 9], &[10, 11], &[0]].map(ids));
     assert_eq!(later, ids(&[4, 5, 6]).into_iter().collect());
@@ -104,7 +104,7 @@ fn worker_that_fails_or_stalls_holds_up_only_workers() {
     assert_eq!(view.failure_for(Role::Full), None);
     assert_eq!(view.failure_for(Role::Worker).as_deref(), Some("m3: it crashed"));
     assert_eq!(predecessor_name(&view, 1), None);
-    assert_eq!(names(&view.pending()), "m1");
+    assert_eq!(format_member_names(&view.pending()), "m1");
 
     // The full member that was away follows the last batch.
     set_phase(&mut view, 1, UpgradePhase::Done);
@@ -128,10 +128,10 @@ fn failure_stops_only_the_upgrade_in_which_it_happened() {
 fn newer_binary_is_replaced_only_with_consent_and_a_newcomer_only_if_it_is_older() {
     let mut upgrade = started(vec![member(0)], None).upgrade.unwrap();
     let with = |number, build: &str| UpgradeMember { build: build.to_owned(), ..member(number) };
-    assert!(upgrade.concerns(&with(0, "2.0.0")) && !upgrade.concerns(&with(0, "3.0.0")));
+    assert!(upgrade.applies_to(&with(0, "2.0.0")) && !upgrade.applies_to(&with(0, "3.0.0")));
     upgrade.is_downgrade = true;
-    assert!(upgrade.concerns(&with(0, "3.0.0")) && upgrade.concerns(&with(9, "1.0.0")));
-    assert!(!upgrade.concerns(&with(9, "2.0.0")) && !upgrade.concerns(&with(9, "3.0.0")));
+    assert!(upgrade.applies_to(&with(0, "3.0.0")) && upgrade.applies_to(&with(9, "1.0.0")));
+    assert!(!upgrade.applies_to(&with(9, "2.0.0")) && !upgrade.applies_to(&with(9, "3.0.0")));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn members_that_lag_are_named_with_or_without_an_upgrade() {
     let start = "the upgrade to raptor 2.0.0 is not done on";
     assert_eq!(
         messages(&view),
-        [format!("{start} m1: {REFUSED}"), format!("{start} m2: unreachable")]
+        [format!("{start} m1: {REASON_UPGRADES_DISABLED}"), format!("{start} m2: unreachable")]
     );
     view.upgrade = None;
     assert_eq!(messages(&view), ["raptor 1.0.0 on m1, m2 is older than 2.0.0 on other members"]);

@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use raptor_model::image::ImageBlob;
-use raptor_sys::files::sha256_of_copy;
+use raptor_sys::files::copy_with_sha256;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -55,7 +55,7 @@ struct RootFs {
 }
 
 /// Returns the hexadecimal part of a digest of the form `sha256:DIGITS`.
-pub(super) fn digits(digest: &str) -> String {
+pub(super) fn digest_hex(digest: &str) -> String {
     digest.strip_prefix("sha256:").unwrap_or(digest).to_owned()
 }
 
@@ -97,7 +97,7 @@ pub(super) fn unpack(
     let parsed: Config = read_json(&mut File::open(&config.path)?)?;
     let mut found = BTreeMap::new();
     for (diff_id, name) in parsed.rootfs.diff_ids.iter().zip(&manifest.layers) {
-        let diff_id = digits(diff_id);
+        let diff_id = digest_hex(diff_id);
         if wanted.contains(&diff_id) {
             let plain = files.values().find(|file| file.sha256 == diff_id);
             let file = plain.or_else(|| files.get(name)).ok_or_else(|| lacks(name))?;
@@ -119,7 +119,7 @@ fn read_json<T: DeserializeOwned>(entry: &mut impl Read) -> io::Result<T> {
 
 fn write_file(source: &mut impl Read, path: PathBuf) -> io::Result<ImageFile> {
     let mut file = File::create(&path)?;
-    let sha256 = sha256_of_copy(source, |bytes| file.write_all(bytes))?;
+    let sha256 = copy_with_sha256(source, |bytes| file.write_all(bytes))?;
     Ok(ImageFile { sha256, bytes: file.metadata()?.len(), path })
 }
 

@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use crate::docker::status::{
     CLOUD_METADATA_LABEL, FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL,
-    Readiness, TASK_LABEL, UNNAMED_VOLUMES_LABEL,
+    ReadinessCheck, TASK_LABEL, UNNAMED_VOLUMES_LABEL,
 };
-use crate::process::{declared_ports, missing_content};
-use crate::{LEASE_MARKER, TaskCause, network_name, volume_name};
+use crate::process::{declared_ports, missing_content_error};
+use crate::{LEASE_MARKER, TaskErrorCause, network_name, volume_name};
 
 /// The longest line that the Docker CLI can read from an environment file (Go's `bufio.MaxScanTokenSize`).
 const LINE_LENGTH_MAX: usize = 60 * 1024;
@@ -85,7 +85,7 @@ pub(super) fn external_volumes(spec: &TaskSpec) -> Vec<(String, String)> {
 }
 
 /// Returns the task's DNS aliases in the network with the Compose key `network`. A one-off task has none.
-pub(super) fn aliases<'a>(spec: &'a TaskSpec, network: &str) -> Vec<&'a str> {
+pub(super) fn dns_aliases<'a>(spec: &'a TaskSpec, network: &str) -> Vec<&'a str> {
     if spec.id.is_one_off() {
         return Vec::new();
     }
@@ -94,13 +94,13 @@ pub(super) fn aliases<'a>(spec: &'a TaskSpec, network: &str) -> Vec<&'a str> {
 }
 
 /// Builds the `docker create` arguments for a task. `readiness` is stored in a label of the container.
-pub(super) fn container(
+pub(super) fn container_create_arguments(
     spec: &TaskSpec,
     image: &str,
     node: &NodeId,
-    readiness: &Readiness,
+    readiness: &ReadinessCheck,
     engine: EngineProfile,
-) -> Result<ContainerArguments, TaskCause> {
+) -> Result<ContainerArguments, TaskErrorCause> {
     let service = &spec.service;
     let mut arguments = vec![
         format!("--name={}", container_name(&spec.id, node)),
@@ -177,7 +177,7 @@ fn restart(policy: &RestartPolicy) -> String {
     }
 }
 
-fn labels(spec: &TaskSpec, node: &NodeId, readiness: &Readiness) -> Vec<String> {
+fn labels(spec: &TaskSpec, node: &NodeId, readiness: &ReadinessCheck) -> Vec<String> {
     // Serialisation cannot fail, because all fields are strings and numbers.
     let readiness = serde_json::to_string(readiness).unwrap_or_default();
     let own = [
@@ -207,7 +207,7 @@ fn network_arguments(spec: &TaskSpec) -> Vec<String> {
             let first = networks(spec).into_iter().next();
             let Some(AppNetwork { name, key, .. }) = first else { return Vec::new() };
             let aliases =
-                aliases(spec, &key).into_iter().map(|alias| format!("--network-alias={alias}"));
+                dns_aliases(spec, &key).into_iter().map(|alias| format!("--network-alias={alias}"));
             [format!("--network={name}")].into_iter().chain(aliases).collect()
         }
     }
@@ -226,14 +226,15 @@ fn mount_argument(
     spec: &TaskSpec,
     mount: &Mount,
     engine: EngineProfile,
-) -> Result<String, TaskCause> {
+) -> Result<String, TaskErrorCause> {
     let mut fields = match &mount.source {
         MountSource::Volume { name, subpath } if engine.is_podman => {
             return podman_volume_argument(spec, mount, name, subpath.as_deref());
         }
         MountSource::Volume { name, subpath } => volume_fields(spec, name, subpath.as_deref()),
         MountSource::HostPath { .. } | MountSource::Project { .. } | MountSource::Inline { .. } => {
-            let path = bind_source(spec, mount).ok_or_else(|| missing_content(&mount.target))?;
+            let path =
+                bind_source(spec, mount).ok_or_else(|| missing_content_error(&mount.target))?;
             vec!["type=bind".to_owned(), field("source", &path)]
         }
         // `--mount` does not support tmpfs options such as `exec`, so use `--tmpfs`.
@@ -311,11 +312,11 @@ fn podman_volume_argument(
     mount: &Mount,
     key: &str,
     subpath: Option<&str>,
-) -> Result<String, TaskCause> {
+) -> Result<String, TaskErrorCause> {
     if mount.options.iter().any(|option| option == "nocopy") {
         if key.is_empty() || subpath.is_some() {
             let message = "Podman supports `nocopy` only for a whole named volume".to_owned();
-            return Err(TaskCause::Settings { path: mount.target.clone(), message });
+            return Err(TaskErrorCause::Settings { path: mount.target.clone(), message });
         }
         let mode = if mount.read_only { "ro" } else { "rw" };
         return Ok(format!("--volume={}:{}:nocopy,{mode}", volume_name(spec, key), mount.target));
@@ -402,8 +403,12 @@ fn volume_labels(spec: &TaskSpec, key: &str) -> [(&'static str, String); 3] {
     ]
 }
 
-fn secret_argument(spec: &TaskSpec, file: &str, secret: &SecretMount) -> Result<String, TaskCause> {
-    let directory = spec.secrets.as_ref().ok_or_else(|| missing_content(&secret.target))?;
+fn secret_argument(
+    spec: &TaskSpec,
+    file: &str,
+    secret: &SecretMount,
+) -> Result<String, TaskErrorCause> {
+    let directory = spec.secrets.as_ref().ok_or_else(|| missing_content_error(&secret.target))?;
     let source = directory.join(file).to_string_lossy().into_owned();
     let source = field("source", &source);
     let target = field("target", &secret.target);
@@ -430,10 +435,10 @@ fn environment(variables: &BTreeMap<String, String>) -> (String, Vec<(String, St
 
 /// Returns the task's readiness check. The service's health check takes precedence over `image`, the image's
 /// check.
-pub(super) fn readiness(
+pub(super) fn readiness_check(
     spec: &TaskSpec,
     image: Option<&raptor_model::service::Healthcheck>,
-) -> Readiness {
+) -> ReadinessCheck {
     let own = &spec.service.healthcheck;
     let mut check = own.clone();
     if let (HealthTest::Default, Some(image)) = (&own.test, image) {
@@ -445,7 +450,7 @@ pub(super) fn readiness(
         check.start_interval_ms = own.start_interval_ms.or(image.start_interval_ms);
     }
     let mut ports = spec.service.readiness_ports().into_iter();
-    Readiness { check, port: ports.next(), other_ports: ports.collect() }
+    ReadinessCheck { check, port: ports.next(), other_ports: ports.collect() }
 }
 
 #[cfg(test)]

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::Method;
 use raptor_model::{NodeId, TaskExit, TaskId};
-use raptor_sys::docker::{DockerError, Engine, encode};
+use raptor_sys::docker::{DockerError, Engine, percent_encode};
 use raptor_sys::sync::lock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::docker::status::{Container, NODE_LABEL, TASK_LABEL};
-use crate::oom::exit_after_oom_kill;
+use crate::oom::describe_oom_exit;
 
 /// The engine events that change a task's status. Other events are left out because every health check causes
 /// some.
@@ -106,12 +106,12 @@ impl Events {
     pub(super) async fn follow(&self, engine: &Engine, node: NodeId) {
         let label = format!("{NODE_LABEL}={node}");
         let filters = json!({"type": ["container"], "label": [label], "event": EVENTS}).to_string();
-        let path = format!("/events?filters={}", encode(&filters));
+        let path = format!("/events?filters={}", percent_encode(&filters));
         let Ok(mut response) = engine.call(Method::GET, &path, None).await else { return };
         self.reset(response.status().is_success());
         let mut buffer = Vec::new();
         while buffer.len() < EVENT_SIZE_MAX
-            && let Ok(Some(chunk)) = response.chunk().await
+            && let Ok(Some(chunk)) = response.next_chunk().await
         {
             buffer.extend_from_slice(&chunk);
             while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
@@ -146,7 +146,7 @@ impl Events {
     ) -> Option<TaskExit> {
         let exit = *lock(&self.state).exits.get(&task.to_string())?;
         if exit.had_oom_kill {
-            return Some(exit_after_oom_kill(exit.code, memory_limit_bytes));
+            return Some(describe_oom_exit(exit.code, memory_limit_bytes));
         }
         Some(TaskExit { code: exit.code, ..TaskExit::default() })
     }
@@ -170,7 +170,7 @@ pub(super) struct ContainerCache(BTreeMap<String, (Instant, Container)>);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+struct ListedContainer {
     id: String,
     #[serde(default)]
     state: String,
@@ -193,10 +193,10 @@ impl ContainerCache {
             None => self.0.clear(),
         }
         let filters = json!({"label": [format!("{NODE_LABEL}={node}")]}).to_string();
-        let path = format!("/containers/json?all=true&filters={}", encode(&filters));
-        let listed: Vec<Listed> = engine.get(&path).await?.unwrap_or_default();
+        let path = format!("/containers/json?all=true&filters={}", percent_encode(&filters));
+        let listed: Vec<ListedContainer> = engine.get(&path).await?.unwrap_or_default();
         let mut states: BTreeMap<String, String> =
-            listed.into_iter().map(|Listed { id, state }| (id, state)).collect();
+            listed.into_iter().map(|ListedContainer { id, state }| (id, state)).collect();
         // The listing may show a new state before its event has arrived.
         self.0.retain(|id, (_, known)| states.get(id).is_some_and(|state| state == known.state()));
         states.retain(|id, _| !self.0.contains_key(id));

@@ -14,7 +14,7 @@ use raptor_model::Health;
 use raptor_model::service::HealthTest;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::{DockerError, Engine};
-use raptor_sys::process::are_sockets_outside;
+use raptor_sys::process::are_sockets_outside_container;
 use raptor_sys::sockets::{self, Socket};
 use raptor_sys::sync::lock;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -23,7 +23,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::docker::status::{Container, Readiness};
+use crate::docker::status::{Container, ReadinessCheck};
 use crate::health::{
     HealthSchedule, accepts_connections, monitor, monitor_ports, responds_to_http,
 };
@@ -67,7 +67,7 @@ impl HealthMonitors {
         let mut monitors = lock(&self.monitors);
         monitors.retain(|id, monitor| {
             let mut running = all.iter().filter(|container| container.is_running());
-            running.any(|found| found.id == *id && found.start() == monitor.start)
+            running.any(|found| found.id == *id && found.raw_start_time() == monitor.start)
         });
         for container in all.iter().filter(|container| container.is_running()) {
             monitors.entry(container.id.clone()).or_insert_with(|| {
@@ -82,7 +82,7 @@ impl HealthMonitors {
                     };
                     check(&engine, &found, notify).await;
                 });
-                HealthMonitor { start: container.start().to_owned(), health, task }
+                HealthMonitor { start: container.raw_start_time().to_owned(), health, task }
             });
         }
     }
@@ -93,7 +93,7 @@ impl HealthMonitors {
     }
 
     /// Waits until every monitor has its first result, or until [`ADOPTION_TIMEOUT`] expires.
-    pub(super) async fn adopt(&self) {
+    pub(super) async fn wait_for_first_results(&self) {
         let receivers: Vec<watch::Receiver<Health>> = {
             let monitors = lock(&self.monitors);
             monitors.values().map(|monitor| monitor.health.clone()).collect()
@@ -107,8 +107,8 @@ impl HealthMonitors {
 }
 
 async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) {
-    let Readiness { check, port, other_ports } = container.readiness();
-    let known = container.addresses();
+    let ReadinessCheck { check, port, other_ports } = container.readiness();
+    let known = container.port_addresses();
     let addresses: Vec<_> =
         port.iter().chain(&other_ports).filter_map(|port| known.get(port).copied()).collect();
     let test = || async {
@@ -135,9 +135,10 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
     if !matches!(check.test, HealthTest::Default | HealthTest::Disabled) {
         monitor(HealthSchedule::new(&check), test, notify).await;
     } else if addresses.is_empty() {
-        monitor_start(container.age(wall_clock()), || container.has_process(), notify).await;
+        monitor_start(container.time_since_start(wall_clock()), || container.has_process(), notify)
+            .await;
     } else {
-        let is_listening = || listens(container.network_process(), addresses.clone());
+        let is_listening = || listens(container.network_namespace_pid(), addresses.clone());
         monitor_ports(test, is_listening, notify).await;
     }
 }
@@ -166,8 +167,9 @@ async fn container_accepts_connections(container: &Container, address: SocketAdd
     if !accepts_connections(address).await {
         return false;
     }
-    let Some(pid) = container.host_network_process() else { return true };
-    let is_other = move || are_sockets_outside(pid, &sockets::tcp_listeners_at(address.port()));
+    let Some(pid) = container.host_network_pid() else { return true };
+    let is_other =
+        move || are_sockets_outside_container(pid, &sockets::tcp_listeners_at(address.port()));
     !spawn_blocking(is_other).await.unwrap_or(false)
 }
 
@@ -201,26 +203,27 @@ async fn exec(
 ) -> Result<Option<bool>, DockerError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Created {
+    struct CreatedExec {
         id: String,
     }
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Ended {
+    struct FinishedExec {
         exit_code: Option<i32>,
     }
     let path = format!("/containers/{container}/exec");
     // Attach to the output, because its end shows that the command has exited.
     let body = json!({"Cmd": argv, "AttachStdout": true, "AttachStderr": true});
-    let Created { id } = engine.call(Method::POST, &path, Some(&body)).await?.json(&path).await?;
+    let CreatedExec { id } =
+        engine.call(Method::POST, &path, Some(&body)).await?.json(&path).await?;
     let body = json!({"Detach": false, "Tty": false});
     let mut response = engine.call(Method::POST, &format!("/exec/{id}/start"), Some(&body)).await?;
     let mut is_paused = false;
-    while let Some(chunk) = response.chunk().await? {
+    while let Some(chunk) = response.next_chunk().await? {
         let text = String::from_utf8_lossy(&chunk);
         is_paused |= text.contains("OCI runtime") && text.contains("paused");
     }
-    let ended: Option<Ended> = engine.get(&format!("/exec/{id}/json")).await?;
+    let ended: Option<FinishedExec> = engine.get(&format!("/exec/{id}/json")).await?;
     let has_succeeded = ended.is_some_and(|ended| ended.exit_code == Some(0));
     if is_paused && !has_succeeded {
         return Ok(None);
@@ -236,7 +239,7 @@ const OPEN_PORTS_LIFETIME: Duration = Duration::from_millis(900);
 /// To list them, the kernel walks all sockets of the host, which takes 50 ms under load. The agent therefore
 /// caches the result, and reads it on a separate thread.
 #[derive(Debug, Default)]
-pub(super) struct OpenPorts {
+pub(super) struct ListeningPortsCache {
     /// The last reading for each container, keyed by the PID of its main process.
     known: BTreeMap<u32, PortReading>,
 }
@@ -248,10 +251,10 @@ struct PortReading {
     ports: Vec<u16>,
 }
 
-impl OpenPorts {
+impl ListeningPortsCache {
     /// Returns the listening TCP ports in the network namespace of `pid`. A change of `health` bypasses the cache,
     /// because the container may have opened or closed ports.
-    pub(super) async fn of(&mut self, pid: u32, health: Health) -> Vec<u16> {
+    pub(super) async fn ports_of_process(&mut self, pid: u32, health: Health) -> Vec<u16> {
         self.known.retain(|_, reading| reading.at.elapsed() < OPEN_PORTS_LIFETIME);
         if let Some(reading) = self.known.get(&pid)
             && reading.health == health
@@ -273,7 +276,7 @@ fn listening_sockets(pid: u32) -> impl Iterator<Item = Socket> {
     // Ignore errors, because the process may have exited.
     let open = move |table| File::open(format!("/proc/{pid}/net/{table}")).ok();
     let tables = ["tcp", "tcp6"].into_iter().filter_map(open);
-    tables.flat_map(|table| sockets::listening(BufReader::new(table)))
+    tables.flat_map(|table| sockets::parse_listening(BufReader::new(table)))
 }
 
 #[cfg(test)]

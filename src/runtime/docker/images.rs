@@ -18,7 +18,7 @@ use raptor_sys::sync::lock;
 use serde::Deserialize;
 use tokio::sync::{Notify, OwnedMutexGuard};
 
-use crate::docker::archive::{self, ImageFiles, digits};
+use crate::docker::archive::{self, ImageFiles, digest_hex};
 
 /// The timeout for pulling, saving or loading an image. Several gigabytes can take hours on a slow connection.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
@@ -28,7 +28,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
 const INSPECTIONS_AT_ONCE: usize = 8;
 
 /// A progress callback, which receives a short description of the current step, such as `pulling nginx`.
-pub type Stage<'a> = &'a (dyn Fn(&str) + Send + Sync);
+pub type ProgressCallback<'a> = &'a (dyn Fn(&str) + Send + Sync);
 
 /// The image that a task needs, and the settings for pulling it.
 #[derive(Debug, Clone, Copy)]
@@ -91,7 +91,7 @@ pub trait ImageSource: Send + Sync {
         &self,
         request: &ImageRequest<'_>,
         members: Vec<NodeId>,
-        stage: Stage<'_>,
+        stage: ProgressCallback<'_>,
     ) -> Result<(), ImageCopyError>;
 
     /// Records that raptor itself fetched `image`, which allows raptor to remove it later.
@@ -134,7 +134,7 @@ struct Shared {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+struct ListedImage {
     id: String,
 }
 
@@ -165,11 +165,11 @@ impl DockerImages {
         // An image that was never pushed to a registry is pinned by its ID instead of a digest.
         let id = format!("sha256:{digest}");
         if let Some(found) =
-            self.find_exact(&reference.name()).await?.filter(|image| image.id == id)
+            self.find_exact(&reference.without_digest()).await?.filter(|image| image.id == id)
         {
             return Ok(Some(found));
         }
-        for name in reference.copy_tag().into_iter().chain([id]) {
+        for name in reference.tag_for_copied_image().into_iter().chain([id]) {
             if let Some(found) = self.find_exact(&name).await? {
                 return Ok(Some(found));
             }
@@ -180,7 +180,7 @@ impl DockerImages {
     async fn find_exact(&self, name: &str) -> Result<Option<Image>, DockerError> {
         let found: Option<Image> =
             self.engine().await?.get(&format!("/images/{name}/json")).await?;
-        Ok(found.map(|image| image.named(name)))
+        Ok(found.map(|image| image.with_name(name)))
     }
 
     /// Makes an image available and returns it. Subject to the pull policy, this tries the engine first, then the
@@ -190,11 +190,11 @@ impl DockerImages {
     ///
     /// Returns [`DockerError::ImageUnavailable`] if none of them provides the image. Also fails if the engine is
     /// unreachable or the disk is full.
-    pub async fn get(
+    pub async fn ensure_available(
         &self,
         request: ImageRequest<'_>,
         source: Option<&dyn ImageSource>,
-        stage: Stage<'_>,
+        stage: ProgressCallback<'_>,
     ) -> Result<Image, DockerError> {
         // Only one caller at a time fetches an image. The others then find it in the engine.
         let _lock = self.shared.locks.lock(request.image).await;
@@ -234,7 +234,7 @@ impl DockerImages {
     }
 
     /// Looks up an image that was just fetched, and fails if it has disappeared since.
-    pub(super) async fn fetched(&self, name: &str) -> Result<Image, DockerError> {
+    pub(super) async fn find_after_fetch(&self, name: &str) -> Result<Image, DockerError> {
         self.find(name).await?.ok_or_else(|| DockerError::ImageUnavailable {
             image: name.to_owned(),
             message: "it disappeared after it had been fetched".to_owned(),
@@ -247,7 +247,7 @@ impl DockerImages {
         name: &str,
         source: Option<&dyn ImageSource>,
     ) -> Result<Image, DockerError> {
-        let image = self.fetched(name).await?;
+        let image = self.find_after_fetch(name).await?;
         if let Some(source) = source {
             source.note(&image);
         }
@@ -261,7 +261,7 @@ impl DockerImages {
         &self,
         request: ImageRequest<'_>,
         has_fallback: bool,
-        stage: Stage<'_>,
+        stage: ProgressCallback<'_>,
     ) -> Result<Result<(), PullError>, DockerError> {
         if request.policy == PullPolicy::Never {
             return Ok(Err(PullError::Forbidden));
@@ -279,7 +279,7 @@ impl DockerImages {
         };
         match pulled {
             Ok(()) => Ok(Ok(())),
-            Err(error) => match error.refusal() {
+            Err(error) => match error.rejection_message() {
                 Some(message) => Ok(Err(PullError::Rejected { message: message.to_owned() })),
                 None => Err(error),
             },
@@ -290,7 +290,7 @@ impl DockerImages {
         &self,
         request: ImageRequest<'_>,
         responded: &Notify,
-        stage: Stage<'_>,
+        stage: ProgressCallback<'_>,
     ) -> Result<(), DockerError> {
         let name = ImageReference::parse(request.image).short();
         stage(&format!("pulling {name}"));
@@ -314,7 +314,7 @@ impl DockerImages {
             stage(&format!("pulling {name}: {done} of {known} layers"));
         };
         // A separate `DOCKER_CONFIG` has no Docker contexts, so the engine must be given explicitly.
-        let host = self.engine().await?.host();
+        let host = self.engine().await?.docker_host();
         let logins = request.logins.map(|directory| {
             let directory = directory.to_string_lossy().into_owned();
             [("DOCKER_CONFIG".to_owned(), directory), ("DOCKER_HOST".to_owned(), host)]
@@ -353,7 +353,8 @@ impl DockerImages {
             digest: String,
         }
         let path = format!("/distribution/{image}/json");
-        let response = self.engine().await?.call_with_login(DIGEST_TIMEOUT, &path, login).await?;
+        let response =
+            self.engine().await?.get_with_registry_auth(DIGEST_TIMEOUT, &path, login).await?;
         let Distribution { descriptor, platforms } = response.json(&path).await?;
         let platforms = platforms.into_iter().flatten().filter(|platform| platform.os == "linux");
         Ok((descriptor.digest, platforms.map(|platform| platform.architecture).collect()))
@@ -362,7 +363,7 @@ impl DockerImages {
     /// Returns whether the engine is known to be Podman, which does not implement [`Self::registry_digest`].
     pub async fn is_podman(&self) -> bool {
         let Ok(engine) = self.engine().await else { return false };
-        engine.profile().await.is_ok_and(|profile| profile.is_podman)
+        engine.fetch_profile().await.is_ok_and(|profile| profile.is_podman)
     }
 
     /// Returns the CPU architecture of the engine's host, such as `amd64`.
@@ -381,7 +382,7 @@ impl DockerImages {
     }
 
     /// Returns the directory in which the engine keeps images, containers and volumes, or `None` if it is unknown.
-    pub async fn root(&self) -> Option<PathBuf> {
+    pub async fn data_root(&self) -> Option<PathBuf> {
         let info: serde_json::Value = self.engine().await.ok()?.get("/info").await.ok()??;
         info["DockerRootDir"].as_str().map(PathBuf::from)
     }
@@ -392,12 +393,12 @@ impl DockerImages {
     /// # Errors
     ///
     /// Fails if `docker image inspect` fails for another reason, or if its output cannot be parsed.
-    pub async fn inspect(&self, name: &str) -> Result<Option<Image>, DockerError> {
+    pub async fn inspect_with_cli(&self, name: &str) -> Result<Option<Image>, DockerError> {
         let arguments = ["image", "inspect", "--format", "{{json .}}", name];
         let command = "docker image inspect".to_owned();
         match self.shared.client.run(DockerCommand::new(&arguments)).await {
             Ok(response) => match serde_json::from_slice::<Image>(&response) {
-                Ok(image) => Ok(Some(image.named(name))),
+                Ok(image) => Ok(Some(image.with_name(name))),
                 Err(source) => Err(SystemError::UnreadableOutput { command, source }.into()),
             },
             Err(DockerError::ImageUnavailable { .. }) => Ok(None),
@@ -411,9 +412,9 @@ impl DockerImages {
     /// # Errors
     ///
     /// Fails if the engine's images cannot be listed or inspected.
-    pub async fn count_present(&self, layers: &[String]) -> Result<usize, DockerError> {
+    pub async fn count_present_layers(&self, layers: &[String]) -> Result<usize, DockerError> {
         let engine = self.engine().await?;
-        let listed: Vec<Listed> = engine.get("/images/json").await?.unwrap_or_default();
+        let listed: Vec<ListedImage> = engine.get("/images/json").await?.unwrap_or_default();
         let ids: BTreeSet<String> = listed.into_iter().map(|image| image.id).collect();
         let images: Vec<Option<Image>> = stream::iter(ids)
             .map(async |id| engine.get(&format!("/images/{id}/json")).await)
@@ -543,13 +544,13 @@ struct ImageHealthcheck {
 }
 
 impl Image {
-    pub(super) fn named(self, name: &str) -> Self {
+    pub(super) fn with_name(self, name: &str) -> Self {
         Self { name: name.to_owned(), ..self }
     }
 
     /// Returns the diff IDs (SHA-256 of the uncompressed contents) of the image's layers, base layer first.
     pub fn layers(&self) -> Vec<String> {
-        self.root_fs.layers.iter().flatten().map(|layer| digits(layer)).collect()
+        self.root_fs.layers.iter().flatten().map(|layer| digest_hex(layer)).collect()
     }
 
     /// Returns the image's digest (`sha256:DIGITS`) in the repository of `reference`, or `None` if it has none
@@ -562,7 +563,7 @@ impl Image {
 
     /// Pins the reference `image` to this exact image, by adding the registry's digest or else the image ID.
     /// A reference that already has a digest is returned unchanged.
-    pub fn pinned(&self, image: &str) -> String {
+    pub fn pin_reference(&self, image: &str) -> String {
         let reference = ImageReference::parse(image);
         match reference.digest {
             Some(_) => image.to_owned(),

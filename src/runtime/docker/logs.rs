@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use hyper::Method;
 use raptor_model::{LogLine, LogQuery, LogStream, Timestamp};
-use raptor_sys::docker::{Answer, DockerError, Engine};
+use raptor_sys::docker::{DockerError, Engine, EngineResponse};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -166,7 +166,7 @@ fn log_path(name: &str, query: LogQuery, newest: Option<SystemTime>) -> String {
 
 struct Reader {
     /// The engine's streaming response, or `None` once it has been read to the end.
-    response: Option<Answer>,
+    response: Option<EngineResponse>,
     follows: bool,
     decoder: Decoder,
 }
@@ -178,7 +178,7 @@ impl Reader {
         {
             let is_line_open = self.follows && !self.decoder.open.is_empty();
             let limit = if is_line_open { OPEN_LINE_TIMEOUT } else { Duration::MAX };
-            let Ok(chunk) = timeout(limit, response.chunk()).await else {
+            let Ok(chunk) = timeout(limit, response.next_chunk()).await else {
                 self.decoder.end_open_lines();
                 continue;
             };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use hyper::{Method, StatusCode};
 use raptor_model::ClusterId;
 use raptor_model::gateway::ContainerNetwork;
-use raptor_sys::docker::{DockerError, Engine, encode};
+use raptor_sys::docker::{DockerError, Engine, percent_encode};
 use raptor_sys::error::SystemError;
 use raptor_sys::file_lock::FileLock;
 use raptor_sys::files::create_directory;
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::docker::DockerRuntime;
 use crate::docker::arguments::AppNetwork;
-use crate::docker::status::{CLOUD_METADATA_LABEL, or_default};
+use crate::docker::status::{CLOUD_METADATA_LABEL, null_as_default};
 
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 
@@ -47,16 +47,16 @@ struct Network {
     id: String,
     #[serde(default)]
     name: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     options: BTreeMap<String, String>,
     #[serde(default, rename = "IPAM")]
-    addresses: Addresses,
+    addresses: Ipam,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Addresses {
-    #[serde(default, deserialize_with = "or_default")]
+struct Ipam {
+    #[serde(default, deserialize_with = "null_as_default")]
     config: Vec<Subnet>,
 }
 
@@ -87,8 +87,8 @@ impl Network {
             let Some(network) = ContainerNetwork::new(&bridge, &subnet.subnet) else { continue };
             let last = details["subnets"][index]["lease_range"]["end_ip"].as_str();
             let last = last.and_then(|text| text.parse::<Ipv4Addr>().ok());
-            if last.zip(network.address(1)).is_some_and(|(last, gateway)| last < gateway) {
-                subnet.range = network.containers();
+            if last.zip(network.gateway_address(1)).is_some_and(|(last, gateway)| last < gateway) {
+                subnet.range = network.container_subnet();
             }
         }
     }
@@ -105,13 +105,13 @@ impl Network {
     fn shared(&self) -> Option<ContainerNetwork> {
         let (network, subnet) = self.shareable()?;
         let is_large = subnet.range.is_empty() && network.prefix_length <= LARGE_PREFIX_LENGTH;
-        (is_large || subnet.range == network.containers()).then_some(network)
+        (is_large || subnet.range == network.container_subnet()).then_some(network)
     }
 }
 
 impl DockerRuntime {
     async fn inspect_network(&self, name: &str) -> Result<Option<Network>, DockerError> {
-        let path = format!("/networks/{}", encode(name));
+        let path = format!("/networks/{}", percent_encode(name));
         let mut found: Option<Network> = self.engine().await?.get(&path).await?;
         if let Some(network) = &mut found {
             self.complete_network(network).await?;
@@ -132,7 +132,7 @@ impl DockerRuntime {
     }
 
     /// Creates `network` if necessary, and returns it if the gateway can have addresses in it.
-    pub(super) async fn find_network(
+    pub(super) async fn ensure_gateway_network(
         &self,
         cluster: ClusterId,
         app: &str,
@@ -157,8 +157,9 @@ impl DockerRuntime {
         &self,
     ) -> Result<BTreeSet<String>, DockerError> {
         let engine = self.engine().await?;
-        let label_filter =
-            |label: &str| format!("filters={}", encode(&json!({"label": [label]}).to_string()));
+        let label_filter = |label: &str| {
+            format!("filters={}", percent_encode(&json!({"label": [label]}).to_string()))
+        };
 
         let path = format!("/containers/json?all=1&{}", label_filter(CLOUD_METADATA_LABEL));
         let containers: Vec<Value> = engine.get(&path).await?.unwrap_or_default();
@@ -185,7 +186,7 @@ impl DockerRuntime {
         &self,
         container: &str,
     ) -> Result<Option<PathBuf>, DockerError> {
-        let path = format!("/containers/{}/json", encode(container));
+        let path = format!("/containers/{}/json", percent_encode(container));
         let found: Option<Value> = self.engine().await?.get(&path).await?;
         let Some(found) = found else { return Ok(None) };
 
@@ -208,7 +209,7 @@ impl DockerRuntime {
         let is_podman = self.profile().await?.is_podman;
 
         for AppNetwork { name, is_internal, labels, .. } in networks {
-            let path = format!("/networks/{}", encode(name));
+            let path = format!("/networks/{}", percent_encode(name));
             // The creator of a network that is not shared yet may be about to replace it.
             let existing = self.inspect_network(name).await?;
             if existing.is_some_and(|network| !should_share || network.shared().is_some()) {
@@ -287,7 +288,7 @@ async fn reserve_gateway_addresses(
     body: &Value,
     is_podman: bool,
 ) -> Result<bool, DockerError> {
-    let path = format!("/networks/{}", encode(name));
+    let path = format!("/networks/{}", percent_encode(name));
     let Some(found) = engine.get::<Network>(&path).await? else { return Ok(true) };
     if found.shared().is_some() {
         return Ok(true);
@@ -300,7 +301,7 @@ async fn reserve_gateway_addresses(
         return Ok(true);
     }
 
-    let mut range = json!({"Subnet": subnet.subnet, "IPRange": network.containers()});
+    let mut range = json!({"Subnet": subnet.subnet, "IPRange": network.container_subnet()});
     if !subnet.gateway.is_empty() {
         range["Gateway"] = json!(subnet.gateway);
     }
@@ -355,7 +356,7 @@ mod tests {
     fn gateway_has_addresses_only_where_containers_have_the_other_half() {
         let shared = network("172.18.0.0/16", "172.18.0.0/17").shared().unwrap();
         assert_eq!(shared.bridge, "br-af05e4d07a3a");
-        assert_eq!(shared.address(2).unwrap().to_string(), "172.18.128.2");
+        assert_eq!(shared.gateway_address(2).unwrap().to_string(), "172.18.128.2");
         assert_eq!(network("172.18.0.0/16", "").shared(), Some(shared));
         assert_eq!(network("172.18.0.0/16", "172.18.128.0/24").shared(), None);
         assert_eq!(network("172.18.0.0/24", "").shared(), None);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use raptor_model::gateway::EVERY_PORT;
+use raptor_model::gateway::SAME_PORT_AS_CLIENT;
 use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
@@ -13,14 +13,14 @@ use raptor_sys::process;
 use serde::{Deserialize, Deserializer};
 
 use crate::docker::time::parse_time;
-use crate::oom::exit_after_oom_kill;
-use crate::{BOOT_MARKER, ContainerSummary, LEASE_MARKER, NO_LEASE, SECRETS_PATH};
+use crate::oom::describe_oom_exit;
+use crate::{BOOT_MARKER, ContainerSummary, LEASE_MARKER, NO_LEASE_EXIT_REASON, SECRETS_PATH};
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
 pub(super) const REVISION_LABEL: &str = "raptor.revision";
 pub(super) const FINGERPRINT_LABEL: &str = "raptor.fingerprint";
-/// The label that stores a task's [`Readiness`] as JSON, so that a restarted agent can resume its health checks.
+/// The label that stores a task's [`ReadinessCheck`] as JSON, so that a restarted agent can resume its health checks.
 pub(super) const READINESS_LABEL: &str = "raptor.readiness";
 /// The label that stores [`TaskStatus::unnamed_volumes`] as JSON.
 pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
@@ -31,7 +31,7 @@ pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
 /// The health check and ports by which raptor decides whether a container is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize, serde::Serialize)]
 #[serde(default)]
-pub(super) struct Readiness {
+pub(super) struct ReadinessCheck {
     pub(super) check: Healthcheck,
     /// The port for an HTTP check. Without a health check, this port or one of `other_ports` must accept
     /// connections.
@@ -86,9 +86,9 @@ struct State {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Config {
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     labels: BTreeMap<String, String>,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     exposed_ports: BTreeMap<String, serde_json::Value>,
     #[serde(default)]
     tty: bool,
@@ -100,16 +100,16 @@ struct HostConfig {
     #[serde(default)]
     network_mode: String,
     /// The memory limit in bytes. Zero means no limit.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     memory: i64,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct NetworkSettings {
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     networks: BTreeMap<String, Network>,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     sandbox_key: String,
 }
 
@@ -124,7 +124,7 @@ struct Network {
 }
 
 /// Deserialises `null` as the type's default, because the engine writes `null` for empty lists and maps.
-pub(super) fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+pub(super) fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
@@ -149,7 +149,7 @@ impl Container {
     }
 
     /// Returns whether the container was created but no start has been attempted.
-    pub(super) fn is_new(&self) -> bool {
+    pub(super) fn is_never_started(&self) -> bool {
         self.state.status == "created" && self.state.exit_code == 0
     }
 
@@ -163,13 +163,13 @@ impl Container {
     }
 
     /// Returns the time of the container's last start, unparsed. It serves to tell one run from the next.
-    pub(super) fn start(&self) -> &str {
+    pub(super) fn raw_start_time(&self) -> &str {
         &self.state.started_at
     }
 
     /// Returns the time since the container last started, or `Duration::MAX` if it never did.
-    pub(super) fn age(&self, now: Timestamp) -> Duration {
-        time(self.start()).map_or(Duration::MAX, |start| now.since(start))
+    pub(super) fn time_since_start(&self, now: Timestamp) -> Duration {
+        time(self.raw_start_time()).map_or(Duration::MAX, |start| now.since(start))
     }
 
     /// Returns whether the container's main process still exists. The kernel knows of an exit before the engine
@@ -178,7 +178,7 @@ impl Container {
         !i32::try_from(self.state.pid).is_ok_and(process::is_gone)
     }
 
-    pub(super) fn readiness(&self) -> Readiness {
+    pub(super) fn readiness(&self) -> ReadinessCheck {
         let label = self.config.labels.get(READINESS_LABEL);
         label.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
     }
@@ -199,7 +199,7 @@ impl Container {
     }
 
     /// Returns the address at which this host reaches each of the container's ports, keyed by container port.
-    pub(super) fn addresses(&self) -> BTreeMap<u16, SocketAddr> {
+    pub(super) fn port_addresses(&self) -> BTreeMap<u16, SocketAddr> {
         let Some(address) = self.address() else { return BTreeMap::new() };
 
         // The keys have the form `8080/tcp`.
@@ -208,19 +208,19 @@ impl Container {
             exposed.filter_map(|port| port.split('/').next()?.parse().ok()).collect();
         ports.extend(&self.open_ports);
         if !address.is_loopback() {
-            ports.push(EVERY_PORT);
+            ports.push(SAME_PORT_AS_CLIENT);
         }
         ports.into_iter().map(|port| (port, SocketAddr::new(address, port))).collect()
     }
 
     /// Returns the PID of a process in the container's network namespace. Returns `None` if the container is not
     /// running or uses host networking.
-    pub(super) fn network_process(&self) -> Option<u32> {
+    pub(super) fn network_namespace_pid(&self) -> Option<u32> {
         Some(self.state.pid).filter(|pid| *pid != 0 && self.host_config.network_mode != "host")
     }
 
     /// Returns the PID of the container's main process if the container is running with host networking.
-    pub(super) fn host_network_process(&self) -> Option<i32> {
+    pub(super) fn host_network_pid(&self) -> Option<i32> {
         let pid = i32::try_from(self.state.pid).ok();
         pid.filter(|pid| *pid != 0 && self.host_config.network_mode == "host")
     }
@@ -268,8 +268,10 @@ impl Container {
         let lacks_lease = error.contains(LEASE_MARKER);
         let lacks_file = [BOOT_MARKER, SECRETS_PATH].iter().any(|path| error.contains(path));
         if self.state.status == "exited" && (self.lost_power || lacks_file || lacks_lease) {
-            let reason =
-                Some(if lacks_lease { NO_LEASE } else { "its machine has rebooted" }.to_owned());
+            let reason = Some(
+                if lacks_lease { NO_LEASE_EXIT_REASON } else { "its machine has rebooted" }
+                    .to_owned(),
+            );
             return TaskExit { reason, at, ..TaskExit::default() };
         }
         // A reboot removes the pinned mounts, and a pinned mount stops working once a task has deleted its file.
@@ -278,7 +280,7 @@ impl Container {
             return TaskExit { reason, at, ..TaskExit::default() };
         }
         if *out_of_memory {
-            let exit = exit_after_oom_kill(Some(*exit_code), self.memory_limit_bytes());
+            let exit = describe_oom_exit(Some(*exit_code), self.memory_limit_bytes());
             return TaskExit { at, ..exit };
         }
         TaskExit {
@@ -294,7 +296,7 @@ impl Container {
     pub(super) fn status(&self, health: Health) -> Option<TaskStatus> {
         let phase = match self.state.status.as_str() {
             // A container that failed to start also has the state `created`, but with a non-zero exit code.
-            "created" if self.is_new() => TaskPhase::Starting,
+            "created" if self.is_never_started() => TaskPhase::Starting,
             "running" | "paused" => TaskPhase::Running,
             "restarting" => TaskPhase::Restarting { exit: self.exit() },
             _ => TaskPhase::Exited { exit: self.exit() },
@@ -313,7 +315,7 @@ impl Container {
                 .into(),
             phase,
             health,
-            addresses: self.addresses(),
+            addresses: self.port_addresses(),
             is_listening: !self.open_ports.is_empty(),
             restarts: self.restart_count,
             started_at: time(&self.state.started_at),

@@ -23,7 +23,7 @@ use crate::process::program;
 use crate::process::user::{User, holds_as_self_or_user, run_as};
 
 /// A result of a task's checks, which is sent to its supervisor.
-pub(super) enum Change {
+pub(super) enum CheckUpdate {
     Health(Health),
     /// A port that the service declares, and the address at which the task actually listens for it.
     Address(u16, SocketAddr),
@@ -36,7 +36,7 @@ pub(super) struct Checks {
     pub(super) ports: BTreeMap<u16, u16>,
     pub(super) group: i32,
     pub(super) user: Option<User>,
-    pub(super) notify: mpsc::UnboundedSender<Change>,
+    pub(super) notify: mpsc::UnboundedSender<CheckUpdate>,
 }
 
 impl Checks {
@@ -49,7 +49,7 @@ impl Checks {
     }
 
     /// Sends a result to the supervisor. Sending cannot fail, because the receiver outlives the checks.
-    fn notify(&self, change: Change) {
+    fn notify(&self, change: CheckUpdate) {
         let _ = self.notify.send(change);
     }
 
@@ -69,7 +69,7 @@ impl Checks {
         else {
             return false;
         };
-        self.notify(Change::Address(target, address));
+        self.notify(CheckUpdate::Address(target, address));
         true
     }
 
@@ -82,8 +82,10 @@ impl Checks {
             let mut ports = targets.iter().flat_map(|target| [self.given_port(*target), *target]);
             ready(ports.any(|port| listens(self.group, self.user.as_ref(), port)))
         };
-        monitor_ports(is_accepting, is_listening, |health| self.notify(Change::Health(health)))
-            .await;
+        monitor_ports(is_accepting, is_listening, |health| {
+            self.notify(CheckUpdate::Health(health))
+        })
+        .await;
     }
 
     async fn check_health(&self) {
@@ -99,10 +101,12 @@ impl Checks {
             }
         };
         if !self.needs_only_port() {
-            monitor(HealthSchedule::new(check), test, |health| self.notify(Change::Health(health)))
-                .await;
+            monitor(HealthSchedule::new(check), test, |health| {
+                self.notify(CheckUpdate::Health(health))
+            })
+            .await;
         } else if self.spec.service.readiness_port().is_none() {
-            self.notify(Change::Health(Health::Healthy));
+            self.notify(CheckUpdate::Health(Health::Healthy));
         } else {
             self.check_ports().await;
         }
@@ -112,7 +116,7 @@ impl Checks {
         // Look the user up again: `self.user` is `None` if the account is gone, and the check must not then run
         // as root.
         let Ok(user) = User::of(&self.spec.service) else { return false };
-        let command = program::command(
+        let command = program::build_task_command(
             &self.directory,
             &self.spec,
             &self.ports,

@@ -34,7 +34,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixDatagram;
 
-use crate::{TaskCause, volume_name};
+use crate::{TaskErrorCause, volume_name};
 
 /// The maximum size in bytes of a JSON file in a task's directory. A revision has at most a few hundred kilobytes.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
@@ -133,7 +133,7 @@ impl TaskDirectory {
         // A crashed agent may have left an incomplete staging directory.
         let _ = fs::remove_dir_all(&staging.path);
         create_directory(&staging.path.join("log"))?;
-        create_directory(&staging.work())?;
+        create_directory(&staging.working_directory())?;
         for pipe in ["stdout", "stderr"] {
             let path = staging.path.join(pipe);
             raptor_sys::os::mkfifo(&path)
@@ -145,7 +145,7 @@ impl TaskDirectory {
             write_new(&path, &[b' '; SPARE_SIZE]).map_err(FileError::new("write", &path))?;
         }
         staging.write("task.json", spec)?;
-        prepare(&staging.work())?;
+        prepare(&staging.working_directory())?;
         fs::rename(&staging.path, &directory.path)
             .map_err(FileError::new("create", &directory.path))?;
         Ok(directory)
@@ -164,7 +164,7 @@ impl TaskDirectory {
     }
 
     /// Deletes the directories of tasks that were being created or removed when an agent crashed.
-    pub(super) fn clean(tasks: &Path) -> io::Result<()> {
+    pub(super) fn remove_crash_leftovers(tasks: &Path) -> io::Result<()> {
         for entry in fs::read_dir(tasks)? {
             let entry = entry?;
             let name = entry.file_name();
@@ -182,7 +182,7 @@ impl TaskDirectory {
         &self.path
     }
 
-    pub(super) fn work(&self) -> PathBuf {
+    pub(super) fn working_directory(&self) -> PathBuf {
         self.path.join("work")
     }
 
@@ -207,8 +207,8 @@ impl TaskDirectory {
     /// Interpreters such as Python look for sibling files next to a symlink's target, and the task's user may
     /// be unable to read the original. The supervisor does the copying, because a sandboxed agent may be unable
     /// to read it too.
-    pub(super) fn copy_files(&self, spec: &TaskSpec) -> io::Result<()> {
-        let work_lock = File::open(self.work())?;
+    pub(super) fn replace_links_with_copies(&self, spec: &TaskSpec) -> io::Result<()> {
+        let work_lock = File::open(self.working_directory())?;
         if work_lock.metadata()?.uid() == geteuid().as_raw() {
             work_lock.lock()?;
         }
@@ -217,7 +217,7 @@ impl TaskDirectory {
             return Ok(());
         }
         for mount in &spec.service.mounts {
-            let place = self.work().join(&mount.target);
+            let place = self.working_directory().join(&mount.target);
             if let Some(source) = spec.carried.get(&mount.target)
                 && is_copied(spec, mount)
                 && fs::read_link(&place).is_ok_and(|found| found == *source)
@@ -236,7 +236,7 @@ impl TaskDirectory {
     }
 
     /// Returns the home directory of the task's member. A task's directory is `HOME/services/tasks/ID`.
-    pub(super) fn home(&self) -> &Path {
+    pub(super) fn member_home(&self) -> &Path {
         self.path.ancestors().nth(3).unwrap_or(&self.path)
     }
 
@@ -244,7 +244,7 @@ impl TaskDirectory {
     pub(super) fn check_volumes(&self, spec: &TaskSpec) -> io::Result<()> {
         for mount in &spec.service.mounts {
             if let MountSource::Volume { name, subpath: None } = &mount.source
-                && fs::read_link(self.work().join(&mount.target))
+                && fs::read_link(self.working_directory().join(&mount.target))
                     .is_ok_and(|volume| !volume.exists())
             {
                 let name = volume_name(spec, name);
@@ -287,7 +287,7 @@ impl TaskDirectory {
         }
 
         // The PID comes from the kernel's record of the lock, so the signal cannot reach an unrelated process.
-        if let Some(pid) = self.supervisor() {
+        if let Some(pid) = self.supervisor_pid() {
             let _ = rustix::process::kill_process(pid, Signal::TERM);
         }
         Ok(())
@@ -312,7 +312,7 @@ impl TaskDirectory {
     }
 
     /// Takes the supervisor lock of this task. Returns `None` if another process holds it.
-    pub(super) fn lock(&self) -> io::Result<Option<SupervisorLock>> {
+    pub(super) fn try_lock_supervisor(&self) -> io::Result<Option<SupervisorLock>> {
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(self.path.join("supervisor.lock"))?;
@@ -325,7 +325,7 @@ impl TaskDirectory {
 
     /// Returns the PID of the process that holds the supervisor lock. The supervisor itself must not call this,
     /// because closing the file would release its lock.
-    pub(super) fn supervisor(&self) -> Option<Pid> {
+    pub(super) fn supervisor_pid(&self) -> Option<Pid> {
         let file = OpenOptions::new().write(true).open(self.path.join("supervisor.lock")).ok()?;
         fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)).ok()??.pid
     }
@@ -392,7 +392,7 @@ fn is_lost(path: &Path) -> bool {
 }
 
 /// Reads the task's secret environment variables from the file at [`TaskSpec::secret_variables`].
-pub(super) fn secret_variables(spec: &TaskSpec) -> io::Result<BTreeMap<String, String>> {
+pub(super) fn read_secret_variables(spec: &TaskSpec) -> io::Result<BTreeMap<String, String>> {
     let Some(path) = &spec.secret_variables else { return Ok(BTreeMap::new()) };
     if is_lost(path) {
         return Err(io::Error::other("the agent has not restored the task's secrets yet"));
@@ -431,9 +431,13 @@ pub(super) fn listen_for_changes(tasks: &Path) -> io::Result<UnixDatagram> {
 
 /// Populates the working directory `work` with a symlink or directory for each mount. Named volumes are
 /// directories inside `volumes`.
-pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<(), TaskCause> {
+pub(super) fn populate_working_directory(
+    work: &Path,
+    volumes: &Path,
+    spec: &TaskSpec,
+) -> Result<(), TaskErrorCause> {
     if let Some((mount, message)) = spec.service.misplaced_process_mount() {
-        return Err(TaskCause::Settings { path: mount.target.clone(), message });
+        return Err(TaskErrorCause::Settings { path: mount.target.clone(), message });
     }
     for mount in &spec.service.mounts {
         let target = Path::new(&mount.target);
@@ -459,7 +463,7 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
     Ok(())
 }
 
-/// Returns whether [`TaskDirectory::copy_files`] gives the task its own copy of this mount.
+/// Returns whether [`TaskDirectory::replace_links_with_copies`] gives the task its own copy of this mount.
 pub(super) fn is_copied(spec: &TaskSpec, mount: &Mount) -> bool {
     let source = spec.carried.get(&mount.target);
     !matches!(mount.source, MountSource::Project { is_written: true, .. })
@@ -472,7 +476,7 @@ pub(super) fn mount_source(
     volumes: &Path,
     spec: &TaskSpec,
     mount: &Mount,
-) -> Result<Option<PathBuf>, TaskCause> {
+) -> Result<Option<PathBuf>, TaskErrorCause> {
     Ok(match &mount.source {
         MountSource::Volume { name, .. } if name.is_empty() => None,
         MountSource::Volume { name, subpath } => {
@@ -482,16 +486,16 @@ pub(super) fn mount_source(
         MountSource::HostPath { path } => Some(PathBuf::from(path)),
         MountSource::Project { .. } | MountSource::Inline { .. } => {
             let path = spec.carried.get(&mount.target);
-            Some(path.cloned().ok_or_else(|| missing_content(&mount.target))?)
+            Some(path.cloned().ok_or_else(|| missing_content_error(&mount.target))?)
         }
         MountSource::Tmpfs { .. } => None,
     })
 }
 
 /// Returns the error for a mount at `target` whose contents the agent has not provided.
-pub(crate) fn missing_content(target: &str) -> TaskCause {
+pub(crate) fn missing_content_error(target: &str) -> TaskErrorCause {
     let message = "its content is not on this machine".to_owned();
-    TaskCause::Settings { path: target.to_owned(), message }
+    TaskErrorCause::Settings { path: target.to_owned(), message }
 }
 
 #[cfg(test)]
@@ -516,16 +520,17 @@ mod tests {
         spec.service.mounts = vec![volume("var/data")];
         for is_there in [false, true] {
             fs::create_dir(&work).unwrap();
-            prepare(&work, &volumes, &spec).unwrap();
+            populate_working_directory(&work, &volumes, &spec).unwrap();
             let file = work.join("var/data/a");
             assert_eq!(file.exists(), is_there);
             fs::write(&file, "written").unwrap();
             fs::remove_dir_all(&work).unwrap();
         }
         assert!(volumes.join("shop_db/a").exists());
-        let task =
-            TaskDirectory::create(directory.path(), &spec, |work| prepare(work, &volumes, &spec))
-                .unwrap();
+        let task = TaskDirectory::create(directory.path(), &spec, |work| {
+            populate_working_directory(work, &volumes, &spec)
+        })
+        .unwrap();
         task.check_volumes(&spec).unwrap();
         fs::remove_dir_all(volumes).unwrap();
         task.check_volumes(&spec).unwrap_err();
@@ -542,12 +547,13 @@ mod tests {
             spec.service.mounts.push(mount(name, source));
             spec.carried.insert(name.to_owned(), home.path().join(name));
         }
-        let task =
-            TaskDirectory::create(home.path(), &spec, |work| prepare(work, home.path(), &spec))
-                .unwrap();
-        task.copy_files(&spec).unwrap();
-        let copy = task.work().join("main.py");
-        let written = task.work().join("state.db");
+        let task = TaskDirectory::create(home.path(), &spec, |work| {
+            populate_working_directory(work, home.path(), &spec)
+        })
+        .unwrap();
+        task.replace_links_with_copies(&spec).unwrap();
+        let copy = task.working_directory().join("main.py");
+        let written = task.working_directory().join("state.db");
         assert!(!copy.is_symlink() && written.is_symlink());
         assert_eq!(fs::read_to_string(copy).unwrap(), "main.py");
     }
@@ -558,15 +564,18 @@ mod tests {
         let mut spec = spec("shop.db.1.1", &["true"]);
         for target in ["/data", "../data", "a/../../b", ""] {
             spec.service.mounts = vec![volume(target)];
-            let error = prepare(directory.path(), &directory.path().join("v"), &spec).unwrap_err();
-            assert!(matches!(error, TaskCause::Settings { .. }), "{target}: {error}");
+            let error =
+                populate_working_directory(directory.path(), &directory.path().join("v"), &spec)
+                    .unwrap_err();
+            assert!(matches!(error, TaskErrorCause::Settings { .. }), "{target}: {error}");
         }
         // The task could turn `data/sub` into a symlink, which root would then follow.
         spec.service.mounts = vec![volume("data"), volume("data/sub/cache")];
-        prepare(directory.path(), &directory.path().join("v"), &spec).unwrap_err();
+        populate_working_directory(directory.path(), &directory.path().join("v"), &spec)
+            .unwrap_err();
         assert!(!directory.path().join("v/shop_db/sub").exists());
         let source = MountSource::HostPath { path: "/etc/hosts".to_owned() };
         spec.service.mounts = vec![mount("/etc/hosts", source)];
-        prepare(directory.path(), directory.path(), &spec).unwrap();
+        populate_working_directory(directory.path(), directory.path(), &spec).unwrap();
     }
 }

@@ -79,7 +79,7 @@ impl LogCopier {
         }
     }
 
-    pub(super) fn note(&mut self, text: &str) {
+    pub(super) fn append_stderr_line(&mut self, text: &str) {
         append(&mut self.log, LogStream::Stderr, text.as_bytes());
     }
 }
@@ -140,7 +140,7 @@ struct LogReader {
 
 /// Streams the lines of a log that has the format of a task's log but never finishes, such as a gateway's
 /// access log.
-pub fn read_log(directory: PathBuf, query: LogQuery) -> mpsc::Receiver<LogLine> {
+pub fn stream_endless_log(directory: PathBuf, query: LogQuery) -> mpsc::Receiver<LogLine> {
     let (sender, receiver) = mpsc::channel(LOG_QUEUE);
     spawn(async move {
         if let Err(error) = send_until(&directory, query, &sender, || false).await {

@@ -63,7 +63,7 @@ fn find(home: &Path, name: &Name) -> io::Result<PathBuf> {
 }
 
 /// Returns the command line that runs `argv` through the plug-in `name`, and adapts the task's `environment`.
-pub(super) fn wrap(
+pub(super) fn wrap_command_line(
     directory: &TaskDirectory,
     spec: &TaskSpec,
     name: &Name,
@@ -75,7 +75,8 @@ pub(super) fn wrap(
         PluginAction::Run => "run",
         PluginAction::Exec => "exec",
     };
-    let mut wrapped = vec![find(directory.home(), name)?.display().to_string(), action.to_owned()];
+    let mut wrapped =
+        vec![find(directory.member_home(), name)?.display().to_string(), action.to_owned()];
 
     // With `PATH: node_modules/.bin`, the task could plant a binary that the plug-in runs outside its sandbox.
     let loader_settings: Vec<String> = environment
@@ -125,14 +126,14 @@ fn reject_links(source: &Path, home: &Path) -> io::Result<()> {
 /// Returns the value of `RAPTOR_MOUNTS`: one line of `ro PATH` or `rw PATH` for each path that the task needs.
 fn mount_list(directory: &TaskDirectory, spec: &TaskSpec) -> io::Result<String> {
     // The links in the working directory lead to the same paths, but the task can replace those links.
-    let volumes = directory.home().join("volumes");
+    let volumes = directory.member_home().join("volumes");
     let mut mounts = String::new();
     for mount in spec.service.mounts.iter().filter(|mount| !is_copied(spec, mount)) {
         let Some(source) = mount_source(&volumes, spec, mount).map_err(io::Error::other)? else {
             continue;
         };
         if mount.volume().is_none() {
-            reject_links(&source, directory.home())?;
+            reject_links(&source, directory.member_home())?;
         }
         let source = source.display().to_string();
         if source.contains('\n') {

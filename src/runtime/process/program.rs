@@ -16,7 +16,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
-use crate::process::directory::{ProcessIdentity, TaskDirectory, secret_variables};
+use crate::process::directory::{ProcessIdentity, TaskDirectory, read_secret_variables};
 use crate::process::plugin::{self, PluginAction};
 use crate::process::user::{User, holds_as_self_or_user, run_as};
 
@@ -41,7 +41,7 @@ pub(super) struct MainProcess {
 }
 
 /// Returns the environment variables of a task, apart from those that it inherits from the agent.
-pub(super) fn environment(
+pub(super) fn task_environment(
     directory: &TaskDirectory,
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
@@ -59,7 +59,7 @@ pub(super) fn environment(
     let given = spec.environment.iter();
     variables
         .extend(given.map(|(name, value)| (name.clone(), substitute_ports(value, spec, ports))));
-    variables.extend(secret_variables(spec)?);
+    variables.extend(read_secret_variables(spec)?);
     variables.insert(TASK_VARIABLE.to_owned(), directory.path().display().to_string());
     Ok(variables)
 }
@@ -87,7 +87,7 @@ fn substitute_ports(text: &str, spec: &TaskSpec, ports: &BTreeMap<u16, u16>) -> 
 
 /// Builds a command that runs `argv` in the task's working directory and environment. The caller must spawn it
 /// as `user`.
-pub(super) fn command(
+pub(super) fn build_task_command(
     directory: &TaskDirectory,
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
@@ -97,9 +97,9 @@ pub(super) fn command(
 ) -> io::Result<std::process::Command> {
     let mut argv: Vec<String> =
         argv.iter().map(|word| substitute_ports(word, spec, ports)).collect();
-    let mut environment = environment(directory, spec, ports)?;
+    let mut environment = task_environment(directory, spec, ports)?;
     if let Some(name) = &spec.service.plugin {
-        argv = plugin::wrap(directory, spec, name, action, argv, &mut environment)?;
+        argv = plugin::wrap_command_line(directory, spec, name, action, argv, &mut environment)?;
     }
 
     let (program, arguments) = argv
@@ -109,10 +109,10 @@ pub(super) fn command(
     let inherited = INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
     command.args(arguments).env_clear().envs(inherited);
     if let Some(User { name, home, .. }) = user {
-        let home = if home.is_dir() { home.clone() } else { directory.work() };
+        let home = if home.is_dir() { home.clone() } else { directory.working_directory() };
         command.env("HOME", home).env("USER", name).env("LOGNAME", name).env_remove("TMPDIR");
     }
-    command.envs(environment).current_dir(directory.work());
+    command.envs(environment).current_dir(directory.working_directory());
     Ok(command)
 }
 
@@ -144,14 +144,14 @@ impl MainProcess {
     ) -> io::Result<Self> {
         let user = User::of(&spec.service)?;
         directory.check_volumes(spec)?;
-        directory.copy_files(spec)?;
+        directory.replace_links_with_copies(spec)?;
         if let Some(user) = &user {
             user.grant_access(directory, spec)?;
         }
 
         let words = spec.service.entrypoint.iter().chain(&spec.service.command);
         let argv: Vec<String> = words.flatten().cloned().collect();
-        let mut command = Command::from(command(
+        let mut command = Command::from(build_task_command(
             directory,
             spec,
             ports,
@@ -270,7 +270,7 @@ fn output(directory: &TaskDirectory, name: &str) -> io::Result<File> {
 }
 
 fn belongs_to_task(pid: i32, directory: &TaskDirectory) -> bool {
-    process::variable(pid, TASK_VARIABLE).is_some_and(|value| value == directory.path())
+    process::environment_variable(pid, TASK_VARIABLE).is_some_and(|value| value == directory.path())
 }
 
 pub(super) async fn wait_for_exit(pid: i32, start_ticks: u64) {
@@ -348,10 +348,11 @@ mod tests {
         let ports = BTreeMap::from([(80, 40_001), (8080, 40_002)]);
         let directory = TaskDirectory::new("/tasks/x");
         let argv = spec.service.command.clone().unwrap();
-        let command = command(&directory, &spec, &ports, None, PluginAction::Run, &argv).unwrap();
+        let command =
+            build_task_command(&directory, &spec, &ports, None, PluginAction::Run, &argv).unwrap();
         let arguments: Vec<_> = command.get_args().collect();
         assert_eq!(arguments, ["--listen=:40002,:40002,:40001"]);
-        let variables = environment(&directory, &spec, &ports).unwrap();
+        let variables = task_environment(&directory, &spec, &ports).unwrap();
         assert_eq!(variables["PORT"], "40002");
         assert_eq!(variables["PORT_80"], "40001");
         assert_eq!(variables["URL"], "http://localhost:40002");
@@ -376,10 +377,10 @@ mod tests {
                 .unwrap();
         let ports = BTreeMap::from([(80, 40_001)]);
         assert!(directory.awaits_secrets());
-        assert!(environment(&directory, &spec, &ports).is_err());
+        assert!(task_environment(&directory, &spec, &ports).is_err());
 
         std::fs::write(file, r#"{"TOKEN": "a$PORT"}"#).unwrap();
         assert!(!directory.awaits_secrets());
-        assert_eq!(environment(&directory, &spec, &ports).unwrap()["TOKEN"], "a$PORT");
+        assert_eq!(task_environment(&directory, &spec, &ports).unwrap()["TOKEN"], "a$PORT");
     }
 }

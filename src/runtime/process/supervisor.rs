@@ -17,13 +17,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::oom::OomWatch;
-use crate::process::checks::{self, Change, Checks};
+use crate::process::checks::{self, CheckUpdate, Checks};
 use crate::process::directory::{ProcessState, TaskDirectory, notify_agent};
 use crate::process::logs::LogCopier;
 use crate::process::program::{MainProcess, kill_strays, parse_signal};
 use crate::process::user::User;
 use crate::restart::RestartCounter;
-use crate::{EXIT_KILLED, NO_LEASE, STOP_GRACE};
+use crate::{DEFAULT_STOP_GRACE, EXIT_KILLED, NO_LEASE_EXIT_REASON};
 
 /// How often to check whether the task's directory has been deleted, which means that its machine was destroyed.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -59,7 +59,7 @@ async fn run(directory: TaskDirectory) -> io::Result<()> {
         signal(SignalKind::user_defined2())?,
     ];
 
-    let Some(_lock) = directory.lock()? else { return Ok(()) };
+    let Some(_lock) = directory.try_lock_supervisor()? else { return Ok(()) };
     let spec = directory.spec()?;
     let state = directory.state();
     if state.is_final() {
@@ -75,7 +75,7 @@ async fn run(directory: TaskDirectory) -> io::Result<()> {
     };
     copier.finish();
     if let TaskPhase::Exited { exit: TaskExit { reason: Some(reason), .. } } = &phase {
-        copier.note(reason);
+        copier.append_stderr_line(reason);
     }
     // Write the final state last, so that a reader who sees it also finds the complete log.
     supervisor.state.phase = phase;
@@ -128,7 +128,9 @@ impl Supervisor {
                 },
             };
             let policy = &self.spec.service.restart;
-            let Some(pause) = self.restarts.next(policy, exit.code, started.elapsed()) else {
+            let Some(pause) =
+                self.restarts.record_exit_and_backoff(policy, exit.code, started.elapsed())
+            else {
                 return TaskPhase::Exited { exit };
             };
             self.state.phase = TaskPhase::Restarting { exit: exit.clone() };
@@ -153,7 +155,7 @@ impl Supervisor {
         // Without an exit code, the task would be reported as unable to start.
         let exit = TaskExit {
             code: Some(EXIT_KILLED),
-            reason: Some(NO_LEASE.to_owned()),
+            reason: Some(NO_LEASE_EXIT_REASON.to_owned()),
             at: Some(now()),
             ..TaskExit::default()
         };
@@ -232,7 +234,7 @@ impl Supervisor {
         let ports = checks::assign_ports(&checks::declared_ports(service), &self.state.ports)?;
         // Record the expected addresses. The checks later replace them by the actual ones.
         let expected = ports.iter().map(|(target, given)| {
-            let port = if service.takes_any_port() { *given } else { *target };
+            let port = if service.uses_assigned_port() { *given } else { *target };
             (*target, SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
         });
         self.state.addresses = expected.collect();
@@ -274,15 +276,15 @@ impl Supervisor {
                 () = &mut checks => {}
                 Some(change) = changes.recv() => {
                     match change {
-                        Change::Health(health) => self.state.health = health,
-                        Change::Address(target, address) => {
+                        CheckUpdate::Health(health) => self.state.health = health,
+                        CheckUpdate::Address(target, address) => {
                             self.state.addresses.insert(target, address);
                         }
                     }
                     self.save();
                 }
                 _ = removal_checks.tick() => {
-                    oom.record(oom_kills());
+                    oom.record_kill_count(oom_kills());
                     if !self.directory.exists() {
                         return RunOutcome::Stopped(self.stop(program, terminate).await);
                     }
@@ -296,7 +298,8 @@ impl Supervisor {
     async fn stop(&mut self, mut program: MainProcess, terminate: &mut Terminate) -> TaskExit {
         let grace = || {
             let request = self.directory.stop_request();
-            let default = self.spec.service.stop_grace_ms.map_or(STOP_GRACE, Duration::from_millis);
+            let default =
+                self.spec.service.stop_grace_ms.map_or(DEFAULT_STOP_GRACE, Duration::from_millis);
             request.map_or(default, |request| Duration::from_millis(request.grace_ms))
         };
         let mut deadline = Instant::now() + grace();

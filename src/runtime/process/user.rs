@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use raptor_model::TaskSpec;
 use raptor_model::service::{Mount, ServiceSpec};
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use raptor_sys::files::outermost_home;
-use raptor_sys::os::{O_PATH, allow_search, fchown, set_thread_user};
-use raptor_sys::untrusted_files::path_of;
+use raptor_sys::os::{O_PATH, fchown, grant_traverse_acl, set_thread_user};
+use raptor_sys::untrusted_files::proc_fd_path;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Gid, Uid, getegid, geteuid};
 
@@ -106,7 +106,7 @@ impl User {
             self.take_secrets(secrets, &spec.service)?;
         }
 
-        let lock_handle = File::open(directory.work())?;
+        let lock_handle = File::open(directory.working_directory())?;
         if lock_handle.metadata()?.uid() == 0 {
             lock_handle.lock()?;
         }
@@ -114,7 +114,7 @@ impl User {
             return Ok(());
         }
 
-        let home = directory.home();
+        let home = directory.member_home();
         let volumes = home.join("volumes");
         let mut paths_to_reach = vec![directory.path().to_owned()];
         if spec.service.plugin.is_some() {
@@ -145,7 +145,7 @@ impl User {
             }
         }
 
-        if run_as(Some(self), || directory.work().metadata()).is_err() {
+        if run_as(Some(self), || directory.working_directory().metadata()).is_err() {
             return Err(self.error(
                 outermost,
                 "a parent directory is not accessible; move raptor's home directory, or",
@@ -159,7 +159,7 @@ impl User {
         for name in ["stdout", "stderr"] {
             lchown(directory.path().join(name), Some(self.uid), Some(self.gid))?;
         }
-        self.take_ownership(&directory.work())
+        self.take_ownership(&directory.working_directory())
     }
 
     /// Fails if this user cannot enter `volume`. Its owner is not changed, because another service may depend
@@ -173,7 +173,7 @@ impl User {
         Err(io::Error::other(format!(
             "the user {name} cannot enter a volume of the user {owner}; set `user: \"{owner}\"`, or run \
              `chown -R {uid}:{gid} {}` on its member",
-            hint_argument(volume.display())
+            quote_for_hint(volume.display())
         )))
     }
 
@@ -205,7 +205,7 @@ impl User {
             return Ok(());
         }
         file.lock()?;
-        allow_search(&file, Uid::from_raw(self.uid))
+        grant_traverse_acl(&file, Uid::from_raw(self.uid))
             .map_err(|error| self.error(directory, &format!("{error}; mount it with ACLs, or")))
     }
 
@@ -228,7 +228,7 @@ impl User {
             return Ok(());
         }
         if found.is_dir() {
-            for entry in fs::read_dir(path_of(&handle))? {
+            for entry in fs::read_dir(proc_fd_path(&handle))? {
                 self.take_ownership(&entry?.path())?;
             }
         }

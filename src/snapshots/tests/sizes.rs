@@ -8,7 +8,7 @@ use rustic_core::CheckOptions;
 
 use super::*;
 use crate::capture::WATCHED_FILES_MIN;
-use crate::listing::{FileStamp, plain_node};
+use crate::listing::{FileStamp, file_or_directory_node};
 use crate::shadow::ShadowLocations;
 
 impl Fixture {
@@ -29,7 +29,7 @@ impl Fixture {
 
     fn check_repository(&self) {
         let options = CheckOptions::default().read_data(true);
-        self.repository().with(|repository| Ok(repository.check(options)?.is_ok()?)).unwrap();
+        self.repository().with_open(|repository| Ok(repository.check(options)?.is_ok()?)).unwrap();
     }
 }
 
@@ -43,7 +43,7 @@ fn volume_that_does_not_fit_is_not_sent_and_the_other_is_copied() {
     let taken = fixture.take_request(&request).unwrap();
     let reason = &taken.left_out["media"];
     assert!(
-        matches!(reason, LeftOut::DoesNotFit { needed_bytes: 1_000_000..1_010_000, .. }),
+        matches!(reason, OmissionReason::DoesNotFit { needed_bytes: 1_000_000..1_010_000, .. }),
         "{reason}"
     );
     assert_eq!(taken.snapshot.unwrap().volumes.keys().collect::<Vec<_>>(), ["db"]);
@@ -64,13 +64,13 @@ fn volume_that_outlasts_the_pause_does_not_stop_the_other() {
     let mut request = fixture.request_with_media(u64::MAX);
     let write_table = || drop(fixture.write("table", vec![1; 128 << 20]));
     let take_too_slowly = |request: &SnapshotRequest| {
-        let mut writers = FakeWriters { pause: Pause::Expired, ..fake_writers(write_table) };
+        let mut writers = FakeWriters { pause: PauseOutcome::Expired, ..fake_writers(write_table) };
         take_snapshot(&fixture.repository(), request, &mut fixture.write_until_paused(&mut writers))
     };
 
     request.may_leave_out_slowest = true;
     let taken = take_too_slowly(&request).unwrap();
-    assert!(matches!(taken.left_out["db"], LeftOut::PauseTooShort { .. }));
+    assert!(matches!(taken.left_out["db"], OmissionReason::PauseTooShort { .. }));
     assert_eq!(taken.snapshot.unwrap().volumes.keys().collect::<Vec<_>>(), ["media"]);
 
     request.may_leave_out_slowest = false;
@@ -96,7 +96,7 @@ fn volume_that_cannot_be_read_does_not_stop_the_other() {
     request.sources[1].directory = fixture.write("no-directory", "");
 
     let taken = fixture.take_request(&request).unwrap();
-    assert!(matches!(taken.left_out["media"], LeftOut::Failed { .. }));
+    assert!(matches!(taken.left_out["media"], OmissionReason::Failed { .. }));
     assert!(taken.snapshot.unwrap().volumes.contains_key("db"));
 }
 
@@ -108,7 +108,7 @@ fn paths_that_are_too_long_or_deep_are_skipped_and_named() {
         fixture.write("table", "rows");
 
         let taken = fixture.take_request(&fixture.request()).unwrap();
-        assert!(matches!(taken.left_out["db"], LeftOut::Incomplete { .. }));
+        assert!(matches!(taken.left_out["db"], OmissionReason::Incomplete { .. }));
         assert!(taken.snapshot.as_ref().unwrap().volumes["db"].is_incomplete);
         assert!(fixture.unpack(&taken.snapshot.unwrap()).join("table").exists());
     }
@@ -147,7 +147,7 @@ fn holes_of_a_busy_file_are_not_counted_read_or_filled() {
 
     fixture
         .repository()
-        .unpack_over(Some(&first.id), &second.id, "db", &copy, Privileges::Keep)
+        .unpack_over(Some(&first.id), &second.id, "db", &copy, PrivilegePolicy::Keep)
         .unwrap();
     let restored = File::open(copy.join("disk")).unwrap();
     for (offset, expected) in [(LENGTH / 2, [0; 3]), (LENGTH / 3, *b"new")] {
@@ -163,8 +163,9 @@ fn holes_of_a_busy_file_are_not_counted_read_or_filled() {
 #[test]
 fn shadow_and_content_hash_do_not_depend_on_where_the_holes_are() {
     let fixture = Fixture::new();
-    let request = SnapshotRequest { consistency: Consistency::Stopped, ..fixture.request() };
-    let mut shadow = ShadowLocations::new(&request.scratch, "db", &fixture.volume).open().unwrap();
+    let request = SnapshotRequest { consistency: ConsistencyMethod::Stopped, ..fixture.request() };
+    let mut shadow =
+        ShadowLocations::new(&request.scratch, "db", &fixture.volume).create_shadow().unwrap();
     let path = fixture.volume.join("file");
 
     for round in 0..12 {
@@ -177,8 +178,8 @@ fn shadow_and_content_hash_do_not_depend_on_where_the_holes_are() {
         file.set_len(length).unwrap();
         let content = fs::read(&path).unwrap();
 
-        shadow.copy(&path, &File::open(&path).unwrap(), length).unwrap();
-        assert!(fs::read(shadow.file(&path)).unwrap() == content, "round {round}");
+        shadow.update_copy(&path, &File::open(&path).unwrap(), length).unwrap();
+        assert!(fs::read(shadow.path_of_copy(&path)).unwrap() == content, "round {round}");
 
         let sparse = fixture.take_request(&request).unwrap().snapshot.unwrap();
         assert_eq!(tree(&fixture.unpack(&sparse)), tree(&fixture.volume));
@@ -212,7 +213,7 @@ fn hard_link_is_read_again_after_its_device_is_renumbered() {
     let file = File::open(&path).unwrap();
     let present = FileStamp::from(&rustix::fs::fstat(&file).unwrap()).fingerprint();
 
-    let mut stored = plain_node(&path, &file).unwrap();
+    let mut stored = file_or_directory_node(&path, &file).unwrap();
     assert_eq!(FileStamp::from(&stored).fingerprint(), present);
 
     stored.meta.device_id += 1;
@@ -230,8 +231,9 @@ fn shadow_is_on_the_disk_with_more_free_space() {
 
     let place = |home: &Path, volume: PathBuf| {
         fs::create_dir_all(&volume).unwrap();
-        let shadow = ShadowLocations::new(&home.join("scratch"), "db", &volume).open().unwrap();
-        shadow.file(Path::new("db/table"))
+        let shadow =
+            ShadowLocations::new(&home.join("scratch"), "db", &volume).create_shadow().unwrap();
+        shadow.path_of_copy(Path::new("db/table"))
     };
     let beside = place(small, large.join("db/_data"));
     assert!(beside.starts_with(large.join("db")));
@@ -287,7 +289,7 @@ impl<F: FnMut()> Writers for KnownProcess<F> {
         Some([self.pid.cast_signed()].into())
     }
 
-    fn resume(&mut self) -> Result<Pause, SnapshotError> {
+    fn resume(&mut self) -> Result<PauseOutcome, SnapshotError> {
         self.program.resume()
     }
 }

@@ -12,10 +12,10 @@ use serde_json::json;
 use super::{Fixture, Forged};
 use crate::files::id_of;
 use crate::untrusted::RewriteTarget;
-use crate::{FileKind, LocalRepository, Privileges, RepositoryFiles as _, SnapshotError};
+use crate::{FileKind, LocalRepository, PrivilegePolicy, RepositoryFiles as _, SnapshotError};
 
 fn forge(fixture: &Fixture, nodes: Vec<(&'static str, Node)>) -> SnapshotFile {
-    let forged = fixture.repository().with(|repository| {
+    let forged = fixture.repository().with_open(|repository| {
         let options = BackupOptions::default();
         let repository = repository.to_indexed_ids()?;
         Ok(repository.archive(
@@ -44,7 +44,7 @@ fn snapshot_of_a_worker_brings_no_setuid_program_and_no_device() {
 
     let copy = &fixture.volume;
     let warnings =
-        fixture.repository().unpack_over(None, &id, "db", copy, Privileges::Drop).unwrap();
+        fixture.repository().unpack_over(None, &id, "db", copy, PrivilegePolicy::Drop).unwrap();
 
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(!copy.join("disk").exists());
@@ -60,7 +60,7 @@ fn forged_index_cannot_change_an_earlier_snapshot() {
 
     // Rewrite the index, so that the honest snapshot's tree leads to the forged tree.
     let files = &fixture.link.directory;
-    let rewritten = fixture.repository().with(|repository| {
+    let rewritten = fixture.repository().with_open(|repository| {
         let key = repository.key();
         let key = [&key.encrypt[..], &key.mac.k[..], &key.mac.r[..]].concat();
         let cipher = Aes256CtrPoly1305Aes::new(key.as_slice().into());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use super::{Fixture, PASSWORD};
-use crate::packs::Packs;
+use crate::packs::PackStore;
 use crate::{FileKind, LocalRepository, RepositoryFiles as _, SnapshotError};
 
 const EMPTY_TREE: &[u8] = b"{\"nodes\":[\n]}\n";
@@ -17,8 +17,8 @@ fn rekey(fixture: &Fixture, id: &str) -> Result<BTreeMap<String, String>, Snapsh
 /// Adds a chunk with an index file of its own.
 fn add_chunk(fixture: &Fixture, content: &[u8]) {
     let snapshot_repository = fixture.repository();
-    let added = snapshot_repository.with(|repository| {
-        let mut packs = Packs::open(&repository, snapshot_repository.backend())?;
+    let added = snapshot_repository.with_open(|repository| {
+        let mut packs = PackStore::open(&repository, snapshot_repository.backend())?;
         packs.add_chunk(content)?;
         packs.flush()
     });

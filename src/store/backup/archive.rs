@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
 use crate::backup::ArchiveError;
-use crate::secrets::{AgeIdentity, AgeRecipient, BackupMacKey, PROOF_SIZE, SealError, age};
+use crate::secrets::{AgeIdentity, AgeRecipient, BackupMacKey, MAC_SIZE, SealError, age};
 
 const MAGIC: &[u8; 8] = b"raptBKUP";
 const VERSION: u32 = 4;
@@ -99,7 +99,7 @@ impl Archive {
         let hash = Sha256::digest(&bytes);
         let content = serde_json::to_vec(&self.content).map_err(unreadable)?;
         let proven = [hash.as_slice(), &content].concat();
-        let proof = proof.map_or([0; PROOF_SIZE], |key| key.prove(&proven));
+        let proof = proof.map_or([0; MAC_SIZE], |key| key.compute_mac(&proven));
         let text = [hash.as_slice(), &proof, &content].concat();
 
         bytes.extend(age::seal(&text, recipients, seed).map_err(ArchiveError::Seal)?);
@@ -125,8 +125,8 @@ impl Archive {
             return Err(ArchiveError::Altered);
         }
 
-        let (proof, content) = content.split_at_checked(PROOF_SIZE).ok_or(ArchiveError::Altered)?;
-        let is_proven = BackupMacKey::of(key).proves(&[hash, content].concat(), proof);
+        let (proof, content) = content.split_at_checked(MAC_SIZE).ok_or(ArchiveError::Altered)?;
+        let is_proven = BackupMacKey::of(key).verify_mac(&[hash, content].concat(), proof);
 
         let content: ArchiveContent = serde_json::from_slice(content)
             .map_err(|error| ArchiveError::Content(error.to_string()))?;

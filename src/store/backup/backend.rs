@@ -137,7 +137,7 @@ impl Credentials {
     }
 
     /// Returns the user and the password, if the credentials have the form `USER:PASSWORD`.
-    pub(super) fn pair(&self) -> Option<(&str, &str)> {
+    pub(super) fn user_and_password(&self) -> Option<(&str, &str)> {
         self.0.split_once(':')
     }
 

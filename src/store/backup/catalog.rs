@@ -65,13 +65,13 @@ pub struct FoundArchive {
 ///
 /// Fails if the target is unreachable, rejects a write or returns different bytes, or if a newer version of raptor
 /// wrote its index. A new archive that could not be added to the index is deleted again.
-pub async fn write(
+pub async fn upload_archive_and_prune(
     target: &BackupLocation,
     head: &ArchiveHeader,
     archive: &[u8],
     keep: u32,
 ) -> Result<BackupReceipt, BackupTargetError> {
-    let name = target.file.clone().unwrap_or_else(|| name_of(head));
+    let name = target.file.clone().unwrap_or_else(|| archive_file_name(head));
     let receipt =
         |removed, left| BackupReceipt { name: name.clone(), bytes: archive.len(), removed, left };
     if target.file.is_some() {
@@ -82,7 +82,7 @@ pub async fn write(
     // Read the index first, so that nothing is changed if the index has an unknown format.
     let mut index = ArchiveIndex::read(target, None).await?;
     let keep = usize::try_from(keep.max(1)).unwrap_or(usize::MAX);
-    let surplus = index.add(ArchiveEntry::new(name.clone(), head), keep);
+    let surplus = index.add_and_prune(ArchiveEntry::new(name.clone(), head), keep);
 
     let upload = async {
         put_verified(target, &name, archive).await?;
@@ -97,7 +97,7 @@ pub async fn write(
 
     let deletion = delete_archives(target, surplus).await;
     if !deletion.remaining.is_empty() {
-        index.restore(deletion.remaining);
+        index.reinsert(deletion.remaining);
         index.write(target).await?;
     }
     Ok(receipt(deletion.removed, deletion.error))
@@ -120,7 +120,7 @@ async fn put_verified(
 
 /// The result of [`delete_archives`].
 #[derive(Default)]
-struct Deletion {
+struct ArchiveDeletionResult {
     /// The names of the archives that were deleted.
     removed: Vec<String>,
     /// The archives that still exist.
@@ -130,8 +130,11 @@ struct Deletion {
 }
 
 /// Deletes the `surplus` archives, oldest first, and stops at the first failure.
-async fn delete_archives(target: &BackupLocation, surplus: Vec<ArchiveEntry>) -> Deletion {
-    let mut deletion = Deletion::default();
+async fn delete_archives(
+    target: &BackupLocation,
+    surplus: Vec<ArchiveEntry>,
+) -> ArchiveDeletionResult {
+    let mut deletion = ArchiveDeletionResult::default();
     for entry in surplus.into_iter().rev() {
         // If one archive cannot be deleted, the others probably cannot either.
         if deletion.error.is_none() {
@@ -155,7 +158,7 @@ async fn delete_archives(target: &BackupLocation, surplus: Vec<ArchiveEntry>) ->
 ///
 /// Fails if the target cannot be read, if it has no such archive, or if it has archives of several clusters and
 /// none of those clusters was restored from all the others.
-pub async fn read(
+pub async fn download_archive(
     target: &BackupLocation,
     cluster: Option<&Name>,
 ) -> Result<FoundArchive, BackupTargetError> {
@@ -167,13 +170,15 @@ pub async fn read(
         name.clone()
     } else {
         let index = ArchiveIndex::read(target, cluster).await?;
-        let candidates = choose(&index.archives, cluster).map_err(|several| {
-            let title = |entry: &&ArchiveEntry| format!("{} ({})", entry.name, entry.cluster_id);
-            let titles: Vec<String> = several.iter().map(title).collect();
-            let count = titles.len();
-            let latest = titles.join(", ");
-            fail(format!("it has backups of {count} clusters; name one: {latest}"))
-        })?;
+        let candidates =
+            choose_cluster_to_restore(&index.archives, cluster).map_err(|several| {
+                let title =
+                    |entry: &&ArchiveEntry| format!("{} ({})", entry.name, entry.cluster_id);
+                let titles: Vec<String> = several.iter().map(title).collect();
+                let count = titles.len();
+                let latest = titles.join(", ");
+                fail(format!("it has backups of {count} clusters; name one: {latest}"))
+            })?;
 
         let mut names = candidates.archives.into_iter().map(|entry| entry.name.clone());
         let latest = names.next().ok_or_else(|| fail("there is no backup".to_owned()))?;
@@ -275,7 +280,7 @@ impl ArchiveIndex {
     }
 
     /// Adds an archive to the index. Removes and returns the same cluster's archives beyond the newest `keep`.
-    pub(super) fn add(&mut self, entry: ArchiveEntry, keep: usize) -> Vec<ArchiveEntry> {
+    pub(super) fn add_and_prune(&mut self, entry: ArchiveEntry, keep: usize) -> Vec<ArchiveEntry> {
         let cluster_id = entry.cluster_id;
         self.archives.retain(|known| known.name != entry.name);
         self.archives.push(entry);
@@ -296,7 +301,7 @@ impl ArchiveIndex {
     }
 
     /// Adds archives back to the index after they could not be deleted.
-    pub(super) fn restore(&mut self, entries: Vec<ArchiveEntry>) {
+    pub(super) fn reinsert(&mut self, entries: Vec<ArchiveEntry>) {
         self.archives.extend(entries);
         self.sort();
     }
@@ -313,7 +318,7 @@ impl ArchiveIndex {
 /// The chosen cluster is the one that was restored from the backups of all the others. It has replaced them, even
 /// if they kept running. If there is no such cluster, the error has the newest archive of each, so that the user
 /// can choose.
-pub(super) fn choose<'e>(
+pub(super) fn choose_cluster_to_restore<'e>(
     archives: &'e [ArchiveEntry],
     cluster: Option<&Name>,
 ) -> Result<RestoreCandidates<'e>, Vec<&'e ArchiveEntry>> {
@@ -361,7 +366,7 @@ async fn search_archives(
 
     let entries = names.into_iter().map(|name| async move {
         let head = ArchiveHeader::read(&target.backend.get(&name).await.ok()??).ok()?;
-        if name != name_of(&head) {
+        if name != archive_file_name(&head) {
             return None;
         }
         Some(ArchiveEntry::new(name, &head)).filter(|entry| entry.is_of(cluster))
@@ -389,7 +394,7 @@ fn time_in(name: &str) -> &str {
 }
 
 /// Returns the file name for an archive with this header, such as `default-20261121T180000.123Z.raptor`.
-pub(super) fn name_of(head: &ArchiveHeader) -> String {
+pub(super) fn archive_file_name(head: &ArchiveHeader) -> String {
     let time: String = head
         .created_at
         .to_string()
@@ -426,9 +431,9 @@ mod tests {
     fn cluster_deletes_only_its_own_old_backups() {
         let mut index = index(vec![entry(1, 1, &[]), entry(1, 2, &[])]);
         for at in 3..9 {
-            assert!(index.add(entry(2, at, &[(1, 2)]), 6).is_empty());
+            assert!(index.add_and_prune(entry(2, at, &[(1, 2)]), 6).is_empty());
         }
-        let surplus = index.add(entry(2, 9, &[(1, 2)]), 3);
+        let surplus = index.add_and_prune(entry(2, 9, &[(1, 2)]), 3);
         assert_eq!(surplus.len(), 4);
         assert!(surplus.iter().all(|entry| entry.cluster_id == index.archives[0].cluster_id));
         assert_eq!(index.archives.len(), 5, "two of the first cluster, three of the second");
@@ -443,7 +448,7 @@ mod tests {
             };
             let both =
                 |choice: RestoreCandidates<'_>| (names(choice.archives), names(choice.passed_over));
-            choose(&archives, None).map(both).map_err(names)
+            choose_cluster_to_restore(&archives, None).map(both).map_err(names)
         };
         let names =
             |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();

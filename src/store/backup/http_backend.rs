@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use raptor_model::display::printable_prefix;
-use raptor_model::root_cause::innermost;
+use raptor_model::root_cause::innermost_message;
 use raptor_sys::http;
 use raptor_sys::secret_string::SecretString;
 use raptor_sys::sigv4::{self, SignableRequest};
@@ -55,31 +55,31 @@ impl HttpBackend {
             ));
         }
 
-        let builder = http::client(is_local).map_err(|error| reject(error.to_string()))?;
+        let builder = http::client_builder(is_local).map_err(|error| reject(error.to_string()))?;
         let builder = builder.read_timeout(READ_TIMEOUT);
         let http = builder.build().map_err(|error| reject(error.to_string()))?;
         Ok(Self { http, base, credentials })
     }
 
     /// Returns the target's address, for error messages.
-    pub(super) fn place(&self) -> &str {
+    pub(super) fn display_address(&self) -> &str {
         self.base.as_str()
     }
 
     pub(super) fn url(&self, name: &str) -> Result<Url, BackupTargetError> {
-        self.base.join(name).map_err(|error| self.fail(name, error.to_string()))
+        self.base.join(name).map_err(|error| self.target_error(name, error.to_string()))
     }
 
-    pub(super) fn fail(&self, step: &str, why: impl Into<String>) -> BackupTargetError {
-        BackupTargetError::new(self.place(), step, why)
+    pub(super) fn target_error(&self, step: &str, why: impl Into<String>) -> BackupTargetError {
+        BackupTargetError::new(self.display_address(), step, why)
     }
 
     /// Starts a request that carries the credentials, either for basic authentication or as a bearer token.
-    pub(super) fn request(&self, method: Method, url: Url) -> RequestBuilder {
+    pub(super) fn authenticated_request(&self, method: Method, url: Url) -> RequestBuilder {
         let builder = self.http.request(method, url);
         match &self.credentials {
             None => builder,
-            Some(credentials) => match credentials.pair() {
+            Some(credentials) => match credentials.user_and_password() {
                 Some((user, password)) => builder.basic_auth(user, Some(password)),
                 None => builder.bearer_auth(credentials.reveal()),
             },
@@ -93,7 +93,9 @@ impl HttpBackend {
         step: &str,
         request: RequestBuilder,
     ) -> Result<HttpResponse, BackupTargetError> {
-        let failed = |error: reqwest::Error| self.fail(step, innermost(&error.without_url()));
+        let failed = |error: reqwest::Error| {
+            self.target_error(step, innermost_message(&error.without_url()))
+        };
         let response = request.send().await.map_err(failed)?;
         let status = response.status();
         let body = self.body(step, response).await?;
@@ -104,12 +106,14 @@ impl HttpBackend {
         let mut body = Vec::new();
         loop {
             let chunk = response.chunk().await;
-            match chunk.map_err(|error| self.fail(step, innermost(&error.without_url())))? {
+            match chunk
+                .map_err(|error| self.target_error(step, innermost_message(&error.without_url())))?
+            {
                 None => return Ok(body),
                 Some(chunk) => body.extend_from_slice(&chunk),
             }
             if u64::try_from(body.len()).unwrap_or(u64::MAX) > ARCHIVE_SIZE_MAX {
-                return Err(self.fail(step, "the response is too large"));
+                return Err(self.target_error(step, "the response is too large"));
             }
         }
     }
@@ -132,7 +136,7 @@ impl HttpBackend {
         let message =
             printable_prefix(&String::from_utf8_lossy(&response.body), MESSAGE_LENGTH_MAX);
         let detail = if message.trim().is_empty() { String::new() } else { format!(": {message}") };
-        self.fail(step, format!("the server responded with {}{detail}", response.status))
+        self.target_error(step, format!("the server responded with {}{detail}", response.status))
     }
 }
 
@@ -172,8 +176,8 @@ impl WebDav {
             let mut url = place.clone();
             url.set_path(&path);
             let method = Method::from_bytes(b"MKCOL")
-                .map_err(|error| self.web.fail(step, error.to_string()))?;
-            self.web.send(step, self.web.request(method, url)).await?;
+                .map_err(|error| self.web.target_error(step, error.to_string()))?;
+            self.web.send(step, self.web.authenticated_request(method, url)).await?;
         }
         Ok(())
     }
@@ -183,7 +187,7 @@ impl WebDav {
 impl BackupBackend for WebDav {
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupTargetError> {
         let step = format!("read {name}");
-        let request = self.web.request(Method::GET, self.web.url(name)?);
+        let request = self.web.authenticated_request(Method::GET, self.web.url(name)?);
         let response = self.web.send(&step, request).await?;
         match response.status {
             status if status.is_success() => Ok(Some(response.body)),
@@ -195,7 +199,7 @@ impl BackupBackend for WebDav {
     async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupTargetError> {
         let step = format!("write {name}");
         let url = self.web.url(name)?;
-        let put = || self.web.request(Method::PUT, url.clone()).body(bytes.to_vec());
+        let put = || self.web.authenticated_request(Method::PUT, url.clone()).body(bytes.to_vec());
         let mut response = self.web.send(&step, put()).await?;
         let lacks_directory =
             [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&response.status);
@@ -211,16 +215,17 @@ impl BackupBackend for WebDav {
     async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let step = "list the backups";
         let method = if self.creates_directories { &b"PROPFIND"[..] } else { b"GET" };
-        let method =
-            Method::from_bytes(method).map_err(|error| self.web.fail(step, error.to_string()))?;
-        let request = self.web.request(method, self.web.url("./")?).header("depth", "1");
+        let method = Method::from_bytes(method)
+            .map_err(|error| self.web.target_error(step, error.to_string()))?;
+        let request =
+            self.web.authenticated_request(method, self.web.url("./")?).header("depth", "1");
         let response = self.web.send(step, request).await?;
         self.web.success_body(step, response)
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {
         let step = format!("remove {name}");
-        let request = self.web.request(Method::DELETE, self.web.url(name)?);
+        let request = self.web.authenticated_request(Method::DELETE, self.web.url(name)?);
         let response = self.web.send(&step, request).await?;
         match response.status {
             status if status.is_success() => Ok(()),
@@ -253,14 +258,16 @@ impl CouchDb {
     /// Fetches the current revision of a `CouchDB` document, which every change must include. Returns `None` if the
     /// document does not exist.
     async fn revision(&self, step: &str, name: &str) -> Result<Option<String>, BackupTargetError> {
-        let request = self.0.request(Method::GET, self.document(name, "")?);
+        let request = self.0.authenticated_request(Method::GET, self.document(name, "")?);
         let response = self.0.send(step, request).await?;
         match response.status {
             StatusCode::NOT_FOUND => Ok(None),
             status if status.is_success() => {
                 let document: Value = serde_json::from_slice(&response.body).unwrap_or_default();
                 let revision = document["_rev"].as_str().map(str::to_owned);
-                revision.map(Some).ok_or_else(|| self.0.fail(step, "the response has no revision"))
+                revision
+                    .map(Some)
+                    .ok_or_else(|| self.0.target_error(step, "the response has no revision"))
             }
             _ => Err(self.0.status_error(step, &response)),
         }
@@ -272,7 +279,7 @@ impl BackupBackend for CouchDb {
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupTargetError> {
         let step = format!("read {name}");
         let url = self.document(name, &format!("/{ATTACHMENT}"))?;
-        let response = self.0.send(&step, self.0.request(Method::GET, url)).await?;
+        let response = self.0.send(&step, self.0.authenticated_request(Method::GET, url)).await?;
         match response.status {
             status if status.is_success() => Ok(Some(response.body)),
             StatusCode::NOT_FOUND => Ok(None),
@@ -289,14 +296,15 @@ impl BackupBackend for CouchDb {
         if let Some(revision) = self.revision(&step, name).await? {
             document["_rev"] = revision.into();
         }
-        let request = self.0.request(Method::PUT, self.document(name, "")?).json(&document);
+        let request =
+            self.0.authenticated_request(Method::PUT, self.document(name, "")?).json(&document);
         let response = self.0.send(&step, request).await?;
         self.0.success_body(&step, response).map(drop)
     }
 
     async fn listing(&self) -> Result<Vec<u8>, BackupTargetError> {
         let step = "list the backups";
-        let request = self.0.request(Method::GET, self.0.url("_all_docs")?);
+        let request = self.0.authenticated_request(Method::GET, self.0.url("_all_docs")?);
         let response = self.0.send(step, request).await?;
         self.0.success_body(step, response)
     }
@@ -306,7 +314,8 @@ impl BackupBackend for CouchDb {
         let Some(revision) = self.revision(&step, name).await? else { return Ok(()) };
         let mut url = self.document(name, "")?;
         url.query_pairs_mut().append_pair("rev", &revision);
-        let response = self.0.send(&step, self.0.request(Method::DELETE, url)).await?;
+        let response =
+            self.0.send(&step, self.0.authenticated_request(Method::DELETE, url)).await?;
         let is_gone = response.status.is_success() || response.status == StatusCode::NOT_FOUND;
         if is_gone { Ok(()) } else { Err(self.0.status_error(&step, &response)) }
     }
@@ -440,8 +449,8 @@ impl S3 {
         body: &[u8],
     ) -> Result<HttpResponse, BackupTargetError> {
         let host = http::host_of(&url);
-        let date = sigv4::date(http::unix_seconds());
-        let hash = sigv4::hash(body);
+        let date = sigv4::format_amz_date(http::unix_seconds());
+        let hash = sigv4::payload_hash(body);
         let mut headers =
             vec![("host", host.as_str()), ("x-amz-content-sha256", &hash), ("x-amz-date", &date)];
         if let Some(token) = &self.credentials.session_token {
@@ -458,9 +467,9 @@ impl S3 {
             service: "s3",
             date: &date,
         };
-        let authorization = sigv4::authorization(&self.credentials, &signed);
+        let authorization = sigv4::authorization_header(&self.credentials, &signed);
 
-        let mut request = self.web.request(method, url.clone()).body(body.to_vec());
+        let mut request = self.web.authenticated_request(method, url.clone()).body(body.to_vec());
         for (name, value) in headers.iter().filter(|(name, _)| *name != "host") {
             request = request.header(*name, *value);
         }
@@ -506,9 +515,10 @@ impl BackupBackend for S3 {
             }
             url.set_query(Some(&format!("continuation-token={}&{query}", uri_encode(&token))));
         }
-        Err(self
-            .web
-            .fail(step, "the listing is too long; give the backups a directory of their own"))
+        Err(self.web.target_error(
+            step,
+            "the listing is too long; give the backups a directory of their own",
+        ))
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupTargetError> {

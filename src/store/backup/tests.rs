@@ -139,9 +139,9 @@ fn is_authorised(
                 service: "s3",
                 date,
             };
-            let expected = sigv4::authorization(&credentials, &signed);
+            let expected = sigv4::authorization_header(&credentials, &signed);
             header("authorization") == Some(expected.as_str())
-                && header("x-amz-content-sha256") == Some(sigv4::hash(body).as_str())
+                && header("x-amz-content-sha256") == Some(sigv4::payload_hash(body).as_str())
         }
     }
 }
@@ -253,21 +253,23 @@ async fn writes_keeps_and_finds(kind: Kind, address: &str, credentials: &str, pr
     let (server, state) = serve(kind).await;
     let address = address.replace("HOST", &server.to_string());
     let target = open(&address, credentials);
-    let empty = catalog::read(&target, None).await.unwrap_err();
+    let empty = catalog::download_archive(&target, None).await.unwrap_err();
     assert!(empty.to_string().contains("there is no backup"), "{empty}");
     for day in 1..=3 {
-        let written = catalog::write(&target, &head(day), &archive(day), 2).await.unwrap();
+        let written =
+            catalog::upload_archive_and_prune(&target, &head(day), &archive(day), 2).await.unwrap();
         assert_eq!(written.removed.len(), usize::from(day == 3), "{kind:?} {written:?}");
     }
-    let found = catalog::read(&target, None).await.unwrap();
+    let found = catalog::download_archive(&target, None).await.unwrap();
     assert_eq!((&found.bytes, found.older.len()), (&archive(3), 1));
     let one = open(&address.replacen("place", &format!("place/{}", found.name), 1), credentials);
-    assert_eq!(catalog::read(&one, None).await.unwrap().bytes, found.bytes);
+    assert_eq!(catalog::download_archive(&one, None).await.unwrap().bytes, found.bytes);
     let index = format!("{prefix}raptor.index.json");
     let known = state.lock().unwrap().files.insert(index.clone(), b"{\"vers".to_vec());
     assert!(known.is_some(), "{kind:?}: there is no {index}");
-    assert_eq!(catalog::read(&target, None).await.unwrap(), found, "{kind:?}");
-    let written = catalog::write(&target, &head(4), &archive(4), 2).await.unwrap();
+    assert_eq!(catalog::download_archive(&target, None).await.unwrap(), found, "{kind:?}");
+    let written =
+        catalog::upload_archive_and_prune(&target, &head(4), &archive(4), 2).await.unwrap();
     assert_eq!(written.removed.len(), 1, "{kind:?} {written:?}");
     let (files, invalid_requests) = {
         let state = state.lock().unwrap();
@@ -287,7 +289,7 @@ async fn writes_keeps_and_finds(kind: Kind, address: &str, credentials: &str, pr
     assert_eq!(target.backend.get(name).await.unwrap(), None, "{kind:?}");
     // Wrong credentials give no access.
     let closed = open(&address, "you:nothing more");
-    let refused = catalog::read(&closed, None).await.unwrap_err().to_string();
+    let refused = catalog::download_archive(&closed, None).await.unwrap_err().to_string();
     assert!(refused.contains("403 Forbidden") && !refused.contains("nothing"), "{refused}");
 }
 
@@ -320,7 +322,8 @@ async fn backup_fails_when_the_stored_file_differs_from_the_written_one() {
     let (server, state) = serve(Kind::Plain).await;
     state.lock().unwrap().corrupts_files = true;
     let target = open(&format!("http://{server}/place"), "me:pass:word");
-    let error = catalog::write(&target, &head(1), b"archive", 2).await.unwrap_err();
+    let error =
+        catalog::upload_archive_and_prune(&target, &head(1), b"archive", 2).await.unwrap_err();
     assert!(error.to_string().contains("the stored file differs from the written one"), "{error}");
     let left: Vec<String> = state.lock().unwrap().files.keys().cloned().collect();
     assert!(left.is_empty(), "a failed attempt left files: {left:?}");
@@ -332,12 +335,14 @@ async fn backup_succeeds_when_old_backups_cannot_be_deleted() {
     state.lock().unwrap().is_append_only = true;
     let target = open(&format!("http://{server}/place"), "me:pass:word");
     for day in 1..=3 {
-        let written = catalog::write(&target, &head(day), &archive(day), 1).await.unwrap();
+        let written =
+            catalog::upload_archive_and_prune(&target, &head(day), &archive(day), 1).await.unwrap();
         let left = written.left.map(|error| error.to_string()).unwrap_or_default();
         assert_eq!((written.removed.len(), left.contains("403")), (0, day > 1), "{left}");
     }
     state.lock().unwrap().is_append_only = false;
-    let written = catalog::write(&target, &head(4), &archive(4), 1).await.unwrap();
+    let written =
+        catalog::upload_archive_and_prune(&target, &head(4), &archive(4), 1).await.unwrap();
     assert_eq!((written.removed.len(), written.left), (3, None));
 }
 
@@ -348,7 +353,7 @@ async fn rebuilt_backup_index_ignores_files_that_a_user_added() {
         backend::open(directory.path().to_str().unwrap(), BackupTargetAccess::default()).unwrap();
     std::fs::write(directory.path().join("before-upgrade.raptor"), archive(1)).unwrap();
     for day in 2..=3 {
-        catalog::write(&target, &head(day), &archive(day), 1).await.unwrap();
+        catalog::upload_archive_and_prune(&target, &head(day), &archive(day), 1).await.unwrap();
         std::fs::write(directory.path().join("raptor.index.json"), "").unwrap();
     }
     assert!(directory.path().join("before-upgrade.raptor").exists());
@@ -365,19 +370,24 @@ async fn backups_are_found_when_the_index_does_not_list_them() {
     let target =
         backend::open(directory.path().to_str().unwrap(), BackupTargetAccess::default()).unwrap();
     for day in 1..=2 {
-        catalog::write(&target, &head(day), &archive(day), 5).await.unwrap();
+        catalog::upload_archive_and_prune(&target, &head(day), &archive(day), 5).await.unwrap();
     }
     let cluster: Name = "default".parse().unwrap();
-    let found = catalog::read(&target, None).await.unwrap();
+    let found = catalog::download_archive(&target, None).await.unwrap();
     let list = directory.path().join("raptor.index.json");
     let of_another = std::fs::read_to_string(&list).unwrap().replace("\"default\"", "\"other\"");
     for index in ["{\"version\":1,\"archives\":[]}", "{\"version\":1}", &of_another] {
         std::fs::write(&list, index).unwrap();
-        assert_eq!(catalog::read(&target, Some(&cluster)).await.unwrap(), found, "{index}");
+        assert_eq!(
+            catalog::download_archive(&target, Some(&cluster)).await.unwrap(),
+            found,
+            "{index}"
+        );
     }
     std::fs::write(&list, "{\"version\":1,\"archives\":[]}").unwrap();
-    assert_eq!(catalog::read(&target, None).await.unwrap(), found);
-    let written = catalog::write(&target, &head(3), &archive(3), 1).await.unwrap();
+    assert_eq!(catalog::download_archive(&target, None).await.unwrap(), found);
+    let written =
+        catalog::upload_archive_and_prune(&target, &head(3), &archive(3), 1).await.unwrap();
     assert_eq!(written.removed.len(), 2, "found archives count as well: {written:?}");
 }
 

@@ -27,7 +27,7 @@ fn own() -> ProtectedAddresses {
 }
 
 fn ban(list: &mut BanList, address: IpAddr, ttl: Duration, now: Timestamp) {
-    list.write((address, Origin::Person), ttl, "me", "", now);
+    list.set_entry((address, Origin::Person), ttl, "me", "", now);
 }
 
 /// Sends `to` the entries of `from` that it may lack, as agents do. Returns the number of entries sent.
@@ -56,13 +56,16 @@ fn protected_addresses_are_not_shut_out_although_they_are_listed() {
     ] {
         let address = address.parse().unwrap();
         ban(&mut list, address, HOUR, START);
-        assert!(list.protection(address, &own(), START).unwrap().contains(why), "{address}");
+        assert!(list.protection_reason(address, &own(), START).unwrap().contains(why), "{address}");
     }
     ban(&mut list, visitor(1), HOUR, START);
-    assert_eq!(list.enforced(&own(), START), BTreeMap::from([(visitor(1), START.after(HOUR))]));
+    assert_eq!(
+        list.addresses_to_block(&own(), START),
+        BTreeMap::from([(visitor(1), START.after(HOUR))])
+    );
     let mut later = own();
     later.members.insert(visitor(1), "c".parse().unwrap());
-    assert_eq!(list.enforced(&later, START), BTreeMap::new());
+    assert_eq!(list.addresses_to_block(&later, START), BTreeMap::new());
 }
 
 #[test]
@@ -73,20 +76,20 @@ fn last_login_protects_for_30_days_and_logins_alone_need_no_exchange() {
     list.record_login(visitor(1), "b", again);
     assert_eq!(list.revision(), 1);
     assert!(!list.is_in_use());
-    assert!(list.protection(visitor(1), &own(), again.after(DAY * 30)).is_some());
-    assert_eq!(list.protection(visitor(1), &own(), again.after(DAY * 31)), None);
+    assert!(list.protection_reason(visitor(1), &own(), again.after(DAY * 30)).is_some());
+    assert_eq!(list.protection_reason(visitor(1), &own(), again.after(DAY * 31)), None);
     let renewed = START.after(DAY * 2);
     list.record_login(visitor(1), "b", renewed);
-    assert!(list.protection(visitor(1), &own(), renewed.after(DAY * 30)).is_some());
+    assert!(list.protection_reason(visitor(1), &own(), renewed.after(DAY * 30)).is_some());
 }
 
 #[test]
 fn program_neither_shortens_nor_ends_the_bans_of_others() {
     let mut list = BanList::default();
-    list.write((visitor(1), jail("recidive")), DAY, "", "", START);
-    list.write((visitor(1), jail("sshd")), HOUR, "", "", START);
-    assert_eq!(list.enforced(&own(), START)[&visitor(1)], START.after(DAY));
-    list.write((visitor(1), jail("sshd")), Duration::ZERO, "", "", START);
+    list.set_entry((visitor(1), jail("recidive")), DAY, "", "", START);
+    list.set_entry((visitor(1), jail("sshd")), HOUR, "", "", START);
+    assert_eq!(list.addresses_to_block(&own(), START)[&visitor(1)], START.after(DAY));
+    list.set_entry((visitor(1), jail("sshd")), Duration::ZERO, "", "", START);
     assert_eq!(list.bans_of(visitor(1), START).count(), 1);
 }
 
@@ -97,7 +100,7 @@ fn removal_wins_over_a_member_that_returns_with_a_ban_from_a_wrong_clock() {
     let ahead = START.after(DAY * 400);
     ban(&mut away, visitor(1), DAY, ahead);
     repair(&mut away, ahead, &mut here, START);
-    assert_eq!(here.enforced(&own(), START)[&visitor(1)], START.after(DAY));
+    assert_eq!(here.addresses_to_block(&own(), START)[&visitor(1)], START.after(DAY));
     ban(&mut here, visitor(1), HOUR, START);
     ban(&mut here, visitor(1), Duration::ZERO, START);
     let ahead = ahead.after(HOUR * 23);
@@ -114,7 +117,7 @@ fn clock_that_is_set_back_prolongs_a_ban_by_its_ttl_at_most() {
     let mut list = BanList::default();
     ban(&mut list, visitor(1), HOUR, START.after(DAY * 400));
     list.expire(START);
-    assert_eq!(list.enforced(&own(), START)[&visitor(1)], START.after(HOUR));
+    assert_eq!(list.addresses_to_block(&own(), START)[&visitor(1)], START.after(HOUR));
 }
 
 #[test]
@@ -122,7 +125,7 @@ fn entries_beyond_the_limits_are_refused() {
     let mut hostile = BanList::default();
     let mut list = BanList::default();
     ban(&mut hostile, visitor(1), TTL_MAX + HOUR, START);
-    hostile.write((visitor(2), Origin::Person), HOUR, "", &"x".repeat(1_000), START);
+    hostile.set_entry((visitor(2), Origin::Person), HOUR, "", &"x".repeat(1_000), START);
     list.merge(hostile.take_unsent(), START, START);
     assert!(!list.is_in_use());
 }
@@ -132,10 +135,10 @@ fn ten_thousand_bans_are_sent_once_and_leave_nothing() {
     let mut sender = BanList::default();
     let mut other = BanList::default();
     for number in 0..10_000 {
-        sender.write((visitor(number), jail("sshd")), HOUR, "", "", START);
+        sender.set_entry((visitor(number), jail("sshd")), HOUR, "", "", START);
     }
     other.merge(sender.take_unsent(), START, START);
-    assert_eq!(other.enforced(&own(), START).len(), 10_000);
+    assert_eq!(other.addresses_to_block(&own(), START).len(), 10_000);
     assert_eq!(repair(&mut sender, START, &mut other, START), 0);
     ban(&mut sender, visitor(10_000), HOUR, START);
     assert_eq!(sender.take_unsent().len(), 1);
@@ -152,13 +155,13 @@ fn flood_pushes_out_only_the_oldest_bans_of_programs() {
     ban(&mut list, visitor(1), HOUR, START);
     for number in 2..60_000 {
         let now = START.after(Duration::from_millis(number.into()));
-        list.write((visitor(number), jail("sshd")), HOUR, "", "", now);
+        list.set_entry((visitor(number), jail("sshd")), HOUR, "", "", now);
     }
     assert!(list.entries().len() < 56_000);
     let now = START.after(HOUR / 2);
     list.expire(now);
     assert_eq!(list.entries().len(), ENTRIES_MAX);
-    assert!(list.protection(visitor(0), &own(), now).is_some());
+    assert!(list.protection_reason(visitor(0), &own(), now).is_some());
     let is_banned = |number| list.bans_of(visitor(number), now).count() == 1;
     assert!(is_banned(1) && is_banned(59_999) && !is_banned(2));
 }
@@ -182,7 +185,7 @@ proptest! {
 // Each member has its own operator. Decision 23 says what happens with equal entries.
 let key = (visitor(address), Origin::Person);
 let by = member.to_string();
-            lists[member].write(key, HOUR * hours, &by, "", clocks[member]);
+            lists[member].set_entry(key, HOUR * hours, &by, "", clocks[member]);
             if told < 3 {
                 tell(&mut lists, clocks, member, told);
             }
@@ -191,7 +194,7 @@ let by = member.to_string();
             tell(&mut lists, clocks, pair % 3, pair / 3 % 3);
         }
         let left = |member: usize| -> Vec<_> {
-            let enforced = lists[member].enforced(&own(), clocks[member]).into_iter();
+            let enforced = lists[member].addresses_to_block(&own(), clocks[member]).into_iter();
             enforced.map(|(address, until)| (address, until.since(clocks[member]))).collect()
         };
         prop_assert_eq!(left(0), left(1));

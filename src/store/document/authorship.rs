@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use raptor_model::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::document::{Document, Hlc, MEMBERS};
+use crate::document::{Document, Hlc, MEMBERS_SECTION};
 
 /// Patterns of the paths that members write routinely, and that give nobody access.
 ///
@@ -73,7 +73,7 @@ fn matches(patterns: &[&str], path: &[&str]) -> bool {
 impl Document {
     /// Returns the changes still in effect whose author satisfies `is_selected`, oldest first. The routine writes
     /// of members are omitted.
-    pub fn authored(&self, is_selected: impl Fn(&NodeId) -> bool) -> Vec<AuthoredChange> {
+    pub fn changes_by_authors(&self, is_selected: impl Fn(&NodeId) -> bool) -> Vec<AuthoredChange> {
         let mut found = Vec::new();
         for batch in self.merged.batches(Hlc::default(), Hlc(u64::MAX)) {
             let Some(author) =
@@ -81,7 +81,7 @@ impl Document {
             else {
                 continue;
             };
-            batch.visit(|path, _, change| {
+            batch.for_each_change(|path, _, change| {
                 let current =
                     self.merged.find(path).and_then(|node| self.merged.change(node.change?));
                 let is_routine = matches(&ROUTINE, path)
@@ -112,7 +112,7 @@ impl Authorship {
         while let Some(author) = waiting.pop() {
             let own = self.changes.iter().filter(|change| change.author == author);
             let admitted = own.filter_map(|change| match change.path.as_slice() {
-                [section, member, ..] if section == MEMBERS => member.parse().ok(),
+                [section, member, ..] if section == MEMBERS_SECTION => member.parse().ok(),
                 _ => None,
             });
             waiting.extend(admitted.filter(|member| found.insert(*member)));

@@ -214,7 +214,7 @@ impl Batch {
     }
 
     /// Returns the time of the author's previous batch, or 0 if there is none.
-    pub fn previous(&self) -> Hlc {
+    pub fn previous_batch_time(&self) -> Hlc {
         Hlc(self.number(AUTHOR_END + 8))
     }
 
@@ -235,15 +235,16 @@ impl Batch {
     /// Returns the certificates that admit new authors. See `docs/decisions/0001-admission-is-monotone.md`.
     pub(super) fn certificates(&self) -> impl Iterator<Item = AdmissionProof> {
         let mut reader = self.after_times();
-        let count = reader.text().and_then(|_| reader.count(AdmissionProof::LENGTH)).unwrap_or(0);
+        let count =
+            reader.text().and_then(|_| reader.item_count(AdmissionProof::LENGTH)).unwrap_or(0);
         (0..count).map_while(move |_| reader.array().map(AdmissionProof::from_bytes))
     }
 
     /// Calls `visit` with the path, the byte offset and the content of each change, in the order of their paths.
-    pub(super) fn visit(&self, mut visit: impl FnMut(&[&str], u32, ChangeBody<'_>)) {
+    pub(super) fn for_each_change(&self, mut visit: impl FnMut(&[&str], u32, ChangeBody<'_>)) {
         let mut reader = self.after_times();
         let _ = reader.text();
-        let certificates = reader.count(AdmissionProof::LENGTH).unwrap_or(0);
+        let certificates = reader.item_count(AdmissionProof::LENGTH).unwrap_or(0);
         let _ = reader.take(certificates * AdmissionProof::LENGTH);
         let _ = read_changes(&self.bytes, reader, |path, offset, change| {
             visit(path, offset, change);
@@ -251,7 +252,7 @@ impl Batch {
         });
     }
 
-    /// Decodes the change at a byte offset that [`Batch::visit`] has reported.
+    /// Decodes the change at a byte offset that [`Batch::for_each_change`] has reported.
     pub(super) fn change(&self, offset: u32) -> Option<ChangeBody<'_>> {
         read_change(&mut Reader::new(self.bytes.get(offset as usize..)?)).ok()
     }
@@ -316,7 +317,7 @@ fn read_changes<'b>(
     mut visit: impl FnMut(&[&'b str], u32, ChangeBody<'b>) -> Result<(), BatchError>,
 ) -> Result<(), BatchError> {
     // The shortest change has two counts, an empty key, and its flags.
-    let count = reader.count(4).ok_or(TRUNCATED)?;
+    let count = reader.item_count(4).ok_or(TRUNCATED)?;
     if count > CHANGES_MAX {
         return Err(BatchError::TooMany(count));
     }
@@ -325,7 +326,7 @@ fn read_changes<'b>(
     for _ in 0..count {
         let shared = reader.varint().and_then(|shared| usize::try_from(shared).ok());
         let shared = shared.filter(|shared| *shared <= path.len()).ok_or(TRUNCATED)?;
-        let added = reader.count(1).ok_or(TRUNCATED)?;
+        let added = reader.item_count(1).ok_or(TRUNCATED)?;
         if added == 0 || shared + added > DEPTH_MAX {
             return Err(BatchError::Malformed("a path has no key of its own, or over 64 keys"));
         }
@@ -364,7 +365,7 @@ fn check(bytes: &[u8]) -> Result<(), BatchError> {
         return Err(BatchError::Malformed("its note has over 500 characters"));
     }
 
-    let certificates = reader.count(AdmissionProof::LENGTH).ok_or(TRUNCATED)?;
+    let certificates = reader.item_count(AdmissionProof::LENGTH).ok_or(TRUNCATED)?;
     if certificates > CERTIFICATES_MAX {
         return Err(BatchError::Malformed("it admits over 1024 keys"));
     }
@@ -378,7 +379,7 @@ fn check(bytes: &[u8]) -> Result<(), BatchError> {
         if value.starts_with('{') && value != EMPTY_OBJECT {
             return Err(BatchError::Malformed("a value is an object with keys"));
         }
-        json::check(value, DEPTH_MAX - path.len())
+        json::validate_json(value, DEPTH_MAX - path.len())
             .map_err(|_| BatchError::Malformed("a value is not JSON, or nested too deep"))
     })
 }
@@ -487,7 +488,7 @@ const SIGNATURES_PER_THREAD_MIN: usize = 64;
 ///
 /// Many batches are verified on all cores, because a new member receives thousands. `known` has the public keys
 /// that have already been parsed.
-pub(super) fn verify(
+pub(super) fn verify_batch_signatures(
     batches: Vec<Batch>,
     known: &BTreeMap<[u8; 32], NodeId>,
     cluster: ClusterId,
@@ -585,14 +586,14 @@ impl<'b> Reader<'b> {
 
     /// Reads the number of items that follow. Returns `None` if that many items of at least `size` bytes do not fit
     /// into the remaining bytes.
-    pub(super) fn count(&mut self, size: usize) -> Option<usize> {
+    pub(super) fn item_count(&mut self, size: usize) -> Option<usize> {
         let count = usize::try_from(self.varint()?).ok()?;
         (count <= self.left() / size.max(1)).then_some(count)
     }
 
     /// Reads a UTF-8 string that is prefixed with its length.
     pub(super) fn text(&mut self) -> Option<&'b str> {
-        let length = self.count(1)?;
+        let length = self.item_count(1)?;
         std::str::from_utf8(self.take(length)?).ok()
     }
 }
@@ -637,8 +638,8 @@ mod tests {
 
     #[test]
     fn a_count_cannot_exceed_what_follows() {
-        assert_eq!(Reader::new(&[3, 0, 0, 0]).count(1), Some(3));
-        assert_eq!(Reader::new(&[4, 0, 0, 0]).count(1), None);
-        assert_eq!(Reader::new(&[2, 0, 0, 0]).count(2), None);
+        assert_eq!(Reader::new(&[3, 0, 0, 0]).item_count(1), Some(3));
+        assert_eq!(Reader::new(&[4, 0, 0, 0]).item_count(1), None);
+        assert_eq!(Reader::new(&[2, 0, 0, 0]).item_count(2), None);
     }
 }

@@ -5,13 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::field_path::kind;
+use raptor_model::field_path::describe_json_type;
 use raptor_model::{FieldChange, FieldChangeError, FieldPath, Json, NodeId};
 
 use crate::document::batch::{EMPTY_OBJECT, UnsignedChange};
 use crate::document::clock::Hlc;
 use crate::document::merged_tree::{MergedTree, TreeNode};
-use crate::document::typed_records::{self, APPS, DRAINED, MEMBERS, SECRETS, VOLUMES};
+use crate::document::typed_records::{
+    self, APPS_SECTION, DRAINED_MEMBERS_SECTION, MEMBERS_SECTION, SECRETS_SECTION,
+    VOLUME_HISTORIES_SECTION,
+};
 
 /// A mutable copy of the part of the document that a write reads and changes.
 #[derive(Debug, Clone, Default)]
@@ -147,7 +150,7 @@ impl BatchBuilder {
         for change in changes {
             let keys = change.path().keys();
             let birth = builder.birth_for(keys);
-            match change.json() {
+            match change.new_value() {
                 Some(json) => {
                     builder.prepare_parents(keys, birth)?;
                     builder.put(keys.to_vec(), &json, birth);
@@ -185,7 +188,7 @@ impl BatchBuilder {
         if let Some(app) = enclosing_app(keys) {
             // The birth of an app is the time of its last removal, or zero. Two members that create the
             // same app therefore agree on its birth, and the next removal beats all their changes.
-            let section = self.working_copy.below.get(APPS).map(|section| section.birth);
+            let section = self.working_copy.below.get(APPS_SECTION).map(|section| section.birth);
             let record = self.working_copy.find(app).map(WorkingCopy::youngest);
             return section.max(record).unwrap_or_default();
         }
@@ -216,7 +219,7 @@ impl BatchBuilder {
                     let path = FieldPath::from_keys(above.iter().cloned()).unwrap_or_default();
                     return Err(FieldChangeError::NotAnObject {
                         path,
-                        found: kind(&json.to_value()),
+                        found: describe_json_type(&json.to_value()),
                     });
                 }
                 _ => {}
@@ -229,7 +232,7 @@ impl BatchBuilder {
     /// each key that it lacks.
     fn put(&mut self, path: Vec<String>, json: &Json, birth: Hlc) {
         let visible = self.visible_value(&path);
-        let Some(members) = json.members().filter(|members| !members.is_empty()) else {
+        let Some(members) = json.object_entries().filter(|members| !members.is_empty()) else {
             if is_always_written(&path) || visible != VisibleValue::Leaf(json.clone()) {
                 self.emit(path, Some(json.clone()), birth);
             }
@@ -280,16 +283,18 @@ impl BatchBuilder {
     }
 
     /// Returns the full members whose records this write changes.
-    pub(super) fn full_members(&self) -> Vec<NodeId> {
-        let keys =
-            self.changes.keys().filter(|path| path.first().is_some_and(|key| key == MEMBERS));
+    pub(super) fn changed_full_members(&self) -> Vec<NodeId> {
+        let keys = self
+            .changes
+            .keys()
+            .filter(|path| path.first().is_some_and(|key| key == MEMBERS_SECTION));
         let touched: BTreeSet<Option<&String>> = keys.map(|path| path.get(1)).collect();
-        let members = self.working_copy.below.get(MEMBERS).map(|members| &members.below);
+        let members = self.working_copy.below.get(MEMBERS_SECTION).map(|members| &members.below);
         members
             .into_iter()
             .flatten()
             .filter(|(key, _)| touched.contains(&Some(*key)) || touched.contains(&None))
-            .filter_map(|(key, record)| typed_records::full_member(key, &record.json()?))
+            .filter_map(|(key, record)| typed_records::parse_full_member_id(key, &record.json()?))
             .collect()
     }
 
@@ -301,7 +306,7 @@ impl BatchBuilder {
 /// Returns the path of the app that contains the path `keys`, or `None` if `keys` is not inside an app.
 fn enclosing_app(keys: &[String]) -> Option<&[String]> {
     match keys {
-        [section, _app, _field, ..] if section == APPS => keys.get(..2),
+        [section, _app, _field, ..] if section == APPS_SECTION => keys.get(..2),
         _ => None,
     }
 }
@@ -313,8 +318,11 @@ fn enclosing_app(keys: &[String]) -> Option<&[String]> {
 fn is_always_written(keys: &[String]) -> bool {
     match keys {
         // A new value must not outlive the fields that say who may read it.
-        [section, _name, field, ..] if section == SECRETS => field == "owner" || field == "select",
-        [section, _, ..] => [APPS, VOLUMES, DRAINED].contains(&section.as_str()),
+        [section, _name, field, ..] if section == SECRETS_SECTION => {
+            field == "owner" || field == "select"
+        }
+        [section, _, ..] => [APPS_SECTION, VOLUME_HISTORIES_SECTION, DRAINED_MEMBERS_SECTION]
+            .contains(&section.as_str()),
         _ => false,
     }
 }
@@ -322,7 +330,8 @@ fn is_always_written(keys: &[String]) -> bool {
 /// Returns how many leading keys of a path select the subtree that a write must read. For a change inside a record,
 /// that subtree is the whole record.
 fn subtree_depth(keys: &[String]) -> usize {
-    let is_member_or_app = keys.first().is_some_and(|key| key == MEMBERS || key == APPS);
+    let is_member_or_app =
+        keys.first().is_some_and(|key| key == MEMBERS_SECTION || key == APPS_SECTION);
     let depth = if is_member_or_app { Some(2) } else { typed_records::record_depth(keys) };
     depth.map_or(keys.len(), |depth| depth.min(keys.len()))
 }

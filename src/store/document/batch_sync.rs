@@ -2,11 +2,11 @@
 //!
 //! | sender | message | built by |
 //! |---|---|---|
-//! | client | offer: its clock, and the digest of all its batches | [`Document::offer`] |
-//! | server | summary: a fingerprint for each time range, or empty if the digests are equal | [`Document::summarise`] |
-//! | client | request: the short ids of its batches in each range that differs | [`Document::request`] |
+//! | client | offer: its clock, and the digest of all its batches | [`Document::build_sync_offer`] |
+//! | server | summary: a fingerprint for each time range, or empty if the digests are equal | [`Document::build_sync_summary`] |
+//! | client | request: the short ids of its batches in each range that differs | [`Document::build_sync_request`] |
 //! | server | the short ids that it wants, and frames of the batches that the client lacks | [`Document::respond_to_sync`] |
-//! | client | frames of the batches that the server wants | [`Document::wanted`] |
+//! | client | frames of the batches that the server wants | [`Document::requested_batches`] |
 //!
 //! Each step only reads the document. Both sides apply the received batches at once, after the last frame.
 //! Fingerprints and short ids depend on a random salt, so an attacker cannot prepare two batches that collide.
@@ -55,7 +55,7 @@ pub enum SyncError {
     Batch(#[from] BatchError),
 }
 
-/// The client's second message of a sync, as [`Document::request`] builds it.
+/// The client's second message of a sync, as [`Document::build_sync_request`] builds it.
 #[derive(Debug)]
 pub struct SyncRequest {
     /// The encoded message, which lists the client's batches in the time ranges that differ.
@@ -70,7 +70,7 @@ pub struct SyncRequest {
 pub struct SyncResponse {
     /// The encoded message that lists the batches which the server lacks.
     pub wanted: Vec<u8>,
-    /// The batches that the client lacks. Send them as [`frames`].
+    /// The batches that the client lacks. Send them as [`encode_batch_frames`].
     pub batches: Vec<Batch>,
 }
 
@@ -84,7 +84,7 @@ struct SyncRange {
 
 impl Document {
     /// Builds the client's first message of a sync, which has its clock and its digest. Send it every few seconds.
-    pub fn offer(&self, now: Timestamp) -> Vec<u8> {
+    pub fn build_sync_offer(&self, now: Timestamp) -> Vec<u8> {
         [now.as_millis().to_le_bytes().as_slice(), &self.digest()].concat()
     }
 
@@ -94,7 +94,12 @@ impl Document {
     /// # Errors
     ///
     /// Fails if `offer` is malformed.
-    pub fn summarise(&self, offer: &[u8], now: Timestamp, salt: u64) -> Result<Vec<u8>, SyncError> {
+    pub fn build_sync_summary(
+        &self,
+        offer: &[u8],
+        now: Timestamp,
+        salt: u64,
+    ) -> Result<Vec<u8>, SyncError> {
         let mut reader = Reader::new(offer);
         let their_clock = reader.u64().map(Timestamp::from_millis).ok_or(SyncError::Malformed)?;
         let digest = reader.array::<32>().ok_or(SyncError::Malformed)?;
@@ -106,7 +111,7 @@ impl Document {
         }
 
         // Leave out the batches that are too far ahead for either side. They would be rejected and sent again each time.
-        let horizon = Hlc::horizon(now.min(their_clock));
+        let horizon = Hlc::latest_acceptable(now.min(their_clock));
         let mut starts = vec![Hlc::default()];
         let mut last = Hlc::default();
         let mut count = 0;
@@ -138,11 +143,11 @@ impl Document {
     /// # Errors
     ///
     /// Fails if `summary` is malformed.
-    pub fn request(&self, summary: &[u8]) -> Result<SyncRequest, SyncError> {
+    pub fn build_sync_request(&self, summary: &[u8]) -> Result<SyncRequest, SyncError> {
         let mut reader = Reader::new(summary);
         let salt = reader.u64().ok_or(SyncError::Malformed)?;
         let horizon = reader.u64().map(Hlc).ok_or(SyncError::Malformed)?;
-        let count = reader.count(8 + FINGERPRINT_LENGTH).ok_or(SyncError::Malformed)?;
+        let count = reader.item_count(8 + FINGERPRINT_LENGTH).ok_or(SyncError::Malformed)?;
         let mut starts = Vec::new();
         let mut fingerprints = Vec::new();
         for _ in 0..count {
@@ -196,12 +201,12 @@ impl Document {
         Ok(SyncResponse { wanted: write_ranges(salt, &ranges), batches })
     }
 
-    /// Returns the batches that the server has asked for in the message `wanted`. Send them as [`frames`].
+    /// Returns the batches that the server has asked for in the message `wanted`. Send them as [`encode_batch_frames`].
     ///
     /// # Errors
     ///
     /// Fails if `wanted` is malformed.
-    pub fn wanted(&self, wanted: &[u8]) -> Result<Vec<Batch>, SyncError> {
+    pub fn requested_batches(&self, wanted: &[u8]) -> Result<Vec<Batch>, SyncError> {
         let (salt, ranges) = read_ranges(wanted)?;
         let mut batches = Vec::new();
         for range in &ranges {
@@ -237,7 +242,7 @@ impl Document {
         batches.into_iter().any(|batch| {
             let author = batch.author();
             let known = newest.entry(*author).or_insert_with(|| self.authors.newest(author));
-            let is_gap = batch.previous() > *known;
+            let is_gap = batch.previous_batch_time() > *known;
             *known = batch.time().max(*known);
             is_gap
         })
@@ -288,14 +293,14 @@ fn read_ranges(message: &[u8]) -> Result<(u64, Vec<SyncRange>), SyncError> {
     let mut read = || {
         let salt = reader.u64()?;
         let mut ranges: Vec<SyncRange> = Vec::new();
-        for _ in 0..reader.count(17)? {
+        for _ in 0..reader.item_count(17)? {
             let from = Hlc(reader.u64()?);
             let to = Hlc(reader.u64()?);
             // The ranges must be sorted and disjoint, so that no batch is examined twice.
             if from > to || ranges.last().is_some_and(|last| from <= last.to) {
                 return None;
             }
-            let count = reader.count(SHORT_ID_LENGTH)?;
+            let count = reader.item_count(SHORT_ID_LENGTH)?;
             let ids = (0..count).map(|_| read_short_id(&mut reader)).collect::<Option<_>>()?;
             ranges.push(SyncRange { from, to, ids });
         }
@@ -317,7 +322,7 @@ fn read_short_id(reader: &mut Reader<'_>) -> Option<u64> {
 ///
 /// A message starts with 1 if more messages follow, and otherwise with 0. Then comes each batch with its length.
 /// There is always at least one message, even without batches.
-pub fn frames(batches: &[Batch]) -> impl Iterator<Item = Vec<u8>> {
+pub fn encode_batch_frames(batches: &[Batch]) -> impl Iterator<Item = Vec<u8>> {
     let mut rest = Some(batches);
     std::iter::from_fn(move || {
         let batches = rest.take()?;
@@ -340,7 +345,7 @@ pub fn frames(batches: &[Batch]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-/// Collects the batches from the messages that [`frames`] has encoded.
+/// Collects the batches from the messages that [`encode_batch_frames`] has encoded.
 #[derive(Debug, Default)]
 pub struct BatchReceiver {
     batches: Vec<Batch>,
@@ -367,7 +372,7 @@ impl BatchReceiver {
         }
 
         while reader.left() > 0 {
-            let length = reader.count(1).ok_or(SyncError::Malformed)?;
+            let length = reader.item_count(1).ok_or(SyncError::Malformed)?;
             let bytes = reader.take(length).ok_or(SyncError::Malformed)?;
             self.batches.push(Batch::decode(bytes)?);
         }
@@ -398,8 +403,8 @@ impl VersionVector {
     ///
     /// Each batch names the time of its author's previous batch. An author with an intact disk therefore never
     /// causes this, even if its batches arrive out of order or with gaps.
-    pub(super) fn add(&mut self, batch: &Batch) -> bool {
-        let new = LatestBatchTimes { time: batch.time(), previous: batch.previous() };
+    pub(super) fn record_and_detect_fork(&mut self, batch: &Batch) -> bool {
+        let new = LatestBatchTimes { time: batch.time(), previous: batch.previous_batch_time() };
         let Some(known) = self.0.get_mut(batch.author()) else {
             self.0.insert(*batch.author(), new);
             return false;
@@ -482,7 +487,7 @@ impl UnsavedBatches {
     }
 
     /// Records that `batches` and all earlier batches are on disk. Returns what `batches` have changed.
-    pub(super) fn confirm(&mut self, batches: &[Batch]) -> CommitResult {
+    pub(super) fn mark_saved(&mut self, batches: &[Batch]) -> CommitResult {
         let mut committed = CommitResult::default();
         let mut last = None;
         for number in batches.iter().filter_map(|batch| self.numbers.remove(&batch.id())) {
@@ -538,14 +543,14 @@ mod tests {
             let batches = chain(&times);
             let mut authors = VersionVector::default();
             for index in order.iter().take(kept) {
-                prop_assert!(!authors.add(&batches[*index]));
+                prop_assert!(!authors.record_and_detect_fork(&batches[*index]));
             }
             // The author's disk is reset to the batch `fork`, and the author continues from there.
             let forked = draft(&key(1), Hlc(times[fork]), Hlc(other));
             for pair in [[&batches[fork + 1], &forked], [&forked, &batches[fork + 1]]] {
                 let mut authors = VersionVector::default();
-                prop_assert!(!authors.add(pair[0]));
-                prop_assert!(authors.add(pair[1]));
+                prop_assert!(!authors.record_and_detect_fork(pair[0]));
+                prop_assert!(authors.record_and_detect_fork(pair[1]));
             }
         }
     }

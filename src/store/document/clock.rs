@@ -12,7 +12,7 @@ use crate::document::{Document, DocumentError};
 
 /// How far ahead of the local clock a received batch may be dated. A later batch stays with its author until its
 /// time has come.
-pub(crate) const LEAD_MAX: Duration = Duration::from_secs(10 * 60);
+pub(crate) const CLOCK_LEAD_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The largest difference from the neighbours' clocks at which a member still uses its own clock.
 const SKEW_MAX: Duration = Duration::from_secs(5 * 60);
@@ -38,8 +38,8 @@ impl Hlc {
     }
 
     /// Returns the latest timestamp that a received batch may have at `now`.
-    pub(crate) fn horizon(now: Timestamp) -> Self {
-        Self::at(now.after(LEAD_MAX))
+    pub(crate) fn latest_acceptable(now: Timestamp) -> Self {
+        Self::at(now.after(CLOCK_LEAD_MAX))
     }
 
     /// Returns the wall-clock part of this timestamp, without the counter.
@@ -64,8 +64,10 @@ pub fn agreed_time(own: Timestamp, neighbours: Vec<Timestamp>) -> Timestamp {
 
 impl Document {
     /// Returns the number of batches that are dated too far after `now` for other members to accept them.
-    pub(crate) fn ahead_count(&self, now: Timestamp) -> usize {
-        self.merged.batches(Hlc(Hlc::horizon(now).0.saturating_add(1)), Hlc(u64::MAX)).count()
+    pub(crate) fn future_batch_count(&self, now: Timestamp) -> usize {
+        self.merged
+            .batches(Hlc(Hlc::latest_acceptable(now).0.saturating_add(1)), Hlc(u64::MAX))
+            .count()
     }
 
     /// Replaces the batches that are dated too far in the future with new batches, dated back by the clock's error.
@@ -77,17 +79,21 @@ impl Document {
     /// # Errors
     ///
     /// Fails if `key` is not admitted, or if a re-dated batch is invalid. The document is unchanged after an error.
-    pub fn redate(&mut self, key: &SecretKey, now: Timestamp) -> Result<bool, DocumentError> {
+    pub fn redate_future_batches(
+        &mut self,
+        key: &SecretKey,
+        now: Timestamp,
+    ) -> Result<bool, DocumentError> {
         let author = key.node_id();
-        if self.is_staged() || self.ahead_count(now) == 0 {
+        if self.has_unsaved_batches() || self.future_batch_count(now) == 0 {
             return Ok(false);
         }
         if !self.is_admitted(author) {
             return Err(DocumentError::NotAdmitted { author });
         }
 
-        let horizon = Hlc::horizon(now);
-        let newest = self.batches().last().map_or(horizon, Batch::time);
+        let horizon = Hlc::latest_acceptable(now);
+        let newest = self.saved_batches().last().map_or(horizon, Batch::time);
         let clock_error = newest.0.saturating_sub(Hlc::at(now).0);
 
         let mut kept = MergedTree::default();
@@ -98,10 +104,10 @@ impl Document {
                 previous = previous.max(batch.time());
             }
         }
-        for batch in self.batches().filter(|batch| batch.author() == author.as_bytes()) {
+        for batch in self.saved_batches().filter(|batch| batch.author() == author.as_bytes()) {
             // The last batch from before the clock went wrong may already have been replaced.
-            if batch.previous() <= horizon {
-                previous = previous.max(batch.previous());
+            if batch.previous_batch_time() <= horizon {
+                previous = previous.max(batch.previous_batch_time());
             }
         }
 
@@ -119,7 +125,7 @@ impl Document {
                 certificates: batch.certificates().collect(),
                 changes: Vec::new(),
             };
-            batch.visit(|path, _, change| {
+            batch.for_each_change(|path, _, change| {
                 let birth = change.birth.unwrap_or(batch.time());
                 let birth = births.get(&birth).copied().unwrap_or(birth).min(time);
                 let value = change.value.map(Json::from_checked);
@@ -130,13 +136,13 @@ impl Document {
             last = time;
         }
 
-        kept.take_dropped();
+        kept.take_superseded_batches();
         self.merged = kept;
         self.newest = last.max(Hlc::at(now));
         self.authors.0.retain(|_, latest| latest.time <= horizon);
-        let all: Vec<Batch> = self.batches().cloned().collect();
+        let all: Vec<Batch> = self.saved_batches().cloned().collect();
         for batch in &all {
-            self.authors.add(batch);
+            self.authors.record_and_detect_fork(batch);
         }
         self.invalidate_all();
         Ok(true)
@@ -159,7 +165,7 @@ mod tests {
         assert_eq!(second.timestamp(), at(10));
         assert_eq!(Hlc::next(at(11), second), Hlc::at(at(11)));
         assert_eq!(Hlc::next(at(0), Hlc(u64::MAX)), Hlc(u64::MAX));
-        assert!(Hlc::horizon(Timestamp::from_millis(u64::MAX)) > second);
+        assert!(Hlc::latest_acceptable(Timestamp::from_millis(u64::MAX)) > second);
     }
 
     #[test]

@@ -19,7 +19,7 @@ type KnownBatches = BTreeMap<BatchId, Batch>;
 fn fold(known: &KnownBatches) -> Value {
     let mut newest: BTreeMap<Vec<String>, (LwwTimestamp, Option<Value>)> = BTreeMap::new();
     for batch in known.values() {
-        batch.visit(|path, _, change| {
+        batch.for_each_change(|path, _, change| {
             let path = path.iter().map(|key| (*key).to_owned()).collect();
             let value = change.value.map(|value| serde_json::from_str(value).unwrap());
             let new = (LwwTimestamp::of(batch, &change), value);
@@ -100,7 +100,7 @@ impl Member {
         self.document.commit(&self.staged[..count]);
         self.know(self.staged[..count].to_vec());
         if count < self.staged.len() {
-            self.document.abort();
+            self.document.roll_back_unsaved();
         }
         self.staged.clear();
         self.save();
@@ -255,7 +255,8 @@ fn run(steps: Vec<ScenarioStep>) {
                 write(&mut members[member_index], &changes, skewed);
             }
             ScenarioStep::Push(from, to, seed) => {
-                let mut batches: Vec<Batch> = members[from].document.batches().cloned().collect();
+                let mut batches: Vec<Batch> =
+                    members[from].document.saved_batches().cloned().collect();
                 let count = batches.len();
                 batches.rotate_left(seed % count);
                 batches.truncate(seed % 3 + 1);

@@ -38,8 +38,8 @@ fn long_documents_travel_in_several_messages() {
         let text = "x".repeat(1_000_000);
         write(&mut a, &key_a, &[set(&format!("config.k{index}"), text)]);
     }
-    let batches: Vec<Batch> = a.batches().cloned().collect();
-    let sizes: Vec<usize> = frames(&batches).map(|frame| frame.len()).collect();
+    let batches: Vec<Batch> = a.saved_batches().cloned().collect();
+    let sizes: Vec<usize> = encode_batch_frames(&batches).map(|frame| frame.len()).collect();
     assert!(sizes.len() == 10 && sizes.iter().all(|size| *size <= batch_sync::MESSAGE_SIZE_MAX));
     meet(&mut a, &mut b);
 }
@@ -48,10 +48,11 @@ fn long_documents_travel_in_several_messages() {
 fn no_message_of_a_member_panics() {
     let (key_a, mut a, ..) = pair();
     write(&mut a, &key_a, &[set("config.a", json!({"b": [1, "x", 2.5]}))]);
-    let offer = empty(&key_a).offer(at(9));
-    let summary = a.summarise(&offer, at(9), 1).unwrap();
-    let request = a.request(&summary).unwrap().message;
-    let frame = frames(&a.batches().cloned().collect::<Vec<_>>()).next().unwrap();
+    let offer = empty(&key_a).build_sync_offer(at(9));
+    let summary = a.build_sync_summary(&offer, at(9), 1).unwrap();
+    let request = a.build_sync_request(&summary).unwrap().message;
+    let frame =
+        encode_batch_frames(&a.saved_batches().cloned().collect::<Vec<_>>()).next().unwrap();
     bolero::check!().with_iterations(4000).with_type::<(u8, Vec<u8>, Vec<(u16, u8)>)>().for_each(
         |(which, tail, flips)| {
             let valid = [&offer, &summary, &request, &frame][usize::from(*which % 4)];
@@ -62,10 +63,10 @@ fn no_message_of_a_member_panics() {
             }
             bytes.extend_from_slice(tail);
             for bytes in [&bytes, tail] {
-                let _ = a.summarise(bytes, at(9), 1);
-                let _ = a.request(bytes);
+                let _ = a.build_sync_summary(bytes, at(9), 1);
+                let _ = a.build_sync_request(bytes);
                 let _ = a.respond_to_sync(bytes);
-                let _ = a.wanted(bytes);
+                let _ = a.requested_batches(bytes);
                 let _ = BatchReceiver::default().add(bytes);
             }
         },

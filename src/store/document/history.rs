@@ -83,7 +83,7 @@ impl HistoryEntry {
     /// # Errors
     ///
     /// Fails if an old value was too large to be recorded, or cannot be parsed.
-    pub fn revert(&self) -> Result<Vec<FieldChange>, RevertError> {
+    pub fn reverting_changes(&self) -> Result<Vec<FieldChange>, RevertError> {
         let mut changes = Vec::new();
         for change in &self.changes {
             let unreadable = || RevertError::Unreadable { path: change.path.clone() };
@@ -130,7 +130,7 @@ impl HistoryRecorder {
     /// Records the current values at the paths that `batch` changes. Call this before applying the batch.
     pub(super) fn start(merged: &MergedTree, batch: &Batch, author: NodeId) -> Self {
         let mut paths: Vec<Vec<String>> = Vec::new();
-        batch.visit(|path, _, _| {
+        batch.for_each_change(|path, _, _| {
             // The value of a path includes everything below it, and the paths are sorted, so skip the descendants
             // of the previous path.
             let is_inside = paths.last().is_some_and(|last| {
@@ -175,13 +175,18 @@ fn recorded_value(merged: &MergedTree, keys: &[String]) -> RecordedValue {
 }
 
 /// Returns the recent writes of `me` that `batch` will overwrite although its author `by` did not know of them.
-pub(super) fn lost(merged: &MergedTree, batch: &Batch, by: NodeId, me: NodeId) -> Vec<LostUpdate> {
+pub(super) fn find_lost_updates(
+    merged: &MergedTree,
+    batch: &Batch,
+    by: NodeId,
+    me: NodeId,
+) -> Vec<LostUpdate> {
     let mut lost = Vec::new();
     let replaced_at = batch.time().timestamp();
-    batch.visit(|path, _, change| {
+    batch.for_each_change(|path, _, change| {
         let stamp = LwwTimestamp::of(batch, &change);
         let Some(node) = merged.find(path) else { return };
-        if !merged.would_count(path, &stamp) {
+        if !merged.would_take_effect(path, &stamp) {
             return;
         }
 

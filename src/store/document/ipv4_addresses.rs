@@ -7,11 +7,11 @@ use std::net::Ipv4Addr;
 use raptor_model::{FieldChange, FieldPath, Ipv4Range, NodeId};
 use serde_json::json;
 
-use crate::document::{CONFIG, Document, MEMBERS, MemberRecord};
+use crate::document::{CONFIG_SECTION, Document, MEMBERS_SECTION, MemberRecord};
 
 /// The assignment of the mesh's IPv4 addresses to members, with the changes that repair conflicts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ipv4Addresses {
+pub struct Ipv4Assignments {
     /// The range from which members get their addresses.
     pub range: Ipv4Range,
     /// The address of each member that has a valid address.
@@ -28,12 +28,13 @@ impl Document {
     /// Returns the configured range of the mesh's IPv4 addresses, or the default if the setting is missing or
     /// invalid.
     pub fn ipv4_range(&self) -> Ipv4Range {
-        let setting = self.get(&FieldPath::root().join(CONFIG).join("mesh").join("ipv4_range"));
+        let setting =
+            self.get(&FieldPath::root().join(CONFIG_SECTION).join("mesh").join("ipv4_range"));
         setting.and_then(|text| text.as_str()?.parse().ok()).unwrap_or_default()
     }
 }
 
-impl Ipv4Addresses {
+impl Ipv4Assignments {
     /// Computes the assignment from the members' records. `admissions` must include the evicted members, whose
     /// addresses are never reused.
     pub fn new(range: Ipv4Range, admissions: &BTreeMap<NodeId, MemberRecord>) -> Self {
@@ -71,7 +72,7 @@ impl Ipv4Addresses {
             let mut former = record.former_ipv4.clone();
             former.extend(record.ipv4);
             former.remove(&address);
-            let path = FieldPath::root().join(MEMBERS).join(node.to_string());
+            let path = FieldPath::root().join(MEMBERS_SECTION).join(node.to_string());
             let set = |key: &str, value| FieldChange::Set { path: path.join(key), value };
             all.corrections.push(set("ipv4", json!(address)));
             if record.ipv4.is_some() {
@@ -116,16 +117,16 @@ mod tests {
     }
 
     /// Applies the corrections to `records`, and asserts that no further corrections are needed.
-    fn settle(range: &str, records: &mut BTreeMap<NodeId, MemberRecord>) -> Ipv4Addresses {
+    fn settle(range: &str, records: &mut BTreeMap<NodeId, MemberRecord>) -> Ipv4Assignments {
         let range = range.parse().unwrap();
-        for change in Ipv4Addresses::new(range, records).corrections {
+        for change in Ipv4Assignments::new(range, records).corrections {
             let FieldChange::Set { path, value } = change else { unreachable!() };
             let record = records.get_mut(&path.keys()[1].parse::<NodeId>().unwrap()).unwrap();
             let mut changed = json!(record);
             changed[&path.keys()[2]] = value;
             *record = serde_json::from_value(changed).unwrap();
         }
-        let settled = Ipv4Addresses::new(range, records);
+        let settled = Ipv4Assignments::new(range, records);
         assert!(settled.corrections.is_empty());
         settled
     }
@@ -133,7 +134,7 @@ mod tests {
     #[test]
     fn older_admission_keeps_an_ipv4_address_that_was_given_twice() {
         let (nodes, mut records) = admitted(vec![json!({"ipv4": "10.9.0.1"}); 2]);
-        let before = Ipv4Addresses::new("10.9.0.0/30".parse().unwrap(), &records);
+        let before = Ipv4Assignments::new("10.9.0.0/30".parse().unwrap(), &records);
         assert_eq!(before.members, [(nodes[0], [10, 9, 0, 1].into())].into());
         let after = settle("10.9.0.0/30", &mut records).members;
         assert_eq!([after[&nodes[0]], after[&nodes[1]]].map(|address| address.octets()[3]), [1, 2]);

@@ -71,7 +71,7 @@ pub(super) struct MergedTree {
     /// The slot of each batch, ordered by the batch's time and id.
     order: BTreeMap<(Hlc, BatchId), u32>,
     size: usize,
-    /// The batches that were dropped since the last call of [`MergedTree::take_dropped`].
+    /// The batches that were dropped since the last call of [`MergedTree::take_superseded_batches`].
     dropped: Vec<Batch>,
 }
 
@@ -95,7 +95,7 @@ impl MergedTree {
         self.order.insert(key, slot);
         self.size += batch.bytes().len();
 
-        batch.visit(|path, offset, change| {
+        batch.for_each_change(|path, offset, change| {
             if let Some(offset) = NonZeroU32::new(offset) {
                 self.put(path, ChangeLocation { slot, offset }, &LwwTimestamp::of(batch, &change));
             }
@@ -111,7 +111,7 @@ impl MergedTree {
     /// Stores a change at `path` unless a newer change overrides it, and removes the older changes that it
     /// overrides.
     fn put(&mut self, path: &[&str], location: ChangeLocation, stamp: &LwwTimestamp) {
-        if !self.would_count(path, stamp) {
+        if !self.would_take_effect(path, stamp) {
             return;
         }
 
@@ -134,14 +134,13 @@ impl MergedTree {
 
     /// Returns whether a change at `path` with priority `stamp` would take effect, because no newer change exists
     /// at that path or above.
-    pub(super) fn would_count(&self, path: &[&str], stamp: &LwwTimestamp) -> bool {
+    pub(super) fn would_take_effect(&self, path: &[&str], stamp: &LwwTimestamp) -> bool {
         let mut node = ROOT;
         for name in path {
             let Some(next) = self.child(node, name) else { return true };
-            if next
-                .change
-                .is_some_and(|location| self.stamp(location).is_some_and(|old| old > *stamp))
-            {
+            if next.change.is_some_and(|location| {
+                self.lww_timestamp(location).is_some_and(|old| old > *stamp)
+            }) {
                 return false;
             }
             node = next;
@@ -172,8 +171,9 @@ impl MergedTree {
         let below: Vec<((u32, u32), TreeNode)> = range.map(|(key, node)| (*key, *node)).collect();
         for (key, node) in below {
             self.remove_older_below(node.id, stamp);
-            let is_older =
-                |location: &ChangeLocation| self.stamp(*location).is_none_or(|old| old < *stamp);
+            let is_older = |location: &ChangeLocation| {
+                self.lww_timestamp(*location).is_none_or(|old| old < *stamp)
+            };
             let old = node.change.filter(is_older);
             if let Some(old) = old {
                 self.release(old.slot);
@@ -212,7 +212,7 @@ impl MergedTree {
     }
 
     /// Returns the batches that have lost all their effect since the last call.
-    pub(super) fn take_dropped(&mut self) -> Vec<Batch> {
+    pub(super) fn take_superseded_batches(&mut self) -> Vec<Batch> {
         std::mem::take(&mut self.dropped)
     }
 
@@ -279,7 +279,7 @@ impl MergedTree {
         Some((batch, batch.change(location.offset.get())?))
     }
 
-    pub(super) fn stamp(&self, location: ChangeLocation) -> Option<LwwTimestamp> {
+    pub(super) fn lww_timestamp(&self, location: ChangeLocation) -> Option<LwwTimestamp> {
         self.change(location).map(|(batch, change)| LwwTimestamp::of(batch, &change))
     }
 

@@ -9,16 +9,17 @@ use std::sync::Arc;
 
 use raptor_model::{
     AppRecord, AppRecords, CertificateRecord, CertificateRecords, FieldPath, MachineRecord,
-    MachineRecords, NodeId, Revision, SecretRecord, SecretRecords, Stamp, StoredSpec, Tombstone,
-    Tombstones,
+    MachineRecords, NodeId, Revision, SchedulingStamp, SecretRecord, SecretRecords, StoredSpec,
+    Tombstone, Tombstones,
 };
 use serde::de::DeserializeOwned;
 
 use super::merged_tree::MergedTree;
 use super::stamp::RecordStamps;
 use super::{
-    APPS, CERTIFICATES, ChangedPaths, Document, HOST_KEYS, MACHINES, MEMBERS, MemberRecord,
-    RETIRED, REVOKED_SSH_KEYS, SECRETS, TICKETS, TicketRecord, VOLUMES,
+    APPS_SECTION, CERTIFICATES_SECTION, ChangedPaths, Document, HOST_KEYS_SECTION,
+    MACHINES_SECTION, MEMBERS_SECTION, MemberRecord, REVOKED_SSH_KEYS_SECTION, SECRETS_SECTION,
+    TICKETS_SECTION, TOMBSTONES_SECTION, TicketRecord, VOLUME_HISTORIES_SECTION,
 };
 
 /// The key in an app's record under which its revisions are stored.
@@ -26,20 +27,20 @@ const REVISIONS: &str = "revisions";
 
 /// Why a record is invalid.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Malformed {
+pub struct MalformedRecordError {
     /// The parser's error message.
     pub reason: String,
     /// Whether a required field is missing.
     pub lacks_field: bool,
 }
 
-impl Malformed {
+impl MalformedRecordError {
     fn invalid(reason: String) -> Self {
         Self { reason, lacks_field: false }
     }
 }
 
-impl From<serde_json::Error> for Malformed {
+impl From<serde_json::Error> for MalformedRecordError {
     fn from(error: serde_json::Error) -> Self {
         // serde_json distinguishes its errors about data only by their text. A test notices if that changes.
         let reason = error.to_string();
@@ -69,7 +70,7 @@ pub struct Records {
     /// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their data.
     pub apps: Arc<AppRecords>,
     /// Why each invalid record was skipped. Apps are never skipped: see [`AppRecord::read`].
-    pub malformed: BTreeMap<FieldPath, Malformed>,
+    pub malformed: BTreeMap<FieldPath, MalformedRecordError>,
     stamps: RecordStamps,
 }
 
@@ -92,20 +93,23 @@ impl Records {
         });
 
         let mut parser = Parser { tree, changes, malformed: &mut self.malformed, parsed_count: 0 };
-        parser.update_section::<MemberRecord, _, _>(MEMBERS, &mut self.members);
-        parser.update_section::<MachineRecord, _, _>(MACHINES, &mut self.machines);
-        parser.update_section::<Tombstone, _, _>(RETIRED, &mut self.tombstones);
-        parser.update_section::<TicketRecord, _, _>(TICKETS, &mut self.tickets);
-        parser.update_section::<Vec<String>, _, _>(HOST_KEYS, &mut self.host_keys);
-        parser.update_section::<String, _, _>(REVOKED_SSH_KEYS, &mut self.revoked_ssh_keys);
-        parser.update_section::<SecretRecord, _, _>(SECRETS, &mut self.secrets);
-        parser.update_section::<CertificateRecord, _, _>(CERTIFICATES, &mut self.certificates);
+        parser.update_section::<MemberRecord, _, _>(MEMBERS_SECTION, &mut self.members);
+        parser.update_section::<MachineRecord, _, _>(MACHINES_SECTION, &mut self.machines);
+        parser.update_section::<Tombstone, _, _>(TOMBSTONES_SECTION, &mut self.tombstones);
+        parser.update_section::<TicketRecord, _, _>(TICKETS_SECTION, &mut self.tickets);
+        parser.update_section::<Vec<String>, _, _>(HOST_KEYS_SECTION, &mut self.host_keys);
+        parser.update_section::<String, _, _>(REVOKED_SSH_KEYS_SECTION, &mut self.revoked_ssh_keys);
+        parser.update_section::<SecretRecord, _, _>(SECRETS_SECTION, &mut self.secrets);
+        parser.update_section::<CertificateRecord, _, _>(
+            CERTIFICATES_SECTION,
+            &mut self.certificates,
+        );
         parser.update_apps(&mut self.apps);
         parser.parsed_count
     }
 
     /// Returns a hash of the writes on which the plans for services depend.
-    pub fn stamp(&self) -> Stamp {
+    pub fn scheduling_stamp(&self) -> SchedulingStamp {
         self.stamps.combined()
     }
 }
@@ -114,7 +118,7 @@ impl Records {
 struct Parser<'a> {
     tree: &'a MergedTree,
     changes: &'a ChangedPaths,
-    malformed: &'a mut BTreeMap<FieldPath, Malformed>,
+    malformed: &'a mut BTreeMap<FieldPath, MalformedRecordError>,
     parsed_count: u64,
 }
 
@@ -144,13 +148,13 @@ impl Parser<'_> {
             let Some(json) = self.tree.json_at(&[section, name]) else { continue };
 
             self.parsed_count += 1;
-            let record = serde_json::from_str::<Record>(&json).map_err(Malformed::from);
+            let record = serde_json::from_str::<Record>(&json).map_err(MalformedRecordError::from);
             match (key, record) {
                 (Ok(key), Ok(record)) => {
                     records.insert(key, record.into());
                 }
                 (Err(error), _) => {
-                    let malformed = Malformed::invalid(error.to_string());
+                    let malformed = MalformedRecordError::invalid(error.to_string());
                     self.malformed.insert(section_path.join(name), malformed);
                 }
                 (_, Err(malformed)) => {
@@ -162,13 +166,14 @@ impl Parser<'_> {
         if records.is_empty()
             && self.tree.json_at(&[section]).is_some_and(|json| !is_object(&json) && json != "null")
         {
-            self.malformed.insert(section_path, Malformed::invalid("not an object".to_owned()));
+            self.malformed
+                .insert(section_path, MalformedRecordError::invalid("not an object".to_owned()));
         }
     }
 
     fn update_apps(&mut self, apps: &mut Arc<AppRecords>) {
         let mut names = BTreeSet::new();
-        for section in [APPS, VOLUMES] {
+        for section in [APPS_SECTION, VOLUME_HISTORIES_SECTION] {
             let Some(changes) = self.changes.child(section) else { continue };
             names.extend(self.tree.changed_keys(section, changes).into_iter().map(str::to_owned));
             if *changes == ChangedPaths::Everything {
@@ -180,10 +185,13 @@ impl Parser<'_> {
             let apps = Arc::make_mut(apps);
             let previous = apps.remove(&name);
             let deployed = self.read_app(&name, previous.as_deref());
-            let volumes = self.tree.json_at(&[VOLUMES, &name]).filter(|json| is_object(json));
+            let volumes = self
+                .tree
+                .json_at(&[VOLUME_HISTORIES_SECTION, &name])
+                .filter(|json| is_object(json));
 
             self.parsed_count += 1;
-            if let Some(record) = AppRecord::combine(deployed, volumes.as_deref()) {
+            if let Some(record) = AppRecord::from_app_and_volumes(deployed, volumes.as_deref()) {
                 apps.insert(name, Arc::new(record));
             }
         }
@@ -191,7 +199,7 @@ impl Parser<'_> {
 
     /// Reads `apps.<name>`. The revisions are most of an app's size, so unchanged revisions come from `previous`.
     fn read_app(&mut self, name: &str, previous: Option<&AppRecord>) -> Option<AppRecord> {
-        let app = self.tree.find(&[APPS, name])?;
+        let app = self.tree.find(&[APPS_SECTION, name])?;
         if let Some(revisions) = self.read_revisions(name, previous)
             && let Some(other_fields) = self.tree.object_without(app, REVISIONS)
             && let Ok(record) = AppRecord::read_with_revisions(&other_fields, revisions)
@@ -210,10 +218,10 @@ impl Parser<'_> {
         app: &str,
         previous: Option<&AppRecord>,
     ) -> Option<BTreeMap<Revision, StoredSpec>> {
-        let parent = self.tree.find(&[APPS, app, REVISIONS])?;
+        let parent = self.tree.find(&[APPS_SECTION, app, REVISIONS])?;
         let mut revisions = BTreeMap::new();
         for (name, node) in self.tree.children(parent) {
-            if !self.changes.affects(&[APPS, app, REVISIONS, name])
+            if !self.changes.affects(&[APPS_SECTION, app, REVISIONS, name])
                 && let Some(spec) = previous.and_then(|record| record.intent.revisions.get(name))
             {
                 revisions.insert(name.into(), spec.clone());

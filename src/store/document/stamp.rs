@@ -1,16 +1,25 @@
-//! Computes the [`Stamp`] of a document.
+//! Computes the [`SchedulingStamp`] of a document.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use raptor_model::Stamp;
+use raptor_model::SchedulingStamp;
 use sha2::{Digest as _, Sha256};
 
 use super::merged_tree::{MergedTree, TreeNode};
-use super::{APPS, ChangedPaths, DRAINED, MEMBERS, SECRETS, VOLUMES};
+use super::{
+    APPS_SECTION, ChangedPaths, DRAINED_MEMBERS_SECTION, MEMBERS_SECTION, SECRETS_SECTION,
+    VOLUME_HISTORIES_SECTION,
+};
 
 /// The sections that decide which tasks must run.
-const SECTIONS: [&str; 5] = [APPS, DRAINED, MEMBERS, SECRETS, VOLUMES];
+const SECTIONS: [&str; 5] = [
+    APPS_SECTION,
+    DRAINED_MEMBERS_SECTION,
+    MEMBERS_SECTION,
+    SECRETS_SECTION,
+    VOLUME_HISTORIES_SECTION,
+];
 
 /// The fields of an app that only repeat what members have reported. If the stamp included them, every placement
 /// would make all members report again.
@@ -24,12 +33,12 @@ const OBSERVED_FIELDS: [&str; 3] = ["nodes", "slots", "unready"];
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct RecordStamps {
     /// The stamps by section and key. A record without relevant writes has no entry.
-    sections: BTreeMap<&'static str, Arc<BTreeMap<String, Stamp>>>,
-    combined: Stamp,
+    sections: BTreeMap<&'static str, Arc<BTreeMap<String, SchedulingStamp>>>,
+    combined: SchedulingStamp,
 }
 
 impl RecordStamps {
-    pub(super) fn combined(&self) -> Stamp {
+    pub(super) fn combined(&self) -> SchedulingStamp {
         self.combined
     }
 
@@ -52,7 +61,7 @@ impl RecordStamps {
 }
 
 fn update_section(
-    stamps: &mut BTreeMap<String, Stamp>,
+    stamps: &mut BTreeMap<String, SchedulingStamp>,
     tree: &MergedTree,
     section: &str,
     changes: &ChangedPaths,
@@ -67,7 +76,7 @@ fn update_section(
 
         let mut writes = BTreeSet::from_iter(write_at(tree, record));
         for (name, field) in tree.children(record) {
-            if section != APPS || !OBSERVED_FIELDS.contains(&name) {
+            if section != APPS_SECTION || !OBSERVED_FIELDS.contains(&name) {
                 collect_writes(tree, field, &mut writes);
             }
         }
@@ -77,7 +86,7 @@ fn update_section(
     }
 }
 
-fn collect_writes(tree: &MergedTree, node: TreeNode, writes: &mut BTreeSet<Stamp>) {
+fn collect_writes(tree: &MergedTree, node: TreeNode, writes: &mut BTreeSet<SchedulingStamp>) {
     writes.extend(write_at(tree, node));
     for (_, child) in tree.children(node) {
         collect_writes(tree, child, writes);
@@ -85,19 +94,19 @@ fn collect_writes(tree: &MergedTree, node: TreeNode, writes: &mut BTreeSet<Stamp
 }
 
 /// Returns the stamp of the single write that has set or removed `node`.
-fn write_at(tree: &MergedTree, node: TreeNode) -> Option<Stamp> {
+fn write_at(tree: &MergedTree, node: TreeNode) -> Option<SchedulingStamp> {
     let (batch, _) = tree.change(node.change?)?;
-    Some(Stamp { hash: truncate(&batch.id().0), newest_write: batch.time().0 })
+    Some(SchedulingStamp { hash: truncate(&batch.id().0), newest_write: batch.time().0 })
 }
 
-fn combine(stamps: impl IntoIterator<Item = Stamp>) -> Stamp {
+fn combine(stamps: impl IntoIterator<Item = SchedulingStamp>) -> SchedulingStamp {
     let mut hash = Sha256::new();
     let mut newest_write = 0;
     for stamp in stamps {
         hash.update(stamp.hash.to_le_bytes());
         newest_write = newest_write.max(stamp.newest_write);
     }
-    Stamp { hash: truncate(&hash.finalize()), newest_write }
+    SchedulingStamp { hash: truncate(&hash.finalize()), newest_write }
 }
 
 fn truncate(digest: &[u8]) -> u64 {
@@ -115,20 +124,23 @@ mod tests {
     fn stamp_follows_the_wishes_and_never_repeats() {
         let (key, mut document, _, mut other) = pair();
         write(&mut document, &key, &[set("apps.shop.desired", "one")]);
-        let first = Records::read(&document).stamp();
+        let first = Records::read(&document).scheduling_stamp();
 
         write(
             &mut document,
             &key,
             &[set("apps.shop.nodes.web", json!([])), set("config.user.a", 1)],
         );
-        assert_eq!(Records::read(&document).stamp(), first);
+        assert_eq!(Records::read(&document).scheduling_stamp(), first);
 
         write(&mut document, &key, &[set("apps.shop.scale.web", 3)]);
         write(&mut document, &key, &[unset("apps.shop.scale")]);
-        assert_ne!(Records::read(&document).stamp().hash, first.hash);
+        assert_ne!(Records::read(&document).scheduling_stamp().hash, first.hash);
 
         meet(&mut document, &mut other);
-        assert_eq!(Records::read(&document).stamp(), Records::read(&other).stamp());
+        assert_eq!(
+            Records::read(&document).scheduling_stamp(),
+            Records::read(&other).scheduling_stamp()
+        );
     }
 }

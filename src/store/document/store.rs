@@ -13,7 +13,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use raptor_model::{ClusterId, Genesis, Json, NodeId};
-use raptor_sys::disk::{Flush, flush};
+use raptor_sys::disk::{FlushScope, flush};
 use raptor_sys::files::{FileError, create_directory, open_or_create, write_atomic};
 
 use crate::document::batch::Batch;
@@ -180,7 +180,7 @@ impl DocumentStore {
     /// # Errors
     ///
     /// Fails if the file cannot be read.
-    pub fn check(&mut self) -> Result<bool, DocumentStoreError> {
+    pub fn verify_current_file(&mut self) -> Result<bool, DocumentStoreError> {
         let path = path_of(&self.directory, self.generation);
         let content = fs::read(&path).map_err(FileError::new("read", &path))?;
         let scan = record::scan(&content, HEADER_LENGTH);
@@ -193,7 +193,7 @@ impl DocumentStore {
 
     /// Removes the saved copies of damaged files, which stops the damage from being reported. Call this once a sync
     /// has shown that another member has the same document.
-    pub fn forget_damage(&self) {
+    pub fn remove_damaged_copies(&self) {
         for path in damaged_copies(&self.directory) {
             let _ = fs::remove_file(path);
         }
@@ -255,7 +255,7 @@ impl<F: DiskFile> DocumentStore<F> {
 /// # Errors
 ///
 /// Fails if the file cannot be written. An earlier export is then left intact.
-pub fn export(json: &Json, path: &Path) -> Result<(), FileError> {
+pub fn write_pretty_json(json: &Json, path: &Path) -> Result<(), FileError> {
     write_atomic(path, format!("{json}\n").as_bytes())
 }
 
@@ -318,13 +318,13 @@ impl DiskFile for File {
     }
 
     fn flush_to_disk(&mut self) -> io::Result<()> {
-        flush(self, Flush::Data)
+        flush(self, FlushScope::Data)
     }
 
     fn truncate(&mut self, length: u64) -> io::Result<()> {
         if self.metadata()?.len() != length {
             self.set_len(length)?;
-            flush(self, Flush::File)?;
+            flush(self, FlushScope::File)?;
         }
         self.seek(SeekFrom::Start(length)).map(drop)
     }

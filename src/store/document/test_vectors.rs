@@ -115,10 +115,13 @@ fn batches_have_the_bytes_of_the_vectors() {
         let batch = Batch::decode(&unhex(&expected.hex)).unwrap();
         assert!(batch.is_signed_by(key(1).node_id(), cluster));
         assert_eq!(batch.id().to_string(), expected.id);
-        assert_eq!((batch.time().0, batch.previous().0), (expected.time, expected.previous));
+        assert_eq!(
+            (batch.time().0, batch.previous_batch_time().0),
+            (expected.time, expected.previous)
+        );
         assert_eq!(batch.note(), expected.note);
         let mut changes = Vec::new();
-        batch.visit(|path, _, change| {
+        batch.for_each_change(|path, _, change| {
             let path = path.iter().map(|key| (*key).to_owned()).collect();
             changes.push((path, change.value.map(|value| serde_json::from_str(value).unwrap())));
         });

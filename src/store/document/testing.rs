@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use crate::document::Document;
 use crate::document::batch::{Batch, UnsignedBatch, UnsignedChange};
-use crate::document::batch_sync::{BatchReceiver, frames};
+use crate::document::batch_sync::{BatchReceiver, encode_batch_frames};
 use crate::document::clock::Hlc;
-use crate::document::typed_records::MEMBERS;
+use crate::document::typed_records::MEMBERS_SECTION;
 
 pub use raptor_model::identity::testing::key;
 
@@ -33,7 +33,7 @@ pub fn unset(path: &str) -> FieldChange {
 
 /// Returns the change that adds `node` as a full member.
 pub fn admission(node: NodeId) -> FieldChange {
-    let path = FieldPath::from_keys([MEMBERS.to_owned(), node.to_string()]).unwrap();
+    let path = FieldPath::from_keys([MEMBERS_SECTION.to_owned(), node.to_string()]).unwrap();
     let added_at = Timestamp::from_millis(0);
     let value =
         serde_json::json!({"name": "m", "role": "full", "endpoints": [], "added_at": added_at});
@@ -60,7 +60,8 @@ pub fn write(document: &mut Document, key: &SecretKey, changes: &[FieldChange]) 
 
 /// Applies all committed batches of `from` to `to`, and commits them.
 pub fn sync(from: &Document, to: &mut Document) {
-    let received = to.receive(from.batches().cloned().collect(), Timestamp::from_millis(1 << 47));
+    let received =
+        to.receive(from.saved_batches().cloned().collect(), Timestamp::from_millis(1 << 47));
     assert_eq!((received.refused, received.ahead), (Vec::new(), 0));
     to.commit(&received.batches);
 }
@@ -85,17 +86,18 @@ pub struct Exchanged {
 
 /// Runs the sync protocol between two documents, and returns the transferred batches without applying them.
 pub fn transfer(client: &Document, server: &Document, now: Timestamp) -> Exchanged {
-    let offer = client.offer(now);
-    let summary = server.summarise(&offer, now, 7).unwrap();
+    let offer = client.build_sync_offer(now);
+    let summary = server.build_sync_summary(&offer, now, 7).unwrap();
     if summary.is_empty() {
         return Exchanged { to_client: vec![], to_server: vec![], overhead: offer.len() };
     }
-    let request = client.request(&summary).unwrap();
+    let request = client.build_sync_request(&summary).unwrap();
     let answer = server.respond_to_sync(&request.message).unwrap();
-    let wanted = client.wanted(&answer.wanted).unwrap();
+    let wanted = client.requested_batches(&answer.wanted).unwrap();
     let carry = |batches: &[Batch]| {
         let mut incoming = BatchReceiver::default();
-        let more: Vec<bool> = frames(batches).map(|frame| incoming.add(&frame).unwrap()).collect();
+        let more: Vec<bool> =
+            encode_batch_frames(batches).map(|frame| incoming.add(&frame).unwrap()).collect();
         assert!(more.iter().rev().skip(1).all(|more| *more) && more.last() == Some(&false));
         incoming.into_batches()
     };

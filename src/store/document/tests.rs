@@ -123,9 +123,9 @@ fn a_refused_write_leaves_no_trace() {
     // The write cannot be saved to disk.
     let refused = a.write(&key_a, at(0), "", &[set("config.a", 5)]).unwrap().unwrap();
     a.write(&key_a, at(0), "", &[admission(key(9).node_id())]).unwrap().unwrap();
-    a.abort();
+    a.roll_back_unsaved();
     assert_eq!((a.value(), a.digest()), before);
-    assert!(!a.is_admitted(key(9).node_id()) && !a.is_staged());
+    assert!(!a.is_admitted(key(9).node_id()) && !a.has_unsaved_batches());
     assert_ne!(a.write(&key_a, at(0), "", &[set("config.a", 5)]).unwrap().unwrap(), refused);
 }
 
@@ -146,11 +146,11 @@ fn nobody_else_gets_what_is_not_on_disk() {
     assert_eq!(a.digest(), digest_before);
     assert_eq!(exchange(&mut b, &mut a, at(9)), 40);
     assert_eq!(a.commit(&staged[..1]).entries.len(), 1);
-    assert!(a.is_staged());
+    assert!(a.has_unsaved_batches());
     meet_staged(&a, &mut b, &json!({"a": {"b": 1}}));
-    a.abort();
+    a.roll_back_unsaved();
     assert_eq!(a.config_layer(), json!({"a": {"b": 1}}));
-    assert_eq!((a.digest(), a.is_staged()), (b.digest(), false));
+    assert_eq!((a.digest(), a.has_unsaved_batches()), (b.digest(), false));
 }
 
 /// Sends the committed batches of `a` to `b`, and asserts that `b` then has the configuration `expected`.
@@ -249,22 +249,22 @@ fn batches_from_the_future_stay_with_their_author_until_the_clock_is_right() {
     write_at(&mut a, &key_a, year + 10, &[set("machines.7f", json!({"a": 1}))]);
     write_at(&mut a, &key_a, year + 20, &[set("machines.7f.b", 2), unset("config.note")]);
     assert_eq!(b.receive(vec![batch], at(100)).ahead, 1);
-    let offer = a.offer(at(year));
-    let summary = b.summarise(&offer, at(100), 1).unwrap();
-    assert_eq!(a.request(&summary).unwrap().ahead, 2, "the writer is told");
+    let offer = a.build_sync_offer(at(year));
+    let summary = b.build_sync_summary(&offer, at(100), 1).unwrap();
+    assert_eq!(a.build_sync_request(&summary).unwrap().ahead, 2, "the writer is told");
     exchange(&mut a, &mut b, at(100));
     assert_eq!(b.config_layer(), json!({"note": "right"}));
 
-    assert_eq!(a.ahead_count(at(130)), 2);
-    assert!(a.redate(&key_a, at(130)).unwrap());
-    assert!(!a.redate(&key_a, at(130)).unwrap());
+    assert_eq!(a.future_batch_count(at(130)), 2);
+    assert!(a.redate_future_batches(&key_a, at(130)).unwrap());
+    assert!(!a.redate_future_batches(&key_a, at(130)).unwrap());
     assert!(exchange(&mut a, &mut b, at(130)) > 0);
     assert_eq!((a.value(), a.digest()), (b.value(), b.digest()));
     assert_eq!(b.config_layer(), json!({}));
     assert_eq!(b.get(&"machines".parse().unwrap()), Some(json!({"7f": {"a": 1, "b": 2}})));
     write_at(&mut b, &key_b, 131, &[set("config.note", "later")]);
     write_at(&mut a, &key_a, 132, &[set("config.k", 1)]);
-    let received = b.receive(a.batches().cloned().collect(), at(140));
+    let received = b.receive(a.saved_batches().cloned().collect(), at(140));
     assert!(received.reverted.is_empty());
 }
 
@@ -277,11 +277,11 @@ fn members_admitted_by_a_wrong_clock_are_accepted_once_they_date_it_back() {
     // B admits C while its clock is ahead, and fails. C admits D.
     write_at(&mut b, &key_b, year, &[admission(key_c.node_id())]);
     let mut c = empty(&key_c);
-    c.restore(&b.batches().cloned().collect::<Vec<_>>());
+    c.load_saved_batches(&b.saved_batches().cloned().collect::<Vec<_>>());
     write_at(&mut c, &key_c, year + 1, &[admission(key_d.node_id())]);
     let mut d = empty(&key_d);
-    d.restore(&c.batches().cloned().collect::<Vec<_>>());
-    assert!(d.redate(&key_d, at(100)).unwrap());
+    d.load_saved_batches(&c.saved_batches().cloned().collect::<Vec<_>>());
+    assert!(d.redate_future_batches(&key_d, at(100)).unwrap());
     write_at(&mut d, &key_d, 101, &[set("config.note", "from D")]);
     exchange(&mut a, &mut d, at(110));
     assert_eq!((a.value(), a.digest(), a.waiting_count()), (d.value(), d.digest(), 0));
@@ -298,17 +298,17 @@ fn a_member_that_went_back_in_time_is_noticed_and_splits_nothing() {
     reverted.load(image);
     let batch = write_at(&mut reverted, &key_a, 20, &[set("config.more", "four")]).unwrap();
     assert_eq!(b.receive(vec![batch], at(30)).reverted, BTreeSet::from([key_a.node_id()]));
-    b.abort();
+    b.roll_back_unsaved();
     assert_eq!(b.config_layer(), json!({"note": "three"}));
     // The reverted member notices as soon as it receives its own lost writes.
-    let received = reverted.receive(b.batches().cloned().collect(), at(30));
+    let received = reverted.receive(b.saved_batches().cloned().collect(), at(30));
     assert_eq!(received.reverted, BTreeSet::from([key_a.node_id()]));
     reverted.commit(&received.batches);
     meet(&mut reverted, &mut b);
     assert_eq!(b.config_layer(), json!({"note": "three", "more": "four"}));
     write_at(&mut b, &key_b, 40, &[set("config.note", 5)]);
     write_at(&mut reverted, &key_a, 41, &[set("config.note", 6)]);
-    let received = b.receive(reverted.batches().cloned().collect(), at(50));
+    let received = b.receive(reverted.saved_batches().cloned().collect(), at(50));
     assert!(received.reverted.is_empty());
 }
 
@@ -320,7 +320,7 @@ fn who_lost_a_write_is_notified() {
     write_at(&mut a, &key_a, 20, &[set("config.scale", 10)]);
     // This write knows of the first write, but not of the second.
     write_at(&mut b, &key_b, 30, &[set("config.scale", 4)]);
-    let received = a.receive(b.batches().cloned().collect(), at(40));
+    let received = a.receive(b.saved_batches().cloned().collect(), at(40));
     let lost = a.commit(&received.batches).lost;
     assert_eq!(lost.len(), 1);
     assert_eq!((lost[0].path.to_string().as_str(), lost[0].by), ("config.scale", key_b.node_id()));
@@ -331,7 +331,7 @@ fn who_lost_a_write_is_notified() {
     write_at(&mut a, &key_a, 50, &[set("config.scale", 11)]);
     meet(&mut a, &mut b);
     write_at(&mut b, &key_b, 60, &[unset("config")]);
-    let received = a.receive(b.batches().cloned().collect(), at(70));
+    let received = a.receive(b.saved_batches().cloned().collect(), at(70));
     assert!(a.commit(&received.batches).lost.is_empty());
 }
 
@@ -347,12 +347,12 @@ fn the_history_shows_a_write_and_reverts_it() {
     assert_eq!(entries[0].id, batch.id().to_string());
     let paths: Vec<&str> = entries[0].changes.iter().map(|change| change.path.as_str()).collect();
     assert_eq!(paths, ["config.k", "config.new", "config.z"]);
-    write(&mut a, &key_a, &entries[0].revert().unwrap());
+    write(&mut a, &key_a, &entries[0].reverting_changes().unwrap());
     assert_eq!(a.value(), before);
     let long = a.write(&key_a, at(6), "", &[set("config.l", "x".repeat(5_000))]).unwrap().unwrap();
     a.commit(&[long]);
     let shorter = a.write(&key_a, at(7), "", &[unset("config.l")]).unwrap().unwrap();
-    assert!(a.commit(&[shorter]).entries[0].revert().is_err());
+    assert!(a.commit(&[shorter]).entries[0].reverting_changes().is_err());
 }
 
 #[test]
@@ -392,7 +392,7 @@ fn any_signed_content_is_refused_or_merged() {
             // `restore` skips the signature check, as if the author had signed these bytes.
             if let Ok(batch) = Batch::decode(&bytes) {
                 let mut document = empty(&key_a);
-                document.restore(&[valid.clone(), batch]);
+                document.load_saved_batches(&[valid.clone(), batch]);
                 let _ = (document.value(), Records::read(&document), document.snapshot());
             }
         },

@@ -10,59 +10,59 @@ use serde_json::{Map, Value};
 use crate::document::Document;
 
 /// The document's top-level key for the members, by node id.
-pub const MEMBERS: &str = "members";
+pub const MEMBERS_SECTION: &str = "members";
 /// The document's top-level key for the machines, by the id of their machine request.
-pub const MACHINES: &str = "machines";
+pub const MACHINES_SECTION: &str = "machines";
 /// The document's top-level key for the tombstones of destroyed machines, by the id of their machine request.
-pub const RETIRED: &str = "retired";
+pub const TOMBSTONES_SECTION: &str = "retired";
 /// The document's top-level key for the join tickets, by id.
-pub const TICKETS: &str = "tickets";
+pub const TICKETS_SECTION: &str = "tickets";
 /// The document's top-level key for the known SSH host keys, by host.
-pub const HOST_KEYS: &str = "host_keys";
+pub const HOST_KEYS_SECTION: &str = "host_keys";
 /// The document's top-level key for the encrypted secrets, by name.
-pub const SECRETS: &str = "secrets";
+pub const SECRETS_SECTION: &str = "secrets";
 
 /// The document's top-level key for the public SSH keys that new machines accept, by the key's owner.
-pub const SSH_KEYS: &str = "ssh_keys";
+pub const SSH_KEYS_SECTION: &str = "ssh_keys";
 /// The document's top-level key for the revoked public SSH keys, by digest.
-pub const REVOKED_SSH_KEYS: &str = "revoked_ssh_keys";
+pub const REVOKED_SSH_KEYS_SECTION: &str = "revoked_ssh_keys";
 
 /// The document's top-level key for the recovery keys, by public key.
-pub const RECOVERY: &str = "recovery";
+pub const RECOVERY_KEYS_SECTION: &str = "recovery";
 
 /// The document's top-level key for the flag that allows the recovery key to be deleted when the cluster is
 /// destroyed.
-pub const THROWAWAY: &str = "throwaway";
+pub const THROWAWAY_FLAG_SECTION: &str = "throwaway";
 
 /// The document's top-level key for the result of the last backup, by the name of the backup target.
-pub const BACKUPS: &str = "backups";
+pub const BACKUPS_SECTION: &str = "backups";
 
 /// The document's top-level key for the clusters from whose backups this cluster was restored. It maps each
 /// cluster's id to the time of the restore.
-pub const ANCESTORS: &str = "ancestors";
+pub const ANCESTOR_CLUSTERS_SECTION: &str = "ancestors";
 
 /// The document's top-level key that exists until the `raptor restore` that created this cluster has finished.
-pub const RESTORING: &str = "restoring";
+pub const RESTORING_SECTION: &str = "restoring";
 
 /// The document's top-level key for the cluster-wide settings, which are the last layer of the configuration.
-pub const CONFIG: &str = "config";
+pub const CONFIG_SECTION: &str = "config";
 
 /// The document's top-level key for the apps, by name.
-pub const APPS: &str = "apps";
+pub const APPS_SECTION: &str = "apps";
 
 /// The document's top-level key for the histories of volumes, by the name of their app. The histories outlive the
 /// app.
-pub const VOLUMES: &str = "volumes";
+pub const VOLUME_HISTORIES_SECTION: &str = "volumes";
 
 /// The document's top-level key for the drained members, whose tasks must move to other members. It maps each node
 /// id to when and by whom the member was drained.
-pub const DRAINED: &str = "drained";
+pub const DRAINED_MEMBERS_SECTION: &str = "drained";
 
 /// The document's top-level key for the records of TLS certificates, by host name.
-pub const CERTIFICATES: &str = "certificates";
+pub const CERTIFICATES_SECTION: &str = "certificates";
 
 /// The document's top-level key for the upgrades of raptor, by id. Only the latest upgrade is in effect.
-pub const UPGRADES: &str = "upgrades";
+pub const UPGRADES_SECTION: &str = "upgrades";
 
 /// Returns the number of keys that lead to the record which contains `path`, if that record is created once under a
 /// random id. Returns `None` for any other path.
@@ -72,17 +72,17 @@ pub const UPGRADES: &str = "upgrades";
 /// concurrently.
 pub(super) fn record_depth(path: &[String]) -> Option<usize> {
     let depth = match path.first()?.as_str() {
-        MACHINES | RETIRED | TICKETS => 2,
-        MEMBERS if path.get(2).is_some_and(|key| key == "endpoints") => 2,
-        SECRETS if path.get(2).is_some_and(|key| key == "values") => 4,
+        MACHINES_SECTION | TOMBSTONES_SECTION | TICKETS_SECTION => 2,
+        MEMBERS_SECTION if path.get(2).is_some_and(|key| key == "endpoints") => 2,
+        SECRETS_SECTION if path.get(2).is_some_and(|key| key == "values") => 4,
         _ => return None,
     };
     if depth < path.len() { Some(depth) } else { None }
 }
 
-/// Parses the `key` and the JSON `record` of an entry in [`MEMBERS`]. Returns the member's id if it is a full
+/// Parses the `key` and the JSON `record` of an entry in [`MEMBERS_SECTION`]. Returns the member's id if it is a full
 /// member that has not been evicted.
-pub(super) fn full_member(key: &str, record: &str) -> Option<NodeId> {
+pub(super) fn parse_full_member_id(key: &str, record: &str) -> Option<NodeId> {
     let admission: MemberRecord = serde_json::from_str(record).ok()?;
     let may_write = admission.role == Role::Full && !admission.evicted;
     if !may_write {
@@ -104,7 +104,7 @@ pub struct MemberRecord {
     pub endpoints: Vec<SocketAddr>,
     /// When the member was admitted to the cluster.
     pub added_at: Timestamp,
-    /// The member's IPv4 address in the mesh. [`super::Ipv4Addresses`] decides whether the address is valid.
+    /// The member's IPv4 address in the mesh. [`super::Ipv4Assignments`] decides whether the address is valid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv4: Option<Ipv4Addr>,
     /// The member's previous IPv4 addresses, which no other member may get.
@@ -148,7 +148,7 @@ pub struct TicketRecord {
 impl Document {
     /// Returns the public keys of the cluster's recovery keys.
     pub fn recovery_keys(&self) -> BTreeSet<String> {
-        match self.get(&FieldPath::root().join(RECOVERY)) {
+        match self.get(&FieldPath::root().join(RECOVERY_KEYS_SECTION)) {
             Some(Value::Object(keys)) => keys.into_iter().map(|(key, _)| key).collect(),
             _ => BTreeSet::new(),
         }
@@ -157,7 +157,7 @@ impl Document {
     /// Returns the cluster-wide settings, which are the last layer of the configuration. The result is an empty
     /// object if nothing is set.
     pub fn config_layer(&self) -> Value {
-        match self.get(&FieldPath::root().join(CONFIG)) {
+        match self.get(&FieldPath::root().join(CONFIG_SECTION)) {
             Some(layer @ Value::Object(_)) => layer,
             _ => Value::Object(Map::new()),
         }
@@ -165,7 +165,7 @@ impl Document {
 
     /// Returns the drained members, whose tasks must move to other members.
     pub fn drained(&self) -> BTreeSet<NodeId> {
-        let drained = self.get(&FieldPath::root().join(DRAINED));
+        let drained = self.get(&FieldPath::root().join(DRAINED_MEMBERS_SECTION));
         let nodes = drained.as_ref().and_then(Value::as_object).into_iter().flatten();
         nodes.filter_map(|(node, _)| node.parse().ok()).collect()
     }

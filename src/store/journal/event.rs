@@ -59,11 +59,11 @@ pub enum EventError {
 }
 
 impl EventError {
-    /// A short label for each kind of error, in the order of [`Self::reason`].
-    pub const REASONS: [&str; 4] = ["oversized", "invalid", "forged", "unauthorized"];
+    /// A short label for each kind of error, in the order of [`Self::label_index`].
+    pub const LABELS: [&str; 4] = ["oversized", "invalid", "forged", "unauthorized"];
 
-    /// Returns the index of this error's label in [`Self::REASONS`].
-    pub fn reason(self) -> usize {
+    /// Returns the index of this error's label in [`Self::LABELS`].
+    pub fn label_index(self) -> usize {
         match self {
             Self::Oversized => 0,
             Self::Invalid(_) => 1,
@@ -270,7 +270,7 @@ fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
 }
 
 /// Encodes `events` as one message for another member, which [`crate::journal::Journal::verify_events`] reads.
-pub fn pack(events: &[SignedEvent]) -> Vec<u8> {
+pub fn encode_events(events: &[SignedEvent]) -> Vec<u8> {
     let mut message = Vec::new();
     for event in events {
         put_field(&mut message, Some(&event.bytes));
@@ -278,8 +278,8 @@ pub fn pack(events: &[SignedEvent]) -> Vec<u8> {
     message
 }
 
-/// Decodes each event in a message of [`pack`], without verifying the signatures.
-pub(super) fn unpack(message: &[u8]) -> Vec<Result<SignedEvent, EventError>> {
+/// Decodes each event in a message of [`encode_events`], without verifying the signatures.
+pub(super) fn decode_events(message: &[u8]) -> Vec<Result<SignedEvent, EventError>> {
     let mut reader = Reader::new(message);
     let mut events = Vec::new();
     while reader.left() > 0 {

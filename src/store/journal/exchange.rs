@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::{ClusterId, NodeId, Timestamp};
 
 use crate::document::Reader;
-use crate::journal::event::{read_series, unpack};
+use crate::journal::event::{decode_events, read_series};
 use crate::journal::{
     AuthorKey, EventError, EventHeader, EventKey, Journal, SeriesId, SignedEvent,
 };
@@ -25,8 +25,8 @@ fn open(message: &[u8]) -> Option<Reader<'_>> {
 }
 
 impl Journal {
-    /// Builds the message that lists the digest of each series. Another member passes it to [`Self::request`].
-    pub fn summary(&self) -> Vec<u8> {
+    /// Builds the message that lists the digest of each series. Another member passes it to [`Self::build_sync_request`].
+    pub fn build_sync_summary(&self) -> Vec<u8> {
         let mut summary = vec![VERSION];
         for (id, series) in self.series() {
             put_series(&mut summary, id, series.digest);
@@ -39,7 +39,7 @@ impl Journal {
     ///
     /// The request excludes events before `cutoff`, and authors for which `writer` returns `None`, because those
     /// events would be rejected.
-    pub fn request(
+    pub fn build_sync_request(
         &self,
         summary: &[u8],
         cutoff: Timestamp,
@@ -98,7 +98,7 @@ impl Journal {
     ) -> (Vec<SignedEvent>, Vec<EventError>) {
         let mut new = Vec::new();
         let mut rejected = Vec::new();
-        for event in unpack(message) {
+        for event in decode_events(message) {
             match event {
                 Ok(event) if event.header.time < cutoff || self.entry(&event.key()).is_some() => {}
                 Ok(event) => match writer(&event.header.series.author) {

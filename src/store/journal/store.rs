@@ -9,12 +9,12 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use raptor_model::{ClusterId, Timestamp};
-use raptor_sys::disk::{Flush, flush};
+use raptor_sys::disk::{FlushScope, flush};
 use raptor_sys::files::{
     FileError, create_directory, open_or_create, read_bounded, sync_directory, write_atomic,
 };
 
-use crate::document::store::record::{FRAME_LENGTH, ScannedRecord, put, record_at};
+use crate::document::store::record::{RECORD_HEADER_SIZE, ScannedRecord, put, record_at};
 use crate::journal::event::{SIGNED_SIZE_MAX, hash};
 use crate::journal::{Entry, EventKey, Journal, SIZE_MAX, SignedEvent};
 
@@ -196,7 +196,7 @@ impl JournalStore {
     /// # Errors
     ///
     /// Fails if the file cannot be written, for example because the disk is full.
-    pub fn probe(&mut self) -> Result<(), FileError> {
+    pub fn check_writable(&mut self) -> Result<(), FileError> {
         self.append(&[0; SIGNED_SIZE_MAX])?;
         // Zeros at the end of the file are ignored, and the next append overwrites them.
         self.length -= SIGNED_SIZE_MAX;
@@ -226,7 +226,7 @@ impl JournalStore {
         let end = self.length as u64;
         // Any bytes after the last complete record were never acknowledged, so they can be discarded.
         let written = file.set_len(end).and_then(|()| file.write_all_at(records, end));
-        if let Err(error) = written.and_then(|()| flush(&file, Flush::Data)) {
+        if let Err(error) = written.and_then(|()| flush(&file, FlushScope::Data)) {
             let _ = file.set_len(end);
             return Err(FileError::new("write", &self.path)(error));
         }
@@ -236,7 +236,7 @@ impl JournalStore {
 
     /// Rewrites the file without the dropped events, if they waste enough space or if a rewrite is pending.
     fn compact(&mut self) -> Result<(), FileError> {
-        let needed = self.journal.size() + self.journal.count() * FRAME_LENGTH;
+        let needed = self.journal.size() + self.journal.count() * RECORD_HEADER_SIZE;
         if !self.must_rewrite && self.length <= needed + WASTE_MIN.max(needed / 4) {
             return Ok(());
         }
@@ -283,11 +283,11 @@ fn offset(position: usize) -> u32 {
 
 /// Reads the event of `entry` from `file`. Returns `None` if its record is damaged.
 fn read_event(file: &File, entry: &Entry) -> io::Result<Option<SignedEvent>> {
-    let mut record = vec![0; FRAME_LENGTH + entry.size as usize];
+    let mut record = vec![0; RECORD_HEADER_SIZE + entry.size as usize];
     match file.read_exact_at(&mut record, entry.offset.into()) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     }
-    let event = SignedEvent::decode(&record[FRAME_LENGTH..]).ok();
+    let event = SignedEvent::decode(&record[RECORD_HEADER_SIZE..]).ok();
     Ok(event.filter(|event| event.key().hash == entry.hash))
 }

@@ -25,7 +25,7 @@ fn content(kind: EventKind, id: &str, size: usize) -> NewEvent {
 
 fn sign(journal: &Journal, author: u64, now: Timestamp, content: &NewEvent) -> SignedEvent {
     let series = SeriesId::new(key(author).node_id(), content.kind).unwrap();
-    let header = journal.header(series, now, Timestamp::default());
+    let header = journal.next_event_header(series, now, Timestamp::default());
     SignedEvent::sign(&key(author), cluster(), &header, content).unwrap()
 }
 
@@ -98,7 +98,7 @@ impl Member {
     }
 
     fn events(&mut self) -> Vec<SignedEvent> {
-        let keys = self.store.journal().select(&Selection::default(), NOW.after(days(400)));
+        let keys = self.store.journal().select(&JournalFilter::default(), NOW.after(days(400)));
         self.store.read(&keys).unwrap()
     }
 
@@ -109,12 +109,12 @@ impl Member {
     /// Fetches missing events from `other` over a connection that breaks after `limit` events. Returns how many
     /// events were sent.
     fn pull(&mut self, other: &mut Self, cutoff: Timestamp, limit: usize) -> usize {
-        let summary = other.store.journal().summary();
-        let request = self.store.journal().request(&summary, cutoff, writer).unwrap();
+        let summary = other.store.journal().build_sync_summary();
+        let request = self.store.journal().build_sync_request(&summary, cutoff, writer).unwrap();
         let mut keys = other.store.journal().missing_events(&request).unwrap();
         keys.truncate(limit);
         for keys in keys.chunks(100) {
-            let message = pack(&other.store.read(keys).unwrap());
+            let message = encode_events(&other.store.read(keys).unwrap());
             let (new, refused) =
                 self.store.journal().verify_events(&message, cluster(), cutoff, writer);
             assert_eq!(refused, []);
@@ -136,7 +136,7 @@ fn members_agree_and_fall_silent_after_losses_splits_restarts_and_restored_disks
             let other = if step < 30 { index ^ 1 } else { (index + 1 + random.below(3)) % 4 };
             let [member, other] = members.get_disjoint_mut([index, other]).unwrap();
             match random.below(10) {
-                0..=3 => drop(member.pull(other, cutoff(NOW), random.below(400))),
+                0..=3 => drop(member.pull(other, retention_cutoff(NOW), random.below(400))),
                 4 => {
                     let file = member.file();
                     member.restart_with(&file[..file.len().saturating_sub(random.below(9000))]);
@@ -161,7 +161,7 @@ fn members_agree_and_fall_silent_after_losses_splits_restarts_and_restored_disks
         for round in 0..3 {
             for index in 0..5 {
                 let [member, other] = members.get_disjoint_mut([(index + 1) % 5, index]).unwrap();
-                let sent = member.pull(other, cutoff(NOW), usize::MAX);
+                let sent = member.pull(other, retention_cutoff(NOW), usize::MAX);
                 assert!(round < 2 || sent == 0, "seed {seed}");
             }
         }
@@ -249,10 +249,10 @@ fn file_stays_small_and_old_events_leave_it_for_good() {
         assert!(member.file().len() < AUTHOR_SIZE_MAX * 3 / 2);
     }
     member.write(NOW.after(days(2)), &content(EventKind::Note, "young", 1));
-    late.pull(&mut member, cutoff(NOW), usize::MAX);
-    member.store.expire(cutoff(NOW.after(days(30)))).unwrap();
+    late.pull(&mut member, retention_cutoff(NOW), usize::MAX);
+    member.store.expire(retention_cutoff(NOW.after(days(30)))).unwrap();
     assert!(member.ids().len() > 200);
-    let cutoff = cutoff(NOW.after(days(31)));
+    let cutoff = retention_cutoff(NOW.after(days(31)));
     member.store.expire(cutoff).unwrap();
     assert!(member.file().len() < 200);
     assert_eq!(member.pull(&mut late, cutoff, usize::MAX), 0, "the other's clock is behind");
@@ -271,9 +271,9 @@ fn torn_write_costs_only_itself_and_damage_only_its_record() {
     let file = member.file();
     for missing in [1, 60, file.len() / 3 - 1] {
         member.restart_with(&file[..file.len() - missing]);
-        member.store.probe().unwrap();
+        member.store.check_writable().unwrap();
         member.write(NOW, &content(EventKind::Note, "d", 1));
-        member.store.probe().unwrap();
+        member.store.check_writable().unwrap();
         member.restart_with(&member.file());
         assert_eq!(member.ids(), ["a", "b", "d"]);
         assert!(!member.store.take_damage());
@@ -295,7 +295,9 @@ fn event_that_the_disk_refuses_is_not_in_the_journal() {
     let mut member = Member::new(1);
     std::os::unix::fs::symlink("/dev/full", member.path()).unwrap();
     let event = sign(member.store.journal(), 1, NOW, &content(EventKind::Note, "a", 1));
-    assert!(member.store.add(vec![event.clone()]).is_err() && member.store.probe().is_err());
+    assert!(
+        member.store.add(vec![event.clone()]).is_err() && member.store.check_writable().is_err()
+    );
     assert_eq!(member.store.journal().count(), 0);
     fs::remove_file(member.path()).unwrap();
     member.store.add(vec![event]).unwrap();
@@ -315,7 +317,8 @@ fn changed(event: &SignedEvent, change: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
 fn forged_oversized_and_foreign_events_are_refused_and_those_of_newer_versions_kept() {
     let journal = Journal::default();
     let note = content(EventKind::Note, "a", 1);
-    let screen = |message: &[u8]| journal.verify_events(message, cluster(), cutoff(NOW), writer);
+    let screen =
+        |message: &[u8]| journal.verify_events(message, cluster(), retention_cutoff(NOW), writer);
     let good = sign(&journal, 1, NOW, &note);
     let other_cluster = ClusterId::derive(2, &"test".parse().unwrap());
     let events = [
@@ -325,7 +328,7 @@ fn forged_oversized_and_foreign_events_are_refused_and_those_of_newer_versions_k
         good.clone(),
     ];
     let refused = vec![EventError::Forged, EventError::Forged, EventError::Unauthorized];
-    assert_eq!(screen(&pack(&events)), (vec![good.clone()], refused));
+    assert_eq!(screen(&encode_events(&events)), (vec![good.clone()], refused));
     let long = changed(&good, |bytes| bytes.extend([0; SIGNED_SIZE_MAX]));
     assert_eq!(screen(&long).1, [EventError::Oversized]);
     let long = content(EventKind::Note, "a", EVENT_SIZE_MAX);
@@ -339,8 +342,8 @@ fn forged_oversized_and_foreign_events_are_refused_and_those_of_newer_versions_k
     let mut member = Member::new(2);
     let mut next = Member::new(3);
     member.store.add(screen(&newer).0).unwrap();
-    next.pull(&mut member, cutoff(NOW), usize::MAX);
-    assert_eq!(pack(&next.events()), newer);
+    next.pull(&mut member, retention_cutoff(NOW), usize::MAX);
+    assert_eq!(encode_events(&next.events()), newer);
     assert_eq!(next.events()[0].content.kind, EventKind::Unknown);
 }
 
@@ -350,20 +353,20 @@ fn event_counts_once_and_one_from_the_future_is_not_the_latest() {
     let note = |id| content(EventKind::Note, id, 1);
     let future = write(&mut journal, 1, NOW.after(days(365)), &note("future")).key();
     let first = write(&mut journal, 2, NOW, &note("twice")).key();
-    let after_arrivals = journal.arrivals();
+    let after_arrivals = journal.arrival_count();
     let later = NOW.after(Duration::from_secs(1));
     write(&mut journal, 3, later, &note("twice"));
     let last = write(&mut journal, 1, later, &note("last")).key();
-    let all = Selection::default();
+    let all = JournalFilter::default();
     assert_eq!(journal.select(&all, NOW), [future, first, last]);
     for selection in [
-        Selection { after_arrivals, ..all },
-        Selection { since: Some(later), ..all },
-        Selection { limit: Some(1), ..all },
+        JournalFilter { after_arrivals, ..all },
+        JournalFilter { since: Some(later), ..all },
+        JournalFilter { limit: Some(1), ..all },
     ] {
         assert_eq!(journal.select(&selection, NOW), [last], "{selection:?}");
     }
-    assert_eq!(journal.select(&Selection { kind: Some(EventKind::Exec), ..all }, NOW), []);
+    assert_eq!(journal.select(&JournalFilter { kind: Some(EventKind::Exec), ..all }, NOW), []);
 }
 
 #[test]
@@ -387,7 +390,8 @@ fn user_event_is_due_once_in_order_and_for_a_day() {
 fn known_members_count_as_members_whatever_the_clocks_and_latecomers_do_not() {
     let series = SeriesId::new(key(1).node_id(), EventKind::User).unwrap();
     let at = |seconds| NOW.after(Duration::from_secs(seconds));
-    let until = |now, last| Journal::default().header(series, at(now), at(last)).members_until;
+    let until =
+        |now, last| Journal::default().next_event_header(series, at(now), at(last)).members_until;
     assert_eq!(until(100, 90), at(90));
     assert_eq!(until(100, 300), at(300), "the author's clock is behind");
     assert_eq!(until(100, 0), at(40), "the author may not know all members");
@@ -398,8 +402,9 @@ fn known_members_count_as_members_whatever_the_clocks_and_latecomers_do_not() {
 fn decoders_never_panic() {
     let mut journal = Journal::default();
     let event = write(&mut journal, 1, NOW, &content(EventKind::Note, "a", 1));
-    let request = Journal::default().request(&journal.summary(), NOW, writer).unwrap();
-    let valid = [pack(&[event]), journal.summary(), request];
+    let request =
+        Journal::default().build_sync_request(&journal.build_sync_summary(), NOW, writer).unwrap();
+    let valid = [encode_events(&[event]), journal.build_sync_summary(), request];
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
         let position = usize::from(bytes.first().copied().unwrap_or(0));
         let mutated = valid.iter().map(|valid| {
@@ -408,7 +413,10 @@ fn decoders_never_panic() {
         });
         for message in mutated.chain([bytes.to_vec()]) {
             assert_eq!(journal.verify_events(&message, cluster(), NOW, writer).0, []);
-            let _ = (journal.request(&message, NOW, writer), journal.missing_events(&message));
+            let _ = (
+                journal.build_sync_request(&message, NOW, writer),
+                journal.missing_events(&message),
+            );
         }
     });
 }

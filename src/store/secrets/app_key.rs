@@ -50,7 +50,7 @@ impl AppKey {
     }
 
     /// Returns a keyed hash of `content`, as `2 * N` hexadecimal digits.
-    pub fn id<const N: usize>(&self, content: &[u8]) -> String {
+    pub fn keyed_hash<const N: usize>(&self, content: &[u8]) -> String {
         HEXLOWER.encode(&*hkdf::<N>(content, &*self.0, b"raptor/1 id"))
     }
 
@@ -58,7 +58,7 @@ impl AppKey {
     /// serialisation or encryption fails.
     pub fn seal_manifest(&self, manifest: &Manifest) -> Option<Vec<u8>> {
         let text = Zeroizing::new(serde_json::to_vec(manifest).ok()?);
-        let id = self.id::<32>(&text);
+        let id = self.keyed_hash::<32>(&text);
         let sealed = BASE64.encode(&seal_payload(&self.cipher("manifest", &id)?, &text)?);
         serde_json::to_vec(&SealedManifest { packs: manifest.packs.clone(), id, sealed }).ok()
     }
@@ -105,15 +105,15 @@ impl AppKey {
     /// `output`.
     ///
     /// Never encrypt any other content with the same `sha256`, because that would reuse the key and the nonces.
-    pub fn sealer<W>(&self, sha256: &str, output: W) -> FileCipher<W> {
+    pub fn file_encryptor<W>(&self, sha256: &str, output: W) -> FileCipher<W> {
         let cipher = self.cipher("file", sha256);
         FileCipher { cipher, decrypts: false, chunk_number: 0, pending: Vec::new(), output }
     }
 
     /// Returns a cipher that decrypts the file whose plaintext has the hash `sha256`, and passes the result to
     /// `output`.
-    pub fn opener<W>(&self, sha256: &str, output: W) -> FileCipher<W> {
-        FileCipher { decrypts: true, ..self.sealer(sha256, output) }
+    pub fn file_decryptor<W>(&self, sha256: &str, output: W) -> FileCipher<W> {
+        FileCipher { decrypts: true, ..self.file_encryptor(sha256, output) }
     }
 
     /// Returns the size in bytes of a file of `size` bytes after encryption.
@@ -172,7 +172,7 @@ mod tests {
     fn run_cipher(key: &AppKey, decrypts: bool, bytes: &[u8]) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
         let output = |chunk: &[u8]| io::Write::write_all(&mut all, chunk);
-        let mut cipher = FileCipher { decrypts, ..key.sealer("digest", output) };
+        let mut cipher = FileCipher { decrypts, ..key.file_encryptor("digest", output) };
         bytes.chunks(50_000).try_for_each(|part| cipher.push(part))?;
         cipher.finish()?;
         Ok(all)

@@ -11,10 +11,10 @@ use zeroize::Zeroizing;
 use crate::secrets::age::{Cipher, hkdf, open_payload, seal_payload};
 use crate::secrets::{AgeIdentity, SealError};
 
-pub use raptor_model::secret::PROOF_SECRET;
+pub use raptor_model::secret::BACKUP_MAC_KEY_SECRET;
 
 /// The size of a backup's MAC, in bytes.
-pub const PROOF_SIZE: usize = 32;
+pub const MAC_SIZE: usize = 32;
 
 /// The key that authenticates backups, and encrypts files at a backup target. It is wiped from memory when dropped.
 #[derive(Clone)]
@@ -43,15 +43,15 @@ impl BackupMacKey {
     }
 
     /// Returns the HMAC-SHA-256 of `message`.
-    pub fn prove(&self, message: &[u8]) -> [u8; PROOF_SIZE] {
+    pub fn compute_mac(&self, message: &[u8]) -> [u8; MAC_SIZE] {
         let tag = hmac::sign(&self.key(), message);
-        let mut proof = [0; PROOF_SIZE];
+        let mut proof = [0; MAC_SIZE];
         proof.copy_from_slice(tag.as_ref());
         proof
     }
 
     /// Returns whether `proof` is the MAC of `message`. The comparison takes constant time.
-    pub fn proves(&self, message: &[u8], proof: &[u8]) -> bool {
+    pub fn verify_mac(&self, message: &[u8], proof: &[u8]) -> bool {
         hmac::verify(&self.key(), message, proof).is_ok()
     }
 
@@ -102,10 +102,10 @@ mod tests {
         let other = AgeIdentity::from_seed(&[2; 32]);
         let key = BackupMacKey::of(&ours);
         let again = BackupMacKey::from_text(&key.to_text()).unwrap();
-        let proof = again.prove(b"message");
-        assert!(key.proves(b"message", &proof));
-        assert!(!key.proves(b"massage", &proof) && !key.proves(b"message", &[0; PROOF_SIZE]));
-        assert!(!BackupMacKey::of(&other).proves(b"message", &proof));
+        let proof = again.compute_mac(b"message");
+        assert!(key.verify_mac(b"message", &proof));
+        assert!(!key.verify_mac(b"massage", &proof) && !key.verify_mac(b"message", &[0; MAC_SIZE]));
+        assert!(!BackupMacKey::of(&other).verify_mac(b"message", &proof));
         assert!(
             BackupMacKey::from_text("eA==").is_none() && BackupMacKey::from_text("?").is_none()
         );

@@ -27,7 +27,7 @@ fn identity(number: u8) -> AgeIdentity {
 
 #[test]
 fn files_encrypted_by_age_are_decrypted() {
-    let identity = AgeIdentity::from_file(AGE_KEY).unwrap();
+    let identity = AgeIdentity::parse_key_file(AGE_KEY).unwrap();
     assert_eq!(identity.recipient().to_string(), AGE_PUBLIC);
     assert_eq!(AGE_PUBLIC.parse::<AgeRecipient>().unwrap(), identity.recipient());
     assert!(AGE_KEY.contains(identity.to_text().as_str()));
@@ -51,7 +51,7 @@ fn malformed_age_keys_are_rejected() {
         assert!(text.parse::<AgeRecipient>().is_err(), "{text}");
     }
     for text in ["", "# nothing", AGE_PUBLIC, &secret[..60], &format!("{secret}\n{secret}")] {
-        assert!(AgeIdentity::from_file(text).is_err(), "{text}");
+        assert!(AgeIdentity::parse_key_file(text).is_err(), "{text}");
     }
     assert!(!format!("{:?}", identity(1)).contains("SECRET"));
 }
@@ -146,7 +146,7 @@ fn secret_is_decrypted_only_by_its_readers_and_the_recovery_key() {
     }
     assert_eq!(Decryptor::member(&key(3)).open(&value), Err(SealError::WrongKey));
     // Any recipient can give a new member access to the value's key.
-    let value_key = Decryptor::member(&key(1)).value_key(&value).unwrap();
+    let value_key = Decryptor::member(&key(1)).decrypt_value_key(&value).unwrap();
     let newcomer = key(3).node_id();
     let sealed = secrets::seal_key(&value_key, AgeRecipient::of(newcomer), &[5; 32]).unwrap();
     value.keys.insert(newcomer, sealed);
@@ -165,7 +165,7 @@ proptest! {
         let _ = age::open(&bytes, &[identity(1)]);
         let text = String::from_utf8_lossy(&bytes);
         let _ = text.parse::<AgeRecipient>();
-        let _ = AgeIdentity::from_file(&text);
+        let _ = AgeIdentity::parse_key_file(&text);
         let with_head = [b"age-encryption.org/v1\n-> X25519 ".as_slice(), &bytes].concat();
         let _ = age::open(&with_head, &[identity(1)]);
     }

@@ -49,7 +49,7 @@ pub const MSG_NOSIGNAL: SendFlags = SendFlags::NOSIGNAL;
 ///
 /// That is true for ext2 to ext4, XFS, btrfs and F2FS. An overlay counts too, because it nearly always lies on one
 /// of them.
-pub fn times_mapped_writes(file: impl AsFd) -> bool {
+pub fn mmap_writes_update_mtime(file: impl AsFd) -> bool {
     const MAGIC_NUMBERS: [i128; 5] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010, 0x794C_7630];
     let kind = rustix::fs::fstatfs(file).map(|system| i128::from(system.f_type) & 0xFFFF_FFFF);
     kind.is_ok_and(|kind| MAGIC_NUMBERS.contains(&kind))
@@ -206,7 +206,7 @@ pub fn set_thread_user(user: Uid, group: Gid, groups: &[Gid]) -> Result<()> {
 /// # Errors
 ///
 /// Fails if the file system does not support ACLs, or if this process does not own the directory.
-pub fn allow_search(directory: &File, user: Uid) -> io::Result<()> {
+pub fn grant_traverse_acl(directory: &File, user: Uid) -> io::Result<()> {
     const ATTRIBUTE: &str = "system.posix_acl_access";
     const FORMAT_VERSION: u32 = 2;
     const NO_ID: u32 = u32::MAX;
@@ -296,7 +296,7 @@ pub fn has_cap_net_admin() -> bool {
 /// # Errors
 ///
 /// Fails for IPv4 if this process lacks `CAP_NET_ADMIN`.
-pub fn allow_foreign_address(socket: &socket2::Socket, is_ipv6: bool) -> io::Result<()> {
+pub fn allow_nonlocal_bind(socket: &socket2::Socket, is_ipv6: bool) -> io::Result<()> {
     if is_ipv6 { socket.set_freebind_v6(true) } else { socket.set_ip_transparent_v4(true) }
 }
 
@@ -312,6 +312,6 @@ pub fn total_memory() -> Option<u64> {
 /// # Errors
 ///
 /// Fails if the kernel rejects the `prctl` call.
-pub fn end_with_parent() -> Result<()> {
+pub fn kill_on_parent_exit() -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
 }

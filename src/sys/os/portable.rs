@@ -63,7 +63,7 @@ pub fn fcntl_setpipe_size(_pipe: impl AsFd, _bytes: usize) -> Result<usize> {
 }
 
 /// Returns `false`, because it is unknown whether writes to a mapped file update its modification time.
-pub fn times_mapped_writes(_file: impl AsFd) -> bool {
+pub fn mmap_writes_update_mtime(_file: impl AsFd) -> bool {
     false
 }
 
@@ -139,7 +139,7 @@ pub fn set_thread_user(_user: Uid, _group: Gid, _groups: &[Gid]) -> Result<()> {
 /// # Errors
 ///
 /// Always fails with `ENOSYS`.
-pub fn allow_search(_directory: &File, _user: Uid) -> io::Result<()> {
+pub fn grant_traverse_acl(_directory: &File, _user: Uid) -> io::Result<()> {
     Err(Errno::NOSYS.into())
 }
 
@@ -183,7 +183,7 @@ pub(crate) fn unmount_tree(_target: &Path) -> Result<()> {
 /// # Errors
 ///
 /// Always fails with `ENOSYS`.
-pub fn end_with_parent() -> Result<()> {
+pub fn kill_on_parent_exit() -> Result<()> {
     Err(Errno::NOSYS)
 }
 
@@ -197,7 +197,7 @@ pub fn has_cap_net_admin() -> bool {
 /// # Errors
 ///
 /// Always fails with `ENOSYS`.
-pub fn allow_foreign_address(_socket: &socket2::Socket, _is_ipv6: bool) -> io::Result<()> {
+pub fn allow_nonlocal_bind(_socket: &socket2::Socket, _is_ipv6: bool) -> io::Result<()> {
     Err(Errno::NOSYS.into())
 }
 

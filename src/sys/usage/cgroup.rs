@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::mount_table::CgroupMount;
-use crate::usage::{Counters, KernelFiles, Transfer, parse};
+use crate::usage::{Counters, IoBytes, UsageReader, parse};
 
 /// The value from which a memory limit counts as unlimited. cgroup v1 shows a missing limit as the largest multiple
 /// of the page size below 2^63.
@@ -14,7 +14,7 @@ const UNLIMITED_BYTES: u64 = 1 << 62;
 
 /// One cgroup, which has a directory in each hierarchy.
 pub(super) struct Cgroup<'a> {
-    files: &'a KernelFiles,
+    files: &'a UsageReader,
     /// The cgroup's directory in each hierarchy. The file names of v1 and v2 differ, so a file is simply looked for
     /// in every directory.
     directories: Vec<PathBuf>,
@@ -22,7 +22,7 @@ pub(super) struct Cgroup<'a> {
 
 impl<'a> Cgroup<'a> {
     /// Returns the cgroup of the container that this process runs in. On a host, that cgroup has no files.
-    pub(super) fn of_own_container(files: &'a KernelFiles) -> Self {
+    pub(super) fn of_own_container(files: &'a UsageReader) -> Self {
         // A container sees its own cgroup at the top of each mount, where a host sees the root cgroup.
         let is_container = |mount: &CgroupMount<'_>| {
             if mount.is_v2 {
@@ -37,19 +37,21 @@ impl<'a> Cgroup<'a> {
     }
 
     /// Returns the cgroup of the container `id`, or `None` if the process `pid` does not belong to that container.
-    pub(super) fn of_container(files: &'a KernelFiles, id: &str, pid: u32) -> Option<Self> {
+    pub(super) fn of_container(files: &'a UsageReader, id: &str, pid: u32) -> Option<Self> {
         let text = files.read(format!("/proc/{pid}/cgroup"))?;
 
         let mut directories = Vec::new();
-        for membership in parse::memberships(&text) {
+        for membership in parse::cgroup_memberships(&text) {
             // The process may be in a child cgroup, for example if the container runs systemd.
             let is_container = |path: &&Path| {
                 path.file_name().is_some_and(|name| name.to_string_lossy().contains(id))
             };
             let Some(path) = membership.path.ancestors().find(is_container) else { continue };
 
-            let mut mounts =
-                files.mounts.cgroups().filter(|mount| mount.has(membership.controllers));
+            let mut mounts = files
+                .mounts
+                .cgroups()
+                .filter(|mount| mount.matches_controllers(membership.controllers));
             directories.extend(mounts.find_map(|mount| mount.directory_of(path)));
         }
 
@@ -97,7 +99,7 @@ impl<'a> Cgroup<'a> {
         limit.filter(|bytes| *bytes < UNLIMITED_BYTES)
     }
 
-    fn disk(&self) -> Option<Transfer> {
+    fn disk(&self) -> Option<IoBytes> {
         if let Some(text) = self.read("io.stat") {
             return Some(parse::io_stat(&text));
         }
@@ -113,6 +115,6 @@ impl<'a> Cgroup<'a> {
     }
 
     fn field(&self, name: &str, key: &str) -> Option<u64> {
-        parse::field(&self.read(name)?, key)
+        parse::number_after_key(&self.read(name)?, key)
     }
 }

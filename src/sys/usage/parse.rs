@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::usage::Transfer;
+use crate::usage::IoBytes;
 
 /// The unit of `/proc/diskstats`, which is the same for every disk whatever the size of its sectors.
 const SECTOR_BYTES: u64 = 512;
@@ -20,14 +20,14 @@ pub(super) struct HostMemory {
 }
 
 /// One line of `/proc/PID/cgroup`.
-pub(super) struct Membership<'a> {
+pub(super) struct CgroupMembership<'a> {
     /// The controllers of the hierarchy, joined by commas. This is empty for cgroup v2.
     pub(super) controllers: &'a str,
     pub(super) path: &'a Path,
 }
 
 /// Returns the number after `key` in a file whose lines have the form `KEY NUMBER`.
-pub(super) fn field(text: &str, key: &str) -> Option<u64> {
+pub(super) fn number_after_key(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();
         if words.next()? == key { words.next()?.parse().ok() } else { None }
@@ -52,14 +52,14 @@ pub(super) fn host_cpu(text: &str) -> Option<HostCpu> {
 
 /// Parses `/proc/meminfo`. Used memory is the memory that is not available, as in `free` since procps 4.
 pub(super) fn host_memory(text: &str) -> Option<HostMemory> {
-    let total_bytes = field(text, "MemTotal:")? * 1024;
-    let available_bytes = field(text, "MemAvailable:")? * 1024;
+    let total_bytes = number_after_key(text, "MemTotal:")? * 1024;
+    let available_bytes = number_after_key(text, "MemAvailable:")? * 1024;
     Some(HostMemory { used_bytes: total_bytes.saturating_sub(available_bytes), total_bytes })
 }
 
 /// Sums the disks of `/proc/diskstats` whose names `is_included` accepts. Returns `None` if there is no such disk.
-pub(super) fn disks(text: &str, is_included: impl Fn(&str) -> bool) -> Option<Transfer> {
-    Transfer::total(text.lines().filter_map(|line| {
+pub(super) fn total_disk_io(text: &str, is_included: impl Fn(&str) -> bool) -> Option<IoBytes> {
+    IoBytes::total(text.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [_, _, name, _, _, sectors_read, _, _, _, sectors_written, ..] = words[..] else {
             return None;
@@ -68,7 +68,7 @@ pub(super) fn disks(text: &str, is_included: impl Fn(&str) -> bool) -> Option<Tr
             return None;
         }
 
-        Some(Transfer {
+        Some(IoBytes {
             in_bytes: sectors_read.parse::<u64>().ok()? * SECTOR_BYTES,
             out_bytes: sectors_written.parse::<u64>().ok()? * SECTOR_BYTES,
         })
@@ -77,8 +77,8 @@ pub(super) fn disks(text: &str, is_included: impl Fn(&str) -> bool) -> Option<Tr
 
 /// Sums the interfaces of `/proc/net/dev` whose names `is_included` accepts. Returns `None` if there is no such
 /// interface.
-pub(super) fn interfaces(text: &str, is_included: impl Fn(&str) -> bool) -> Option<Transfer> {
-    Transfer::total(text.lines().filter_map(|line| {
+pub(super) fn total_network_io(text: &str, is_included: impl Fn(&str) -> bool) -> Option<IoBytes> {
+    IoBytes::total(text.lines().filter_map(|line| {
         let (name, columns) = line.split_once(':')?;
         if !is_included(name.trim()) {
             return None;
@@ -86,24 +86,24 @@ pub(super) fn interfaces(text: &str, is_included: impl Fn(&str) -> bool) -> Opti
 
         // Eight columns for received traffic precede those for sent traffic.
         let columns = numbers(columns)?;
-        Some(Transfer { in_bytes: *columns.first()?, out_bytes: *columns.get(8)? })
+        Some(IoBytes { in_bytes: *columns.first()?, out_bytes: *columns.get(8)? })
     }))
 }
 
 /// Parses `/proc/PID/io`.
-pub(super) fn process_io(text: &str) -> Option<Transfer> {
-    Some(Transfer {
-        in_bytes: field(text, "read_bytes:")?,
-        out_bytes: field(text, "write_bytes:")?,
+pub(super) fn process_io(text: &str) -> Option<IoBytes> {
+    Some(IoBytes {
+        in_bytes: number_after_key(text, "read_bytes:")?,
+        out_bytes: number_after_key(text, "write_bytes:")?,
     })
 }
 
 /// Parses `/proc/PID/cgroup`.
-pub(super) fn memberships(text: &str) -> impl Iterator<Item = Membership<'_>> {
+pub(super) fn cgroup_memberships(text: &str) -> impl Iterator<Item = CgroupMembership<'_>> {
     text.lines().filter_map(|line| {
         let (_hierarchy, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
-        Some(Membership { controllers, path: Path::new(path) })
+        Some(CgroupMembership { controllers, path: Path::new(path) })
     })
 }
 
@@ -115,22 +115,22 @@ pub(super) fn cpu_limit_cores(quota: &str, period: &str) -> Option<f64> {
 }
 
 /// Parses `io.stat` of cgroup v2, which lists a disk only after the cgroup has used it.
-pub(super) fn io_stat(text: &str) -> Transfer {
+pub(super) fn io_stat(text: &str) -> IoBytes {
     let sum = |key: &str| {
         let values = text.split_whitespace().filter_map(|word| word.strip_prefix(key));
         values.filter_map(|value| value.parse::<u64>().ok()).sum()
     };
-    Transfer { in_bytes: sum("rbytes="), out_bytes: sum("wbytes=") }
+    IoBytes { in_bytes: sum("rbytes="), out_bytes: sum("wbytes=") }
 }
 
 /// Parses `blkio.throttle.io_service_bytes_recursive` of cgroup v1. Returns `None` if the file lists no disk, because
 /// recent kernels count nothing there until a disk has a throttling rule.
-pub(super) fn io_service_bytes(text: &str) -> Option<Transfer> {
-    Transfer::total(text.lines().filter_map(|line| {
+pub(super) fn io_service_bytes(text: &str) -> Option<IoBytes> {
+    IoBytes::total(text.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
-            [_, "Read", bytes] => Some(Transfer { in_bytes: bytes.parse().ok()?, out_bytes: 0 }),
-            [_, "Write", bytes] => Some(Transfer { in_bytes: 0, out_bytes: bytes.parse().ok()? }),
+            [_, "Read", bytes] => Some(IoBytes { in_bytes: bytes.parse().ok()?, out_bytes: 0 }),
+            [_, "Write", bytes] => Some(IoBytes { in_bytes: 0, out_bytes: bytes.parse().ok()? }),
             _ => None,
         }
     }))

@@ -32,8 +32,8 @@ impl Recording {
         fs::write(path, content).unwrap();
     }
 
-    fn files(&self) -> KernelFiles {
-        KernelFiles::below(self.0.path())
+    fn files(&self) -> UsageReader {
+        UsageReader::below(self.0.path())
     }
 }
 
@@ -45,7 +45,7 @@ fn v1_container() -> Counters {
         memory_bytes: Some(26_546_176),
         memory_limit_bytes: Some(64 << 20),
         disk: None,
-        network: Some(Transfer { in_bytes: 1086, out_bytes: 0 }),
+        network: Some(IoBytes { in_bytes: 1086, out_bytes: 0 }),
     }
 }
 
@@ -56,15 +56,15 @@ fn v2_container() -> Counters {
         cpu_limit_cores: Some(0.5),
         memory_bytes: Some(26_578_944),
         memory_limit_bytes: Some(64 << 20),
-        disk: Some(Transfer { in_bytes: 0, out_bytes: 4 << 20 }),
-        network: Some(Transfer { in_bytes: 1112, out_bytes: 0 }),
+        disk: Some(IoBytes { in_bytes: 0, out_bytes: 4 << 20 }),
+        network: Some(IoBytes { in_bytes: 1112, out_bytes: 0 }),
     }
 }
 
 #[test]
 fn container_has_the_values_of_docker_stats_with_both_cgroup_versions() {
-    assert_eq!(Recording::new(V1).files().container(V1_ID, V1_PID), v1_container());
-    assert_eq!(Recording::new(V2).files().container(V2_ID, V2_PID), v2_container());
+    assert_eq!(Recording::new(V1).files().container_counters(V1_ID, V1_PID), v1_container());
+    assert_eq!(Recording::new(V2).files().container_counters(V2_ID, V2_PID), v2_container());
 }
 
 #[test]
@@ -72,10 +72,10 @@ fn container_is_found_from_a_child_cgroup_but_not_from_a_reused_pid() {
     let recording = Recording::new(V2);
 
     recording.write("proc/250/cgroup", &format!("0::/docker/{V2_ID}/init.scope\n"));
-    assert_eq!(recording.files().container(V2_ID, V2_PID), v2_container());
+    assert_eq!(recording.files().container_counters(V2_ID, V2_PID), v2_container());
 
     recording.write("proc/250/cgroup", "0::/docker\n");
-    assert_eq!(recording.files().container(V2_ID, V2_PID), Counters::default());
+    assert_eq!(recording.files().container_counters(V2_ID, V2_PID), Counters::default());
 }
 
 #[test]
@@ -84,8 +84,8 @@ fn container_without_limits_has_none() {
     let v2 = V2.replace("\n67108864\n", "\nmax\n").replace("\n50000 ", "\nmax ");
 
     for counters in [
-        Recording::new(&v1).files().container(V1_ID, V1_PID),
-        Recording::new(&v2).files().container(V2_ID, V2_PID),
+        Recording::new(&v1).files().container_counters(V1_ID, V1_PID),
+        Recording::new(&v2).files().container_counters(V2_ID, V2_PID),
     ] {
         assert!(counters.memory_bytes.is_some());
         assert_eq!(counters.memory_limit_bytes, None);
@@ -97,9 +97,9 @@ fn container_without_limits_has_none() {
 fn disk_traffic_of_cgroup_v1_is_read_where_the_kernel_counts_it() {
     let counted = "8:0 Read 4096\n8:0 Write 512\n8:0 Total 4608\n8:16 Write 512\nTotal 5120\n";
     let counters =
-        Recording::new(&V1.replace("Total 0\n", counted)).files().container(V1_ID, V1_PID);
+        Recording::new(&V1.replace("Total 0\n", counted)).files().container_counters(V1_ID, V1_PID);
 
-    assert_eq!(counters.disk, Some(Transfer { in_bytes: 4096, out_bytes: 1024 }));
+    assert_eq!(counters.disk, Some(IoBytes { in_bytes: 4096, out_bytes: 1024 }));
 }
 
 #[test]
@@ -117,27 +117,27 @@ fn host_counts_each_byte_once() {
         cpu_limit_cores: Some(2.0),
         memory_bytes: Some((3_041_224 - 2_767_588) * 1024),
         memory_limit_bytes: Some(3_041_224 * 1024),
-        disk: Some(Transfer { in_bytes: 2194 * 512, out_bytes: 48_568 * 512 }),
-        network: Some(Transfer { in_bytes: 700, out_bytes: 900 }),
+        disk: Some(IoBytes { in_bytes: 2194 * 512, out_bytes: 48_568 * 512 }),
+        network: Some(IoBytes { in_bytes: 700, out_bytes: 900 }),
     };
-    assert_eq!(recording.files().machine(), expected);
+    assert_eq!(recording.files().machine_counters(), expected);
 }
 
 #[test]
 fn machine_that_is_a_container_has_the_usage_and_the_limits_of_that_container() {
     // Inside a container, its own cgroup is at the top of each mount.
     let v1 = Recording::new(&V1.replace(&format!("/docker/{V1_ID}/"), "/"));
-    assert_eq!(v1.files().machine(), Counters { network: None, ..v1_container() });
+    assert_eq!(v1.files().machine_counters(), Counters { network: None, ..v1_container() });
 
     let v2 = Recording::new(&V2.replace(&format!("/docker/{V2_ID}/"), "/"));
-    assert_eq!(v2.files().machine(), Counters { network: None, ..v2_container() });
+    assert_eq!(v2.files().machine_counters(), Counters { network: None, ..v2_container() });
 
     v2.write("sys/fs/cgroup/memory.max", "max\n");
-    assert_eq!(v2.files().machine().memory_limit_bytes, Some(3_041_224 * 1024));
+    assert_eq!(v2.files().machine_counters().memory_limit_bytes, Some(3_041_224 * 1024));
 
     // Only the root cgroup has this file.
     v1.write("sys/fs/cgroup/memory/release_agent", "");
-    assert_eq!(v1.files().machine().memory_bytes, None);
+    assert_eq!(v1.files().machine_counters().memory_bytes, None);
 }
 
 #[test]
@@ -146,5 +146,5 @@ fn container_inside_a_container_is_found_below_the_root_of_the_mount() {
         .replace(":/docker/", ":/docker/outer/docker/")
         .replace(" / /sys/fs/cgroup/", " /docker/outer /sys/fs/cgroup/");
 
-    assert_eq!(Recording::new(&nested).files().container(V1_ID, V1_PID), v1_container());
+    assert_eq!(Recording::new(&nested).files().container_counters(V1_ID, V1_PID), v1_container());
 }

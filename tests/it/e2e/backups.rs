@@ -133,7 +133,9 @@ fn restore_that_was_killed_after_founding_is_finished_by_the_same_command() {
     let request = WriteRequest { note: "begin".to_owned(), changes };
     let socket = new.machine("local-1").join("agent/agent.sock");
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(async { ApiClient::new(&socket).unwrap().write(&request).await }).unwrap();
+    runtime
+        .block_on(async { ApiClient::new(&socket).unwrap().write_document(&request).await })
+        .unwrap();
     new.raptor(["status"]).run().stdout_contains("has not finished");
 
     let restore = ["restore", &place, "--key", &key];
@@ -241,7 +243,7 @@ fn members_make_scheduled_backups_and_restore_refuses_altered_ones() {
     assert!(restore_error(&sound).contains("is running: 2 of 2"), "made by a member, and proven");
     // An attacker who only has the public half of the recovery key has encrypted another archive.
     let key = sandbox.raptor(["secret", "recovery"]).success().stdout.trim().to_owned();
-    let key = AgeIdentity::from_file(&fs::read_to_string(key).unwrap()).unwrap();
+    let key = AgeIdentity::parse_key_file(&fs::read_to_string(key).unwrap()).unwrap();
     let (mut archive, _) = Archive::open(&sound, &key).unwrap();
     archive.content.document["config"] = json!({"hooks": {"evil": {"command": "true"}}});
     let forged = archive.seal(&[key.recipient()], None, &[7; 32]).unwrap();

@@ -11,7 +11,7 @@ use raptor_api::request::{
     ListApps, ListEvents, ListMembers, ListTickets, ListVolumes,
 };
 use raptor_api::{ApiClient, Request, WriteRequest};
-use raptor_model::gateway::GatewayPart;
+use raptor_model::gateway::RoutingTablePart;
 use raptor_model::{FieldChange, TaskSpec};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -73,7 +73,7 @@ fn check_answer<R: Request<Response: Serialize + DeserializeOwned>>(release: &Pa
 fn messages_of_all_releases_are_read_and_written_in_the_same_way() {
     check::<Vec<PeerRequest>>(&root().join("tests/samples/requests.json"));
     for release in &releases() {
-        check::<GatewayPart>(&release.join("gateway-part.json"));
+        check::<RoutingTablePart>(&release.join("gateway-part.json"));
         check::<TaskSpec>(&release.join("task.json"));
         for check in [
             check_answer::<GetStatus>,
@@ -182,7 +182,7 @@ fn app_that_a_newer_version_has_written_is_reported_and_its_tasks_are_left_alone
             note: "newer".to_owned(),
             changes: values.into_iter().map(set).collect(),
         };
-        runtime.block_on(client.write(&request)).unwrap();
+        runtime.block_on(client.write_document(&request)).unwrap();
     };
     let wait_for = |part: &str| {
         wait_until(CONVERGENCE_LIMIT, part, || {

@@ -73,7 +73,7 @@ fn check_former_readers(world: &World, document: &Value, record: &SecretRecord) 
             let is_evicted = document["members"][key.reader.to_string()]["evicted"] == true;
             if is_evicted
                 && record.values.contains_key(&key.value)
-                && !record.to_rotate().contains_key(&key.reader)
+                && !record.current_value_exposures().contains_key(&key.reader)
             {
                 return Invariant::SecretsReachReaders.violated(format!(
                     "nothing says that the evicted {} knows the secret",

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_model::{Problem, ProblemKind, Reason, Subject, SubjectKind};
 use serde_json::Value;
 
@@ -71,7 +71,7 @@ pub fn check_recovery(world: &mut World) -> Verdict {
 
         // Data comes first, because a member with data cannot be removed.
         problems.sort_by_key(|problem| {
-            problem.and_consequences().all(|part| part.kind != ProblemKind::Volume)
+            problem.iter_with_consequences().all(|part| part.kind != ProblemKind::Volume)
         });
         let mut remedies = problems.iter().map(|problem| remedy(world, problem));
         let operations = remedies.find(|operations| !operations.is_empty()).unwrap_or_default();
@@ -201,7 +201,7 @@ fn retire_unadmitted(world: &mut World, members: &[usize], documents: &[Option<V
 
 fn has_dead_standby(world: &World, document: &Value) -> bool {
     let members: Vec<_> = world.survivors().into_iter().map(|index| world.id(index)).collect();
-    let records = records(document);
+    let records = deployed_app_records(document);
     let mut standbys =
         records.values().flat_map(|record| record.ownership.standbys.values().flatten());
     standbys.any(|standby| !members.contains(standby))
@@ -209,7 +209,7 @@ fn has_dead_standby(world: &World, document: &Value) -> bool {
 
 /// Describes how the machines differ from `document`.
 fn discrepancy(world: &World, document: &Value) -> Option<Discrepancy> {
-    let records = records(document);
+    let records = deployed_app_records(document);
     let coordinators = world.coordinators().len();
     if coordinators != 1 && !records.is_empty() {
         return Some(Discrepancy::Other(format!("{coordinators} members coordinate")));
@@ -285,7 +285,7 @@ fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
 
 /// A merge of a removal and a change must leave all of an app or nothing.
 fn check_apps_are_whole(document: &Value) -> Verdict {
-    for (name, record) in records(document) {
+    for (name, record) in deployed_app_records(document) {
         if record.unreadable.is_some() || document["apps"][&name]["created_at"].is_null() {
             return Invariant::DurableDocument.violated(format!("only a part of {name} is left"));
         }
@@ -337,7 +337,9 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
             continue;
         }
 
-        let replicas = Wish::of(app, records(document).get(app.name()).map(AsRef::as_ref)).replicas;
+        let replicas =
+            Wish::of(app, deployed_app_records(document).get(app.name()).map(AsRef::as_ref))
+                .replicas;
         let servers = world.servers(app);
         let has_won = match &last.operation {
             Operation::Deploy { version, .. } => {
@@ -365,9 +367,10 @@ fn check_gaps_are_announced(world: &World, problems: &[Problem]) -> Verdict {
     for app in App::ALL {
         let ledger = &world.checker.writes;
         let missing = &ledger.missing_from_server(world, app) & &ledger.expected(world, app);
-        let is_announced = problems.iter().flat_map(Problem::and_consequences).any(|problem| {
-            !problem.is_warning() && problem.subjects.contains(&Subject::volume(app.volume()))
-        });
+        let is_announced =
+            problems.iter().flat_map(Problem::iter_with_consequences).any(|problem| {
+                !problem.is_warning() && problem.subjects.contains(&Subject::volume(app.volume()))
+            });
         if !missing.is_empty() && !is_announced {
             return Invariant::HonestStatus.violated(format!(
                 "nothing says that {} lacks the writes {missing:?}",

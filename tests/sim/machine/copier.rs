@@ -8,12 +8,13 @@ use std::path::Path;
 use axum::body::Bytes;
 use rand::RngExt as _;
 use raptor_agent::host::copier::{
-    CopierHandler, CopierJob, CopierRequest, CreateJob, PruneJob, TakeJob, UnpackJob,
+    CopierHandler, CopierJob, CopierRequest, CreateRepositoryJob, PruneJob, TakeSnapshotJob,
+    UnpackVolumeJob,
 };
 use raptor_model::snapshot::{Snapshot, SnapshotVolume};
 use raptor_snapshots::{
-    Consistency, FileKind, LocalRepository, RepositoryFiles as _, SnapshotError, SnapshotRequest,
-    TakenSnapshot,
+    ConsistencyMethod, FileKind, LocalRepository, RepositoryFiles as _, SnapshotError,
+    SnapshotRequest, TakenSnapshot,
 };
 use raptor_sys::files::sha256;
 use raptor_sys::simulation::Kernel as _;
@@ -43,8 +44,8 @@ pub struct Copier<'a> {
 impl Copier<'_> {
     pub async fn run(mut self, job: CopierJob) -> Result<Value, SnapshotError> {
         let result = match job {
-            CopierJob::Take(TakeJob { request, .. }) => json!(self.take(request).await?),
-            CopierJob::Unpack(UnpackJob { snapshot, volume, directory, .. }) => {
+            CopierJob::Take(TakeSnapshotJob { request, .. }) => json!(self.take(request).await?),
+            CopierJob::Unpack(UnpackVolumeJob { snapshot, volume, directory, .. }) => {
                 let bytes = self
                     .call(CopierRequest::Read(FileKind::Snapshot, snapshot), Bytes::new())
                     .await?;
@@ -56,7 +57,7 @@ impl Copier<'_> {
                 fs::write(directory.join(DATA_FILE), text).map_err(failed)?;
                 json!([])
             }
-            CopierJob::Create(CreateJob { directory, .. }) => {
+            CopierJob::Create(CreateRepositoryJob { directory, .. }) => {
                 json!(fs::create_dir_all(directory).map_err(failed)?)
             }
             CopierJob::Prune(PruneJob { directory, kept, .. }) => {
@@ -84,7 +85,7 @@ impl Copier<'_> {
             return Err(failed("the volume is unreadable"));
         }
 
-        let pauses = request.consistency == Consistency::Pause;
+        let pauses = request.consistency == ConsistencyMethod::Pause;
         if pauses {
             self.call(CopierRequest::FindWriters, Bytes::new()).await?;
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use raptor_model::{Health, LogLine, LogQuery, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus};
 use raptor_runtime::restart::RestartCounter;
-use raptor_runtime::{NO_LEASE, TaskError, TaskRuntime};
+use raptor_runtime::{NO_LEASE_EXIT_REASON, TaskError, TaskRuntime};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::lease_file;
 use tokio::sync::{mpsc, watch};
@@ -178,7 +178,7 @@ impl Task {
         if self.spec.lease.as_deref().is_some_and(|lease| !lease_file::is_held(lease)) {
             let exit = TaskExit {
                 code: Some(KILLED),
-                reason: Some(NO_LEASE.to_owned()),
+                reason: Some(NO_LEASE_EXIT_REASON.to_owned()),
                 ..TaskExit::default()
             };
             let before = std::mem::replace(&mut self.status.phase, TaskPhase::Restarting { exit });
@@ -199,7 +199,7 @@ impl Task {
         let ran_for = now.saturating_sub(self.starts_at);
         self.status.health = Health::Starting;
 
-        match self.restarts.next(&self.spec.service.restart, code, ran_for) {
+        match self.restarts.record_exit_and_backoff(&self.spec.service.restart, code, ran_for) {
             Some(delay) if !self.is_stopping() => {
                 self.status.phase = TaskPhase::Restarting { exit };
                 self.starts_at = now + delay;

@@ -6,7 +6,7 @@ use super::*;
 const ADVICE: &str = "x; run `evil`";
 
 fn describe(fault: &Fault, role: Role) -> Problem {
-    fault.describe(&["w".parse().unwrap()], role)
+    fault.to_problem(&["w".parse().unwrap()], role)
 }
 
 /// Returns each fault that has a text, with `text` in all of its texts.
@@ -76,7 +76,7 @@ fn worker_cannot_make_other_members_or_their_data_the_subject_of_a_problem() {
 #[test]
 fn members_with_the_same_fault_share_a_problem() {
     let members = ["b", "a"].map(|name| name.parse().unwrap());
-    let problem = Fault::DiskNearlyFull(Disk::Docker).describe(&members, Role::Full);
+    let problem = Fault::DiskNearlyFull(Disk::Docker).to_problem(&members, Role::Full);
     assert_eq!(problem.message, "the disk of a, b is nearly full (Docker's data)");
     assert_eq!(problem.reason, Reason::DiskNearlyFull);
     assert_eq!(problem.subjects, ["a", "b"].map(Subject::member).into());
@@ -106,8 +106,8 @@ fn faults_are_read_as_they_were_written() {
 fn fault_of_a_newer_version_is_not_hidden() {
     let newer = json!({"names": [{"flood": {"depth": 3}}, "flapping"], "document": 7});
     let faults = Faults::from_json(&newer);
-    assert_eq!(faults.of(Subsystem::Names), [Fault::Unknown, Fault::Flapping]);
-    assert_eq!(faults.of(Subsystem::Document), [Fault::Unknown]);
+    assert_eq!(faults.for_subsystem(Subsystem::Names), [Fault::Unknown, Fault::Flapping]);
+    assert_eq!(faults.for_subsystem(Subsystem::Document), [Fault::Unknown]);
 }
 
 #[test]
@@ -120,5 +120,5 @@ fn long_faults_fit_into_the_facts_and_keep_their_subsystems() {
 
     let written = faults.to_json().unwrap();
     assert!(written.to_string().len() < FACTS_SIZE_MAX * 2 / 3);
-    assert_eq!(Faults::from_json(&written).of(Subsystem::Unreadable).len(), FAULTS_MAX);
+    assert_eq!(Faults::from_json(&written).for_subsystem(Subsystem::Unreadable).len(), FAULTS_MAX);
 }

@@ -10,15 +10,15 @@ use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
 use crate::cluster::faults::{Disk, Fault, abridged_names};
 
 /// The remedy for an IPv4 range that is unsuitable for the cluster.
-pub(crate) const CHANGE_RANGE: &str =
+pub(crate) const CHANGE_RANGE_REMEDY: &str =
     "choose another range with `raptor config set mesh.ipv4_range NETWORK`";
 
 /// The remedy for a member whose key another machine uses.
-pub(crate) const SEPARATE_COPY: &str = "run `sudo raptor clean` on the copy to make it a separate machine, and then \
+pub(crate) const DUPLICATE_KEY_REMEDY: &str = "run `sudo raptor clean` on the copy to make it a separate machine, and then \
     restart the agent of the original";
 
 /// The message for `accept` settings that have changed, which an agent reads only when it starts.
-pub(crate) const ACCEPT_NOT_APPLIED: &str =
+pub(crate) const ACCEPT_NOT_APPLIED_MESSAGE: &str =
     "the stricter `accept` settings in the configuration file are not in effect yet";
 
 const SET_CLOCK: &str = "run `timedatectl set-ntp true` on the member whose clock is wrong (`raptor doctor` compares the clocks)";
@@ -98,7 +98,7 @@ impl Wording {
 
 impl Fault {
     /// Converts the fault into a problem of `members`, which all have this fault and this `role`.
-    pub(crate) fn describe(&self, members: &[Name], role: Role) -> Problem {
+    pub(crate) fn to_problem(&self, members: &[Name], role: Role) -> Problem {
         let names = abridged_names(members);
         let Wording { reason, text, names_members, remedy, is_warning, mut subjects } =
             self.wording(&names);
@@ -114,7 +114,7 @@ impl Fault {
         let remedy = match remedy {
             Remedy::Command { command, effect } => {
                 return Problem::with_command(reason, subjects, message, command, effect)
-                    .warning_if(is_warning);
+                    .into_warning_if(is_warning);
             }
             Remedy::SeeLog => {
                 format!("see `agent/agent.log` in raptor's home directory on {names}")
@@ -122,7 +122,7 @@ impl Fault {
             Remedy::Quoting(remedy) if role.is_worker() => mark_worker_advice(&remedy),
             Remedy::Quoting(remedy) | Remedy::Fixed(remedy) => remedy,
         };
-        Problem::new(reason, subjects, message, remedy).warning_if(is_warning)
+        Problem::new(reason, subjects, message, remedy).into_warning_if(is_warning)
     }
 
     #[allow(clippy::too_many_lines, reason = "it is a table with one entry for each fault")]
@@ -214,7 +214,7 @@ impl Fault {
                      range {range}"
                 );
                 Wording::on_members(Reason::Ipv4RangeOverlaps, text)
-                    .remedy(CHANGE_RANGE)
+                    .remedy(CHANGE_RANGE_REMEDY)
                     .warning_if(true)
             }
 
@@ -339,7 +339,7 @@ impl Fault {
                 let text = format!(
                     "another machine has used the key of {names}, probably on a copy of its disk"
                 );
-                Wording::sentence(Reason::MemberCopied, text).remedy(SEPARATE_COPY)
+                Wording::sentence(Reason::MemberCopied, text).remedy(DUPLICATE_KEY_REMEDY)
             }
             Self::ParentUnusable { cause } => {
                 Wording::on_members(Reason::ParentUnusable, cause.clone()).remedy(
@@ -354,7 +354,7 @@ impl Fault {
                 )
             }
             Self::AcceptNotApplied => {
-                let text = ACCEPT_NOT_APPLIED.to_owned();
+                let text = ACCEPT_NOT_APPLIED_MESSAGE.to_owned();
                 Wording::on_members(Reason::AcceptNotApplied, text)
                     .remedy("run `raptor agent stop` and `raptor agent start` there")
             }

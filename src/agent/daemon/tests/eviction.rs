@@ -26,10 +26,10 @@ async fn member_that_was_evicted_while_away_learns_only_that_and_can_rejoin() {
 
     away.start().await;
     assert!(matches!(away.ended().await, Err(AgentFailure::Evicted(_))));
-    let again = start(Arc::new(System), away.home(), AgentSettings::default()).await;
+    let again = start(Arc::new(SystemHost), away.home(), AgentSettings::default()).await;
     assert!(matches!(again.err(), Some(AgentFailure::Evicted(_))));
 
-    let (key, file) = initialise::load(&away.home()).unwrap();
+    let (key, file) = initialise::load_key_and_machine_file(&away.home()).unwrap();
     let document = open_document(&away.home(), &file.genesis.unwrap(), &key).unwrap().document;
     assert!(document.get(&"config.later".parse().unwrap()).is_none());
 

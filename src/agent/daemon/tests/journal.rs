@@ -3,7 +3,7 @@
 use futures_util::StreamExt as _;
 use raptor_api::request::ListEvents;
 use raptor_model::{EVENT_SIZE_MAX, Event, EventKind, NewEvent};
-use raptor_store::journal::{Journal, SeriesId, SignedEvent, pack};
+use raptor_store::journal::{Journal, SeriesId, SignedEvent, encode_events};
 
 use super::*;
 use crate::journal::JournalHandle;
@@ -51,11 +51,14 @@ async fn history_of_an_evicted_member_reaches_a_newcomer_but_it_adds_nothing() {
     first.handle().ask(|reply| Command::Evict("m1".to_owned(), reply)).await.unwrap();
     assert!(second.ended().await.is_err());
 
-    let (key, file) = initialise::load(&second.home()).unwrap();
+    let (key, file) = initialise::load_key_and_machine_file(&second.home()).unwrap();
     let series = SeriesId::new(second.node, EventKind::Note).unwrap();
-    let header = Journal::default().header(series, wall_clock(), wall_clock());
+    let header = Journal::default().next_event_header(series, wall_clock(), wall_clock());
     let late = SignedEvent::sign(&key, file.genesis.unwrap().cluster_id(), &header, &note("b"));
-    let pushed = first.journal().pushed(second.node, pack(&[late.unwrap()]).into()).await;
+    let pushed = first
+        .journal()
+        .handle_pushed_events(second.node, encode_events(&[late.unwrap()]).into())
+        .await;
     assert!(matches!(pushed, Err(AgentError::Forbidden(_))), "{pushed:?}");
 
     let mut newcomer = Machine::new("new", false);
@@ -89,7 +92,7 @@ async fn worker_reads_events_and_what_is_refused_is_counted() {
         let error = AgentError::from(client.call(&wrong).await.unwrap_err());
         assert!(matches!(error, AgentError::Invalid(_)), "{error}");
     }
-    first.journal().pushed(first.node, vec![1, 0, 7].into()).await.unwrap();
+    first.journal().handle_pushed_events(first.node, vec![1, 0, 7].into()).await.unwrap();
     assert_eq!(first.refused(), "1300");
     let since = Some(raptor_model::Timestamp::from_millis(1));
     let request = ListEvents { kind: Some(EventKind::Note), since, limit: Some(9) };
@@ -112,7 +115,7 @@ async fn note_is_refused_while_the_disk_fails_and_the_status_says_so() {
     std::fs::remove_file(&directory).unwrap();
     machine.journal().append(note("b")).await.unwrap();
     machine.until_it_has(&["b"]).await;
-    machine.journal().maintain(raptor_store::journal::cutoff(wall_clock()));
+    machine.journal().maintain(raptor_store::journal::retention_cutoff(wall_clock()));
     until("the problem is gone", async || !is_reported().await).await;
 }
 

@@ -24,7 +24,7 @@ async fn silent_program_on_another_member_is_killed_when_its_caller_disconnects(
     let argv = ["sh", "-c", "echo $$; exec sleep 1000"].map(str::to_owned).to_vec();
     let program = RunCommand { argv, timeout_ms: 1_000_000, input: String::new() };
 
-    let mut events = client_for(&full, &worker).lines(&program).await.unwrap();
+    let mut events = client_for(&full, &worker).stream_json_lines(&program).await.unwrap();
     assert_eq!(events.next().await, Ok(Some(CommandEvent::Started)));
     let Ok(Some(CommandEvent::Output { data, .. })) = events.next().await else { panic!() };
     let process = String::from_utf8(BASE64.decode(data.as_bytes()).unwrap()).unwrap();

@@ -50,7 +50,7 @@ async fn write_parses_only_its_own_record() {
 async fn service_appears_in_the_view_and_in_dns_exactly_when_it_is_on_disk() {
     let machine = Machine::new("a", true);
     let mut agent =
-        start(Arc::new(System), machine.home(), AgentSettings::default()).await.unwrap();
+        start(Arc::new(SystemHost), machine.home(), AgentSettings::default()).await.unwrap();
 
     let value = json!({"desired": "first", "nodes": {"web": [machine.node]}});
     let changes = vec![FieldChange::Set { path: "apps.shop".parse().unwrap(), value }];
@@ -59,7 +59,7 @@ async fn service_appears_in_the_view_and_in_dns_exactly_when_it_is_on_disk() {
     assert!(agent.context.cluster().apps().is_empty());
     assert!(!agent.core.has_dns_name("shop", "web"));
 
-    agent.core.stored(agent.sources.stored.recv().await.unwrap());
+    agent.core.handle_storage_result(agent.sources.stored.recv().await.unwrap());
     assert!(agent.context.cluster().apps().contains_key("shop"));
     assert!(agent.core.has_dns_name("shop", "web"));
 }

@@ -47,7 +47,7 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
         timeout_ms: 10_000,
         input: String::new(),
     };
-    let mut events = own.lines(&exec).await.unwrap();
+    let mut events = own.stream_json_lines(&exec).await.unwrap();
     assert!(matches!(events.next().await, Ok(Some(ExecEvent::Targets { .. }))));
     let finished = events.next().await.unwrap();
     assert!(
@@ -73,10 +73,12 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
         request_id: None,
     };
     for error in [
-        api.lines(&program).await.unwrap_err(),
+        api.stream_json_lines(&program).await.unwrap_err(),
         api.upgrade(&OpenOwnTerminal::new(terminal)).await.err().unwrap(),
         api.upgrade(&OpenOwnPort { port: 22 }).await.err().unwrap(),
-        api.write(&WriteRequest { note: String::new(), changes: vec![change] }).await.unwrap_err(),
+        api.write_document(&WriteRequest { note: String::new(), changes: vec![change] })
+            .await
+            .unwrap_err(),
         api.call(&admit).await.unwrap_err(),
         api.call(&TicketRequest { ttl_ms: 60_000, uses: 1, role: Role::Full }).await.unwrap_err(),
         api.force_evict(&node.to_string()).await.unwrap_err(),
@@ -85,7 +87,7 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
             matches!(AgentError::from(error), AgentError::Forbidden(why) if why.contains(reason))
         );
     }
-    assert!(api.run(node, argv).await.is_err());
+    assert!(api.run_on_member(node, argv).await.is_err());
     assert!(!mark.exists());
 }
 
@@ -94,7 +96,8 @@ async fn assert_closed_routes_are_refused(caller: &Machine, target: &Machine, co
     let peers = caller.context.as_ref().unwrap().peers();
     for route in expected_routes().iter().filter(|route| !route.allowed.contains(&column)) {
         let line = format!("{} {}", route.method, route.path.replace(['{', '}'], ""));
-        let (mut send, mut receive) = peers.open(target.node, &PeerRequest::Api).await.unwrap();
+        let (mut send, mut receive) =
+            peers.open_stream(target.node, &PeerRequest::Api).await.unwrap();
         let request = format!("{line} HTTP/1.1\r\nconnection: close\r\n\r\n");
         send.write_all(request.as_bytes()).await.unwrap();
 
@@ -124,7 +127,7 @@ async fn worker_that_lies_commands_nobody_and_admits_nobody() {
     until("it has the change", async || worker.document().await["config"]["user"]["a"] == 2).await;
     assert!(matches!(worker.set("config.user.a", 3).await, Err(AgentError::Forbidden(_))));
     let api = full.serve();
-    assert_eq!(api.run(worker.node, vec!["true".to_owned()]).await, Ok(Some(0)));
+    assert_eq!(api.run_on_member(worker.node, vec!["true".to_owned()]).await, Ok(Some(0)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -14,7 +14,7 @@ use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType,
     Error, HttpClient, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_machines::config::CertificatesConfig;
 use raptor_model::SecretRecords;
 use raptor_sys::http;
@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 
 use crate::ingress::certificates::IssuedCertificate;
 
-pub(crate) use raptor_model::secret::ACCOUNT_SECRET;
+pub(crate) use raptor_model::secret::ACME_ACCOUNT_SECRET;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -58,7 +58,7 @@ pub(crate) struct AccountId {
 
 impl AccountId {
     fn stored_in(secrets: &SecretRecords) -> Option<Self> {
-        let record = secrets.get(ACCOUNT_SECRET)?;
+        let record = secrets.get(ACME_ACCOUNT_SECRET)?;
         let (_, value) = record.current()?;
         let (thumbprint, directory) = value.public.as_deref()?.split_once(' ')?;
         Some(Self { thumbprint: thumbprint.to_owned(), directory: directory.to_owned() })
@@ -82,19 +82,19 @@ pub(super) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
     let account = AccountId::stored_in(secrets)?;
 
     // Gateways respond to every token, so they would also pass the challenges of the thief's orders.
-    if is_stolen(secrets, &account.directory) {
+    if is_account_stolen(secrets, &account.directory) {
         return None;
     }
     Some(account.thumbprint)
 }
 
-pub(super) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
-    raptor_model::secret::is_stolen(secrets, ACCOUNT_SECRET) && has_account(secrets, directory)
+pub(super) fn is_account_stolen(secrets: &SecretRecords, directory: &str) -> bool {
+    raptor_model::secret::is_stolen(secrets, ACME_ACCOUNT_SECRET) && has_account(secrets, directory)
 }
 
 /// Deactivates a stolen ACME account (RFC 8555, section 7.3.6).
 /// Otherwise the server would remember for weeks which hosts the account has validated.
-pub(super) async fn deactivate(
+pub(super) async fn deactivate_account(
     settings: &CertificatesConfig,
     credentials: &str,
 ) -> Result<(), AcmeError> {
@@ -120,7 +120,7 @@ pub(super) fn has_account(secrets: &SecretRecords, directory: &str) -> bool {
     AccountId::stored_in(secrets).is_some_and(|account| account.directory == directory)
 }
 
-pub(super) async fn register(
+pub(super) async fn register_account(
     settings: &CertificatesConfig,
 ) -> Result<RegisteredAccount, AcmeError> {
     let contact = format!("mailto:{}", settings.contact);
@@ -138,7 +138,7 @@ pub(super) async fn register(
     Ok(RegisteredAccount { id, credentials: Zeroizing::new(text) })
 }
 
-pub(super) async fn order(
+pub(super) async fn order_certificate(
     settings: &CertificatesConfig,
     credentials: &str,
     host: &str,
@@ -192,13 +192,13 @@ async fn challenge_error(order: &mut Order) -> Option<String> {
 fn explain(error: &Error) -> String {
     match error {
         Error::Api(problem) => problem.detail.clone().unwrap_or_else(|| problem.to_string()),
-        Error::Other(error) => chain(error.as_ref()),
+        Error::Other(error) => format_error_chain(error.as_ref()),
         error => error.to_string(),
     }
 }
 
 fn client(settings: &CertificatesConfig) -> Result<Box<dyn HttpClient>, AcmeError> {
-    let builder = http::client_that_trusts(&settings.directory_root)?;
+    let builder = http::client_builder_with_roots(&settings.directory_root)?;
     Ok(Box::new(AcmeHttp(builder.timeout(REQUEST_TIMEOUT).build()?)))
 }
 

@@ -41,7 +41,7 @@ fn permitted(authority: &str) -> impl Iterator<Item = &str> {
 
 /// Returns whether the authority with the secret `authority` may issue a certificate for `host`.
 /// An authority from an earlier version of raptor has no name constraints, and covers every host.
-pub(super) fn covers(authority: &str, host: &str) -> bool {
+pub(super) fn may_issue_for(authority: &str, host: &str) -> bool {
     permitted(authority).next().is_none() || permitted(authority).any(|name| is_within(host, name))
 }
 
@@ -154,7 +154,7 @@ mod tests {
             ("192.0.2.1", false),
             ("2001:db8::1", false),
         ] {
-            assert_eq!(covers(&root.key, host), is_own, "{host}");
+            assert_eq!(may_issue_for(&root.key, host), is_own, "{host}");
             assert_eq!(accepts(&root, &issued(&root, host), host), is_own, "{host}");
         }
         let wider = create(&cluster, Some(&root.key), ["example.net"], now).unwrap();

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::Home;
 use raptor_model::NodeId;
-use raptor_model::certificate::secret_name;
+use raptor_model::certificate::private_key_secret_name;
 use raptor_model::gateway::{GatewayTls, ListenerReport, PrivateKeyPem, TlsCertificate};
 use raptor_sys::retry::Retryable as _;
 use tokio::sync::watch;
@@ -22,7 +22,7 @@ use crate::cluster::faults::Fault;
 use crate::cluster::view::{ClusterView, send_if_changed};
 use crate::ingress::certificates::acme::thumbprint;
 use crate::ingress::certificates::{
-    BATCH_DELAY, CertificateInput, Sources, open_own_certificate, stored_certificate,
+    BATCH_DELAY, CertificateInput, CertificateSources, open_own_certificate, stored_certificate,
 };
 use crate::ingress::gateway::start_gateway;
 use crate::secrets::Vault;
@@ -40,17 +40,17 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The controller that keeps the certificates of this host's gateway up to date.
-pub(crate) struct Delivery {
+pub(crate) struct CertificateDelivery {
     home: Home,
     client: GatewayClient,
     owner: String,
-    sources: Sources,
+    sources: CertificateSources,
     problems: watch::Sender<Vec<Fault>>,
     /// The process ID of the gateway that was last updated, and the TLS configuration that it received.
     delivered: Option<(u32, GatewayTls)>,
 }
 
-impl Controller for Delivery {
+impl Controller for CertificateDelivery {
     const NAME: &'static str = "certificate-delivery";
     const BACKOFF: Backoff = Backoff::constant(RETRY_INTERVAL);
     type Input = CertificateInput;
@@ -75,7 +75,7 @@ impl Controller for Delivery {
     }
 }
 
-impl Delivery {
+impl CertificateDelivery {
     pub(crate) fn new(
         home: &Home,
         cluster: &Cluster,
@@ -87,7 +87,7 @@ impl Delivery {
             home: home.clone(),
             client,
             owner: cluster.me().to_string(),
-            sources: Sources::new(home, cluster, vault),
+            sources: CertificateSources::new(home, cluster, vault),
             problems,
             delivered: None,
         }
@@ -109,7 +109,11 @@ impl Delivery {
             let (_, value) = stored_certificate(&secrets, host)?;
             let chain = value.public.clone()?;
             // A member that may not read secrets serves a self-signed certificate instead.
-            let key = self.sources.vault.open_in(&secrets, &secret_name(host)).ok()?;
+            let key = self
+                .sources
+                .vault
+                .decrypt_from_records(&secrets, &private_key_secret_name(host))
+                .ok()?;
             Some((host.clone(), TlsCertificate { chain, key: PrivateKeyPem::new(key.to_string()) }))
         };
         let certificates: BTreeMap<_, _> = hosts.keys().filter_map(certificate).collect();
@@ -159,10 +163,10 @@ impl Delivery {
 }
 
 /// Removes this member's certificates from the gateway, after the member has left the cluster.
-pub(crate) async fn retire(home: &Home, me: NodeId) {
+pub(crate) async fn remove_from_gateway(home: &Home, me: NodeId) {
     let client = GatewayClient::new(&home.gateway_directory());
     if let Err(error) = client.put_tls(&me.to_string(), &GatewayTls::default()).await {
-        tracing::debug!(error = %chain(&error), "no gateway has certificates");
+        tracing::debug!(error = %format_error_chain(&error), "no gateway has certificates");
     }
 }
 

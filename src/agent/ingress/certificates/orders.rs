@@ -5,20 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::{AgentError, WriteRequest, fields};
 use raptor_machines::cluster_key::ClusterKeyError;
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
-use raptor_model::certificate::secret_name;
-use raptor_model::secret::{PROOF_SECRET, TLS_PREFIX, is_stolen, is_unmanaged_value};
+use raptor_model::certificate::private_key_secret_name;
+use raptor_model::secret::{
+    BACKUP_MAC_KEY_SECRET, TLS_SECRET_PREFIX, is_stolen, is_unmanaged_value,
+};
 use raptor_model::{
     CertificateRecord, FieldChange, Member, Role, SecretRecords, Status, Timestamp,
 };
 use raptor_planner::certificates::{
-    HostAnswer, INTERNAL, MemberAddresses, due_at, is_private_host, reachability_problem,
-    unsupported_by_acme,
+    HttpProbeResult, INTERNAL_ISSUER, MemberAddresses, acme_unsupported_reason, is_private_host,
+    next_order_at, reachability_problem,
 };
-use raptor_planner::machines::fleet::assign::choose;
+use raptor_planner::machines::fleet::assign::choose_responsible_member;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
@@ -26,11 +28,11 @@ use zeroize::Zeroizing;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::ingress::certificates::acme::{self, ACCOUNT_SECRET, AcmeError, RegisteredAccount};
-use crate::ingress::certificates::probe::{LookupError, probe};
+use crate::ingress::certificates::acme::{self, ACME_ACCOUNT_SECRET, AcmeError, RegisteredAccount};
+use crate::ingress::certificates::probe::{LookupError, send_test_challenge};
 use crate::ingress::certificates::{
-    BATCH_DELAY, CertificateInput, IssuedCertificate, ROOT_SECRET, Sources, authority,
-    stored_certificate,
+    BATCH_DELAY, CertificateInput, CertificateSources, IssuedCertificate, ROOT_CA_SECRET,
+    authority, stored_certificate,
 };
 use crate::secrets::{self, SecretReadError, Vault};
 
@@ -55,7 +57,7 @@ enum OrderError {
     SecretNameTaken { name: String },
     #[error("the secret {name} cannot be read: {error}")]
     OpenSecret { name: String, error: SecretReadError },
-    #[error("{}", chain(.0))]
+    #[error("{}", format_error_chain(.0))]
     SealSecret(#[from] ClusterKeyError),
 }
 
@@ -79,14 +81,14 @@ const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOCKOUT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The controller that orders and renews certificates, and replaces stolen keys. It acts only on the chosen member.
-pub(crate) struct Orders {
+pub(crate) struct CertificateOrderController {
     cluster: Cluster,
-    sources: Sources,
+    sources: CertificateSources,
     /// When this member first saw that the recovery key's proof secret is stolen. `None` if it is not stolen.
     theft_since: Option<Instant>,
 }
 
-impl Controller for Orders {
+impl Controller for CertificateOrderController {
     const NAME: &'static str = "certificate-orders";
     const BACKOFF: Backoff = Backoff::constant(POLL_INTERVAL);
     type Input = CertificateInput;
@@ -108,9 +110,9 @@ impl Controller for Orders {
         });
 
         // The stolen certificate of a published host stays in use until it has been replaced.
-        let is_served = |name: &str| hosts.keys().any(|host| secret_name(host) == name);
+        let is_served = |name: &str| hosts.keys().any(|host| private_key_secret_name(host) == name);
         let is_certificate_secret =
-            |name: &&str| *name == ACCOUNT_SECRET || name.starts_with(TLS_PREFIX);
+            |name: &&str| *name == ACME_ACCOUNT_SECRET || name.starts_with(TLS_SECRET_PREFIX);
         let stolen: Vec<&str> = stolen
             .map(|(name, _)| name.as_str())
             .filter(|name| is_certificate_secret(name) && !is_served(name))
@@ -138,10 +140,12 @@ impl Controller for Orders {
             let issuer = self.issuer(host, &settings);
             let secrets = self.sources.secrets();
             let usable = match stored_certificate(&secrets, host) {
-                Some((stored, _)) if !is_stolen(&secrets, &secret_name(host)) => Some(stored),
+                Some((stored, _)) if !is_stolen(&secrets, &private_key_secret_name(host)) => {
+                    Some(stored)
+                }
                 _ => None,
             };
-            let due = due_at(host, usable.as_ref(), &self.sources.record(host), &issuer);
+            let due = next_order_at(host, usable.as_ref(), &self.sources.record(host), &issuer);
             let now = wall_clock();
             if due > now {
                 wait = wait.min(due.since(now));
@@ -166,15 +170,15 @@ impl Controller for Orders {
     }
 }
 
-impl Orders {
+impl CertificateOrderController {
     pub(crate) fn new(home: &Home, cluster: Cluster, vault: Arc<Vault>) -> Self {
-        Self { sources: Sources::new(home, &cluster, vault), cluster, theft_since: None }
+        Self { sources: CertificateSources::new(home, &cluster, vault), cluster, theft_since: None }
     }
 
     /// Returns `true` while orders must wait for `evict --stolen` to replace the recovery key.
     /// Until then, a new key would be encrypted for the old recovery key, and would have to be replaced again.
     fn awaits_recovery_key(&mut self, secrets: &SecretRecords) -> bool {
-        if !is_stolen(secrets, PROOF_SECRET) {
+        if !is_stolen(secrets, BACKUP_MAC_KEY_SECRET) {
             self.theft_since = None;
             return false;
         }
@@ -187,17 +191,17 @@ impl Orders {
         name: &str,
         settings: &CertificatesConfig,
     ) -> Result<(), OrderError> {
-        if name == ACCOUNT_SECRET
+        if name == ACME_ACCOUNT_SECRET
             && let Ok(credentials) = self.open(name)
         {
-            acme::deactivate(settings, &credentials).await?;
+            acme::deactivate_account(settings, &credentials).await?;
         }
         self.write(name, vec![fields::secret(name).unset()]).await
     }
 
     /// Returns whether this member orders the certificates, or `None` until it has synchronised with the cluster.
     async fn is_chosen(&self) -> Option<bool> {
-        let fleet = self.cluster.observe().await.ok()?;
+        let fleet = self.cluster.observe_fleet().await.ok()?;
         if fleet.not_synced_reason.is_some() {
             return None;
         }
@@ -205,7 +209,10 @@ impl Orders {
             .members
             .iter()
             .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
-        Some(choose(ASSIGNMENT_KEY, alive.map(|(node, _)| *node)) == Some(self.cluster.me()))
+        Some(
+            choose_responsible_member(ASSIGNMENT_KEY, alive.map(|(node, _)| *node))
+                == Some(self.cluster.me()),
+        )
     }
 
     /// Returns the issuer for `host`: the ACME directory URL, or the cluster's own authority.
@@ -214,8 +221,11 @@ impl Orders {
         if settings.issuer == CertificateIssuer::Acme && !is_private_host(host) {
             return settings.directory.clone();
         }
-        let version = self.sources.vault.version(ROOT_SECRET);
-        version.map_or_else(|| INTERNAL.to_owned(), |version| format!("{INTERNAL} {version}"))
+        let version = self.sources.vault.version(ROOT_CA_SECRET);
+        version.map_or_else(
+            || INTERNAL_ISSUER.to_owned(),
+            |version| format!("{INTERNAL_ISSUER} {version}"),
+        )
     }
 
     /// Obtains a certificate for `host` and stores it. If that fails, stores the error in the host's record.
@@ -231,7 +241,7 @@ impl Orders {
         };
         let outcome = if let Err(error) = self.check_secret_name(host) {
             Err(failed(error))
-        } else if issuer.starts_with(INTERNAL) {
+        } else if issuer.starts_with(INTERNAL_ISSUER) {
             self.issue(host, settings).await.map_err(failed)
         } else {
             self.order(host, settings, &before).await
@@ -261,7 +271,13 @@ impl Orders {
         };
         let note = format!("certificate of {host}");
         let mut changes = self
-            .key_changes(&secret_name(host), &note, &certificate.key, certificate.chain, now)
+            .key_changes(
+                &private_key_secret_name(host),
+                &note,
+                &certificate.key,
+                certificate.chain,
+                now,
+            )
             .await?;
         changes.push(record_change(host, &record));
         self.write(host, changes).await
@@ -269,7 +285,7 @@ impl Orders {
 
     /// Fails if the certificate of `host` would overwrite the secret of a user or an app.
     fn check_secret_name(&self, host: &str) -> Result<(), OrderError> {
-        let name = secret_name(host);
+        let name = private_key_secret_name(host);
         if is_unmanaged_value(&self.sources.secrets(), &name) {
             return Err(OrderError::SecretNameTaken { name });
         }
@@ -302,24 +318,24 @@ impl Orders {
             Box::new(CertificateRecord { error: Some(message), ..begun.clone() })
         };
 
-        if let Some(reason) = unsupported_by_acme(host) {
+        if let Some(reason) = acme_unsupported_reason(host) {
             return Err(not_asked(reason));
         }
-        if acme::is_stolen(&self.sources.secrets(), &settings.directory) {
+        if acme::is_account_stolen(&self.sources.secrets(), &settings.directory) {
             return Err(not_asked(format!(
                 "{} has not closed the stolen account yet",
                 settings.directory
             )));
         }
         if !acme::has_account(&self.sources.secrets(), &settings.directory) {
-            let registered = acme::register(settings).await.map_err(rejected)?;
+            let registered = acme::register_account(settings).await.map_err(rejected)?;
             self.store_account(settings, registered).await.map_err(failed)?;
         }
 
         self.check_reachability(host).await.map_err(failed)?;
-        let credentials = self.open(ACCOUNT_SECRET).map_err(failed)?;
+        let credentials = self.open(ACME_ACCOUNT_SECRET).map_err(failed)?;
         self.write(host, vec![record_change(host, &begun)]).await.map_err(failed)?;
-        acme::order(settings, &credentials, host).await.map_err(rejected)
+        acme::order_certificate(settings, &credentials, host).await.map_err(rejected)
     }
 
     async fn store_account(
@@ -330,14 +346,14 @@ impl Orders {
         let note = format!("account at {}", settings.directory);
         let changes = self
             .key_changes(
-                ACCOUNT_SECRET,
+                ACME_ACCOUNT_SECRET,
                 &note,
                 &account.credentials,
                 account.id.to_string(),
                 wall_clock(),
             )
             .await?;
-        self.write(ACCOUNT_SECRET, changes).await
+        self.write(ACME_ACCOUNT_SECRET, changes).await
     }
 
     /// Checks that a gateway responds to a challenge for `host`, as the ACME server would.
@@ -348,11 +364,11 @@ impl Orders {
         let addresses = self.addresses(&members);
         let deadline = Instant::now() + PROPAGATION_TIMEOUT;
         loop {
-            let responses = probe(host, &thumbprint).await?;
+            let responses = send_test_challenge(host, &thumbprint).await?;
             // An unexpected response at this member's address may come from the router, or from a gateway that does
             // not have the account yet.
             let is_unclear = responses.iter().any(|(address, response)| {
-                *response == HostAnswer::Other && addresses.own.contains(address)
+                *response == HttpProbeResult::Other && addresses.own.contains(address)
             });
             let has_timed_out = Instant::now() > deadline;
             match reachability_problem(host, &responses, &addresses) {
@@ -385,13 +401,13 @@ impl Orders {
         host: &str,
         settings: &CertificatesConfig,
     ) -> Result<IssuedCertificate, OrderError> {
-        let version = self.sources.vault.version(ROOT_SECRET);
-        let earlier = version.as_ref().map(|_| self.open(ROOT_SECRET)).transpose()?;
-        if earlier.as_ref().is_none_or(|authority| !authority::covers(authority, host)) {
+        let version = self.sources.vault.version(ROOT_CA_SECRET);
+        let earlier = version.as_ref().map(|_| self.open(ROOT_CA_SECRET)).transpose()?;
+        if earlier.as_ref().is_none_or(|authority| !authority::may_issue_for(authority, host)) {
             let hosts = self.sources.hosts();
             let own = self.sources.own_certificates();
             let is_internal = |host: &&str| {
-                !own.contains_key(*host) && self.issuer(host, settings).starts_with(INTERNAL)
+                !own.contains_key(*host) && self.issuer(host, settings).starts_with(INTERNAL_ISSUER)
             };
             let hosts = hosts.keys().map(String::as_str).filter(is_internal).chain([host]);
             let earlier = earlier.as_deref().map(String::as_str);
@@ -400,16 +416,16 @@ impl Orders {
 
             let note = "certificate authority of the cluster";
             let changes =
-                self.key_changes(ROOT_SECRET, note, &root.key, root.chain, wall_clock()).await?;
-            self.write(ROOT_SECRET, changes).await?;
+                self.key_changes(ROOT_CA_SECRET, note, &root.key, root.chain, wall_clock()).await?;
+            self.write(ROOT_CA_SECRET, changes).await?;
         }
 
-        let key = self.open(ROOT_SECRET)?;
+        let key = self.open(ROOT_CA_SECRET)?;
         Ok(authority::issue(&key, &self.cluster.genesis().name, host, wall_clock())?)
     }
 
     fn open(&self, secret: &str) -> Result<Zeroizing<String>, OrderError> {
-        let opened = self.sources.vault.open(secret);
+        let opened = self.sources.vault.decrypt(secret);
         opened.map_err(|error| OrderError::OpenSecret { name: secret.to_owned(), error })
     }
 

@@ -10,9 +10,9 @@ use futures_util::future::join_all;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name as DomainName, RecordType};
 use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTP_PORT};
-use raptor_model::root_cause::innermost;
-use raptor_planner::certificates::HostAnswer;
-use raptor_sys::clock::{RandomError, random};
+use raptor_model::root_cause::innermost_message;
+use raptor_planner::certificates::HttpProbeResult;
+use raptor_sys::clock::{RandomError, random_bytes};
 use raptor_sys::http;
 use reqwest::Response;
 use tokio::net::lookup_host;
@@ -43,20 +43,20 @@ enum RequestError {
     Random(#[from] RandomError),
     #[error(transparent)]
     Tls(#[from] rustls::Error),
-    #[error("{}", innermost(.0))]
+    #[error("{}", innermost_message(.0))]
     Http(#[from] reqwest::Error),
 }
 
 /// Sends a test challenge to each address of `host`, and returns who responded there.
 /// The map is empty if the host has no DNS record.
-pub(super) async fn probe(
+pub(super) async fn send_test_challenge(
     host: &str,
     thumbprint: &str,
-) -> Result<BTreeMap<IpAddr, HostAnswer>, LookupError> {
+) -> Result<BTreeMap<IpAddr, HttpProbeResult>, LookupError> {
     let addresses = addresses_of(host).await?;
     let requests = addresses.into_iter().take(ADDRESSES_MAX).map(|address| async move {
         let response = send_challenge(host, address, thumbprint).await;
-        (address, response.unwrap_or_else(|error| HostAnswer::Nobody(error.to_string())))
+        (address, response.unwrap_or_else(|error| HttpProbeResult::Nobody(error.to_string())))
     });
     Ok(join_all(requests).await.into_iter().collect())
 }
@@ -98,16 +98,16 @@ async fn send_challenge(
     host: &str,
     address: IpAddr,
     thumbprint: &str,
-) -> Result<HostAnswer, RequestError> {
-    let token = HEXLOWER.encode(&random::<16>()?);
-    let client = http::client(true)?
+) -> Result<HttpProbeResult, RequestError> {
+    let token = HEXLOWER.encode(&random_bytes::<16>()?);
+    let client = http::client_builder(true)?
         .resolve(host, SocketAddr::new(address, HTTP_PORT))
         .timeout(REQUEST_TIMEOUT)
         .build()?;
     let url = format!("http://{host}{ACME_CHALLENGE_PATH}{token}");
     let response = client.get(url).send().await.map_err(reqwest::Error::without_url)?;
     let is_ours = read_body(response).await == format!("{token}.{thumbprint}").as_bytes();
-    Ok(if is_ours { HostAnswer::Gateway } else { HostAnswer::Other })
+    Ok(if is_ours { HttpProbeResult::Gateway } else { HttpProbeResult::Other })
 }
 
 /// Reads the response body, and stops once it exceeds [`RESPONSE_BYTES_MAX`] or an error occurs.

@@ -95,7 +95,7 @@ pub(super) fn configure_resolver(
     if local.port() != DNS_PORT {
         return unconfigured(format!("{RESOLV_CONF} can only name servers at port {DNS_PORT}"));
     }
-    match ResolvConf::take(local.ip(), agent_directory, !is_systemd_unit()) {
+    match ResolvConf::install_name_server(local.ip(), agent_directory, !is_systemd_unit()) {
         Ok(taken) => ResolverConfig::ResolvConf(Box::new(taken)),
         Err(error) => unconfigured(format!("{RESOLV_CONF}: {error}")),
     }
@@ -110,7 +110,7 @@ pub(super) fn restore_resolver(resolver: ResolverConfig) -> io::Result<()> {
             let _ = resolvectl(&["revert", &interface]);
             Ok(())
         }
-        ResolverConfig::ResolvConf(taken) => taken.release(),
+        ResolverConfig::ResolvConf(taken) => taken.restore_original(),
     }
 }
 
@@ -302,7 +302,11 @@ impl ResolvConf {
     ///
     /// Set `is_guarded` to start a process that restores the file if the agent is killed. Fails if another process
     /// manages the file.
-    pub fn take(server: IpAddr, agent_directory: &Path, is_guarded: bool) -> io::Result<Self> {
+    pub fn install_name_server(
+        server: IpAddr,
+        agent_directory: &Path,
+        is_guarded: bool,
+    ) -> io::Result<Self> {
         let backup = backup_file(agent_directory);
         let taken = Self { server, backup, _guard: None };
         taken.write()?;
@@ -345,7 +349,7 @@ impl ResolvConf {
 
     /// Restores the original `resolv.conf`, unless another process has replaced the file. If restoring fails, the
     /// next start of the agent tries again.
-    pub fn release(self) -> io::Result<()> {
+    pub fn restore_original(self) -> io::Result<()> {
         restore(&self.backup)
     }
 }

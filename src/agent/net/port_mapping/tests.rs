@@ -94,7 +94,7 @@ async fn port_mapping_is_renewed_before_it_expires_and_removed_at_the_end() {
     assert!(first.seconds > 60, "{first:?}");
     assert_eq!(router.asked().await.outer, 4_863);
     assert!(router.asked().await.seconds > 0);
-    mapping.end().await;
+    mapping.stop().await;
     while router.asked().await.seconds > 0 {}
     assert!(reports.recv().await.is_none(), "the same port is told once");
 }
@@ -119,7 +119,7 @@ async fn port_mapping_is_requested_again_after_a_change_of_router() {
     *route.lock().unwrap() = None;
     moved.notify_one();
     assert!(next_report(&mut reports).await.unwrap_err().contains("no IPv4 router"));
-    mapping.end().await;
+    mapping.stop().await;
     assert!(home.asked.try_recv().is_err());
 }
 
@@ -131,7 +131,7 @@ async fn external_address_that_others_cannot_reach_is_not_announced() {
     let mapping = PortMapping::through(move || Some(route), INNER, Arc::default(), report);
     let why = next_report(&mut reports).await.unwrap_err();
     assert!(why.contains("127.0.0.1:4863 is not public"), "{why}");
-    mapping.end().await;
+    mapping.stop().await;
 }
 
 #[test]

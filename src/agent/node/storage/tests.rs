@@ -76,7 +76,7 @@ fn what_waits_around_a_rewrite_is_there_afterwards() {
     let opened = open(directory.path());
     assert_eq!(opened.document.value(), document.value());
     assert!(opened.notes.is_empty(), "{:?}", opened.notes);
-    assert!(Home::new(directory.path()).export_file().exists());
+    assert!(Home::new(directory.path()).exported_settings_file().exists());
 }
 
 #[test]
@@ -117,10 +117,10 @@ fn one_export_and_one_rewrite_wait_at_most() {
     let storage =
         Storage { jobs, attempt: 0, waiting: Arc::default(), _worker: QueueThread::default() };
     let document = Document::new(genesis(&key(1)), key(1).node_id());
-    assert!(storage.export(|| document.text()));
-    assert!(!storage.export(|| unreachable!("it is not asked for")));
-    storage.rewrite(|| document.snapshot());
-    storage.rewrite(|| unreachable!("it is not asked for"));
+    assert!(storage.export_settings(|| document.text()));
+    assert!(!storage.export_settings(|| unreachable!("it is not asked for")));
+    storage.rewrite_log(|| document.snapshot());
+    storage.rewrite_log(|| unreachable!("it is not asked for"));
     assert_eq!(queue.len(), 2);
 }
 

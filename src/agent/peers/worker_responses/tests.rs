@@ -119,7 +119,7 @@ async fn report_of_a_worker_describes_only_that_worker() {
     assert_eq!(report.copies, MemberReport::default().copies);
     assert_eq!(report.listeners.len(), 1);
     assert!(report.gateway_problem.unwrap().starts_with(WORKER_MARK));
-    let engine = report.docker_problem.unwrap().of_engine(&"vps".parse().unwrap());
+    let engine = report.docker_problem.unwrap().to_engine_problem(&"vps".parse().unwrap());
     assert_eq!((engine.remedy, engine.command), (format!("{WORKER_MARK}run reboot"), None));
 
     let [task] = &report.tasks[..] else { panic!("{:?}", report.tasks) };
@@ -135,7 +135,7 @@ async fn worker_cannot_add_lines_to_the_logs_of_other_services() {
     let client = liar(StatusCode::OK, format!("{other_app}\n{other_service}\n{own}\nnull\n7\n"));
 
     let request = GetOwnLogs(LogsRequest { app: "shop".to_owned(), ..LogsRequest::default() });
-    let mut lines = client.lines(&request).await.unwrap();
+    let mut lines = client.stream_json_lines(&request).await.unwrap();
 
     assert_eq!(lines.next().await, Ok(Some(parse(&own).unwrap())));
     assert_eq!(lines.next().await, Ok(Some(None)));
@@ -231,7 +231,7 @@ async fn program_events_of_a_worker_are_validated_and_its_advice_is_marked() {
     let first_event = async |lines: &[Value]| {
         let body = lines.iter().map(|line| line.to_string() + "\n").collect();
         let request = RunCommand { argv: Vec::new(), timeout_ms: 0, input: String::new() };
-        liar(StatusCode::OK, body).lines(&request).await.unwrap().next().await
+        liar(StatusCode::OK, body).stream_json_lines(&request).await.unwrap().next().await
     };
     let output = |data: &str| json!({"event": "output", "stream": "stdout", "data": data});
 
@@ -298,18 +298,21 @@ async fn worker_reports_the_usage_of_only_its_own_services() {
 async fn worker_cannot_forge_the_metrics_of_other_members_or_apps() {
     let family = |name: &str| MetricFamily::new(name, MetricKind::Gauge, "Help.");
     let lie = [
-        family("up").with(&[], 1.0),
-        family("raptor_a 1 up").with(&[], 1.0),
+        family("up").with_sample(&[], 1.0),
+        family("raptor_a 1 up").with_sample(&[], 1.0),
         family("raptor_b")
-            .with(&[("instance", "other")], 1.0)
-            .with(&[("__name__", "up")], 2.0)
-            .with(&[("a=\"\",instance", "other")], 3.0)
-            .with(&[("app", "bank")], 4.0)
-            .with(&[("service", "bank/web")], 5.0)
-            .with(&[("task", "bank.web.1.1")], 5.5)
-            .with(&[("app", "shop"), ("service", "web")], 6.0),
+            .with_sample(&[("instance", "other")], 1.0)
+            .with_sample(&[("__name__", "up")], 2.0)
+            .with_sample(&[("a=\"\",instance", "other")], 3.0)
+            .with_sample(&[("app", "bank")], 4.0)
+            .with_sample(&[("service", "bank/web")], 5.0)
+            .with_sample(&[("task", "bank.web.1.1")], 5.5)
+            .with_sample(&[("app", "shop"), ("service", "web")], 6.0),
     ];
 
     let families = ask(GetMetrics, json!(lie)).await;
-    assert_eq!(families, [family("raptor_b").with(&[("app", "shop"), ("service", "web")], 6.0)]);
+    assert_eq!(
+        families,
+        [family("raptor_b").with_sample(&[("app", "shop"), ("service", "web")], 6.0)]
+    );
 }

@@ -166,7 +166,7 @@ async fn report_is_outdated_while_planning_waits_for_long() {
     assert!(!is_outdated());
     pass(4).await;
     assert!(is_outdated());
-    assert!(cluster.members[0].scheduler().recent_views().is_err());
+    assert!(cluster.members[0].scheduler().last_plan_input().is_err());
 
     cluster.members[1].withholds_reports.store(false, Ordering::Relaxed);
     pass(2).await;

@@ -121,7 +121,7 @@ fn every_kind_of_stream_is_open_to_exactly_the_expected_callers() {
         let request: PeerRequest = serde_json::from_str(words[4]).unwrap();
 
         for case in cases().iter().filter(|case| case.column != Column::Local) {
-            let is_allowed = may_open(case.caller, &request);
+            let is_allowed = may_open_stream(case.caller, &request);
             assert_eq!(is_allowed, allowed.contains(&case.column), "{request:?}: {case:?}");
         }
     }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt as _};
 use raptor_api::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
-use raptor_api::volume_history::HistoryWriter;
+use raptor_api::volume_history::HistoryChangeBuilder;
 use raptor_api::{AgentError, WriteRequest};
-use raptor_planner::services::volumes::is_exclusive;
+use raptor_planner::services::volumes::is_exclusivity_key;
 use tokio::time::timeout;
 
 use crate::server::apps::{RESPONSE_TIMEOUT, other_coordinator, retry_while_unavailable};
@@ -26,7 +26,7 @@ pub(super) async fn run(
     let node = place.node;
     let name = place.name.clone();
 
-    let lines = agent.api().client(node).lines(&StartRun { run, place }).await?;
+    let lines = agent.api().client(node).stream_json_lines(&StartRun { run, place }).await?;
     let reports = unfold(lines, |mut lines| async move {
         let progress = lines.next().await.ok().flatten()?;
         Some((progress, lines))
@@ -37,20 +37,20 @@ pub(super) async fn run(
 pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunPlace, AgentError> {
     retry_while_unavailable(|| async {
         if let Some(node) = other_coordinator(&agent).await? {
-            return agent.api().call_within(RESPONSE_TIMEOUT, node, &request).await;
+            return agent.api().call_with_timeout(RESPONSE_TIMEOUT, node, &request).await;
         }
 
         let app = &request.app;
-        let place = agent.scheduler().place_run(&agent.cluster().apps(), &request)?;
+        let place = agent.scheduler().place_one_off_task(&agent.cluster().apps(), &request)?;
         let apps = agent.cluster().apps();
         if !place.volumes.is_empty()
             && let Some(record) = apps.get(app)
         {
             // A volume that has been given an owner in the meantime must keep that owner.
             let is_free = |key: &&String| {
-                !record.ownership.volumes.contains_key(*key) || is_exclusive(record, key)
+                !record.ownership.volumes.contains_key(*key) || is_exclusivity_key(record, key)
             };
-            let history = HistoryWriter { app, record };
+            let history = HistoryChangeBuilder { app, record };
             let free = place.volumes.iter().filter(is_free);
             let changes = free.filter_map(|key| history.set_owner(key, place.node)).collect();
             let write = WriteRequest { note: format!("place {app}"), changes };
@@ -65,7 +65,7 @@ pub(super) async fn start(
     agent: AgentContext,
     request: StartRun,
 ) -> Result<impl Stream<Item = RunProgress>, AgentError> {
-    let updates = agent.tasks().start_run(request).await?;
+    let updates = agent.tasks().start_one_off(request).await?;
     Ok(unfold(updates, |mut updates| async move {
         if let Ok(Err(_closed)) = timeout(HEARTBEAT_INTERVAL, updates.changed()).await {
             return None;

@@ -105,12 +105,12 @@ impl MountClaim {
 
 impl MountConflict {
     /// Returns whether restarting the endangered tasks resolves the conflict, because all their mounts can be pinned.
-    pub(crate) fn ends_with_restart(&self) -> bool {
+    pub(crate) fn is_resolved_by_restart(&self) -> bool {
         self.exposed.iter().all(|exposed| exposed.mount.obstacle.is_none())
     }
 
     /// Returns whether `task` conflicts only with other tasks of its own app, which the same deploy may replace.
-    pub(crate) fn may_end_with_deploy(&self, task: &TaskId) -> bool {
+    pub(crate) fn may_be_resolved_by_deploy(&self, task: &TaskId) -> bool {
         self.exposed.iter().all(|ExposedMount { reader, writer, .. }| {
             reader != writer && reader.app() == task.app() && writer.app() == task.app()
         })

@@ -5,17 +5,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use raptor_machines::config::Home;
-use raptor_model::manifest::location;
+use raptor_model::manifest::path_in_app_directory;
 use raptor_model::nested_mounts::{
     is_system_directory, source_path, writable_paths, writable_paths_of_app,
 };
 use raptor_model::service::{Mount, MountSource, Runtime};
 use raptor_model::{AppSpec, TaskId};
-use raptor_planner::services::volumes::project_volume;
+use raptor_planner::services::volumes::project_volume_name;
 use raptor_sys::file_lock::wait_for_directory;
 use raptor_sys::files::outermost_home;
 use raptor_sys::mount_table::MountTable;
-use raptor_sys::untrusted_files::{ResolvedPath, resolve};
+use raptor_sys::untrusted_files::{ResolvedPath, resolve_trusted_links};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
@@ -97,7 +97,7 @@ impl ClaimRequest {
     }
 
     /// Resolves the paths and stores the task's claim, or returns the conflict that prevents it. This method blocks.
-    pub(crate) fn register(&self, table: &MountTable) -> io::Result<Option<MountConflict>> {
+    pub(crate) fn submit_blocking(&self, table: &MountTable) -> io::Result<Option<MountConflict>> {
         // A network file system can hang, so paths are not resolved under the lock.
         let known = TaskDirectories::load(&self.home)?;
         let mut access = self.write_access(&self.written, &known)?;
@@ -130,7 +130,8 @@ impl ClaimRequest {
         let conflict = claim.conflict(&claims_on_host(&outermost)?, table);
 
         // After a conflict, the list makes a restart of the endangered task pin its mount.
-        if untrusted != remembered && conflict.as_ref().is_none_or(MountConflict::ends_with_restart)
+        if untrusted != remembered
+            && conflict.as_ref().is_none_or(MountConflict::is_resolved_by_restart)
         {
             remember_access(&self.home, &untrusted)?;
         }
@@ -212,7 +213,10 @@ impl ClaimRequest {
         }
 
         let project = self.project_directory()?;
-        let mut path = resolve(&project.join(location(source)), |directory| directory == project)?;
+        let mut path =
+            resolve_trusted_links(&project.join(path_in_app_directory(source)), |directory| {
+                directory == project
+            })?;
         // A task that can replace the member's home controls the member anyway.
         path.traversed.retain(|directory| directory.starts_with(&project));
         Ok(path)
@@ -233,13 +237,14 @@ impl ClaimRequest {
         if is_host_path(source) {
             return Ok(source.into());
         }
-        Ok(self.project_directory()?.join(location(source)))
+        Ok(self.project_directory()?.join(path_in_app_directory(source)))
     }
 
     /// Returns the real path of the directory that holds the app's relative paths. The directory may not exist yet.
     fn project_directory(&self) -> io::Result<PathBuf> {
-        let path = Home::new(&self.home).volumes_directory().join(project_volume(self.task.app()));
-        Ok(resolve(&path, |_| false)?.real)
+        let path =
+            Home::new(&self.home).volumes_directory().join(project_volume_name(self.task.app()));
+        Ok(resolve_trusted_links(&path, |_| false)?.real)
     }
 }
 
@@ -291,6 +296,6 @@ impl FileJob for ClaimRequest {
     type Output = Option<MountConflict>;
 
     fn perform(self) -> anyhow::Result<Self::Output> {
-        Ok(self.register(&MountTable::read())?)
+        Ok(self.submit_blocking(&MountTable::read())?)
     }
 }

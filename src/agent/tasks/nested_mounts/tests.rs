@@ -68,7 +68,9 @@ impl Host {
         let mut request =
             ClaimRequest::new(&self.home(), &task, &serde_json::from_value(app).unwrap()).unwrap();
         request.is_root = self.is_root;
-        if let Some(conflict) = request.register(&self.table).map_err(|error| error.to_string())? {
+        if let Some(conflict) =
+            request.submit_blocking(&self.table).map_err(|error| error.to_string())?
+        {
             return Err(conflict.to_string());
         }
         Ok(MountClaims::of(&self.home()).get(&task).unwrap().unwrap().pinned.into_keys().collect())

@@ -30,12 +30,14 @@ fn request(argv: &[&str]) -> RunRequest {
 
 fn place(cluster: &Cluster) -> Result<RunPlace, AgentError> {
     let request = PlaceRun { app: "shop".to_owned(), service: "main".to_owned() };
-    cluster.members[0].scheduler().place_run(&cluster.members[0].apps().view.apps(), &request)
+    cluster.members[0]
+        .scheduler()
+        .place_one_off_task(&cluster.members[0].apps().view.apps(), &request)
 }
 
 async fn start(cluster: &Cluster) -> watch::Receiver<RunProgress> {
     let request = StartRun { run: request(&["migrate"]), place: place(cluster).unwrap() };
-    let updates = cluster.members[0].apps().start_run(request).await.unwrap();
+    let updates = cluster.members[0].apps().start_one_off(request).await.unwrap();
     pass(1).await;
     updates
 }

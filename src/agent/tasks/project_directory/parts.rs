@@ -8,16 +8,16 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use raptor_model::manifest::location;
+use raptor_model::manifest::path_in_app_directory;
 use raptor_sys::files::FileError;
 use raptor_sys::os::syncfs;
-use raptor_sys::untrusted_files::{open_below, path_of, remove_tree};
+use raptor_sys::untrusted_files::{open_below, proc_fd_path, remove_tree};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::tasks::data_directories::{refuse_mounts_in, replace};
-use crate::tasks::project_directory::{Applied, STATE_FILE};
+use crate::tasks::data_directories::{refuse_mounts_in, swap_with_renames};
+use crate::tasks::project_directory::{MergeBase, STATE_FILE};
 
 /// Selects which written paths, such as `./data`, are restored from a snapshot. If paths are nested, the innermost
 /// path decides about a file.
@@ -31,7 +31,7 @@ pub(crate) struct PathSelection {
 
 /// The differences between the paths in a snapshot and the paths that were selected for restoring.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Pruned {
+pub(crate) struct SelectionMismatch {
     /// The taken paths that the snapshot lacks.
     pub(crate) missing: BTreeSet<String>,
     /// The other paths that services have written, according to the snapshot. These names are untrusted.
@@ -41,19 +41,20 @@ pub(crate) struct Pruned {
 impl PathSelection {
     /// Deletes everything but the taken paths from the unpacked snapshot `root`. A path that a later deploy
     /// adds would otherwise start with files that the snapshot's author has planted.
-    pub(crate) fn prune(&self, root: &Path) -> io::Result<Pruned> {
-        let unpacked = Applied::read(root)?;
+    pub(crate) fn prune(&self, root: &Path) -> io::Result<SelectionMismatch> {
+        let unpacked = MergeBase::read(root)?;
         let mut dropped = unpacked.written.clone();
-        dropped.retain(|path| !self.takes(location(path)) && !self.kept.contains(path));
+        dropped
+            .retain(|path| !self.takes(path_in_app_directory(path)) && !self.kept.contains(path));
 
         self.prune_below(root, Path::new(""))?;
-        let mut applied = Applied::default();
+        let mut applied = MergeBase::default();
         self.transfer_state(unpacked, &mut applied);
         applied.write(root)?;
 
         let mut missing = self.taken.clone();
-        missing.retain(|path| !exists_below(root, Path::new(&location(path))));
-        Ok(Pruned { missing, dropped })
+        missing.retain(|path| !exists_below(root, Path::new(&path_in_app_directory(path))));
+        Ok(SelectionMismatch { missing, dropped })
     }
 
     fn prune_below(&self, root: &Path, directory: &Path) -> io::Result<()> {
@@ -80,8 +81,8 @@ impl PathSelection {
     /// paths never move, so a crash cannot lose them.
     pub(crate) fn exchange(&self, old: &Path, new: &Path) -> io::Result<()> {
         refuse_mounts_in(old).map_err(io::Error::other)?;
-        let mut applied = Applied::read(old)?;
-        self.transfer_state(Applied::read(new)?, &mut applied);
+        let mut applied = MergeBase::read(old)?;
+        self.transfer_state(MergeBase::read(new)?, &mut applied);
         let entries = self.entries_to_exchange([old, new], Path::new(""))?;
 
         syncfs(File::open(new)?)?;
@@ -90,7 +91,10 @@ impl PathSelection {
             let name = entry.file_name().unwrap_or_default();
             let old_parent = create_directories(old, parent)?;
             let new_parent = create_directories(new, parent)?;
-            exchange_entry(&path_of(&old_parent).join(name), &path_of(&new_parent).join(name))?;
+            exchange_entry(
+                &proc_fd_path(&old_parent).join(name),
+                &proc_fd_path(&new_parent).join(name),
+            )?;
         }
         syncfs(File::open(old)?)?;
         applied.write(old)
@@ -101,7 +105,7 @@ impl PathSelection {
         let mut names = BTreeSet::new();
         for root in roots {
             let opened = create_directories(root, directory)?;
-            names.extend(names_in(&path_of(&opened))?);
+            names.extend(names_in(&proc_fd_path(&opened))?);
         }
 
         let mut entries = Vec::new();
@@ -121,7 +125,7 @@ impl PathSelection {
     /// Returns whether `entry`, which is relative to the project directory, is restored from the snapshot.
     fn takes(&self, entry: impl AsRef<Path>) -> bool {
         let innermost = |paths: &BTreeSet<String>| {
-            let places = paths.iter().map(|path| location(path));
+            let places = paths.iter().map(|path| path_in_app_directory(path));
             places.filter(|place| entry.as_ref().starts_with(place)).map(|place| place.len()).max()
         };
         innermost(&self.taken) > innermost(&self.kept)
@@ -129,11 +133,13 @@ impl PathSelection {
 
     /// For the restored paths, copies the record of which files came from a deploy. The next deploy needs that record
     /// to tell those files from the files that a service has changed.
-    fn transfer_state(&self, from: Applied, to: &mut Applied) {
+    fn transfer_state(&self, from: MergeBase, to: &mut MergeBase) {
         self.transfer(from.entries, &mut to.entries);
         self.transfer(from.digests, &mut to.digests);
         self.transfer(from.pending, &mut to.pending);
-        to.written.extend(from.written.into_iter().filter(|path| self.takes(location(path))));
+        to.written.extend(
+            from.written.into_iter().filter(|path| self.takes(path_in_app_directory(path))),
+        );
     }
 
     fn transfer<T>(&self, from: BTreeMap<String, T>, to: &mut BTreeMap<String, T>) {
@@ -146,7 +152,7 @@ impl PathSelection {
 fn create_directories(root: &Path, path: &Path) -> io::Result<File> {
     let mut directory = File::open(root)?;
     for name in path {
-        if let Err(error) = fs::create_dir(path_of(&directory).join(name))
+        if let Err(error) = fs::create_dir(proc_fd_path(&directory).join(name))
             && error.kind() != ErrorKind::AlreadyExists
         {
             return Err(error);
@@ -165,7 +171,7 @@ fn create_directories(root: &Path, path: &Path) -> io::Result<File> {
 }
 
 fn has_path_below(paths: &BTreeSet<String>, entry: &Path) -> bool {
-    let mut places = paths.iter().map(|path| PathBuf::from(location(path)));
+    let mut places = paths.iter().map(|path| PathBuf::from(path_in_app_directory(path)));
     places.any(|place| place.starts_with(entry) && place != entry)
 }
 
@@ -193,7 +199,7 @@ fn exchange_entry(old: &Path, new: &Path) -> io::Result<()> {
 
     match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
         // The file system cannot exchange entries in one step.
-        Err(Errno::INVAL) => replace(old, new).map_err(io::Error::other),
+        Err(Errno::INVAL) => swap_with_renames(old, new).map_err(io::Error::other),
         result => result.map_err(io::Error::from),
     }
 }
@@ -209,12 +215,12 @@ mod tests {
     /// Creates a project directory in which each of `paths` has a file with `text`, which is also the path's digest.
     fn project(paths: &[&str], text: &str) -> TempDir {
         let root = tempfile::tempdir().unwrap();
-        let mut applied = Applied::default();
+        let mut applied = MergeBase::default();
         for path in paths {
-            let directory = root.path().join(location(path));
+            let directory = root.path().join(path_in_app_directory(path));
             fs::create_dir_all(&directory).unwrap();
             fs::write(directory.join("file"), text).unwrap();
-            applied.digests.insert(location(path), text.to_owned());
+            applied.digests.insert(path_in_app_directory(path), text.to_owned());
             applied.written.insert((*path).to_owned());
         }
         applied.write(root.path()).unwrap();
@@ -235,7 +241,7 @@ mod tests {
         let pruned = selection.prune(new.path()).unwrap();
 
         assert_eq!(names_in(&new.path().join("files")).unwrap(), ["up"]);
-        assert_eq!(Applied::read(new.path()).unwrap().written, set(&["./up"]));
+        assert_eq!(MergeBase::read(new.path()).unwrap().written, set(&["./up"]));
         assert_eq!(pruned.missing, set(&["./link/x"]));
         assert_eq!(pruned.dropped, set(&["./admin"]));
         assert!(outside.path().join("files/x/file").exists());
@@ -267,9 +273,12 @@ mod tests {
 
             for path in paths {
                 let expected = if path == taken { "new" } else { "old" };
-                let file = old.path().join(location(path)).join("file");
+                let file = old.path().join(path_in_app_directory(path)).join("file");
                 assert_eq!(fs::read_to_string(file).unwrap(), expected, "{path} after {taken}");
-                assert_eq!(Applied::read(old.path()).unwrap().digests[&location(path)], expected);
+                assert_eq!(
+                    MergeBase::read(old.path()).unwrap().digests[&path_in_app_directory(path)],
+                    expected
+                );
             }
         }
     }

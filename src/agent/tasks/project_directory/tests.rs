@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
-use raptor_model::manifest::{Content, Piece, subtree_digest};
+use raptor_model::manifest::{EntryContent, PackLocation, subtree_digest};
 use raptor_model::{ServiceSpec, StoredSpec};
 use tempfile::TempDir;
 
@@ -30,17 +30,17 @@ impl Member {
         let own = self.home.path().metadata().unwrap();
         for (path, text) in files {
             let content = if *text == "/" {
-                Content::Directory
+                EntryContent::Directory
             } else if let Some(target) = text.strip_prefix('@') {
-                Content::Link(target.to_owned())
+                EntryContent::Link(target.to_owned())
             } else {
                 let pack =
                     self.projects.artefacts.insert(format!("..{text}..").as_bytes()).unwrap();
                 manifest.pieces.insert(
                     digest_of(text.as_bytes()),
-                    Piece { pack, offset: 2, is_sealed: false },
+                    PackLocation { pack, offset: 2, is_sealed: false },
                 );
-                Content::File { sha256: digest_of(text.as_bytes()), size: text.len() as u64 }
+                EntryContent::File { sha256: digest_of(text.as_bytes()), size: text.len() as u64 }
             };
             let owner = (own.uid(), own.gid());
             let mtime_ns = TIME_SECONDS * 1_000_000_000;
@@ -51,7 +51,7 @@ impl Member {
     }
 
     fn start(&mut self, app: &str, path: &str, manifest: &Manifest) -> io::Result<Vec<String>> {
-        let digest = subtree_digest(&manifest.written, &location(path));
+        let digest = subtree_digest(&manifest.written, &path_in_app_directory(path));
         let source = MountSource::Project { path: path.to_owned(), digest, is_written: true };
         let mount =
             Mount { target: "/d".to_owned(), source, read_only: false, options: Vec::new() };
@@ -176,9 +176,9 @@ fn data_without_a_state_is_not_overwritten() {
 fn merge_that_was_interrupted_can_be_taken_back() {
     let mut member = Member::new();
     member.deploy(&[("a", "1"), ("b", "1")]);
-    let mut applied = Applied::read(&member.root()).unwrap();
+    let mut applied = MergeBase::read(&member.root()).unwrap();
     let next = member.manifest("files/data", &[("", "/"), ("a", "2"), ("b", "2")]);
-    applied.pending = changes(&applied.entries, &next.written, "files/data");
+    applied.pending = diff_trees(&applied.entries, &next.written, "files/data");
     applied.write(&member.root()).unwrap();
     fs::write(member.path("a"), "2").unwrap();
     assert_eq!(member.deploy(&[("a", "1"), ("b", "1")]), [""; 0]);
@@ -253,7 +253,7 @@ fn forged_state_of_a_project_directory_reaches_nothing_outside_it() {
     let canary = member.home.path().join("canary");
     fs::write(&canary, "known").unwrap();
 
-    let mut applied = Applied::read(&member.root()).unwrap();
+    let mut applied = MergeBase::read(&member.root()).unwrap();
     let entry = applied.entries["files/data/file"].clone();
     applied.entries.insert("files/data/../../../../canary".to_owned(), entry);
     applied.written.insert("./data/../../../../canary".to_owned());
@@ -262,7 +262,7 @@ fn forged_state_of_a_project_directory_reaches_nothing_outside_it() {
     member.deploy(&[("file", "known")]);
 
     assert!(canary.exists());
-    assert_eq!(Applied::read(&member.root()).unwrap().written, ["./data".to_owned()].into());
+    assert_eq!(MergeBase::read(&member.root()).unwrap().written, ["./data".to_owned()].into());
     assert_eq!(member.root().metadata().unwrap().mode() & 0o022, 0);
 }
 
@@ -275,9 +275,9 @@ fn state_of_a_project_directory_is_read_only_from_a_regular_file() {
 
     fs::rename(&state, &elsewhere).unwrap();
     symlink(&elsewhere, &state).unwrap();
-    assert!(Applied::read(&member.root()).unwrap().entries.is_empty());
+    assert!(MergeBase::read(&member.root()).unwrap().entries.is_empty());
 
     fs::remove_file(&state).unwrap();
     raptor_sys::os::mkfifo(&state).unwrap();
-    assert!(Applied::read(&member.root()).unwrap().entries.is_empty());
+    assert!(MergeBase::read(&member.root()).unwrap().entries.is_empty());
 }

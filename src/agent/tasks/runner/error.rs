@@ -1,24 +1,24 @@
 //! The errors that can prevent a task from starting.
 
-use raptor_runtime::{NO_LEASE, TaskError};
+use raptor_runtime::{NO_LEASE_EXIT_REASON, TaskError};
 use tokio::task::JoinError;
 
 use crate::process::file_job::FileJobError;
 use crate::tasks::data_guard::DataError;
 use crate::tasks::nested_mounts::PinError;
 use crate::tasks::nested_mounts::claims::MountConflict;
-use crate::tasks::project_directory::ArrivalError;
-use crate::tasks::runtime_watch::explain;
+use crate::tasks::project_directory::FilesUnavailableError;
+use crate::tasks::runtime_watch::format_runtime_error;
 use crate::tasks::takeover::TakeoverError;
 use crate::tasks::task_spec::SecretsError;
 
 /// The reason why a task could not be started. The task's report shows this error with all its sources.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    #[error("{}", explain(.0))]
+    #[error("{}", format_runtime_error(.0))]
     Runtime(TaskError),
     #[error(transparent)]
-    Files(#[from] ArrivalError),
+    Files(#[from] FilesUnavailableError),
     #[error(transparent)]
     Secrets(#[from] SecretsError),
     #[error(transparent)]
@@ -35,7 +35,7 @@ pub(crate) enum StartError {
     Interrupted(#[from] JoinError),
     #[error("its data has moved to another member")]
     DataMoved,
-    #[error("{NO_LEASE}")]
+    #[error("{NO_LEASE_EXIT_REASON}")]
     NoLease,
     #[error(
         "its member cannot turn off `failover` until its standby or witness is reachable; bring one back, \

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_model::AppSpec;
 use raptor_model::service::{Mount, Runtime};
 use raptor_planner::services::desired::volume_name;
@@ -35,7 +35,7 @@ impl TaskRunner {
         let deadline = Instant::now() + CONFLICT_TIMEOUT;
         // A stop waits for each attempt, which would otherwise write its claim after the task is gone.
         while let Some(conflict) = request.submit().await? {
-            if !conflict.may_end_with_deploy(&self.id) || Instant::now() >= deadline {
+            if !conflict.may_be_resolved_by_deploy(&self.id) || Instant::now() >= deadline {
                 return Err(StartError::MountConflict(conflict).into());
             }
             self.update(|task| {
@@ -60,7 +60,7 @@ impl TaskRunner {
         let runtime = &self.watch.runtime;
         let mut app = Arc::clone(revision);
         if app.volumes.values().any(|volume| !volume.driver_options.is_empty()) {
-            app = preparer.vault.open_all_services(&app);
+            app = preparer.vault.decrypt_all_services(&app);
         }
 
         // An existing volume keeps its `device`, whatever the Compose file says now.
@@ -94,7 +94,7 @@ impl TaskRunner {
         if MountClaims::of(&self.context.preparer.home).is_missing(&self.id)
             && let Err(error) = self.claim_existing_mounts(&revision).await
         {
-            tracing::warn!(task = %self.id, reason = chain(&error), "replacing a task whose mounts are not protected");
+            tracing::warn!(task = %self.id, reason = format_error_chain(&error), "replacing a task whose mounts are not protected");
             self.update(KnownTask::stop);
         }
         pending::<()>().await;

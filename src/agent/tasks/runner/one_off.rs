@@ -5,15 +5,15 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::one_off::RunProgress;
 use raptor_model::{TaskPhase, TaskSpec};
-use raptor_planner::services::Traffic;
+use raptor_planner::services::DrainState;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::tasks::known_task::KnownTask;
-use crate::tasks::one_off::OneOff;
+use crate::tasks::one_off::OneOffOrder;
 use crate::tasks::runner::TaskRunner;
 use crate::tasks::runner::error::{StartError, StepAbort};
 
@@ -21,10 +21,10 @@ use crate::tasks::runner::error::{StartError, StepAbort};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl TaskRunner {
-    pub(crate) async fn run_one_off(self, OneOff { app, updates, .. }: OneOff) {
+    pub(crate) async fn run_one_off(self, OneOffOrder { app, updates, .. }: OneOffOrder) {
         let fail = |abort: StepAbort| {
             if let StepAbort::Failed(error) = abort {
-                updates.send_modify(|update| update.error = Some(chain(&error)));
+                updates.send_modify(|update| update.error = Some(format_error_chain(&error)));
             }
         };
         let work = async {
@@ -41,7 +41,7 @@ impl TaskRunner {
             tokio::select! {
                 () = updates.closed() => {}
                 // The task's app was removed.
-                () = self.wait_for(|task| (task.traffic != Traffic::Open).then_some(())) => {}
+                () = self.wait_for(|task| (task.traffic != DrainState::Open).then_some(())) => {}
                 () = self.forward_stages(&updates) => {}
             }
             self.update(KnownTask::stop);
@@ -51,7 +51,7 @@ impl TaskRunner {
             () = work => {}
             () = client => {}
         }
-        self.context.preparer.forget(&self.id).await;
+        self.context.preparer.remove_task_files(&self.id).await;
     }
 
     /// Creates the task, and sends the client the command that starts it. Returns when the task must be removed.
@@ -68,7 +68,7 @@ impl TaskRunner {
         };
         if self.unless_stopped(timeout(START_TIMEOUT, self.wait_for(has_begun))).await?.is_err() {
             // Docker may have been too busy to report the start.
-            let status = self.unless_stopped(self.watch.status(&self.id)).await?;
+            let status = self.unless_stopped(self.watch.fresh_task_status(&self.id)).await?;
             if status.is_none_or(|status| status.phase == TaskPhase::Starting) {
                 return Err(StartError::NotAttached.into());
             }

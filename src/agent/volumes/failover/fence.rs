@@ -27,7 +27,7 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::timeout;
 
 use crate::process::program::is_systemd_unit;
-use crate::volumes::guard::signal;
+use crate::volumes::guard::signal_processes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -57,13 +57,13 @@ pub(crate) fn start_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
 }
 
 /// Catches `SIGTERM`, which a shutdown sends to the fence and to its tasks at the same time.
-struct Termination {
+struct SigtermListener {
     signal: unix::Signal,
     runtime: Runtime,
     is_requested: bool,
 }
 
-impl Termination {
+impl SigtermListener {
     fn catch() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let signal = runtime.block_on(async { unix::signal(SignalKind::terminate()) })?;
@@ -91,7 +91,7 @@ impl Termination {
 pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     // The fence must survive a signal to the agent's process group.
     let _ = rustix::process::setsid();
-    let mut termination = Termination::catch()?;
+    let mut termination = SigtermListener::catch()?;
     let Some(file) = lease_file::open(lease) else { return Ok(()) };
     if !(0..LOCK_TRIES).any(|_| file.try_lock().inspect_err(|_| sleep(LOCK_INTERVAL)).is_ok()) {
         return Ok(());
@@ -110,14 +110,14 @@ pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     // The tasks must be killed even if the file cannot be removed.
     let _ = fs::remove_file(lease);
     let end = uptime() + LINGER;
-    signal(&fenced_processes(lease, tasks), Signal::KILL);
+    signal_processes(&fenced_processes(lease, tasks), Signal::KILL);
     while uptime() < end && tasks.exists() {
         termination.sleep(5 * POLL_INTERVAL);
         let found = fenced_processes(lease, tasks);
         if lease_file::is_held(lease) || (termination.is_requested && found.is_empty()) {
             break;
         }
-        signal(&found, Signal::KILL);
+        signal_processes(&found, Signal::KILL);
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use raptor_planner::services::copies::{
     shared_volume_obstacle, tenure, volume_group,
 };
 use raptor_planner::services::lease::GrantorRecord;
-use raptor_planner::services::volumes::project_volume;
+use raptor_planner::services::volumes::project_volume_name;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn_blocking;
 use tokio::sync::{Mutex, Notify};
@@ -30,7 +30,7 @@ use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::observations::FleetObservation;
 use crate::cluster::view::ClusterView;
 use crate::peers::caller::Caller;
-use crate::volumes::recovery::{commit, prepare, unpack};
+use crate::volumes::recovery::{commit, prepare, unpack_on_new_owner};
 use crate::volumes::{VolumeContext, write_json};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -348,7 +348,7 @@ async fn watch_owner(agent: VolumeContext, id: RepositoryId) -> RepositoryId {
     loop {
         sleep(POLL_INTERVAL).await;
         let apps = agent.cluster.apps();
-        let Ok(seen) = agent.cluster.observe().await else { return id };
+        let Ok(seen) = agent.cluster.observe_fleet().await else { return id };
         let known = granted.all().await.remove(&id);
         let record = known.and_then(|known| known.record);
         let Some(app) = apps.get(&id.app).filter(|app| decides_failover(&id, app, record, me))
@@ -447,7 +447,7 @@ async fn fail_over(
     let volumes = group.into_iter().flat_map(|group| group.volumes);
     let volume = volumes
         .map(|volume| volume.name)
-        .min_by_key(|name| *name == project_volume(&id.app))
+        .min_by_key(|name| *name == project_volume_name(&id.app))
         .unwrap_or_default();
     let request = RecoverVolume {
         volume,
@@ -466,20 +466,20 @@ async fn fail_over(
 
     // The failover is abandoned if the owner returns, because the owner's own data is better than any copy.
     let restored = tokio::select! {
-        restored = unpack(agent, &prepared.plan, None) => restored?,
+        restored = unpack_on_new_owner(agent, &prepared.plan, None) => restored?,
         () = wait_for_return(agent, id.owner) => return Err(reject("its owner is back")),
     };
 
     let old = agent.cluster.find_member(id.owner.to_string()).await?.name;
     let new = commit(agent, prepared, restored).await?.plan.owner_name;
     let text = format!("did a failover of {} from {old} to {new}", id.app);
-    agent.journal.record(EventKind::Volume, &id.app, text, None);
+    agent.journal.record_agent_action(EventKind::Volume, &id.app, text, None);
     Ok(())
 }
 
 /// Waits until `owner` is reachable again, or until this agent stops.
 async fn wait_for_return(agent: &VolumeContext, owner: NodeId) {
-    while agent.cluster.observe().await.is_ok_and(|seen| is_unreachable(&seen, owner)) {
+    while agent.cluster.observe_fleet().await.is_ok_and(|seen| is_unreachable(&seen, owner)) {
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -15,7 +15,7 @@ use raptor_model::lease::{Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerm
 use raptor_model::snapshot::RepositoryId;
 use raptor_model::{AppRecord, AppRecords, Moment, NodeId, TaskPhase};
 use raptor_planner::services::copies::{
-    lease_terms, lost_volumes, may_fail_over, needs_lease, shared_volume_obstacle, tenure,
+    formerly_owned_volumes, lease_terms, may_fail_over, needs_lease, shared_volume_obstacle, tenure,
 };
 use raptor_planner::services::lease::{LeaseHolder, LeaseHolderRecord};
 use raptor_runtime::RuntimeKind;
@@ -33,8 +33,8 @@ use crate::cluster::view::ClusterView;
 use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::tasks::gate::lease_path;
 use crate::tasks::known_task::KnownTask;
-use crate::tasks::task_spec::in_memory_directory;
-use crate::volumes::restore::tasks_with;
+use crate::tasks::task_spec::with_memory_directory;
+use crate::volumes::restore::tasks_using_volumes;
 use crate::volumes::{VolumeContext, write_json};
 
 /// How often a keeper without a lease checks whether a lease can begin, and whether the fence is running.
@@ -54,10 +54,10 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct LeaseHolders(Mutex<BTreeMap<String, Arc<SharedLeaseHolder>>>);
 
-/// The lease state that an app's [`Keeper`] shares with a move or a removal of the app.
+/// The lease state that an app's [`LeaseKeeper`] shares with a move or a removal of the app.
 struct SharedLeaseHolder {
     holder: tokio::sync::Mutex<LeaseHolder>,
-    /// The number of [`Suspension`]s.
+    /// The number of [`FailoverSuspension`]s.
     suspensions: AtomicUsize,
     /// No lease begins before this time, because a command is about to remove the app.
     removal_deadline: Mutex<Option<Instant>>,
@@ -73,9 +73,9 @@ impl SharedLeaseHolder {
 
 /// A guard that suspends failover. While it exists, the app's lease is released and no new lease begins.
 #[must_use]
-pub(crate) struct Suspension(Arc<SharedLeaseHolder>);
+pub(crate) struct FailoverSuspension(Arc<SharedLeaseHolder>);
 
-impl Suspension {
+impl FailoverSuspension {
     fn begin(shared: &Arc<SharedLeaseHolder>) -> Self {
         shared.suspensions.fetch_add(1, Ordering::SeqCst);
         shared.changed.notify_one();
@@ -83,7 +83,7 @@ impl Suspension {
     }
 }
 
-impl Drop for Suspension {
+impl Drop for FailoverSuspension {
     fn drop(&mut self) {
         self.0.suspensions.fetch_sub(1, Ordering::SeqCst);
     }
@@ -140,9 +140,12 @@ fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedLeaseHolder> {
 /// # Errors
 ///
 /// Fails if no grantor releases the lease within [`RELEASE_TIMEOUT`].
-pub(crate) async fn suspend(agent: &VolumeContext, app: &str) -> Result<Suspension, AgentError> {
+pub(crate) async fn suspend_failover(
+    agent: &VolumeContext,
+    app: &str,
+) -> Result<FailoverSuspension, AgentError> {
     let shared = shared_holder(agent, app);
-    let suspension = Suspension::begin(&shared);
+    let suspension = FailoverSuspension::begin(&shared);
 
     let is_released = || shared.holder.try_lock().is_ok_and(|holder| holder.lease().is_none());
     if !poll_until(RELEASE_TIMEOUT, is_released).await {
@@ -157,12 +160,12 @@ async fn poll_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     retry_until(limit, POLL_INTERVAL, || ready(condition().then_some(()))).await.is_some()
 }
 
-/// Suspends failover like [`suspend`], but until the app is removed or [`REMOVAL_TIMEOUT`] has passed.
+/// Suspends failover like [`suspend_failover`], but until the app is removed or [`REMOVAL_TIMEOUT`] has passed.
 ///
 /// # Errors
 ///
 /// Fails if no grantor releases the lease.
-pub(crate) async fn suspend_for_removal(
+pub(crate) async fn suspend_failover_for_removal(
     agent: &VolumeContext,
     app: &str,
 ) -> Result<(), AgentError> {
@@ -171,12 +174,12 @@ pub(crate) async fn suspend_for_removal(
         return Ok(());
     }
 
-    let _suspension = suspend(agent, app).await?;
+    let _suspension = suspend_failover(agent, app).await?;
     *lock(&shared_holder(agent, app).removal_deadline) = Some(Instant::now() + REMOVAL_TIMEOUT);
     Ok(())
 }
 
-/// Runs a [`Keeper`] for each app that can fail over, or for which an earlier agent has left a lease.
+/// Runs a [`LeaseKeeper`] for each app that can fail over, or for which an earlier agent has left a lease.
 pub(crate) struct LeaseKeepers {
     agent: VolumeContext,
     has_started: bool,
@@ -225,7 +228,7 @@ impl Controller for LeaseKeepers {
 
         for app in wanted {
             if self.running.insert(app.clone()) {
-                self.keepers.spawn(Keeper::new(&self.agent, app).run().boxed());
+                self.keepers.spawn(LeaseKeeper::new(&self.agent, app).run().boxed());
             }
         }
         Ok(Requeue::OnChange)
@@ -250,7 +253,7 @@ struct GrantorResponse {
 }
 
 /// Acquires, renews and releases the lease of one app, and keeps the app's fence running.
-struct Keeper {
+struct LeaseKeeper {
     agent: VolumeContext,
     app: String,
     /// The path of the lease file, which the fence watches.
@@ -268,7 +271,7 @@ struct Keeper {
     granted_at: BTreeMap<NodeId, Moment>,
 }
 
-impl Keeper {
+impl LeaseKeeper {
     fn new(agent: &VolumeContext, app: String) -> Self {
         Self {
             agent: agent.clone(),
@@ -444,16 +447,16 @@ impl Keeper {
             return true;
         }
 
-        let lost = lost_volumes(&self.app, record, self.agent.cluster.me());
+        let lost = formerly_owned_volumes(&self.app, record, self.agent.cluster.me());
         let are_unknown = self.agent.tasks.own.borrow().version == 0;
-        !lost.is_empty() && (are_unknown || !tasks_with(&self.agent, &lost).is_empty())
+        !lost.is_empty() && (are_unknown || !tasks_using_volumes(&self.agent, &lost).is_empty())
     }
 
     /// Writes `expiry` to the lease file unless it has passed, and starts a fence if the file has none.
     async fn update_fence(&self, expiry: Moment) -> io::Result<()> {
         if uptime() < expiry {
-            in_memory_directory(&self.agent.home.services_directory(), || {
-                lease_file::write(&self.path, expiry)
+            with_memory_directory(&self.agent.home.services_directory(), || {
+                lease_file::write_expiry(&self.path, expiry)
             })?;
         }
 
@@ -515,7 +518,7 @@ impl Keeper {
 /// Returns why a fence could not kill `task`, or `None` if it could, or if the task writes to no volume.
 fn fencing_obstacle(task: &KnownTask) -> Option<String> {
     let (app, service) = task.app().zip(task.service())?;
-    if !service.has_own_volume() || matches!(task.phase(), Some(TaskPhase::Exited { .. })) {
+    if !service.has_recoverable_data() || matches!(task.phase(), Some(TaskPhase::Exited { .. })) {
         return None;
     }
 

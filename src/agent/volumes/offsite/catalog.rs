@@ -57,7 +57,7 @@ pub(crate) struct MirrorFile {
 impl Mirror {
     /// Returns whether `repository` has lost data that this copy may still have. The repository must then be
     /// copied to a new directory.
-    pub(crate) fn is_better_than(&self, repository: &RepositoryReport) -> bool {
+    pub(crate) fn may_have_data_lost_by(&self, repository: &RepositoryReport) -> bool {
         let known = &self.report.snapshots;
         let mut damaged = repository.snapshots.iter().filter(|snapshot| snapshot.is_damaged);
         !known.is_empty() && damaged.any(|new| known.iter().all(|old| old.id != new.id))
@@ -113,7 +113,7 @@ pub(super) fn file_name(directory: &str, kind: FileKind, id: &str) -> Option<Str
 
 /// Returns the name of the file with a repository's password, encrypted for the recovery key. Only a restore with
 /// restic itself needs that file.
-pub(super) fn password_name(directory: &str) -> String {
+pub(super) fn password_file_name(directory: &str) -> String {
     format!("{directory}/password.age")
 }
 
@@ -123,7 +123,7 @@ impl Catalog {
     }
 
     /// Returns whether the target has a copy of `repository` from the same member.
-    pub(crate) fn has(&self, repository: &RepositoryReport) -> bool {
+    pub(crate) fn has_copy_of(&self, repository: &RepositoryReport) -> bool {
         self.reports()
             .any(|report| report.id == repository.id && report.holder == repository.holder)
     }
@@ -132,7 +132,7 @@ impl Catalog {
     ///
     /// That is usually the repository with the newest copy. Among several standbys, the one that the target already
     /// copies is preferred while it keeps up, because a switch would upload all data again.
-    pub(crate) fn choose<'a>(
+    pub(crate) fn choose_source_repository<'a>(
         &self,
         group: &VolumeGroup,
         standbys: &BTreeSet<NodeId>,
@@ -157,7 +157,7 @@ impl Catalog {
 
         let keeps_up = |copied_at| newest_at.since(copied_at) <= group.interval().saturating_mul(2);
         let known = candidates.into_iter().find(|(repository, copied_at)| {
-            is_standby(repository) && keeps_up(*copied_at) && self.has(repository)
+            is_standby(repository) && keeps_up(*copied_at) && self.has_copy_of(repository)
         });
         Some(known.map_or(newest, |(repository, _)| repository))
     }
@@ -177,7 +177,7 @@ impl Catalog {
 
     /// Returns the repository with each volume's latest snapshot and the time of its data, keyed by volume name. A
     /// volume whose latest snapshot is damaged is left out.
-    pub(crate) fn latest(
+    pub(crate) fn latest_by_volume(
         &self,
         apps: &AppRecords,
     ) -> BTreeMap<String, (&RepositoryReport, Timestamp)> {
@@ -205,7 +205,7 @@ impl Catalog {
         for (directory, mirror) in self.repositories.extract_if(.., |_, mirror| has_expired(mirror))
         {
             self.obsolete.extend(mirror.list_files(&directory).into_iter().map(|file| file.name));
-            self.obsolete.insert(password_name(&directory));
+            self.obsolete.insert(password_file_name(&directory));
         }
 
         let dropped = self.files.extract_if(.., |_, (_, needed_at)| now.since(*needed_at) > GRACE);
@@ -294,7 +294,12 @@ mod tests {
                 [scheduled(2, minute), scheduled(3, 60), repository(4, 99, SnapshotKind::Fork)];
             assert_eq!(
                 known
-                    .choose(&group, &standbys.map(node).into(), "shop_db", &repositories)
+                    .choose_source_repository(
+                        &group,
+                        &standbys.map(node).into(),
+                        "shop_db",
+                        &repositories
+                    )
                     .unwrap()
                     .holder,
                 node(holder)
@@ -346,10 +351,10 @@ mod tests {
             );
         }
         let mut repaired = old.report.clone();
-        assert!(!old.is_better_than(&repaired));
+        assert!(!old.may_have_data_lost_by(&repaired));
         repaired.snapshots[0].id = "rest".to_owned();
         repaired.snapshots[0].is_damaged = true;
-        assert!(old.is_better_than(&repaired));
+        assert!(old.may_have_data_lost_by(&repaired));
     }
 
     #[test]
@@ -359,8 +364,12 @@ mod tests {
             [repository(2, 60, SnapshotKind::Scheduled), repository(3, 1, SnapshotKind::Scheduled)];
         repositories[0].snapshots[0].volumes.clear();
 
-        let chosen =
-            catalog(&repositories[..1]).choose(&group, &[node(2)].into(), "shop_db", &repositories);
+        let chosen = catalog(&repositories[..1]).choose_source_repository(
+            &group,
+            &[node(2)].into(),
+            "shop_db",
+            &repositories,
+        );
 
         assert_eq!(chosen.unwrap().holder, node(3));
     }

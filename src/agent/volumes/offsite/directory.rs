@@ -4,8 +4,8 @@ use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
 use raptor_model::ClusterId;
 use raptor_store::backup::BackupLocation;
-use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
-use raptor_sys::clock::random;
+use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, BackupMacKey};
+use raptor_sys::clock::random_bytes;
 use zeroize::Zeroizing;
 
 use crate::backups::scheduler::open_target;
@@ -38,11 +38,14 @@ impl BackupDirectory {
         let unknown = || AgentError::Invalid(format!("`backup.targets` has no target {target:?}"));
         let target = open_target(&found.ok_or_else(unknown)?, &agent.vault, &agent.copies.home);
 
-        let key =
-            agent.vault.open(PROOF_SECRET).ok().and_then(|secret| BackupMacKey::from_text(&secret));
+        let key = agent
+            .vault
+            .decrypt(BACKUP_MAC_KEY_SECRET)
+            .ok()
+            .and_then(|secret| BackupMacKey::from_text(&secret));
         let key = key.ok_or_else(|| {
             AgentError::Unavailable(format!(
-                "this member lacks the secret {PROOF_SECRET}; run `raptor secret recovery --new` to create it"
+                "this member lacks the secret {BACKUP_MAC_KEY_SECRET}; run `raptor secret recovery --new` to create it"
             ))
         })?;
 
@@ -59,11 +62,11 @@ impl BackupDirectory {
 
     /// Derives a file name from `subject` with a keyed hash, so that the name reveals nothing about the subject.
     pub(crate) fn name_for(&self, subject: &str) -> String {
-        HEXLOWER.encode(&self.key.prove(format!("name of {subject}").as_bytes())[..12])
+        HEXLOWER.encode(&self.key.compute_mac(format!("name of {subject}").as_bytes())[..12])
     }
 
     /// Returns the names of the pieces in which a file with this SHA-256 and size in bytes is stored.
-    pub(crate) fn pieces(&self, digest: &str, size: u64) -> Vec<String> {
+    pub(crate) fn piece_names(&self, digest: &str, size: u64) -> Vec<String> {
         let name = self.name_for(digest);
         (0..size.div_ceil(PIECE_SIZE)).map(|number| format!("files/{name}.{number}")).collect()
     }
@@ -90,7 +93,7 @@ impl BackupDirectory {
 
     /// Encrypts `text` for the file `name`. The result cannot be decrypted under another name.
     pub(crate) fn seal(&self, name: &str, text: &[u8]) -> Result<Vec<u8>, AgentError> {
-        let salt = random().map_err(|error| unavailable(&error))?;
+        let salt = random_bytes().map_err(|error| unavailable(&error))?;
         self.key.seal(&self.full_path(name), text, &salt).map_err(|error| unavailable(&error))
     }
 
@@ -119,7 +122,7 @@ impl BackupDirectory {
 
     /// Reads the catalog, or returns `None` if the cluster has never written to this target. The catalog has two
     /// copies, because not every target replaces a file atomically.
-    pub(crate) async fn catalog(&self) -> Result<Option<Catalog>, AgentError> {
+    pub(crate) async fn read_catalog(&self) -> Result<Option<Catalog>, AgentError> {
         let mut read = self.get_sealed(CATALOG).await;
         if let Err(first @ (AgentError::NotFound(_) | AgentError::Refused(_))) = &read {
             read = match self.get_sealed(&format!("{CATALOG}.copy")).await {
@@ -139,7 +142,7 @@ impl BackupDirectory {
     }
 
     /// Writes both copies of the catalog, and reads each back before continuing.
-    pub(crate) async fn save(&self, catalog: &Catalog) -> Result<(), AgentError> {
+    pub(crate) async fn write_catalog(&self, catalog: &Catalog) -> Result<(), AgentError> {
         let json =
             Zeroizing::new(serde_json::to_vec(catalog).map_err(|error| unavailable(&error))?);
         for name in [format!("{CATALOG}.copy"), CATALOG.to_owned()] {

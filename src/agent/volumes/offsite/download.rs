@@ -8,13 +8,13 @@ use raptor_machines::config::ArtefactDirectory;
 use raptor_model::snapshot::RepositoryReport;
 use serde_json::{Value, json};
 
-use crate::backups::ancestors;
-use crate::blobs::images::local_images;
-use crate::blobs::project_fetcher::{PackList, manifests};
-use crate::host::copier::{Answer, CopierHandler, CopierRequest};
+use crate::backups::ancestor_clusters;
+use crate::blobs::images::never_pulled_images;
+use crate::blobs::project_fetcher::{PackList, kept_manifest_digests};
+use crate::host::copier::{CopierHandler, CopierRequest, CopierResponse};
 use crate::volumes::offsite::catalog::{Catalog, Mirror, file_name};
 use crate::volumes::offsite::directory::BackupDirectory;
-use crate::volumes::{VolumeContext, blocking, unavailable};
+use crate::volumes::{VolumeContext, run_blocking_io, unavailable};
 
 /// The volume backups of one cluster at a backup target.
 struct Backup {
@@ -26,11 +26,11 @@ struct Backup {
 /// there are none.
 async fn backups(agent: &VolumeContext, target: &str) -> Result<Vec<Backup>, AgentError> {
     let own = agent.cluster.id();
-    let earlier = ancestors(&agent.cluster.export_document().await?);
+    let earlier = ancestor_clusters(&agent.cluster.export_document().await?);
     let mut found = Vec::new();
     for cluster in [own].into_iter().chain(earlier.into_keys()) {
         let directory = BackupDirectory::open(agent, target, cluster)?;
-        if let Some(catalog) = directory.catalog().await? {
+        if let Some(catalog) = directory.read_catalog().await? {
             found.push(Backup { directory, catalog });
         }
     }
@@ -93,7 +93,7 @@ impl BackedUpRepository {
 
 #[async_trait]
 impl CopierHandler for BackedUpRepository {
-    async fn answer(&mut self, call: CopierRequest, _: Bytes) -> Answer {
+    async fn answer(&mut self, call: CopierRequest, _: Bytes) -> CopierResponse {
         match call {
             CopierRequest::List(kind) => {
                 let files: Vec<_> = self.mirror.files.get(&kind).into_iter().flatten().collect();
@@ -130,7 +130,7 @@ pub(crate) async fn fetch_app_files(
     let repository = &agent.project_files;
     let mut warnings = Vec::new();
 
-    for manifest in manifests(&apps) {
+    for manifest in kept_manifest_digests(&apps) {
         let project = async {
             fetch(&backups, repository, &manifest).await?;
             let list = PackList::read(repository, &manifest).await;
@@ -145,7 +145,7 @@ pub(crate) async fn fetch_app_files(
     }
 
     let images = &agent.images;
-    let local = local_images(&apps);
+    let local = never_pulled_images(&apps);
     let lost = images.list().await?.into_iter().filter(|listed| listed.nodes.is_empty());
     for image in lost.map(|listed| listed.image).filter(|image| local.contains(image)) {
         let load = async {
@@ -186,12 +186,12 @@ async fn fetch(
     });
     let (directory, size) = found.ok_or_else(missing_at_target)?;
 
-    let mut incoming = artefacts.begin(digest).map_err(|error| unavailable(&error))?;
-    for name in directory.pieces(digest, size) {
+    let mut incoming = artefacts.begin_write(digest).map_err(|error| unavailable(&error))?;
+    for name in directory.piece_names(digest, size) {
         let piece = directory.get_sealed(&name).await.inspect_err(|_| incoming.discard())?;
         let write =
             move || incoming.write(&piece).map(|()| incoming).map_err(std::io::Error::other);
-        incoming = blocking(write).await?;
+        incoming = run_blocking_io(write).await?;
     }
-    blocking(move || incoming.finish().map_err(std::io::Error::other)).await
+    run_blocking_io(move || incoming.finish().map_err(std::io::Error::other)).await
 }

@@ -7,28 +7,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_api::snapshots::{ListOwnSnapshots, VolumesBackedUp};
+use raptor_api::snapshots::{ListOwnSnapshots, VolumeBackupResult};
 use raptor_machines::config::ArtefactDirectory;
 use raptor_machines::config::artefact_directory::digest_of;
-use raptor_machines::config::usable::of_document;
+use raptor_machines::config::usable::config_from_sections;
 use raptor_machines::recovery_key::recipients;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{AppRecords, EventKind, Timestamp};
 use raptor_planner::services::copies::volume_groups;
 use raptor_snapshots::FileKind;
 use raptor_store::secrets::age;
-use raptor_sys::clock::{random, wall_clock};
+use raptor_sys::clock::{random_bytes, wall_clock};
 use raptor_sys::retry::retry_until;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep_until, timeout};
 use zeroize::Zeroizing;
 
-use crate::blobs::images::local_images;
-use crate::blobs::project_fetcher::{PackList, manifests};
-use crate::volumes::offsite::catalog::{Catalog, Mirror, MirrorFile, file_name, password_name};
+use crate::blobs::images::never_pulled_images;
+use crate::blobs::project_fetcher::{PackList, kept_manifest_digests};
+use crate::volumes::offsite::catalog::{
+    Catalog, Mirror, MirrorFile, file_name, password_file_name,
+};
 use crate::volumes::offsite::check_responsible;
 use crate::volumes::offsite::directory::{BackupDirectory, PIECE_SIZE};
-use crate::volumes::recovery::list_all;
+use crate::volumes::recovery::list_all_repositories;
 use crate::volumes::session::Session;
 use crate::volumes::{VolumeContext, unavailable};
 
@@ -57,35 +59,35 @@ struct Upload<'a> {
     saved_at: Instant,
     /// The upload limit in bytes per second, or 0 for no limit.
     max_rate: u64,
-    result: VolumesBackedUp,
+    result: VolumeBackupResult,
 }
 
 /// Uploads the snapshots, project files and images of all apps to `target`, and deletes what has expired there. A
 /// failure for one app is listed in the result, and does not stop the backup of the other apps.
-pub(super) async fn all(
+pub(super) async fn upload_all_apps(
     agent: &VolumeContext,
     target: &str,
-) -> Result<VolumesBackedUp, AgentError> {
-    let seen = agent.cluster.observe().await?;
+) -> Result<VolumeBackupResult, AgentError> {
+    let seen = agent.cluster.observe_fleet().await?;
     let cluster = agent.cluster.id();
     let directory = BackupDirectory::open(agent, target, cluster)?;
     let mut upload = Upload {
         agent,
-        catalog: directory.catalog().await?.unwrap_or_default(),
+        catalog: directory.read_catalog().await?.unwrap_or_default(),
         directory,
         now: wall_clock(),
         saved_at: Instant::now(),
-        max_rate: of_document(&seen.config, &["volumes"]).volumes.max_rate,
-        result: VolumesBackedUp::default(),
+        max_rate: config_from_sections(&seen.config, &["volumes"]).volumes.max_rate,
+        result: VolumeBackupResult::default(),
     };
 
     let apps = agent.cluster.apps();
-    let mut list = list_all(agent).await?;
+    let mut list = list_all_repositories(agent).await?;
     list.repositories.retain(|repository| !repository.snapshots.is_empty());
     let is_reachable =
         |node| seen.members.get(&node).is_some_and(|member| !list.silent.contains(&member.name));
     let is_wanted = |repository: &&RepositoryReport| {
-        upload.catalog.has(repository)
+        upload.catalog.has_copy_of(repository)
             || repository.snapshots.iter().any(|snapshot| !snapshot.kind.expires())
     };
     let mut repositories: Vec<&RepositoryReport> =
@@ -95,7 +97,12 @@ pub(super) async fn all(
             apps[&group.app].ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
         let mut lacks_volume = false;
         for volume in &group.volumes {
-            match upload.catalog.choose(&group, &standbys, &volume.name, &list.repositories) {
+            match upload.catalog.choose_source_repository(
+                &group,
+                &standbys,
+                &volume.name,
+                &list.repositories,
+            ) {
                 Some(chosen) if repositories.contains(&chosen) => {}
                 Some(chosen) => repositories.push(chosen),
                 None => lacks_volume = true,
@@ -113,11 +120,11 @@ pub(super) async fn all(
     upload.check_other_repositories(&apps).await?;
 
     upload.check_files().await?;
-    for manifest in manifests(&apps) {
+    for manifest in kept_manifest_digests(&apps) {
         let sent = upload.send_project(&manifest).await;
         upload.record_error("a project directory", sent);
     }
-    for image in local_images(&apps) {
+    for image in never_pulled_images(&apps) {
         let sent = upload.send_image(&image).await;
         upload.record_error(
             &format!("the image {}", image.split('@').next().unwrap_or_default()),
@@ -126,19 +133,19 @@ pub(super) async fn all(
     }
 
     for (digest, size) in upload.catalog.expire(&apps, upload.now) {
-        upload.catalog.obsolete.extend(upload.directory.pieces(&digest, size));
+        upload.catalog.obsolete.extend(upload.directory.piece_names(&digest, size));
     }
     upload.save().await?;
     upload.result.left = upload.delete_obsolete().await.err().map(|error| error.to_string());
 
-    let latest = upload.catalog.latest(&apps).into_iter();
+    let latest = upload.catalog.latest_by_volume(&apps).into_iter();
     upload.result.volumes = latest.map(|(volume, (_, at))| (volume, at)).collect();
     Ok(upload.result)
 }
 
 /// Returns a random element of `all`, or `None` if `all` is empty or no random number is available.
 fn sample<T>(all: &[T]) -> Option<&T> {
-    all.get((u32::from_le_bytes(random().ok()?) as usize).checked_rem(all.len())?)
+    all.get((u32::from_le_bytes(random_bytes().ok()?) as usize).checked_rem(all.len())?)
 }
 
 /// Returns whether the target has the file with the right content. `config` is the SHA-256 of the repository's config.
@@ -161,7 +168,7 @@ impl<'a> Upload<'a> {
     /// Saves the catalog. Fails if another member writes the backups now, or has changed the catalog at the target.
     async fn save(&mut self) -> Result<(), AgentError> {
         check_responsible(self.agent).await?;
-        if self.directory.catalog().await?.unwrap_or_default().serial != self.catalog.serial {
+        if self.directory.read_catalog().await?.unwrap_or_default().serial != self.catalog.serial {
             return Err(AgentError::Conflict(
                 "another member has written to it meanwhile".to_owned(),
             ));
@@ -169,7 +176,7 @@ impl<'a> Upload<'a> {
 
         self.saved_at = Instant::now();
         self.catalog.serial += 1;
-        self.directory.save(&self.catalog).await.inspect_err(|_| self.catalog.serial -= 1)
+        self.directory.write_catalog(&self.catalog).await.inspect_err(|_| self.catalog.serial -= 1)
     }
 
     /// Uploads one file within the rate limit, and first saves the catalog if that is due.
@@ -244,7 +251,7 @@ impl<'a> Upload<'a> {
             .into_iter()
             .find(|listed| listed.id == repository.id && !listed.snapshots.is_empty());
         let Some(repository) = found else { return Ok(()) };
-        session.during(self.mirror_from(&session, repository)).await
+        session.keep_open_during(self.mirror_from(&session, repository)).await
     }
 
     async fn mirror_from(
@@ -256,7 +263,7 @@ impl<'a> Upload<'a> {
         let directory = self.directory_for(&report, password);
         let mut files = BTreeMap::<FileKind, BTreeMap<String, u32>>::new();
         for kind in KINDS {
-            files.insert(kind, session.list(kind).await?.into_iter().collect());
+            files.insert(kind, session.list_files(kind).await?.into_iter().collect());
         }
 
         let snapshots = files.entry(FileKind::Snapshot).or_default();
@@ -269,7 +276,7 @@ impl<'a> Upload<'a> {
             ));
         }
 
-        let config = digest_of(&session.read(FileKind::Config, "0".to_owned()).await?);
+        let config = digest_of(&session.read_file(FileKind::Config, "0".to_owned()).await?);
         let mut new =
             Mirror { report, password: password.clone(), files, config, seen_at: self.now };
         if !self.catalog.repositories.contains_key(&directory) {
@@ -308,8 +315,8 @@ impl<'a> Upload<'a> {
         let first = format!("{}-{}", repository.id.app, self.directory.name_for(&subject));
         let last = self.catalog.repositories.iter().rfind(|(name, _)| name.starts_with(&first));
         match last {
-            Some((_, old)) if old.is_better_than(repository) => {
-                format!("{first}-{}", self.now.compact())
+            Some((_, old)) if old.may_have_data_lost_by(repository) => {
+                format!("{first}-{}", self.now.format_compact())
             }
             Some((name, _)) => name.clone(),
             None => first,
@@ -320,10 +327,10 @@ impl<'a> Upload<'a> {
     async fn put_password(&mut self, directory: &str, password: &str) -> Result<(), AgentError> {
         let document = self.agent.cluster.export_document().await?;
         let keys = recipients(&document).map_err(|error| unavailable(&error))?;
-        let seed = Zeroizing::new(random().map_err(|error| unavailable(&error))?);
+        let seed = Zeroizing::new(random_bytes().map_err(|error| unavailable(&error))?);
         let file =
             age::seal(password.as_bytes(), &keys, &seed).map_err(|error| unavailable(&error))?;
-        self.put(&password_name(directory), &file).await
+        self.put(&password_file_name(directory), &file).await
     }
 
     fn files_of(&mut self, directory: &str, kind: FileKind) -> Option<&mut BTreeMap<String, u32>> {
@@ -343,7 +350,7 @@ impl<'a> Upload<'a> {
             return Ok(());
         }
 
-        let content = session.read(kind, id.to_owned()).await?;
+        let content = session.read_file(kind, id.to_owned()).await?;
         let name = match file_name(directory, kind, id) {
             Some(name) if kind.matches_hash(id, &content) => name,
             _ => {
@@ -397,14 +404,19 @@ impl<'a> Upload<'a> {
             }
         }
         let text = "a backup target has lost or changed files".to_owned();
-        self.agent.journal.record(EventKind::Volume, &mirror.report.id.app, text, None);
+        self.agent.journal.record_agent_action(
+            EventKind::Volume,
+            &mirror.report.id.app,
+            text,
+            None,
+        );
         Ok(false)
     }
 
     /// Spot-checks the copies that have the latest snapshot of a volume, but that this backup has not updated, for
     /// example because their member is unreachable.
     async fn check_other_repositories(&mut self, apps: &AppRecords) -> Result<(), AgentError> {
-        let latest = self.catalog.latest(apps);
+        let latest = self.catalog.latest_by_volume(apps);
         let repositories = self.catalog.repositories.iter().filter(|(_, mirror)| {
             mirror.seen_at != self.now
                 && latest.values().any(|(report, _)| **report == mirror.report)
@@ -422,7 +434,7 @@ impl<'a> Upload<'a> {
     async fn check_files(&mut self) -> Result<(), AgentError> {
         let mut pieces = Vec::new();
         for (digest, (size, _)) in &self.catalog.files {
-            for piece in self.directory.pieces(digest, *size) {
+            for piece in self.directory.piece_names(digest, *size) {
                 pieces.push((digest.clone(), piece));
             }
         }
@@ -460,7 +472,7 @@ impl<'a> Upload<'a> {
             let known = layers
                 .filter_map(|layer| Some((layer.diff_id.clone(), layer.blob.clone()?)))
                 .collect();
-            images.gather(image, &known).await?
+            images.gather_files(image, &known).await?
         };
         for blob in content.blobs() {
             self.send_file(images.artefacts(), &blob.sha256).await?;
@@ -487,7 +499,7 @@ impl<'a> Upload<'a> {
             .await
             .map_err(failed)?;
         let size = file.metadata().await.map_err(failed)?.len();
-        for name in self.directory.pieces(digest, size) {
+        for name in self.directory.piece_names(digest, size) {
             let mut piece = Vec::new();
             (&mut file).take(PIECE_SIZE).read_to_end(&mut piece).await.map_err(failed)?;
             self.put(&name, &self.directory.seal(&name, &piece)?).await?;

@@ -42,7 +42,7 @@ pub(crate) struct WorkerUpkeep(BTreeMap<NodeId, JoinHandle<()>>);
 
 impl WorkerUpkeep {
     /// Starts `work` and waits briefly for it. Does nothing while earlier work for `worker` still runs.
-    pub(crate) async fn take_turn(
+    pub(crate) async fn start_unless_busy(
         &mut self,
         worker: NodeId,
         work: impl Future<Output = ()> + Send + 'static,
@@ -117,11 +117,11 @@ mod tests {
         let mut upkeep = WorkerUpkeep::default();
         let started = Instant::now();
         for _ in 0..3 {
-            upkeep.take_turn(key(1).node_id(), pending()).await;
+            upkeep.start_unless_busy(key(1).node_id(), pending()).await;
         }
 
         let (sender, mut receiver) = oneshot::channel();
-        upkeep.take_turn(key(2).node_id(), async move { sender.send(()).unwrap() }).await;
+        upkeep.start_unless_busy(key(2).node_id(), async move { sender.send(()).unwrap() }).await;
 
         assert!(receiver.try_recv().is_ok());
         assert!(started.elapsed() < 2 * TURN_TIMEOUT);

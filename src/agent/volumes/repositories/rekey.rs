@@ -15,7 +15,7 @@ use raptor_api::AgentError;
 use raptor_model::SecretRecords;
 use raptor_model::snapshot::RepositoryId;
 use raptor_snapshots::SnapshotError;
-use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
+use raptor_store::secrets::{BACKUP_MAC_KEY_SECRET, BackupMacKey};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_directory, sync_directory, write_atomic};
 use tokio::time::{Instant, timeout};
@@ -28,7 +28,7 @@ use crate::volumes::repositories::isolation::{TURN_TIMEOUT, author_role};
 use crate::volumes::repositories::{
     Catalog, Repositories, SESSION_POLL_INTERVAL, UPKEEP_INTERVAL, random_text,
 };
-use crate::volumes::{VolumeContext, blocking, unavailable};
+use crate::volumes::{VolumeContext, run_blocking_io, unavailable};
 
 /// The name of the directory, beside the repositories, in which a re-encrypted repository is built.
 const STAGING: &str = ".rekeyed";
@@ -42,13 +42,13 @@ const FAILURE_NOTICE: &str = "the repository cannot get a new key, so it is left
 
 /// Returns the prefix of all repository passwords that are created under the recovery key from which `key` is derived.
 pub(crate) fn password_prefix(key: &BackupMacKey) -> String {
-    HEXLOWER.encode(&key.prove(b"prefix of store passwords")[..8])
+    HEXLOWER.encode(&key.compute_mac(b"prefix of store passwords")[..8])
 }
 
 /// Returns the password prefix for the current recovery key, or `None` if the cluster has no recovery key, or this
 /// member has not received the secret yet.
 fn current_prefix(agent: &VolumeContext) -> Option<String> {
-    let secret = agent.vault.open(PROOF_SECRET).ok()?;
+    let secret = agent.vault.decrypt(BACKUP_MAC_KEY_SECRET).ok()?;
     Some(password_prefix(&BackupMacKey::from_text(&secret)?))
 }
 
@@ -171,7 +171,7 @@ impl Repositories {
                 .inspect_err(|_| undo_interrupted_swaps(&repositories))?;
             sync_directory(&repositories).map_err(io::Error::other)
         };
-        Ok(blocking(commit).await?)
+        Ok(run_blocking_io(commit).await?)
     }
 
     async fn note_rekey_failure(&self, repository: &RepositoryId, error: &RekeyError) {
@@ -197,7 +197,7 @@ impl Repositories {
         );
         let remove =
             move || leftovers.iter().filter(|path| path.exists()).try_for_each(fs::remove_dir_all);
-        if let Err(error) = blocking(remove).await {
+        if let Err(error) = run_blocking_io(remove).await {
             tracing::warn!(%error, "an unused copy of a repository could not be deleted");
         }
     }

@@ -10,11 +10,11 @@ use std::io;
 use raptor_api::AgentError;
 use raptor_model::Role;
 use raptor_model::snapshot::{RepositoryId, RepositorySpace};
-use raptor_snapshots::{FileKind, LocalRepository, RepositoryFiles as _, repository_space};
+use raptor_snapshots::{FileKind, LocalRepository, RepositoryFiles as _, space_for_uploads};
 use raptor_sys::sync::lock;
 
-use crate::volumes::blocking;
 use crate::volumes::repositories::Repositories;
+use crate::volumes::run_blocking_io;
 
 /// A full member's repository may be this many times as large as the space that it leaves free.
 const FULL_MEMBER_RATIO: u64 = 16;
@@ -32,9 +32,9 @@ struct Usage {
 
 /// The disk usage of each repository. A repository is measured when it is first used, and again after each upkeep job.
 #[derive(Default)]
-pub(crate) struct Shares(BTreeMap<RepositoryId, Usage>);
+pub(crate) struct RepositoryDiskUsage(BTreeMap<RepositoryId, Usage>);
 
-impl Shares {
+impl RepositoryDiskUsage {
     /// Returns how many of the disk's `free_bytes` may be added to `repository`. `role` is that of its owner.
     fn allowance(&self, repository: &RepositoryId, role: Role, free_bytes: u64) -> u64 {
         if role.is_worker() {
@@ -80,19 +80,19 @@ impl Shares {
 
 impl Repositories {
     /// Returns what an upload may add to `repository`, or `None` if the disk does not report its size.
-    pub(crate) async fn space_for(
+    pub(crate) async fn upload_allowance(
         &self,
         repository: &RepositoryId,
         role: Role,
     ) -> Result<Option<RepositorySpace>, AgentError> {
         self.measure(repository, role).await?;
 
-        let Some(disk) = repository_space(&self.directory) else { return Ok(None) };
+        let Some(disk) = space_for_uploads(&self.directory) else { return Ok(None) };
         let free_bytes = lock(&self.shares).allowance(repository, role, disk.free_bytes);
         Ok(Some(RepositorySpace { free_bytes, ..disk }))
     }
 
-    /// Enforces [`Self::space_for`] on one file, because the owner's own check may be wrong or missing.
+    /// Enforces [`Self::upload_allowance`] on one file, because the owner's own check may be wrong or missing.
     pub(crate) async fn claim_space(
         &self,
         repository: &RepositoryId,
@@ -101,7 +101,7 @@ impl Repositories {
     ) -> Result<(), AgentError> {
         self.measure(repository, role).await?;
 
-        let Some(disk) = repository_space(&self.directory) else { return Ok(()) };
+        let Some(disk) = space_for_uploads(&self.directory) else { return Ok(()) };
         if lock(&self.shares).try_add(repository, role, disk.free_bytes, file_bytes) {
             return Ok(());
         }
@@ -118,7 +118,7 @@ impl Repositories {
         }
 
         let repository = LocalRepository(self.path(id, "repository"));
-        let bytes = blocking(move || counted_bytes(&repository)).await?;
+        let bytes = run_blocking_io(move || counted_bytes(&repository)).await?;
         lock(&self.shares).0.entry(id.clone()).or_insert(Usage { bytes, has_overflowed: false });
         Ok(bytes)
     }
@@ -164,7 +164,7 @@ mod tests {
     }
 
     /// Uploads until a file is rejected. Returns the bytes that are still free.
-    fn fill(shares: &mut Shares, app: &str, role: Role, mut free_bytes: u64) -> u64 {
+    fn fill(shares: &mut RepositoryDiskUsage, app: &str, role: Role, mut free_bytes: u64) -> u64 {
         while shares.try_add(&repository(app), role, free_bytes, MB) {
             free_bytes -= MB;
         }
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn worker_fills_at_most_half_of_a_standby_with_all_its_apps() {
-        let mut shares = Shares::default();
+        let mut shares = RepositoryDiskUsage::default();
 
         assert_eq!(fill(&mut shares, "shop", Role::Worker, 1000 * MB), 500 * MB);
         assert_eq!(fill(&mut shares, "blog", Role::Worker, 500 * MB), 500 * MB);
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn store_that_grows_in_small_steps_leaves_space_for_other_apps() {
-        let mut shares = Shares::default();
+        let mut shares = RepositoryDiskUsage::default();
         assert_eq!(shares.allowance(&repository("photos"), Role::Full, 1700 * MB), 1600 * MB);
 
         assert_eq!(fill(&mut shares, "photos", Role::Full, 1700 * MB), 100 * MB);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use futures_util::future::BoxFuture;
 use raptor_client::confirm::confirm;
-use raptor_client::error::{CommandError, ExitStatus, with_causes};
+use raptor_client::error::{CommandError, ExitStatus, format_distinct_causes};
 use raptor_machines::compute::conformance::LoginError;
 use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
 use raptor_machines::compute::{
@@ -22,7 +22,7 @@ use serde_json::{Map, Value};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text};
+use crate::cli::output::{Report, ReportText, Table};
 
 /// How long to wait for a test machine to accept an SSH login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
@@ -70,7 +70,7 @@ impl ConformancePlan {
 }
 
 impl Report for ConformancePlan {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(self.sentence());
     }
 }
@@ -95,14 +95,14 @@ impl From<&CheckResult> for CheckRow {
         Self {
             check: result.requirement,
             passed: result.fault.is_none(),
-            problem: result.fault.as_ref().map(|fault| with_causes(fault)),
+            problem: result.fault.as_ref().map(|fault| format_distinct_causes(fault)),
             took_ms: u64::try_from(result.took.as_millis()).unwrap_or(u64::MAX),
         }
     }
 }
 
 impl Report for Conformance {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let mut table = Table::new(["CHECK", "RESULT", "SECONDS", "PROBLEM"]);
         for row in &self.checks {
             let seconds = format!("{:.1}", Duration::from_millis(row.took_ms).as_secs_f64());
@@ -158,7 +158,7 @@ fn open_plugin(
         None => Map::new(),
         Some(file) => {
             let text = fs::read_to_string(file)
-                .map_err(|error| CommandError::file("read", file, &error))?;
+                .map_err(|error| CommandError::file_operation("read", file, &error))?;
             match serde_json::from_str(&text) {
                 Ok(Value::Object(settings)) => settings,
                 Ok(_) => {
@@ -180,9 +180,10 @@ fn open_plugin(
         ..PluginSettings::default()
     };
     if arguments.plugin.contains('/') {
-        let path = std::path::absolute(&arguments.plugin)
-            .map_err(|error| CommandError::file("find", Path::new(&arguments.plugin), &error))?;
-        return Ok(PluginDriver::at("test", plugin_settings, &path));
+        let path = std::path::absolute(&arguments.plugin).map_err(|error| {
+            CommandError::file_operation("find", Path::new(&arguments.plugin), &error)
+        })?;
+        return Ok(PluginDriver::from_executable("test", plugin_settings, &path));
     }
     plugin_settings.plugin = Some(arguments.plugin.clone());
     plugin_settings.check().map_err(|error| to_error(&error))?;
@@ -191,7 +192,7 @@ fn open_plugin(
 }
 
 fn to_error(error: &ComputeCause) -> CommandError {
-    CommandError::user(with_causes(error)).with_hint(error.hint())
+    CommandError::user(format_distinct_causes(error)).with_hint(error.hint())
 }
 
 /// Waits until a new machine accepts SSH logins, and checks that it can run a command.

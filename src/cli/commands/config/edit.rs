@@ -13,26 +13,26 @@ use raptor_client::settings::source::ConfigSource;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::print_message;
+use crate::cli::output::print_stderr_line;
 
 /// Opens the writable configuration layer in an editor. If the result is invalid, offers to edit it again.
 pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult<'_> {
     let draft = EditableConfig::open(globals).await?;
     let parent = std::env::temp_dir();
-    let directory = input_file::private_directory(&parent)
-        .map_err(|error| CommandError::file("create a directory in", &parent, &error))?;
+    let directory = input_file::create_private_temp_dir(&parent)
+        .map_err(|error| CommandError::file_operation("create a directory in", &parent, &error))?;
     let file = directory.path().join("mutable_config.json");
     std::fs::write(&file, &draft.text)
-        .map_err(|error| CommandError::file("write", &file, &error))?;
+        .map_err(|error| CommandError::file_operation("write", &file, &error))?;
 
     let (source, edited) = loop {
         open_editor(&file)?;
         // Read the configuration again, because others may have changed it while the editor was open.
         let source = ConfigSource::open(globals).await?;
-        match draft.read(globals, &source, &file) {
+        match draft.read_and_validate(globals, &source, &file) {
             Ok(edited) => break (source, edited),
             Err(error) if std::io::stdin().is_terminal() => {
-                print_message(error.render(false).trim_end());
+                print_stderr_line(error.render(false).trim_end());
                 // Ignore `--yes`, which would make this loop forever.
                 confirm(&Session { yes: false, ..globals.session.clone() }, "edit again").await?;
             }
@@ -40,7 +40,7 @@ pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult
         }
     };
 
-    if let Some(error) = draft.conflict(globals, &source, &edited)? {
+    if let Some(error) = draft.check_for_conflict(globals, &source, &edited)? {
         // Keep the temporary directory, so that the user's text is not lost.
         let _ = directory.keep();
         let hint =

@@ -3,28 +3,28 @@
 use std::time::Duration;
 
 use clap::Args;
-use raptor_api::deploy::records;
+use raptor_api::deploy::deployed_app_records;
 use raptor_api::one_off::{CommandOptions, RunProgress, RunRequest, RunUpdate};
 use raptor_api::{ApiClient, AppStatus, CommandRequest, JsonLines};
 use raptor_client::apps::ServiceSelector;
 use raptor_client::apps::current::is_deployed;
-use raptor_client::apps::deploy::Project;
+use raptor_client::apps::deploy::LocalProjectFiles;
 use raptor_client::connect::agent;
 use raptor_client::display::printable;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::journal::{AuditedCommand, program_name};
-use raptor_compose::{Reading, find_app_name, read, split_words};
+use raptor_compose::{ParsedProject, find_app_name, read, split_words};
 use raptor_machines::ssh::shell::quote_all;
 use raptor_model::EventKind;
 use raptor_model::service::Replicas;
 use tokio::time::timeout;
 
 use crate::cli::commands::compose_files::ComposeArguments;
-use crate::cli::commands::deploy::run_reading;
+use crate::cli::commands::deploy::deploy_parsed_project;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, ReportText};
 use crate::cli::terminal;
 
 /// How long to wait for the next progress update from the member that creates a one-off task.
@@ -94,13 +94,13 @@ pub struct OneOffArguments {
 }
 
 impl Report for CommandRequest {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         text.line(format!("run in {}/{}: {}", self.app, self.target, quote_all(&self.argv)));
     }
 }
 
 impl Report for RunRequest {
-    fn text(&self, text: &mut Text) {
+    fn text(&self, text: &mut ReportText) {
         let CommandRequest { app, target, argv, .. } = &self.command;
         text.line(format!("run in a new task of {app}/{target}: {}", quote_all(argv)));
     }
@@ -125,33 +125,34 @@ pub(super) fn exec<'a>(
     Ok(Outcome::change(request.clone(), async move {
         let command = client.call(&request).await?;
         let node = command.node.to_string();
-        let session = terminal::run(&client, &node, command.argv, request.has_terminal);
+        let session =
+            terminal::run_attached_on_member(&client, &node, command.argv, request.has_terminal);
         audit_record(&request).run(globals, &client, session).await.map(Outcome::Ended)
     }))
 }
 
-pub(super) async fn run(
+pub(super) async fn run_one_off(
     globals: &GlobalOptions,
     arguments: OneOffArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let OneOffArguments { session, entrypoint, compose, .. } = arguments;
     let client = agent::open(globals).await?.client;
-    let (mut request, _files) = compose.open(globals, &[])?;
+    let (mut request, _files) = compose.to_read_request(globals, &[])?;
 
     // A service of the local project may not be deployed yet. Its dependencies are then deployed first.
-    let app = find_app_name(&request, &Project);
+    let app = find_app_name(&request, &LocalProjectFiles);
     let mut in_project = app.and_then(|app| Some((session.target.service_of(&app)?, app)));
     if let Some((service, app)) = in_project.clone() {
         if is_deployed(
-            records(&client.app_sections().await?).get(&app).map(AsRef::as_ref),
+            deployed_app_records(&client.app_sections().await?).get(&app).map(AsRef::as_ref),
             &service,
         ) {
             globals
                 .note(&format!("{app}/{service} runs with the configuration of its last deploy"));
         } else {
             request.services.push(service.clone());
-            let reading = read(&request, &Project);
+            let reading = read(&request, &LocalProjectFiles);
             if reading.errors.is_empty() && !reading.app.services.contains_key(&service) {
                 in_project = None;
             } else if let Some(outcome) =
@@ -183,7 +184,7 @@ pub(super) async fn run(
 /// Returns the outcome to report if the deploy failed or was a dry run.
 async fn deploy_dependencies(
     globals: &GlobalOptions,
-    mut reading: Reading,
+    mut reading: ParsedProject,
     name: String,
     interrupt: Interrupt,
 ) -> Result<Option<Outcome<'_>>, CommandError> {
@@ -198,7 +199,7 @@ async fn deploy_dependencies(
         ));
     }
 
-    let mut outcome = run_reading(globals, reading, &[name], false, interrupt).await?;
+    let mut outcome = deploy_parsed_project(globals, reading, &[name], false, interrupt).await?;
     loop {
         outcome = match outcome {
             Outcome::Change { perform, .. } if !globals.dry_run => perform.await?,
@@ -218,14 +219,14 @@ async fn attach(
     client: &ApiClient,
     request: &RunRequest,
 ) -> Result<ExitStatus, CommandError> {
-    let mut updates = client.lines(request).await?;
+    let mut updates = client.stream_json_lines(request).await?;
     let (node, argv) = wait_until_created(globals, &mut updates, &request.command).await?;
     let keep_open = async {
         while let Ok(Some(_)) = updates.next().await {}
         std::future::pending().await
     };
     tokio::select! {
-        status = terminal::run(client, &node, argv, request.command.has_terminal) => status,
+        status = terminal::run_attached_on_member(client, &node, argv, request.command.has_terminal) => status,
         never = keep_open => never,
     }
 }

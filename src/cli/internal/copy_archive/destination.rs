@@ -25,13 +25,13 @@ pub(super) struct Destination {
 
 impl Destination {
     /// Opens the directory that contains the relative `path`.
-    pub(super) fn below(top: &File, path: &Path) -> io::Result<Self> {
+    pub(super) fn open_parent_of(top: &File, path: &Path) -> io::Result<Self> {
         let (parent, name) = crate::cli::internal::copy_archive::split_name(path);
         Ok(Self { directory: locate_below(top, &parent)?, name: name.into() })
     }
 
     /// Returns the metadata of the file that has this name, or `None` if there is no such file.
-    pub(super) fn existing(&self) -> Option<Stat> {
+    pub(super) fn existing_metadata(&self) -> Option<Stat> {
         statat(&self.directory, &self.name, AtFlags::SYMLINK_NOFOLLOW).ok()
     }
 
@@ -87,7 +87,7 @@ impl Destination {
 
     /// Flushes the destination's file system, so that the copy survives a power cut. One `syncfs` is much faster than a
     /// sync of each file.
-    pub(super) fn flush(&self) -> io::Result<()> {
+    pub(super) fn sync_file_system(&self) -> io::Result<()> {
         let parent = Self { directory: self.directory.try_clone()?, name: ".".into() };
         match self.open_directory().or_else(|_| parent.open_directory()) {
             Ok(directory) => Ok(os::syncfs(&directory)?),
@@ -99,7 +99,7 @@ impl Destination {
 
     /// Runs `work` with an unused name in the directory, and removes whatever has that name afterwards.
     fn replace(&self, work: impl FnOnce(&OsStr) -> io::Result<()>) -> io::Result<()> {
-        let number = u64::from_le_bytes(clock::random().map_err(io::Error::other)?);
+        let number = u64::from_le_bytes(clock::random_bytes().map_err(io::Error::other)?);
         let temporary = OsString::from(format!("{TEMPORARY_PREFIX}{number:016x}"));
 
         let result = work(&temporary);

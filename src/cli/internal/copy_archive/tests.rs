@@ -10,13 +10,13 @@ use super::*;
 fn receiver(name: &str, target: &Path) -> ReceiveArguments {
     let name = name.into();
     let target = target.to_owned();
-    let links = LinkPolicy::default();
+    let links = SymlinkPolicy::default();
     ReceiveArguments { recursive: true, preserve: true, container: None, links, name, target }
 }
 
 fn packed(source: &Path) -> Vec<u8> {
     let mut bytes = Vec::new();
-    pack(source, &LinkPolicy::default(), &mut bytes).unwrap();
+    pack(source, &SymlinkPolicy::default(), &mut bytes).unwrap();
     bytes
 }
 
@@ -182,7 +182,7 @@ fn what_cannot_be_read_fails_the_copy_after_the_rest() {
     fs::write(from.path().join("a"), "text").unwrap();
     assert!(Command::new("mkfifo").arg(from.path().join("broken")).status().unwrap().success());
     let mut bytes = Vec::new();
-    let error = pack(from.path(), &LinkPolicy::default(), &mut bytes).unwrap_err();
+    let error = pack(from.path(), &SymlinkPolicy::default(), &mut bytes).unwrap_err();
     assert!(error.to_string().contains("broken"));
     receiver(".", to.path()).receive(bytes.as_slice()).unwrap();
     assert_eq!(names(to.path()), ["a"]);
@@ -246,7 +246,7 @@ fn named_path_follows_no_link_inside_a_directory_of_tasks() {
     };
     fs::create_dir_all(Home::new(&home).services_directory()).unwrap();
     remember_access(&home, &access).unwrap();
-    let links = LinkPolicy { member_home: Some(home) };
+    let links = SymlinkPolicy { member_home: Some(home) };
     let archive = forged(&[("file", EntryType::Regular, "")]);
     let receive = |target: &Path| {
         let links = links.clone();

@@ -7,13 +7,13 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixListener;
 use std::time::SystemTime;
 
-use raptor_compose::Request;
-use raptor_model::manifest::Content;
+use raptor_compose::ReadRequest;
+use raptor_model::manifest::EntryContent;
 use tempfile::TempDir;
 
 use super::*;
-use crate::apps::deploy::Project;
-use crate::apps::project_upload::read_files;
+use crate::apps::deploy::LocalProjectFiles;
+use crate::apps::project_upload::encrypt_files;
 
 /// A project directory, and the files that earlier deploys have sent from it to the cluster.
 struct TestProject {
@@ -50,9 +50,13 @@ impl TestProject {
             &format!("name: shop\nservices: {{a: {service}, b: {service}}}"),
         );
         let directory = self.directory.path().display().to_string();
-        let reading = raptor_compose::read(&Request { directory, ..Request::default() }, &Project);
+        let reading = raptor_compose::read(
+            &ReadRequest { directory, ..ReadRequest::default() },
+            &LocalProjectFiles,
+        );
         let old = self.earlier.specs.last();
-        let mut spec = raptor_api::deploy::choose_services(old, &reading.app, only).unwrap();
+        let mut spec =
+            raptor_api::deploy::merge_selected_services(old, &reading.app, only).unwrap();
         let files = MountedFiles::read(self.directory.path(), &mut spec, only, &self.earlier)?;
         if let Some((digest, bytes)) = &files.upload.manifest {
             let manifest = self.earlier.key.open_manifest(bytes).unwrap();
@@ -94,7 +98,7 @@ fn manifest_has_what_is_mounted_and_nothing_else() {
     let written = &project.manifest().written;
     let paths: Vec<&str> = written.keys().map(String::as_str).collect();
     assert_eq!(paths, ["files/data", "files/data/a", "files/data/empty", "files/data/link"]);
-    assert_eq!(written["files/data/link"].content, Content::Link("../private".to_owned()));
+    assert_eq!(written["files/data/link"].content, EntryContent::Link("../private".to_owned()));
     assert!(files.warnings[0].starts_with("./data/s is left out"), "{:?}", files.warnings);
     assert_eq!(sent(&files), 1);
 }
@@ -190,12 +194,12 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
             "repo/app/compose.yaml",
             &format!("services: {{a: {{image: x, {service}}}}}\n{rest}"),
         );
-        let request = Request {
+        let request = ReadRequest {
             directory: directory.clone(),
             env_files: env_files.to_vec(),
-            ..Request::default()
+            ..ReadRequest::default()
         };
-        format!("{:?}", raptor_compose::read(&request, &Project).errors)
+        format!("{:?}", raptor_compose::read(&request, &LocalProjectFiles).errors)
     };
     for case in [
         ("env_file: key", ""),
@@ -236,7 +240,7 @@ fn file_that_cannot_be_copied_as_it_is_stops_the_deploy() {
     let files = project.deploy("'./data:/d'");
     project.write("data/a", "data/b");
     let error =
-        read_files(&files.upload.packs[0].files, &project.earlier.key, |_| Ok(())).unwrap_err();
+        encrypt_files(&files.upload.packs[0].files, &project.earlier.key, |_| Ok(())).unwrap_err();
     assert!(error.message().contains("has changed"));
     // Root can read any file, but none below a file.
     let error = project.try_deploy("'./data/a/b:/d'", &[]).unwrap_err();

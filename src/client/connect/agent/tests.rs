@@ -88,8 +88,8 @@ async fn unreachable_members_are_skipped_and_the_one_that_answers_moves_first() 
     let genesis = genesis("lab");
     serve(&alive, &genesis);
     let mut contexts = Contexts::default();
-    contexts.remember(&genesis.name, Some(&genesis), &unix(&alive));
-    contexts.remember(&genesis.name, None, &unix(&dead));
+    contexts.remember_as_preferred(&genesis.name, Some(&genesis), &unix(&alive));
+    contexts.remember_as_preferred(&genesis.name, None, &unix(&dead));
     contexts.save(home.path()).unwrap();
 
     let connection = open(&Session::new(home.path())).await.unwrap();
@@ -123,7 +123,7 @@ async fn member_without_the_document_is_only_used_if_it_is_alone() {
     serve_with(&empty, &genesis, Value::Null);
     let mut contexts = Contexts::default();
     for socket in [&full, &empty] {
-        contexts.remember(&genesis.name, Some(&genesis), &unix(socket));
+        contexts.remember_as_preferred(&genesis.name, Some(&genesis), &unix(socket));
     }
     contexts.save(home.path()).unwrap();
     let connection = open(&Session::new(home.path())).await.unwrap();
@@ -152,7 +152,7 @@ async fn endpoints_learnt_from_a_member_still_work_when_it_is_gone() {
     });
     let server = serve_with(&known, &genesis, document);
     let mut contexts = Contexts::default();
-    contexts.remember(&genesis.name, None, &unix(&known));
+    contexts.remember_as_preferred(&genesis.name, None, &unix(&known));
     contexts.save(home.path()).unwrap();
     open(&Session::new(home.path())).await.unwrap();
     let learnt = Contexts::load(home.path()).unwrap().contexts[&genesis.name].clone();
@@ -176,8 +176,8 @@ async fn connection_error_names_every_unreachable_member_with_its_cause() {
     serve(&other, &twin);
     let mut contexts = Contexts::default();
     let genesis = genesis("lab");
-    contexts.remember(&genesis.name, Some(&genesis), &unix(&gone));
-    contexts.remember(&genesis.name, None, &unix(&other));
+    contexts.remember_as_preferred(&genesis.name, Some(&genesis), &unix(&gone));
+    contexts.remember_as_preferred(&genesis.name, None, &unix(&other));
     contexts.save(home.path()).unwrap();
 
     let error = open(&Session::new(home.path())).await.unwrap_err().render(false);
@@ -230,7 +230,7 @@ async fn member_that_is_cut_off_is_not_used_if_another_answers() {
     let cut_off = member(1, 1);
     let healthy = member(2, 2);
     for endpoint in [&healthy, &cut_off] {
-        contexts.remember(&genesis.name, Some(&genesis), endpoint);
+        contexts.remember_as_preferred(&genesis.name, Some(&genesis), endpoint);
     }
     contexts.save(home.path()).unwrap();
     let connection = open(&Session::new(home.path())).await.unwrap();

@@ -17,7 +17,7 @@ fn at(seconds: u64) -> Timestamp {
 }
 
 /// Returns a healthy member with links to the two others.
-fn machine(number: u8) -> Machine {
+fn machine(number: u8) -> MachineEvidence {
     let name = NAMES[usize::from(number)];
     let id = key(number.into()).node_id();
     let endpoint = format!("10.0.0.{number}:4863");
@@ -34,7 +34,7 @@ fn machine(number: u8) -> Machine {
     let genesis = Genesis { founder: key(0).node_id(), nonce: 1, name: "lab".parse().unwrap() };
     let all = json!({
         "id": id, "name": name, "address": id.address(), "status": "alive", "type": "headless",
-        "build": BUILD, "protocol": 1, "dc": "lab", "compute_type": "adopted", "endpoints": [endpoint],
+        "build": RELEASE_VERSION, "protocol": 1, "dc": "lab", "compute_type": "adopted", "endpoints": [endpoint],
         "joined_at": since, "labels": {}, "node": id, "cluster": "lab", "cluster_id": genesis.cluster_id(),
         "genesis": genesis, "pid": 7, "started_at": since, "document_updates": 1, "problems": [],
         "links": [{"node": id, "endpoint": endpoint}],
@@ -52,19 +52,20 @@ fn machine(number: u8) -> Machine {
     let mesh = Some(serde_json::from_value(mesh).unwrap());
     let login = Some(Ok(()));
     let login_command = Some(vec!["ssh".to_owned(), name.to_owned()]);
-    let mut machine = Machine { target, login, login_command, mesh, ..Machine::default() };
+    let mut machine =
+        MachineEvidence { target, login, login_command, mesh, ..MachineEvidence::default() };
     let survey = format!(
         "\n=== first_time\n{NOW_S}\n=== process\n7\n=== status\n{all}\n=== host_keys\nssh-ed25519 {name}\n\
          === devices\neth0 1500\n=== host_name\nyes\n=== mesh_name\nyes\n\
          === nsswitch\nhosts: files\n=== nft\n\n=== docker\nversion 26\n\
          === disk\ntitle\n/dev/a 9 9 9000000 1% /\n=== last_time\n{NOW_S}\n=== end\n"
     );
-    machine.set_survey(&survey, at(NOW_S), at(NOW_S));
+    machine.parse_survey(&survey, at(NOW_S), at(NOW_S));
     machine
 }
 
-fn healthy_cluster() -> Cluster {
-    Cluster {
+fn healthy_cluster() -> ClusterEvidence {
+    ClusterEvidence {
         machines: (0..3).map(machine).collect(),
         only: None,
         status: machine(0).agent,
@@ -79,16 +80,16 @@ fn healthy_cluster() -> Cluster {
 }
 
 /// Replaces a section in the survey of the machine `two`.
-fn set_section(cluster: &mut Cluster, section: &str, text: &str) {
+fn set_section(cluster: &mut ClusterEvidence, section: &str, text: &str) {
     cluster.machines[1].survey.insert(section.to_owned(), text.to_owned());
 }
 
-fn mesh(cluster: &mut Cluster, number: usize) -> &mut MeshView {
+fn mesh(cluster: &mut ClusterEvidence, number: usize) -> &mut MeshView {
     cluster.machines[number].mesh.as_mut().unwrap()
 }
 
 /// Applies `change` to a healthy cluster, and returns each finding as `RESULT CHECK NODE: COMMAND`.
-fn findings_after(change: impl FnOnce(&mut Cluster)) -> Vec<String> {
+fn findings_after(change: impl FnOnce(&mut ClusterEvidence)) -> Vec<String> {
     let mut cluster = healthy_cluster();
     change(&mut cluster);
     let line = |Finding { result, check, node, command, .. }| {
@@ -109,17 +110,24 @@ fn healthy_cluster_passes_every_check() {
 #[test]
 fn what_could_not_be_seen_is_never_ok() {
     let login = Some(Err("no answer".to_owned().into()));
-    let machine =
-        Machine { target: Target::at("box".parse().unwrap()), login, ..Machine::default() };
-    let cluster =
-        Cluster { machines: vec![machine], status: None, document: None, ..healthy_cluster() };
+    let machine = MachineEvidence {
+        target: Target::from_endpoint("box".parse().unwrap()),
+        login,
+        ..MachineEvidence::default()
+    };
+    let cluster = ClusterEvidence {
+        machines: vec![machine],
+        status: None,
+        document: None,
+        ..healthy_cluster()
+    };
     for (check, result) in diagnose(&cluster).checks {
         let expected = if check == Check::Ssh { Verdict::Problem } else { Verdict::NotChecked };
         assert_eq!(result, expected, "{check:?}");
     }
-    let mut cut = Machine::default();
-    cut.set_survey("\n=== disk\nwhole\n=== docker\n", at(0), at(0));
-    assert_eq!((cut.section("disk"), cut.section("docker")), (Some("whole"), None));
+    let mut cut = MachineEvidence::default();
+    cut.parse_survey("\n=== disk\nwhole\n=== docker\n", at(0), at(0));
+    assert_eq!((cut.survey_section("disk"), cut.survey_section("docker")), (Some("whole"), None));
 }
 
 #[test]
@@ -154,7 +162,7 @@ fn status_is_not_ok_while_a_finding_about_the_agent_replaces_its_problem() {
 
 #[test]
 fn firewall_is_blamed_only_where_a_link_is_missing() {
-    let wall = |cluster: &mut Cluster| set_section(cluster, "iptables", "-P INPUT DROP");
+    let wall = |cluster: &mut ClusterEvidence| set_section(cluster, "iptables", "-P INPUT DROP");
     assert_eq!(findings_after(wall), [""; 0]);
     let cut_off = findings_after(|cluster| {
         wall(cluster);
@@ -263,10 +271,10 @@ fn narrow_path_is_named_at_its_end_unless_the_device_knows_it() {
 #[test]
 fn slow_answer_is_no_wrong_clock_and_the_odd_one_is_blamed() {
     let offset = |first: u64, last: u64| {
-        let mut machine = Machine::default();
+        let mut machine = MachineEvidence::default();
         let text = "\n=== first_time\nA\n=== last_time\nB\n=== end";
         let text = text.replace('A', &first.to_string()).replace('B', &last.to_string());
-        machine.set_survey(&text, at(100), at(140));
+        machine.parse_survey(&text, at(100), at(140));
         machine.clock_s.unwrap()
     };
     assert_eq!([offset(115, 130), offset(400, 440), offset(40, 80)], [0, 300, -60]);

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::apps::images::{LocalImage, push_image};
 use crate::configuration::open_driver;
 use crate::connect::agent::Connection;
-use crate::error::{CommandError, user};
+use crate::error::{CommandError, to_user_error};
 use crate::machines::cluster_snapshot::ClusterSnapshot;
 use crate::machines::keep::makes_guests;
 use crate::remote_program;
@@ -46,7 +46,7 @@ impl GuestImage {
     ) -> Result<Self, CommandError> {
         let settings = match config.compute_types.get(INNER_COMPUTE_TYPE) {
             Some(entry) => serde_json::from_value(Value::Object(entry.parameters.clone()))
-                .map_err(|error| user(&error))?,
+                .map_err(|error| to_user_error(&error))?,
             None => DockerSettings::default(),
         };
 
@@ -64,13 +64,13 @@ impl GuestImage {
                 .await;
         }
 
-        let (name, base) = settings.images();
+        let (name, base) = settings.run_and_pull_images();
         Ok(Self { name, base, may_copy_host })
     }
 
     /// Makes the image available in the cluster, preferably by copying the system of `new_host`. Only a machine
     /// that this command has just created is copied, because an older one may contain its users' files.
-    pub async fn provide(
+    pub async fn make_available(
         &self,
         session: &Session,
         connection: &Connection,
@@ -103,8 +103,14 @@ impl GuestImage {
             .map(str::to_owned)
             .to_vec();
         let mut errors = Vec::new();
-        let copying =
-            remote_program::run_with(&connection.client, host, argv, empty(), sink(), &mut errors);
+        let copying = remote_program::run_without_terminal(
+            &connection.client,
+            host,
+            argv,
+            empty(),
+            sink(),
+            &mut errors,
+        );
 
         let status = timeout(COPY_TIMEOUT, copying)
             .await
@@ -129,7 +135,7 @@ impl GuestImage {
         }
 
         for reference in [&self.name, &self.base] {
-            if let Ok(Some(image)) = DockerImages::new("docker").inspect(reference).await {
+            if let Ok(Some(image)) = DockerImages::new("docker").inspect_with_cli(reference).await {
                 let local = LocalImage { reference: reference.clone(), image };
                 return push_image(session, connection, &local, progress).await.map(drop);
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use raptor_api::error::chain;
+use raptor_api::error::format_error_chain;
 use raptor_api::fleet::{ChangePoolKey, VisitPurpose};
 use raptor_machines::compute::host_key_parser;
 use raptor_machines::compute::pool::keyring::comment_of;
@@ -20,8 +20,8 @@ use crate::confirm::ask_yes_no;
 use crate::display::printable;
 use crate::error::{CommandError, ExitStatus};
 use crate::machines::inventory::{absolute_key_file, read_inventory};
-use crate::machines::pool::spare_hosts::{NOT_VISITED, own_login};
-use crate::machines::pool::{Pool, host_path};
+use crate::machines::pool::spare_hosts::{NOT_VISITED, login_with_user_settings};
+use crate::machines::pool::{Pool, host_config_path};
 use crate::machines::{MachineResult, RunReport, TextPlan};
 use crate::session::Session;
 
@@ -109,7 +109,7 @@ pub async fn plan<'g>(
 fn logins(session: &Session, request: &NewHosts) -> Result<Vec<SshTarget>, CommandError> {
     let mut logins = Vec::new();
     for destination in &request.hosts {
-        logins.push(own_login(session, destination.clone())?);
+        logins.push(login_with_user_settings(session, destination.clone())?);
     }
 
     let Some(path) = &request.inventory else { return Ok(logins) };
@@ -128,7 +128,7 @@ fn logins(session: &Session, request: &NewHosts) -> Result<Vec<SshTarget>, Comma
             ));
         }
         let via = entry.via.map(|via| via.hosts().to_vec()).unwrap_or_default();
-        logins.push(SshTarget { via, ..own_login(session, entry.destination)? });
+        logins.push(SshTarget { via, ..login_with_user_settings(session, entry.destination)? });
     }
     Ok(logins)
 }
@@ -205,7 +205,8 @@ async fn add(
         Ok(login) => Some(login),
         Err(error)
             if may_be_absent
-                && (error.is_login_refused() || error.state() == SpareState::Unreachable) =>
+                && (error.is_login_refused()
+                    || error.implied_host_state() == SpareState::Unreachable) =>
         {
             None
         }
@@ -236,13 +237,22 @@ async fn add(
 
         // A thief may know the pool's earlier keys.
         let earlier_keys = Vec::from_iter(comment_of(key).map(str::to_owned));
-        login.update_keys(Some(key), &earlier_keys).await.map_err(|error| explain(&error))?;
+        login
+            .update_authorized_keys(Some(key), &earlier_keys)
+            .await
+            .map_err(|error| explain(&error))?;
         host.quarantined = false;
     }
 
-    trust::remember(session, host.identity_file.as_deref().map(trust::ssh_key).as_slice());
+    trust::trust_own_settings(
+        session,
+        host.identity_file.as_deref().map(trust::ssh_key_pseudo_setting).as_slice(),
+    );
     let written = pool
-        .write(&format!("added the spare host {name}"), vec![(host_path(name), Some(json!(host)))])
+        .write_config(
+            &format!("added the spare host {name}"),
+            vec![(host_config_path(name), Some(json!(host)))],
+        )
         .await;
     written.map_err(|error| {
         error.with_hint("the host already accepts the pool's key; run the command again")
@@ -265,15 +275,17 @@ async fn accepts_volumes(
 }
 
 fn explain(error: &PoolError) -> CommandError {
-    let PoolError::Ssh(failure) = error else { return CommandError::remote(chain(error)) };
+    let PoolError::Ssh(failure) = error else {
+        return CommandError::remote(format_error_chain(error));
+    };
     let hint = if matches!(failure.cause, SshCause::HostKeyNotRecorded) {
         "if you have reinstalled the host, specify its new key with --host-key".to_owned()
-    } else if error.state() == SpareState::Unreachable {
+    } else if error.implied_host_state() == SpareState::Unreachable {
         format!("{}; to add a host that does not exist yet, use --host-key", failure.hint())
     } else {
         failure.hint()
     };
-    CommandError::remote(chain(&failure.cause)).with_hint(hint)
+    CommandError::remote(format_error_chain(&failure.cause)).with_hint(hint)
 }
 
 /// Has the members log in to the added hosts, and notes any obstacle in `results`. A host that this command reaches
@@ -285,7 +297,7 @@ async fn check_from_members(
 ) -> Result<(), CommandError> {
     let added: Vec<_> = results.iter_mut().filter(|result| result.error.is_none()).collect();
     let names = added.iter().map(|result| result.machine.clone()).collect();
-    let reports = pool.visit(names, VisitPurpose::Check).await?;
+    let reports = pool.visit_hosts(names, VisitPurpose::Check).await?;
 
     for result in added {
         session.remark(&format!("{}: {}", result.machine, result.step));

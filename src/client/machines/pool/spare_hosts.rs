@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::change::{PlannedChange, Prepared};
 use crate::configuration;
 use crate::error::CommandError;
-use crate::machines::pool::{Pool, REMOVE_KEY_BY_HAND, host_path};
+use crate::machines::pool::{Pool, REMOVE_KEY_HINT, host_config_path};
 use crate::machines::{MachineResult, RunReport, TextPlan};
 use crate::session::Session;
 
@@ -54,7 +54,7 @@ pub struct Rotated {
 ///
 /// Fails if the member does not respond.
 pub async fn list(pool: &Pool<'_>) -> Result<Vec<SpareRow>, CommandError> {
-    let reports = pool.visit(pool.hosts_without_member(), VisitPurpose::Check).await?;
+    let reports = pool.visit_hosts(pool.hosts_without_member(), VisitPurpose::Check).await?;
     Ok(rows(pool, reports))
 }
 
@@ -128,7 +128,7 @@ pub async fn remove<'g>(
         .iter()
         .map(|name| format!("remove the pool's SSH key from {name}, and forget the host"));
     Ok(PlannedChange::new(TextPlan { steps: steps.collect() }, async move {
-        let mut reports = pool.visit(names.clone(), VisitPurpose::RemoveKey).await?;
+        let mut reports = pool.visit_hosts(names.clone(), VisitPurpose::RemoveKey).await?;
         let mut results = Vec::new();
         for name in names {
             let failure = match reports.remove(&name) {
@@ -145,16 +145,16 @@ pub async fn remove<'g>(
                     "switch the host on and try again, or add --force to forget it".to_owned(),
                 );
             } else {
-                pool.write(
+                pool.write_config(
                     &format!("removed the spare host {name}"),
-                    vec![(host_path(&name), None)],
+                    vec![(host_config_path(&name), None)],
                 )
                 .await?;
                 "removed from the pool".clone_into(&mut result.step);
                 session.remark(&format!("{name}: {}", result.step));
                 if let Some(reason) = failure {
                     result.details.push(format!(
-                        "it may still accept the pool's key ({reason}); {REMOVE_KEY_BY_HAND}"
+                        "it may still accept the pool's key ({reason}); {REMOVE_KEY_HINT}"
                     ));
                 }
             }
@@ -171,10 +171,12 @@ async fn listed_name(
     destination: SshDestination,
 ) -> Result<String, CommandError> {
     let given = spare_host_name(&destination);
-    let resolved = spare_host_name(&resolved_destination(&own_login(session, destination)?).await);
+    let resolved = spare_host_name(
+        &resolved_destination(&login_with_user_settings(session, destination)?).await,
+    );
     let listed = [&given, &resolved].into_iter().find(|name| pool.hosts.contains_key(*name));
     listed.cloned().ok_or_else(|| {
-        CommandError::unknown(
+        CommandError::unknown_name(
             "spare host",
             &given,
             pool.hosts.keys().map(String::as_str),
@@ -184,12 +186,12 @@ async fn listed_name(
 }
 
 /// Returns a login to `destination` that uses this user's own SSH settings.
-pub(crate) fn own_login(
+pub(crate) fn login_with_user_settings(
     session: &Session,
     destination: SshDestination,
 ) -> Result<SshTarget, CommandError> {
     Ok(configuration::load_trusted(session, None)?
         .config
         .ssh
-        .target(destination, session.known_hosts()))
+        .ssh_target(destination, session.known_hosts_path()))
 }

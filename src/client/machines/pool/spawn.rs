@@ -8,14 +8,14 @@ use raptor_api::fleet::VisitPurpose;
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::executor::batch::machine_jobs;
 use raptor_machines::executor::machine_records::{self, tombstones};
-use raptor_model::pool::{NO_WORKERS, POOL};
+use raptor_model::pool::{NO_WORKERS_MESSAGE, POOL_COMPUTE_TYPE};
 use raptor_model::{CreationClaim, MachineRecords, Name, NodeId, Plan, RequestId};
 use raptor_planner::machines::spawn::{SpawnRequest, plan_spawn};
-use raptor_store::document::{MACHINES, RETIRED};
+use raptor_store::document::{MACHINES_SECTION, TOMBSTONES_SECTION};
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep};
 
-use crate::error::{CommandError, check_known, user};
+use crate::error::{CommandError, check_known, to_user_error};
 use crate::interrupt::Interrupt;
 use crate::machines::addition::new_request_ids;
 use crate::machines::cluster_snapshot::ClusterSnapshot;
@@ -29,13 +29,13 @@ const CONTINUES: &str =
     "the members continue without this command; `raptor plan` shows their progress";
 
 /// Rejects a request that no member could carry out, and returns the client of a member.
-pub fn check<'k>(
+pub fn check_request_and_get_client<'k>(
     known: &'k ClusterSnapshot,
     request: &SpawnRequest,
 ) -> Result<&'k ApiClient, CommandError> {
     check_known("server type", &request.server_type, known.config.server_types.keys())?;
     if request.role.is_worker() {
-        return Err(CommandError::usage(NO_WORKERS).with_hint(
+        return Err(CommandError::usage(NO_WORKERS_MESSAGE).with_hint(
             "remove the host with `raptor pool rm`, and add it with `raptor slave --role worker`",
         ));
     }
@@ -64,13 +64,13 @@ pub async fn plan<'g>(
     request: &SpawnRequest,
     mut interrupt: Interrupt,
 ) -> Result<MachineChange<'g>, CommandError> {
-    let client = check(known, request)?.clone();
+    let client = check_request_and_get_client(known, request)?.clone();
     let creators = assign_hosts(&Pool::read(session, &client).await?, request.count).await?;
     let plan = plan_spawn(request, &known.state, &mut creators.keys().copied())
-        .map_err(|error| user(&error))?;
+        .map_err(|error| to_user_error(&error))?;
     let timeout = Duration::from_millis(known.config.fleet.node_startup_timeout_ms);
 
-    Ok(machines::change(session, plan, async move |plan| {
+    Ok(machines::change_from_plan(session, plan, async move |plan| {
         machines::record_start(session, Some(&client), "add", &plan).await;
         let requested = write_requests(&client, &plan, &creators).await?;
         tokio::select! {
@@ -88,7 +88,7 @@ async fn assign_hosts(
     pool: &Pool<'_>,
     count: usize,
 ) -> Result<BTreeMap<RequestId, NodeId>, CommandError> {
-    let reports = pool.visit(pool.unused_hosts(), VisitPurpose::Check).await?;
+    let reports = pool.visit_hosts(pool.unused_hosts(), VisitPurpose::Check).await?;
     let mut usable: Vec<_> = reports
         .iter()
         .filter(|(name, report)| {
@@ -125,13 +125,15 @@ async fn write_requests(
         let lifecycle = &mut job.record.lifecycle;
         lifecycle.claim =
             Some(CreationClaim { claimant: creators[&job.request_id], at: now, attempt: 0 });
-        lifecycle.driver_scope = Some(POOL.to_owned());
+        lifecycle.driver_scope = Some(POOL_COMPUTE_TYPE.to_owned());
 
         changes.push(fields::machine(job.request_id).set(&job.record));
         requested.insert(job.request_id, job.record.name);
     }
 
-    client.write(&WriteRequest { note: "request spare hosts".to_owned(), changes }).await?;
+    client
+        .write_document(&WriteRequest { note: "request spare hosts".to_owned(), changes })
+        .await?;
     Ok(requested)
 }
 
@@ -176,7 +178,7 @@ async fn wait_for_join(
     deadline: Instant,
 ) -> Result<Option<String>, CommandError> {
     loop {
-        let document = client.sections(&[MACHINES, RETIRED]).await?;
+        let document = client.sections(&[MACHINES_SECTION, TOMBSTONES_SECTION]).await?;
         if let Some(tombstone) = tombstones(&document).remove(&request_id) {
             return Ok(Some(tombstone.reason));
         }

@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::certificate::secret_name;
-use raptor_model::secret::{OWN_KEYS, is_managed};
+use raptor_model::certificate::private_key_secret_name;
+use raptor_model::secret::{INTERNAL_SECRETS, is_managed};
 use raptor_model::volume_history::Generation;
 use raptor_model::{FieldPath, NodeId, SecretOwner, Timestamp};
 use raptor_store::document::{
-    APPS, AuthoredChange, Authorship, CERTIFICATES, CONFIG, MACHINES, MEMBERS, RECOVERY, SECRETS,
-    SSH_KEYS, TICKETS, UPGRADES, VOLUMES,
+    APPS_SECTION, AuthoredChange, Authorship, CERTIFICATES_SECTION, CONFIG_SECTION,
+    MACHINES_SECTION, MEMBERS_SECTION, RECOVERY_KEYS_SECTION, SECRETS_SECTION, SSH_KEYS_SECTION,
+    TICKETS_SECTION, UPGRADES_SECTION, VOLUME_HISTORIES_SECTION,
 };
 use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
@@ -62,7 +63,7 @@ pub(crate) struct Review<'r> {
     pub stolen: &'r BTreeSet<NodeId>,
     /// The time of the theft. Earlier writes count as those of the rightful owner.
     pub since: Timestamp,
-    /// The ids of the writes that an operator has already reviewed, as [`reviewed`] returns them.
+    /// The ids of the writes that an operator has already reviewed, as [`reviewed_write_ids`] returns them.
     pub reviewed: BTreeSet<String>,
 }
 
@@ -70,7 +71,7 @@ pub(crate) struct Review<'r> {
 ///
 /// The thief and the members that it admitted could forge this list. So the list only counts if another
 /// member wrote it, or `connected`, the member that the operator has chosen to use.
-pub(crate) fn reviewed(
+pub(crate) fn reviewed_write_ids(
     document: &Value,
     authorship: &Authorship,
     stolen: NodeId,
@@ -78,7 +79,7 @@ pub(crate) fn reviewed(
 ) -> BTreeSet<String> {
     let id = stolen.to_string();
     let suspects = authorship.descendants(stolen);
-    let path = [MEMBERS, &id, "reviewed"];
+    let path = [MEMBERS_SECTION, &id, "reviewed"];
     let written = authorship.changes.iter().find(|change| change.path == path);
     let is_trusted = written
         .is_some_and(|change| change.author == connected || !suspects.contains(&change.author));
@@ -86,18 +87,18 @@ pub(crate) fn reviewed(
         return BTreeSet::new();
     }
 
-    serde_json::from_value(document[MEMBERS][&id]["reviewed"].clone()).unwrap_or_default()
+    serde_json::from_value(document[MEMBERS_SECTION][&id]["reviewed"].clone()).unwrap_or_default()
 }
 
 /// If `path` lies in a record that makes members run a command, send data away, pin a volume or destroy a
 /// machine, returns the number of keys in the path of that record.
 fn removable_depth(path: &[&str]) -> Option<usize> {
     match path {
-        [CONFIG, "hooks" | "modules" | "artefacts", _, ..] => Some(3),
-        [CONFIG, "backup" | "notify", "targets", _, ..] => Some(4),
-        [VOLUMES, _, "histories", _, "generations" | "checks", _, ..] => Some(6),
-        [UPGRADES, _, ..] => Some(2),
-        [MACHINES, _, field, ..] if DESTRUCTIVE_FIELDS.contains(field) => Some(3),
+        [CONFIG_SECTION, "hooks" | "modules" | "artefacts", _, ..] => Some(3),
+        [CONFIG_SECTION, "backup" | "notify", "targets", _, ..] => Some(4),
+        [VOLUME_HISTORIES_SECTION, _, "histories", _, "generations" | "checks", _, ..] => Some(6),
+        [UPGRADES_SECTION, _, ..] => Some(2),
+        [MACHINES_SECTION, _, field, ..] if DESTRUCTIVE_FIELDS.contains(field) => Some(3),
         _ => None,
     }
 }
@@ -107,7 +108,7 @@ fn changed_secrets<'a>(changes: &[&'a AuthoredChange]) -> Vec<&'a str> {
     let mut names = BTreeSet::new();
     for change in changes {
         if let [section, name, ..] = change.path.as_slice()
-            && section == SECRETS
+            && section == SECRETS_SECTION
         {
             names.insert(name.as_str());
         }
@@ -117,7 +118,7 @@ fn changed_secrets<'a>(changes: &[&'a AuthoredChange]) -> Vec<&'a str> {
 
 impl Review<'_> {
     /// Returns the writes of the stolen members since the theft that have not been reviewed.
-    pub fn changes(&self) -> impl Iterator<Item = &AuthoredChange> {
+    pub fn unreviewed_writes(&self) -> impl Iterator<Item = &AuthoredChange> {
         self.authorship.changes.iter().filter(|change| {
             self.stolen.contains(&change.author)
                 && change.time >= self.since
@@ -129,7 +130,7 @@ impl Review<'_> {
     /// because they are revoked or replaced in any case.
     pub fn findings(&self) -> Vec<Finding> {
         let mut by_record: BTreeMap<Vec<&str>, Vec<&AuthoredChange>> = BTreeMap::new();
-        for change in self.changes() {
+        for change in self.unreviewed_writes() {
             if let Some(record) = self.record_of(change) {
                 by_record.entry(record).or_default().push(change);
             }
@@ -141,26 +142,30 @@ impl Review<'_> {
     fn record_of<'a>(&'a self, change: &'a AuthoredChange) -> Option<Vec<&'a str>> {
         let mut path: Vec<&str> = change.path.iter().map(String::as_str).collect();
         let depth = match path[..] {
-            [TICKETS | SSH_KEYS | RECOVERY, ..] => return None,
-            [MEMBERS, id, ..] if id.parse().is_ok_and(|node| self.stolen.contains(&node)) => {
+            [TICKETS_SECTION | SSH_KEYS_SECTION | RECOVERY_KEYS_SECTION, ..] => return None,
+            [MEMBERS_SECTION, id, ..]
+                if id.parse().is_ok_and(|node| self.stolen.contains(&node)) =>
+            {
                 return None;
             }
-            [SECRETS, name, ..] => {
-                let owner = &self.document[SECRETS][name]["owner"];
+            [SECRETS_SECTION, name, ..] => {
+                let owner = &self.document[SECRETS_SECTION][name]["owner"];
                 let parsed = SecretOwner::deserialize(owner).unwrap_or(SecretOwner::Unknown);
-                if OWN_KEYS.contains(&name)
+                if INTERNAL_SECRETS.contains(&name)
                     || (is_managed(name, &parsed) && self.is_certificate_key(name))
                 {
                     return None;
                 }
                 // The result borrows the app's name from the document, so it cannot come from `parsed`.
                 if let Some(app) = owner["app"].as_str() {
-                    return Some(vec![APPS, app]);
+                    return Some(vec![APPS_SECTION, app]);
                 }
                 2
             }
-            [VOLUMES, app, ..] if !self.is_harmful_history(&path) => return Some(vec![APPS, app]),
-            [CONFIG, ..] => 3,
+            [VOLUME_HISTORIES_SECTION, app, ..] if !self.is_harmful_history(&path) => {
+                return Some(vec![APPS_SECTION, app]);
+            }
+            [CONFIG_SECTION, ..] => 3,
             _ => 2,
         };
         path.truncate(removable_depth(&path).unwrap_or(depth));
@@ -168,15 +173,20 @@ impl Review<'_> {
     }
 
     fn is_certificate_key(&self, secret: &str) -> bool {
-        let mut certificates = self.document[CERTIFICATES].as_object().into_iter().flatten();
-        certificates.any(|(host, _)| secret_name(host) == secret)
+        let mut certificates =
+            self.document[CERTIFICATES_SECTION].as_object().into_iter().flatten();
+        certificates.any(|(host, _)| private_key_secret_name(host) == secret)
     }
 
     /// Returns whether `path` lies in a generation that blocks its volume, or in a check, which could hide a
     /// fork.
     fn is_harmful_history(&self, path: &[&str]) -> bool {
-        let [VOLUMES, app, "histories", key, section, id, ..] = *path else { return false };
-        let Some(entry) = self.document[VOLUMES][app]["histories"][key][section].get(id) else {
+        let [VOLUME_HISTORIES_SECTION, app, "histories", key, section, id, ..] = *path else {
+            return false;
+        };
+        let Some(entry) =
+            self.document[VOLUME_HISTORIES_SECTION][app]["histories"][key][section].get(id)
+        else {
             return false;
         };
         match section {
@@ -192,7 +202,7 @@ impl Review<'_> {
     /// Builds the finding for the `changes` to one record. Returns `None` if there are no changes.
     fn finding(&self, record: &[&str], changes: &[&AuthoredChange]) -> Option<Finding> {
         let path = record.iter().fold(FieldPath::root(), |path, key| path.join(*key));
-        let exists = path.find(self.document).is_some();
+        let exists = path.value_in(self.document).is_some();
         let remedy = if exists { self.remedy(record, changes) } else { Remedy::Check };
 
         let subject = self.subject(record, &path);
@@ -207,18 +217,19 @@ impl Review<'_> {
 
         // The thief could have assigned any secret to this app.
         let secrets = changed_secrets(changes);
-        if record.starts_with(&[APPS]) && !secrets.is_empty() {
+        if record.starts_with(&[APPS_SECTION]) && !secrets.is_empty() {
             summary = format!("{summary}, and these secrets: {}", secrets.join(", "));
         }
 
         let is_way_in = match remedy {
             // A member without a machine record has joined with a ticket.
             Remedy::Evict(node) => {
-                let mut machines = self.document[MACHINES].as_object().into_iter().flatten();
+                let mut machines =
+                    self.document[MACHINES_SECTION].as_object().into_iter().flatten();
                 !machines.any(|(_, machine)| machine["node"] == node.to_string())
             }
             // For a setting, the caller knows whether this host trusts it.
-            Remedy::Remove => !record.starts_with(&[CONFIG]),
+            Remedy::Remove => !record.starts_with(&[CONFIG_SECTION]),
             Remedy::Check => false,
         };
 
@@ -244,11 +255,12 @@ impl Review<'_> {
             return Remedy::Remove;
         }
 
-        let [MEMBERS, id] = record else { return Remedy::Check };
+        let [MEMBERS_SECTION, id] = record else { return Remedy::Check };
         let Ok(node) = id.parse() else { return Remedy::Check };
-        let is_member = self.document[MEMBERS][id]["evicted"] != true;
+        let is_member = self.document[MEMBERS_SECTION][id]["evicted"] != true;
         // A former member may have admitted others before it left.
-        let was_admitted = changes.iter().any(|change| change.path == [MEMBERS, id, "added_at"]);
+        let was_admitted =
+            changes.iter().any(|change| change.path == [MEMBERS_SECTION, id, "added_at"]);
         let has_written = self.authorship.changes.iter().any(|change| change.author == node);
         if is_member || (was_admitted && has_written) { Remedy::Evict(node) } else { Remedy::Check }
     }
@@ -259,12 +271,14 @@ impl Review<'_> {
             self.document[section][id]["name"].as_str().unwrap_or(id).to_owned()
         };
         match *record {
-            [APPS, app] => format!("the app {app}"),
-            [SECRETS, secret] => format!("the secret {secret}"),
-            [MEMBERS, id] => format!("the member {} ({id:.8})", name(MEMBERS, id)),
-            [MACHINES, id] => format!("the machine {}", name(MACHINES, id)),
-            [MACHINES, id, field] => format!("`{field}` of the machine {}", name(MACHINES, id)),
-            [VOLUMES, app, "histories", key, "checks", _] => format!(
+            [APPS_SECTION, app] => format!("the app {app}"),
+            [SECRETS_SECTION, secret] => format!("the secret {secret}"),
+            [MEMBERS_SECTION, id] => format!("the member {} ({id:.8})", name(MEMBERS_SECTION, id)),
+            [MACHINES_SECTION, id] => format!("the machine {}", name(MACHINES_SECTION, id)),
+            [MACHINES_SECTION, id, field] => {
+                format!("`{field}` of the machine {}", name(MACHINES_SECTION, id))
+            }
+            [VOLUME_HISTORIES_SECTION, app, "histories", key, "checks", _] => format!(
                 "a stolen member's claim that an old copy of {key} of {app} has no unsaved writes (a forgotten fork may return)"
             ),
             _ => path.to_string(),
@@ -287,12 +301,12 @@ mod tests {
             json!({"epoch": epoch, "owner": owner, "origin": {"kind": "unrelated"}})
         };
         let document = json!({
-            APPS: entry,
-            SECRETS: {"password": {"owner": {"app": "a"}}, "tls-key": {"owner": "members"}},
-            VOLUMES: {"a": {"histories": {"db": {"checks": entry, "generations": {
+            APPS_SECTION: entry,
+            SECRETS_SECTION: {"password": {"owner": {"app": "a"}}, "tls-key": {"owner": "members"}},
+            VOLUME_HISTORIES_SECTION: {"a": {"histories": {"db": {"checks": entry, "generations": {
                 "real": generation(1), "forged": generation(u64::MAX), "malformed": {"epoch": 1},
             }}}}},
-            CONFIG: {
+            CONFIG_SECTION: {
                 "hooks": entry, "modules": entry, "artefacts": entry, "user": entry,
                 "backup": {"targets": entry, "every_ms": 0},
             },

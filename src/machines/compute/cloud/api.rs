@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 use crate::compute::Catalog;
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::tags::{TagFilter, Tags};
+use crate::compute::cloud::tags::{IdentityTags, TagFilter};
 
 /// The operations of one cloud provider's API. Implementations do not wait for machines to start or disappear.
 #[async_trait]
@@ -49,7 +49,7 @@ pub(super) struct CreateRequest<'a> {
     pub(super) spec: &'a MachineSpec,
     /// The unique name that the machine gets at the provider.
     pub(super) name: String,
-    pub(super) tags: Tags,
+    pub(super) tags: IdentityTags,
     /// The cloud-init configuration, which contains the machine's private host key.
     pub(super) user_data: Zeroizing<String>,
 }
@@ -71,7 +71,7 @@ pub(super) enum ServerState {
 pub(super) struct Server {
     /// The id that the provider has assigned to the server.
     pub(super) id: String,
-    pub(super) tags: Tags,
+    pub(super) tags: IdentityTags,
     pub(super) state: ServerState,
     /// The creation time in the provider's own format, which must sort chronologically as a string.
     pub(super) created: String,
@@ -81,13 +81,13 @@ pub(super) struct Server {
 
 impl Server {
     /// Orders servers from oldest to newest. Servers with the same creation time are ordered by id.
-    pub(super) fn by_age(&self, other: &Self) -> Ordering {
+    pub(super) fn cmp_oldest_first(&self, other: &Self) -> Ordering {
         (&self.created, self.id.len(), &self.id).cmp(&(&other.created, other.id.len(), &other.id))
     }
 }
 
 /// Converts a JSON string or number to a string, because providers use both for ids. Other values become empty.
-pub(super) fn text(value: &Value) -> String {
+pub(super) fn json_to_string(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Number(number) => number.to_string(),
@@ -96,17 +96,17 @@ pub(super) fn text(value: &Value) -> String {
 }
 
 /// Converts a configured id to a JSON number if it is numeric, and otherwise to a JSON string.
-pub(super) fn number(text: &str) -> Value {
+pub(super) fn id_to_json(text: &str) -> Value {
     text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from)
 }
 
 /// Iterates over the items of a JSON list. Any other value counts as an empty list.
-pub(super) fn items(value: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn json_array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
 /// Parses IP addresses, ignoring any prefix length. Invalid and unspecified addresses (`0.0.0.0`) are skipped.
-pub(super) fn addresses<'t>(texts: impl IntoIterator<Item = &'t str>) -> Vec<IpAddr> {
+pub(super) fn parse_ip_addresses<'t>(texts: impl IntoIterator<Item = &'t str>) -> Vec<IpAddr> {
     let parsed =
         texts.into_iter().filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok());
     parsed.filter(|address| !address.is_unspecified()).collect()
@@ -144,7 +144,7 @@ impl SshKeyCache {
     /// Returns the provider's ids for `keys`, and registers the keys that are not in the cache.
     ///
     /// If a registration fails because the key exists, or its outcome is unknown, the id is looked up instead.
-    pub(super) async fn ids(
+    pub(super) async fn get_or_register_ids(
         &self,
         keys: &[String],
         api: &dyn SshKeyApi,
@@ -159,7 +159,9 @@ impl SshKeyCache {
             let id = match api.register(&registration_name(key), key).await {
                 Ok(id) if !id.is_empty() => id,
                 Ok(_) => return Err(missing_field_error("the registration of an SSH key", "id")),
-                Err(cause) if cause.is_uncertain() || matches!(cause, CloudCause::Taken { .. }) => {
+                Err(cause)
+                    if cause.may_have_succeeded() || matches!(cause, CloudCause::Taken { .. }) =>
+                {
                     let listed = api.registered().await?;
                     let mut listed = listed.into_iter();
                     match listed.find(|(_, other)| without_comment(other) == without_comment(key)) {

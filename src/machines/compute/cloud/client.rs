@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raptor_model::root_cause::innermost;
+use raptor_model::root_cause::innermost_message;
 use raptor_model::text_decoding::{self, is_invisible};
 use raptor_model::time::backoff;
 use raptor_sys::http;
@@ -94,7 +94,7 @@ pub(super) struct Paging {
 }
 
 /// The environment variables in which a provider's API token is conventionally stored.
-pub(super) struct TokenSource {
+pub(super) struct TokenVariables {
     /// The names of the variables, in the order in which they are tried.
     pub(super) variables: &'static [&'static str],
     /// The text that names these variables in error messages.
@@ -105,7 +105,7 @@ pub(super) struct TokenSource {
 pub(super) struct ApiClient {
     /// The base URL of the API, without a trailing slash.
     base: String,
-    source: TokenSource,
+    source: TokenVariables,
     settings: CloudSettings,
     environment: Arc<TokenSources>,
     token: OnceLock<SecretString>,
@@ -117,7 +117,7 @@ impl ApiClient {
     /// Creates a client for the URL `settings.api`, or else `api`. It does not read the token or connect yet.
     pub(super) fn new(
         api: &str,
-        source: TokenSource,
+        source: TokenVariables,
         settings: CloudSettings,
         environment: Arc<TokenSources>,
         policy: RetryPolicy,
@@ -134,7 +134,7 @@ impl ApiClient {
         }
     }
 
-    pub(super) fn base(&self) -> &str {
+    pub(super) fn base_url(&self) -> &str {
         &self.base
     }
 
@@ -142,13 +142,13 @@ impl ApiClient {
         if let Some(known) = self.token.get() {
             return Ok(known);
         }
-        let TokenSource { variables, named } = self.source;
+        let TokenVariables { variables, named } = self.source;
         let read = read_token(variables, named, &self.settings, &self.environment)?;
         Ok(self.token.get_or_init(|| read))
     }
 
     /// Sends `request` with the API token, and parses the response as JSON. An empty body becomes `null`.
-    pub(super) async fn json(&self, request: Request) -> Result<Value, CloudCause> {
+    pub(super) async fn send_json(&self, request: Request) -> Result<Value, CloudCause> {
         let token = self.token()?;
         let response = self
             .send(request.is_repeatable, &request.title(), &|http| {
@@ -177,12 +177,12 @@ impl ApiClient {
         format!("{}{path}", self.base)
     }
 
-    /// Sends `request` like [`Self::json`], but returns `None` if the provider reports that the object does not exist.
-    pub(super) async fn json_if_exists(
+    /// Sends `request` like [`Self::send_json`], but returns `None` if the provider reports that the object does not exist.
+    pub(super) async fn send_json_if_exists(
         &self,
         request: Request,
     ) -> Result<Option<Value>, CloudCause> {
-        match self.json(request).await {
+        match self.send_json(request).await {
             Ok(response) => Ok(Some(response)),
             Err(CloudCause::Absent { .. }) => Ok(None),
             Err(cause) => Err(cause),
@@ -190,7 +190,7 @@ impl ApiClient {
     }
 
     /// Fetches every page of the list that `request` asks for, and returns all items.
-    pub(super) async fn all(
+    pub(super) async fn fetch_all_pages(
         &self,
         request: Request,
         paging: &Paging,
@@ -206,7 +206,7 @@ impl ApiClient {
                 page_request = page_request.query(paging.page, page);
             }
             let title = page_request.title();
-            let mut response = self.json(page_request).await?;
+            let mut response = self.send_json(page_request).await?;
             let next = (paging.next)(&response, number);
             let Some(Value::Array(listed)) = response.get_mut(paging.items).map(Value::take) else {
                 let why = format!("it has no list {:?}", paging.items);
@@ -301,7 +301,8 @@ impl ApiClient {
 fn http_client(base: &str) -> Result<reqwest::Client, CloudCause> {
     let unreachable = |why| CloudCause::Unreachable { host: base.to_owned(), why };
     let is_loopback = Url::parse(base).is_ok_and(|url| http::is_loopback(&url));
-    let builder = http::client(is_loopback).map_err(|error| unreachable(error.to_string()))?;
+    let builder =
+        http::client_builder(is_loopback).map_err(|error| unreachable(error.to_string()))?;
     builder.build().map_err(|error| unreachable(describe_error(&error)))
 }
 
@@ -318,7 +319,7 @@ fn classify_error_response(
     wait: Option<Duration>,
     title: &str,
 ) -> FailedAttempt {
-    let error::CloudError { kind, message } = error::read_error(status, body);
+    let error::CloudError { kind, message } = error::parse_error_body(status, body);
     let request = title.to_owned();
 
     let (reason, cause) = match kind {
@@ -363,7 +364,11 @@ async fn read_bounded(mut response: reqwest::Response) -> Result<Vec<u8>, BodyEr
 
 /// Describes `error` in one line by its innermost cause. The URL is left out, because its query may contain secrets.
 fn describe_error(error: &reqwest::Error) -> String {
-    if error.is_timeout() { "it timed out".to_owned() } else { error::one_line(&innermost(error)) }
+    if error.is_timeout() {
+        "it timed out".to_owned()
+    } else {
+        error::one_line(&innermost_message(error))
+    }
 }
 
 /// Removes the token from an error, because the provider may have echoed it and errors are logged.
@@ -428,27 +433,29 @@ pub(super) fn read_token(
     environment: &TokenSources,
 ) -> Result<SecretString, CloudCause> {
     for name in variables {
-        if let Some(secret) = token_variable(name, environment)? {
+        if let Some(secret) = token_from_environment(name, environment)? {
             return Ok(secret);
         }
     }
-    stored_token(named, settings, environment, 1)
+    token_from_secret_or_file(named, settings, environment, 1)
 }
 
 /// Returns the token in the environment variable `name`, or `None` if the variable is blank or not set.
-pub(super) fn token_variable(
+pub(super) fn token_from_environment(
     name: &str,
     environment: &TokenSources,
 ) -> Result<Option<SecretString>, CloudCause> {
     let given = environment.variable(name).map(Zeroizing::new);
     let Some(text) = given.filter(|text| !text.chars().all(is_invisible)) else { return Ok(None) };
     let reject = |why| CloudCause::TokenVariable { variable: name.to_owned(), why };
-    text_decoding::token(&text, 1).map(|token| Some(SecretString::new(token))).map_err(reject)
+    text_decoding::parse_access_token(&text, 1)
+        .map(|token| Some(SecretString::new(token)))
+        .map_err(reject)
 }
 
 /// Reads the token from the cluster secret that `settings` name, or else from the file. The token may consist of
 /// up to `words` words.
-pub(super) fn stored_token(
+pub(super) fn token_from_secret_or_file(
     named: &'static str,
     settings: &CloudSettings,
     environment: &TokenSources,
@@ -458,7 +465,8 @@ pub(super) fn stored_token(
         (Some(name), _) => {
             let reject = |why| CloudCause::TokenSecret { name: name.clone(), why };
             let text = (environment.secrets)(name).map_err(|error| reject(error.into()))?;
-            let token = text_decoding::token(&text, words).map_err(|error| reject(error.into()))?;
+            let token = text_decoding::parse_access_token(&text, words)
+                .map_err(|error| reject(error.into()))?;
             Ok(SecretString::new(token))
         }
         (None, Some(file)) => read_token_file(file, words),
@@ -470,7 +478,8 @@ pub(super) fn stored_token(
 fn read_token_file(path: &Path, words: usize) -> Result<SecretString, CloudCause> {
     let reject = |why| CloudCause::TokenFile { path: path.to_owned(), why };
     let text = private_file::read(path, TOKEN_LENGTH_MAX).map_err(|error| reject(error.into()))?;
-    let token = text_decoding::token(&text, words).map_err(|error| reject(error.into()))?;
+    let token =
+        text_decoding::parse_access_token(&text, words).map_err(|error| reject(error.into()))?;
     Ok(SecretString::new(token))
 }
 

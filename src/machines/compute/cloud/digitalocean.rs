@@ -9,19 +9,19 @@ use serde_json::{Value, json};
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items,
-    missing_field_error, number, text,
+    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, id_to_json,
+    json_array_items, json_to_string, missing_field_error, parse_ip_addresses,
 };
 use crate::compute::cloud::client::{
-    ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
+    ApiClient, Paging, Request, RetryPolicy, TokenSources, TokenVariables,
 };
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
 use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.digitalocean.com";
 
-const TOKEN: TokenSource = TokenSource {
+const TOKEN: TokenVariables = TokenVariables {
     variables: &["DIGITALOCEAN_TOKEN", "DIGITALOCEAN_ACCESS_TOKEN"],
     named: "DIGITALOCEAN_TOKEN",
 };
@@ -45,15 +45,15 @@ impl DigitalOcean {
     }
 
     async fn list(&self, path: &str, items: &'static str) -> Result<Vec<Value>, CloudCause> {
-        self.client.all(Request::get(path), &paging(items)).await
+        self.client.fetch_all_pages(Request::get(path), &paging(items)).await
     }
 
     /// Returns DigitalOcean's ids for the SSH `keys`. A droplet without registered keys would get a password that
     /// must be changed at the first login.
     async fn key_ids(&self, keys: &[String]) -> Result<Vec<Value>, CloudCause> {
-        let ids = self.keys.ids(keys, self).await?;
+        let ids = self.keys.get_or_register_ids(keys, self).await?;
         // Numbers are ids, and strings are fingerprints.
-        Ok(ids.iter().map(|id| number(id)).collect())
+        Ok(ids.iter().map(|id| id_to_json(id)).collect())
     }
 }
 
@@ -61,13 +61,16 @@ impl DigitalOcean {
 impl SshKeyApi for DigitalOcean {
     async fn register(&self, name: &str, key: &str) -> Result<String, CloudCause> {
         let body = json!({"name": name, "public_key": key});
-        let response = self.client.json(Request::post("/v2/account/keys", body)).await?;
-        Ok(text(&response["ssh_key"]["id"]))
+        let response = self.client.send_json(Request::post("/v2/account/keys", body)).await?;
+        Ok(json_to_string(&response["ssh_key"]["id"]))
     }
 
     async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
         let keys = self.list("/v2/account/keys", "ssh_keys").await?;
-        Ok(keys.iter().map(|key| (text(&key["id"]), text(&key["public_key"]))).collect())
+        Ok(keys
+            .iter()
+            .map(|key| (json_to_string(&key["id"]), json_to_string(&key["public_key"])))
+            .collect())
     }
 }
 
@@ -88,34 +91,35 @@ fn is_valid_tag(tag: &str) -> bool {
 }
 
 /// Converts DigitalOcean's description of a droplet. Returns `None` if raptor did not create the droplet.
-pub(super) fn server(droplet: &Value) -> Option<Server> {
-    let tags = items(&droplet["tags"]).filter_map(Value::as_str);
+pub(super) fn parse_server(droplet: &Value) -> Option<Server> {
+    let tags = json_array_items(&droplet["tags"]).filter_map(Value::as_str);
     let networks = &droplet["networks"];
     let public = |version: &str| {
-        let all = items(&networks[version]).filter(|network| network["type"] == "public");
+        let all =
+            json_array_items(&networks[version]).filter(|network| network["type"] == "public");
         all.filter_map(|network| network["ip_address"].as_str()).collect::<Vec<_>>()
     };
     Some(Server {
-        id: text(&droplet["id"]),
-        tags: Tags::from_tags(tags)?,
+        id: json_to_string(&droplet["id"]),
+        tags: IdentityTags::from_list(tags)?,
         state: match droplet["status"].as_str()? {
             "active" => ServerState::Running,
             "off" => ServerState::Stopped,
             "archive" => ServerState::Gone,
             _ => ServerState::Starting,
         },
-        created: text(&droplet["created_at"]),
-        addresses: addresses(public("v4").into_iter().chain(public("v6"))),
+        created: json_to_string(&droplet["created_at"]),
+        addresses: parse_ip_addresses(public("v4").into_iter().chain(public("v6"))),
     })
 }
 
 #[async_trait]
 impl CloudApi for DigitalOcean {
     async fn account(&self) -> Result<String, CloudCause> {
-        let response = self.client.json(Request::get("/v2/account")).await?;
+        let response = self.client.send_json(Request::get("/v2/account")).await?;
         let account = &response["account"];
-        let who = text(&account["email"]);
-        let limit = text(&account["droplet_limit"]);
+        let who = json_to_string(&account["email"]);
+        let limit = json_to_string(&account["droplet_limit"]);
         Ok(format!("DigitalOcean account {who}, at most {limit} droplets"))
     }
 
@@ -128,7 +132,7 @@ impl CloudApi for DigitalOcean {
                     "name": creation.name,
                     "region": self.settings.region,
                     "size": self.settings.size,
-                    "image": number(image),
+                    "image": id_to_json(image),
                     "ssh_keys": self.key_ids(&creation.spec.authorized_keys).await?,
                     "tags": tags,
                     "user_data": creation.user_data.as_str(),
@@ -139,8 +143,8 @@ impl CloudApi for DigitalOcean {
         if let Some(network) = &self.settings.network {
             body["vpc_uuid"] = json!(network);
         }
-        let response = self.client.json(Request::post("/v2/droplets", body)).await?;
-        match text(&response["droplet"]["id"]) {
+        let response = self.client.send_json(Request::post("/v2/droplets", body)).await?;
+        match json_to_string(&response["droplet"]["id"]) {
             id if id.is_empty() => Err(missing_field_error("POST /v2/droplets", "droplet")),
             id => Ok(id),
         }
@@ -148,19 +152,19 @@ impl CloudApi for DigitalOcean {
 
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
         let response =
-            self.client.json_if_exists(Request::get(format!("/v2/droplets/{id}"))).await?;
-        Ok(response.and_then(|response| server(&response["droplet"])))
+            self.client.send_json_if_exists(Request::get(format!("/v2/droplets/{id}"))).await?;
+        Ok(response.and_then(|response| parse_server(&response["droplet"])))
     }
 
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
         let request = Request::get("/v2/droplets").query("tag_name", filter.tag());
-        let listed = self.client.all(request, &paging("droplets")).await?;
-        Ok(listed.iter().filter_map(server).collect())
+        let listed = self.client.fetch_all_pages(request, &paging("droplets")).await?;
+        Ok(listed.iter().filter_map(parse_server).collect())
     }
 
     async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
         let request = Request::delete(format!("/v2/droplets/{id}"));
-        Ok(self.client.json_if_exists(request).await?.is_some())
+        Ok(self.client.send_json_if_exists(request).await?.is_some())
     }
 
     /// Deletes the tags that only this droplet can have, because DigitalOcean keeps tags after their droplet is gone.
@@ -171,7 +175,7 @@ impl CloudApi for DigitalOcean {
                 .any(|prefix| tag.starts_with(prefix))
         };
         for tag in server.tags.to_list().into_iter().filter(own) {
-            self.client.json_if_exists(Request::delete(format!("/v2/tags/{tag}"))).await?;
+            self.client.send_json_if_exists(Request::delete(format!("/v2/tags/{tag}"))).await?;
         }
         Ok(())
     }
@@ -180,7 +184,7 @@ impl CloudApi for DigitalOcean {
         let regions = self.list("/v2/regions", "regions").await?;
         let sizes = self.list("/v2/sizes", "sizes").await?;
         let request = Request::get("/v2/images").query("type", "distribution");
-        let images = self.client.all(request, &paging("images")).await?;
+        let images = self.client.fetch_all_pages(request, &paging("images")).await?;
         let is_available = |entry: &&Value| entry["available"] == true;
         Ok(Catalog {
             regions: regions
@@ -188,21 +192,24 @@ impl CloudApi for DigitalOcean {
                 .filter(is_available)
                 .map(|entry| catalog_entry(entry, "name"))
                 .collect(),
-            sizes: sizes.iter().filter(is_available).map(size).collect(),
+            sizes: sizes.iter().filter(is_available).map(parse_size).collect(),
             images: images.iter().map(|entry| catalog_entry(entry, "description")).collect(),
         })
     }
 }
 
 fn catalog_entry(value: &Value, description: &str) -> CatalogEntry {
-    CatalogEntry { name: text(&value["slug"]), description: text(&value[description]) }
+    CatalogEntry {
+        name: json_to_string(&value["slug"]),
+        description: json_to_string(&value[description]),
+    }
 }
 
-pub(super) fn size(value: &Value) -> MachineSize {
+pub(super) fn parse_size(value: &Value) -> MachineSize {
     let number = |key: &str| value[key].as_u64().unwrap_or_default();
     let monthly = value["price_monthly"].as_f64();
     MachineSize {
-        name: text(&value["slug"]),
+        name: json_to_string(&value["slug"]),
         processors: number("vcpus"),
         memory_mb: number("memory"),
         disk_gb: number("disk"),

@@ -17,11 +17,11 @@ use roxmltree::{Document, Node};
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, addresses, missing_field_error,
+    CloudApi, CreateRequest, Server, ServerState, missing_field_error, parse_ip_addresses,
 };
-use crate::compute::cloud::client::{self, ApiClient, RetryPolicy, TokenSource, TokenSources};
+use crate::compute::cloud::client::{self, ApiClient, RetryPolicy, TokenSources, TokenVariables};
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
 use crate::compute::{Catalog, CatalogEntry, MachineSize};
 
 const VERSION: &str = "2016-11-15";
@@ -54,7 +54,7 @@ impl Ec2 {
         policy: RetryPolicy,
     ) -> Self {
         let api = format!("https://ec2.{}.amazonaws.com", settings.region);
-        let source = TokenSource { variables: &[], named: CREDENTIAL_VARIABLES };
+        let source = TokenVariables { variables: &[], named: CREDENTIAL_VARIABLES };
         let client =
             ApiClient::new(&api, source, settings.clone(), Arc::clone(&environment), policy);
         Self { client, settings, environment, tokens: Mutex::default() }
@@ -63,7 +63,7 @@ impl Ec2 {
     /// Reads the AWS credentials from the environment, or else from a secret or file. The secret or file contains the
     /// access key id, the secret key and an optional session token, separated by whitespace.
     fn credentials(&self) -> Result<Credentials, CloudCause> {
-        let set = |name: &str| client::token_variable(name, &self.environment);
+        let set = |name: &str| client::token_from_environment(name, &self.environment);
         if let (Some(id), Some(secret)) = (set("AWS_ACCESS_KEY_ID")?, set("AWS_SECRET_ACCESS_KEY")?)
         {
             let session_token = set("AWS_SESSION_TOKEN")?;
@@ -73,8 +73,12 @@ impl Ec2 {
                 session_token,
             });
         }
-        let text =
-            client::stored_token(CREDENTIAL_VARIABLES, &self.settings, &self.environment, 3)?;
+        let text = client::token_from_secret_or_file(
+            CREDENTIAL_VARIABLES,
+            &self.settings,
+            &self.environment,
+            3,
+        )?;
         let mut words = text.reveal().split_ascii_whitespace();
         let (Some(id), Some(secret)) = (words.next(), words.next()) else {
             return Err(CloudCause::NoPair);
@@ -98,15 +102,15 @@ impl Ec2 {
         parameters.insert(0, ("Action".to_owned(), action.to_owned()));
         parameters.push(("Version".to_owned(), VERSION.to_owned()));
         let body = encode_form(&parameters);
-        let url = format!("{}/", self.client.base());
+        let url = format!("{}/", self.client.base_url());
         let host = reqwest::Url::parse(&url).map(|url| http::host_of(&url)).unwrap_or_default();
         let build = |http: &reqwest::Client| {
-            let date = raptor_sys::sigv4::date(http::unix_seconds());
+            let date = raptor_sys::sigv4::format_amz_date(http::unix_seconds());
             let mut headers = vec![("content-type", FORM), ("host", &host), ("x-amz-date", &date)];
             if let Some(token) = &credentials.session_token {
                 headers.push(("x-amz-security-token", token.reveal()));
             }
-            let authorization = raptor_sys::sigv4::authorization(
+            let authorization = raptor_sys::sigv4::authorization_header(
                 &credentials,
                 &SignableRequest {
                     method: "POST",
@@ -208,7 +212,7 @@ impl Ec2 {
         if let Some(group) = &self.settings.firewall {
             parameters.extend(pairs(&[("SecurityGroupId.1", group)]));
         }
-        let mut tags = request.tags.pairs();
+        let mut tags = request.tags.to_pairs();
         tags.insert("Name".to_owned(), request.name.clone());
         tags.extend(tags::label_pairs(&request.spec.labels, |_, _| true));
         tags.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
@@ -415,7 +419,7 @@ fn instance(item: Node<'_, '_>) -> Option<Server> {
     let found = [text(item, "ipAddress"), text(item, "ipv6Address")];
     Some(Server {
         id: text(item, "instanceId").to_owned(),
-        tags: Tags::from_pairs(&tags)?,
+        tags: IdentityTags::from_pairs(&tags)?,
         state: match state? {
             "running" => ServerState::Running,
             "stopping" | "stopped" => ServerState::Stopped,
@@ -423,7 +427,7 @@ fn instance(item: Node<'_, '_>) -> Option<Server> {
             _ => ServerState::Starting,
         },
         created: text(item, "launchTime").to_owned(),
-        addresses: addresses(found),
+        addresses: parse_ip_addresses(found),
     })
 }
 

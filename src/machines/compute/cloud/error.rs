@@ -134,7 +134,7 @@ pub enum CloudCause {
 
 impl CloudCause {
     /// Returns whether the request may have succeeded despite this error.
-    pub(super) fn is_uncertain(&self) -> bool {
+    pub(super) fn may_have_succeeded(&self) -> bool {
         matches!(self, Self::Unanswered { .. } | Self::Broken { .. } | Self::InvalidResponse { .. })
     }
 
@@ -224,7 +224,7 @@ pub(super) struct CloudError {
 }
 
 /// Classifies an error response by its HTTP status and by known phrases in its body.
-pub(super) fn read_error(status: u16, body: &[u8]) -> CloudError {
+pub(super) fn parse_error_body(status: u16, body: &[u8]) -> CloudError {
     let (code, message) = code_and_message(body);
     let message = match (code.is_empty(), message.is_empty()) {
         (true, true) => "no reason given".to_owned(),
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     fn kind(status: u16, body: &str) -> ErrorKind {
-        read_error(status, body.as_bytes()).kind
+        parse_error_body(status, body.as_bytes()).kind
     }
 
     const RESPONSES: [(u16, &str, ErrorKind, &str); 14] = [
@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn error_answers_of_every_provider_are_understood() {
         for (status, body, expected, message) in RESPONSES {
-            let refusal = read_error(status, body.as_bytes());
+            let refusal = parse_error_body(status, body.as_bytes());
             assert_eq!((refusal.kind, refusal.message.as_str()), (expected, message), "{body}");
         }
     }
@@ -417,13 +417,13 @@ mod tests {
     #[test]
     fn provider_errors_are_shown_as_one_short_line() {
         let body = format!("{{\"message\":\"a\\u001b[31m\\nb {}\"}}", "x".repeat(900));
-        let message = read_error(400, body.as_bytes()).message;
+        let message = parse_error_body(400, body.as_bytes()).message;
         assert!(
             message.starts_with("a [31m b x") && message.chars().count() == MESSAGE_LENGTH_MAX + 1,
             "{message}"
         );
         bolero::check!().with_iterations(2000).for_each(|body: &[u8]| {
-            let message = read_error(400, body).message;
+            let message = parse_error_body(400, body).message;
             assert!(!message.chars().any(char::is_control));
         });
     }

@@ -10,19 +10,20 @@ use serde_json::{Value, json};
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items,
-    missing_field_error, number, round_to_u64, text,
+    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, id_to_json,
+    json_array_items, json_to_string, missing_field_error, parse_ip_addresses, round_to_u64,
 };
 use crate::compute::cloud::client::{
-    ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
+    ApiClient, Paging, Request, RetryPolicy, TokenSources, TokenVariables,
 };
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
 use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.hetzner.cloud/v1";
 
-const TOKEN: TokenSource = TokenSource { variables: &["HCLOUD_TOKEN"], named: "HCLOUD_TOKEN" };
+const TOKEN: TokenVariables =
+    TokenVariables { variables: &["HCLOUD_TOKEN"], named: "HCLOUD_TOKEN" };
 
 const LABEL_LENGTH_MAX: usize = 63;
 
@@ -43,7 +44,7 @@ impl Hetzner {
     }
 
     async fn list(&self, request: Request, items: &'static str) -> Result<Vec<Value>, CloudCause> {
-        self.client.all(request, &paging(items)).await
+        self.client.fetch_all_pages(request, &paging(items)).await
     }
 }
 
@@ -51,14 +52,17 @@ impl Hetzner {
 impl SshKeyApi for Hetzner {
     async fn register(&self, name: &str, key: &str) -> Result<String, CloudCause> {
         let body = json!({"name": name, "public_key": key});
-        let response = self.client.json(Request::post("/ssh_keys", body)).await?;
-        Ok(text(&response["ssh_key"]["name"]))
+        let response = self.client.send_json(Request::post("/ssh_keys", body)).await?;
+        Ok(json_to_string(&response["ssh_key"]["name"]))
     }
 
     /// Returns the registered keys with their names as ids, because Hetzner accepts either when it creates a server.
     async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
         let keys = self.list(Request::get("/ssh_keys"), "ssh_keys").await?;
-        Ok(keys.iter().map(|key| (text(&key["name"]), text(&key["public_key"]))).collect())
+        Ok(keys
+            .iter()
+            .map(|key| (json_to_string(&key["name"]), json_to_string(&key["public_key"])))
+            .collect())
     }
 }
 
@@ -87,7 +91,7 @@ fn is_valid_label(key: &str, value: &str) -> bool {
 }
 
 /// Converts Hetzner's description of a server. Returns `None` if raptor did not create the server.
-pub(super) fn server(server: &Value) -> Option<Server> {
+pub(super) fn parse_server(server: &Value) -> Option<Server> {
     let labels: BTreeMap<String, String> = server["labels"]
         .as_object()?
         .iter()
@@ -98,16 +102,16 @@ pub(super) fn server(server: &Value) -> Option<Server> {
     let ipv6 = net["ipv6"]["ip"].as_str().map(|network| network.replacen("::/64", "::1", 1));
     let ipv4 = net["ipv4"]["ip"].as_str();
     Some(Server {
-        id: text(&server["id"]),
-        tags: Tags::from_pairs(&labels)?,
+        id: json_to_string(&server["id"]),
+        tags: IdentityTags::from_pairs(&labels)?,
         state: match server["status"].as_str()? {
             "running" => ServerState::Running,
             "off" | "stopping" => ServerState::Stopped,
             "deleting" => ServerState::Gone,
             _ => ServerState::Starting,
         },
-        created: text(&server["created"]),
-        addresses: addresses(ipv4.into_iter().chain(ipv6.as_deref())),
+        created: json_to_string(&server["created"]),
+        addresses: parse_ip_addresses(ipv4.into_iter().chain(ipv6.as_deref())),
     })
 }
 
@@ -119,7 +123,7 @@ impl CloudApi for Hetzner {
     }
 
     async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
-        let mut labels = creation.tags.pairs();
+        let mut labels = creation.tags.to_pairs();
         labels.extend(tags::label_pairs(&creation.spec.labels, is_valid_label));
         labels.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
         let mut body = json!({
@@ -127,40 +131,41 @@ impl CloudApi for Hetzner {
             "location": self.settings.region,
             "server_type": self.settings.size,
             "image": self.settings.image,
-            "ssh_keys": self.keys.ids(&creation.spec.authorized_keys, self).await?,
+            "ssh_keys": self.keys.get_or_register_ids(&creation.spec.authorized_keys, self).await?,
             "labels": labels,
             "user_data": creation.user_data.as_str(),
             "public_net": {"enable_ipv4": true, "enable_ipv6": self.settings.ipv6},
             "start_after_create": true,
         });
         if let Some(network) = &self.settings.network {
-            body["networks"] = json!([number(network)]);
+            body["networks"] = json!([id_to_json(network)]);
         }
         if let Some(firewall) = &self.settings.firewall {
-            body["firewalls"] = json!([{"firewall": number(firewall)}]);
+            body["firewalls"] = json!([{"firewall": id_to_json(firewall)}]);
         }
-        let response = self.client.json(Request::post("/servers", body)).await?;
-        match text(&response["server"]["id"]) {
+        let response = self.client.send_json(Request::post("/servers", body)).await?;
+        match json_to_string(&response["server"]["id"]) {
             id if id.is_empty() => Err(missing_field_error("POST /servers", "server")),
             id => Ok(id),
         }
     }
 
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
-        let response = self.client.json_if_exists(Request::get(format!("/servers/{id}"))).await?;
-        Ok(response.and_then(|response| server(&response["server"])))
+        let response =
+            self.client.send_json_if_exists(Request::get(format!("/servers/{id}"))).await?;
+        Ok(response.and_then(|response| parse_server(&response["server"])))
     }
 
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
         let selector = format!("{}={}", filter.key(), filter.value());
         let request = Request::get("/servers").query("label_selector", selector);
         let listed = self.list(request, "servers").await?;
-        Ok(listed.iter().filter_map(server).collect())
+        Ok(listed.iter().filter_map(parse_server).collect())
     }
 
     async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
         let request = Request::delete(format!("/servers/{id}"));
-        Ok(self.client.json_if_exists(request).await?.is_some())
+        Ok(self.client.send_json_if_exists(request).await?.is_some())
     }
 
     async fn catalog(&self) -> Result<Catalog, CloudCause> {
@@ -171,25 +176,28 @@ impl CloudApi for Hetzner {
         let region = self.settings.region.as_str();
         Ok(Catalog {
             regions: regions.iter().map(catalog_entry).collect(),
-            sizes: sizes.iter().map(|value| size(value, region)).collect(),
+            sizes: sizes.iter().map(|value| parse_size(value, region)).collect(),
             images: images.iter().map(catalog_entry).collect(),
         })
     }
 }
 
 fn catalog_entry(value: &Value) -> CatalogEntry {
-    CatalogEntry { name: text(&value["name"]), description: text(&value["description"]) }
+    CatalogEntry {
+        name: json_to_string(&value["name"]),
+        description: json_to_string(&value["description"]),
+    }
 }
 
 /// Converts Hetzner's description of a server type. The price is the net price in `region`, in euros, which is the
 /// currency of Hetzner's bills.
-pub(super) fn size(value: &Value, region: &str) -> MachineSize {
-    let here = items(&value["prices"]).find(|price| price["location"] == region);
+pub(super) fn parse_size(value: &Value, region: &str) -> MachineSize {
+    let here = json_array_items(&value["prices"]).find(|price| price["location"] == region);
     let monthly = here.and_then(|price| price["price_monthly"]["net"].as_str()?.parse().ok());
     // Memory is in GB, with fractions.
     let memory = value["memory"].as_f64().unwrap_or_default() * 1024.0;
     MachineSize {
-        name: text(&value["name"]),
+        name: json_to_string(&value["name"]),
         processors: value["cores"].as_u64().unwrap_or_default(),
         memory_mb: round_to_u64(memory),
         disk_gb: value["disk"].as_u64().unwrap_or_default(),

@@ -11,19 +11,20 @@ use zeroize::Zeroizing;
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, addresses, items, missing_field_error, number,
-    text,
+    CloudApi, CreateRequest, Server, ServerState, id_to_json, json_array_items, json_to_string,
+    missing_field_error, parse_ip_addresses,
 };
 use crate::compute::cloud::client::{
-    ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
+    ApiClient, Paging, Request, RetryPolicy, TokenSources, TokenVariables,
 };
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
 use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.linode.com/v4";
 
-const TOKEN: TokenSource = TokenSource { variables: &["LINODE_TOKEN"], named: "LINODE_TOKEN" };
+const TOKEN: TokenVariables =
+    TokenVariables { variables: &["LINODE_TOKEN"], named: "LINODE_TOKEN" };
 
 pub(super) struct Linode {
     client: ApiClient,
@@ -69,22 +70,22 @@ fn password() -> Result<Zeroizing<String>, CloudCause> {
 }
 
 /// Converts Linode's description of an instance. Returns `None` if raptor did not create the instance.
-pub(super) fn server(instance: &Value) -> Option<Server> {
-    let tags = items(&instance["tags"]).filter_map(Value::as_str);
-    let ipv4 = items(&instance["ipv4"]).filter_map(Value::as_str);
+pub(super) fn parse_server(instance: &Value) -> Option<Server> {
+    let tags = json_array_items(&instance["tags"]).filter_map(Value::as_str);
+    let ipv4 = json_array_items(&instance["ipv4"]).filter_map(Value::as_str);
     // The list also contains private addresses.
     let public = ipv4.filter(|address| !address.starts_with("192.168."));
     Some(Server {
-        id: text(&instance["id"]),
-        tags: Tags::from_tags(tags)?,
+        id: json_to_string(&instance["id"]),
+        tags: IdentityTags::from_list(tags)?,
         state: match instance["status"].as_str()? {
             "running" => ServerState::Running,
             "offline" | "stopped" | "billing_suspension" | "shutting_down" => ServerState::Stopped,
             "deleting" => ServerState::Gone,
             _ => ServerState::Starting,
         },
-        created: text(&instance["created"]),
-        addresses: addresses(public.chain(instance["ipv6"].as_str())),
+        created: json_to_string(&instance["created"]),
+        addresses: parse_ip_addresses(public.chain(instance["ipv6"].as_str())),
     })
 }
 
@@ -92,8 +93,8 @@ pub(super) fn server(instance: &Value) -> Option<Server> {
 impl CloudApi for Linode {
     async fn account(&self) -> Result<String, CloudCause> {
         let request = Request::get("/linode/instances").query("page_size", "25");
-        let response = self.client.json(request).await?;
-        Ok(format!("Linode account with {} instances", text(&response["results"])))
+        let response = self.client.send_json(request).await?;
+        Ok(format!("Linode account with {} instances", json_to_string(&response["results"])))
     }
 
     async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
@@ -113,14 +114,14 @@ impl CloudApi for Linode {
             "booted": true,
         });
         if let Some(firewall) = &self.settings.firewall {
-            body["firewall_id"] = number(firewall);
+            body["firewall_id"] = id_to_json(firewall);
         }
         if let Some(subnet) = &self.settings.network {
-            let inside = json!({"purpose": "vpc", "subnet_id": number(subnet)});
+            let inside = json!({"purpose": "vpc", "subnet_id": id_to_json(subnet)});
             body["interfaces"] = json!([{"purpose": "public"}, inside]);
         }
-        let response = self.client.json(Request::post("/linode/instances", body)).await?;
-        match text(&response["id"]) {
+        let response = self.client.send_json(Request::post("/linode/instances", body)).await?;
+        match json_to_string(&response["id"]) {
             id if id.is_empty() => Err(missing_field_error("POST /linode/instances", "id")),
             id => Ok(id),
         }
@@ -128,42 +129,46 @@ impl CloudApi for Linode {
 
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
         let request = Request::get(format!("/linode/instances/{id}"));
-        Ok(self.client.json_if_exists(request).await?.as_ref().and_then(server))
+        Ok(self.client.send_json_if_exists(request).await?.as_ref().and_then(parse_server))
     }
 
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
         let filter = json!({"tags": filter.tag()}).to_string();
         let request = Request::get("/linode/instances").header("x-filter", filter);
-        let listed = self.client.all(request, &paging(true)).await?;
-        Ok(listed.iter().filter_map(server).collect())
+        let listed = self.client.fetch_all_pages(request, &paging(true)).await?;
+        Ok(listed.iter().filter_map(parse_server).collect())
     }
 
     async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
         let request = Request::delete(format!("/linode/instances/{id}"));
-        Ok(self.client.json_if_exists(request).await?.is_some())
+        Ok(self.client.send_json_if_exists(request).await?.is_some())
     }
 
     async fn catalog(&self) -> Result<Catalog, CloudCause> {
-        let regions = self.client.all(Request::get("/regions"), &paging(false)).await?;
-        let sizes = self.client.all(Request::get("/linode/types"), &paging(false)).await?;
-        let images = self.client.all(Request::get("/images"), &paging(true)).await?;
+        let regions = self.client.fetch_all_pages(Request::get("/regions"), &paging(false)).await?;
+        let sizes =
+            self.client.fetch_all_pages(Request::get("/linode/types"), &paging(false)).await?;
+        let images = self.client.fetch_all_pages(Request::get("/images"), &paging(true)).await?;
         Ok(Catalog {
             regions: regions.iter().map(catalog_entry).collect(),
-            sizes: sizes.iter().map(size).collect(),
+            sizes: sizes.iter().map(parse_size).collect(),
             images: images.iter().map(catalog_entry).collect(),
         })
     }
 }
 
 fn catalog_entry(value: &Value) -> CatalogEntry {
-    CatalogEntry { name: text(&value["id"]), description: text(&value["label"]) }
+    CatalogEntry {
+        name: json_to_string(&value["id"]),
+        description: json_to_string(&value["label"]),
+    }
 }
 
-pub(super) fn size(value: &Value) -> MachineSize {
+pub(super) fn parse_size(value: &Value) -> MachineSize {
     let number = |key: &str| value[key].as_u64().unwrap_or_default();
     let monthly = value["price"]["monthly"].as_f64();
     MachineSize {
-        name: text(&value["id"]),
+        name: json_to_string(&value["id"]),
         processors: number("vcpus"),
         memory_mb: number("memory"),
         disk_gb: number("disk") / 1024,

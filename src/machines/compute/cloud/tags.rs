@@ -50,7 +50,7 @@ impl TagFilter {
 
 /// The identity of a machine, as it is stored in the machine's tags or labels at the provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Tags {
+pub(super) struct IdentityTags {
     pub(super) request_id: RequestId,
     pub(super) cluster: ClusterId,
     pub(super) name: Name,
@@ -58,7 +58,7 @@ pub(super) struct Tags {
     pub(super) host_key: Option<[u8; 32]>,
 }
 
-impl Tags {
+impl IdentityTags {
     pub(super) fn matches(&self, filter: TagFilter) -> bool {
         match filter {
             TagFilter::Request(request_id) => self.request_id == request_id,
@@ -72,7 +72,7 @@ impl Tags {
     }
 
     /// Encodes the identity as key-value labels.
-    pub(super) fn pairs(&self) -> BTreeMap<String, String> {
+    pub(super) fn to_pairs(&self) -> BTreeMap<String, String> {
         let mut pairs = BTreeMap::from([
             (format!("{PREFIX}request_id"), self.request_id.to_string()),
             (format!("{PREFIX}cluster"), self.cluster.to_string()),
@@ -104,7 +104,7 @@ impl Tags {
     /// Encodes the identity as tags of the form `KEY:VALUE`. A long value is split into `KEY:CHUNK` and `KEY-2:CHUNK`.
     pub(super) fn to_list(&self) -> Vec<String> {
         let mut tags = Vec::new();
-        for (key, value) in self.pairs() {
+        for (key, value) in self.to_pairs() {
             let mut rest = value.as_str();
             for number in 1.. {
                 let (chunk, after) = rest.split_at(rest.len().min(CHUNK_LENGTH_MAX));
@@ -121,7 +121,7 @@ impl Tags {
 
     /// Decodes the identity from a machine's tags, in any order. Returns `None` if a required tag is missing or
     /// invalid.
-    pub(super) fn from_tags<'t>(tags: impl Iterator<Item = &'t str>) -> Option<Self> {
+    pub(super) fn from_list<'t>(tags: impl Iterator<Item = &'t str>) -> Option<Self> {
         let sorted: BTreeMap<&str, &str> =
             tags.filter_map(|tag| tag.split_once(SEPARATOR)).collect();
         let mut pairs = BTreeMap::new();
@@ -174,9 +174,9 @@ mod tests {
     use super::*;
     use crate::compute::conformance::spec;
 
-    fn tags_of(name: &str) -> Tags {
+    fn tags_of(name: &str) -> IdentityTags {
         let spec = spec(name, 3, 4);
-        Tags {
+        IdentityTags {
             request_id: spec.request_id,
             cluster: spec.cluster,
             name: spec.name,
@@ -200,8 +200,8 @@ mod tests {
         assert!(tags.contains(&TagFilter::Cluster(original.cluster).tag()));
         tags.reverse();
         tags.push("somebody:else".to_owned());
-        assert_eq!(Tags::from_tags(tags.iter().map(String::as_str)), Some(original));
-        assert_eq!(Tags::from_tags(["a", "raptor-request_id:x"].into_iter()), None);
+        assert_eq!(IdentityTags::from_list(tags.iter().map(String::as_str)), Some(original));
+        assert_eq!(IdentityTags::from_list(["a", "raptor-request_id:x"].into_iter()), None);
     }
 
     #[test]
@@ -227,7 +227,7 @@ mod tests {
             prop_assert!(text.starts_with(|character: char| character.is_ascii_lowercase()));
             let original = tags_of(&name);
             let tags = original.to_list();
-            prop_assert_eq!(Tags::from_tags(tags.iter().map(String::as_str)), Some(original));
+            prop_assert_eq!(IdentityTags::from_list(tags.iter().map(String::as_str)), Some(original));
         }
     }
 }

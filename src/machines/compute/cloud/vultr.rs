@@ -10,19 +10,20 @@ use serde_json::{Value, json};
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items,
-    missing_field_error, text,
+    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, json_array_items,
+    json_to_string, missing_field_error, parse_ip_addresses,
 };
 use crate::compute::cloud::client::{
-    ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
+    ApiClient, Paging, Request, RetryPolicy, TokenSources, TokenVariables,
 };
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::cloud::tags::{self, IdentityTags, TagFilter};
 use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.vultr.com/v2";
 
-const TOKEN: TokenSource = TokenSource { variables: &["VULTR_API_KEY"], named: "VULTR_API_KEY" };
+const TOKEN: TokenVariables =
+    TokenVariables { variables: &["VULTR_API_KEY"], named: "VULTR_API_KEY" };
 
 pub(super) struct Vultr {
     client: ApiClient,
@@ -41,7 +42,7 @@ impl Vultr {
     }
 
     async fn list(&self, path: &str, items: &'static str) -> Result<Vec<Value>, CloudCause> {
-        self.client.all(Request::get(path), &paging(items)).await
+        self.client.fetch_all_pages(Request::get(path), &paging(items)).await
     }
 }
 
@@ -54,13 +55,16 @@ impl SshKeyApi for Vultr {
             return Ok(id);
         }
         let body = json!({"name": name, "ssh_key": key});
-        let response = self.client.json(Request::post("/ssh-keys", body)).await?;
-        Ok(text(&response["ssh_key"]["id"]))
+        let response = self.client.send_json(Request::post("/ssh-keys", body)).await?;
+        Ok(json_to_string(&response["ssh_key"]["id"]))
     }
 
     async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
         let keys = self.list("/ssh-keys", "ssh_keys").await?;
-        Ok(keys.iter().map(|key| (text(&key["id"]), text(&key["ssh_key"]))).collect())
+        Ok(keys
+            .iter()
+            .map(|key| (json_to_string(&key["id"]), json_to_string(&key["ssh_key"])))
+            .collect())
     }
 }
 
@@ -79,29 +83,29 @@ fn paging(items: &'static str) -> Paging {
 /// Converts Vultr's description of an instance. Returns `None` if raptor did not create the instance.
 ///
 /// The field `server_status` is ignored, because it may never become `ok`.
-pub(super) fn server(instance: &Value) -> Option<Server> {
-    let tags = items(&instance["tags"]).filter_map(Value::as_str);
+pub(super) fn parse_server(instance: &Value) -> Option<Server> {
+    let tags = json_array_items(&instance["tags"]).filter_map(Value::as_str);
     let status = instance["status"].as_str()?;
     let power = &instance["power_status"];
     let found = ["main_ip", "v6_main_ip"].map(|key| instance[key].as_str().unwrap_or_default());
     Some(Server {
-        id: text(&instance["id"]),
-        tags: Tags::from_tags(tags)?,
+        id: json_to_string(&instance["id"]),
+        tags: IdentityTags::from_list(tags)?,
         state: match status {
             "active" if power == "running" => ServerState::Running,
             "active" | "suspended" => ServerState::Stopped,
             _ => ServerState::Starting,
         },
-        created: text(&instance["date_created"]),
-        addresses: addresses(found),
+        created: json_to_string(&instance["date_created"]),
+        addresses: parse_ip_addresses(found),
     })
 }
 
 #[async_trait]
 impl CloudApi for Vultr {
     async fn account(&self) -> Result<String, CloudCause> {
-        let response = self.client.json(Request::get("/account")).await?;
-        Ok(format!("Vultr account {}", text(&response["account"]["email"])))
+        let response = self.client.send_json(Request::get("/account")).await?;
+        Ok(format!("Vultr account {}", json_to_string(&response["account"]["email"])))
     }
 
     async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
@@ -113,7 +117,7 @@ impl CloudApi for Vultr {
             "hostname": creation.spec.name,
             "region": self.settings.region,
             "plan": self.settings.size,
-            "sshkey_id": self.keys.ids(&creation.spec.authorized_keys, self).await?,
+            "sshkey_id": self.keys.get_or_register_ids(&creation.spec.authorized_keys, self).await?,
             "tags": tags,
             "user_data": BASE64.encode(creation.user_data.as_bytes()),
             "enable_ipv6": self.settings.ipv6,
@@ -131,27 +135,28 @@ impl CloudApi for Vultr {
         if let Some(firewall) = &self.settings.firewall {
             body["firewall_group_id"] = json!(firewall);
         }
-        let response = self.client.json(Request::post("/instances", body)).await?;
-        match text(&response["instance"]["id"]) {
+        let response = self.client.send_json(Request::post("/instances", body)).await?;
+        match json_to_string(&response["instance"]["id"]) {
             id if id.is_empty() => Err(missing_field_error("POST /instances", "instance")),
             id => Ok(id),
         }
     }
 
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
-        let response = self.client.json_if_exists(Request::get(format!("/instances/{id}"))).await?;
-        Ok(response.and_then(|response| server(&response["instance"])))
+        let response =
+            self.client.send_json_if_exists(Request::get(format!("/instances/{id}"))).await?;
+        Ok(response.and_then(|response| parse_server(&response["instance"])))
     }
 
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
         let request = Request::get("/instances").query("tag", filter.tag());
-        let listed = self.client.all(request, &paging("instances")).await?;
-        Ok(listed.iter().filter_map(server).collect())
+        let listed = self.client.fetch_all_pages(request, &paging("instances")).await?;
+        Ok(listed.iter().filter_map(parse_server).collect())
     }
 
     async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
         let request = Request::delete(format!("/instances/{id}"));
-        Ok(self.client.json_if_exists(request).await?.is_some())
+        Ok(self.client.send_json_if_exists(request).await?.is_some())
     }
 
     async fn catalog(&self) -> Result<Catalog, CloudCause> {
@@ -159,26 +164,30 @@ impl CloudApi for Vultr {
         let sizes = self.list("/plans", "plans").await?;
         let images = self.list("/os", "os").await?;
         let region = |value: &Value| CatalogEntry {
-            name: text(&value["id"]),
-            description: format!("{}, {}", text(&value["city"]), text(&value["country"])),
+            name: json_to_string(&value["id"]),
+            description: format!(
+                "{}, {}",
+                json_to_string(&value["city"]),
+                json_to_string(&value["country"])
+            ),
         };
         let image = |value: &Value| CatalogEntry {
-            name: text(&value["id"]),
-            description: text(&value["name"]),
+            name: json_to_string(&value["id"]),
+            description: json_to_string(&value["name"]),
         };
         Ok(Catalog {
             regions: regions.iter().map(region).collect(),
-            sizes: sizes.iter().map(size).collect(),
+            sizes: sizes.iter().map(parse_size).collect(),
             images: images.iter().map(image).collect(),
         })
     }
 }
 
-pub(super) fn size(value: &Value) -> MachineSize {
+pub(super) fn parse_size(value: &Value) -> MachineSize {
     let number = |key: &str| value[key].as_u64().unwrap_or_default();
     let monthly = value["monthly_cost"].as_f64();
     MachineSize {
-        name: text(&value["id"]),
+        name: json_to_string(&value["id"]),
         processors: number("vcpu_count"),
         memory_mb: number("ram"),
         disk_gb: number("disk"),

@@ -11,7 +11,7 @@ pub(crate) fn spec(name: &str, request_id: u8, cluster: u8) -> MachineSpec {
         labels: [("zone".to_owned(), "home".to_owned())].into(),
         authorized_keys: Vec::new(),
         ends_at: None,
-        needs: Needs::new(),
+        needs: MachineCapabilities::new(),
     }
 }
 

@@ -90,7 +90,7 @@ impl Container {
     }
 
     /// Converts the container to a machine. Returns `None` if one of raptor's labels is missing or invalid.
-    pub(super) fn machine(&self, host_keys: Vec<String>) -> Option<Machine> {
+    pub(super) fn to_machine(&self, host_keys: Vec<String>) -> Option<Machine> {
         let endpoint = self.published_ssh().or_else(|| Some((self.address()?, 22)));
         let access = endpoint.map(|(address, port)| MachineAccess::Ssh {
             destination: SshDestination {
@@ -155,7 +155,7 @@ mod tests {
     fn docker_container_is_converted_to_a_machine() {
         let networks = json!({"a": {"IPAddress": ""}, "b": {"IPAddress": "10.1.2.3"}});
         let machine =
-            inspected_container(&networks, "running").machine(vec![KEY.to_owned()]).unwrap();
+            inspected_container(&networks, "running").to_machine(vec![KEY.to_owned()]).unwrap();
         let spec = spec("web-1", 1, 2);
         assert_eq!((machine.request_id, machine.cluster), (spec.request_id, spec.cluster));
         assert!(machine.running);
@@ -175,7 +175,7 @@ mod tests {
                 inspected_container(&json!({"a": {"IPAddress": "10.1.2.3"}}), "running");
             container.network_settings.ports =
                 json!({"22/tcp": [{"HostIp": host, "HostPort": "4022"}]});
-            let access = container.machine(Vec::new()).unwrap().access;
+            let access = container.to_machine(Vec::new()).unwrap().access;
             let Some(MachineAccess::Ssh { destination, .. }) = access else { panic!() };
             assert_eq!(destination.to_string(), expected);
         }
@@ -184,11 +184,11 @@ mod tests {
     #[test]
     fn stopped_container_has_no_endpoint_and_unlabelled_one_is_ignored() {
         for status in ["exited", "paused", "restarting"] {
-            let machine = inspected_container(&json!({}), status).machine(Vec::new()).unwrap();
+            let machine = inspected_container(&json!({}), status).to_machine(Vec::new()).unwrap();
             assert!(!machine.running && machine.access.is_none(), "{status}");
         }
         let bare = json!({"Id": "1", "State": {}, "Config": {"Labels": null}});
         let bare: Container = serde_json::from_value(bare).unwrap();
-        assert_eq!(bare.machine(Vec::new()), None);
+        assert_eq!(bare.to_machine(Vec::new()), None);
     }
 }

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::compute::docker::DockerDriver;
 
 /// The option of `docker run` that publishes port 22 on a free port of 127.0.0.1.
-pub(super) const PUBLISH: &str = "--publish=127.0.0.1::22";
+pub(super) const PUBLISH_SSH_OPTION: &str = "--publish=127.0.0.1::22";
 
 impl DockerDriver {
     /// Returns whether to publish the SSH port of new containers, as configured or else as detected once.
@@ -21,8 +21,8 @@ impl DockerDriver {
             return chosen;
         }
         let detect = || async {
-            let info = self.client.query("info").await.unwrap_or_default();
-            why_unreachable(Platform::OWN, &info).is_some()
+            let info = self.client.run_for_json("info").await.unwrap_or_default();
+            why_unreachable(Platform::CURRENT, &info).is_some()
                 && !is_in_docker_desktop_container(&info)
         };
         *self.needs_published_ssh.get_or_init(detect).await

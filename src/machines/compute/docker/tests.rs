@@ -49,7 +49,7 @@ fn ssh(directory: &Path, machine: &Machine, command: &str) -> Output {
         .arg(directory.join("key"))
         .arg("-o")
         .arg(format!("UserKnownHostsFile={}", directory.join("known_hosts").display()))
-        .args([destination.login().as_str(), command])
+        .args([destination.user_at_host().as_str(), command])
         .output()
         .unwrap()
 }

@@ -89,16 +89,16 @@ impl PluginCall<'_> {
         let status = match exchanged {
             Ok(Ok(status)) => status,
             Ok(Err(why)) => {
-                group.end().await;
+                group.terminate().await;
                 return Err(PluginCause::Malformed { call: self.command_line(), why }.into());
             }
             Err(_) => {
-                group.end().await;
+                group.terminate().await;
                 let what = format!("`{}`", self.command_line());
                 return Err(ComputeCause::timed_out(what, self.timeout));
             }
         };
-        match output.reply_reader.end() {
+        match output.reply_reader.finish() {
             Some(Ok(result)) if status.success() => Ok(result),
             Some(Err(refusal)) => Err(self.to_cause(refusal).into()),
             _ => {
@@ -144,7 +144,7 @@ impl PluginCall<'_> {
         output: &mut PluginOutput,
     ) -> Result<ExitStatus, ProtocolError> {
         let PluginOutput { reply_reader, log } = output;
-        let (input, output, errors) = group.streams();
+        let (input, output, errors) = group.take_streams();
         let (exit_sender, has_exited) = watch::channel(false);
 
         let feed = async {
@@ -186,13 +186,13 @@ impl PluginCall<'_> {
             let mut rest = &chunk[..count];
             while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
                 line.extend_from_slice(&rest[..end]);
-                self.log_progress(reply_reader.line(&line)?);
+                self.log_progress(reply_reader.parse_line(&line)?);
                 line.clear();
                 rest = &rest[end + 1..];
             }
             line.extend_from_slice(rest);
             if count == 0 {
-                self.log_progress(reply_reader.line(&line)?);
+                self.log_progress(reply_reader.parse_line(&line)?);
                 return Ok(());
             }
         }
@@ -225,12 +225,12 @@ async fn read_until_exit(
 }
 
 /// The prefix of the file name of every plug-in executable.
-pub const PREFIX: &str = "raptor-driver-";
+pub const EXECUTABLE_PREFIX: &str = "raptor-driver-";
 
 /// A plug-in that is installed in one of the searched directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundPlugin {
-    /// The plug-in's file name without [`PREFIX`].
+    /// The plug-in's file name without [`EXECUTABLE_PREFIX`].
     pub name: String,
     /// The path of the executable that raptor would run for this name.
     pub path: PathBuf,
@@ -262,7 +262,7 @@ fn search_path(
 
 /// Returns the path of the plug-in `name` in the first of `directories` that contains it.
 pub(super) fn find(name: &str, directories: &[PathBuf]) -> Result<PathBuf, PluginCause> {
-    let file = format!("{PREFIX}{name}");
+    let file = format!("{EXECUTABLE_PREFIX}{name}");
     let mut candidates = directories.iter().map(|directory| directory.join(&file));
     let missing =
         || PluginCause::Missing { name: name.to_owned(), directories: directories.to_vec() };
@@ -275,7 +275,7 @@ pub fn find_all(directories: &[PathBuf]) -> Vec<FoundPlugin> {
     for directory in directories {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let file = entry.file_name();
-            let name = file.to_str().and_then(|file| file.strip_prefix(PREFIX));
+            let name = file.to_str().and_then(|file| file.strip_prefix(EXECUTABLE_PREFIX));
             let Some(name) = name.filter(|name| is_plugin_name(name)) else { continue };
             let path = entry.path();
             if path.is_file() && found.iter().all(|known| known.name != name) {
@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     fn program(directory: &Path, name: &str, mode: u32) -> PathBuf {
-        let path = directory.join(format!("{PREFIX}{name}"));
+        let path = directory.join(format!("{EXECUTABLE_PREFIX}{name}"));
         fs::create_dir_all(directory).unwrap();
         fs::write(&path, "#!/bin/sh\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();

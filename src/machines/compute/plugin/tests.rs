@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use super::*;
 use crate::compute::conformance::{self, ConformanceOptions, fresh_cluster, fresh_spec};
 use crate::compute::plugin::wire::PluginErrorCode;
-use crate::compute::{no_secrets, open_with};
+use crate::compute::{create_driver, no_secrets};
 
 /// Returns the example plug-in from the documentation, which stores each machine as a file.
 fn example_plugin_script() -> &'static str {
@@ -38,7 +38,7 @@ impl Fixture {
     fn plugin(&self, text: &str, settings: Value) -> PluginDriver {
         let path = self.path("raptor-driver-it");
         write_script(&path, text);
-        PluginDriver::at("mine", serde_json::from_value(settings).unwrap(), &path)
+        PluginDriver::from_executable("mine", serde_json::from_value(settings).unwrap(), &path)
     }
 
     fn files(&self, change: impl Fn(&str) -> String) -> PluginDriver {
@@ -134,7 +134,8 @@ async fn plugin_of_a_compute_type_receives_cluster_secrets() {
         "lab" => Ok(Zeroizing::new("hunter2".to_owned())),
         _ => Err(SecretReadError::Unknown.into()),
     });
-    let open = |secrets| open_with("mine", &settings, &fixture.path("machines"), secrets).unwrap();
+    let open =
+        |secrets| create_driver("mine", &settings, &fixture.path("machines"), secrets).unwrap();
     let found = open(secrets).find(RequestId::from_bytes([7; 10])).await.unwrap();
     assert_eq!(found, None);
     let line: Value = serde_json::from_str(&fs::read_to_string(received).unwrap()).unwrap();
@@ -273,18 +274,19 @@ fn plugin_protocol_matches_the_documented_example() {
         secrets: [("token", "hunter2")].into(),
         deadline: Duration::from_secs(60),
     };
-    let message = wire::request(Method::Get, input).unwrap();
+    let message = wire::encode_request(Method::Get, input).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&message).unwrap(), asked);
     let mut reader = wire::PluginReplyReader::default();
-    let progress = reader.line(lines.next().unwrap().as_bytes());
+    let progress = reader.parse_line(lines.next().unwrap().as_bytes());
     assert_eq!(progress.unwrap().as_deref(), Some("copying the disk"));
-    reader.line(lines.next().unwrap().as_bytes()).unwrap();
-    let response: PluginMachine = serde_json::from_value(reader.end().unwrap().unwrap()).unwrap();
-    let machine = response.machine().unwrap();
+    reader.parse_line(lines.next().unwrap().as_bytes()).unwrap();
+    let response: PluginMachine =
+        serde_json::from_value(reader.finish().unwrap().unwrap()).unwrap();
+    let machine = response.try_into_machine().unwrap();
     assert!(machine.access.is_some() && machine.running);
     let mut refused = wire::PluginReplyReader::default();
-    refused.line(lines.next().unwrap().as_bytes()).unwrap();
-    let refusal = refused.end().unwrap().unwrap_err();
+    refused.parse_line(lines.next().unwrap().as_bytes()).unwrap();
+    let refusal = refused.finish().unwrap().unwrap_err();
     assert_eq!((refusal.code, refusal.retry_after_ms), (PluginErrorCode::RateLimited, Some(2000)));
     assert_eq!(lines.next(), None);
 }

@@ -81,7 +81,7 @@ pub(super) struct CallInput<'a> {
 }
 
 /// Encodes a request as one line of JSON. The buffer is zeroed when dropped, because it contains secrets.
-pub(super) fn request(
+pub(super) fn encode_request(
     verb: Method,
     input: CallInput<'_>,
 ) -> serde_json::Result<Zeroizing<Vec<u8>>> {
@@ -178,7 +178,7 @@ pub(super) struct PluginReplyReader {
 
 impl PluginReplyReader {
     /// Parses one line of output. Returns its text if it is a progress message, and otherwise `None`.
-    pub(super) fn line(&mut self, line: &[u8]) -> Result<Option<String>, ProtocolError> {
+    pub(super) fn parse_line(&mut self, line: &[u8]) -> Result<Option<String>, ProtocolError> {
         let line = line.trim_ascii();
         if line.is_empty() {
             return Ok(None);
@@ -207,7 +207,7 @@ impl PluginReplyReader {
     }
 
     /// Returns the plug-in's result or error, or `None` if its output contained neither.
-    pub(super) fn end(self) -> Option<Result<Value, PluginRefusal>> {
+    pub(super) fn finish(self) -> Option<Result<Value, PluginRefusal>> {
         self.response
     }
 }
@@ -249,11 +249,11 @@ pub(super) struct PluginMachine {
     #[serde(default = "default_running")]
     running: bool,
     #[serde(default)]
-    ssh: Option<Ssh>,
+    ssh: Option<PluginSshAccess>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Ssh {
+struct PluginSshAccess {
     host: String,
     #[serde(default = "default_port")]
     port: u16,
@@ -278,7 +278,7 @@ fn default_user() -> String {
 impl PluginMachine {
     /// Validates the plug-in's data and converts it to a [`Machine`]. The checks matter because these values later
     /// appear on command lines and in files.
-    pub(super) fn machine(self) -> Result<Machine, ProtocolError> {
+    pub(super) fn try_into_machine(self) -> Result<Machine, ProtocolError> {
         if self.id.is_empty()
             || self.id.len() > ID_LENGTH_MAX
             || self.id.chars().any(char::is_control)
@@ -289,7 +289,7 @@ impl PluginMachine {
         let request_id = parse_field("request_id", &self.request_id)?;
         let cluster = parse_field("cluster", &self.cluster)?;
         let name = parse_field("name", &self.name)?;
-        let access = self.ssh.map(Ssh::access).transpose()?;
+        let access = self.ssh.map(PluginSshAccess::access).transpose()?;
         Ok(Machine { id: self.id, request_id, cluster, name, running: self.running, access })
     }
 }
@@ -310,7 +310,7 @@ fn excerpt(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-impl Ssh {
+impl PluginSshAccess {
     fn access(self) -> Result<MachineAccess, ProtocolError> {
         let Self { host, port, user, host_keys } = self;
         let destination = SshDestination { user: Some(user), host, port: Some(port) };

@@ -2,7 +2,7 @@
 
 use data_encoding::HEXLOWER;
 use raptor_api::fields;
-use raptor_model::secret::POOL_KEY;
+use raptor_model::secret::POOL_SSH_KEY_SECRET;
 use raptor_model::{ClusterId, FieldChange, SecretOwner, SecretRecord, SshKey};
 use raptor_store::secrets::seal;
 use raptor_sys::clock::{self, RandomError, wall_clock};
@@ -42,7 +42,7 @@ impl Keyring {
             || format!("{COMMENT_PREFIX}{cluster}"),
             |keyring| keyring.comment.clone(),
         );
-        Ok(Self { comment, current: Zeroizing::new(clock::random()?), older })
+        Ok(Self { comment, current: Zeroizing::new(clock::random_bytes()?), older })
     }
 
     /// Parses the value of the pool's secret: the comment, followed by one hexadecimal Ed25519 seed per line. Returns
@@ -89,7 +89,7 @@ impl Keyring {
     ///
     /// # Errors
     /// Fails if the value cannot be encrypted.
-    pub fn changes(&self, document: &Value) -> Result<Vec<FieldChange>, ClusterKeyError> {
+    pub fn document_changes(&self, document: &Value) -> Result<Vec<FieldChange>, ClusterKeyError> {
         let mut text = Zeroizing::new(format!("{}\n", self.comment));
         for seed in self.seeds() {
             HEXLOWER.encode_append(seed.as_slice(), &mut text);
@@ -97,7 +97,7 @@ impl Keyring {
         }
 
         let recovery = recovery_key::recipients(document).unwrap_or_default();
-        let randomness = Zeroizing::new(clock::random()?);
+        let randomness = Zeroizing::new(clock::random_bytes()?);
         let mut value = seal(&text, full_members(document), &recovery, wall_clock(), &randomness)?;
         value.public = Some(self.public_key());
         let values = [(clock::random_id()?, value)].into();
@@ -109,15 +109,15 @@ impl Keyring {
         };
 
         // Remove the old values, because a value that an attacker has dated in the future would stay the current one.
-        let secret = fields::secret(POOL_KEY);
+        let secret = fields::secret(POOL_SSH_KEY_SECRET);
         Ok(vec![secret.unset(), secret.set(&record)])
     }
 }
 
 /// Returns the pool's current public key in `document` as a line for `authorized_keys`, or `None` if it has none.
 pub fn public_key(document: &Value) -> Option<String> {
-    let record = fields::secret(POOL_KEY).get(document)?;
-    cluster_key::public(&record).map(str::to_owned)
+    let record = fields::secret(POOL_SSH_KEY_SECRET).get(document)?;
+    cluster_key::public_key_in_record(&record).map(str::to_owned)
 }
 
 /// Returns the comment at the end of the `authorized_keys` line `line`, or `None` if it is not a pool's comment.

@@ -122,7 +122,7 @@ impl SpareSession {
     ///
     /// # Errors
     /// Fails if the file cannot be replaced. It is then unchanged.
-    pub async fn update_keys(
+    pub async fn update_authorized_keys(
         &self,
         key: Option<&str>,
         obsolete: &[String],
@@ -174,7 +174,7 @@ impl SpareSession {
     }
 
     /// Removes the host's record of which volumes an operator has accepted.
-    pub(super) async fn forget(&self) -> Result<Inspection, PoolError> {
+    pub(super) async fn forget_accepted_volumes(&self) -> Result<Inspection, PoolError> {
         self.call("removing it from the pool", "forget", SCRIPT_TIMEOUT).await
     }
 

@@ -1,6 +1,6 @@
 //! Builds the machine definition that the Vagrantfile reads, from the user's settings and the provider's defaults.
 
-use raptor_model::{MachineSpec, Need};
+use raptor_model::{MachineCapability, MachineSpec};
 use serde_json::{Map, Value, json};
 
 use crate::compute::container_rights::run_arguments;
@@ -9,7 +9,7 @@ use crate::compute::vagrant::VagrantSettings;
 use crate::compute::vagrant::provider::{DOCKER, LIBVIRT, Provider, VIRTUALBOX};
 
 /// The facts about this host that Vagrant's `docker` provider needs.
-pub(super) struct ContainerFacts {
+pub(super) struct DockerHostFacts {
     /// The name of the image to run, or `None` if Vagrant builds the image.
     pub(super) image: Option<String>,
     /// A free port on which to publish the container's sshd. A port chosen by the engine would change at every start.
@@ -28,11 +28,11 @@ pub(super) fn default_box(provider: &str, architecture: &str) -> Option<&'static
 }
 
 /// Returns the content of `vagrant.json` for a new machine. `container` is set only for the `docker` provider.
-pub(super) fn definition(
+pub(super) fn vagrant_json(
     spec: &MachineSpec,
     settings: &VagrantSettings,
     provider: &Provider,
-    container: Option<&ContainerFacts>,
+    container: Option<&DockerHostFacts>,
     architecture: &str,
 ) -> Value {
     let mut provider_settings = settings.provider_settings.clone();
@@ -75,7 +75,7 @@ fn add_container(
     provider_settings: &mut Map<String, Value>,
     spec: &MachineSpec,
     settings: &VagrantSettings,
-    container: &ContainerFacts,
+    container: &DockerHostFacts,
 ) {
     if let Some(image) = &container.image {
         provider_settings.insert("image".to_owned(), json!(image));
@@ -102,12 +102,12 @@ fn add_container(
 fn create_args(
     spec: &MachineSpec,
     settings: &VagrantSettings,
-    container: &ContainerFacts,
+    container: &DockerHostFacts,
 ) -> Vec<String> {
     let mut arguments = vec![format!("--hostname={}", spec.name)];
     let mut needs = spec.needs.clone();
     if container.allows_interface {
-        needs.insert(Need::Network);
+        needs.insert(MachineCapability::Network);
     }
     arguments.extend(run_arguments(&needs).iter().map(|right| (*right).to_owned()));
 
@@ -140,10 +140,10 @@ mod tests {
         let settings: VagrantSettings = serde_json::from_value(settings).unwrap();
         let provider = Provider { name: name.to_owned(), is_emulated };
         let container =
-            ContainerFacts { image: Some("it".to_owned()), port: 7, allows_interface: true };
+            DockerHostFacts { image: Some("it".to_owned()), port: 7, allows_interface: true };
         let container = if name == DOCKER { Some(&container) } else { None };
         let spec = fresh_spec("web-1", fresh_cluster());
-        definition(&spec, &settings, &provider, container, architecture)
+        vagrant_json(&spec, &settings, &provider, container, architecture)
     }
 
     #[test]

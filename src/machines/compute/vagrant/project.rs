@@ -87,7 +87,7 @@ impl Project {
     }
 
     /// Atomically creates the project directory for the request in `spec`, or returns the project that exists already.
-    pub(super) fn make(
+    pub(super) fn find_or_create(
         root: &Path,
         spec: &MachineSpec,
         definition: &Value,
@@ -139,19 +139,19 @@ impl Project {
     }
 
     /// Returns the id of the machine's container, or `None` if the `docker` provider has not created one.
-    pub(super) fn container(&self) -> Option<String> {
+    pub(super) fn container_id(&self) -> Option<String> {
         let file = self.directory.join(format!(".vagrant/machines/{}/docker/id", self.record.name));
         Some(fs::read_to_string(file).ok()?.trim().to_owned())
     }
 
     /// Returns the SSH address that was recorded after the last boot, or `None` if there is no valid record.
-    pub(super) fn endpoint(&self) -> Option<SshAddress> {
+    pub(super) fn saved_ssh_address(&self) -> Option<SshAddress> {
         let text = fs::read(self.directory.join(ENDPOINT_FILE)).ok()?;
         let endpoint: SshAddress = serde_json::from_slice(&text).ok()?;
         if endpoint.version == ENDPOINT_VERSION { Some(endpoint) } else { None }
     }
 
-    pub(super) fn save_endpoint(&self, endpoint: &SshAddress) -> Result<(), ComputeCause> {
+    pub(super) fn save_ssh_address(&self, endpoint: &SshAddress) -> Result<(), ComputeCause> {
         let text = serde_json::to_vec_pretty(endpoint).map_err(|source| {
             ComputeCause::System(SystemError::UnreadableOutput {
                 command: ENDPOINT_FILE.to_owned(),
@@ -172,7 +172,7 @@ impl Project {
     }
 
     /// Returns a random path for the log of the Vagrant command `verb`, because two commands may run concurrently.
-    pub(super) fn log_file(&self, verb: &str) -> Result<PathBuf, ComputeCause> {
+    pub(super) fn new_log_path(&self, verb: &str) -> Result<PathBuf, ComputeCause> {
         let mut mark = [0; 4];
         getrandom::fill(&mut mark).map_err(|_| ComputeCause::Request {
             what: "the log's name",
@@ -182,7 +182,7 @@ impl Project {
         Ok(self.directory.join(format!("{verb}-{mark}.log")))
     }
 
-    pub(super) fn machine(&self, endpoint: Option<SshAddress>, running: bool) -> Machine {
+    pub(super) fn to_machine(&self, endpoint: Option<SshAddress>, running: bool) -> Machine {
         let access = endpoint.map(|endpoint| MachineAccess::Ssh {
             destination: endpoint.destination,
             via: None,
@@ -202,7 +202,7 @@ impl Project {
 
 impl SshAddress {
     /// Parses the output of `vagrant ssh-config`. Returns `None` if the host or the port is missing or invalid.
-    pub(super) fn read(ssh_config: &str, host_keys: Vec<String>) -> Option<Self> {
+    pub(super) fn parse_ssh_config(ssh_config: &str, host_keys: Vec<String>) -> Option<Self> {
         let value = |key: &str| {
             ssh_config.lines().find_map(|line| {
                 let (word, value) = line.trim().split_once(' ')?;
@@ -229,7 +229,7 @@ pub(super) fn host_keys_in(up: &str) -> Vec<String> {
 }
 
 /// Returns the user's own Vagrant directory, which is `$VAGRANT_HOME` or else `~/.vagrant.d`.
-pub(super) fn users_home() -> Option<PathBuf> {
+pub(super) fn user_vagrant_home() -> Option<PathBuf> {
     let named = std::env::var_os("VAGRANT_HOME").filter(|value| !value.is_empty());
     let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".vagrant.d"));
     named.map(PathBuf::from).or_else(home)
@@ -238,12 +238,12 @@ pub(super) fn users_home() -> Option<PathBuf> {
 /// Returns whether Vagrant still has to download the box `name`.
 pub(super) fn lacks_box(name: &str) -> bool {
     let directory = name.replace('/', "-VAGRANTSLASH-");
-    !users_home().is_some_and(|home| home.join("boxes").join(directory).exists())
+    !user_vagrant_home().is_some_and(|home| home.join("boxes").join(directory).exists())
 }
 
 /// Creates raptor's `VAGRANT_HOME` in `root`, and returns its path. It has symbolic links to everything in `users`,
 /// the user's Vagrant directory, except the Vagrantfile.
-pub(super) fn prepare_home(root: &Path, users: &Path) -> Result<PathBuf, ComputeCause> {
+pub(super) fn prepare_vagrant_home(root: &Path, users: &Path) -> Result<PathBuf, ComputeCause> {
     let directory = root.join(VAGRANT_HOME_NAME);
     create_directory(&directory)?;
     for name in SHARED {
@@ -287,11 +287,11 @@ mod tests {
     #[test]
     fn ssh_endpoint_is_read_from_the_output_of_vagrant() {
         let up = format!("==> web-1: Running provisioner\n    web-1: raptor-host-key {KEY}\n");
-        let endpoint = SshAddress::read(CONFIG, host_keys_in(&up)).unwrap();
+        let endpoint = SshAddress::parse_ssh_config(CONFIG, host_keys_in(&up)).unwrap();
         assert_eq!(endpoint.destination.to_string(), "vagrant@127.0.0.1:2222");
         assert_eq!(endpoint.host_keys, [KEY]);
         for wrong in ["", "HostName a\n", "HostName -o\nPort 22\n", "HostName a b\nPort 22\n"] {
-            assert_eq!(SshAddress::read(wrong, Vec::new()), None, "{wrong}");
+            assert_eq!(SshAddress::parse_ssh_config(wrong, Vec::new()), None, "{wrong}");
         }
     }
 
@@ -299,7 +299,7 @@ mod tests {
     fn vagrant_output_parser_never_panics() {
         bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
             let text = String::from_utf8_lossy(bytes);
-            let _ = SshAddress::read(&text, host_keys_in(&text));
+            let _ = SshAddress::parse_ssh_config(&text, host_keys_in(&text));
         });
     }
 
@@ -313,14 +313,14 @@ mod tests {
         fs::write(users.join(USERS_VAGRANTFILE), "raise 'merged'").unwrap();
         fs::write(users.join("plugins.json"), "{}").unwrap();
         for _ in 0..2 {
-            let directory = prepare_home(&root, &users).unwrap();
+            let directory = prepare_vagrant_home(&root, &users).unwrap();
             assert!(!directory.join(USERS_VAGRANTFILE).exists());
             for name in ["boxes", "data", "gems", "plugins.json"] {
                 assert_eq!(fs::read_link(directory.join(name)).unwrap(), users.join(name));
             }
         }
         let others = temporary.path().join("others");
-        let directory = prepare_home(&root, &others).unwrap();
+        let directory = prepare_vagrant_home(&root, &others).unwrap();
         assert_eq!(fs::read_link(directory.join("boxes")).unwrap(), others.join("boxes"));
     }
 }

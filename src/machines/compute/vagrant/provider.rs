@@ -40,12 +40,12 @@ impl fmt::Display for Provider {
 
 /// The reason why a Vagrant provider cannot be used, and how the user can fix that.
 #[derive(Debug)]
-struct Obstacle {
+struct ProviderProblem {
     problem: String,
     remedy: String,
 }
 
-impl Obstacle {
+impl ProviderProblem {
     fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { problem: problem.into(), remedy: remedy.into() }
     }
@@ -67,7 +67,7 @@ fn candidates<'a>(settings: &'a VagrantSettings, variable: &'a str) -> Vec<&'a s
 /// `facts` has the name of each candidate, with either whether it emulates the CPU or why it is unusable.
 fn choose(
     compute_type: &str,
-    facts: &[(&str, Result<bool, Obstacle>)],
+    facts: &[(&str, Result<bool, ProviderProblem>)],
 ) -> Result<Provider, ComputeCause> {
     let usable = facts.iter().filter_map(|(name, fact)| Some((*name, *fact.as_ref().ok()?)));
     if let Some((name, is_emulated)) = usable.min_by_key(|(_, is_emulated)| *is_emulated) {
@@ -77,7 +77,7 @@ fn choose(
     let mut problems = Vec::new();
     let mut remedies = Vec::new();
     for (name, fact) in facts {
-        if let Err(Obstacle { problem, remedy }) = fact {
+        if let Err(ProviderProblem { problem, remedy }) = fact {
             problems.push(format!("{name}: {problem}"));
             remedies.push(format!("for {name}, {remedy}"));
         }
@@ -105,7 +105,7 @@ impl VagrantDriver {
     }
 
     /// Checks that the provider `name` is usable, and returns whether it would emulate the CPU.
-    async fn probe(&self, name: &str) -> Result<bool, Obstacle> {
+    async fn probe(&self, name: &str) -> Result<bool, ProviderProblem> {
         let is_emulated = match name {
             DOCKER => return probe_docker().await.map(|()| false),
             VIRTUALBOX => return probe_virtualbox().await.map(|()| false),
@@ -114,33 +114,34 @@ impl VagrantDriver {
         };
         // Check for the plug-in last, because listing plug-ins takes seconds.
         let plugins = self.query(Path::new("/"), &["plugin", "list"]).await;
-        let plugins = plugins.map_err(|cause| Obstacle::new(cause.to_string(), cause.hint()))?;
+        let plugins =
+            plugins.map_err(|cause| ProviderProblem::new(cause.to_string(), cause.hint()))?;
         // The provider `vmware_fusion` is in the plug-in `vagrant-vmware-desktop`.
         let maker = name.split('_').next().unwrap_or(name);
         if plugins.lines().any(|line| line.starts_with("vagrant") && line.contains(maker)) {
             return Ok(is_emulated);
         }
         let remedy = format!("run `vagrant plugin install vagrant-{}`", name.replace('_', "-"));
-        Err(Obstacle::new("Vagrant has no plug-in for it", remedy))
+        Err(ProviderProblem::new("Vagrant has no plug-in for it", remedy))
     }
 }
 
-async fn probe_docker() -> Result<(), Obstacle> {
+async fn probe_docker() -> Result<(), ProviderProblem> {
     match timeout(PROBE_TIMEOUT, DockerClient::new(DOCKER).engine_version()).await {
         Ok(version) => {
-            version.map(drop).map_err(|error| Obstacle::new(error.to_string(), error.hint()))
+            version.map(drop).map_err(|error| ProviderProblem::new(error.to_string(), error.hint()))
         }
-        Err(_) => Err(Obstacle::new("the engine is not responding", "restart Docker")),
+        Err(_) => Err(ProviderProblem::new("the engine is not responding", "restart Docker")),
     }
 }
 
-async fn probe_virtualbox() -> Result<(), Obstacle> {
+async fn probe_virtualbox() -> Result<(), ProviderProblem> {
     let version = output_of("VBoxManage", &["--version"])
         .await
-        .map_err(|error| Obstacle::new(error.to_string(), "install VirtualBox"))?;
+        .map_err(|error| ProviderProblem::new(error.to_string(), "install VirtualBox"))?;
     // `VBoxManage` succeeds and only prints a warning if it cannot start machines.
     if version.contains("WARNING") {
-        return Err(Obstacle::new(
+        return Err(ProviderProblem::new(
             "its kernel module is not loaded",
             "run `sudo modprobe vboxdrv`",
         ));
@@ -149,7 +150,7 @@ async fn probe_virtualbox() -> Result<(), Obstacle> {
 }
 
 /// Checks that libvirt is usable, and returns whether it lacks KVM.
-async fn probe_libvirt(settings: &VagrantSettings) -> Result<bool, Obstacle> {
+async fn probe_libvirt(settings: &VagrantSettings) -> Result<bool, ProviderProblem> {
     let provider_settings = &settings.provider_settings;
     // With these settings, only Vagrant's plug-in can tell which daemon is meant.
     if ["host", "socket", "qemu_use_session"].iter().any(|key| provider_settings.contains_key(*key))
@@ -163,9 +164,9 @@ async fn probe_libvirt(settings: &VagrantSettings) -> Result<bool, Obstacle> {
     let remedy = "install libvirt with virsh, and start it (`sudo systemctl start libvirtd`)";
     let found = output_of("virsh", &arguments)
         .await
-        .map_err(|error| Obstacle::new(error.to_string(), remedy))?;
+        .map_err(|error| ProviderProblem::new(error.to_string(), remedy))?;
     if !found.contains("<domain type=") {
-        return Err(Obstacle::new("it has no hypervisor", "install QEMU"));
+        return Err(ProviderProblem::new("it has no hypervisor", "install QEMU"));
     }
     Ok(!found.contains("<domain type='kvm'"))
 }
@@ -219,7 +220,7 @@ mod tests {
 
     #[test]
     fn first_usable_provider_is_chosen_and_emulation_comes_last() {
-        let down = || Err(Obstacle::new("it is down", "start it"));
+        let down = || Err(ProviderProblem::new("it is down", "start it"));
         let chosen = |libvirt, virtualbox, docker| {
             choose("lab", &[(LIBVIRT, libvirt), (VIRTUALBOX, virtualbox), (DOCKER, docker)])
         };

@@ -53,7 +53,7 @@ fn later_configuration_layers_win_and_null_resets_a_value() {
     assert_eq!(loaded.config.ssh.concurrent_handshakes, 32);
     let origin = loaded.layers.origin(&"mesh.rings".parse().unwrap()).unwrap();
     assert_eq!(origin.name, LayerName::Document);
-    assert_eq!(loaded.layers.value_raw(LayerName::Document), document);
+    assert_eq!(loaded.layers.raw_of_kind(LayerName::Document), document);
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn example_configuration_is_valid_and_shows_every_key() {
     let directory = tempfile::tempdir().unwrap();
     let loaded = check_file(&Home::new(directory.path()), &path).unwrap();
     let raw: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(loaded.layers.value_raw(LayerName::File), raw);
+    assert_eq!(loaded.layers.raw_of_kind(LayerName::File), raw);
     // The configuration must survive a round trip through JSON.
     let written = serde_json::to_value(&loaded.config).unwrap();
     let again: Config = serde_json::from_value(without_comments_and_nulls(&written)).unwrap();
@@ -241,7 +241,7 @@ fn arbitrary_text_never_panics() {
             let root = FieldPath::root();
             let location =
                 ValueLocation { source: &LayerSource::Document, text: Some(&text), path: &root };
-            let _ = read_strictly::<Config>(&mut value, location);
+            let _ = deserialise_strictly::<Config>(&mut value, location);
         }
     });
 }

@@ -4,16 +4,20 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use raptor_model::text_decoding::decode_lines;
-use raptor_model::{FieldPath, Needs, TextEncodingError};
+use raptor_model::text_decoding::decode_with_unix_newlines;
+use raptor_model::{FieldPath, MachineCapabilities, TextEncodingError};
 use serde::de::{self, DeserializeOwned, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-use crate::config::error::{ConfigError, LayerSource, Position, Problem, Severity, nearest};
-use crate::config::json_decoding::{UnknownKey, ValueLocation, explain, read, to_path};
+use crate::config::error::{
+    ConfigError, LayerSource, Position, Problem, Severity, most_similar_name,
+};
+use crate::config::json_decoding::{
+    UnknownKey, ValueLocation, deserialise_valid_parts, explain_serde_error, to_field_path,
+};
 use crate::config::load;
-use crate::config::module::variable::{TemplateError, Variable, fill, is_valid_name};
+use crate::config::module::variable::{TemplateError, Variable, is_valid_name, render_template};
 use crate::config::module::{Files, Module};
 
 const TOML: &str = "module.toml";
@@ -67,8 +71,8 @@ pub struct ProvisioningManifest {
     #[serde(default)]
     pub client: Option<ModuleClient>,
     /// The privileges that the module needs on a machine, which a container only has if they are declared.
-    #[serde(default, skip_serializing_if = "Needs::is_empty")]
-    pub needs: Needs,
+    #[serde(default, skip_serializing_if = "MachineCapabilities::is_empty")]
+    pub needs: MachineCapabilities,
     /// The module's variables, keyed by name. Scripts receive them as environment variables, and templates use
     /// them as `${name}`. Users set them in `provision.variables` and `server_types.NAME.variables`.
     #[serde(default)]
@@ -127,11 +131,14 @@ impl ModuleClient {
     /// # Errors
     ///
     /// Fails if a template is malformed, or uses another variable than `${socket}`.
-    pub fn variables(&self, socket: &str) -> Result<Vec<(String, String)>, ClientVariableError> {
+    pub fn environment_variables(
+        &self,
+        socket: &str,
+    ) -> Result<Vec<(String, String)>, ClientVariableError> {
         let values = [("socket".to_owned(), socket.to_owned())].into();
         let mut variables = Vec::new();
         for (name, template) in &self.environment {
-            let value = fill(template, &values)
+            let value = render_template(template, &values)
                 .map_err(|cause| ClientVariableError { name: name.clone(), cause })?;
             variables.push((name.clone(), value));
         }
@@ -214,7 +221,9 @@ impl Manifest for ProvisioningManifest {
                 "this module is not listed in `requires`".to_owned(),
             ));
         }
-        if let Some(Err(fault)) = self.client.as_ref().map(|client| client.variables("")) {
+        if let Some(Err(fault)) =
+            self.client.as_ref().map(|client| client.environment_variables(""))
+        {
             faults.push((root.join("client").join("environment"), fault.to_string()));
         }
 
@@ -223,7 +232,7 @@ impl Manifest for ProvisioningManifest {
             if !is_valid_name(name) {
                 faults.push((path, "not a valid name for a script variable".to_owned()));
             } else if let Some(fault) =
-                variable.default.as_ref().and_then(|value| variable.fault(value))
+                variable.default.as_ref().and_then(|value| variable.validation_error(value))
             {
                 faults.push((path.join("default"), fault.to_string()));
             }
@@ -238,7 +247,7 @@ impl Manifest for ProvisioningManifest {
             faults.extend(package_faults(step, &path.join("packages")));
             for (index, file) in step.files.iter().enumerate() {
                 let path = path.join("files").join(index.to_string());
-                if let Some((key, fault)) = file.fault() {
+                if let Some((key, fault)) = file.first_invalid_key() {
                     faults.push((path.join(key), fault));
                 }
                 if file.template
@@ -262,7 +271,7 @@ impl ProvisioningManifest {
         };
         let names = self.variables.keys().map(String::as_str).chain(FACTS);
         let values = names.map(|name| (name.to_owned(), String::new())).collect();
-        fill(text, &values).err().map(|error| error.to_string())
+        render_template(text, &values).err().map(|error| error.to_string())
     }
 }
 
@@ -288,7 +297,7 @@ fn package_faults(step: &ModuleStep, path: &FieldPath) -> Vec<(FieldPath, String
 /// Parses the manifest among `files`, validates it, and returns the loaded module.
 ///
 /// `directory_name` is the name that the manifest must declare. `source` maps a file name to its origin, for errors.
-pub(super) fn open<M: Manifest>(
+pub(super) fn load_module<M: Manifest>(
     directory_name: &str,
     source: impl Fn(&str) -> LayerSource,
     files: Files,
@@ -311,7 +320,7 @@ pub(super) fn open<M: Manifest>(
 }
 
 /// Returns the name and the kind that the manifest among `files` declares, or `None` if there is no manifest.
-pub(super) fn identify(
+pub(super) fn read_name_and_kind(
     files: &Files,
     source: impl Fn(&str) -> LayerSource,
 ) -> Result<Option<(String, &'static str)>, ConfigError> {
@@ -330,7 +339,7 @@ pub(super) fn identify(
         let root = FieldPath::root();
         let location = ValueLocation { source: &source, text: None, path: &root };
         let what = format!("expected {}, found {:?}", kinds.join(" or "), head.kind);
-        return Err(ConfigError::one(location.problem(&root.join("kind"), what)));
+        return Err(ConfigError::from_problem(location.problem(&root.join("kind"), what)));
     };
     Ok(Some((head.name, kind)))
 }
@@ -338,15 +347,16 @@ pub(super) fn identify(
 fn read_text(content: &[u8], source: &LayerSource) -> Result<String, ConfigError> {
     let root = FieldPath::root();
     let location = ValueLocation { source, text: None, path: &root };
-    let to_error =
-        |error: TextEncodingError| ConfigError::one(location.problem(&root, error.to_string()));
-    decode_lines(content).map(Cow::into_owned).map_err(to_error)
+    let to_error = |error: TextEncodingError| {
+        ConfigError::from_problem(location.problem(&root, error.to_string()))
+    };
+    decode_with_unix_newlines(content).map(Cow::into_owned).map_err(to_error)
 }
 
 fn missing_manifest_error(source: &LayerSource) -> ConfigError {
     let root = FieldPath::root();
     let location = ValueLocation { source, text: None, path: &root };
-    ConfigError::one(
+    ConfigError::from_problem(
         location.problem(&root, "the module has no manifest (module.toml or module.json)"),
     )
 }
@@ -363,7 +373,7 @@ pub(super) fn parse<M: DeserializeOwned>(
     let mut value = load::parse(text, source)?;
     let root = FieldPath::root();
     let location = ValueLocation { source, text: Some(text), path: &root };
-    match read(&mut value, location) {
+    match deserialise_valid_parts(&mut value, location) {
         (Some(manifest), problems) if problems.is_empty() => Ok(manifest),
         (_, problems) => Err(ConfigError::Invalid(problems)),
     }
@@ -372,7 +382,7 @@ pub(super) fn parse<M: DeserializeOwned>(
 fn parse_toml<M: DeserializeOwned>(text: &str, source: &LayerSource) -> Result<M, ConfigError> {
     let to_config_error = |error: &toml::de::Error, path: FieldPath| {
         let unknown = UnknownKey::parse(error.message());
-        let path = unknown.as_ref().map_or(path.clone(), |unknown| unknown.complete(path));
+        let path = unknown.as_ref().map_or(path.clone(), |unknown| unknown.full_path(path));
         let problem = Problem {
             source: source.clone(),
             position: error.span().map(|span| Position::of_byte(text, span.start)),
@@ -383,12 +393,12 @@ fn parse_toml<M: DeserializeOwned>(text: &str, source: &LayerSource) -> Result<M
             severity: Severity::Fault,
             mend: None,
         };
-        ConfigError::one(explain(problem, error.message(), unknown))
+        ConfigError::from_problem(explain_serde_error(problem, error.message(), unknown))
     };
     let deserializer = toml::Deserializer::parse(text)
         .map_err(|error| to_config_error(&error, FieldPath::root()))?;
     serde_path_to_error::deserialize(deserializer)
-        .map_err(|error| to_config_error(error.inner(), to_path(error.path())))
+        .map_err(|error| to_config_error(error.inner(), to_field_path(error.path())))
 }
 
 /// Returns all problems of a parsed manifest. `text` is its JSON text, if any, in which line numbers are looked up.
@@ -426,7 +436,7 @@ fn validate<M: Manifest>(
             let what = format!(
                 "the module has no file {name:?}; to run a command, write {{ inline = \"...\" }}"
             );
-            let nearest = nearest(name, files.keys().map(String::as_str));
+            let nearest = most_similar_name(name, files.keys().map(String::as_str));
             problems.push(Problem { nearest, ..location.problem(&path, what) });
         }
     }
@@ -500,7 +510,7 @@ impl PlacedFile {
     }
 
     /// Returns the first invalid key of this entry together with a message, or `None` if the entry is valid.
-    pub fn fault(&self) -> Option<(&'static str, String)> {
+    pub fn first_invalid_key(&self) -> Option<(&'static str, String)> {
         let is_plain_path = self.path.starts_with('/')
             && !self.path.contains(['\0', '\n'])
             && self.path[1..].split('/').all(|part| !matches!(part, "" | "." | ".."));

@@ -5,7 +5,7 @@ use raptor_sys::files::{create_directory, write_atomic};
 use super::*;
 use crate::config::load::merge;
 use crate::config::module::manifest::Script;
-use crate::config::module::ordered;
+use crate::config::module::resolve_dependency_order;
 
 fn home_with(files: &[(&str, &str)]) -> (tempfile::TempDir, Home) {
     let directory = tempfile::tempdir().unwrap();
@@ -51,9 +51,9 @@ when = ["debian"]
 fn bundled_modules_are_valid() {
     let (_directory, home) = home_with(&[]);
     let modules = Modules::load(&home).unwrap();
-    assert_eq!(modules.compute_type("local").unwrap().manifest.driver, "local");
-    assert!(modules.compute_type("docker").unwrap().file("module.toml").is_some());
-    assert!(modules.provisioning("headless").is_some());
+    assert_eq!(modules.find_compute_type("local").unwrap().manifest.driver, "local");
+    assert!(modules.find_compute_type("docker").unwrap().file("module.toml").is_some());
+    assert!(modules.find_provisioning("headless").is_some());
     let layer = settings(&modules, LayerName::Bundled);
     assert_eq!(layer["compute_types"]["docker"]["driver"], "docker");
     assert_eq!(layer["server_types"]["headless"]["modules"][0], "headless");
@@ -69,7 +69,7 @@ fn installed_module_replaces_a_bundled_module_of_the_same_name() {
         ("compute_types/docker/module.toml", mine),
     ]);
     let modules = Modules::load(&home).unwrap();
-    let web = modules.provisioning("web").unwrap();
+    let web = modules.find_provisioning("web").unwrap();
     assert_eq!(web.file("install.sh"), Some(b"apt-get install nginx".as_slice()));
     assert_eq!(web.manifest.steps[0].apply, Some(Script::File("install.sh".to_owned())));
     assert_eq!(web.manifest.steps[0].check, Some(Script::Inline("command -v nginx".to_owned())));
@@ -189,7 +189,7 @@ fn order(requires: &[(&str, &str)], wanted: &[&str]) -> Result<Vec<String>, Stri
     }
     let modules = Modules::load(&home).unwrap();
     let wanted: Vec<String> = wanted.iter().map(|name| (*name).to_owned()).collect();
-    let sorted = ordered(&modules, &wanted).map_err(|error| error.to_string())?;
+    let sorted = resolve_dependency_order(&modules, &wanted).map_err(|error| error.to_string())?;
     Ok(sorted.iter().map(|module| module.manifest.name.clone()).collect())
 }
 

@@ -145,7 +145,7 @@ impl Variable {
     }
 
     /// Returns the reason why `value` does not fit this declaration, or `None` if it is valid.
-    pub fn fault(&self, value: &Value) -> Option<VariableError> {
+    pub fn validation_error(&self, value: &Value) -> Option<VariableError> {
         self.text_of(value).err()
     }
 
@@ -154,7 +154,7 @@ impl Variable {
     /// # Errors
     ///
     /// Fails if there is no value, or if the value does not fit the declaration.
-    pub fn text(&self, given: Option<&Value>) -> Result<String, VariableError> {
+    pub fn resolve_to_string(&self, given: Option<&Value>) -> Result<String, VariableError> {
         let value = given.filter(|value| !value.is_null()).or(self.default.as_ref());
         self.text_of(value.ok_or(VariableError::Unset)?)
     }
@@ -276,7 +276,10 @@ pub struct TemplateError {
 /// # Errors
 ///
 /// Fails if a placeholder is malformed, or names a variable that is not in `values`.
-pub(crate) fn fill(text: &str, values: &BTreeMap<String, String>) -> Result<String, TemplateError> {
+pub(crate) fn render_template(
+    text: &str,
+    values: &BTreeMap<String, String>,
+) -> Result<String, TemplateError> {
     let mut filled = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(offset) = rest.find("${") {
@@ -328,7 +331,7 @@ mod tests {
             (json!({"type": "list", "default": [], "separator": ", "}), json!(["1", "2"]), "1, 2"),
             (json!({"type": "text", "choices": ["x", "y"], "default": "x"}), json!("y"), "y"),
         ] {
-            assert_eq!(variable(declared).text(Some(&given)).as_deref(), Ok(text));
+            assert_eq!(variable(declared).resolve_to_string(Some(&given)).as_deref(), Ok(text));
         }
     }
 
@@ -345,7 +348,7 @@ mod tests {
             (json!({"type": "text", "choices": ["x"]}), json!("y"), "\"y\" is not one of x"),
             (json!("a"), json!("\0"), "no NUL"),
         ] {
-            let error = variable(declared).text(Some(&given)).unwrap_err().to_string();
+            let error = variable(declared).resolve_to_string(Some(&given)).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
         assert!(serde_json::from_value::<Variable>(json!({"type": "colour"})).is_err());
@@ -362,7 +365,7 @@ mod tests {
     fn filled(text: &str) -> Result<String, String> {
         let values = [("port", "22"), ("odd", "${port} $${")];
         let values = values.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        fill(text, &values.into()).map_err(|error| error.to_string())
+        render_template(text, &values.into()).map_err(|error| error.to_string())
     }
 
     #[test]

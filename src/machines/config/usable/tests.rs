@@ -110,7 +110,9 @@ impl World {
 
     fn load(&self, layer: &Value) -> UsableConfig {
         let base_layers = BaseLayers { base: &self.base, modules: &self.modules };
-        base_layers.with(layer).unwrap_or_else(|problems| panic!("{layer}: {problems:?}"))
+        base_layers
+            .merge_dropping_invalid(layer)
+            .unwrap_or_else(|problems| panic!("{layer}: {problems:?}"))
     }
 
     /// Returns the layer after `change`, or `None` if a command would reject the change.
@@ -129,7 +131,7 @@ impl World {
             let layer = document.config_layer();
             let change = change.clone();
             if self.accepts(&layer, &change).is_some() {
-                let path = change.path().under(&FieldPath::root().join("config"));
+                let path = change.path().prefixed_with(&FieldPath::root().join("config"));
                 let below = match change {
                     FieldChange::Set { value, .. } => FieldChange::Set { path, value },
                     FieldChange::SetExact { value, .. } => FieldChange::SetExact { path, value },

@@ -102,7 +102,7 @@ impl ThreeMembers {
             let observed = ObservedMember { status: Some(status), ..ObservedMember::default() };
             let dc = "default".parse().unwrap();
             let names = BTreeMap::new();
-            member_overview::member(node(number), &dc, &admitted, &observed, &names)
+            member_overview::build_member_row(node(number), &dc, &admitted, &observed, &names)
         });
         members.collect()
     }

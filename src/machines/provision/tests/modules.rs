@@ -117,7 +117,10 @@ async fn unsupported_package_manager_is_rejected_before_any_change() {
 fn shell_functions_for_module_scripts_have_valid_syntax() {
     for shell in ["sh", "bash"] {
         let mut check = std::process::Command::new(shell);
-        let outcome = check.args(["-n", "-c", crate::provision::script::TOOLS]).output().unwrap();
+        let outcome = check
+            .args(["-n", "-c", crate::provision::script::MODULE_SHELL_FUNCTIONS])
+            .output()
+            .unwrap();
         assert!(outcome.status.success(), "{shell}: {outcome:?}");
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::provision::ModuleInput;
 use crate::provision::install::release_name;
-use crate::provision::probe::{HostFacts, HostProblem, Privilege, check, parse};
-use crate::provision::script::{ScriptBuilder, parse as parse_report, steps};
+use crate::provision::probe::{HostFacts, HostProblem, RootAccess, check_requirements, parse};
+use crate::provision::script::{ScriptBuilder, applicable_steps, parse as parse_report};
 use crate::provision::service::{InitSystem, Service, service};
 use crate::provision::tests::world::{requirements, step, suitable_probe_output};
 use crate::ssh::InstallPaths;
@@ -17,7 +17,7 @@ fn probe(change: impl Fn(String) -> String) -> HostFacts {
 #[test]
 fn probe_output_after_a_login_greeting_is_parsed() {
     let probe = probe(|output| output);
-    assert_eq!((probe.hostname.as_str(), probe.privilege), ("Box.lan", Privilege::Root));
+    assert_eq!((probe.hostname.as_str(), probe.privilege), ("Box.lan", RootAccess::Root));
     assert_eq!((probe.init, probe.free_bytes), (InitSystem::Systemd, Some(1_024_000_000)));
     assert!(!probe.has_home && probe.agent.is_none());
     assert!(parse(suitable_probe_output().replace("end=1", "").as_bytes()).is_err());
@@ -38,7 +38,7 @@ fn slow_probe_is_explained_by_an_unresolvable_hostname() {
 fn arbitrary_probe_output_never_panics() {
     bolero::check!().with_iterations(2000).with_type::<Vec<u8>>().for_each(|bytes| {
         let framed = [b"raptor_probe=1\n", bytes.as_slice(), b"\nend=1\n"].concat();
-        let _probe = parse(&framed).map(|probe| check(&probe, &requirements()));
+        let _probe = parse(&framed).map(|probe| check_requirements(&probe, &requirements()));
         let _report = parse_report(&[b"@raptor fail ", bytes.as_slice()].concat());
     });
 }
@@ -63,14 +63,15 @@ fn preflight_check_reports_why_a_machine_is_unsuitable() {
             "it is a member of another cluster (other)",
         ),
     ] {
-        let problems = check(&probe(|output| output.replace(from, to)), &requirements());
+        let problems =
+            check_requirements(&probe(|output| output.replace(from, to)), &requirements());
         let reasons: Vec<String> = problems.unwrap_err().iter().map(ToString::to_string).collect();
         assert_eq!(reasons, [reason]);
     }
     let mut forced = requirements();
     forced.force = true;
     let other = probe(|output| output.replace("init=systemd", "agent={\"cluster_id\":\"other\"}"));
-    assert!(check(&other, &forced).is_ok());
+    assert!(check_requirements(&other, &forced).is_ok());
 }
 
 #[test]
@@ -78,7 +79,7 @@ fn clock_skew_causes_a_warning_and_then_an_error() {
     let at = |skew: u64| {
         let mut probe = probe(|output| output);
         probe.clock_s = Some(requirements().now.as_millis() / 1000 + skew);
-        check(&probe, &requirements())
+        check_requirements(&probe, &requirements())
     };
     assert_eq!(at(10), Ok(vec![]));
     assert!(matches!(at(45).unwrap()[..], [HostProblem::ClockSkew { .. }]));
@@ -92,16 +93,16 @@ fn steps_are_chosen_by_system_and_stamped_by_content() {
     module.steps[1].when = vec!["fedora".to_owned(), "debian".to_owned()];
     module.steps[2].when = vec!["alpine".to_owned()];
     let probe = probe(|output| output);
-    let before = steps(&[module.clone()], &probe).unwrap();
+    let before = applicable_steps(&[module.clone()], &probe).unwrap();
     let titles: Vec<String> =
         before.iter().map(crate::provision::script::ProvisionStep::title).collect();
     assert_eq!(titles, ["m/all", "m/deb"]);
     module.steps[0].apply = Some("changed".to_owned());
-    let after = steps(&[module.clone()], &probe).unwrap();
+    let after = applicable_steps(&[module.clone()], &probe).unwrap();
     assert_ne!(before[0].stamp, after[0].stamp);
     assert_eq!(before[1].stamp, after[1].stamp);
     module.files.push(("f".to_owned(), b"x".to_vec()));
-    assert_ne!(steps(&[module], &probe).unwrap()[1].stamp, after[1].stamp);
+    assert_ne!(applicable_steps(&[module], &probe).unwrap()[1].stamp, after[1].stamp);
 }
 
 #[test]
@@ -110,7 +111,7 @@ fn module_file_paths_outside_the_module_are_rejected() {
         let mut module = ModuleInput { name: "m".to_owned(), ..ModuleInput::default() };
         module.steps = vec![step("all", "a")];
         module.files = vec![(path.to_owned(), Vec::new())];
-        let steps = steps(&[module.clone()], &probe(|output| output)).unwrap();
+        let steps = applicable_steps(&[module.clone()], &probe(|output| output)).unwrap();
         let mut builder = ScriptBuilder::new(&InstallPaths::default());
         assert!(builder.add_steps(&[module], &steps, 0).is_err(), "{path}");
     }

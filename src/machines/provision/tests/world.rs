@@ -106,7 +106,9 @@ impl FakeMachine {
 
 pub(super) fn requirements() -> Requirements {
     Requirements {
-        architecture: Some(crate::binary::architecture(std::env::consts::ARCH).to_owned()),
+        architecture: Some(
+            crate::binary::normalise_architecture(std::env::consts::ARCH).to_owned(),
+        ),
         free_bytes: 1,
         now: Timestamp::from(SystemTime::now()),
         clock_skew_max: Duration::from_secs(60),
@@ -172,15 +174,15 @@ pub(super) async fn provision(
         Err(error) => return failed(error, Rollback::default()),
     };
     match join(&mut run).await {
-        Ok(()) => Ok(FinishedRun { uploaded: run.uploaded, applied: run.applied() }),
+        Ok(()) => Ok(FinishedRun { uploaded: run.uploaded, applied: run.started_step_titles() }),
         Err(error) => failed(error, run.roll_back().await),
     }
 }
 
 async fn join(run: &mut ProvisionRun<'_>) -> Result<(), ProvisionError> {
-    run.upload().await?;
+    run.upload_binary().await?;
     if run.install(None).await?.is_some() {
-        run.start(&json!({"it's": 1})).await?;
+        run.start_agent(&json!({"it's": 1})).await?;
     }
     Ok(())
 }

@@ -136,18 +136,18 @@ async fn pump(
 ) {
     loop {
         tokio::select! {
-            packet = driver.outgoing() => {
+            packet = driver.next_outgoing() => {
                 let Some(packet) = packet else { return };
                 let mut next = Some(packet);
                 while let Some((destination, packet)) = next {
                     shared.carry(node, destination, packet);
-                    next = driver.try_outgoing();
+                    next = driver.try_next_outgoing();
                 }
             }
             packet = inbox.recv() => match packet {
                 Some((arrival, source, packet)) => {
                     sleep_until(arrival).await;
-                    driver.incoming(source, packet);
+                    driver.deliver_incoming(source, packet);
                 }
                 // Another machine has replaced this one, so nothing arrives.
                 None => std::future::pending().await,

@@ -211,13 +211,13 @@ mod tests {
         };
 
         let table = ipv6.table("raptor0", &settings, &[ip("fc00::2"), ip("fc00::3")]);
-        assert_snapshot!("protection_ipv6", Batch::replacing(&table).to_hex());
+        assert_snapshot!("protection_ipv6", Batch::replacing_table(&table).to_hex());
 
         let table = ipv4.table("raptor0", &settings, &[ip("198.19.0.2")]);
-        assert_snapshot!("protection_ipv4", Batch::replacing(&table).to_hex());
+        assert_snapshot!("protection_ipv4", Batch::replacing_table(&table).to_hex());
 
         let table = ipv4.table("raptor0", &ProtectionSettings::default(), &[]);
-        assert_snapshot!("protection_ipv4_empty", Batch::replacing(&table).to_hex());
+        assert_snapshot!("protection_ipv4_empty", Batch::replacing_table(&table).to_hex());
 
         assert_snapshot!("protection_new_member", ipv6.add_members(&[ip("fc00::4")]).to_hex());
     }

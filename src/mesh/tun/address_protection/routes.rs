@@ -27,7 +27,7 @@ const LAST_RESORT_METRIC: u32 = 2_000_000_000;
 const RULES_MAX: usize = 16;
 
 /// Returns a route that makes `member` unreachable unless another route leads to exactly this address.
-pub(super) fn unreachable(member: IpAddr) -> Route {
+pub(super) fn unreachable_route(member: IpAddr) -> Route {
     Route {
         kind: RouteType::Unreachable,
         protocol: RAPTOR_PROTOCOL,
@@ -36,7 +36,7 @@ pub(super) fn unreachable(member: IpAddr) -> Route {
     }
 }
 
-/// Lists the addresses that have an [`unreachable`] route.
+/// Lists the addresses that have an [`unreachable_route`] route.
 pub(super) fn unreachable_addresses(netlink: &mut Netlink) -> io::Result<Vec<IpAddr>> {
     let mut routes = route::list(netlink, AddressFamily::Inet6)?;
     routes.extend(route::list(netlink, AddressFamily::Inet)?);
@@ -62,7 +62,7 @@ pub(super) fn host_routes_rule(network: Network, priority: Option<u32>) -> Routi
 pub(super) fn delete_rules(netlink: &mut Netlink, network: Network) {
     // The kernel deletes one matching rule at a time, and fails when none is left.
     for _ in 0..RULES_MAX {
-        if netlink.execute(host_routes_rule(network, None).delete()).is_err() {
+        if netlink.execute(host_routes_rule(network, None).delete_request()).is_err() {
             return;
         }
     }

@@ -11,7 +11,7 @@ use super::*;
 use crate::data_plane::PacketAction;
 use crate::socket::MeshSocket;
 use crate::tun::offload::VirtioHeader;
-use crate::tun::packet::{UDP, build};
+use crate::tun::packet::{UDP, build_ip_packet};
 use crate::tun::packet_transport::Seal;
 
 const OWN: Ipv6Addr = Ipv6Addr::new(0xfc01, 0, 0, 0, 0, 0, 0, 1);
@@ -179,8 +179,11 @@ async fn ipv4_packets_pass_only_with_the_addresses_of_their_members() {
     let world = World::new();
     let at = |last: u8| Ipv4Addr::new(198, 19, 0, last);
     let third = Ipv6Addr::new(0xfc03, 0, 0, 0, 0, 0, 0, 3);
-    world.worker.set_ipv4(Ipv4Members([(at(1), OWN), (at(2), OTHER), (at(3), third)].into()));
-    let packet = |from, to| build(at(from).into(), at(to).into(), UDP, &[0; 8], 6).unwrap();
+    world
+        .worker
+        .set_ipv4_members(Ipv4Members([(at(1), OWN), (at(2), OTHER), (at(3), third)].into()));
+    let packet =
+        |from, to| build_ip_packet(at(from).into(), at(to).into(), UDP, &[0; 8], 6).unwrap();
     let header = VirtioHeader::WHOLE.bytes();
     let mut buffer = [0; 100];
     // Only the last packet of each direction is valid, so it must be the first to arrive.

@@ -11,7 +11,10 @@ use crate::machines::fleet::view::FleetView;
 ///
 /// This is rendezvous hashing (Thaler and Ravishankar 1998): the candidate with the highest hash of `subject` and
 /// its own id wins. When a candidate leaves, only its subjects move to other candidates.
-pub fn choose(subject: &str, candidates: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
+pub fn choose_responsible_member(
+    subject: &str,
+    candidates: impl IntoIterator<Item = NodeId>,
+) -> Option<NodeId> {
     let subject = u64::from_le_bytes(digest(&[b"raptor/1 chosen\0", subject.as_bytes()]));
     candidates.into_iter().max_by_key(|node| (weight(subject, *node), *node))
 }
@@ -88,13 +91,17 @@ impl<'v> EligibleMembers<'v> {
     }
 
     /// Returns the members that can use `compute_type` in `scope`, or in any scope if `scope` is `None`.
-    pub(super) fn drivers(&mut self, compute_type: &str, scope: Option<&str>) -> &[NodeId] {
+    pub(super) fn members_with_driver(
+        &mut self,
+        compute_type: &str,
+        scope: Option<&str>,
+    ) -> &[NodeId] {
         self.access_to(compute_type).in_scope(scope)
     }
 
     /// Chooses the member that handles `subject` among those that can use `compute_type`. Never chooses `except`,
     /// and prefers members for which `stays` is true.
-    pub(super) fn chosen_driver(
+    pub(super) fn choose_member_with_driver(
         &mut self,
         subject: &str,
         compute_type: &str,
@@ -156,7 +163,8 @@ pub(super) fn choose_staying(
     stays: impl Fn(&NodeId) -> bool,
 ) -> Option<NodeId> {
     let candidates = || candidates.iter().copied().filter(|node| Some(*node) != except);
-    choose(subject, candidates().filter(stays)).or_else(|| choose(subject, candidates()))
+    choose_responsible_member(subject, candidates().filter(stays))
+        .or_else(|| choose_responsible_member(subject, candidates()))
 }
 
 #[cfg(test)]
@@ -172,9 +180,9 @@ mod tests {
         let mut held = 0;
         for number in 0..100 {
             let subject = number.to_string();
-            let before = choose(&subject, nodes.iter().copied()).unwrap();
+            let before = choose_responsible_member(&subject, nodes.iter().copied()).unwrap();
             let rest = nodes.iter().copied().filter(|node| *node != gone);
-            let after = choose(&subject, rest).unwrap();
+            let after = choose_responsible_member(&subject, rest).unwrap();
             held += usize::from(before == gone);
             assert!(before == after || before == gone);
         }

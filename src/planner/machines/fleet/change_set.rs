@@ -166,7 +166,7 @@ impl ChangeSet {
     }
 
     /// Returns the change which records that a machine's member was evicted so that the machine can be removed.
-    pub(super) fn evicted_for(
+    pub(super) fn record_eviction(
         request_id: RequestId,
         name: &Name,
         reason: &str,

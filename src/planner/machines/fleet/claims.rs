@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{CreationClaim, MachineRecord, RequestId, Role, ScalingRule, Status};
 
 use crate::machines::fleet::plan::{BlockReason, FleetAction, PlanBuilder};
@@ -27,7 +27,7 @@ const DRIVER_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Plans the next action for every open machine request, and releases the claims of fulfilled requests.
 pub(super) fn plan_claims(builder: &mut PlanBuilder<'_>) {
-    let surplus = surplus(builder);
+    let surplus = surplus_requests(builder);
     for machine in builder.inventory.clone() {
         let Some((request_id, record)) = machine.managed_record() else { continue };
         match (&record.lifecycle.claim, machine.phase) {
@@ -67,13 +67,17 @@ fn plan_unclaimed(
             "{name} was requested with `raptor spawn` and has not joined yet; if that command is no \
              longer running, remove the machine with `raptor destroy {name}`"
         );
-        return builder.wait(None, BlockReason::HeldByPerson, message);
+        return builder.push_blocked(None, BlockReason::HeldByPerson, message);
     };
 
     let claim_timeout = Duration::from_millis(builder.view.limits.claim_ms);
     let scope = record.lifecycle.driver_scope.as_deref();
-    let by =
-        builder.chosen_driver(&request_id.to_string(), &record.compute_type, scope, machine.node);
+    let by = builder.choose_member_with_driver(
+        &request_id.to_string(),
+        &record.compute_type,
+        scope,
+        machine.node,
+    );
     if let Some(by) = by
         && member.status_for >= claim_timeout
     {
@@ -81,7 +85,7 @@ fn plan_unclaimed(
         builder.push(by, action, Some(rule), "it was created, but is unreachable");
     } else {
         let message = format!("{name} was created, but is not reachable yet");
-        builder.wait(Some(rule), BlockReason::AwaitingRecovery, message);
+        builder.push_blocked(Some(rule), BlockReason::AwaitingRecovery, message);
     }
 }
 
@@ -119,7 +123,7 @@ fn release_claim(
     let by = match claimant {
         Some(_) if claim.claimant == view.me && view.busy.contains(&request_id) => return,
         Some(_) => Some(claim.claimant),
-        None => builder.chosen(&request_id.to_string(), None),
+        None => builder.choose_member(&request_id.to_string(), None),
     };
     let action = FleetAction::ReleaseLease { request_id, name: machine.name.clone() };
     if let Some(by) = by {
@@ -141,7 +145,8 @@ fn plan_claimed(
     let known_for = view.claim_known_for.get(&request_id).copied().unwrap_or_default();
     let claim_timeout = Duration::from_millis(view.limits.claim_ms);
     // Members that plan at the same time choose the same pool host, and only one of them can acquire that host.
-    let may_be_surplus = rule.is_some() && claim.attempt == 0 && record.compute_type != POOL;
+    let may_be_surplus =
+        rule.is_some() && claim.attempt == 0 && record.compute_type != POOL_COMPUTE_TYPE;
 
     if claim.claimant == view.me {
         if view.busy.contains(&request_id) {
@@ -158,7 +163,7 @@ fn plan_claimed(
         } else if may_be_surplus && !has_propagated(view, known_for) {
             let message =
                 format!("{name} will be created once the other members have seen the request");
-            builder.wait(rule, BlockReason::Stabilizing, message);
+            builder.push_blocked(rule, BlockReason::Stabilizing, message);
         } else {
             builder.push(
                 view.me,
@@ -175,13 +180,13 @@ fn plan_claimed(
     let claimant_problem = match claimant.map(|claimant| claimant.status) {
         Some(Status::Alive | Status::Booting) if known_for < claim_timeout => {
             let message = format!("{name} is being created by {claimant_name}");
-            builder.wait(rule, BlockReason::HeldByOther, message);
+            builder.push_blocked(rule, BlockReason::HeldByOther, message);
             return;
         }
         Some(Status::Suspect) => {
             let message =
                 format!("{name} is being created by {claimant_name}, which is not responding");
-            builder.wait(rule, BlockReason::Suspect, message);
+            builder.push_blocked(rule, BlockReason::Suspect, message);
             return;
         }
         Some(Status::Alive | Status::Booting) => "reports no progress",
@@ -192,7 +197,12 @@ fn plan_claimed(
     let attempt = claim.attempt + 1;
     let subject = format!("{request_id} {attempt}");
     let scope = record.lifecycle.driver_scope.as_deref();
-    let next = builder.chosen_driver(&subject, &record.compute_type, scope, Some(claim.claimant));
+    let next = builder.choose_member_with_driver(
+        &subject,
+        &record.compute_type,
+        scope,
+        Some(claim.claimant),
+    );
     match next {
         Some(by) if attempt < ATTEMPTS_MAX => {
             let reason = format!("{claimant_name} {claimant_problem}");
@@ -218,7 +228,7 @@ fn give_up(
     rule: Option<&str>,
     reason: &str,
 ) {
-    let by = builder.chosen(&request_id.to_string(), machine.node);
+    let by = builder.choose_member(&request_id.to_string(), machine.node);
     let action =
         FleetAction::MarkForRemoval { request_id, name: machine.name.clone(), failed: true };
     if let Some(by) = by {
@@ -253,7 +263,7 @@ pub(super) fn member_without_driver_report(view: &FleetView) -> Option<String> {
 
 /// Returns the open requests that no rule needs. Among competing requests, the oldest are kept. A member that may
 /// still come back needs no replacement.
-pub(super) fn surplus(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
+pub(super) fn surplus_requests(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
     let mut surplus = BTreeSet::new();
     for machine in &builder.inventory {
         let Some(record) = machine.record else { continue };
@@ -270,7 +280,7 @@ pub(super) fn surplus(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
     }
 
     for (name, rule) in &builder.view.rules {
-        let counted = builder.counted(rule);
+        let counted = builder.machines_counted_for(rule);
         // A request that replaces a stand-in is needed too.
         let mut lasting = counted.clone();
         lasting.retain(|index| !builder.inventory[*index].is_temporary(builder.view, name));
@@ -304,7 +314,7 @@ fn needed_requests(
         }
     }
 
-    let existing = existing + builder.kept(rule);
+    let existing = existing + builder.cancelled_removal_count(rule);
     let lacking = usize::try_from(rule.min).unwrap_or(usize::MAX).saturating_sub(existing);
     coming.sort_unstable_by_key(|machine| {
         let is_requested_by_rule =

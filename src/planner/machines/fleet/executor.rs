@@ -26,7 +26,7 @@ pub type OperationId = u64;
 /// A step that the agent must run now.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Operation {
-    /// The id to pass to [`FleetExecutor::finished`] with the outcome.
+    /// The id to pass to [`FleetExecutor::record_outcome`] with the outcome.
     pub id: OperationId,
     /// The work to do.
     pub step: FleetStep,
@@ -154,7 +154,7 @@ impl FleetExecutor {
     }
 
     /// Returns the machines that this member is creating or destroying.
-    pub fn busy(&self) -> BTreeSet<RequestId> {
+    pub fn machines_in_progress(&self) -> BTreeSet<RequestId> {
         self.machines_in_progress.keys().copied().collect()
     }
 
@@ -196,12 +196,12 @@ impl FleetExecutor {
 
     /// Records the outcome of step `id`. The next call of [`FleetExecutor::advance`] continues the work on its
     /// machine.
-    pub fn finished(&mut self, now: Moment, id: OperationId, outcome: &StepOutcome) {
+    pub fn record_outcome(&mut self, now: Moment, id: OperationId, outcome: &StepOutcome) {
         let Some(key) = self.in_flight.remove(&id) else { return };
         if let OperationKey::Machine(request_id) = key
             && let Some(machine) = self.machines_in_progress.get_mut(&request_id)
         {
-            if machine.finished(outcome) == NextStep::Step {
+            if machine.apply_outcome(outcome) == NextStep::Step {
                 self.due.insert(request_id);
                 return;
             }
@@ -372,7 +372,7 @@ pub(super) enum NextStep {
 
 /// The reason why a machine is being destroyed.
 #[derive(Debug, Clone)]
-struct Removal {
+struct DestroyReason {
     reason: String,
     /// Whether the machine's creation has failed.
     failed: bool,
@@ -387,7 +387,7 @@ pub(super) struct MachineOperation {
     compute_type: String,
     node: Option<NodeId>,
     /// Why the machine is being destroyed. `None` while it is being created.
-    removal: Option<Removal>,
+    removal: Option<DestroyReason>,
     /// Whether the document already says that the machine is to be removed.
     is_marked: bool,
     /// Whether the disk was checked, or needs no check.
@@ -427,14 +427,14 @@ impl MachineOperation {
             record: record.cloned(),
             compute_type: compute_type.to_owned(),
             node,
-            removal: Some(Removal { reason: reason.to_owned(), failed }),
+            removal: Some(DestroyReason { reason: reason.to_owned(), failed }),
             is_marked: true,
             is_disk_cleared: false,
         }
     }
 
     /// Moves to the stage that follows `outcome`, and returns whether another step is needed.
-    pub(super) fn finished(&mut self, outcome: &StepOutcome) -> NextStep {
+    pub(super) fn apply_outcome(&mut self, outcome: &StepOutcome) -> NextStep {
         match (self.stage, outcome) {
             (OperationStage::Marking, StepOutcome::Done)
                 if self.node.is_some() && !self.is_marked =>
@@ -494,7 +494,7 @@ impl MachineOperation {
 
     /// Switches from creating to destroying.
     fn switch_to_destroying(&mut self, reason: &str, failed: bool) {
-        self.removal = Some(Removal { reason: reason.to_owned(), failed });
+        self.removal = Some(DestroyReason { reason: reason.to_owned(), failed });
         self.stage = OperationStage::Destroying;
     }
 
@@ -544,7 +544,7 @@ impl MachineOperation {
             return None;
         }
         let removes = matches!(self.stage, OperationStage::Marking | OperationStage::Evicting);
-        if removes && view.data_to_keep(request_id).is_some() {
+        if removes && view.data_blocking_removal(request_id).is_some() {
             return None;
         }
 
@@ -584,8 +584,8 @@ impl MachineOperation {
                 check: eviction_check(view, request_id, self.node?),
             },
             (OperationStage::RecordingEviction, Some(record)) => {
-                let Removal { reason, failed } = self.removal.as_ref()?;
-                FleetStep::Write(ChangeSet::evicted_for(
+                let DestroyReason { reason, failed } = self.removal.as_ref()?;
+                FleetStep::Write(ChangeSet::record_eviction(
                     request_id,
                     &record.name,
                     reason,
@@ -595,13 +595,13 @@ impl MachineOperation {
             }
             (OperationStage::Destroying, _) => FleetStep::Destroy { request_id, compute_type },
             (OperationStage::WritingTombstone, Some(record)) => {
-                let Removal { reason, failed } = self.removal.as_ref()?;
+                let DestroyReason { reason, failed } = self.removal.as_ref()?;
                 FleetStep::Write(ChangeSet::write_tombstone(
                     request_id, record, reason, *failed, now,
                 ))
             }
             (OperationStage::Marking, Some(record)) => {
-                let Removal { reason, failed } = self.removal.as_ref()?;
+                let DestroyReason { reason, failed } = self.removal.as_ref()?;
                 FleetStep::Write(ChangeSet::mark_for_removal(
                     request_id,
                     &record.name,
@@ -616,7 +616,7 @@ impl MachineOperation {
 }
 
 fn eviction_check(view: &FleetView, request_id: RequestId, node: NodeId) -> EvictionCheck {
-    if view.ends_with_its_data(request_id) {
+    if view.is_removed_despite_data(request_id) {
         EvictionCheck::Skip
     } else if view.members.get(&node).is_some_and(|member| member.status == Status::Alive) {
         EvictionCheck::RunningMachine
@@ -630,7 +630,7 @@ fn disk_check(view: &FleetView, request_id: RequestId) -> Option<DiskCheck> {
     let record = view.machines.get(&request_id)?;
     // The disk was checked before that eviction.
     let is_evicted_by_rule = record.lifecycle.evicted_for.is_some();
-    if is_evicted_by_rule || view.ends_with_its_data(request_id) {
+    if is_evicted_by_rule || view.is_removed_despite_data(request_id) {
         return None;
     }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machines::fleet::plan::{BlockReason, FleetPlan, PlanBuilder};
 use crate::machines::fleet::reconcile;
-use crate::machines::fleet::sources::{Source, Supply};
+use crate::machines::fleet::sources::{RankedSources, Source};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
 
 /// A duration that exceeds every delay that the `fleet` settings allow.
@@ -21,7 +21,7 @@ pub(super) const NAMES_SHOWN: usize = 5;
 
 /// A forecast of how the machines of one rule could be replaced if they died.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replacements {
+pub struct ReplacementForecast {
     /// The sources that have free capacity, best first.
     pub sources: Vec<ReplacementSource>,
     /// The machines whose death would permanently leave the rule with too few members.
@@ -49,7 +49,7 @@ impl fmt::Display for ReplacementSource {
     }
 }
 
-/// Plans like [`reconcile`], and also computes the [`Replacements`] of each rule, which the control loop does not
+/// Plans like [`reconcile`], and also computes the [`ReplacementForecast`] of each rule, which the control loop does not
 /// need.
 pub fn plan_with_replacements(view: &FleetView) -> FleetPlan {
     let mut plan = reconcile(view);
@@ -60,11 +60,16 @@ pub fn plan_with_replacements(view: &FleetView) -> FleetPlan {
     plan
 }
 
-fn replacements<'v>(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule) -> Replacements {
+fn replacements<'v>(
+    builder: &PlanBuilder<'v>,
+    name: &str,
+    rule: &'v ScalingRule,
+) -> ReplacementForecast {
     let view = builder.view;
-    let supply = Supply::of(builder, name, rule);
+    let supply = RankedSources::of(builder, name, rule);
 
-    let counted = builder.counted(rule).into_iter().map(|index| &builder.inventory[index]);
+    let counted =
+        builder.machines_counted_for(rule).into_iter().map(|index| &builder.inventory[index]);
     let coming = counted.clone().filter(|machine| machine.phase == MachinePhase::Creating).count();
     let running: Vec<&MachineState<'_>> = counted
         .filter(|machine| matches!(machine.phase, MachinePhase::Alive | MachinePhase::Suspect))
@@ -95,7 +100,7 @@ fn replacements<'v>(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule
     irreplaceable.sort();
 
     let usable = supply.sources.iter().filter(|source| source.free_slots() > 0);
-    Replacements {
+    ReplacementForecast {
         sources: usable.map(|source| describe(view, source)).collect(),
         irreplaceable,
         is_provisional: view.member_checking_sources().is_some(),
@@ -113,7 +118,7 @@ fn runs_out_of_sources(view: &FleetView, name: &str, dead: &BTreeSet<NodeId>) ->
 /// Returns how many machines the other members could create after `machine` has died, together with the rest of
 /// `dead`.
 fn slots_without(
-    supply: &Supply<'_>,
+    supply: &RankedSources<'_>,
     machine: &MachineState<'_>,
     dead: &BTreeSet<NodeId>,
     outlives_creators: impl Fn(&Source<'_>) -> bool,
@@ -182,7 +187,7 @@ fn after_deaths(mut view: FleetView, dead: &BTreeSet<NodeId>) -> FleetView {
 }
 
 /// Runs the fleet planner as if the members in `dead` had failed, and all delays had passed.
-pub fn machines_without(view: FleetView, dead: &BTreeSet<NodeId>) -> MachineForecast {
+pub fn forecast_machines_without(view: FleetView, dead: &BTreeSet<NodeId>) -> MachineForecast {
     let view = after_deaths(view, dead);
     let plan = reconcile(&view);
 

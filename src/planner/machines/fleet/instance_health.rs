@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{MachineRecord, RequestId, Timestamp};
 
 use crate::machines::fleet::plan::{FleetAction, PlanBuilder, PlannedAction};
@@ -31,7 +31,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(20);
 const PROBES_MAX: usize = 32;
 
 /// Plans driver queries and direct probes for suspected and failed members, and plans to record the results.
-pub(super) fn check_health(builder: &mut PlanBuilder<'_>) {
+pub(super) fn plan_health_checks(builder: &mut PlanBuilder<'_>) {
     if builder.view.rules.is_empty() {
         return;
     }
@@ -40,7 +40,7 @@ pub(super) fn check_health(builder: &mut PlanBuilder<'_>) {
     for machine in builder.inventory.clone() {
         let Some((request_id, record)) = machine.managed_record() else { continue };
         // A pool host that is powered off cannot be distinguished from one behind a network partition.
-        if record.compute_type == POOL {
+        if record.compute_type == POOL_COMPUTE_TYPE {
             continue;
         }
 
@@ -55,7 +55,7 @@ pub(super) fn check_health(builder: &mut PlanBuilder<'_>) {
                     name: machine.name.clone(),
                     stopped: false,
                 };
-                if let Some(by) = builder.chosen(&request_id.to_string(), None) {
+                if let Some(by) = builder.choose_member(&request_id.to_string(), None) {
                     builder.push(by, action, None, "its member is reachable again");
                 }
             }
@@ -115,7 +115,8 @@ fn investigate(
     let scope = record.lifecycle.driver_scope.as_deref();
     let subject =
         scope.map_or_else(|| request_id.to_string(), |scope| format!("{compute_type} {scope}"));
-    let Some(by) = builder.chosen_driver(&subject, compute_type, scope, machine.node) else {
+    let Some(by) = builder.choose_member_with_driver(&subject, compute_type, scope, machine.node)
+    else {
         return;
     };
 
@@ -127,7 +128,7 @@ fn investigate(
     let is_suspect = machine.phase == MachinePhase::Suspect;
     let is_stopped = listing.is_some_and(|listing| match listing.machines.get(&request_id) {
         // A machine that reboots may be listed as stopped for a moment.
-        Some(listed) => !listed.running && view.restarts_within(member).is_none(),
+        Some(listed) => !listed.running && view.remaining_restart_wait(member).is_none(),
         // Without a scope the machine may have been created elsewhere. A machine missing from a list is
         // weaker evidence than a stopped one, so a suspected member gets its full time.
         None => scope.is_some() && !is_suspect,

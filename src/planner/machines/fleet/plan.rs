@@ -8,8 +8,8 @@ use raptor_model::display::abridged_list;
 use raptor_model::{Labels, Name, NodeId, PlanAction, RequestId, Role, ScalingRule, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::machines::fleet::assign::{EligibleMembers, choose, choose_staying};
-use crate::machines::fleet::forecast::{NAMES_SHOWN, Replacements};
+use crate::machines::fleet::assign::{EligibleMembers, choose_responsible_member, choose_staying};
+use crate::machines::fleet::forecast::{NAMES_SHOWN, ReplacementForecast};
 use crate::machines::fleet::removal;
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState, inventory};
 
@@ -294,7 +294,7 @@ pub struct RuleState {
     /// The forecast of how the rule's machines could be replaced. Only plans that are shown to an operator include
     /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replacements: Option<Replacements>,
+    pub replacements: Option<ReplacementForecast>,
 }
 
 impl RuleState {
@@ -433,7 +433,7 @@ impl<'v> PlanBuilder<'v> {
         for (name, rule) in &view.rules {
             plan.rules.push(rule_state(name, rule, &inventory));
         }
-        plan.overdue = removal::overdue(view, &inventory);
+        plan.overdue = removal::overdue_machine_names(view, &inventory);
 
         let destroying =
             inventory.iter().filter(|machine| machine.phase == MachinePhase::Destroying);
@@ -470,7 +470,7 @@ impl<'v> PlanBuilder<'v> {
     }
 
     /// Adds an explanation of why an action cannot be taken yet.
-    pub(super) fn wait(&mut self, rule: Option<&str>, why: BlockReason, message: String) {
+    pub(super) fn push_blocked(&mut self, rule: Option<&str>, why: BlockReason, message: String) {
         self.plan.waits.push(BlockedAction { rule: rule.map(str::to_owned), why, message });
     }
 
@@ -480,7 +480,7 @@ impl<'v> PlanBuilder<'v> {
     }
 
     /// Chooses the member that handles `subject`, other than `except`.
-    pub(super) fn chosen(&self, subject: &str, except: Option<NodeId>) -> Option<NodeId> {
+    pub(super) fn choose_member(&self, subject: &str, except: Option<NodeId>) -> Option<NodeId> {
         choose_staying(subject, self.eligible.actors(), except, |node| {
             !self.marked_for_removal.contains(node)
         })
@@ -488,7 +488,7 @@ impl<'v> PlanBuilder<'v> {
 
     /// Chooses the member that handles `subject` among those that can use `compute_type`. `except` is the member on
     /// the affected machine, which is never chosen.
-    pub(super) fn chosen_driver(
+    pub(super) fn choose_member_with_driver(
         &mut self,
         subject: &str,
         compute_type: &str,
@@ -497,14 +497,14 @@ impl<'v> PlanBuilder<'v> {
     ) -> Option<NodeId> {
         let marked_for_removal = &self.marked_for_removal;
         let stays = |node: &NodeId| !marked_for_removal.contains(node);
-        self.eligible.chosen_driver(subject, compute_type, scope, except, stays)
+        self.eligible.choose_member_with_driver(subject, compute_type, scope, except, stays)
     }
 
     /// Chooses the member that marks the machines of `leaving` for removal, preferably a member that stays.
     ///
     /// If no member stays, the same member is chosen for all machines. Two members that marked each other would
     /// both be removed.
-    pub(super) fn chosen_of_staying(
+    pub(super) fn choose_staying_member(
         &self,
         subject: &str,
         leaving: &BTreeSet<NodeId>,
@@ -513,45 +513,48 @@ impl<'v> PlanBuilder<'v> {
         let stays =
             |node: &NodeId| !leaving.contains(node) && !self.marked_for_removal.contains(node);
         let staying = candidates.iter().copied().filter(stays);
-        choose(subject, staying).or_else(|| choose(LAST_TO_GO, candidates.iter().copied()))
+        choose_responsible_member(subject, staying)
+            .or_else(|| choose_responsible_member(LAST_TO_GO, candidates.iter().copied()))
     }
 
     /// Chooses the member that destroys a machine. `node` is the member on that machine.
     ///
     /// If every eligible member is marked for removal, one of them destroys the others, and nobody destroys that
     /// one. Two members that evicted each other would both stop half-way.
-    pub(super) fn chosen_destroyer(
+    pub(super) fn choose_destroyer(
         &mut self,
         subject: &str,
         compute_type: &str,
         scope: Option<&str>,
         node: Option<NodeId>,
     ) -> Option<NodeId> {
-        let candidates = self.eligible.drivers(compute_type, scope);
+        let candidates = self.eligible.members_with_driver(compute_type, scope);
         let staying = candidates.iter().copied().filter(|by| !self.marked_for_removal.contains(by));
-        let last =
-            || choose(LAST_TO_GO, candidates.iter().copied()).filter(|last| Some(*last) != node);
-        choose(subject, staying).or_else(last)
+        let last = || {
+            choose_responsible_member(LAST_TO_GO, candidates.iter().copied())
+                .filter(|last| Some(*last) != node)
+        };
+        choose_responsible_member(subject, staying).or_else(last)
     }
 
     /// Records that this plan cancels the removal of the machine at `index`.
-    pub(super) fn keep(&mut self, index: usize) {
+    pub(super) fn record_cancelled_removal(&mut self, index: usize) {
         self.kept.insert(index);
     }
 
     /// Returns how many of the machines whose removal this plan cancels count for `rule`.
-    pub(super) fn kept(&self, rule: &ScalingRule) -> usize {
+    pub(super) fn cancelled_removal_count(&self, rule: &ScalingRule) -> usize {
         self.kept.iter().filter(|index| rule.counts(&self.inventory[**index])).count()
     }
 
     /// Returns whether any member that can act is able to use `compute_type` in `scope`.
     pub(super) fn has_driver(&mut self, compute_type: &str, scope: Option<&str>) -> bool {
-        !self.eligible.drivers(compute_type, scope).is_empty()
+        !self.eligible.members_with_driver(compute_type, scope).is_empty()
     }
 
     /// Returns the indices of the machines that count for `rule`: those that it selects, except unmanaged machines
     /// and those marked for removal.
-    pub(super) fn counted(&self, rule: &ScalingRule) -> Vec<usize> {
+    pub(super) fn machines_counted_for(&self, rule: &ScalingRule) -> Vec<usize> {
         let counts = |machine: &MachineState<'_>| {
             !matches!(machine.phase, MachinePhase::Destroying | MachinePhase::Unmanaged)
                 && rule.counts(machine)

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::pool::{POOL, SpareState};
+use raptor_model::pool::{POOL_COMPUTE_TYPE, SpareState};
 use raptor_model::{Name, PlanAction, RequestId, Status};
 
-use crate::machines::fleet::assign::choose;
+use crate::machines::fleet::assign::choose_responsible_member;
 use crate::machines::fleet::plan::{BlockReason, FleetAction, PlanBuilder};
 use crate::machines::fleet::view::{
     DriverListing, FleetView, ListedMachine, MachinePhase, MachineState, SeenMember,
@@ -30,7 +30,7 @@ const ORPHAN_LIST_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Plans the next step for each machine that is marked for removal: cancel the removal, wait, or destroy the
 /// machine.
-pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
+pub(super) fn plan_marked_removals(builder: &mut PlanBuilder<'_>) {
     let needed_machines = needed_machines(builder);
     for (index, machine) in builder.inventory.clone().into_iter().enumerate() {
         if machine.phase != MachinePhase::Destroying {
@@ -40,19 +40,19 @@ pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
         let rule = machine.record.and_then(|record| record.lifecycle.rule.as_deref());
         match (machine.request_id, machine.node) {
             // The mark is older than the data, or comes from a member that did not know of it.
-            (Some(request_id), _) if builder.view.data_to_keep(request_id).is_some() => {
+            (Some(request_id), _) if builder.view.data_blocking_removal(request_id).is_some() => {
                 let action = FleetAction::CancelRemoval { request_id, name: machine.name.clone() };
-                if let Some(by) = builder.chosen(&request_id.to_string(), None) {
+                if let Some(by) = builder.choose_member(&request_id.to_string(), None) {
                     if is_cancellable(builder, &machine) {
-                        builder.keep(index);
+                        builder.record_cancelled_removal(index);
                     }
                     builder.push(by, action, None, "it has data");
                 }
             }
             (Some(request_id), _) if needed_machines.contains(&index) => {
                 let action = FleetAction::CancelRemoval { request_id, name: machine.name.clone() };
-                if let Some(by) = builder.chosen(&request_id.to_string(), None) {
-                    builder.keep(index);
+                if let Some(by) = builder.choose_member(&request_id.to_string(), None) {
+                    builder.record_cancelled_removal(index);
                     builder.push(
                         by,
                         action,
@@ -69,18 +69,18 @@ pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
                     "{} will be removed once the other members have seen the request",
                     machine.name
                 );
-                builder.wait(rule, BlockReason::Stabilizing, message);
+                builder.push_blocked(rule, BlockReason::Stabilizing, message);
             }
             (Some(request_id), _) if is_draining(builder, &machine, request_id) => {
                 let message = format!(
                     "{} will be removed once its tasks have moved or finished",
                     machine.name
                 );
-                builder.wait(rule, BlockReason::Stabilizing, message);
+                builder.push_blocked(rule, BlockReason::Stabilizing, message);
             }
             (None, Some(node)) => {
                 let action = PlanAction::Evict { node, name: machine.name.clone() };
-                if let Some(by) = builder.chosen(&node.to_string(), Some(node)) {
+                if let Some(by) = builder.choose_member(&node.to_string(), Some(node)) {
                     builder.push(by, FleetAction::Machine(action), None, "its machine is gone");
                 }
             }
@@ -99,7 +99,8 @@ fn needed_machines(builder: &PlanBuilder<'_>) -> BTreeSet<usize> {
         let is_alive = |index: &usize| {
             matches!(builder.inventory[*index].phase, MachinePhase::Alive | MachinePhase::Suspect)
         };
-        let alive = builder.counted(rule).iter().filter(|index| is_alive(index)).count();
+        let alive =
+            builder.machines_counted_for(rule).iter().filter(|index| is_alive(index)).count();
         let lacking = usize::try_from(rule.min).unwrap_or(usize::MAX).saturating_sub(alive);
         let mut cancellable: Vec<usize> = (0..builder.inventory.len())
             .filter(|index| is_cancellable(builder, &builder.inventory[*index]))
@@ -165,7 +166,7 @@ fn destroy(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>) {
     let view = builder.view;
     let compute_type = &record.compute_type;
     let scope = record.lifecycle.driver_scope.as_deref();
-    let by = builder.chosen_destroyer(&request_id.to_string(), compute_type, scope, machine.node);
+    let by = builder.choose_destroyer(&request_id.to_string(), compute_type, scope, machine.node);
     let name = machine.name.clone();
     let rule = record.lifecycle.rule.as_deref();
 
@@ -174,17 +175,17 @@ fn destroy(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>) {
         if view.actors(|node, _| Some(node) != machine.node).next().is_some() {
             if builder.has_driver(compute_type, scope) {
                 let message = format!("{name} must remove the other machines first");
-                builder.wait(rule, BlockReason::WaitsForOthers, message);
+                builder.push_blocked(rule, BlockReason::WaitsForOthers, message);
             } else {
                 let message = format!(
                     "{name} is to be destroyed, but no running member can use the compute type \
                      {compute_type}; run `raptor destroy {name}` on a host that can use it"
                 );
-                builder.wait(rule, BlockReason::NoDriver, message);
+                builder.push_blocked(rule, BlockReason::NoDriver, message);
             }
         } else if can_destroy_others(builder, request_id) {
             let message = format!("{name} must remove the other machines first");
-            builder.wait(rule, BlockReason::WaitsForOthers, message);
+            builder.push_blocked(rule, BlockReason::WaitsForOthers, message);
         } else if is_here && is_expired(view, machine) {
             let action = FleetAction::DestroySelf { request_id, name };
             builder.push(view.me, action, rule, "it has expired, and no other member is left");
@@ -192,7 +193,7 @@ fn destroy(builder: &mut PlanBuilder<'_>, machine: &MachineState<'_>) {
             let message = format!(
                 "{name} is the last member; run `raptor destroy --all` to destroy the cluster"
             );
-            builder.wait(rule, BlockReason::WaitsForOthers, message);
+            builder.push_blocked(rule, BlockReason::WaitsForOthers, message);
         }
         return;
     };
@@ -239,7 +240,7 @@ pub(super) fn mark_dead(builder: &mut PlanBuilder<'_>) {
                 "{name} is down and has data ({data}), so it is kept: start it again, or run `raptor \
                  destroy --force {name}` to delete the machine and its data"
             );
-            builder.wait(None, BlockReason::HasData, message);
+            builder.push_blocked(None, BlockReason::HasData, message);
             continue;
         }
 
@@ -260,14 +261,14 @@ pub(super) fn mark_dead(builder: &mut PlanBuilder<'_>) {
                     "{} is down, but its machine may still be running; run `raptor prune` to remove it",
                     machine.name
                 );
-                builder.wait(None, BlockReason::AwaitingRecovery, message);
+                builder.push_blocked(None, BlockReason::AwaitingRecovery, message);
                 continue;
             }
             _ => continue,
         };
 
         let action = FleetAction::MarkForRemoval { request_id, name: machine.name.clone(), failed };
-        if let Some(by) = builder.chosen(&request_id.to_string(), machine.node) {
+        if let Some(by) = builder.choose_member(&request_id.to_string(), machine.node) {
             builder.push(by, action, record.lifecycle.rule.as_deref(), reason);
         }
     }
@@ -286,7 +287,7 @@ pub(super) fn is_expired(view: &FleetView, machine: &MachineState<'_>) -> bool {
 }
 
 /// Returns the names of the machines that expired more than [`OVERDUE_AFTER`] ago.
-pub(super) fn overdue(view: &FleetView, inventory: &[MachineState<'_>]) -> Vec<Name> {
+pub(super) fn overdue_machine_names(view: &FleetView, inventory: &[MachineState<'_>]) -> Vec<Name> {
     let is_late = |machine: &&MachineState<'_>| {
         let end = machine.record.and_then(|record| record.lifecycle.expires_at);
         is_expired(view, machine) && end.is_some_and(|end| view.now.since(end) > OVERDUE_AFTER)
@@ -323,12 +324,12 @@ pub(super) fn plan_expiry(builder: &mut PlanBuilder<'_>) {
                     BlockReason::NotExpiring
                 };
                 let message = format!("{name} expires at {expires_at} and will then be destroyed");
-                builder.wait(record.lifecycle.rule.as_deref(), why, message);
+                builder.push_blocked(record.lifecycle.rule.as_deref(), why, message);
                 continue;
             }
         };
 
-        if let Some(by) = builder.chosen_of_staying(&request_id.to_string(), &leaving) {
+        if let Some(by) = builder.choose_staying_member(&request_id.to_string(), &leaving) {
             let rule = record.lifecycle.rule.clone();
             builder.push(by, action, rule.as_deref(), format!("it expires at {expires_at}"));
         }
@@ -341,7 +342,7 @@ pub(super) fn handle_orphans(builder: &mut PlanBuilder<'_>) {
     let view = builder.view;
     let Some(own) = view.members.get(&view.me).filter(|member| member.can_act()) else { return };
     for (compute_type, scope) in own.driver_scopes.iter().flatten() {
-        let is_responsible = if compute_type == POOL {
+        let is_responsible = if compute_type == POOL_COMPUTE_TYPE {
             // Members reach different hosts, and listing them takes a login to each.
             let states = &own.capacity.spare_hosts;
             view.unused_spare_hosts()
@@ -349,7 +350,10 @@ pub(super) fn handle_orphans(builder: &mut PlanBuilder<'_>) {
         } else {
             let subject = format!("{compute_type} {scope}");
             !view.rules.is_empty()
-                && choose(&subject, view.drivers(compute_type, Some(scope))) == Some(view.me)
+                && choose_responsible_member(
+                    &subject,
+                    view.members_with_driver(compute_type, Some(scope)),
+                ) == Some(view.me)
         };
         if !is_responsible {
             continue;
@@ -406,7 +410,7 @@ fn lost_machines(
     let mut lost_machines = Vec::new();
     let Some(listing) = listing else { return lost_machines };
     // The pool does not list its unreachable hosts.
-    if compute_type == POOL {
+    if compute_type == POOL_COMPUTE_TYPE {
         return lost_machines;
     }
 

@@ -8,13 +8,13 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use raptor_model::pool::POOL;
+use raptor_model::pool::POOL_COMPUTE_TYPE;
 use raptor_model::{Name, RequestId, Role, ScalingRule, Selectable, Timestamp};
 
 use crate::machines::fleet::assign::new_request_id;
 use crate::machines::fleet::claims;
 use crate::machines::fleet::plan::{BlockReason, FleetAction, MachineRequest, PlanBuilder};
-use crate::machines::fleet::sources::{Obstacle, Source, Supply};
+use crate::machines::fleet::sources::{Obstacle, RankedSources, Source};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
 use crate::machines::spawn::with_suffix;
 
@@ -44,7 +44,7 @@ fn shortage(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> Sh
     let mut secured = 0;
     let mut stand_ins = 0;
     let mut may_recover = Vec::new();
-    for index in builder.counted(rule) {
+    for index in builder.machines_counted_for(rule) {
         let machine = &builder.inventory[index];
         match machine.phase {
             MachinePhase::Alive => {
@@ -67,7 +67,7 @@ fn shortage(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> Sh
 
     // Machines that earlier rules have requested may also count for this rule.
     secured += builder.plan().requests().filter(|request| rule.counts(*request)).count();
-    secured += builder.kept(rule);
+    secured += builder.cancelled_removal_count(rule);
 
     let wanted = rule.min as usize;
     for index in may_recover.iter().take(wanted.saturating_sub(secured)) {
@@ -119,7 +119,7 @@ fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
             (BlockReason::Suspect, message)
         }
     };
-    builder.wait(Some(name), why, message);
+    builder.push_blocked(Some(name), why, message);
 }
 
 /// Requests machines from the rule's sources, best first, until the shortage is covered or a limit is reached.
@@ -135,7 +135,7 @@ fn request_machines<'v>(
     // The supply is computed again for each source, because Vagrant and Docker share a member's memory.
     loop {
         let missing = shortage.missing.saturating_sub(requested);
-        let Supply { sources, obstacle } = Supply::of(builder, name, rule);
+        let RankedSources { sources, obstacle } = RankedSources::of(builder, name, rule);
         let source = sources.into_iter().find(|source| source.free_slots() > 0);
 
         // A slow check must not cause a stand-in where a better machine is available.
@@ -148,7 +148,7 @@ fn request_machines<'v>(
                 let message = format!(
                     "{missing} more needed; {member} is still checking where it can create machines"
                 );
-                builder.wait(Some(name), BlockReason::Stabilizing, message);
+                builder.push_blocked(Some(name), BlockReason::Stabilizing, message);
             }
             return;
         }
@@ -193,8 +193,9 @@ fn request_from(
     reason: &str,
 ) -> usize {
     let view = builder.view;
-    let Some(by) = builder.chosen(&format!("rule {name}"), None) else { return 0 };
-    let allowed = allowed(builder, name, rule, u32::try_from(wanted).unwrap_or(u32::MAX)) as usize;
+    let Some(by) = builder.choose_member(&format!("rule {name}"), None) else { return 0 };
+    let allowed =
+        cap_to_limits(builder, name, rule, u32::try_from(wanted).unwrap_or(u32::MAX)) as usize;
     let planned = builder.plan().requests().filter(|request| request.rule == name).count();
     let first_serial = request_times(view, Some(name)).count() + planned;
 
@@ -216,7 +217,7 @@ fn request_from(
             name: machine_name(source.compute_type, request_id),
             compute_type: source.compute_type.to_owned(),
             server_type: source.server_type.to_owned(),
-            labels: rule.labels(),
+            labels: rule.required_labels(),
             role: rule.role,
             rule: name.to_owned(),
             claimant: slot.creator,
@@ -246,7 +247,8 @@ fn explain_shortage(
     let message = match obstacle {
         None => {
             let sources = rule.candidate_compute_types(&view.default_compute_type);
-            let has_pool = sources.contains(&POOL) && !view.sources.spare_hosts.is_empty();
+            let has_pool =
+                sources.contains(&POOL_COMPUTE_TYPE) && !view.sources.spare_hosts.is_empty();
             let hint = if has_pool { "; run `raptor pool ls` to list the spare hosts" } else { "" };
             format!(
                 "{missing} more needed, and no running member can create {} machines{hint}",
@@ -270,7 +272,7 @@ fn explain_shortage(
             )
         }
     };
-    builder.wait(Some(name), why, message);
+    builder.push_blocked(Some(name), why, message);
 }
 
 /// Returns a name such as `local-7fqk2`. The suffix keeps names unique when both sides of a network partition
@@ -298,7 +300,7 @@ impl Selectable for MachineRequest {
 pub(super) fn scale_down(builder: &mut PlanBuilder<'_>) {
     let mut retired = Vec::new();
     for (name, rule) in &builder.view.rules {
-        let counted = builder.counted(rule);
+        let counted = builder.machines_counted_for(rule);
         let mut alive = counted.clone();
         alive.retain(|index| {
             builder.inventory[*index].phase == MachinePhase::Alive && !retired.contains(index)
@@ -353,7 +355,7 @@ fn is_stable(builder: &mut PlanBuilder<'_>, name: &str, counted: &[usize], surpl
     } else {
         return true;
     };
-    builder.wait(Some(name), why, message);
+    builder.push_blocked(Some(name), why, message);
     false
 }
 
@@ -423,7 +425,7 @@ fn mark_surplus(
     }
 
     let leaving = retired.iter().filter_map(|index| builder.inventory[*index].node).collect();
-    if let Some(by) = builder.chosen_of_staying(&format!("rule {name}"), &leaving) {
+    if let Some(by) = builder.choose_staying_member(&format!("rule {name}"), &leaving) {
         for action in actions {
             let reason = format!("{surplus} too many, {first} are removed first");
             builder.push(by, action, Some(name), reason);
@@ -438,7 +440,7 @@ fn mark_surplus(
                 "{kept} too many, but {machine} has data ({data}): run `raptor destroy {machine}`, which \
                  moves the data first or explains how to save it"
             );
-            builder.wait(Some(name), BlockReason::HasData, message);
+            builder.push_blocked(Some(name), BlockReason::HasData, message);
         }
         (Some((other, min)), None) => {
             let message = format!(
@@ -446,13 +448,13 @@ fn mark_surplus(
                  machines, but {other} needs {min} of the same machines; run `raptor scale {min} --rule \
                  {name}` to allow that many"
             );
-            builder.wait(Some(name), BlockReason::NeededElsewhere, message);
+            builder.push_blocked(Some(name), BlockReason::NeededElsewhere, message);
         }
         (None, None) => {
             let message = format!(
                 "{kept} too many, but rules do not remove machines that were added by hand; use `raptor destroy`"
             );
-            builder.wait(Some(name), BlockReason::Unmanaged, message);
+            builder.push_blocked(Some(name), BlockReason::Unmanaged, message);
         }
     }
     retired
@@ -469,7 +471,7 @@ fn needed_by<'v>(
         if other == name {
             continue;
         }
-        let mut left = builder.counted(rule);
+        let mut left = builder.machines_counted_for(rule);
         if !left.contains(&index) {
             continue;
         }
@@ -487,7 +489,7 @@ fn needed_by<'v>(
 
 /// Returns how many of the `wanted` machines the limits allow `rule` to request. If that is fewer, adds a wait that
 /// names the limit.
-pub(super) fn allowed(
+pub(super) fn cap_to_limits(
     builder: &mut PlanBuilder<'_>,
     name: &str,
     rule: &ScalingRule,
@@ -500,7 +502,7 @@ pub(super) fn allowed(
             "{wanted} more needed; the next request is in {} (cooldown_ms)",
             format_duration(left)
         );
-        builder.wait(Some(name), BlockReason::Cooldown, message);
+        builder.push_blocked(Some(name), BlockReason::Cooldown, message);
         return 0;
     }
 
@@ -529,7 +531,11 @@ pub(super) fn allowed(
             format!("at most {cap} requests an hour (fleet.max_creates_per_hour)"),
         )
     };
-    builder.wait(Some(name), why, format!("{wanted} more needed, {allowed} allowed: {cap}"));
+    builder.push_blocked(
+        Some(name),
+        why,
+        format!("{wanted} more needed, {allowed} allowed: {cap}"),
+    );
     allowed
 }
 

@@ -1,13 +1,16 @@
 //! Finds out where the machines of a rule can come from, and which members can create them (decision 53).
 //!
-//! Scaling and the forecasts both use [`Supply`], so raptor promises only what it would do.
+//! Scaling and the forecasts both use [`RankedSources`], so raptor promises only what it would do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::pool::{POOL, SpareHosts, SpareState};
+use raptor_model::pool::{POOL_COMPUTE_TYPE, SpareHosts, SpareState};
 use raptor_model::time::backoff;
-use raptor_model::{Need, Needs, NodeId, RequestId, Role, ScalingRule, Selectable, Tombstone};
+use raptor_model::{
+    MachineCapabilities, MachineCapability, NodeId, RequestId, Role, ScalingRule, Selectable,
+    Tombstone,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::fleet::assign::choose_staying;
@@ -45,7 +48,7 @@ pub struct SourceSettings {
     /// The compute types whose machines run inside the member that creates them.
     pub guest_kinds: BTreeMap<String, GuestKind>,
     /// The system features that each server type's modules need, by the name of the server type.
-    pub server_needs: BTreeMap<String, Needs>,
+    pub server_needs: BTreeMap<String, MachineCapabilities>,
     /// For each compute type, the server types that its machines cannot be set up as.
     pub unsupported: BTreeMap<String, BTreeSet<String>>,
     /// The pool hosts that rules may use, by name.
@@ -84,7 +87,7 @@ impl GuestKind {
 /// The resources that a member has for creating machines. Each member publishes this beside its compute types.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Capacity {
+pub struct MachineHostingCapacity {
     /// The total memory that the machines inside this member may use.
     pub guest_memory_bytes: u64,
     /// Whether some of the member's drivers have not responded yet.
@@ -139,7 +142,8 @@ impl<'v> Source<'v> {
         self.backends.retain(|backend| backend.free_slots > 0);
 
         // Pool hosts are sorted, and the best one is first.
-        let candidates = if self.compute_type == POOL { 1 } else { self.backends.len() };
+        let candidates =
+            if self.compute_type == POOL_COMPUTE_TYPE { 1 } else { self.backends.len() };
         let backends = self.backends.iter().take(candidates);
         let creators: Vec<NodeId> =
             backends.flat_map(|backend| &backend.creators).copied().collect();
@@ -165,12 +169,12 @@ pub(super) enum Obstacle<'v> {
 }
 
 /// The sources of one rule, best first.
-pub(super) struct Supply<'v> {
+pub(super) struct RankedSources<'v> {
     pub(super) sources: Vec<Source<'v>>,
     pub(super) obstacle: Option<Obstacle<'v>>,
 }
 
-impl<'v> Supply<'v> {
+impl<'v> RankedSources<'v> {
     /// Finds the sources of `rule`, without the slots that the plan in `builder` has already taken.
     pub(super) fn of(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule) -> Self {
         let view = builder.view;
@@ -186,12 +190,12 @@ impl<'v> Supply<'v> {
             let Some(server_type) = server_type(view, rule, is_stand_in) else { continue };
             let unsupported = view.sources.unsupported.get(compute_type);
             if unsupported.is_some_and(|types| types.contains(server_type))
-                || !rule.counts(&NewMachine { rule, compute_type, server_type })
+                || !rule.counts(&CandidateMachine { rule, compute_type, server_type })
             {
                 continue;
             }
 
-            let mut backends = if compute_type == POOL {
+            let mut backends = if compute_type == POOL_COMPUTE_TYPE {
                 spare_hosts(builder, rule)
             } else {
                 driver_scopes(builder, rule, compute_type, is_stand_in)
@@ -202,7 +206,7 @@ impl<'v> Supply<'v> {
 
             let needs = view.sources.server_needs.get(server_type);
             if !rule.allows_privileged()
-                && needs.is_some_and(|needs| needs.contains(&Need::Nesting))
+                && needs.is_some_and(|needs| needs.contains(&MachineCapability::Nesting))
             {
                 backends.retain_mut(|backend| {
                     backend.creators.retain(|node| {
@@ -217,7 +221,7 @@ impl<'v> Supply<'v> {
             }
 
             // Each pool host has a backoff of its own, and costs nothing after a failure.
-            if compute_type != POOL {
+            if compute_type != POOL_COMPUTE_TYPE {
                 // A machine that may have data is kept. Without this limit, a failing rule would rent more
                 // and more.
                 let failed = failed_machines(view, name, compute_type);
@@ -226,7 +230,7 @@ impl<'v> Supply<'v> {
                     continue;
                 }
 
-                let failures = Failures::of(view, compute_type, |_, tombstone| {
+                let failures = CreationFailures::of(view, compute_type, |_, tombstone| {
                     tombstone.rule.as_deref() == Some(name)
                 });
                 if !failures.retry_in.is_zero() {
@@ -252,18 +256,18 @@ impl<'v> Supply<'v> {
 }
 
 /// A machine that a rule could request. A selector such as `compute_type!=docker` may exclude it.
-struct NewMachine<'a> {
+struct CandidateMachine<'a> {
     rule: &'a ScalingRule,
     compute_type: &'a str,
     server_type: &'a str,
 }
 
-impl Selectable for NewMachine<'_> {
+impl Selectable for CandidateMachine<'_> {
     fn attribute(&self, key: &str) -> Option<String> {
         match key {
             "compute_type" => Some(self.compute_type.to_owned()),
             "server_type" => Some(self.server_type.to_owned()),
-            label => self.rule.labels().remove(label),
+            label => self.rule.required_labels().remove(label),
         }
     }
 
@@ -287,9 +291,9 @@ fn server_type<'v>(
     }
 
     let needs = view.sources.server_needs.get(wanted)?;
-    let runs_containers = needs.contains(&Need::Nesting);
-    let fits = !needs.contains(&Need::Init)
-        && !needs.contains(&Need::Kernel)
+    let runs_containers = needs.contains(&MachineCapability::Nesting);
+    let fits = !needs.contains(&MachineCapability::Init)
+        && !needs.contains(&MachineCapability::Kernel)
         && (!runs_containers || rule.allows_privileged());
 
     if rule.server_type().is_some() {
@@ -313,10 +317,10 @@ fn driver_scopes<'v>(
     let view = builder.view;
     let guest_kind = view.sources.guest_kinds.get(compute_type);
     let uses_local = rule.compute_types.is_empty() && view.default_compute_type == LOCAL;
-    let zone = rule.select.equal_to(ZONE_LABEL);
+    let zone = rule.select.required_value(ZONE_LABEL);
 
     let mut backends = BTreeMap::new();
-    for node in view.drivers(compute_type, None) {
+    for node in view.members_with_driver(compute_type, None) {
         let member = &view.members[&node];
         let Some(scope) = member.scope(compute_type) else { continue };
         // A guest would keep the stand-in around it from being removed.
@@ -375,27 +379,34 @@ fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Backend
         return Vec::new();
     }
 
-    let of_all_hosts = Failures::of(view, POOL, |_, _| true);
+    let of_all_hosts = CreationFailures::of(view, POOL_COMPUTE_TYPE, |_, _| true);
     let has_just_failed = of_all_hosts.latest.is_some_and(|age| age < WAKE_PAUSE);
 
     let mut ranked = BTreeMap::new();
     for (name, host) in view.unused_spare_hosts() {
         let is_planned =
             builder.plan().requests().any(|request| request.spare_host.as_ref() == Some(name));
-        let failures = Failures::of(view, POOL, |request_id, _| request_id.is_bound_to(name));
+        let failures = CreationFailures::of(view, POOL_COMPUTE_TYPE, |request_id, _| {
+            request_id.is_bound_to(name)
+        });
         if is_planned || !failures.retry_in.is_zero() {
             continue;
         }
 
         let state_at = |node: &NodeId| view.members[node].capacity.spare_hosts.get(name).copied();
-        let mut creators: Vec<NodeId> = view.drivers(POOL, None).collect();
+        let mut creators: Vec<NodeId> = view.members_with_driver(POOL_COMPUTE_TYPE, None).collect();
         let Some(state) = creators.iter().filter_map(state_at).min() else { continue };
         let is_hopeless = state == SpareState::Unreachable
             && has_just_failed
             && (failures.count > 0 || of_all_hosts.count >= FAILURES_MAX);
         if state.allows_claim(host) && !is_hopeless {
             creators.retain(|node| state_at(node) == Some(state));
-            let backend = Backend { scope: POOL, spare_host: Some(name), creators, free_slots: 1 };
+            let backend = Backend {
+                scope: POOL_COMPUTE_TYPE,
+                spare_host: Some(name),
+                creators,
+                free_slots: 1,
+            };
             ranked.insert((failures.count, state, name), backend);
         }
     }
@@ -410,7 +421,8 @@ fn failed_machines(view: &FleetView, rule: &str, source: &str) -> Vec<String> {
         let lifecycle = &record.lifecycle;
         let has_failed = lifecycle.pending_removal().is_some_and(|mark| mark.failed);
         // The machines on a dead host must not keep the survivors from replacing them.
-        let is_driven = || view.drivers(source, lifecycle.driver_scope.as_deref()).next().is_some();
+        let is_driven =
+            || view.members_with_driver(source, lifecycle.driver_scope.as_deref()).next().is_some();
         if has_failed && lifecycle.rule.as_deref() == Some(rule) && is_driven() {
             names.push(record.name.to_string());
         }
@@ -419,14 +431,14 @@ fn failed_machines(view: &FleetView, rule: &str, source: &str) -> Vec<String> {
 }
 
 /// The recent attempts to create a machine that have failed.
-struct Failures {
+struct CreationFailures {
     count: usize,
     /// The time since the last failure.
     latest: Option<Duration>,
     retry_in: Duration,
 }
 
-impl Failures {
+impl CreationFailures {
     fn of(
         view: &FleetView,
         compute_type: &str,

@@ -12,7 +12,7 @@ use raptor_model::{
 use crate::computers::Computers;
 use crate::machines::fleet::plan::FleetPlan;
 use crate::machines::fleet::reconcile;
-use crate::machines::fleet::sources::{Capacity, SourceSettings};
+use crate::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 use crate::machines::fleet::view::{DriverListing, FleetView, ListedMachine, SeenMember};
 
 pub(super) const NOW: Timestamp = Timestamp::from_millis(1_795_246_200_000);
@@ -100,7 +100,7 @@ impl FleetScenario {
             server_type: "headless".to_owned(),
             labels: BTreeMap::new(),
             driver_scopes: Some(BTreeMap::from([("local".to_owned(), HERE.to_owned())])),
-            capacity: Capacity::default(),
+            capacity: MachineHostingCapacity::default(),
             is_restarting: false,
         };
         self.view.machines.insert(request_id(number), record);

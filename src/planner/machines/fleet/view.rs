@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::pool::{POOL, SpareHost, machine_on};
+use raptor_model::pool::{POOL_COMPUTE_TYPE, SpareHost, machine_on};
 use raptor_model::{
     FleetLimits, Labels, MachineRecord, MachineRecords, Name, NodeId, RequestId, Role,
     ScalingRules, Selectable, Status, Timestamp, Tombstones, is_mass_failure,
 };
 
 use crate::computers::Computers;
-use crate::machines::cluster_state::ADOPTED;
-use crate::machines::fleet::sources::{Capacity, SourceSettings};
+use crate::machines::cluster_state::ADOPTED_COMPUTE_TYPE;
+use crate::machines::fleet::sources::{MachineHostingCapacity, SourceSettings};
 
 /// How long a member may take to check all its drivers and pool hosts. Vagrant needs seconds to start.
 pub const SOURCE_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -95,7 +95,7 @@ pub struct SeenMember {
     /// member does not manage the fleet, or has not reported yet.
     pub driver_scopes: Option<BTreeMap<String, String>>,
     /// The resources that the member has for creating machines.
-    pub capacity: Capacity,
+    pub capacity: MachineHostingCapacity,
     /// Whether the member has announced a restart, because its machine reboots or its service was stopped.
     pub is_restarting: bool,
 }
@@ -171,7 +171,7 @@ impl FleetView {
             let is_unchecked = |name| !member.capacity.spare_hosts.contains_key(name);
             member.driver_scopes.is_none()
                 || member.capacity.is_checking_drivers
-                || (member.scope(POOL).is_some()
+                || (member.scope(POOL_COMPUTE_TYPE).is_some()
                     && self.unused_spare_hosts().any(|(name, _)| is_unchecked(name)))
         };
         self.members
@@ -203,7 +203,7 @@ impl FleetView {
 
     /// Returns the members that can act and can use `compute_type` in `scope`, or in any scope if `scope` is
     /// `None`.
-    pub fn drivers<'v>(
+    pub fn members_with_driver<'v>(
         &'v self,
         compute_type: &'v str,
         scope: Option<&'v str>,
@@ -216,15 +216,15 @@ impl FleetView {
 
     /// Returns the description of the service data that prevents a machine's removal. Returns `None` if there is no
     /// data, if an operator has destroyed the machine, or if its lifetime is expiring.
-    pub(super) fn data_to_keep(&self, request_id: RequestId) -> Option<&String> {
+    pub(super) fn data_blocking_removal(&self, request_id: RequestId) -> Option<&String> {
         let record = self.machines.get(&request_id)?;
         let node = record.node.filter(|node| self.members.contains_key(node))?;
-        if self.ends_with_its_data(request_id) { None } else { self.data.get(&node) }
+        if self.is_removed_despite_data(request_id) { None } else { self.data.get(&node) }
     }
 
     /// Returns whether the machine is removed even if it has data, because an operator has destroyed it or its
     /// lifetime is expiring.
-    pub(super) fn ends_with_its_data(&self, request_id: RequestId) -> bool {
+    pub(super) fn is_removed_despite_data(&self, request_id: RequestId) -> bool {
         let record = self.machines.get(&request_id);
         record.is_some_and(|record| record.lifecycle.warned_at.is_some())
             || self.tombstones.contains_key(&request_id)
@@ -249,7 +249,7 @@ impl FleetView {
 
     /// Returns how much longer to wait for a member that announced a restart. Returns `None` if the member
     /// announced none, is back, or has been away for too long.
-    pub(crate) fn restarts_within(&self, member: &SeenMember) -> Option<Duration> {
+    pub(crate) fn remaining_restart_wait(&self, member: &SeenMember) -> Option<Duration> {
         if !member.is_restarting || member.status == Status::Alive {
             return None;
         }
@@ -325,7 +325,7 @@ impl<'v> MachineState<'v> {
     /// Returns the request id and the record of a machine that a driver manages. Returns `None` for a machine that
     /// an operator added, or that has no record.
     pub(super) fn managed_record(&self) -> Option<(RequestId, &'v MachineRecord)> {
-        let record = self.record.filter(|record| record.compute_type != ADOPTED)?;
+        let record = self.record.filter(|record| record.compute_type != ADOPTED_COMPUTE_TYPE)?;
         Some((self.request_id?, record))
     }
 
@@ -476,7 +476,7 @@ fn member_phase(
     let is_stopped = record.is_some_and(|record| record.lifecycle.stopped_at.is_some());
     if !is_claimed
         && !is_stopped
-        && let Some(left) = view.restarts_within(member)
+        && let Some(left) = view.remaining_restart_wait(member)
     {
         return MachinePhase::Restarting { left };
     }

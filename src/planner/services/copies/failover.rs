@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::lease::{Lease, LeaseReport, LeaseTerms, Tenure};
+use raptor_model::lease::{Lease, LeaseReport, LeaseTerms, OwnerTenure};
 use raptor_model::service::Replicas;
 use raptor_model::snapshot::RepositoryReport;
 use raptor_model::{
@@ -11,7 +11,7 @@ use raptor_model::{
 };
 
 use crate::services::copies::{VolumeGroup, latest_copy, split_by_path, volume_group};
-use crate::services::plan::{ServicePlan, Step, Waiting};
+use crate::services::plan::{BlockedService, ServicePlan, Step};
 use crate::services::volumes::{app_volumes, occupying_app};
 
 /// Returns the shortest `failover` timeout in a Compose file, in milliseconds, or `None` if recovery is manual.
@@ -43,9 +43,9 @@ pub fn needs_lease(spec: &AppSpec, service: &ServiceSpec) -> bool {
 /// Returns the current period of ownership of `owner`.
 ///
 /// A new period begins each time it loses a volume of the app, or resumes after its lease has expired.
-pub fn tenure(record: &AppRecord, owner: NodeId) -> Tenure {
+pub fn tenure(record: &AppRecord, owner: NodeId) -> OwnerTenure {
     let generations = record.ownership.data.generations();
-    Tenure {
+    OwnerTenure {
         app_created_at: record.intent.created_at.unwrap_or_default(),
         losses: generations.filter(|generation| generation.previous_owner == Some(owner)).count(),
     }
@@ -97,7 +97,7 @@ pub(crate) fn keep_tasks_until_release(
     }
     for service in kept {
         let reason = "the standby or the witness must release its lease first".to_owned();
-        plan.waiting.push(Waiting { service, reason });
+        plan.waiting.push(BlockedService { service, reason });
     }
 }
 
@@ -132,7 +132,7 @@ pub fn has_fresh_copies(
     let age_max = group.interval().saturating_mul(3).max(group.age_max());
     group.volumes.iter().flat_map(split_by_path).all(|volume| {
         latest_copy(record, &volume, repositories).is_some_and(|(_, copy)| {
-            copy.has_all_of(&volume.name) && silent_since.since(copy.current_at) <= age_max
+            copy.has_complete_volume(&volume.name) && silent_since.since(copy.current_at) <= age_max
         })
     })
 }
@@ -163,7 +163,7 @@ pub fn plan_failover(
     let standby_answers_for = owner.standby_reachable_for.ok_or("its standby is unreachable")?;
 
     // When a network partition heals, the owner needs some time to reconnect, too.
-    if owner.silence < terms.failover() || standby_answers_for < terms.failover() / 4 {
+    if owner.silence < terms.failover_delay() || standby_answers_for < terms.failover_delay() / 4 {
         return Ok(None);
     }
     Ok(Some(lease))

@@ -9,23 +9,25 @@ use raptor_model::snapshot::{RepositoryId, Snapshot};
 use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{AppRecord, NodeId};
 
-use crate::services::volumes::{AppVolume, project_volume};
+use crate::services::volumes::{AppVolume, project_volume_name};
 
 /// Returns the written paths, such as `./data`, that the author of `snapshot` owned when it took the snapshot.
-pub fn authored_paths(
+pub fn paths_owned_by_author(
     record: &AppRecord,
     repository: &RepositoryId,
     snapshot: &Snapshot,
 ) -> BTreeSet<String> {
     let mut paths = BTreeSet::new();
-    let Some(taken) = snapshot.volumes.get(&project_volume(&repository.app)) else { return paths };
+    let Some(taken) = snapshot.volumes.get(&project_volume_name(&repository.app)) else {
+        return paths;
+    };
 
     for (key, history) in &record.ownership.data.histories {
         let is_authored = if snapshot.kind.is_of_live_data() {
             was_owner(history, repository.owner, taken.epoch)
         } else {
             // A member sets files aside after it has lost their ownership, so the epoch says nothing about them.
-            history.has_been_on(repository.owner)
+            history.was_ever_owned_by(repository.owner)
         };
         if key.starts_with('.') && is_authored {
             paths.insert(key.clone());
@@ -50,7 +52,7 @@ fn was_owner(history: &VolumeHistory, node: NodeId, epoch: u64) -> bool {
 
 /// Returns the written paths whose current data is on `node`, including those of global services and of
 /// earlier revisions.
-pub fn paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<String> {
+pub fn written_paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<String> {
     let pinned =
         record.ownership.volumes.iter().filter(|(_, owner)| **owner == node).map(|(key, _)| key);
     let global =

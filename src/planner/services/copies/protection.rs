@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::display::abridged_list;
-use raptor_model::snapshot::{CopyStatus, RepositoryReport, Snapshot};
+use raptor_model::snapshot::{RepositoryReport, Snapshot, VolumeProtectionStatus};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, NodeId, Problem, Reason, Subject};
 
 use crate::computers::Computers;
 use crate::services::copies::{
-    CopyMember, VolumeGroup, generations, is_of_present_data, latest_copy, volume_groups,
+    MemberWithCopyReport, VolumeGroup, generations, is_of_present_data, latest_copy, volume_groups,
 };
 use crate::services::volumes::AppVolume;
 
@@ -23,17 +23,17 @@ pub fn protecting_standbys(
     computers: &Computers,
 ) -> Vec<NodeId> {
     let standbys = record.ownership.standbys.get(&owner).into_iter().flatten().copied();
-    standbys.filter(|standby| !computers.is_shared(*standby, owner)).collect()
+    standbys.filter(|standby| !computers.are_on_same_host(*standby, owner)).collect()
 }
 
-/// Fills in [`CopyStatus::protected_by`] and [`CopyStatus::protected_at`]. Returns a warning for each group
+/// Fills in [`VolumeProtectionStatus::protected_by`] and [`VolumeProtectionStatus::protected_at`]. Returns a warning for each group
 /// of volumes that has too few standbys on other hosts, or no copy there since its owner changed.
 pub fn assess_protection(
     app: &str,
     record: &AppRecord,
-    members: &BTreeMap<NodeId, CopyMember<'_>>,
+    members: &BTreeMap<NodeId, MemberWithCopyReport<'_>>,
     computers: &Computers,
-    statuses: &mut [CopyStatus],
+    statuses: &mut [VolumeProtectionStatus],
 ) -> Vec<Problem> {
     let name = |node: &NodeId| members.get(node).map(|member| member.name.clone());
     let report = |node: &NodeId| members.get(node).and_then(|member| member.report);
@@ -50,7 +50,7 @@ pub fn assess_protection(
                 .values()
                 .filter_map(|member| member.report)
                 .flat_map(|report| &report.repositories)
-                .filter(|repository| !computers.is_shared(repository.holder, group.owner));
+                .filter(|repository| !computers.are_on_same_host(repository.holder, group.owner));
             let copy =
                 latest_copy(record, volume, repositories).filter(|(_, copy)| !copy.is_damaged);
 
@@ -75,14 +75,15 @@ pub fn assess_protection(
             let message = format!("{volumes}: no other host has the moved or recovered data yet");
             let remedy = "keep the new owner running until its first snapshot has arrived";
             let subjects = uncopied.into_iter().map(Subject::volume);
-            warnings
-                .push(Problem::new(Reason::NewOwnerNotCopied, subjects, message, remedy).warning());
+            warnings.push(
+                Problem::new(Reason::NewOwnerNotCopied, subjects, message, remedy).into_warning(),
+            );
         }
 
         // A standby on the owner's host gets the warning below.
         if let Some(grantors) = record.ownership.grantors.get(&group.owner)
-            && computers.is_shared(grantors.witness, group.owner)
-            && !computers.is_shared(grantors.standby, group.owner)
+            && computers.are_on_same_host(grantors.witness, group.owner)
+            && !computers.are_on_same_host(grantors.standby, group.owner)
         {
             warnings.push(witness_beside_owner(&group));
         }
@@ -92,7 +93,7 @@ pub fn assess_protection(
             members.get(&group.owner).is_some_and(|owner| owner.unreachable_since.is_none());
         if is_reachable
             && record.ownership.standbys.contains_key(&group.owner)
-            && standbys.len() < group.copies()
+            && standbys.len() < group.required_standbys()
         {
             warnings.push(too_few_standbys(&group, standbys.len()));
         }
@@ -106,7 +107,7 @@ fn witness_beside_owner(group: &VolumeGroup) -> Problem {
         "{volumes} cannot fail over if the owner's host fails, because the witness runs there too"
     );
     let remedy = "add a full member on a third host";
-    Problem::new(Reason::WitnessBesideOwner, subjects(group), message, remedy).warning()
+    Problem::new(Reason::WitnessBesideOwner, subjects(group), message, remedy).into_warning()
 }
 
 fn too_few_standbys(group: &VolumeGroup, count: usize) -> Problem {
@@ -114,10 +115,13 @@ fn too_few_standbys(group: &VolumeGroup, count: usize) -> Problem {
     let message = if count == 0 {
         format!("{volumes}: there is no standby on another host")
     } else {
-        format!("{volumes}: only {count} of {} standbys are on other hosts", group.copies())
+        format!(
+            "{volumes}: only {count} of {} standbys are on other hosts",
+            group.required_standbys()
+        )
     };
     let remedy = "add a full member on another host or bring one back, or lower `copies`";
-    Problem::new(Reason::TooFewStandbys, subjects(group), message, remedy).warning()
+    Problem::new(Reason::TooFewStandbys, subjects(group), message, remedy).into_warning()
 }
 
 fn subjects(group: &VolumeGroup) -> impl Iterator<Item = Subject> {
@@ -127,7 +131,7 @@ fn subjects(group: &VolumeGroup) -> impl Iterator<Item = Subject> {
 /// Returns whether `snapshot` has the data with which the current owner of `volume` started, or newer data.
 fn covers_arrival(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
     let Some(taken) = snapshot.volumes.get(&volume.name) else { return false };
-    let mut current = volume.ownership_keys.iter().filter_map(|key| record.generation(key));
+    let mut current = volume.ownership_keys.iter().filter_map(|key| record.volume_generation(key));
     let is_origin = current.any(|generation| match &generation.origin {
         DataOrigin::Move { content, .. } | DataOrigin::Snapshot { content, .. } => {
             *content == taken.content
@@ -164,8 +168,8 @@ pub fn missing_copies(
             let standbys = record.ownership.standbys.get(&owner);
             let mut candidates: Vec<NodeId> = holders.difference(leaving).copied().collect();
             candidates.retain(|node| *node != owner);
-            if candidates.iter().any(|node| !computers.is_shared(*node, owner)) {
-                candidates.retain(|node| !computers.is_shared(*node, owner));
+            if candidates.iter().any(|node| !computers.are_on_same_host(*node, owner)) {
+                candidates.retain(|node| !computers.are_on_same_host(*node, owner));
             }
             // The coordinator also prefers the nearest id, so the next standby usually builds on this copy.
             candidates.sort_by_key(|node| {
@@ -200,7 +204,7 @@ pub fn unprotected_snapshots(
     let mut elsewhere = BTreeSet::new();
     for repository in repositories.iter().filter(|repository| repository.id.app == volume.app) {
         let is_beside =
-            volume.node.is_some_and(|owner| computers.is_shared(repository.holder, owner));
+            volume.node.is_some_and(|owner| computers.are_on_same_host(repository.holder, owner));
         for snapshot in &repository.snapshots {
             if snapshot.name.is_empty() || !snapshot.volumes.contains_key(&volume.name) {
                 continue;

@@ -12,7 +12,7 @@ use crate::services::copies::{
 };
 use crate::services::forks::{has_leftover, leftovers};
 use crate::services::volumes::{
-    AppVolume, app_data, app_volumes, data_name, occupying_app, volumes_of,
+    AppVolume, app_data_locations, app_volumes, data_name, occupying_app, volumes_of,
 };
 
 /// The volumes of one app that a recovery gives to a new owner, and the snapshots from which they start.
@@ -64,7 +64,7 @@ impl RecoveredVolume {
         }
 
         // The other app numbers its generations differently.
-        let parent = record.generation(key).map(Generation::id).unwrap_or_default();
+        let parent = record.volume_generation(key).map(Generation::id).unwrap_or_default();
         match self.in_use.clone() {
             Some(DataOrigin::Snapshot { content, taken_at, current_at, .. }) => {
                 DataOrigin::Snapshot { parent, content, taken_at, current_at }
@@ -275,7 +275,7 @@ pub fn plan_recovery(
     }
 
     let mut stranded = BTreeSet::from_iter(uncopied_paths);
-    for (node, data) in app_data(app, record) {
+    for (node, data) in app_data_locations(app, record) {
         let is_lost = node == previous_owner && reachable_owner.is_none();
         let is_recovered = volumes.iter().any(|volume| volume.name == data);
         if is_lost && !is_recovered && is_awaited(record, app, &data) {
@@ -349,7 +349,7 @@ fn name_conflict(
 }
 
 /// Plans a recovery in which `owner` keeps its data and begins a new tenure, because nobody renews its lease.
-pub fn plan_resumption(
+pub fn plan_recovery_in_place(
     (app, record): (&str, &AppRecord),
     owner: &MemberAttributes,
 ) -> RecoveryPlan {
@@ -398,7 +398,8 @@ fn recovered_by_another_app(
     }
 
     app_volumes(apps).iter().filter(|other| other.name == volume.name).find_map(|other| {
-        let last = other.ownership_keys.iter().find_map(|key| apps[&other.app].generation(key))?;
+        let last =
+            other.ownership_keys.iter().find_map(|key| apps[&other.app].volume_generation(key))?;
         let is_reachable = members.iter().any(|member| member.id == last.owner);
 
         // The same name does not make it the same volume. The other app must have given up its files on

@@ -27,14 +27,14 @@ const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The circumstances under which [`expire_snapshots`] decides about the snapshots of one repository.
 #[derive(Debug, Clone, Default)]
-pub struct Retention {
+pub struct RetentionInput {
     /// The current time, against which the age of snapshots is measured.
     pub now: Timestamp,
     /// The names of the volumes for which this repository has or may have the latest copy.
     pub needed: BTreeSet<String>,
 }
 
-/// Returns whether a snapshot is so old that it expires unless one of its volumes is [`Retention::needed`].
+/// Returns whether a snapshot is so old that it expires unless one of its volumes is [`RetentionInput::needed`].
 pub fn is_past_grace(snapshot: &Snapshot, now: Timestamp) -> bool {
     now.since(snapshot.current_at) >= GRACE
 }
@@ -63,7 +63,7 @@ pub fn unreplaced_copies(
         for volume in &parts {
             let is_replaced = known.iter().filter(may_replace).any(|other| {
                 latest_copy(record, volume, [other, own]).is_some_and(|(repository, copy)| {
-                    repository != own && copy.has_all_of(&volume.name)
+                    repository != own && copy.has_complete_volume(&volume.name)
                 })
             });
             if !is_replaced && latest_copy(record, volume, [own]).is_some() {
@@ -77,7 +77,7 @@ pub fn unreplaced_copies(
 /// Removes the expired entries from `snapshots`, which are ordered oldest first.
 ///
 /// Forks, manual snapshots and the data that a restore has saved never expire. Only a user deletes those.
-pub fn expire_snapshots(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
+pub fn expire_snapshots(snapshots: &mut Vec<Snapshot>, retention: &RetentionInput) {
     let is_recent = |snapshot: &Snapshot| !is_past_grace(snapshot, retention.now);
     let is_needed = |name: &String| retention.needed.contains(name);
     let newest_first = || snapshots.iter().enumerate().rev();
@@ -125,7 +125,9 @@ pub fn expire_snapshots(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
 
     // Snapshots that lack some paths must not push out the last snapshot that has them all.
     for name in &retention.needed {
-        if let Some((index, _)) = live.iter().find(|(_, snapshot)| snapshot.has_all_of(name)) {
+        if let Some((index, _)) =
+            live.iter().find(|(_, snapshot)| snapshot.has_complete_volume(name))
+        {
             kept.insert(*index);
         }
     }

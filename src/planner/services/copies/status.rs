@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 
 use raptor_model::display::{abridged_list, decimal_size, printable_prefix};
 use raptor_model::snapshot::{
-    CopyReport, CopyStatus, LONGER_PAUSE_REMEDY, LeftOut, OwnerReport, RepositoryReport, Snapshot,
-    SnapshotKind,
+    LONGER_PAUSE_REMEDY, MemberReplicationReport, OmissionReason, OwnerReplicationReport,
+    RepositoryReport, Snapshot, SnapshotKind, VolumeProtectionStatus,
 };
 use raptor_model::time::millis;
 use raptor_model::{
-    AppRecord, Failure, Name, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp,
+    AppRecord, ErrorWithAdvice, Name, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp,
 };
 
 use self::failover::FailoverOutlook;
 use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
-use crate::services::forks::{has_leftover, is_adopted, unpacking_remedy};
-use crate::services::volumes::{AppVolume, project_volume};
+use crate::services::forks::{has_leftover, is_fork_restored, unpacking_remedy};
+use crate::services::volumes::{AppVolume, project_volume_name};
 
 /// The most names that one message lists.
 const NAMES_MAX: usize = 3;
@@ -30,11 +30,11 @@ const RETRY_REMEDY: &str =
 
 /// A member with its latest report about snapshots, as an input to [`assess_replication`].
 #[derive(Debug, Clone)]
-pub struct CopyMember<'a> {
+pub struct MemberWithCopyReport<'a> {
     /// The member's name, for messages.
     pub name: &'a Name,
     /// The member's report, or `None` if it has not reported yet or is unreachable.
-    pub report: Option<&'a CopyReport>,
+    pub report: Option<&'a MemberReplicationReport>,
     /// When the member became unreachable, or `None` if it is reachable.
     pub unreachable_since: Option<Timestamp>,
 }
@@ -43,7 +43,7 @@ pub struct CopyMember<'a> {
 struct Assessment<'a> {
     app: &'a str,
     record: &'a AppRecord,
-    members: &'a BTreeMap<NodeId, CopyMember<'a>>,
+    members: &'a BTreeMap<NodeId, MemberWithCopyReport<'a>>,
     now: Timestamp,
     problems: Vec<Problem>,
 }
@@ -51,9 +51,9 @@ struct Assessment<'a> {
 /// Returns the replication status of each replicated volume of an app, and the problems to show to the user.
 pub fn assess_replication(
     (app, record): (&str, &AppRecord),
-    members: &BTreeMap<NodeId, CopyMember<'_>>,
+    members: &BTreeMap<NodeId, MemberWithCopyReport<'_>>,
     now: Timestamp,
-) -> (Vec<CopyStatus>, Vec<Problem>) {
+) -> (Vec<VolumeProtectionStatus>, Vec<Problem>) {
     let mut assessment = Assessment { app, record, members, now, problems: Vec::new() };
     let groups = volume_groups(app, record);
     let statuses = groups.iter().flat_map(|group| assessment.assess_group(group)).collect();
@@ -93,7 +93,7 @@ impl<'a> Assessment<'a> {
     }
 
     /// Records the problems of `group`, and returns the status of each of its volumes.
-    fn assess_group(&mut self, group: &VolumeGroup) -> Vec<CopyStatus> {
+    fn assess_group(&mut self, group: &VolumeGroup) -> Vec<VolumeProtectionStatus> {
         let owner = self.members.get(&group.owner);
         let owner_report = owner.and_then(|owner| owner.report?.owned.get(self.app));
         let standbys =
@@ -124,7 +124,7 @@ impl<'a> Assessment<'a> {
                 self.repositories().flat_map(|repository| &repository.snapshots).filter(has_fork);
             let left_out =
                 owner_report.and_then(|owner_report| owner_report.left_out.get(&volume.name));
-            CopyStatus {
+            VolumeProtectionStatus {
                 volume: volume.name.clone(),
                 owner: owner.map(|owner| owner.name.clone()),
                 standbys: standbys
@@ -140,7 +140,8 @@ impl<'a> Assessment<'a> {
                 protected_by: Vec::new(),
                 protected_at: None,
                 every_ms: millis(group.interval()),
-                is_late: is_late || left_out.is_some_and(|reason| *reason != LeftOut::NotCreated),
+                is_late: is_late
+                    || left_out.is_some_and(|reason| *reason != OmissionReason::NotCreated),
                 pause_ms: owner_report.map_or(0, |owner_report| owner_report.pause_ms),
                 sent_bytes_per_day: owner_report
                     .and_then(|owner_report| owner_report.sent_bytes_per_day),
@@ -168,7 +169,7 @@ impl<'a> Assessment<'a> {
             let fails_over = matches!(outlook, Some(FailoverOutlook::Expected { .. }));
             let failover = match outlook {
                 Some(FailoverOutlook::Expected { standby, at }) => {
-                    let time = at.time_of_day(self.now);
+                    let time = at.format_time_of_day(self.now);
                     format!(". It fails over to {} at about {time}", self.name(standby))
                 }
                 Some(FailoverOutlook::Blocked { cause }) => {
@@ -228,15 +229,16 @@ impl<'a> Assessment<'a> {
         let command = format!("volume recover {name}");
         let remedy = format!(
             "{condition}run `raptor {command}` to continue from the copy of {}, without the later writes",
-            snapshot.current_at.time_of_day(self.now)
+            snapshot.current_at.format_time_of_day(self.now)
         );
-        Problem::new(Reason::OwnerUnreachable, subjects, message, remedy).offering(&command)
+        Problem::new(Reason::OwnerUnreachable, subjects, message, remedy)
+            .with_suggested_command(&command)
     }
 
     fn describe_copy(&self, volume: &AppVolume) -> Option<String> {
         let (repository, snapshot) = latest_copy(self.record, volume, self.repositories())?;
         let holder = self.name(repository.holder);
-        let time = snapshot.current_at.time_of_day(self.now);
+        let time = snapshot.current_at.format_time_of_day(self.now);
         let kind = if snapshot.is_damaged { "damaged copy" } else { "copy" };
         Some(format!("{holder} has a {kind} from {time}"))
     }
@@ -245,7 +247,7 @@ impl<'a> Assessment<'a> {
     fn check_standby(
         &mut self,
         group: &VolumeGroup,
-        owner_report: &OwnerReport,
+        owner_report: &OwnerReplicationReport,
         standby: NodeId,
     ) -> bool {
         let volumes: Vec<&AppVolume> = group
@@ -278,7 +280,7 @@ impl<'a> Assessment<'a> {
             latest_copy(self.record, volume, standby_repositories())
                 .is_some_and(|(_, snapshot)| snapshot.is_damaged)
         };
-        let failure = |cause: &str, remedy: &str| Failure {
+        let failure = |cause: &str, remedy: &str| ErrorWithAdvice {
             cause: cause.to_owned(),
             remedy: Some(remedy.to_owned()),
         };
@@ -292,7 +294,10 @@ impl<'a> Assessment<'a> {
             Some(failure("it is unreachable", remedy))
         } else if let Some(error) = owner_report.errors.get(&standby) {
             // The owner may be a worker, so any advice in its error stays in the message.
-            Some(Failure { cause: printable_prefix(error, REASON_LENGTH_MAX), remedy: None })
+            Some(ErrorWithAdvice {
+                cause: printable_prefix(error, REASON_LENGTH_MAX),
+                remedy: None,
+            })
         } else if volumes.iter().any(is_damaged) {
             Some(failure("its copy is damaged", "the next snapshot sends all data again"))
         } else {
@@ -304,12 +309,14 @@ impl<'a> Assessment<'a> {
             let names = names(volumes);
             let standby = self.name(standby);
             let state = match oldest {
-                Some(at) => format!("the copy on {standby} is from {}", at.time_of_day(self.now)),
+                Some(at) => {
+                    format!("the copy on {standby} is from {}", at.format_time_of_day(self.now))
+                }
                 None if has_reported => format!("{standby} has no copy yet"),
                 // The owner knows only of the copies since its agent has started.
                 None => format!("the age of the copy on {standby} is unknown"),
             };
-            let Failure { cause, remedy } = error.unwrap_or_else(|| {
+            let ErrorWithAdvice { cause, remedy } = error.unwrap_or_else(|| {
                 failure(
                     "the next copy has not arrived yet",
                     "wait, or raise `every` or `volumes.max_rate`",
@@ -318,12 +325,12 @@ impl<'a> Assessment<'a> {
             let message = format!("{names}: {state}: {cause}");
             let remedy = remedy.as_deref().unwrap_or(RETRY_REMEDY);
             let problem = Problem::new(Reason::CopyBehind, subjects, message, remedy);
-            self.problems.push(problem.warning_if(!is_late));
+            self.problems.push(problem.into_warning_if(!is_late));
         }
         is_late
     }
 
-    fn check_left_out(&mut self, group: &VolumeGroup, owner_report: &OwnerReport) {
+    fn check_left_out(&mut self, group: &VolumeGroup, owner_report: &OwnerReplicationReport) {
         for volume in &group.volumes {
             if let Some(problem) = self.left_out_problem(volume, group.owner, owner_report) {
                 self.problems.push(problem);
@@ -336,7 +343,7 @@ impl<'a> Assessment<'a> {
         &self,
         volume: &AppVolume,
         owner: NodeId,
-        owner_report: &OwnerReport,
+        owner_report: &OwnerReplicationReport,
     ) -> Option<Problem> {
         let name = &volume.name;
         let reason = owner_report.left_out.get(name)?;
@@ -348,24 +355,24 @@ impl<'a> Assessment<'a> {
         };
 
         Some(match reason {
-            LeftOut::NotCreated => return None,
-            LeftOut::Missing => self.missing_problem(volume, owner, subjects),
-            LeftOut::PathMissing => {
+            OmissionReason::NotCreated => return None,
+            OmissionReason::Missing => self.missing_problem(volume, owner, subjects),
+            OmissionReason::PathMissing => {
                 let remedy = format!(
                     "run `raptor volume restore {name} --at latest` to restore it; to start empty, create \
                      the path again on {owner}"
                 );
                 not_copied(&reason.to_string(), &remedy)
             }
-            LeftOut::TooLarge => not_copied(
+            OmissionReason::TooLarge => not_copied(
                 "it is larger than 10 GB",
                 "set `copies: 1` in its `x-raptor` to copy it anyway, or `copies: 0` to turn replication off",
             ),
-            LeftOut::Unreadable => {
+            OmissionReason::Unreadable => {
                 let cause = format!("the agent of {owner} is not root");
-                not_copied(&cause, "run raptor as root there, or set `copies: 0`").warning()
+                not_copied(&cause, "run raptor as root there, or set `copies: 0`").into_warning()
             }
-            LeftOut::DoesNotFit { needed_bytes, free_bytes } => {
+            OmissionReason::DoesNotFit { needed_bytes, free_bytes } => {
                 let small = owner_report
                     .too_small
                     .keys()
@@ -380,12 +387,14 @@ impl<'a> Assessment<'a> {
                      its raptor home to a larger disk, or add a member";
                 not_copied(&cause, remedy)
             }
-            LeftOut::PauseTooShort { .. } => not_copied(&reason.to_string(), LONGER_PAUSE_REMEDY),
-            LeftOut::Failed { .. } => {
+            OmissionReason::PauseTooShort { .. } => {
+                not_copied(&reason.to_string(), LONGER_PAUSE_REMEDY)
+            }
+            OmissionReason::Failed { .. } => {
                 let remedy = format!("fix that on {owner}, or set `copies: 0` in its `x-raptor`");
                 not_copied(&reason.to_string(), &remedy)
             }
-            LeftOut::Incomplete { .. } => {
+            OmissionReason::Incomplete { .. } => {
                 let message = format!("{name} is only partly copied: {reason}");
                 let remedy = format!("move or delete those paths on {owner}");
                 Problem::new(Reason::VolumePartlyCopied, subjects, message, remedy)
@@ -405,7 +414,7 @@ impl<'a> Assessment<'a> {
                     "run `raptor volume recover {name}` to restore that copy, without the later writes"
                 ),
             )
-            .offering(&format!("volume recover {name}"))
+            .with_suggested_command(&format!("volume recover {name}"))
         } else if self.members.values().any(|member| member.report.is_none()) {
             problem(
                 format!("{name} is missing on {owner}, and no reachable member has a copy"),
@@ -441,7 +450,8 @@ impl<'a> Assessment<'a> {
                     .into_iter()
                     .chain([Subject::app(self.app)]);
                 self.problems.push(
-                    Problem::new(Reason::RepositoryDamaged, subjects, message, remedy).warning(),
+                    Problem::new(Reason::RepositoryDamaged, subjects, message, remedy)
+                        .into_warning(),
                 );
             }
         }
@@ -464,7 +474,7 @@ impl<'a> Assessment<'a> {
         snapshot: &Snapshot,
     ) -> Option<Problem> {
         let volumes = || snapshot.volumes.keys();
-        let volume = volumes().min_by_key(|volume| **volume == project_volume(self.app))?;
+        let volume = volumes().min_by_key(|volume| **volume == project_volume_name(self.app))?;
         let all = abridged_list(volumes(), NAMES_MAX);
         let name = &snapshot.name;
         let forget = format!("run `raptor volume forget {volume} {name}` to delete");
@@ -485,11 +495,11 @@ impl<'a> Assessment<'a> {
         if snapshot.kind != SnapshotKind::Fork {
             return None;
         }
-        if is_adopted(self.app, self.record, snapshot) {
+        if is_fork_restored(self.app, self.record, snapshot) {
             let message = format!("{all}: {name} has been restored, and is still stored");
             let remedy = format!("{forget} it");
             return Some(
-                problem(Reason::ForkRestored, repository.id.owner, message, remedy).warning(),
+                problem(Reason::ForkRestored, repository.id.owner, message, remedy).into_warning(),
             );
         }
 

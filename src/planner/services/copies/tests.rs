@@ -7,15 +7,16 @@ use raptor_model::identity::testing::key;
 use raptor_model::lease::{Grantors, Lease, LeaseReport};
 use raptor_model::service::Mount;
 use raptor_model::snapshot::{
-    CopyReport, LeftOut, OwnerReport, RepositoryId, SnapshotKind, SnapshotVolume,
+    MemberReplicationReport, OmissionReason, OwnerReplicationReport, RepositoryId, SnapshotKind,
+    SnapshotVolume,
 };
-use raptor_model::volume_history::{DataOrigin, DataRecord, RestoredFork};
+use raptor_model::volume_history::{AppVolumeHistories, DataOrigin, RestoredFork};
 use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
 use serde_json::json;
 
 use super::*;
 use crate::computers::Computers;
-use crate::services::forks::is_adopted;
+use crate::services::forks::is_fork_restored;
 
 mod new_owner;
 mod project_paths;
@@ -103,7 +104,7 @@ fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
     history.generations.insert(first.id(), first);
 
     let histories = [("shop_db".to_owned(), history)].into();
-    shop().with_data(DataRecord { histories, ..DataRecord::default() })
+    shop().with_volume_histories(AppVolumeHistories { histories, ..AppVolumeHistories::default() })
 }
 
 #[test]
@@ -111,8 +112,11 @@ fn only_own_volumes_are_copied_and_the_rest_is_named() {
     let record = shop();
     let [group] = &volume_groups("shop", &record)[..] else { panic!() };
     let names: Vec<&str> = group.volumes.iter().map(|volume| volume.name.as_str()).collect();
-    assert_eq!((names, group.copies(), group.interval()), (vec!["shop_db"], 1, 5 * MINUTE));
-    let data = copied_data(record.current_specs().next().unwrap());
+    assert_eq!(
+        (names, group.required_standbys(), group.interval()),
+        (vec!["shop_db"], 1, 5 * MINUTE)
+    );
+    let data = copy_exclusions_by_name(record.current_specs().next().unwrap());
     let expected = json!({
         "/srv": "a directory on the host", "photos": "external", "shop_cache": "`copies: 0`", "shop_db": null,
     });
@@ -136,7 +140,7 @@ fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
 #[test]
 fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
     let is_refused = |record: &AppRecord, name: &str, number| {
-        is_given_away(("shop", record), ("db", &[name.to_owned()]), node(number))
+        has_volume_moved_away(("shop", record), ("db", &[name.to_owned()]), node(number))
     };
     let moved = recovered(&[(1, 1, 2)]);
     assert_eq!([1, 2].map(|number| is_refused(&moved, "shop_db", number)), [true, false]);
@@ -151,7 +155,7 @@ fn later_owner_counts_for_a_document_that_is_older_than_its_snapshots() {
     for (minute, expected) in [(9, "9"), (1, "5")] {
         let mut repositories =
             [repository(1, 2, vec![snapshot(5, 0)]), repository(2, 3, vec![snapshot(minute, 1)])];
-        accept_later_owners(&apps, &mut repositories);
+        reattribute_repositories(&apps, &mut repositories);
         assert_eq!(latest_copy(&record, volume, &repositories).unwrap().1.id, expected);
     }
 }
@@ -246,21 +250,38 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
 }
 
 /// Returns the problems that `status` shows at `minute`. Without a report, the owner `a` is unreachable since 14:07.
-fn problems(own: Option<OwnerReport>, snapshots: Vec<Snapshot>, minute: u32) -> Vec<String> {
+fn problems(
+    own: Option<OwnerReplicationReport>,
+    snapshots: Vec<Snapshot>,
+    minute: u32,
+) -> Vec<String> {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
-    let owner = own.map(|own| CopyReport {
+    let owner = own.map(|own| MemberReplicationReport {
         owned: [("shop".to_owned(), own)].into(),
-        ..CopyReport::default()
+        ..MemberReplicationReport::default()
     });
-    let standby =
-        CopyReport { repositories: vec![repository(1, 2, snapshots)], ..CopyReport::default() };
+    let standby = MemberReplicationReport {
+        repositories: vec![repository(1, 2, snapshots)],
+        ..MemberReplicationReport::default()
+    };
     let silent_since = if owner.is_none() { Some(at(7)) } else { None };
     let members = [
         (
             node(1),
-            CopyMember { name: &names[0], report: owner.as_ref(), unreachable_since: silent_since },
+            MemberWithCopyReport {
+                name: &names[0],
+                report: owner.as_ref(),
+                unreachable_since: silent_since,
+            },
         ),
-        (node(2), CopyMember { name: &names[1], report: Some(&standby), unreachable_since: None }),
+        (
+            node(2),
+            MemberWithCopyReport {
+                name: &names[1],
+                report: Some(&standby),
+                unreachable_since: None,
+            },
+        ),
     ];
     let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(minute));
     problems.iter().map(|problem| format!("{:?}: {problem}", problem.severity)).collect()
@@ -269,7 +290,7 @@ fn problems(own: Option<OwnerReport>, snapshots: Vec<Snapshot>, minute: u32) -> 
 #[test]
 fn unreachable_standby_is_suggested_before_an_empty_volume() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
-    let dead = |name| CopyMember { name, report: None, unreachable_since: Some(at(7)) };
+    let dead = |name| MemberWithCopyReport { name, report: None, unreachable_since: Some(at(7)) };
     let members = [(node(1), dead(&names[0])), (node(2), dead(&names[1]))];
 
     let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(8));
@@ -279,17 +300,21 @@ fn unreachable_standby_is_suggested_before_an_empty_volume() {
 
 #[test]
 fn status_says_how_old_the_copy_really_is() {
-    let own = OwnerReport {
+    let own = OwnerReplicationReport {
         since: [(node(2), at(0))].into(),
         copied_at: [(node(2), at(14))].into(),
-        ..OwnerReport::default()
+        ..OwnerReplicationReport::default()
     };
     assert_eq!(problems(Some(own.clone()), vec![snapshot(4, 0)], 14), Vec::<String>::new());
     assert_eq!(problems(Some(own.clone()), Vec::new(), 10), Vec::<String>::new());
-    let failing =
-        OwnerReport { errors: [(node(2), "it is full; free space".into())].into(), ..own.clone() };
-    let missing =
-        OwnerReport { left_out: [("shop_db".into(), LeftOut::Missing)].into(), ..own.clone() };
+    let failing = OwnerReplicationReport {
+        errors: [(node(2), "it is full; free space".into())].into(),
+        ..own.clone()
+    };
+    let missing = OwnerReplicationReport {
+        left_out: [("shop_db".into(), OmissionReason::Missing)].into(),
+        ..own.clone()
+    };
     let fork = Snapshot { kind: SnapshotKind::Fork, name: "fork-a".to_owned(), ..snapshot(4, 0) };
     for (own, snapshots, minute, expected) in [
         (
@@ -358,31 +383,38 @@ fn hint_for_a_fork_names_every_volume_that_forgetting_deletes() {
 fn fork_is_adopted_only_while_all_of_its_volumes_continue_from_it() {
     let mut fork = Snapshot { name: "fork-a".to_owned(), ..snapshot(4, 0) };
     let mut record = recovered(&[(1, 1, 2)]);
-    assert!(!is_adopted("shop", &record, &fork));
+    assert!(!is_fork_restored("shop", &record, &fork));
 
     let restored =
         RestoredFork { name: fork.name.clone(), generation: Generation::id_of(1, node(2)) };
     record.ownership.data.restored_forks.insert("shop_db".to_owned(), restored);
-    assert!(is_adopted("shop", &record, &fork));
+    assert!(is_fork_restored("shop", &record, &fork));
 
     let mut recovered_again = recovered(&[(1, 1, 2), (2, 2, 3)]);
     recovered_again.ownership.data.restored_forks.clone_from(&record.ownership.data.restored_forks);
-    assert!(!is_adopted("shop", &recovered_again, &fork));
+    assert!(!is_fork_restored("shop", &recovered_again, &fork));
 
     fork.volumes.insert("shop_cache".to_owned(), SnapshotVolume::default());
-    assert!(!is_adopted("shop", &record, &fork));
+    assert!(!is_fork_restored("shop", &record, &fork));
 }
 
 #[test]
 fn copy_on_the_computer_of_the_owner_is_no_protection() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
-    let report = CopyReport {
+    let report = MemberReplicationReport {
         repositories: vec![repository(1, 2, vec![snapshot(4, 0)])],
-        ..CopyReport::default()
+        ..MemberReplicationReport::default()
     };
     let members = BTreeMap::from([
-        (node(1), CopyMember { name: &names[0], report: None, unreachable_since: None }),
-        (node(2), CopyMember { name: &names[1], report: Some(&report), unreachable_since: None }),
+        (node(1), MemberWithCopyReport { name: &names[0], report: None, unreachable_since: None }),
+        (
+            node(2),
+            MemberWithCopyReport {
+                name: &names[1],
+                report: Some(&report),
+                unreachable_since: None,
+            },
+        ),
     ]);
     let (mut statuses, _) = assess_replication(("shop", &shop()), &members, at(5));
     let mut computers = Computers::default();
@@ -391,7 +423,7 @@ fn copy_on_the_computer_of_the_owner_is_no_protection() {
     assert_eq!(statuses[0].protected_at, Some(at(4)));
     assert_eq!(statuses[0].protected_by, names[1..]);
 
-    computers.join(node(1), node(2));
+    computers.record_same_host(node(1), node(2));
     let alone = AppRecord {
         ownership: DataOwnership {
             standbys: [(node(1), [node(1)].into())].into(),
@@ -409,9 +441,16 @@ fn copy_on_the_computer_of_the_owner_is_no_protection() {
 #[test]
 fn worker_cannot_report_unsaved_writes_of_an_app_that_it_never_owned() {
     let name: Name = "vps".parse().unwrap();
-    let lie = OwnerReport { fork_error: Some("forged".to_owned()), ..OwnerReport::default() };
-    let report = CopyReport { owned: [("shop".to_owned(), lie)].into(), ..CopyReport::default() };
-    let worker = CopyMember { name: &name, report: Some(&report), unreachable_since: None };
+    let lie = OwnerReplicationReport {
+        fork_error: Some("forged".to_owned()),
+        ..OwnerReplicationReport::default()
+    };
+    let report = MemberReplicationReport {
+        owned: [("shop".to_owned(), lie)].into(),
+        ..MemberReplicationReport::default()
+    };
+    let worker =
+        MemberWithCopyReport { name: &name, report: Some(&report), unreachable_since: None };
 
     let (_, problems) = assess_replication(("shop", &shop()), &[(node(9), worker)].into(), at(1));
 
@@ -421,11 +460,21 @@ fn worker_cannot_report_unsaved_writes_of_an_app_that_it_never_owned() {
 #[test]
 fn restarted_owner_does_not_say_that_a_silent_standby_has_no_copy() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
-    let owned = [("shop".to_owned(), OwnerReport::default())].into();
-    let report = CopyReport { owned, ..CopyReport::default() };
+    let owned = [("shop".to_owned(), OwnerReplicationReport::default())].into();
+    let report = MemberReplicationReport { owned, ..MemberReplicationReport::default() };
     let members = [
-        (node(1), CopyMember { name: &names[0], report: Some(&report), unreachable_since: None }),
-        (node(2), CopyMember { name: &names[1], report: None, unreachable_since: Some(at(0)) }),
+        (
+            node(1),
+            MemberWithCopyReport {
+                name: &names[0],
+                report: Some(&report),
+                unreachable_since: None,
+            },
+        ),
+        (
+            node(2),
+            MemberWithCopyReport { name: &names[1], report: None, unreachable_since: Some(at(0)) },
+        ),
     ];
     let (_, problems) = assess_replication(("shop", &shop()), &members.into(), at(1));
     assert!(
@@ -439,7 +488,8 @@ fn history_thins_out_and_keeps_what_a_person_must_decide_on() {
     let named = |minute, kind| Snapshot { kind, ..snapshot(minute, 0) };
     let mut snapshots = vec![named(0, SnapshotKind::Fork), named(1, SnapshotKind::Manual)];
     snapshots.extend((2..9).map(|minute| named(minute, SnapshotKind::BeforeDeploy)));
-    let mut retention = Retention { needed: ["shop_db".to_owned()].into(), ..Retention::default() };
+    let mut retention =
+        RetentionInput { needed: ["shop_db".to_owned()].into(), ..RetentionInput::default() };
     for minute in (10..20 * 1440).step_by(5) {
         snapshots.push(snapshot(minute, 0));
         retention.now = at(minute);
@@ -452,15 +502,15 @@ fn history_thins_out_and_keeps_what_a_person_must_decide_on() {
     assert_eq!(count(&snapshots, SnapshotKind::Scheduled), 6 + 23 + 5);
     assert_eq!(count(&snapshots, SnapshotKind::BeforeDeploy), 5);
 
-    let kept_ids = |retention: Retention| {
+    let kept_ids = |retention: RetentionInput| {
         let mut snapshots = snapshots.clone();
         for _ in 0..10 {
             expire_snapshots(&mut snapshots, &retention);
         }
         snapshots.into_iter().map(|snapshot| snapshot.id).collect::<Vec<_>>()
     };
-    let unneeded_at = |minute| Retention { now: at(minute), needed: [].into() };
-    assert_eq!(kept_ids(Retention { now: at(1_000_000), ..retention }).len(), snapshots.len());
+    let unneeded_at = |minute| RetentionInput { now: at(minute), needed: [].into() };
+    assert_eq!(kept_ids(RetentionInput { now: at(1_000_000), ..retention }).len(), snapshots.len());
     assert_eq!(kept_ids(unneeded_at(28_795 + 7 * 1440 - 1)), ["0", "1", "28795"]);
     assert_eq!(kept_ids(unneeded_at(28_795 + 7 * 1440)), ["0", "1"]);
 }
@@ -473,7 +523,7 @@ fn last_snapshot_of_a_missing_volume_is_not_pushed_out_by_the_others() {
     };
     let mut snapshots: Vec<_> = [snapshot(0, 0)].into_iter().chain((1..20).map(without)).collect();
     let needed = ["shop_db".to_owned(), "other".to_owned()].into();
-    expire_snapshots(&mut snapshots, &Retention { now: at(20), needed });
+    expire_snapshots(&mut snapshots, &RetentionInput { now: at(20), needed });
     assert_eq!((snapshots.len(), snapshots[0].id.as_str()), (7, "0"));
 }
 
@@ -485,7 +535,7 @@ fn last_whole_snapshot_is_not_pushed_out_by_incomplete_snapshots() {
     }
     expire_snapshots(
         &mut snapshots,
-        &Retention { now: at(20), needed: ["shop_db".to_owned()].into() },
+        &RetentionInput { now: at(20), needed: ["shop_db".to_owned()].into() },
     );
     assert_eq!(snapshots[0].id, "0");
 }
@@ -499,7 +549,10 @@ fn last_snapshot_before_a_volume_was_emptied_stays_for_a_week() {
         let volumes =
             [("shop_db".to_owned(), SnapshotVolume { size_bytes, ..SnapshotVolume::default() })];
         snapshots.push(Snapshot { volumes: volumes.into(), ..snapshot(minute, 0) });
-        expire_snapshots(&mut snapshots, &Retention { now: at(minute), needed: needed.clone() });
+        expire_snapshots(
+            &mut snapshots,
+            &RetentionInput { now: at(minute), needed: needed.clone() },
+        );
         assert_eq!(
             snapshots.iter().any(|snapshot| snapshot.id == "2"),
             (2..2 + 7 * 1440).contains(&minute),
@@ -575,13 +628,16 @@ fn recovery_avoids_a_former_owner_with_a_leftover() {
 #[test]
 fn standby_of_a_silent_owner_counts_as_having_data() {
     let apps: AppRecords = [("shop".to_owned(), shop().into())].into();
-    assert_eq!(last_copies(&apps, |_| true), []);
-    assert_eq!(last_copies(&apps, |member| member != node(1))[0].0, node(2));
+    assert_eq!(last_copy_holders(&apps, |_| true), []);
+    assert_eq!(last_copy_holders(&apps, |member| member != node(1))[0].0, node(2));
     let named = AppRecord {
         ownership: DataOwnership { snapshot_holders: [node(3)].into(), ..shop().ownership },
         ..shop()
     };
-    assert_eq!(last_copies(&[("shop".to_owned(), named.into())].into(), |_| true)[0].0, node(3));
+    assert_eq!(
+        last_copy_holders(&[("shop".to_owned(), named.into())].into(), |_| true)[0].0,
+        node(3)
+    );
 }
 
 /// Returns [`shop`] with `failover: 2m`, and with member 3 as the witness.
@@ -702,20 +758,28 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
     let names = ["a", "b", "c"].map(|name| name.parse::<Name>().unwrap());
     let look = |lease: Option<LeaseReport>, error: Option<&str>| {
         let leases = lease.map(|lease| [("shop".to_owned(), lease)].into());
-        let owner = leases.map(|leases| CopyReport { leases, ..CopyReport::default() });
+        let owner = leases
+            .map(|leases| MemberReplicationReport { leases, ..MemberReplicationReport::default() });
         let repository = repository(1, 2, vec![snapshot(4, 0)]);
         let failover_errors =
             error.map(|error| (repository.id.clone(), error.to_owned())).into_iter().collect();
         let reports = [
             owner,
-            Some(CopyReport { repositories: vec![repository], ..CopyReport::default() }),
-            Some(CopyReport { failover_errors, ..CopyReport::default() }),
+            Some(MemberReplicationReport {
+                repositories: vec![repository],
+                ..MemberReplicationReport::default()
+            }),
+            Some(MemberReplicationReport { failover_errors, ..MemberReplicationReport::default() }),
         ];
         let members = (1..).zip(names.iter().zip(&reports)).map(|(number, (name, report))| {
             let silent_since = if report.is_none() { Some(at(7)) } else { None };
             (
                 node(number),
-                CopyMember { name, report: report.as_ref(), unreachable_since: silent_since },
+                MemberWithCopyReport {
+                    name,
+                    report: report.as_ref(),
+                    unreachable_since: silent_since,
+                },
             )
         });
         let (volumes, problems) = assess_replication(("shop", &record), &members.collect(), at(8));
@@ -784,6 +848,6 @@ fn witness_on_the_computer_of_the_owner_gets_a_warning() {
     let mut computers = Computers::default();
     assert_eq!(warnings(&computers), []);
 
-    computers.join(node(1), node(3));
+    computers.record_same_host(node(1), node(3));
     assert!(warnings(&computers)[0].to_string().contains("the witness runs there too"));
 }

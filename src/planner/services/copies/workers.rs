@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::snapshot::{BEFORE_RESTORE, REPLACED, Snapshot, SnapshotKind, is_valid_name};
+use raptor_model::snapshot::{
+    BEFORE_RESTORE_PREFIX, REPLACED_FILES_PREFIX, Snapshot, SnapshotKind, is_valid_name,
+};
 use raptor_model::{AppRecord, NodeId, Timestamp};
 
 use crate::services::copies::{current_epoch, generations};
@@ -169,13 +171,15 @@ impl WorkerUpload<'_> {
                 return is_valid_name(&snapshot.name);
             }
             SnapshotKind::Fork => "fork",
-            SnapshotKind::BeforeRestore if snapshot.name.starts_with(REPLACED) => REPLACED,
-            SnapshotKind::BeforeRestore => BEFORE_RESTORE,
+            SnapshotKind::BeforeRestore if snapshot.name.starts_with(REPLACED_FILES_PREFIX) => {
+                REPLACED_FILES_PREFIX
+            }
+            SnapshotKind::BeforeRestore => BEFORE_RESTORE_PREFIX,
         };
 
         let prefix = format!("{kind}-{}-", self.worker.member.name);
         let Some(time) = snapshot.name.strip_prefix(&prefix) else { return false };
-        is_valid_name(time) && time.len() == Timestamp::default().compact().len()
+        is_valid_name(time) && time.len() == Timestamp::default().format_compact().len()
     }
 }
 

@@ -16,16 +16,16 @@ use crate::services::volumes::{can_have_copies, data_name};
 
 /// The state of the original volumes, which shows whether the snapshots on a machine are only spare copies.
 #[derive(Debug, Clone, Default)]
-pub struct Originals {
+pub struct OriginalVolumes {
     /// All apps, including removed apps.
     pub apps: AppRecords,
     /// The volumes that each member has just found on its disks.
     pub volumes: BTreeMap<NodeId, VolumeListing>,
 }
 
-impl Originals {
+impl OriginalVolumes {
     fn confirms(&self, owner: NodeId, name: &str) -> bool {
-        self.volumes.get(&owner).is_some_and(|listing| listing.confirms(name))
+        self.volumes.get(&owner).is_some_and(|listing| listing.has_expected_data(name))
     }
 }
 
@@ -63,7 +63,7 @@ impl DiskCheck {
     }
 
     /// Returns whether destroying the machine may lose data. `notes` is `None` if the driver cannot read the disk.
-    pub fn finds_data(&self, notes: Option<&[DataMarker]>, originals: &Originals) -> bool {
+    pub fn finds_data(&self, notes: Option<&[DataMarker]>, originals: &OriginalVolumes) -> bool {
         let Some(notes) = notes else { return !self.accepts_unreadable_disk };
         notes.iter().any(|note| match note {
             DataMarker::Copies(repository) => !self.is_original_reachable(repository, originals),
@@ -73,7 +73,11 @@ impl DiskCheck {
     }
 
     /// Returns whether reachable members have the volumes of which `repository` has snapshots.
-    fn is_original_reachable(&self, repository: &RepositoryId, originals: &Originals) -> bool {
+    fn is_original_reachable(
+        &self,
+        repository: &RepositoryId,
+        originals: &OriginalVolumes,
+    ) -> bool {
         let is_alive = |node: NodeId| self.statuses.get(&node) == Some(&Status::Alive);
         let has_left = !self.statuses.contains_key(&repository.owner);
         let Some(record) = originals.apps.get(&repository.app) else {
@@ -84,12 +88,12 @@ impl DiskCheck {
         for (key, history) in
             record.ownership.data.histories.iter().filter(|(key, _)| can_have_copies(record, key))
         {
-            let Some(last) = history.last_on(repository.owner) else { continue };
+            let Some(last) = history.last_generation_owned_by(repository.owner) else { continue };
             let name = data_name(&repository.app, key);
             let is_unavailable = history
                 .owner()
                 .is_some_and(|owner| !is_alive(owner) || !originals.confirms(owner, &name));
-            if is_unavailable || (has_left && !history.includes(last)) {
+            if is_unavailable || (has_left && !history.includes_writes_of(last)) {
                 return false;
             }
             has_handed_over = has_left;

@@ -26,7 +26,7 @@ pub struct FoundVolume {
 
 impl VolumeListing {
     /// Returns whether the member has the volume `name`, with the data that its apps have left there.
-    pub(super) fn confirms(&self, name: &str) -> bool {
+    pub(super) fn has_expected_data(&self, name: &str) -> bool {
         self.found.iter().any(|volume| volume.name == name && !volume.lacks_data)
     }
 

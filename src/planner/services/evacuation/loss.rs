@@ -3,10 +3,10 @@
 use std::fmt;
 
 use raptor_model::Name;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 use serde::{Deserialize, Serialize};
 
-use crate::services::volumes::project_volume;
+use crate::services::volumes::project_volume_name;
 
 /// One piece of data that may exist only on a leaving member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ impl Loss {
     }
 
     /// Names the data and its place, such as `shop_db of shop on web-1`.
-    pub fn subject(&self) -> String {
+    pub fn describe_data(&self) -> String {
         let Self { member, app, data, reason } = self;
         let part = match reason {
             LossReason::FormerOwner | LossReason::LastFiles => "the old files of ".to_owned(),
@@ -86,8 +86,8 @@ impl Loss {
 impl fmt::Display for Loss {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { member, data, reason, .. } = self;
-        let volume = hint_argument(data);
-        write!(formatter, "{}: ", self.subject())?;
+        let volume = quote_for_hint(data);
+        write!(formatter, "{}: ", self.describe_data())?;
 
         match reason {
             LossReason::Unreachable => {
@@ -144,12 +144,12 @@ impl fmt::Display for Loss {
                 "no remaining member has it; save it with `raptor volume restore {volume} --at {name} \
                  --as NEW --node OTHER`, then run `raptor volume forget {volume} {name}` to delete it for \
                  all its volumes",
-                name = hint_argument(snapshot)
+                name = quote_for_hint(snapshot)
             ),
         }?;
 
         let is_copy = matches!(reason, LossReason::LastCopy | LossReason::LastCopyOfUnusedVolume);
-        if is_copy && self.app.as_ref().is_some_and(|app| *data == project_volume(app)) {
+        if is_copy && self.app.as_ref().is_some_and(|app| *data == project_volume_name(app)) {
             formatter.write_str(
                 ". If only one written path is missing, restore it with `raptor volume restore`, or \
                  discard its data by recreating it with `mkdir` on the owner",

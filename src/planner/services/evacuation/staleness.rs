@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::{AppRecords, MachineRecords, NodeId, Role};
 
 use crate::services::forks::leftovers;
-use crate::services::volumes::app_data;
+use crate::services::volumes::app_data_locations;
 
 /// The parts of the cluster that the planning member can and cannot reach.
 #[derive(Debug, Clone)]
-pub struct Contact<'a> {
+pub struct ClusterReachability<'a> {
     /// The role of every member, whether reachable or not.
     pub members: BTreeMap<NodeId, Role>,
     /// The members that respond now.
@@ -23,7 +23,7 @@ pub struct Contact<'a> {
     pub machines: &'a MachineRecords,
 }
 
-impl Contact<'_> {
+impl ClusterReachability<'_> {
     /// Returns the unreachable members that may have data which `apps` does not show.
     pub fn members_with_unknown_data(&self, apps: &AppRecords) -> BTreeSet<NodeId> {
         let mut unreachable: BTreeSet<NodeId> =
@@ -55,7 +55,7 @@ impl Contact<'_> {
         // A standby that may have taken over may also have passed the data on.
         let mut lost_owners = found.clone();
         for (app, record) in apps {
-            let current = app_data(app, record).into_iter().map(|(owner, _)| owner);
+            let current = app_data_locations(app, record).into_iter().map(|(owner, _)| owner);
             lost_owners.extend(current.filter(|owner| !self.reachable.contains(owner)));
 
             // A recovery on this side tells nothing about what the owner did on the other side.

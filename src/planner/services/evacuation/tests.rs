@@ -167,7 +167,7 @@ fn store_is_redundant_only_if_its_data_survives_elsewhere() {
 
     let all = removing(&[OWNER, STANDBY, THIRD]).with_snapshot(THIRD, snapshot(5));
     assert!(!is_redundant(all.clone()));
-    assert!(is_redundant(all.with_machine("compute_type", &json!(ADOPTED))));
+    assert!(is_redundant(all.with_machine("compute_type", &json!(ADOPTED_COMPUTE_TYPE))));
 
     let mut with_fork = removing(&[STANDBY]);
     with_fork.repositories[0].snapshots[0].kind = SnapshotKind::Fork;
@@ -210,7 +210,7 @@ fn data_that_cannot_move_is_named_with_the_cause() {
     }
 
     let mut departure =
-        removing(&[OWNER]).with_move_to(THIRD).with_machine(MODULE_DATA, &json!("swarm"));
+        removing(&[OWNER]).with_move_to(THIRD).with_machine(MODULE_DATA_KEY, &json!("swarm"));
     departure.shop().ownership.volumes.insert("/srv".to_owned(), node(OWNER));
     departure.shop().ownership.volumes.insert("shop_dropped".to_owned(), node(OWNER));
     departure.shop().ownership.global_volumes.insert("shop_logs".to_owned(), [node(OWNER)].into());
@@ -328,7 +328,9 @@ fn old_volume_with_the_current_data_of_another_app_counts_only_for_that_app() {
         ..history.current().unwrap().clone()
     };
     history.generations.insert(moved_back.id(), moved_back);
-    departure.apps.insert("blog".to_owned(), AppRecord::default().with_data(data).into());
+    departure
+        .apps
+        .insert("blog".to_owned(), AppRecord::default().with_volume_histories(data).into());
 
     assert_eq!(departure.reasons(), [LossReason::Unreachable]);
 }
@@ -390,7 +392,7 @@ fn member_inside_a_worker_stops_the_removal_of_that_worker() {
     assert!(departure.plan().is_complete());
 
     departure.worker_engines.insert(node(THIRD), "inner".to_owned());
-    assert_eq!(departure.plan().remaining_data(), ["the member m1 on m3"]);
+    assert_eq!(departure.plan().data_at_risk(), ["the member m1 on m3"]);
 }
 
 #[test]
@@ -410,7 +412,7 @@ fn earlier_snapshot_of_the_same_name_is_no_copy() {
 /// Returns the members with unknown data, if the cluster consists of the usual three members and `reachable`.
 fn unknown(apps: &AppRecords, reachable: &[u64], unobserved: &[u64]) -> Vec<u64> {
     let usual = [OWNER, STANDBY, THIRD];
-    let contact = Contact {
+    let contact = ClusterReachability {
         members: usual.iter().chain(reachable).map(|number| (node(*number), Role::Full)).collect(),
         reachable: &reachable.iter().copied().map(node).collect(),
         unobserved: &unobserved.iter().copied().map(node).collect(),

@@ -62,9 +62,11 @@ impl World {
         let members = self
             .members
             .iter()
-            .filter(|(_, network)| port.host_ip.is_none_or(|ip| network.has(ip)));
-        open_ports(
-            members.map(|(node, network)| (Site::of(&self.record, "db", *node, network), port)),
+            .filter(|(_, network)| port.host_ip.is_none_or(|ip| network.can_listen_on(ip)));
+        summarise_open_ports(
+            members.map(|(node, network)| {
+                (ExposureContext::of(&self.record, "db", *node, network), port)
+            }),
         )
     }
 

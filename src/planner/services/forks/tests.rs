@@ -93,7 +93,7 @@ impl Scenario {
 
     /// Reviews the repository, and returns the ids of its forks followed by the pending volumes.
     fn review(&mut self, reachable: &[u64]) -> Vec<String> {
-        let review = RepositoryReview {
+        let review = ForkSearch {
             repository: &RepositoryId { app: "shop".to_owned(), owner: node(1) },
             owner_name: "a",
             record: &self.record,
@@ -119,7 +119,7 @@ fn recovery_behind_a_move_does_not_take_the_moved_data_as_known() {
     let mut scenario =
         Scenario::new().with_generation(3, move_at(9)).with_generation(2, recovery_from(1));
     assert_eq!(scenario.members_with_leftovers(), [1, 3]);
-    assert_eq!(scenario.history().earlier_contents().collect::<Vec<_>>(), ["1"]);
+    assert_eq!(scenario.history().earlier_content_hashes().collect::<Vec<_>>(), ["1"]);
 
     // The first owner has deleted its files after the move, so everything depends on member 3.
     let mut scenario = scenario.first_owner_checks(false);
@@ -257,7 +257,7 @@ fn path_that_was_added_during_a_recovery_does_not_hide_the_old_files() {
     let mut data = record.ownership.data.clone();
     data.histories.insert("./old".to_owned(), scenario.history().clone());
     data.histories.insert("./new".to_owned(), Scenario::new().history().clone());
-    scenario.record = record.with_data(data);
+    scenario.record = record.with_volume_histories(data);
 
     assert_eq!(scenario.members_with_leftovers(), [1]);
 }

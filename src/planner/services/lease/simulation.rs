@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use raptor_model::NodeId;
 use raptor_model::identity::testing::key;
-use raptor_model::lease::{Grantors, Tenure};
+use raptor_model::lease::{Grantors, OwnerTenure};
 
 use super::*;
 
@@ -21,7 +21,7 @@ const MEMBERS: usize = 4;
 
 /// A safeguard that an implementation could leave out. The simulation must find two writers for each shortcut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shortcut {
+enum OmittedSafeguard {
     NoWitness,
     FenceInsideAgent,
     EngineRestartsTask,
@@ -71,7 +71,7 @@ struct Member {
 
 struct World {
     rng: SmallRng,
-    shortcut: Option<Shortcut>,
+    shortcut: Option<OmittedSafeguard>,
     nodes: [NodeId; MEMBERS],
     second: u64,
     members: [Member; MEMBERS],
@@ -88,7 +88,7 @@ struct World {
 }
 
 impl World {
-    fn new(seed: u64, shortcut: Option<Shortcut>, nodes: [NodeId; MEMBERS]) -> Self {
+    fn new(seed: u64, shortcut: Option<OmittedSafeguard>, nodes: [NodeId; MEMBERS]) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let members = [(); MEMBERS].map(|()| Member {
             rate: rng.random_range(0.95..1.05),
@@ -114,7 +114,7 @@ impl World {
         world
     }
 
-    fn takes(&self, shortcut: Shortcut) -> bool {
+    fn takes(&self, shortcut: OmittedSafeguard) -> bool {
         self.shortcut == Some(shortcut)
     }
 
@@ -140,12 +140,15 @@ impl World {
         let witness = (standby + self.rng.random_range(0..MEMBERS - 2)) % (MEMBERS - 1) + 1;
         let grantors = Grantors { standby: self.nodes[standby], witness: self.nodes[witness] };
         let failover_ms = if self.rng.random_bool(0.8) { 120_000 } else { 40_000 };
-        self.wanted = Some(LeaseTerms { grantors, failover_ms, tenure: Tenure::default() });
+        self.wanted = Some(LeaseTerms { grantors, failover_ms, tenure: OwnerTenure::default() });
     }
 
     fn restart_agent(&mut self, index: usize) {
-        let started =
-            if self.takes(Shortcut::NoWaitAfterRestart) { None } else { Some(self.now(index)) };
+        let started = if self.takes(OmittedSafeguard::NoWaitAfterRestart) {
+            None
+        } else {
+            Some(self.now(index))
+        };
         let member = &mut self.members[index];
         member.memory = member.disk;
         member.granted_at = started;
@@ -205,7 +208,8 @@ impl World {
 
     fn store(&mut self, index: usize, record: GrantorRecord) {
         self.members[index].memory = Some(record);
-        if record.state != LeaseState::Revoked || !self.takes(Shortcut::RevocationNotOnDisk) {
+        if record.state != LeaseState::Revoked || !self.takes(OmittedSafeguard::RevocationNotOnDisk)
+        {
             self.members[index].disk = Some(record);
         }
     }
@@ -241,7 +245,7 @@ impl World {
                 self.send(to, from, agent, Message::Response(lease, state, asked_at));
             }
             Message::Response(lease, state, asked_at) if agent == self.members[OWNER].agent => {
-                let is_late = self.takes(Shortcut::LeaseCountedFromResponse);
+                let is_late = self.takes(OmittedSafeguard::LeaseCountedFromResponse);
                 self.holder.apply_response(
                     lease,
                     if is_late { self.now(OWNER) } else { asked_at },
@@ -260,7 +264,8 @@ impl World {
 
     fn run_owner(&mut self) {
         let now = self.now(OWNER);
-        if self.takes(Shortcut::NewTermsWithoutRelease) && self.holder.record().terms != self.wanted
+        if self.takes(OmittedSafeguard::NewTermsWithoutRelease)
+            && self.holder.record().terms != self.wanted
         {
             self.holder.abandon();
         }
@@ -298,7 +303,7 @@ impl World {
         let Some(record) = self.members[index].memory else { return };
         let lease = record.lease;
         let grantors = lease.terms.grantors;
-        if self.takes(Shortcut::NoWitness) && self.index(grantors.standby) == index {
+        if self.takes(OmittedSafeguard::NoWitness) && self.index(grantors.standby) == index {
             self.begin_failover(index, lease);
             return;
         }
@@ -333,10 +338,10 @@ impl World {
         let boots = self.members[OWNER].off_until == self.second;
         if self.works(OWNER) {
             self.run_owner();
-        } else if !self.takes(Shortcut::FenceInsideAgent) {
+        } else if !self.takes(OmittedSafeguard::FenceInsideAgent) {
             self.is_writing &= self.fence > Some(self.now(OWNER));
         }
-        self.is_writing |= boots && self.takes(Shortcut::EngineRestartsTask);
+        self.is_writing |= boots && self.takes(OmittedSafeguard::EngineRestartsTask);
         for index in 1..MEMBERS {
             if self.works(index) {
                 self.run_grantor(index);
@@ -391,7 +396,7 @@ fn old_owner_never_writes_after_a_failover_and_gets_its_lease_back_without_one()
 
 #[test]
 fn each_shortcut_leads_to_two_writers() {
-    use Shortcut::*;
+    use OmittedSafeguard::*;
     let nodes = nodes();
     for shortcut in [
         NoWitness,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use raptor_model::NodeId;
 
 use crate::services::plan::task_start::TaskStart;
-use crate::services::plan::{AppView, ServicePlan, Step, TaskState, TaskView, Waiting};
+use crate::services::plan::{AppView, BlockedService, ServicePlan, Step, TaskState, TaskView};
 
 /// The brake applies if this many members were lost within [`LOSS_WINDOW`].
 const LOSSES_MIN: usize = 2;
@@ -33,7 +33,7 @@ pub struct RescheduleLimitInput {
 }
 
 /// Postpones the replacements that their members have no capacity to start now. Services without any task go first.
-pub(super) fn brake_rescheduling(
+pub(super) fn throttle_rescheduling(
     plans: &mut BTreeMap<String, ServicePlan>,
     views: &BTreeMap<String, AppView>,
     input: &RescheduleLimitInput,
@@ -53,7 +53,7 @@ pub(super) fn brake_rescheduling(
     }
     queue.sort_by_key(|replacement| !replacement.is_urgent);
 
-    for Replacement { start, step, .. } in queue {
+    for PostponableStart { start, step, .. } in queue {
         // A member ignores a start while it lacks a secret. Such a start must not block the others.
         if input.order_ages.get(&start).is_some_and(|age| *age >= START_TIME_MAX) {
             continue;
@@ -64,13 +64,14 @@ pub(super) fn brake_rescheduling(
             *count += 1;
         } else if let Some(plan) = plans.get_mut(&start.slot.app) {
             plan.steps.retain(|other| *other != step);
-            plan.waiting.push(Waiting { service: start.slot.service, reason: REASON.to_owned() });
+            plan.waiting
+                .push(BlockedService { service: start.slot.service, reason: REASON.to_owned() });
         }
     }
 }
 
 /// A start that may be postponed.
-struct Replacement {
+struct PostponableStart {
     start: TaskStart,
     step: Step,
     /// Whether the new task would be the only task of its service.
@@ -81,7 +82,7 @@ struct Replacement {
 ///
 /// The starts that a deploy asks for are left out. So are jobs and tasks with data, because the plan records their
 /// member in the document, and services that stop first, because their old task may just have been stopped.
-fn replacements(app: &str, view: &AppView, plan: &ServicePlan) -> Vec<Replacement> {
+fn replacements(app: &str, view: &AppView, plan: &ServicePlan) -> Vec<PostponableStart> {
     let mut services_with_tasks: BTreeSet<String> =
         view.tasks.iter().map(|task| task.service.clone()).collect();
     let mut replacements = Vec::new();
@@ -90,11 +91,11 @@ fn replacements(app: &str, view: &AppView, plan: &ServicePlan) -> Vec<Replacemen
         let Some(start) = TaskStart::of(app, step) else { continue };
         let service = &start.slot.service;
         let is_free = view.service(service).is_some_and(|target| {
-            target.job.is_none() && !target.is_bound() && !target.is_stop_first
+            target.job.is_none() && !target.is_pinned_to_member() && !target.is_stop_first
         });
-        if is_free && !view.is_changed(service) {
+        if is_free && !view.needs_new_tasks(service) {
             let is_urgent = services_with_tasks.insert(service.clone());
-            replacements.push(Replacement { start, step: step.clone(), is_urgent });
+            replacements.push(PostponableStart { start, step: step.clone(), is_urgent });
         }
     }
     replacements
@@ -137,7 +138,7 @@ mod tests {
         let views =
             apps.iter().enumerate().map(|(index, app)| (index.to_string(), app.clone())).collect();
         let mut plans = plan_all(&views, &members(1));
-        brake_rescheduling(&mut plans, &views, input);
+        throttle_rescheduling(&mut plans, &views, input);
         plans.values().map(|plan| plan.steps.len()).collect()
     }
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::services::plan::dry_run::settle;
+use crate::services::plan::dry_run::simulate_until_settled;
 use crate::services::plan::placement::Placer;
 use crate::services::plan::{
-    AppView, DataMove, MemberViews, ServicePlan, ServiceTarget, with_load,
+    AppView, DataMove, MemberViews, ServicePlan, ServiceTarget, members_with_load,
 };
 
 /// The services that a drain does not move, apart from those that stay with their data.
@@ -49,13 +49,15 @@ pub fn forecast_drain(
         }
     }
 
-    let plans = settle(&mut views, &members);
+    let plans = simulate_until_settled(&mut views, &members);
 
     members.retain(|node, _| !sources.contains(node));
     for (app, view) in &views {
-        for (service, target) in services_on(view, sources).filter(|(_, target)| !target.is_bound())
+        for (service, target) in
+            services_on(view, sources).filter(|(_, target)| !target.is_pinned_to_member())
         {
-            let others = with_load(&members, views.values().filter(|other| other.name != *app));
+            let others =
+                members_with_load(&members, views.values().filter(|other| other.name != *app));
             let reason = immovable_reason(view, &others, &plans[app], service, target);
             forecast.immovable.insert(format!("{app}/{service}"), reason);
         }
@@ -89,7 +91,7 @@ fn immovable_reason(
     if let Some(leader) = &target.network_of {
         return format!("it uses the network of {leader}, which stays");
     }
-    if view.network_group(service).any(ServiceTarget::is_bound) {
+    if view.network_group(service).any(ServiceTarget::is_pinned_to_member) {
         return "it shares its network with a service whose data stays here".to_owned();
     }
     if let Err(error) = Placer::new(view, others).best(service, target, &[]) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_model::NodeId;
 
-use crate::services::plan::view::{AppView, ProgramState, TaskState, TaskView, Traffic};
+use crate::services::plan::view::{AppView, DrainState, ProgramState, TaskState, TaskView};
 use crate::services::plan::{MemberViews, ServicePlan, Step, plan, plan_all};
 
 /// The time for which simulated tasks have been ready. It is longer than any new task is monitored.
@@ -29,7 +29,7 @@ pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
 }
 
 /// Changes `views` as if the planner had run until it has nothing left to do. Returns the last plan of each app.
-pub(super) fn settle(
+pub(super) fn simulate_until_settled(
     views: &mut BTreeMap<String, AppView>,
     members: &MemberViews,
 ) -> BTreeMap<String, ServicePlan> {
@@ -75,7 +75,7 @@ fn perform(view: &mut AppView, step: &Step) {
                 slot: *slot,
                 fingerprint: target.fingerprint,
                 state: TaskState::Ready { lasted: READY_TIME },
-                traffic: Traffic::Open,
+                traffic: DrainState::Open,
                 restarts: 0,
                 holds: target.holds,
                 problem: String::new(),
@@ -89,7 +89,7 @@ fn perform(view: &mut AppView, step: &Step) {
             });
         }
         Step::Drain { task, node } => {
-            change_task(view, task, *node, |task| task.traffic = Traffic::Draining);
+            change_task(view, task, *node, |task| task.traffic = DrainState::Draining);
         }
         Step::Cancel { task, node } => {
             change_task(view, task, *node, |task| task.program = ProgramState::Cancelled);
@@ -112,8 +112,8 @@ fn pass_time(view: &mut AppView) -> bool {
     let runs = view.job_runs.iter().filter(|(_, run)| run.state.is_active());
     let jobs: Vec<&String> = runs.map(|((service, _), _)| service).collect();
     for task in &mut view.tasks {
-        if matches!(task.traffic, Traffic::DrainPending | Traffic::Draining) {
-            task.traffic = Traffic::Drained;
+        if matches!(task.traffic, DrainState::DrainPending | DrainState::Draining) {
+            task.traffic = DrainState::Drained;
             has_changed = true;
         }
         let next = if jobs.contains(&&task.service) {

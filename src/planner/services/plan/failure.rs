@@ -8,7 +8,7 @@ use raptor_model::service::FailureAction;
 use crate::services::plan::placement::{MemberViews, Placer, why_no_member_is_able};
 use crate::services::plan::stand_ins::obstacle_to_leaving;
 use crate::services::plan::view::{
-    AppView, JobKind, Need, ProgramState, ServiceTarget, TaskState, TaskView,
+    AppView, JobKind, ProgramState, ServiceDependency, ServiceTarget, TaskState, TaskView,
 };
 use crate::services::plan::{Step, jobs};
 
@@ -44,16 +44,17 @@ pub(super) fn find(
     };
 
     // A rollback would stop a spared task. A first revision is not rolled back, unless it replaces a Compose project.
-    let spared: Vec<&TaskView> = view.tasks.iter().filter(|task| is_spared(view, task)).collect();
+    let spared: Vec<&TaskView> =
+        view.tasks.iter().filter(|task| is_protected_from_stop(view, task)).collect();
     let is_held_back = !spared.is_empty() && (view.last_good.is_some() || view.takeover.is_some());
     for (name, target) in
         services.iter().filter(|(_, target)| target.on_failure != FailureAction::Continue)
     {
         let found = match target.job {
             Some(JobKind::Scheduled) => None,
-            Some(_) => jobs::failure(view, members, name),
+            Some(_) => jobs::explain_failure(view, members, name),
             // A service that is the same in the last good revision shows nothing about the new revision.
-            None if !view.is_changed(name) => None,
+            None if !view.needs_new_tasks(name) => None,
             None => view
                 .current_tasks(name)
                 .find_map(|task| Some((failure_reason(view, target, task)?, Some(task)))),
@@ -92,13 +93,13 @@ pub(super) fn find(
 /// Returns whether `task` must not be stopped although it is not ready, because it may be migrating a database.
 ///
 /// This applies to a new task that runs, has data, and fails only a check that the Compose file did not ask for.
-pub(super) fn is_spared(view: &AppView, task: &TaskView) -> bool {
+pub(super) fn is_protected_from_stop(view: &AppView, task: &TaskView) -> bool {
     let Some(target) = view.service(&task.service) else { return false };
     target.has_data
         && !target.has_healthcheck
         && target.job.is_none()
         && task.fingerprint == target.fingerprint
-        && view.is_changed(&task.service)
+        && view.needs_new_tasks(&task.service)
         && task.program == ProgramState::Running
         && matches!(task.state, TaskState::Unready { .. })
 }
@@ -106,7 +107,7 @@ pub(super) fn is_spared(view: &AppView, task: &TaskView) -> bool {
 /// Explains how the task of a server shows that its revision does not work. Returns `None` if it may still work.
 fn failure_reason(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Option<String> {
     let detail = if task.problem.is_empty() { "it is not ready" } else { &task.problem };
-    let is_spared = is_spared(view, task);
+    let is_spared = is_protected_from_stop(view, task);
     let (lasted, has_failed) = match task.state {
         TaskState::Ended { exit_code: 0 } if target.has_ports => {
             return Some(
@@ -144,15 +145,16 @@ fn failure_reason(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Op
 /// The limit is 1 if the old task is already stopped and the dependencies were ready, because each further try
 /// prolongs the outage.
 fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 {
-    let was_ready_before = |need: &Need| {
+    let was_ready_before = |need: &ServiceDependency| {
         let Some(other) = view.service(&need.service).filter(|other| other.job.is_none()) else {
             return true;
         };
-        let is_sure = other.has_healthcheck || other.has_ports || !view.is_changed(&need.service);
+        let is_sure =
+            other.has_healthcheck || other.has_ports || !view.needs_new_tasks(&need.service);
         let margin = if is_sure { Duration::ZERO } else { UNCHECKED_START_TIME };
         ready_for(view, &need.service).is_some_and(|lasted| lasted >= task.age + margin)
     };
-    let is_down = target.is_stop_first && view.good_service(&task.service).is_some();
+    let is_down = target.is_stop_first && view.last_good_service(&task.service).is_some();
     if view.last_good.is_none() {
         FIRST_RESTARTS_MAX
     } else if is_down
@@ -169,10 +171,10 @@ fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 
 ///
 /// That is so if the same deploy starts the dependency, and `task` has not had a chance to start since the dependency
 /// became ready. If the dependency never becomes ready, its own failure ends the attempt.
-fn is_to_blame(view: &AppView, need: &Need, task: &TaskView) -> bool {
+fn is_to_blame(view: &AppView, need: &ServiceDependency, task: &TaskView) -> bool {
     let is_starting = view.service(&need.service).is_some_and(|other| {
         other.job.is_none() && other.replicas > 0 && other.on_failure != FailureAction::Continue
-    }) && view.is_changed(&need.service);
+    }) && view.needs_new_tasks(&need.service);
     is_starting
         && ready_for(view, &need.service).is_none_or(|lasted| {
             // The delay before a restart is never longer than the time for which the task has been failing.
@@ -197,18 +199,18 @@ fn misplaced_data(
     name: &str,
     target: &ServiceTarget,
 ) -> Option<String> {
-    if !target.is_bound() || view.is_unchanged(name) {
+    if !target.is_pinned_to_member() || view.has_identical_settings(name) {
         return None;
     }
 
     let placer = Placer::new(view, members);
     (1..=target.replicas).find_map(|slot| {
-        let node = match placer.place_of_data(name, target, slot) {
+        let node = match placer.member_with_data(name, target, slot) {
             Ok(node) => node?,
             Err(error) => return Some(error.to_string()),
         };
-        let member = members.get(&node).filter(|member| !member.is_allowed(node, target))?;
-        let data: Vec<String> = target.binds_of(slot).map(super::HostResource::key).collect();
+        let member = members.get(&node).filter(|member| !member.meets_placement_rules(node, target))?;
+        let data: Vec<String> = target.pinning_resources_of(slot).map(super::HostResource::key).collect();
         Some(format!(
             "its data ({}) is on {}, where the Compose file does not allow it to run; allow that member \
              too, then move the data with `raptor service move`",

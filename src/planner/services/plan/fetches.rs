@@ -11,21 +11,21 @@ use raptor_model::service::FailureAction;
 
 use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::view::{AppView, FetchState, JobKind, ServiceTarget, TaskView};
-use crate::services::plan::{ServicePlan, Step, Waiting, is_met};
+use crate::services::plan::{BlockedService, ServicePlan, Step, is_met};
 
 /// A task that has not been started yet.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Successor<'a> {
+pub(super) struct UnstartedTask<'a> {
     pub(super) service: &'a str,
     pub(super) slot: u32,
     pub(super) node: NodeId,
 }
 
 /// A fetch that has not succeeded yet.
-struct Awaited<'a> {
+struct PendingFetch<'a> {
     /// The service whose update waits for the fetch.
     blocked: &'a str,
-    successor: Successor<'a>,
+    successor: UnstartedTask<'a>,
     /// The progress of the fetch, or `None` if the member has not begun it.
     state: Option<&'a FetchState>,
 }
@@ -34,7 +34,7 @@ struct Awaited<'a> {
 pub(super) struct FetchGate<'a> {
     view: &'a AppView,
     members: &'a MemberViews,
-    awaited: Vec<Awaited<'a>>,
+    awaited: Vec<PendingFetch<'a>>,
 }
 
 impl<'a> FetchGate<'a> {
@@ -46,7 +46,7 @@ impl<'a> FetchGate<'a> {
     pub(super) fn may_stop(
         &mut self,
         old: &'a TaskView,
-        successor: Successor<'a>,
+        successor: UnstartedTask<'a>,
         placer: &Placer<'a>,
     ) -> bool {
         let mut is_fetched = self.require(successor.service, successor);
@@ -59,7 +59,7 @@ impl<'a> FetchGate<'a> {
     }
 
     /// Returns false while a stand-in has not reported whether the image of `task` has volumes.
-    pub(super) fn may_start(&mut self, task: Successor<'a>) -> bool {
+    pub(super) fn may_start(&mut self, task: UnstartedTask<'a>) -> bool {
         let has_image = self.view.service(task.service).is_some_and(|target| target.needs_docker);
         let member = self.members.get(&task.node);
         if !has_image
@@ -96,7 +96,7 @@ impl<'a> FetchGate<'a> {
     pub(super) fn finish(self, plan: &mut ServicePlan) -> Option<AttemptFailure> {
         let mut failure = None;
         for awaited in &self.awaited {
-            let Successor { service, slot, node } = awaited.successor;
+            let UnstartedTask { service, slot, node } = awaited.successor;
             let member =
                 self.members.get(&node).map_or("its member", |member| member.name.as_str());
 
@@ -117,7 +117,7 @@ impl<'a> FetchGate<'a> {
                 }
                 _ => format!("{member} is preparing the new task of {service}"),
             };
-            let waiting = Waiting { service: awaited.blocked.to_owned(), reason };
+            let waiting = BlockedService { service: awaited.blocked.to_owned(), reason };
             if !plan.waiting.contains(&waiting) {
                 plan.waiting.push(waiting);
             }
@@ -137,13 +137,13 @@ impl<'a> FetchGate<'a> {
 
     /// Returns true if the member of `successor` has its image and files. Otherwise records that the service
     /// `blocked` waits for that fetch.
-    fn require(&mut self, blocked: &'a str, successor: Successor<'a>) -> bool {
+    fn require(&mut self, blocked: &'a str, successor: UnstartedTask<'a>) -> bool {
         let state = self.view.fetch_state(successor.service, successor.slot, successor.node);
         if state == Some(&FetchState::Done) {
             return true;
         }
 
-        self.awaited.push(Awaited { blocked, successor, state });
+        self.awaited.push(PendingFetch { blocked, successor, state });
         false
     }
 
@@ -162,14 +162,16 @@ impl<'a> FetchGate<'a> {
         let slot = 1;
         let node = placer.predict(service, slot).unwrap_or(fallback);
 
-        let is_allowed =
-            self.members.get(&node).is_some_and(|member| member.is_allowed(node, target));
+        let is_allowed = self
+            .members
+            .get(&node)
+            .is_some_and(|member| member.meets_placement_rules(node, target));
         let has_failed =
             matches!(self.view.fetch_state(service, slot, node), Some(FetchState::Failed { .. }));
         if target.replicas == 0 || !is_allowed || (has_failed && is_optional(target)) {
             return true;
         }
-        self.require(blocked, Successor { service, slot, node })
+        self.require(blocked, UnstartedTask { service, slot, node })
     }
 
     /// Returns the services that must start before the outage of `stopped` is over.
@@ -197,7 +199,7 @@ impl<'a> FetchGate<'a> {
 
     fn fails_deploy(&self, service: &str) -> bool {
         let Some(target) = self.view.service(service) else { return false };
-        !is_optional(target) && (target.job.is_some() || self.view.is_changed(service))
+        !is_optional(target) && (target.job.is_some() || self.view.needs_new_tasks(service))
     }
 }
 

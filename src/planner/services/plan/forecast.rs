@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::snapshot::{CopyStatus, RepositoryReport};
+use raptor_model::snapshot::{RepositoryReport, VolumeProtectionStatus};
 use raptor_model::{AppRecord, AppRecords, Name, NodeId, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::services::copies::{latest_copy, volume_groups};
-use crate::services::plan::dry_run::settle;
+use crate::services::plan::dry_run::simulate_until_settled;
 use crate::services::plan::placement::able_members;
 use crate::services::plan::{AppView, MemberViews, ServicePlan};
-use crate::services::volumes::{app_data, data_name};
+use crate::services::volumes::{app_data_locations, data_name};
 
 /// The cluster as the coordinator sees it, and the members that are assumed to die.
 pub struct Outage<'a> {
@@ -23,7 +23,7 @@ pub struct Outage<'a> {
     /// All apps, including removed apps that have left data.
     pub records: &'a AppRecords,
     /// The current replication status of the volumes, by app name.
-    pub copies: BTreeMap<&'a str, &'a [CopyStatus]>,
+    pub copies: BTreeMap<&'a str, &'a [VolumeProtectionStatus]>,
     /// The snapshots on the surviving members.
     pub repositories: &'a [RepositoryReport],
 }
@@ -140,7 +140,7 @@ impl Outage<'_> {
         if !members.values().any(|member| member.is_alive && member.role == Role::Full) {
             return BTreeMap::new();
         }
-        settle(views, &members)
+        simulate_until_settled(views, &members)
     }
 
     fn volumes_that_lose_copies(&self) -> BTreeSet<String> {
@@ -175,7 +175,9 @@ impl Outage<'_> {
         let mut names: Vec<Name> = view
             .tasks
             .iter()
-            .filter(|task| task.service == service && task.is_alive() && !task.is_ending())
+            .filter(|task| {
+                task.service == service && task.is_alive() && !task.is_draining_or_stopping()
+            })
             .filter_map(|task| self.name_of(task.node))
             .collect();
         names.sort();
@@ -189,7 +191,7 @@ impl Outage<'_> {
         record: &AppRecord,
         mut view: Option<&mut AppView>,
     ) -> Vec<VolumeForecast> {
-        let mut uncopied = app_data(app, record);
+        let mut uncopied = app_data_locations(app, record);
         let mut volumes = Vec::new();
 
         for group in volume_groups(app, record).iter().filter(|group| {
@@ -255,7 +257,12 @@ impl Outage<'_> {
     }
 
     /// Returns the standby that would take over automatically. That needs both the standby and the witness to survive.
-    fn successor(&self, record: &AppRecord, owner: NodeId, status: &CopyStatus) -> Option<NodeId> {
+    fn successor(
+        &self,
+        record: &AppRecord,
+        owner: NodeId,
+        status: &VolumeProtectionStatus,
+    ) -> Option<NodeId> {
         let grantors = record.ownership.grantors.get(&owner)?;
         let both_survive = grantors.all().all(|node| !self.dead.contains(&node));
         if both_survive && status.failover.as_ref()?.is_ready {

@@ -11,13 +11,13 @@ use raptor_model::{JobRun, JobState, Timestamp};
 
 use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{MemberViews, Placer};
-use crate::services::plan::rollout::{Rollout, retire};
+use crate::services::plan::rollout::{Rollout, next_retirement_step};
 use crate::services::plan::task_index::TaskIndex;
 use crate::services::plan::view::{
-    AppView, Condition, EXIT_UNKNOWN, JobKind, JobRuns, Need, ProgramState, ServiceTarget,
-    TaskState, TaskView,
+    AppView, Condition, EXIT_UNKNOWN, JobKind, JobRuns, ProgramState, ServiceDependency,
+    ServiceTarget, TaskState, TaskView,
 };
-use crate::services::plan::{Progress, ServicePlan, Step, Waiting};
+use crate::services::plan::{BlockedService, Progress, ServicePlan, Step};
 
 /// How long a job with `restart: on-failure` may keep failing, for example while its database starts.
 const RETRY_TIME: Duration = Duration::from_secs(60);
@@ -54,7 +54,7 @@ pub(super) fn is_active(view: &AppView, task: &TaskView) -> bool {
 }
 
 /// Compares the recorded job runs with the tasks that members report, and returns the runs whose state has changed.
-pub(super) fn observe(view: &AppView, members: &MemberViews) -> JobRuns {
+pub(super) fn changed_runs(view: &AppView, members: &MemberViews) -> JobRuns {
     let mut changed = JobRuns::new();
     for (key @ (service, slot), run) in &view.job_runs {
         let state = next_state(view, members, service, *slot, run);
@@ -159,7 +159,7 @@ pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
 
 /// Records a service as a job in `plan` if all its tasks have exited with status 0, although it was not
 /// declared as one.
-pub(super) fn discover(index: &TaskIndex<'_>, plan: &mut ServicePlan) {
+pub(super) fn detect_undeclared_jobs(index: &TaskIndex<'_>, plan: &mut ServicePlan) {
     let view = index.view;
     for (name, target) in view.revisions.values().flatten() {
         if !target.may_be_job || target.job.is_some() {
@@ -192,7 +192,11 @@ pub(super) fn discover(index: &TaskIndex<'_>, plan: &mut ServicePlan) {
 /// Explains why the server `name` must wait for a running job. Returns `None` if it need not wait.
 ///
 /// The server waits if it was itself a job until now, or if its update would stop a task on which the job depends.
-pub(super) fn blocker(tasks: &TaskIndex<'_>, name: &str, target: &ServiceTarget) -> Option<String> {
+pub(super) fn wait_reason(
+    tasks: &TaskIndex<'_>,
+    name: &str,
+    target: &ServiceTarget,
+) -> Option<String> {
     if target.job.is_some() {
         return None;
     }
@@ -213,7 +217,7 @@ pub(super) fn blocker(tasks: &TaskIndex<'_>, name: &str, target: &ServiceTarget)
 /// Returns whether a service may stop waiting for the job that `need` names.
 ///
 /// Once a revision has been ready, its services no longer wait for its jobs.
-pub(super) fn is_met(view: &AppView, need: &Need) -> bool {
+pub(super) fn is_dependency_met(view: &AppView, need: &ServiceDependency) -> bool {
     let Some(runs) = triggered_runs(view, &need.service) else { return true };
     let replicas = view.service(&need.service).map_or(0, |target| target.replicas);
     let is_enough = |(_, run): &(u32, &JobRun)| match run.state {
@@ -251,7 +255,7 @@ pub(super) fn plan<'a>(
         let is_last = !task.is_alive() && run_of(view, task).is_some() && job.target.replicas > 0;
         if !is_active(view, task)
             && (!is_last || (is_due(task.slot) && job.can_start))
-            && let Some(step) = retire(task)
+            && let Some(step) = next_retirement_step(task)
         {
             plan.steps.push(step);
         }
@@ -271,18 +275,18 @@ pub(super) fn plan<'a>(
             let is_clear = job.tasks.iter().all(|task| task.slot != place.slot);
             if earlier.is_some() {
                 let reason = "waits until its last run has finished".to_owned();
-                plan.waiting.push(Waiting { service: name.to_owned(), reason });
+                plan.waiting.push(BlockedService { service: name.to_owned(), reason });
             } else if job.can_start && !job.blocking_tasks.is_empty() {
                 for task in &job.blocking_tasks {
-                    if job.may_make_way(task, place, placer, gate)
-                        && let Some(step) = retire(task)
+                    if job.may_stop_before_successor(task, place, placer, gate)
+                        && let Some(step) = next_retirement_step(task)
                     {
                         plan.steps.push(step);
                     }
                 }
             } else if job.can_start
                 && is_clear
-                && job.start(&[place], &[], placer, gate, plan)
+                && job.plan_starts(&[place], &[], placer, gate, plan)
                 && let Some(Step::Start { node, .. }) = plan.steps.last()
             {
                 let run = JobRun { trigger, node: *node, state: JobState::Pending };
@@ -328,7 +332,7 @@ fn is_lost(view: &AppView, members: &MemberViews, run: &JobRun) -> bool {
 }
 
 /// Explains why the job `name` cannot succeed in this attempt, and returns the task that shows it, if there is one.
-pub(super) fn failure<'a>(
+pub(super) fn explain_failure<'a>(
     view: &'a AppView,
     members: &MemberViews,
     name: &str,

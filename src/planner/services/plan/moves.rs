@@ -115,7 +115,7 @@ enum DestinationError {
 
 /// Services that must move together, and the ownership keys of their data on one member.
 #[derive(Default)]
-struct Unit<'a> {
+struct MoveGroup<'a> {
     services: BTreeMap<&'a str, &'a ServiceTarget>,
     keys: BTreeSet<String>,
 }
@@ -155,12 +155,13 @@ impl<'a> MovePlanner<'a> {
     }
 
     /// Splits the services with data on `source` into groups that can move independently.
-    fn units(&self, source: NodeId) -> Vec<Unit<'a>> {
+    fn units(&self, source: NodeId) -> Vec<MoveGroup<'a>> {
         let view = self.view;
-        let mut units: Vec<Unit<'a>> = Vec::new();
+        let mut units: Vec<MoveGroup<'a>> = Vec::new();
         let services = view.revisions.get(view.target_revision()).into_iter().flatten();
         for (name, target) in services.filter(|(_, target)| !target.is_global) {
-            let data: Vec<String> = target.all_binds().map(super::HostResource::key).collect();
+            let data: Vec<String> =
+                target.all_pinning_resources().map(super::HostResource::key).collect();
             let is_used =
                 |key: &&String| data.iter().any(|used| used == *key || paths_overlap(used, key));
             let owned =
@@ -170,7 +171,7 @@ impl<'a> MovePlanner<'a> {
                 continue;
             }
 
-            let mut unit = Unit { services: [(name.as_str(), target)].into(), keys };
+            let mut unit = MoveGroup { services: [(name.as_str(), target)].into(), keys };
             let joined: Vec<_> =
                 units.extract_if(.., |other| self.must_move_together(&unit, other)).collect();
             for other in joined {
@@ -184,11 +185,11 @@ impl<'a> MovePlanner<'a> {
 
     /// Returns whether two units share a volume or a network. All written paths of the project directory
     /// are one volume.
-    fn must_move_together(&self, one: &Unit<'_>, other: &Unit<'_>) -> bool {
-        let names = |unit: &Unit<'_>| -> BTreeSet<String> {
+    fn must_move_together(&self, one: &MoveGroup<'_>, other: &MoveGroup<'_>) -> bool {
+        let names = |unit: &MoveGroup<'_>| -> BTreeSet<String> {
             unit.keys.iter().map(|key| data_name(&self.view.name, key)).collect()
         };
-        let follows = |one: &Unit<'_>, other: &Unit<'_>| {
+        let follows = |one: &MoveGroup<'_>, other: &MoveGroup<'_>| {
             let mut leaders =
                 one.services.values().filter_map(|service| service.network_of.as_deref());
             leaders.any(|leader| other.services.contains_key(leader))
@@ -197,7 +198,13 @@ impl<'a> MovePlanner<'a> {
     }
 
     /// Adds the move of `unit` to `plan`, or the reason why its services stay. `wanted` is the user's destination.
-    fn add(&self, unit: &Unit<'_>, source: NodeId, wanted: Option<NodeId>, plan: &mut MovePlan) {
+    fn add(
+        &self,
+        unit: &MoveGroup<'_>,
+        source: NodeId,
+        wanted: Option<NodeId>,
+        plan: &mut MovePlan,
+    ) {
         let app = &self.view.name;
         let Some(record) = self.apps.get(app) else { return };
         let services = unit.services.keys().map(|name| owning_service(name).to_owned());
@@ -229,7 +236,7 @@ impl<'a> MovePlanner<'a> {
     /// Checks that `unit` can leave `source`, and returns the name of that member.
     fn check_source(
         &self,
-        unit: &Unit<'_>,
+        unit: &MoveGroup<'_>,
         source: NodeId,
         record: &AppRecord,
         volumes: &[AppVolume],
@@ -274,7 +281,7 @@ impl<'a> MovePlanner<'a> {
         if owner.role.is_worker() {
             return Err(MoveError::OwnerIsWorker(owner.name.clone()));
         }
-        if self.view.is_attempt() {
+        if self.view.is_deploying() {
             return Err(MoveError::DeployInProgress);
         }
         Ok(owner.name.clone())
@@ -285,7 +292,7 @@ impl<'a> MovePlanner<'a> {
     /// A standby is preferred, because it already has the images and most of the data.
     fn choose_destination(
         &self,
-        unit: &Unit<'_>,
+        unit: &MoveGroup<'_>,
         source: NodeId,
         wanted: Option<NodeId>,
         standbys: &BTreeSet<NodeId>,
@@ -338,8 +345,8 @@ impl<'a> MovePlanner<'a> {
             (member.rejects_tasks, DestinationError::RejectsTasks),
             (target.needs_docker && !member.has_docker, DestinationError::NoDocker),
             (!member.has_plugin_for(target), DestinationError::NoPlugin),
-            (!member.can_execute(target), DestinationError::WrongArchitecture),
-            (!member.is_allowed(node, target), DestinationError::NotSelected),
+            (!member.supports_image_architecture(target), DestinationError::WrongArchitecture),
+            (!member.meets_placement_rules(node, target), DestinationError::NotSelected),
         ];
         if let Some((_, reason)) = checks.into_iter().find(|(applies, _)| *applies) {
             return Some(reason);

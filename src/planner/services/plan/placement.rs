@@ -9,7 +9,7 @@ use raptor_model::{AttemptFailure, Labels, MemberAttributes, Name, NodeId, Role}
 
 use crate::services::desired::owning_service;
 use crate::services::plan::view::{
-    AppView, FetchState, HostResource, ServiceTarget, TaskView, Traffic,
+    AppView, DrainState, FetchState, HostResource, ServiceTarget, TaskView,
 };
 
 pub use error::PlacementError;
@@ -64,9 +64,9 @@ impl MemberView {
     pub(super) fn may_run(&self, node: NodeId, target: &ServiceTarget) -> bool {
         (self.has_docker || !target.needs_docker)
             && self.has_plugin_for(target)
-            && self.can_execute(target)
+            && self.supports_image_architecture(target)
             && !target.members_lacking_paths.contains(&node)
-            && self.is_allowed(node, target)
+            && self.meets_placement_rules(node, target)
     }
 
     pub(super) fn has_plugin_for(&self, target: &ServiceTarget) -> bool {
@@ -74,7 +74,7 @@ impl MemberView {
     }
 
     /// Returns whether the member accepts tasks and matches the placement rules of the service.
-    pub(super) fn is_allowed(&self, node: NodeId, target: &ServiceTarget) -> bool {
+    pub(super) fn meets_placement_rules(&self, node: NodeId, target: &ServiceTarget) -> bool {
         let member = MemberAttributes {
             id: node,
             name: self.name.clone(),
@@ -85,10 +85,12 @@ impl MemberView {
     }
 
     /// Returns whether the service's image exists for the member's architecture. An unknown architecture matches.
-    pub(super) fn can_execute(&self, target: &ServiceTarget) -> bool {
+    pub(super) fn supports_image_architecture(&self, target: &ServiceTarget) -> bool {
         let own = self.architecture.as_str();
         let wanted = &target.placement.architectures;
-        own.is_empty() || wanted.is_empty() || wanted.iter().any(|image| can_execute(own, image))
+        own.is_empty()
+            || wanted.is_empty()
+            || wanted.iter().any(|image| is_architecture_compatible(own, image))
     }
 
     /// Returns whether the member would have the memory that a task reserves if nothing else ran there.
@@ -103,7 +105,7 @@ impl MemberView {
 
 /// The number of a service's other replicas that would fail together with one replica. Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Crowding {
+pub(super) struct ColocatedReplicas {
     pub(super) on_computer: usize,
     pub(super) on_member: usize,
 }
@@ -114,7 +116,7 @@ pub(super) fn shares_computer(members: &MemberViews, one: NodeId, other: NodeId)
 }
 
 /// Returns whether a member of one architecture can run an image of another. A 64-bit CPU also runs its 32-bit form.
-pub(crate) fn can_execute(member: &str, image: &str) -> bool {
+pub(crate) fn is_architecture_compatible(member: &str, image: &str) -> bool {
     member == image || matches!((member, image), ("amd64", "386") | ("arm64", "arm"))
 }
 
@@ -163,12 +165,12 @@ pub(super) fn able_members<'a>(
     let image_architectures = target.placement.architectures.clone();
     retain_or_fail(
         &mut able,
-        |_, member| member.can_execute(target),
+        |_, member| member.supports_image_architecture(target),
         PlacementError::WrongArchitecture { image_architectures },
     )?;
     retain_or_fail(
         &mut able,
-        |node, member| member.is_allowed(node, target),
+        |node, member| member.meets_placement_rules(node, target),
         PlacementError::NotAllowed(excluded.clone()),
     )?;
     retain_or_fail(
@@ -213,17 +215,17 @@ pub(super) fn why_no_member_is_able(
 }
 
 /// Returns the member of the first task of `service` that is neither finished nor draining.
-pub(super) fn member_of(view: &AppView, service: &str) -> Option<NodeId> {
+pub(super) fn first_active_task_member(view: &AppView, service: &str) -> Option<NodeId> {
     let mut tasks = view.tasks.iter().filter(|task| task.service == service && task.is_alive());
-    tasks.find(|task| task.traffic == Traffic::Open).map(|task| task.node)
+    tasks.find(|task| task.traffic == DrainState::Open).map(|task| task.node)
 }
 
 /// Returns the member that would run a service if all its current members died.
 ///
 /// Returns `None` if the service is global, is tied to its data or to another service, or fits on no other member.
-pub fn successor(view: &AppView, members: &MemberViews, service: &str) -> Option<NodeId> {
+pub fn fallback_member(view: &AppView, members: &MemberViews, service: &str) -> Option<NodeId> {
     let target = view.service(service)?;
-    if target.is_bound() || target.is_global || target.network_of.is_some() {
+    if target.is_pinned_to_member() || target.is_global || target.network_of.is_some() {
         return None;
     }
     let mut others = members.clone();
@@ -239,7 +241,8 @@ pub fn successor(view: &AppView, members: &MemberViews, service: &str) -> Option
 /// revision has no slot are about to stop, and do not count.
 pub(super) fn replica_members(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
     let mut replicas = BTreeMap::new();
-    for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == Traffic::Open) {
+    for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == DrainState::Open)
+    {
         let has_place = |target: &&ServiceTarget| target.is_global || task.slot <= target.replicas;
         let Some(target) = view.service(&task.service).filter(has_place) else { continue };
         let node = replicas.entry((task.service.as_str(), task.slot)).or_insert(task.node);
@@ -310,12 +313,12 @@ impl<'a> Placer<'a> {
         replaced: &[&TaskView],
     ) -> Result<NodeId, PlacementError> {
         self.release((service, slot));
-        let node = match (&target.network_of, self.place_of_data(service, target, slot)?) {
+        let node = match (&target.network_of, self.member_with_data(service, target, slot)?) {
             (Some(leader), _) => self.place_beside(leader, target, slot)?,
             (None, Some(node)) => node,
             (None, None) => {
                 self.best_for_slot(service, Some(slot), target, replaced).inspect_err(|error| {
-                    if !self.view.is_unchanged(service) {
+                    if !self.view.has_identical_settings(service) {
                         self.shortage.get_or_insert_with(|| AttemptFailure {
                             service: service.to_owned(),
                             reason: error.to_string(),
@@ -338,7 +341,7 @@ impl<'a> Placer<'a> {
         target: &ServiceTarget,
         slot: u32,
     ) -> Result<NodeId, PlacementError> {
-        let Some(node) = member_of(self.view, leader) else {
+        let Some(node) = first_active_task_member(self.view, leader) else {
             return Err(PlacementError::LeaderNotStarted { leader: leader.to_owned() });
         };
         if let Some(member) = self.members.get(&node)
@@ -350,7 +353,7 @@ impl<'a> Placer<'a> {
             });
         }
 
-        for data in target.binds_of(slot) {
+        for data in target.pinning_resources_of(slot) {
             if !matches!(data, HostResource::Exclusive(_))
                 && let Some(owner) = self.owners(data).into_iter().find(|owner| *owner != node)
             {
@@ -458,7 +461,7 @@ impl<'a> Placer<'a> {
     }
 
     /// Returns the member to which `replica` should move from `from`, if that would spread the service more evenly.
-    pub(super) fn emptier_member(
+    pub(super) fn rebalance_destination(
         &self,
         replica: (&'a str, u32),
         target: &ServiceTarget,
@@ -479,14 +482,14 @@ impl<'a> Placer<'a> {
     /// Returns the member that has the data of a slot, or `None` if there is no data yet.
     ///
     /// Fails if that member is unavailable, or if the data is on several members.
-    pub(super) fn place_of_data(
+    pub(super) fn member_with_data(
         &self,
         service: &str,
         target: &ServiceTarget,
         slot: u32,
     ) -> Result<Option<NodeId>, PlacementError> {
         let mut place: Option<(NodeId, String)> = None;
-        let data = target.binds_of(slot);
+        let data = target.pinning_resources_of(slot);
         let locations =
             data.flat_map(|data| self.owners(data).into_iter().map(move |node| (data, node)));
         for (resource, node) in locations {
@@ -507,9 +510,10 @@ impl<'a> Placer<'a> {
             if let Some((other, other_key)) = place.as_ref().filter(|(other, _)| *other != node) {
                 // A deploy fails for this reason, and a move then takes only the data of the last good
                 // revision along. The destination is therefore the member with the added data.
-                let good = self.view.good_service(service);
-                let is_movable =
-                    good.is_some_and(|good| good.binds_of(slot).any(|data| data == resource));
+                let good = self.view.last_good_service(service);
+                let is_movable = good.is_some_and(|good| {
+                    good.pinning_resources_of(slot).any(|data| data == resource)
+                });
                 let destination = if is_movable { *other } else { node };
                 return Err(PlacementError::DataApart {
                     first: DataPlace { key: other_key.clone(), member: self.name_of(*other) },
@@ -625,10 +629,10 @@ impl<'a> Placer<'a> {
             .unwrap_or(u32::MAX)
     }
 
-    fn crowding(&self, node: NodeId, service: &str) -> Crowding {
+    fn crowding(&self, node: NodeId, service: &str) -> ColocatedReplicas {
         let hosts = self.hosts.get(service).into_iter().flatten();
         let same = hosts.filter(|other| shares_computer(self.members, node, **other));
-        Crowding {
+        ColocatedReplicas {
             on_computer: same.map(|other| self.replica_count(*other, service) as usize).sum(),
             on_member: self.replica_count(node, service) as usize,
         }

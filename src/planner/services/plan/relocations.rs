@@ -23,7 +23,10 @@ pub enum MoveOutcome {
 }
 
 /// Returns the outcome of each move that has finished or cannot succeed, by service name.
-pub(super) fn ended(view: &AppView, members: &MemberViews) -> BTreeMap<String, MoveOutcome> {
+pub(super) fn finished_move_outcomes(
+    view: &AppView,
+    members: &MemberViews,
+) -> BTreeMap<String, MoveOutcome> {
     let mut ended = BTreeMap::new();
     for (service, destination) in &view.moves {
         let outcome = match has_arrived(view, members, service, *destination) {
@@ -78,7 +81,7 @@ fn has_arrived(
     let (there, elsewhere): (Vec<&TaskView>, Vec<&TaskView>) = view
         .tasks
         .iter()
-        .filter(|task| task.service == service && !task.is_ending())
+        .filter(|task| task.service == service && !task.is_draining_or_stopping())
         .partition(|task| task.node == destination);
     if let Some(task) = there.iter().find(|task| task.has_given_up(target)) {
         return Err(Obstacle::NotReady { name, problem: task.problem.clone() });

@@ -8,12 +8,14 @@ use std::time::Duration;
 use raptor_model::service::FailureAction;
 use raptor_model::{Fingerprint, NodeId, Revision};
 
-use crate::services::plan::fetches::{FetchGate, Successor};
-use crate::services::plan::placement::{Crowding, MemberViews, Placer, member_of, shares_computer};
-use crate::services::plan::view::{
-    AppView, ProgramState, ServiceTarget, TaskState, TaskView, Traffic,
+use crate::services::plan::fetches::{FetchGate, UnstartedTask};
+use crate::services::plan::placement::{
+    ColocatedReplicas, MemberViews, Placer, first_active_task_member, shares_computer,
 };
-use crate::services::plan::{ServicePlan, Step, Waiting};
+use crate::services::plan::view::{
+    AppView, DrainState, ProgramState, ServiceTarget, TaskState, TaskView,
+};
+use crate::services::plan::{BlockedService, ServicePlan, Step};
 
 /// The time after which a task that was ready and has become unhealthy is replaced.
 const UNHEALTHY_MAX: Duration = Duration::from_secs(30);
@@ -71,13 +73,13 @@ struct Replacements<'a> {
 /// Returns the next step towards removing `task`, or `None` while a drain or a stop is in progress.
 ///
 /// Only a ready task has requests to drain. Any other task is stopped at once.
-pub(super) fn retire(task: &TaskView) -> Option<Step> {
+pub(super) fn next_retirement_step(task: &TaskView) -> Option<Step> {
     let id = task.id.clone();
     let node = task.node;
     match (task.state, task.traffic) {
         (TaskState::Stopping, _)
-        | (TaskState::Ready { .. }, Traffic::DrainPending | Traffic::Draining) => None,
-        (TaskState::Ready { .. }, Traffic::Open) => Some(Step::Drain { task: id, node }),
+        | (TaskState::Ready { .. }, DrainState::DrainPending | DrainState::Draining) => None,
+        (TaskState::Ready { .. }, DrainState::Open) => Some(Step::Drain { task: id, node }),
         _ => Some(Step::Stop { task: id, node }),
     }
 }
@@ -109,8 +111,8 @@ impl<'a> Rollout<'a> {
             }
         }
 
-        let is_placed = self.start(&starts, &tasks.outdated, placer, gate, plan);
-        plan.steps.extend(retired.into_iter().filter_map(retire));
+        let is_placed = self.plan_starts(&starts, &tasks.outdated, placer, gate, plan);
+        plan.steps.extend(retired.into_iter().filter_map(next_retirement_step));
         self.spread(&tasks, placer, gate, plan);
 
         // During an update, an unhealthy task makes the attempt fail. Afterwards, such a task is stopped, and the next
@@ -132,7 +134,7 @@ impl<'a> Rollout<'a> {
             && !tasks
                 .outdated
                 .iter()
-                .any(|task| is_open_to_traffic(task) || task.traffic == Traffic::DrainPending)
+                .any(|task| is_open_to_traffic(task) || task.traffic == DrainState::DrainPending)
     }
 
     /// Moves one replica away from a host that has several, once the service has no other changes in progress.
@@ -144,7 +146,8 @@ impl<'a> Rollout<'a> {
         plan: &mut ServicePlan,
     ) {
         let target = self.target;
-        let is_free = !(target.is_global || target.is_bound() || target.moved_to.is_some());
+        let is_free =
+            !(target.is_global || target.is_pinned_to_member() || target.moved_to.is_some());
         let is_at_rest = tasks.outdated.is_empty() && tasks.working == tasks.places;
         if !is_free || !is_at_rest || target.network_of.is_some() || !self.is_accepted() {
             return;
@@ -153,38 +156,40 @@ impl<'a> Rollout<'a> {
         let serving = tasks.current.iter().filter(|task| task.is_serving());
         let crowded = serving.max_by_key(|task| (self.crowding(task), task.slot));
         let Some(task) = crowded.filter(|task| self.crowding(task).on_computer > 0) else { return };
-        let Some(node) = placer.emptier_member((self.name, task.slot), target, task.node) else {
+        let Some(node) = placer.rebalance_destination((self.name, task.slot), target, task.node)
+        else {
             return;
         };
         plan.uneven.insert(self.name.to_owned());
 
         // Ordering the fetch has ended the quiet period, and must not postpone the rest of the move.
         let has_begun = self.view.fetch_state(self.name, task.slot, node).is_some();
-        if !(self.view.is_quiet || has_begun) || !self.can_start || self.view.is_attempt() {
+        if !(self.view.is_quiet || has_begun) || !self.can_start || self.view.is_deploying() {
             return;
         }
 
         let place = Place { slot: task.slot, node: Some(node) };
         if !target.is_stop_first {
             // The next plan finds two tasks in the slot, and keeps the task with fewer replicas beside it.
-            self.start(&[place], &[], placer, gate, plan);
-        } else if self.may_make_way(task, place, placer, gate)
-            && let Some(step) = retire(task)
+            self.plan_starts(&[place], &[], placer, gate, plan);
+        } else if self.may_stop_before_successor(task, place, placer, gate)
+            && let Some(step) = next_retirement_step(task)
         {
             plan.steps.push(step);
         }
     }
 
     /// Returns true if `old` may stop now, although the task that will fill `place` has not started.
-    pub(super) fn may_make_way(
+    pub(super) fn may_stop_before_successor(
         &self,
         old: &'a TaskView,
         place: Place,
         placer: &Placer<'a>,
         gate: &mut FetchGate<'a>,
     ) -> bool {
-        let is_useless =
-            old.is_ending() || old.state == TaskState::Starting || self.is_abandoned(old);
+        let is_useless = old.is_draining_or_stopping()
+            || old.state == TaskState::Starting
+            || self.is_abandoned(old);
         // A second writer is worse than an outage.
         let is_second_writer = old.service == self.name && self.has_lost_data(old);
         if is_useless || is_second_writer {
@@ -192,7 +197,7 @@ impl<'a> Rollout<'a> {
         }
 
         let node = place.node.or_else(|| placer.predict(self.name, place.slot)).unwrap_or(old.node);
-        gate.may_stop(old, Successor { service: self.name, slot: place.slot, node }, placer)
+        gate.may_stop(old, UnstartedTask { service: self.name, slot: place.slot, node }, placer)
     }
 
     /// Returns whether the data of `task` now belongs to another member, as after a recovery while its member was away.
@@ -213,29 +218,30 @@ impl<'a> Rollout<'a> {
     }
 
     fn is_data_elsewhere(&self, target: &ServiceTarget, task: &TaskView) -> bool {
-        let mut owners =
-            target.binds_of(task.slot).filter_map(|data| self.view.volumes.get(&data.key()));
+        let mut owners = target
+            .pinning_resources_of(task.slot)
+            .filter_map(|data| self.view.volumes.get(&data.key()));
         !target.is_global && owners.any(|node| *node != task.node)
     }
 
     /// Returns false if the data of `slot` is on an unreachable member, or on several members.
     fn is_data_usable(&self, placer: &Placer<'a>, slot: u32) -> bool {
-        self.target.is_global || placer.place_of_data(self.name, self.target, slot).is_ok()
+        self.target.is_global || placer.member_with_data(self.name, self.target, slot).is_ok()
     }
 
     /// Counts the other replicas on the host and on the member of `task`.
-    fn crowding(&self, task: &TaskView) -> Crowding {
+    fn crowding(&self, task: &TaskView) -> ColocatedReplicas {
         let others =
             self.tasks.iter().filter(|other| other.slot != task.slot && is_open_to_traffic(other));
         let beside = others.filter(|other| shares_computer(self.members, task.node, other.node));
-        Crowding {
+        ColocatedReplicas {
             on_computer: beside.clone().count(),
             on_member: beside.filter(|other| other.node == task.node).count(),
         }
     }
 
     /// Returns whether the service cannot become ready now, and the deploy need not wait for it.
-    pub(super) fn is_stuck(&self, waiting: &[Waiting]) -> bool {
+    pub(super) fn is_stuck(&self, waiting: &[BlockedService]) -> bool {
         let has_failed =
             self.view.current_tasks(self.name).any(|task| task.has_given_up(self.target));
         if self.is_accepted() {
@@ -320,7 +326,7 @@ impl<'a> Rollout<'a> {
         for task in &self.tasks {
             let is_current = place.has(task) && task.fingerprint == self.target.fingerprint;
             if !is_current
-                || task.is_ending()
+                || task.is_draining_or_stopping()
                 || task.is_cancelled()
                 || leaving.contains(task)
                 || self.must_move(task)
@@ -356,9 +362,10 @@ impl<'a> Rollout<'a> {
         if let Some(other) = &self.target.network_of {
             // The task uses the network of another service, so it follows that service.
             return self.has_lost_data(task)
-                || member_of(self.view, other).is_some_and(|node| node != task.node);
+                || first_active_task_member(self.view, other)
+                    .is_some_and(|node| node != task.node);
         }
-        if self.target.binds_of(task.slot).next().is_some() {
+        if self.target.pinning_resources_of(task.slot).next().is_some() {
             // A task stays with its data, even on a drained member.
             return self.has_lost_data(task);
         }
@@ -437,7 +444,7 @@ impl<'a> Rollout<'a> {
         let is_wanted = task.fingerprint == target.fingerprint && task.slot <= target.replicas;
         let is_free = !target.is_global
             && target.network_of.is_none()
-            && target.binds_of(task.slot).next().is_none();
+            && target.pinning_resources_of(task.slot).next().is_none();
 
         is_wanted
             && is_free
@@ -529,7 +536,7 @@ impl<'a> Rollout<'a> {
         for place in &tasks.missing {
             let holders: Vec<_> =
                 tasks.outdated.iter().filter(|task| place.has(task) && task.is_alive()).collect();
-            if holders.iter().all(|task| task.is_ending()) {
+            if holders.iter().all(|task| task.is_draining_or_stopping()) {
                 out_of_service += 1;
             }
             // A stopping task still occupies its data. Its member reports it until none of its processes can run.
@@ -545,7 +552,9 @@ impl<'a> Rollout<'a> {
             for task in &self.blocking_tasks {
                 let place =
                     tasks.missing.iter().find(|place| place.has(task)).or(tasks.missing.first());
-                if place.is_none_or(|place| self.may_make_way(task, *place, placer, gate)) {
+                if place
+                    .is_none_or(|place| self.may_stop_before_successor(task, *place, placer, gate))
+                {
                     retired.push(*task);
                 }
             }
@@ -565,7 +574,7 @@ impl<'a> Rollout<'a> {
                 && self.is_data_usable(placer, task.slot)
             {
                 budget = budget.saturating_sub(1);
-                if self.may_make_way(task, *place, placer, gate) {
+                if self.may_stop_before_successor(task, *place, placer, gate) {
                     retired.push(*task);
                 }
             }
@@ -590,7 +599,7 @@ impl<'a> Rollout<'a> {
 
     /// Adds a start to `plan` for each of the `missing` places. Returns false if a place gets no member, or has to
     /// wait for a fetch.
-    pub(super) fn start(
+    pub(super) fn plan_starts(
         &self,
         missing: &[Place],
         outdated: &[&TaskView],
@@ -612,7 +621,8 @@ impl<'a> Rollout<'a> {
                     Ok(node) => node,
                     Err(error) => {
                         if is_placed {
-                            plan.waiting.push(Waiting { service, reason: error.to_string() });
+                            plan.waiting
+                                .push(BlockedService { service, reason: error.to_string() });
                         }
                         is_placed = false;
                         // The data of other slots may be on reachable members.
@@ -620,7 +630,7 @@ impl<'a> Rollout<'a> {
                     }
                 }
             };
-            if !gate.may_start(Successor { service: self.name, slot: place.slot, node }) {
+            if !gate.may_start(UnstartedTask { service: self.name, slot: place.slot, node }) {
                 awaits_fetch = true;
                 continue;
             }
@@ -638,5 +648,5 @@ impl<'a> Rollout<'a> {
 
 /// Returns whether `task` takes requests, or will take them when it is ready.
 fn is_open_to_traffic(task: &TaskView) -> bool {
-    task.is_alive() && task.traffic == Traffic::Open && !task.is_cancelled()
+    task.is_alive() && task.traffic == DrainState::Open && !task.is_cancelled()
 }

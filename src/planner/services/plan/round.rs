@@ -6,7 +6,7 @@ use raptor_model::lease::LeaseReport;
 use raptor_model::{AppRecord, NodeId};
 
 use crate::services::copies::keep_tasks_until_release;
-use crate::services::plan::brake::brake_rescheduling;
+use crate::services::plan::brake::throttle_rescheduling;
 use crate::services::plan::{AppView, MemberViews, ServicePlan, Step, TaskView, plan_all};
 
 pub use crate::services::plan::brake::RescheduleLimitInput;
@@ -45,14 +45,14 @@ pub struct Round {
     /// The plan of each app, by app name.
     pub plans: BTreeMap<String, ServicePlan>,
     /// The steps of `plans` that members perform.
-    pub orders: Vec<Order>,
+    pub orders: Vec<StepDispatch>,
     /// Whether to plan again soon. Members report what changes, but not that time passes.
     pub is_changing: bool,
 }
 
 /// A step for a member, and the preconditions for sending it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Order {
+pub struct StepDispatch {
     /// The name of the app.
     pub app: String,
     /// The step that the member performs.
@@ -68,7 +68,7 @@ pub struct Order {
 /// Plans all apps. A step that is not safe yet is left out, and a later round plans it again.
 pub fn plan_round(input: &RoundInput<'_>) -> Round {
     let mut plans = plan_without_suspects(input.views, input.members);
-    brake_rescheduling(&mut plans, input.views, &input.brake);
+    throttle_rescheduling(&mut plans, input.views, &input.brake);
 
     let mut is_changing = false;
     let mut orders = Vec::new();
@@ -99,7 +99,7 @@ pub fn plan_spares(
     views: &BTreeMap<String, AppView>,
     members: &MemberViews,
     brake: &RescheduleLimitInput,
-) -> Vec<Order> {
+) -> Vec<StepDispatch> {
     let mut plans = plan_without_suspects(views, members);
     for (app, plan) in &mut plans {
         let services = views[app].services_with_spares();
@@ -110,12 +110,12 @@ pub fn plan_spares(
             _ => false,
         });
     }
-    brake_rescheduling(&mut plans, views, brake);
+    throttle_rescheduling(&mut plans, views, brake);
 
     let mut orders = Vec::new();
     for (app, plan) in plans {
         for step in plan.steps {
-            orders.push(Order { app: app.clone(), step, needs_write: false, job: None });
+            orders.push(StepDispatch { app: app.clone(), step, needs_write: false, job: None });
         }
     }
     orders
@@ -164,13 +164,13 @@ fn order_for(
     view: &AppView,
     plan: &ServicePlan,
     members: &MemberViews,
-) -> Option<Order> {
+) -> Option<StepDispatch> {
     if matches!(step, Step::Accept { .. } | Step::Fail { .. }) {
         return None;
     }
 
     let mut order =
-        Order { app: view.name.clone(), step: step.clone(), needs_write: false, job: None };
+        StepDispatch { app: view.name.clone(), step: step.clone(), needs_write: false, job: None };
     let Step::Start { service, slot, revision, node } = step else { return Some(order) };
     order.needs_write = !plan.volumes.is_empty() || is_worker(members, *node);
 
@@ -194,9 +194,9 @@ fn is_app_changing(view: &AppView, plan: &ServicePlan) -> bool {
     !plan.revision.is_empty()
         && (!plan.steps.is_empty()
             || !plan.job_runs.is_empty()
-            || view.is_attempt()
+            || view.is_deploying()
             || !view.moves.is_empty()
-            || view.tasks.iter().any(TaskView::is_ending))
+            || view.tasks.iter().any(TaskView::is_draining_or_stopping))
 }
 
 #[cfg(test)]

@@ -83,7 +83,7 @@ impl World {
         let web = ServiceTarget {
             replicas: self.rng.random_range(0..5),
             fingerprint: format!("web {revision}").into(),
-            needs: vec![Need {
+            needs: vec![ServiceDependency {
                 service: "db".to_owned(),
                 condition: Condition::Ready,
                 is_required: true,
@@ -121,8 +121,8 @@ impl World {
             };
             task.ready_in = task.ready_in.map(|ticks| ticks.saturating_sub(1));
             task.ends_in = task.ends_in.map(|ticks| ticks.saturating_sub(1));
-            if task.view.traffic == Traffic::Draining {
-                task.view.traffic = Traffic::Drained;
+            if task.view.traffic == DrainState::Draining {
+                task.view.traffic = DrainState::Drained;
             }
         }
         self.tasks.retain(|task| task.ends_in != Some(0));
@@ -170,7 +170,7 @@ impl World {
             if can_crash && self.rng.random_bool(0.05) {
                 // Drains exist only in the coordinator's memory, so a crash undoes them.
                 for task in &mut self.tasks {
-                    task.view.traffic = Traffic::Open;
+                    task.view.traffic = DrainState::Open;
                 }
                 return Ok(());
             }
@@ -183,7 +183,7 @@ impl World {
                     self.start(&service, slot, &revision, node);
                 }
                 Step::Resume { .. } | Step::Cancel { .. } => {}
-                Step::Drain { task, .. } => self.task(&task).view.traffic = Traffic::Draining,
+                Step::Drain { task, .. } => self.task(&task).view.traffic = DrainState::Draining,
                 Step::Stop { task, .. } => {
                     let ends_in = self.rng.random_range(1..10);
                     let task = self.task(&task);
@@ -215,7 +215,7 @@ impl World {
             slot,
             fingerprint: target.fingerprint.clone(),
             state: TaskState::Unready { lasted, was_ready: false, has_failed: false },
-            traffic: Traffic::Open,
+            traffic: DrainState::Open,
             restarts: 0,
             holds: target.holds.clone(),
             problem: String::new(),

@@ -14,7 +14,7 @@ impl AppView {
     /// Their clients depend on a single task, and a second task does no harm, because an update starts one as well.
     pub fn services_with_spares(&self) -> BTreeSet<String> {
         let mut with_spares = BTreeSet::new();
-        if self.is_attempt() {
+        if self.is_deploying() {
             return with_spares;
         }
 
@@ -27,7 +27,7 @@ impl AppView {
                 && !target.is_global;
             let may_run_twice = !target.is_stop_first
                 && !target.has_data
-                && !target.is_bound()
+                && !target.is_pinned_to_member()
                 && target.holds.is_empty();
             let shares_network = target.network_of.is_some() || followed.contains(name);
             if is_single_server && may_run_twice && !shares_network && !self.is_paused(name) {

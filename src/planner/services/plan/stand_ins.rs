@@ -31,7 +31,9 @@ impl AppView {
         member: &MemberView,
     ) -> bool {
         !self.allows_data(service, node, member)
-            && self.network_group(service).any(|target| target.has_data || target.is_bound())
+            && self
+                .network_group(service)
+                .any(|target| target.has_data || target.is_pinned_to_member())
     }
 }
 
@@ -42,7 +44,7 @@ pub(super) fn obstacle_to_leaving(
     members: &MemberViews,
     service: &str,
 ) -> Option<PlacementError> {
-    if view.is_unchanged(service) {
+    if view.has_identical_settings(service) {
         return None;
     }
 
@@ -64,7 +66,7 @@ pub(super) fn obstacle_to_leaving(
 
 /// Sets [`super::ServiceTarget::has_data`] for the services in whose image a stand-in has found volumes. The document
 /// records those volumes only when a task has started elsewhere.
-pub(super) fn note_image_volumes(view: &mut Cow<'_, AppView>, members: &MemberViews) {
+pub(super) fn mark_image_volumes_as_data(view: &mut Cow<'_, AppView>, members: &MemberViews) {
     let mut found = Vec::new();
     for fetch in view.fetches.iter().filter(|fetch| fetch.has_unnamed_volumes) {
         let is_current = view

@@ -60,7 +60,7 @@ pub fn choose_standbys(
         candidates.into_iter().partition(|(_, member)| computers.insert(member.host));
     sharing.sort_by_key(|(_, member)| member.host == owner.host);
 
-    let best = separate.into_iter().chain(sharing).take(group.copies());
+    let best = separate.into_iter().chain(sharing).take(group.required_standbys());
     let chosen: BTreeSet<NodeId> = best.map(|(node, _)| *node).collect();
     if chosen.is_empty() && !owner.role.is_worker() { [group.owner].into() } else { chosen }
 }
@@ -75,9 +75,9 @@ fn can_run(targets: &[&ServiceTarget], node: NodeId, member: &MemberView) -> boo
         !member.is_alive || targets.iter().all(|target| member.has_plugin_for(target));
     !targets.is_empty()
         && has_plugins
-        && targets
-            .iter()
-            .all(|target| member.is_allowed(node, target) && member.can_execute(target))
+        && targets.iter().all(|target| {
+            member.meets_placement_rules(node, target) && member.supports_image_architecture(target)
+        })
 }
 
 /// Chooses the standby and the witness that grant the lease of the owner of `group`.

@@ -7,7 +7,7 @@ use raptor_model::service::FailureAction;
 
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
-use crate::services::plan::view::{Condition, Need};
+use crate::services::plan::view::{Condition, ServiceDependency};
 
 const LONG: Duration = Duration::from_secs(600);
 
@@ -30,7 +30,7 @@ pub(super) fn task(slot: u32, fingerprint: &str, state: TaskState) -> TaskView {
         slot,
         fingerprint: fingerprint.into(),
         state,
-        traffic: Traffic::Open,
+        traffic: DrainState::Open,
         restarts: 0,
         holds: BTreeSet::new(),
         problem: String::new(),
@@ -101,9 +101,9 @@ fn update_starts_one_new_task_and_drains_an_old_one_when_it_has_proved_itself() 
     assert_eq!(plan(&view).steps, [], "watched for 2 s");
     view.tasks[2].state = TaskState::Ready { lasted: Duration::from_secs(2) };
     assert_eq!(plan(&view).steps, [start(2), drain("web.1.1")]);
-    view.tasks[0].traffic = Traffic::Draining;
+    view.tasks[0].traffic = DrainState::Draining;
     assert_eq!(plan(&view).steps, [start(2)]);
-    view.tasks[0].traffic = Traffic::Drained;
+    view.tasks[0].traffic = DrainState::Drained;
     assert_eq!(plan(&view).steps, [start(2), stop("web.1.1")]);
 }
 
@@ -120,7 +120,7 @@ fn task_with_data_ends_before_its_successor_starts() {
     assert!(matches!(plan(&view).steps[..], [Step::Fetch { .. }]));
     view.assume_fetched("web", 1, node(1));
     assert_eq!(plan(&view).steps, [drain("web.1.1")]);
-    view.tasks[0].traffic = Traffic::Drained;
+    view.tasks[0].traffic = DrainState::Drained;
     assert_eq!(plan(&view).steps, [stop("web.1.1")]);
     view.tasks[0].state = TaskState::Stopping;
     assert_eq!(plan(&view).steps, []);
@@ -140,7 +140,7 @@ fn volume_or_port_moves_to_a_renamed_service_only_after_the_old_task_has_ended()
         assert!(matches!(plan(&view).steps[..], [Step::Fetch { .. }]));
         view.assume_fetched("web", 1, node(1));
         assert_eq!(plan(&view).steps, [drain("web.1.1")]);
-        old.traffic = Traffic::Drained;
+        old.traffic = DrainState::Drained;
         view.tasks = vec![old];
         assert_eq!(plan(&view).steps, [stop("web.1.1")]);
     }
@@ -167,8 +167,11 @@ fn failed_update_is_recorded_and_then_rolled_back() {
 #[test]
 fn service_waits_for_what_it_depends_on() {
     let mut web = target(1, "2");
-    web.needs =
-        vec![Need { service: "db".to_owned(), condition: Condition::Ready, is_required: true }];
+    web.needs = vec![ServiceDependency {
+        service: "db".to_owned(),
+        condition: Condition::Ready,
+        is_required: true,
+    }];
     let mut view = update(target(0, "1"), web, Vec::new());
     let services = view.revisions.get_mut("b").unwrap();
     services.insert("db".to_owned(), target(1, "db"));
@@ -292,7 +295,11 @@ fn named(service: &str, task: TaskView) -> TaskView {
 
 #[test]
 fn after_a_boot_tasks_go_on_in_the_order_of_their_dependencies() {
-    let need = Need { service: "db".to_owned(), condition: Condition::Ready, is_required: true };
+    let need = ServiceDependency {
+        service: "db".to_owned(),
+        condition: Condition::Ready,
+        is_required: true,
+    };
     let web = ServiceTarget { needs: vec![need], ..target(1, "1") };
     let held = task(1, "1", TaskState::Held);
     let mut view = update(web.clone(), web, vec![held.clone(), named("db", held)]);
@@ -308,7 +315,11 @@ fn after_a_boot_tasks_go_on_in_the_order_of_their_dependencies() {
 
 #[test]
 fn optional_dependency_is_awaited_only_until_it_has_failed() {
-    let need = Need { service: "db".to_owned(), condition: Condition::Ready, is_required: false };
+    let need = ServiceDependency {
+        service: "db".to_owned(),
+        condition: Condition::Ready,
+        is_required: false,
+    };
     let web = ServiceTarget { needs: vec![need], ..target(1, "2") };
     let db = ServiceTarget { on_failure: FailureAction::Continue, ..target(1, "1") };
     let mut view = update(target(0, "1"), web, vec![named("db", starting(1, "1"))]);

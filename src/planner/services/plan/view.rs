@@ -66,7 +66,7 @@ impl AppView {
     /// Keeps an attempt from failing because of a task that could not be started before the attempt began. The
     /// operator may have removed the cause, and the task's member tries again within seconds.
     pub fn ignore_earlier_start_errors(&mut self, attempt_age: Duration) {
-        if !self.is_attempt() {
+        if !self.is_deploying() {
             return;
         }
         for task in &mut self.tasks {
@@ -117,7 +117,9 @@ impl AppView {
     /// Returns whether `node` has data of `service`, or of a service that shares its network.
     pub(super) fn has_data_on(&self, service: &str, node: NodeId) -> bool {
         self.network_group(service).any(|target| {
-            target.all_binds().any(|resource| self.volumes.get(&resource.key()) == Some(&node))
+            target
+                .all_pinning_resources()
+                .any(|resource| self.volumes.get(&resource.key()) == Some(&node))
         })
     }
 
@@ -160,20 +162,20 @@ impl AppView {
     /// Returns whether all settings of `service` are the same in the target revision and the last good revision.
     ///
     /// This is stricter than `!is_changed`, which ignores settings such as the replicas and the placement.
-    pub(super) fn is_unchanged(&self, service: &str) -> bool {
-        self.good_service(service) == self.service(service)
+    pub(super) fn has_identical_settings(&self, service: &str) -> bool {
+        self.last_good_service(service) == self.service(service)
     }
 
     /// Returns the service `name` of the last good revision.
-    pub(super) fn good_service(&self, name: &str) -> Option<&ServiceTarget> {
+    pub(super) fn last_good_service(&self, name: &str) -> Option<&ServiceTarget> {
         self.revisions.get(self.last_good.as_ref()?)?.get(name)
     }
 
     /// Returns whether the target revision adds `service`, or changes what its tasks run.
-    pub(super) fn is_changed(&self, service: &str) -> bool {
+    pub(super) fn needs_new_tasks(&self, service: &str) -> bool {
         let fingerprint =
             |target: Option<&ServiceTarget>| target.map(|target| target.fingerprint.clone());
-        fingerprint(self.good_service(service)) != fingerprint(self.service(service))
+        fingerprint(self.last_good_service(service)) != fingerprint(self.service(service))
     }
 
     /// Returns the tasks of `service` that match its fingerprint in the target revision.
@@ -191,7 +193,9 @@ impl AppView {
     pub(super) fn is_paused(&self, service: &str) -> bool {
         let desired =
             self.revisions.get(self.desired.revision()).and_then(|services| services.get(service));
-        let (Some(new), Some(good)) = (desired, self.good_service(service)) else { return false };
+        let (Some(new), Some(good)) = (desired, self.last_good_service(service)) else {
+            return false;
+        };
         let is_new =
             |task: &TaskView| task.service == service && task.fingerprint == new.fingerprint;
         self.failed.contains(&self.desired)
@@ -201,7 +205,7 @@ impl AppView {
     }
 
     /// Returns whether a deploy is in progress: the desired revision has neither become ready nor failed.
-    pub(super) fn is_attempt(&self) -> bool {
+    pub(super) fn is_deploying(&self) -> bool {
         let is_good = self.last_good.as_ref() == Some(self.desired.revision());
         !is_good && !self.failed.contains(&self.desired)
     }
@@ -238,7 +242,7 @@ pub struct ServiceTarget {
     /// The service whose network the tasks use, if any. The tasks must run on the member of that service.
     pub network_of: Option<String>,
     /// The dependencies that must be met before a task starts.
-    pub needs: Vec<Need>,
+    pub needs: Vec<ServiceDependency>,
     /// The time that a task may take to become ready.
     pub ready_timeout: Duration,
     /// The time for which the first new task must stay ready before other tasks are replaced.
@@ -265,17 +269,17 @@ pub struct ServiceTarget {
 
 impl ServiceTarget {
     /// Returns the resources that tie any replica of the service to a member.
-    pub(super) fn all_binds(&self) -> impl Iterator<Item = &HostResource> {
+    pub(super) fn all_pinning_resources(&self) -> impl Iterator<Item = &HostResource> {
         self.binds.iter().chain(self.slot_binds.values().flatten())
     }
 
     /// Returns the resources that tie the task of `slot` to a member.
-    pub(super) fn binds_of(&self, slot: u32) -> impl Iterator<Item = &HostResource> {
+    pub(super) fn pinning_resources_of(&self, slot: u32) -> impl Iterator<Item = &HostResource> {
         self.binds.iter().chain(self.slot_binds.get(&slot).into_iter().flatten())
     }
 
     /// Returns whether data or exclusivity ties any task of the service to its member.
-    pub fn is_bound(&self) -> bool {
+    pub fn is_pinned_to_member(&self) -> bool {
         !self.binds.is_empty() || !self.slot_binds.is_empty()
     }
 }
@@ -338,7 +342,7 @@ impl HostResource {
 
 /// A dependency on another service of the app.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Need {
+pub struct ServiceDependency {
     /// The name of the service to wait for.
     pub service: String,
     /// The state that the service must reach.
@@ -347,7 +351,7 @@ pub struct Need {
     pub is_required: bool,
 }
 
-impl fmt::Display for Need {
+impl fmt::Display for ServiceDependency {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = match self.condition {
             Condition::Started => "starts",
@@ -420,7 +424,7 @@ pub struct TaskView {
     /// The task's stage between starting and stopping.
     pub state: TaskState,
     /// Whether the task gets requests or is being drained.
-    pub traffic: Traffic,
+    pub traffic: DrainState,
     /// The number of times that the task's process has restarted since the task last stayed ready for a while.
     pub restarts: u32,
     /// The data and the host ports that the task occupies.
@@ -457,8 +461,8 @@ impl TaskView {
     }
 
     /// Returns whether the task is being drained or stopped.
-    pub(super) fn is_ending(&self) -> bool {
-        self.traffic != Traffic::Open || self.state == TaskState::Stopping
+    pub(super) fn is_draining_or_stopping(&self) -> bool {
+        self.traffic != DrainState::Open || self.state == TaskState::Stopping
     }
 
     /// Returns whether the task was cancelled, so that its process will never start.
@@ -483,7 +487,7 @@ impl TaskView {
 
     /// Returns whether the task is ready and is not being drained.
     pub fn is_serving(&self) -> bool {
-        matches!(self.state, TaskState::Ready { .. }) && self.traffic == Traffic::Open
+        matches!(self.state, TaskState::Ready { .. }) && self.traffic == DrainState::Open
     }
 }
 
@@ -519,7 +523,7 @@ pub enum TaskState {
 
 /// The progress of draining a task, which decides whether the gateway sends requests to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Traffic {
+pub enum DrainState {
     /// The task gets requests whenever it is ready.
     Open,
     /// The task was ordered to drain, but gets requests until the gateway learns of that.

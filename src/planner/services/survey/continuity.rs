@@ -5,7 +5,7 @@ use raptor_model::{AppRecord, AppSpec, ServiceSpec};
 
 use crate::services::desired::volume_name;
 use crate::services::survey::{
-    DataKind, DataPlan, DataPlanInput, DataUses, Found, data_of, is_container, mounted,
+    DataKind, DataPlan, DataPlanInput, DataUses, FoundContents, data_of, is_container, mounted,
 };
 use crate::services::volumes::driver_change_error;
 
@@ -109,8 +109,11 @@ fn unmounted_kept_data(situation: &DataPlanInput<'_>, data_uses: &DataUses<'_>) 
         return Vec::new();
     }
 
-    let kept =
-        record.ownership.volumes.keys().filter(|key| record.ownership.data.is_inherited(key));
+    let kept = record
+        .ownership
+        .volumes
+        .keys()
+        .filter(|key| record.ownership.data.predates_app_removal(key));
     kept.filter(|key| !data_uses.keys().any(|mounted_key| paths_overlap(mounted_key, key)))
         .cloned()
         .collect()
@@ -170,7 +173,7 @@ fn mount_at<'a>(service: &'a ServiceSpec, target: &str) -> Option<&'a Mount> {
 }
 
 fn is_found(situation: &DataPlanInput<'_>, key: &str) -> bool {
-    situation.members.iter().any(|member| member.found(key) == Some(Found::Data))
+    situation.members.iter().any(|member| member.found(key) == Some(FoundContents::Data))
 }
 
 fn has_owner(record: &AppRecord, key: &str) -> bool {

@@ -149,7 +149,7 @@ pub struct PortBinding {
 impl PortBinding {
     /// Reads `HostConfig.PortBindings` of a container, such as
     /// `{"80/tcp": [{"HostIp": "", "HostPort": "8080"}]}`. Bindings to loopback are skipped.
-    pub fn from_engine(bindings: &Value) -> BTreeSet<Self> {
+    pub fn from_docker_inspect(bindings: &Value) -> BTreeSet<Self> {
         let mut found = BTreeSet::new();
         for (target, entries) in bindings.as_object().into_iter().flatten() {
             let protocol =

@@ -3,13 +3,13 @@
 use raptor_model::service::{Replicas, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, NodeId, Revision};
 
-use crate::services::desired::{service_targets, written_keys};
+use crate::services::desired::{service_targets, written_ownership_keys};
 use crate::services::plan::HostResource;
 use crate::services::survey::{
-    ComposeProject, DataKind, DataPlan, DataPlanInput, DataUse, EngineState, Found,
+    ComposeProject, DataKind, DataPlan, DataPlanInput, DataUse, EngineState, FoundContents,
     MemberInventory, is_container, names, one_per_host,
 };
-use crate::services::volumes::{app_volumes, data_name, is_exclusive};
+use crate::services::volumes::{app_volumes, data_name, is_exclusivity_key};
 
 /// The members on which one volume or path may be, according to the app's record and the survey.
 struct DataLocator<'a> {
@@ -25,13 +25,13 @@ struct DataLocator<'a> {
     /// The `possible` members that have not said whether they have the data.
     silent: Vec<&'a MemberInventory>,
     /// The most that any `possible` member has of the data, or `None` if it was found on none of them.
-    best: Option<Found>,
+    best: Option<FoundContents>,
 }
 
 /// Adds the owner of the volume or path `key` to `plan`, with any warnings and reasons to reject the deploy.
 ///
 /// `taken` is the Compose project whose containers this deploy stops.
-pub(super) fn plan(
+pub(super) fn plan_data_owner(
     situation: &DataPlanInput<'_>,
     key: &str,
     data_use: &DataUse<'_>,
@@ -69,7 +69,7 @@ fn has_settled_owner(record: &AppRecord, key: &str) -> bool {
     let writes = |spec: &AppSpec| {
         spec.services
             .values()
-            .flat_map(|service| written_keys(spec, service))
+            .flat_map(|service| written_ownership_keys(spec, service))
             .any(|other| other == key)
     };
     let has_failed = |revision: &Revision| {
@@ -156,7 +156,9 @@ impl<'a> DataLocator<'a> {
         });
         holders.sort_by_key(|member| tried.is_some_and(|(_, node)| *node != member.node));
         // Any member with an empty directory will do, but the planner would follow the owner from a failed deploy.
-        if best.is_none() || (data_use.kind == DataKind::HostPath && best == Some(Found::Empty)) {
+        if best.is_none()
+            || (data_use.kind == DataKind::HostPath && best == Some(FoundContents::Empty))
+        {
             if tried.is_some()
                 && let Some(holder) = holders.first()
             {
@@ -177,7 +179,7 @@ impl<'a> DataLocator<'a> {
             holders = one_per_host(holders);
         }
         let Some(holder) = holders.first() else { return };
-        if holders.len() > 1 && best == Some(Found::Data) {
+        if holders.len() > 1 && best == Some(FoundContents::Data) {
             let or = if is_volume { "" } else { ", or add `:ro` if it is only read" };
             let holders = names(&holders);
             return plan.refusals.push(format!(
@@ -212,7 +214,7 @@ impl<'a> DataLocator<'a> {
     fn kept_owners(&self) -> Vec<NodeId> {
         let Self { situation, key, data_use, .. } = *self;
         if let Some(owner) = situation.record.ownership.volumes.get(key) {
-            return if situation.record.ownership.data.is_inherited(key) {
+            return if situation.record.ownership.data.predates_app_removal(key) {
                 vec![*owner]
             } else {
                 Vec::new()
@@ -226,7 +228,7 @@ impl<'a> DataLocator<'a> {
             return Vec::new();
         }
 
-        let others = situation.apps.values().filter(|record| !is_exclusive(record, key));
+        let others = situation.apps.values().filter(|record| !is_exclusivity_key(record, key));
         others.filter_map(|record| record.ownership.volumes.get(key).copied()).collect()
     }
 
@@ -327,7 +329,7 @@ impl<'a> DataLocator<'a> {
 
         let histories = apps.into_iter().filter_map(|app| app.ownership.data.histories.get(key));
         let histories =
-            histories.filter(|history| history.has_been_on(chosen.node)).collect::<Vec<_>>();
+            histories.filter(|history| history.was_ever_owned_by(chosen.node)).collect::<Vec<_>>();
         if histories.iter().any(|history| history.owner().is_some_and(is_chosen)) {
             return;
         }
@@ -359,7 +361,7 @@ impl<'a> DataLocator<'a> {
         // Each task of a global service has its own directory, including on a member that joins later.
         let is_global =
             data_use.services.iter().any(|service| service.replicas == Replicas::Global);
-        let stays_new = path.is_new && (is_global || best < Some(Found::Data));
+        let stays_new = path.is_new && (is_global || best < Some(FoundContents::Data));
         // Data that the app once had and that is missing now is never replaced by an empty directory.
         let is_unused = data_use.is_new && !has_settled_owner(situation.record, key);
         let is_nowhere = best.is_none() && self.silent.is_empty() && !self.possible.is_empty();
@@ -371,7 +373,7 @@ impl<'a> DataLocator<'a> {
             let lacked = path.lacking.contains(&member.node);
             // An empty directory may be the mount point of a missing disk. That must not drive a running task away.
             let needs_data = !is_global && (data_use.is_new || lacked);
-            let needed = if needs_data { best } else { best.min(Some(Found::Empty)) };
+            let needed = if needs_data { best } else { best.min(Some(FoundContents::Empty)) };
             let is_lacking =
                 if member.inventory.is_some() { member.found(key) < needed } else { lacked };
             chosen != Some(member.node) && (is_in_place || (is_lacking && !path.is_new))
@@ -428,7 +430,7 @@ impl<'a> DataLocator<'a> {
         let Self { situation, key, data_use, best, .. } = *self;
         let is_path = data_use.kind == DataKind::HostPath;
         let silent = names(&self.silent);
-        let enough = if data_use.is_written { Found::Data } else { Found::Empty };
+        let enough = if data_use.is_written { FoundContents::Data } else { FoundContents::Empty };
         // Compose may be running the app on a member whose engine does not respond.
         let mut hidden = self.possible.clone();
         hidden.retain(|member| member.is_alive && member.engine() == EngineState::Unknown);
@@ -469,13 +471,15 @@ impl<'a> DataLocator<'a> {
             ));
         }
 
-        let holders =
-            situation.members.iter().filter(|member| member.found(key) == Some(Found::Data));
+        let holders = situation
+            .members
+            .iter()
+            .filter(|member| member.found(key) == Some(FoundContents::Data));
         let holders = one_per_host(holders);
         let has_twins = holders.len() > 1 && !is_path;
         let holders = names(&holders);
         // An old owner keeps its volumes after a recovery, and one of these may have chosen the member.
-        if self.bound.is_some() && best == Some(Found::Data) && has_twins {
+        if self.bound.is_some() && best == Some(FoundContents::Data) && has_twins {
             let bound = names(&self.possible);
             plan.warnings.push(format!(
                 "{key} is on several members ({holders}). Other data of its service is on {bound}; use \
@@ -483,7 +487,7 @@ impl<'a> DataLocator<'a> {
             ));
             plan.question.get_or_insert_with(|| format!("use the {key} of {bound}"));
         }
-        if !data_use.pinned.is_empty() && best < Some(Found::Data) && !holders.is_empty() {
+        if !data_use.pinned.is_empty() && best < Some(FoundContents::Data) && !holders.is_empty() {
             plan.warnings.push(format!(
                 "{key} starts without the data on {holders}, where its services may not run"
             ));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raptor_model::manifest::join;
+use raptor_model::manifest::resolve_lexically;
 use raptor_model::service::{MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{
     AppRecord, AppSpec, ImageReference, Name, ServiceSpec, Takeover, UnnamedVolume,
@@ -182,7 +182,7 @@ fn is_anonymous(mount: &ContainerMount) -> bool {
 ///
 /// `exists_locally` says whether the user's project directory has a path. Returns the absolute paths on the member
 /// that now replace paths of the project directory.
-pub fn use_in_place(
+pub fn mount_existing_data(
     spec: &mut AppSpec,
     record: &AppRecord,
     takeover: &Takeover,
@@ -199,7 +199,9 @@ pub fn use_in_place(
     let containers = spec.services.values().filter(|service| is_container(service));
     for mount in containers.flat_map(|service| &service.mounts).filter(|mount| !mount.read_only) {
         match &mount.source {
-            MountSource::Project { path, .. } => written.push(join(&takeover.directory, path)),
+            MountSource::Project { path, .. } => {
+                written.push(resolve_lexically(&takeover.directory, path))
+            }
             MountSource::HostPath { path } => written.push(path.clone()),
             _ => {}
         }
@@ -214,7 +216,7 @@ pub fn use_in_place(
         if !digest.is_empty() {
             continue;
         }
-        let absolute = join(&takeover.directory, path);
+        let absolute = resolve_lexically(&takeover.directory, path);
         if !exists_locally(path) || written.iter().any(|other| paths_overlap(other, &absolute)) {
             in_place.insert(absolute.clone());
             mount.source = MountSource::HostPath { path: absolute };

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use raptor_model::Attempt;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{PublishedPort, PullPolicy, VolumeSpec};
-use raptor_model::volume_history::{DataOrigin, DataRecord, Generation};
+use raptor_model::volume_history::{AppVolumeHistories, DataOrigin, Generation};
 
 use super::*;
 use crate::services::desired::service_targets;
 use crate::services::plan::HostResource;
 
-const DATA: Found = Found::Data;
+const DATA: FoundContents = FoundContents::Data;
 
 /// A deploy of the app `shop` to the members `m1`, `m2` and `m3`, each on its own host.
 struct Case {
@@ -97,7 +97,7 @@ impl Case {
         self.members[number - 1].inventory.as_mut().unwrap()
     }
 
-    fn has(mut self, number: usize, key: &str, found: Found) -> Self {
+    fn has(mut self, number: usize, key: &str, found: FoundContents) -> Self {
         self.on(number).found.insert(key.to_owned(), found);
         self
     }
@@ -128,7 +128,7 @@ impl Case {
         let takeover = find_takeover(&spec, record, &self.members).unwrap();
         let mut in_place = BTreeSet::new();
         if let Some(takeover) = &takeover {
-            in_place = use_in_place(&mut spec, record, takeover, &|path| path != "./certs");
+            in_place = mount_existing_data(&mut spec, record, takeover, &|path| path != "./certs");
         }
         let plan = plan_data(&DataPlanInput {
             spec: &spec,
@@ -174,7 +174,7 @@ fn app_starts_where_its_volumes_and_written_paths_are() {
     for (mount, key) in
         [("db:/db", "shop_db"), ("/srv/pics:/db", "/srv/pics"), ("./data:/db", "./data")]
     {
-        let case = Case::new(&[mount]).has(1, key, Found::Empty).has(2, key, DATA);
+        let case = Case::new(&[mount]).has(1, key, FoundContents::Empty).has(2, key, DATA);
         let plan = case.plan();
         assert_eq!((plan.volumes[key], plan.question), (node(2), None));
         let mut case = case.has(3, key, DATA);
@@ -219,7 +219,8 @@ fn volume_that_compose_has_left_needs_a_yes() {
 #[test]
 fn read_only_path_keeps_tasks_off_the_members_that_lack_it() {
     let path = "/srv/media";
-    let mut case = Case::new(&["/srv/media:/m:ro"]).has(1, path, DATA).has(2, path, Found::Empty);
+    let mut case =
+        Case::new(&["/srv/media:/m:ro"]).has(1, path, DATA).has(2, path, FoundContents::Empty);
     let plan = case.plan();
     assert!(plan.volumes.is_empty() && !plan.host_paths[path].is_new);
     assert_eq!(plan.host_paths[path].lacking, [node(2), node(3)].into());
@@ -514,7 +515,7 @@ fn reader_finds_what_a_removed_writer_has_left() {
 /// Returns a removed app whose volume `shop_db` went from `m1` to `m2`.
 fn removed_after_recovery() -> AppRecord {
     let app_removed_at = Some(raptor_model::Timestamp::from_millis(1));
-    let mut data = DataRecord { app_removed_at, ..DataRecord::default() };
+    let mut data = AppVolumeHistories { app_removed_at, ..AppVolumeHistories::default() };
     for epoch in 0..2 {
         let generation = Generation {
             epoch,
@@ -526,7 +527,7 @@ fn removed_after_recovery() -> AppRecord {
         let history = data.histories.entry("shop_db".to_owned()).or_default();
         history.generations.insert(generation.id(), generation);
     }
-    AppRecord::default().with_data(data)
+    AppRecord::default().with_volume_histories(data)
 }
 
 #[test]
@@ -565,7 +566,7 @@ fn deleting_the_current_volume_does_not_revive_an_older_volume() {
     history.generations.insert(end.id(), end);
 
     let mut case = Case::new(&["db:/db"]);
-    case.record = AppRecord::default().with_data(data);
+    case.record = AppRecord::default().with_volume_histories(data);
     assert!(case.plan().volumes.is_empty());
     case.has(1, "shop_db", DATA).assert_refused("shop_db on m1 is outdated");
 }
@@ -630,7 +631,7 @@ fn takeover_asks_if_the_containers_publish_other_ports_than_the_file() {
     ] {
         let bindings = serde_json::json!({"80/tcp": [{"HostIp": address, "HostPort": port}]});
         let mut case = Case::new(&[]);
-        case.compose("shop", &[]).ports = Some(PortBinding::from_engine(&bindings));
+        case.compose("shop", &[]).ports = Some(PortBinding::from_docker_inspect(&bindings));
         case.db().ports.push(PublishedPort { published: Some(8500), ..PublishedPort::default() });
 
         let expected = format!("take over the Compose project shop on m2{changes}");

@@ -17,7 +17,14 @@ fn node() -> NodeId {
 }
 
 fn arguments(spec: &TaskSpec) -> ContainerArguments {
-    container(spec, "web:1", &node(), &Readiness::default(), EngineProfile::default()).unwrap()
+    container_create_arguments(
+        spec,
+        "web:1",
+        &node(),
+        &ReadinessCheck::default(),
+        EngineProfile::default(),
+    )
+    .unwrap()
 }
 
 fn has(spec: &TaskSpec, argument: &str) -> bool {
@@ -139,11 +146,11 @@ fn health_check_of_the_image_holds_unless_the_service_has_one() {
     let test = HealthTest::Shell("check".to_owned());
     let image = Healthcheck { test, retries: Some(5), ..Healthcheck::default() };
     spec.service.healthcheck.interval_ms = Some(2000);
-    let found = readiness(&spec, Some(&image)).check;
+    let found = readiness_check(&spec, Some(&image)).check;
     assert_eq!((found.test, found.retries), (image.test.clone(), Some(5)));
     assert_eq!(found.interval_ms, Some(2000));
     spec.service.healthcheck.test = HealthTest::Disabled;
-    assert_eq!(readiness(&spec, Some(&image)).check.test, HealthTest::Disabled);
+    assert_eq!(readiness_check(&spec, Some(&image)).check.test, HealthTest::Disabled);
 }
 
 #[test]
@@ -179,7 +186,9 @@ fn podman_gets_only_options_that_it_implements() {
     };
 
     let words =
-        container(&spec, "web:1", &node(), &Readiness::default(), podman).unwrap().arguments;
+        container_create_arguments(&spec, "web:1", &node(), &ReadinessCheck::default(), podman)
+            .unwrap()
+            .arguments;
     for expected in [
         "--cgroup-parent=raptor_tasks.slice",
         "--log-driver=json-file",

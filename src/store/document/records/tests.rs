@@ -104,7 +104,7 @@ fn apps_from_json(document: &Document) -> AppRecords {
         let objects = entries.filter(|(_, value)| value.is_object());
         objects.map(|(name, value)| (name.clone(), value.to_string()))
     };
-    AppRecord::read_all(objects_in(APPS), objects_in(VOLUMES))
+    AppRecord::read_all(objects_in(APPS_SECTION), objects_in(VOLUME_HISTORIES_SECTION))
 }
 
 proptest! {
@@ -130,7 +130,7 @@ proptest! {
                 Event::AbortedWrite(change) => {
                     let _ = document.write(&own_key, at(5), "", &[change]);
                     catch_up(&mut records, &mut document);
-                    document.abort();
+                    document.roll_back_unsaved();
                 }
                 Event::Sync => meet(&mut document, &mut other),
             }
@@ -146,7 +146,7 @@ proptest! {
 fn missing_field_is_told_apart_from_an_invalid_value() {
     let lacks_field = |json| {
         let error = serde_json::from_str::<MemberRecord>(json).unwrap_err();
-        Malformed::from(error).lacks_field
+        MalformedRecordError::from(error).lacks_field
     };
     assert!(lacks_field("{}"));
     assert!(!lacks_field(r#"{"name": 7}"#));

@@ -10,7 +10,7 @@ use crate::document::batch_sync::{LatestBatchTimes, VersionVector};
 use crate::document::clock::Hlc;
 
 /// The number of bytes that precede a record's content.
-pub(crate) const FRAME_LENGTH: usize = 13;
+pub(crate) const RECORD_HEADER_SIZE: usize = 13;
 /// The maximum length of a record's content, which is enough for one batch or for about 20,000 authors.
 const LENGTH_MAX: usize = BATCH_SIZE_MAX;
 
@@ -141,8 +141,8 @@ pub(crate) fn record_at(bytes: &[u8], offset: usize) -> ScannedRecord<'_> {
         let is_blank = length == 0 && inverted == 0 && rest.iter().all(|byte| *byte == 0);
         return if is_blank { ScannedRecord::CutOff } else { ScannedRecord::Damaged };
     }
-    let end = FRAME_LENGTH + length as usize;
-    match rest.get(FRAME_LENGTH - 1..end) {
+    let end = RECORD_HEADER_SIZE + length as usize;
+    match rest.get(RECORD_HEADER_SIZE - 1..end) {
         None => ScannedRecord::CutOff,
         Some(checked) if crc32fast::hash(checked) != checksum => ScannedRecord::Damaged,
         Some(checked) => {

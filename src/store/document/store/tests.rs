@@ -33,7 +33,7 @@ fn store_of(count: u64) -> (tempfile::TempDir, DocumentStore, Document) {
 }
 
 fn ids(document: &Document) -> BTreeSet<String> {
-    document.batches().map(|batch| batch.id().to_string()).collect()
+    document.saved_batches().map(|batch| batch.id().to_string()).collect()
 }
 
 #[test]
@@ -71,7 +71,8 @@ fn a_file_cut_at_any_byte_keeps_all_records_before_and_goes_on() {
     drop(store);
     let path = path_of(directory.path(), 1);
     let content = fs::read(&path).unwrap();
-    let sizes: Vec<usize> = document.batches().map(|batch| batch.bytes().len() + 13).collect();
+    let sizes: Vec<usize> =
+        document.saved_batches().map(|batch| batch.bytes().len() + 13).collect();
     for cut in HEADER_LENGTH..content.len() {
         fs::write(&path, &content[..cut]).unwrap();
         let OpenedStore { mut store, document: mut shorter, notes } = open(directory.path());
@@ -112,7 +113,7 @@ fn a_flipped_bit_anywhere_costs_at_most_the_record_it_hits() {
         let again = open(fresh.path());
         assert_eq!(ids(&again.document), ids(&opened.document));
         assert!(matches!(again.notes[..], [RepairNote::Damaged { .. }]), "{:?}", again.notes);
-        again.store.forget_damage();
+        again.store.remove_damaged_copies();
         assert!(open(fresh.path()).notes.is_empty());
     }
 }
@@ -125,7 +126,8 @@ fn a_lone_member_repairs_its_file_from_the_one_before() {
     drop(store);
     let path = path_of(directory.path(), 2);
     let content = fs::read(&path).unwrap();
-    let first_records = content.len() - (document.batches().last().unwrap().bytes().len() + 13);
+    let first_records =
+        content.len() - (document.saved_batches().last().unwrap().bytes().len() + 13);
     for index in (0..first_records).step_by(7) {
         let fresh = tempfile::tempdir().unwrap();
         fs::copy(path_of(directory.path(), 1), path_of(fresh.path(), 1)).unwrap();
@@ -193,9 +195,9 @@ fn the_file_stays_small_and_the_last_but_one_is_kept() {
     }
     assert!((3..6).contains(&rewrites), "{rewrites}");
     assert_eq!(generations(directory.path()).len(), 2);
-    assert!(store.check().unwrap());
+    assert!(store.verify_current_file().unwrap());
     fs::write(path_of(directory.path(), store.generation), b"gone").unwrap();
-    assert!(!store.check().unwrap() && store.is_rewrite_due());
+    assert!(!store.verify_current_file().unwrap() && store.is_rewrite_due());
     store.rewrite(&document.snapshot()).unwrap();
     assert_eq!(open(directory.path()).document.digest(), document.digest());
 }

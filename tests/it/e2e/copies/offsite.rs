@@ -21,7 +21,7 @@ impl Counter {
     /// Checks the only store at `target` with nothing but the recovery key, and returns its last count.
     fn count_by_restic(&self, target: &Path, key: &Path) -> u64 {
         let (sandbox, sealed) = (&self.shop.sandbox, files(target, "password.age").remove(0));
-        let key = AgeIdentity::from_file(&fs::read_to_string(key).unwrap()).unwrap();
+        let key = AgeIdentity::parse_key_file(&fs::read_to_string(key).unwrap()).unwrap();
         let password = age::open(&fs::read(&sealed).unwrap(), &[key]).unwrap();
         let (file, restored) = (sandbox.path().join("password"), sandbox.path().join("by-restic"));
         fs::write(&file, password).unwrap();

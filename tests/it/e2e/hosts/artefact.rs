@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use raptor_machines::binary::artefact_name;
-use raptor_model::BUILD;
+use raptor_model::RELEASE_VERSION;
 use serde_json::json;
 
 use crate::e2e::hosts::image::CreatedImage;
@@ -52,7 +52,7 @@ fn shared_program(sandbox: &Sandbox) -> String {
     let rows = sandbox.raptor(["artefact", "ls", "-o", "json"]).success().stdout_json();
     assert_eq!(rows.as_array().unwrap().len(), 1, "{rows}");
     assert_eq!(text(&rows[0]["name"]), artefact_name(ARCH).as_str());
-    assert_eq!([text(&rows[0]["target"]), text(&rows[0]["version"])], [ARCH, BUILD]);
+    assert_eq!([text(&rows[0]["target"]), text(&rows[0]["version"])], [ARCH, RELEASE_VERSION]);
     text(&rows[0]["sha256"])
 }
 
@@ -66,7 +66,7 @@ fn machine_of_another_architecture_gets_the_program_of_the_release_or_an_artefac
     slave(&first_place)
         .run()
         .status(1)
-        .stderr_contains(&format!("get raptor {BUILD} for its architecture, {ARCH}"))
+        .stderr_contains(&format!("get raptor {RELEASE_VERSION} for its architecture, {ARCH}"))
         .stderr_contains(&format!(
             "raptor artefact add target/{ARCH}-unknown-linux-gnu/release/raptor"
         ));
@@ -122,7 +122,7 @@ fn mac_never_copies_its_own_program_and_downloads_the_other_once() {
         command.env(PLATFORM, format!("{ARCH}-macos")).limit(WORK_LIMIT)
     };
     let made = on_a_mac(&["compute", "image", "--image", &image.0]).success();
-    made.stderr_contains(&format!("downloading raptor {BUILD} for {ARCH}"));
+    made.stderr_contains(&format!("downloading raptor {RELEASE_VERSION} for {ARCH}"));
     fs::remove_file(archive).unwrap();
     on_a_mac(&["spawn"]).success();
     let digest = shared_program(&sandbox);

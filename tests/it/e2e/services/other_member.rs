@@ -2,7 +2,7 @@
 
 use raptor_api::ApiClient;
 use raptor_gateway::client::GatewayClient;
-use raptor_model::gateway::GatewayPart;
+use raptor_model::gateway::RoutingTablePart;
 use serde_json::json;
 
 use crate::e2e::services::{LIMIT, Shop};
@@ -31,11 +31,12 @@ fn gateway_reaches_the_tasks_of_another_member() {
         runtime.block_on(client.status()).map(drop).map_err(|error| error.to_string())
     });
     let address = json!({"node": node, "port": "shop/web:8000/tcp", "agent": socket("local-2")});
-    let listeners: GatewayPart = serde_json::from_value(json!({"cluster": "test", "listeners": [{
+    let listeners: RoutingTablePart =
+        serde_json::from_value(json!({"cluster": "test", "listeners": [{
         "name": "web", "address": "127.0.0.1", "protocol": "tcp", "routes": [{
             "service": "web", "backends": [{"task": "far", "address": address}]}]}]}))
-    .unwrap();
-    let reports = runtime.block_on(client.put("test", &listeners)).unwrap();
+        .unwrap();
+    let reports = runtime.block_on(client.put_part("test", &listeners)).unwrap();
     let port = reports[0].address.unwrap().port();
     for _ in 0..20 {
         assert!(get(port).unwrap().starts_with("far "));

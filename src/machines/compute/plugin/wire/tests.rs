@@ -8,9 +8,9 @@ use crate::compute::conformance::spec;
 fn parse_output(lines: &[&str]) -> Result<Option<Result<Value, PluginRefusal>>, String> {
     let mut reader = PluginReplyReader::default();
     for line in lines {
-        reader.line(line.as_bytes()).map_err(|error| error.to_string())?;
+        reader.parse_line(line.as_bytes()).map_err(|error| error.to_string())?;
     }
-    Ok(reader.end())
+    Ok(reader.finish())
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn plugin_request_is_one_complete_json_line() {
         secrets: [("token", "hunter2")].into(),
         deadline: Duration::from_secs(2),
     };
-    let line = request(Method::EnsureKey, input).unwrap();
+    let line = encode_request(Method::EnsureKey, input).unwrap();
     assert_eq!(line.split(|byte| *byte == b'\n').count(), 2);
     let read: Value = serde_json::from_slice(&line).unwrap();
     let expected = json!({
@@ -71,7 +71,7 @@ fn machine(change: impl FnOnce(&mut Value)) -> Result<Machine, ProtocolError> {
     change(&mut response);
     serde_json::from_value::<PluginMachine>(response)
         .map_err(ProtocolError::MalformedResult)?
-        .machine()
+        .try_into_machine()
 }
 
 #[test]
@@ -104,10 +104,11 @@ fn plugin_answer_parser_never_panics() {
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
         let mut reader = PluginReplyReader::default();
         for line in bytes.split(|byte| *byte == b'\n') {
-            let _ = reader.line(line);
+            let _ = reader.parse_line(line);
         }
-        if let Some(Ok(response)) = reader.end() {
-            let _ = serde_json::from_value::<PluginMachine>(response).map(PluginMachine::machine);
+        if let Some(Ok(response)) = reader.finish() {
+            let _ = serde_json::from_value::<PluginMachine>(response)
+                .map(PluginMachine::try_into_machine);
         }
     });
 }

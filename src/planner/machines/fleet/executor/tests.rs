@@ -10,7 +10,7 @@ use raptor_model::{AppRecords, MachineRecord, RemovalMark, Status};
 use super::*;
 use crate::machines::fleet::reconcile;
 use crate::machines::fleet::testing::{FleetScenario, NOW, ago, node, request_id};
-use crate::services::evacuation::{FoundVolume, Originals, VolumeListing};
+use crate::services::evacuation::{FoundVolume, OriginalVolumes, VolumeListing};
 
 const SOON: Moment = Moment::at(Duration::from_secs(100));
 
@@ -27,7 +27,7 @@ impl Harness {
     }
 
     fn operations(&mut self) -> Vec<Operation> {
-        self.scenario.view.busy = self.executor.busy();
+        self.scenario.view.busy = self.executor.machines_in_progress();
         let plan = reconcile(&self.scenario.view);
         self.executor.advance(self.now, &self.scenario.view, &plan)
     }
@@ -36,7 +36,7 @@ impl Harness {
     fn step(&mut self, outcome: &StepOutcome) -> String {
         let operations = self.operations();
         let [operation] = operations.as_slice() else { panic!("{operations:?}") };
-        self.executor.finished(self.now, operation.id, outcome);
+        self.executor.record_outcome(self.now, operation.id, outcome);
         describe(&operation.step)
     }
 
@@ -98,7 +98,7 @@ fn machine_is_created_then_joined_then_recorded() {
     assert_eq!(harness.done(), "create");
     assert_eq!(harness.done(), "enter");
     assert_eq!(harness.done(), "write: machine local-7 is created");
-    assert!(harness.executor.busy().is_empty());
+    assert!(harness.executor.machines_in_progress().is_empty());
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn creation_stops_when_another_member_holds_the_lease() {
     assert_eq!(harness.done(), "create");
     harness.scenario.record(7).lifecycle.claim.as_mut().unwrap().claimant = node(2);
     assert!(harness.operations().is_empty());
-    assert!(harness.executor.busy().is_empty());
+    assert!(harness.executor.machines_in_progress().is_empty());
 }
 
 #[test]
@@ -283,7 +283,10 @@ fn machine_stays_if_its_member_objects_to_the_eviction() {
 
     let eviction = FleetStep::Evict { node: node(3), check: EvictionCheck::RunningMachine };
     assert_eq!(removal.next_step(&view, request_id(3)), Some(eviction));
-    assert_eq!(removal.finished(&StepOutcome::Failed("it has data".to_owned())), NextStep::End);
+    assert_eq!(
+        removal.apply_outcome(&StepOutcome::Failed("it has data".to_owned())),
+        NextStep::End
+    );
 }
 
 /// Runs the steps of one removal without the planner. The disk check has the outcome `check`.
@@ -295,7 +298,7 @@ fn removal_steps(scenario: &FleetScenario, number: u8, check: &StepOutcome) -> V
         steps.push(describe(&step));
         let outcome =
             if matches!(step, FleetStep::CheckDisk { .. }) { check } else { &StepOutcome::Done };
-        if removal.finished(outcome) == NextStep::End {
+        if removal.apply_outcome(outcome) == NextStep::End {
             break;
         }
     }
@@ -334,10 +337,11 @@ fn failed_cloud_server_is_destroyed_only_if_no_unreachable_member_can_know_it() 
         scenario.record(7).created_at = ago(age);
 
         let check = disk_check(&scenario.view, request_id(7)).unwrap();
-        assert_eq!(check.finds_data(None, &Originals::default()), is_kept, "{age} s old");
-        assert!(
-            check.finds_data(Some(&[DataMarker::from_file_name("volume")]), &Originals::default())
-        );
+        assert_eq!(check.finds_data(None, &OriginalVolumes::default()), is_kept, "{age} s old");
+        assert!(check.finds_data(
+            Some(&[DataMarker::from_file_name("volume")]),
+            &OriginalVolumes::default()
+        ));
     }
 }
 
@@ -348,7 +352,9 @@ fn new_machine_that_has_run_and_was_then_cut_off_alone_is_checked() {
     scenario.record(7).created_at = ago(60);
 
     assert!(
-        disk_check(&scenario.view, request_id(7)).unwrap().finds_data(None, &Originals::default())
+        disk_check(&scenario.view, request_id(7))
+            .unwrap()
+            .finds_data(None, &OriginalVolumes::default())
     );
     assert_eq!(disk_check(&scenario.status(3, Status::Booting, 30).view, request_id(7)), None);
 }
@@ -371,7 +377,7 @@ fn disk_passes_its_check_only_with_copies_of_reachable_owners_and_without_guests
     ] {
         let read = DataMarker::from_file_name(&note.to_string());
         assert_eq!(read, note);
-        assert_eq!(check.finds_data(Some(&[read]), &Originals::default()), is_data, "{note}");
+        assert_eq!(check.finds_data(Some(&[read]), &OriginalVolumes::default()), is_data, "{note}");
     }
 }
 
@@ -403,7 +409,7 @@ fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_me
         let found = vec![FoundVolume { name: "shop_db".to_owned(), ..FoundVolume::default() }];
         let listing = VolumeListing { found, ..VolumeListing::default() };
         let volumes = [1, 2, 4].map(|number| (node(number), listing.clone())).into();
-        let mut originals = Originals { apps, volumes };
+        let mut originals = OriginalVolumes { apps, volumes };
         assert_eq!(check.finds_data(Some(&notes), &originals), is_data);
 
         // A volume of the same name on another member proves nothing.

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use raptor_model::pool::{POOL, SpareState};
-use raptor_model::{Need, Role, ScalingRule, Status};
+use raptor_model::pool::{POOL_COMPUTE_TYPE, SpareState};
+use raptor_model::{MachineCapability, Role, ScalingRule, Status};
 use serde_json::json;
 
-use crate::machines::fleet::forecast::{machines_without, plan_with_replacements};
+use crate::machines::fleet::forecast::{forecast_machines_without, plan_with_replacements};
 use crate::machines::fleet::testing::{FleetScenario, NOW, ago, node, request_id};
 use crate::machines::fleet::tests::lines_without_listings;
-use crate::machines::{ADOPTED, GuestKind, SeenMember};
+use crate::machines::{ADOPTED_COMPUTE_TYPE, GuestKind, SeenMember};
 
 /// Returns three servers that were added with `slave`, and the rule of `raptor scale 3`.
 fn servers() -> FleetScenario {
@@ -18,10 +18,10 @@ fn servers() -> FleetScenario {
     sources.guest_kinds.insert("docker".to_owned(), GuestKind::Container);
     sources.guest_kinds.insert("vagrant".to_owned(), GuestKind::VirtualMachine);
     sources.server_needs.insert("headless".to_owned(), [].into());
-    sources.server_needs.insert("docker".to_owned(), [Need::Nesting].into());
+    sources.server_needs.insert("docker".to_owned(), [MachineCapability::Nesting].into());
 
     for number in 1..=3 {
-        ADOPTED.clone_into(&mut fleet.record(number).compute_type);
+        ADOPTED_COMPUTE_TYPE.clone_into(&mut fleet.record(number).compute_type);
         fleet.member(number).driver_scopes = Some([].into());
         fleet.member(number).capacity.guest_memory_bytes = 1_500_000_000;
     }
@@ -56,7 +56,7 @@ impl FleetScenario {
             .sources
             .spare_hosts
             .insert(name.to_owned(), serde_json::from_value(host).unwrap());
-        self.install(1, POOL);
+        self.install(1, POOL_COMPUTE_TYPE);
         self.member(1).capacity.spare_hosts.insert(name.to_owned(), state);
     }
 
@@ -132,7 +132,7 @@ fn stand_in_is_privileged_only_with_consent_and_never_as_a_worker() {
 fn spare_host_is_taken_only_if_it_is_free_or_can_be_woken() {
     let mut fleet = survivor();
     fleet.default_rule().min = 9;
-    fleet.default_rule().compute_types = vec![POOL.to_owned()];
+    fleet.default_rule().compute_types = vec![POOL_COMPUTE_TYPE.to_owned()];
     for name in ["asleep", "off"] {
         fleet.add_spare(name, SpareState::Unreachable);
     }
@@ -146,7 +146,7 @@ fn spare_host_is_taken_only_if_it_is_free_or_can_be_woken() {
     hosts.get_mut("asleep").unwrap().wake = "00:11:22:aa:bb:cc".parse().ok();
     hosts.get_mut("quarantined").unwrap().quarantined = true;
     let mut failure = fleet.record(1).tombstone(NOW, "no disk", true);
-    failure.compute_type = POOL.to_owned();
+    failure.compute_type = POOL_COMPUTE_TYPE.to_owned();
     fleet.view.tombstones.insert(request_id(9).bound_to("failed"), failure);
     assert_eq!(fleet.origins(), ["free", "asleep"]);
 
@@ -209,7 +209,7 @@ fn check_names_exactly_the_machines_that_the_planner_would_not_replace() {
         let irreplaceable = state.replacements.unwrap().irreplaceable;
         for (node, member) in &fleet.view.members {
             let is_expected = expected.contains(member.name.as_str());
-            let forecast = machines_without(fleet.view.clone(), &[*node].into());
+            let forecast = forecast_machines_without(fleet.view.clone(), &[*node].into());
             assert_eq!(irreplaceable.contains(&member.name), is_expected);
             assert_eq!(forecast.created.is_empty(), is_expected);
             assert_eq!(forecast.blocked.is_empty(), !is_expected);
@@ -227,7 +227,7 @@ fn hosts_that_do_not_wake_up_give_way_to_the_next_compute_type() {
             "00:11:22:aa:bb:cc".parse().ok();
 
         let mut failure = fleet.record(1).tombstone(ago(seconds), "unreachable", true);
-        failure.compute_type = POOL.to_owned();
+        failure.compute_type = POOL_COMPUTE_TYPE.to_owned();
         fleet.view.tombstones.insert(request_id(9).bound_to(name), failure);
     }
     assert_eq!(fleet.origins(), ["docker", "docker"]);

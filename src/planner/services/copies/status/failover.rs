@@ -161,7 +161,7 @@ impl Assessment<'_> {
             && let Some(Obstacle { cause, remedy }) = self.obstacle(group, lease)
         {
             let message = format!("{volumes} cannot fail over: {cause}");
-            self.problems.push(problem(Reason::CannotFailOver, message, remedy).warning());
+            self.problems.push(problem(Reason::CannotFailOver, message, remedy).into_warning());
         }
 
         let grantors = self.record.ownership.grantors.get(&group.owner).copied();

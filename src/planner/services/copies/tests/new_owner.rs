@@ -1,7 +1,7 @@
 //! Tests of how a volume is protected after `shop_db` has moved from member 1 to its standby, member 2.
 
 use super::*;
-use crate::services::volumes::{UnusedData, unused_data};
+use crate::services::volumes::{UnusedData, classify_unused_volume};
 
 fn moved() -> AppRecord {
     let mut record = recovered(&[(1, 1, 2)]);
@@ -42,14 +42,23 @@ fn moved_volume_needs_a_copy_on_a_member_that_stays() {
 fn status_warns_until_another_computer_has_the_moved_data() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let warnings = |snapshots: Vec<Snapshot>| {
-        let report =
-            CopyReport { repositories: vec![repository(1, 1, snapshots)], ..CopyReport::default() };
+        let report = MemberReplicationReport {
+            repositories: vec![repository(1, 1, snapshots)],
+            ..MemberReplicationReport::default()
+        };
         let members = BTreeMap::from([
             (
                 node(1),
-                CopyMember { name: &names[0], report: Some(&report), unreachable_since: None },
+                MemberWithCopyReport {
+                    name: &names[0],
+                    report: Some(&report),
+                    unreachable_since: None,
+                },
             ),
-            (node(2), CopyMember { name: &names[1], report: None, unreachable_since: None }),
+            (
+                node(2),
+                MemberWithCopyReport { name: &names[1], report: None, unreachable_since: None },
+            ),
         ]);
         let (mut statuses, _) = assess_replication(("shop", &moved()), &members, at(5));
         assess_protection("shop", &moved(), &members, &Computers::default(), &mut statuses)
@@ -78,7 +87,7 @@ fn named_snapshot_that_only_the_new_owner_has_is_unprotected() {
 fn kept_volume_differs_from_the_files_of_its_former_owner() {
     let apps: AppRecords = [("shop".to_owned(), moved().into())].into();
 
-    let found = [1, 2, 3].map(|number| unused_data(&apps, "shop_db", node(number)));
+    let found = [1, 2, 3].map(|number| classify_unused_volume(&apps, "shop_db", node(number)));
 
     assert_eq!(found, [Some(UnusedData::Outdated), Some(UnusedData::Kept), None]);
 }

@@ -18,7 +18,7 @@ fn project(has_moved: bool) -> AppRecords {
         ..AppRecord::default()
     };
 
-    let mut data = DataRecord::default();
+    let mut data = AppVolumeHistories::default();
     let mut add = |path: &str, epoch: u64, owner: u64| {
         let generation = Generation {
             epoch,
@@ -35,7 +35,7 @@ fn project(has_moved: bool) -> AppRecords {
     if has_moved {
         add("./a", 2, 2);
     }
-    [("shop".to_owned(), record.with_data(data).into())].into()
+    [("shop".to_owned(), record.with_volume_histories(data).into())].into()
 }
 
 fn copy_by(author: u64, minute: u32, epoch: u64) -> RepositoryReport {
@@ -47,8 +47,9 @@ fn copy_by(author: u64, minute: u32, epoch: u64) -> RepositoryReport {
 #[test]
 fn snapshot_provides_only_the_paths_that_its_author_owned() {
     let apps = project(true);
-    let paths =
-        |copy: RepositoryReport| json!(authored_paths(&apps["shop"], &copy.id, &copy.snapshots[0]));
+    let paths = |copy: RepositoryReport| {
+        json!(paths_owned_by_author(&apps["shop"], &copy.id, &copy.snapshots[0]))
+    };
 
     assert_eq!(paths(copy_by(1, 5, 0)), json!(["./a"]));
     assert_eq!(paths(copy_by(2, 5, 1)), json!(["./b"]));
@@ -83,6 +84,6 @@ fn recovery_takes_each_path_from_its_own_latest_copy() {
 #[test]
 fn owner_of_another_path_does_not_pass_for_a_later_owner() {
     let mut repositories = [copy_by(1, 5, 0), copy_by(2, 6, 1)];
-    accept_later_owners(&project(false), &mut repositories);
+    reattribute_repositories(&project(false), &mut repositories);
     assert_eq!(repositories.map(|copy| copy.id.owner), [node(1), node(2)]);
 }

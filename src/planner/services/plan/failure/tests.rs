@@ -27,7 +27,11 @@ fn fails(view: &AppView) -> bool {
 
 fn add_db(view: &mut AppView, state: TaskState) {
     let services = view.revisions.get_mut("b").unwrap();
-    let need = Need { service: "db".to_owned(), condition: Condition::Started, is_required: true };
+    let need = ServiceDependency {
+        service: "db".to_owned(),
+        condition: Condition::Started,
+        is_required: true,
+    };
     services.get_mut("web").unwrap().needs = vec![need];
     services.insert("db".to_owned(), with_data("2"));
     view.tasks.retain(|task| task.service != "db");

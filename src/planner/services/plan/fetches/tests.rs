@@ -5,7 +5,7 @@ use raptor_model::{JobTrigger, Timestamp};
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
 use crate::services::plan::tests::{drain, ready, starting, target, update};
-use crate::services::plan::{Condition, FetchView, HostResource, Need, dry_run, plan};
+use crate::services::plan::{Condition, FetchView, HostResource, ServiceDependency, dry_run, plan};
 
 fn stop_first(replicas: u32, fingerprint: &str) -> ServiceTarget {
     ServiceTarget { is_stop_first: true, ..target(replicas, fingerprint) }
@@ -122,8 +122,11 @@ fn migration_stops_the_old_task_only_when_the_job_and_the_server_are_fetched() {
     let mut view = pending_update();
     view.tasks[0].holds.clone_from(&holds);
     let services = view.revisions.get_mut("b").unwrap();
-    let need =
-        Need { service: "job".to_owned(), condition: Condition::Completed, is_required: true };
+    let need = ServiceDependency {
+        service: "job".to_owned(),
+        condition: Condition::Completed,
+        is_required: true,
+    };
     services.get_mut("web").unwrap().needs.push(need);
     services.insert(
         "job".to_owned(),

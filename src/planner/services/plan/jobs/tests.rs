@@ -72,8 +72,11 @@ impl World {
     fn deploy(&mut self) {
         self.clock += 1;
         let revision = Revision::from(format!("r{}", self.clock));
-        let need =
-            Need { service: "job".to_owned(), condition: Condition::Completed, is_required: true };
+        let need = ServiceDependency {
+            service: "job".to_owned(),
+            condition: Condition::Completed,
+            is_required: true,
+        };
         let web = ServiceTarget { needs: vec![need], ..target(1, &revision) };
         let job = ServiceTarget { job: Some(JobKind::Awaited), ..target(1, &revision) };
         let services = BTreeMap::from([("web".to_owned(), web), ("job".to_owned(), job)]);
@@ -384,7 +387,7 @@ fn outdated_report_of_the_previous_run_does_not_finish_the_next_run() {
     world.view.outdated_reports.insert(previous_task.node);
     world.view.tasks = vec![previous_task];
 
-    assert_eq!(observe(&world.view, &members(3)), JobRuns::new());
+    assert_eq!(changed_runs(&world.view, &members(3)), JobRuns::new());
 }
 
 #[test]
@@ -396,10 +399,10 @@ fn ended_task_finishes_a_run_only_once_its_member_has_confirmed_it() {
     world.view.tasks.clone_from(&world.tasks);
 
     world.view.unconfirmed_reports.insert(node);
-    assert_eq!(observe(&world.view, &members(3)), JobRuns::new());
+    assert_eq!(changed_runs(&world.view, &members(3)), JobRuns::new());
 
     world.view.unconfirmed_reports.clear();
-    let runs = observe(&world.view, &members(3));
+    let runs = changed_runs(&world.view, &members(3));
     assert_eq!(runs.values().map(|run| run.state).collect::<Vec<_>>(), [JobState::Succeeded]);
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use raptor_model::Name;
-use raptor_model::shell::hint_argument;
+use raptor_model::shell::quote_for_hint;
 
 /// The first placement condition that no member meets. Each message continues a sentence about the service.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -206,7 +206,7 @@ pub struct SuggestedMove {
 
 impl fmt::Display for SuggestedMove {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let service = hint_argument(&self.service);
+        let service = quote_for_hint(&self.service);
         write!(
             formatter,
             "run `raptor service move {service} {}` to bring them together",

@@ -7,8 +7,8 @@ use raptor_model::{JobTrigger, Timestamp};
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
 use crate::services::plan::{
-    Condition, JobKind, Need, ProgramState, ServicePlan, Step, TaskState, dry_run, forecast_drain,
-    plan, plan_all,
+    Condition, JobKind, ProgramState, ServiceDependency, ServicePlan, Step, TaskState, dry_run,
+    forecast_drain, plan, plan_all,
 };
 
 fn target(replicas: u32) -> ServiceTarget {
@@ -34,7 +34,7 @@ fn task(service: &str, slot: u32, node: NodeId) -> TaskView {
         slot,
         fingerprint: "1".into(),
         state: TaskState::Ready { lasted: Duration::from_secs(600) },
-        traffic: Traffic::Open,
+        traffic: DrainState::Open,
         restarts: 0,
         holds: BTreeSet::new(),
         problem: String::new(),
@@ -133,7 +133,7 @@ fn successor_is_the_member_that_takes_over() {
     let mut members = members(3);
     let mut view = view(&[("web", target(1))]);
     view.tasks = vec![task("web", 1, node(1))];
-    let next = successor(&view, &members, "web").unwrap();
+    let next = fallback_member(&view, &members, "web").unwrap();
     members.get_mut(&node(1)).unwrap().is_alive = false;
     view.tasks.clear();
     assert_eq!(starts(&plan(&view, &members)), [next]);
@@ -266,7 +266,7 @@ fn image_runs_only_on_architectures_that_it_exists_for() {
 
 #[test]
 fn dry_run_goes_on_after_a_service_that_must_complete() {
-    let needs = vec![Need {
+    let needs = vec![ServiceDependency {
         service: "migrate".to_owned(),
         condition: Condition::Completed,
         is_required: true,
