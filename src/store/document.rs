@@ -483,7 +483,7 @@ impl fmt::Debug for Document {
             .debug_struct("Document")
             .field("cluster", &self.cluster)
             .field("batches", &self.len())
-            .field("is_staged", &self.has_unsaved_batches())
+            .field("has_unsaved_batches", &self.has_unsaved_batches())
             .finish_non_exhaustive()
     }
 }

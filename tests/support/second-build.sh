@@ -17,14 +17,14 @@ change() {
 change Cargo.toml '0,/^version = ".*"/s//version = "90.0.0"/'
 change src/model/version.rs 's/^\(pub const PROTOCOL: u32 = \)\([0-9]*\)/\1\2 + 1/'
 change src/model/version.rs \
-    's/ADDITIONS: .* = &\[/&Addition { protocol: PROTOCOL, section: "config", word: "flux" },/'
+    's/ADDITIONS: .* = &\[/&ProtocolAddition { protocol: PROTOCOL, section: "config", word: "flux" },/'
 change src/machines/binary.rs 's/\(<raptor-protocols>[0-9]*-\)[0-9]*/\199/'
-change src/agent/node/fleet.rs 's/facts.insert(INSTANCE/facts.insert("flux".to_owned(), json!([1])); &/'
+change src/agent/node/fleet.rs 's/facts.insert(AGENT_INSTANCE_KEY/facts.insert("flux".to_owned(), json!([1])); &/'
 for type in MemberReport:apps AppReport:apps AgentStatus:types; do
     # serde writes the tag as one more key, and ignores it when it reads.
     change "src/api/${type#*:}.rs" "s/^pub struct ${type%:*} {/#[serde(tag = \"flux\")]\n&/"
 done
-change src/model/gateway.rs 's/^pub struct GatewayPart {/#[serde(tag = "flux")]\n&/'
+change src/model/gateway.rs 's/^pub struct RoutingTablePart {/#[serde(tag = "flux")]\n&/'
 change src/agent/upgrade/state.rs 's/^pub(crate) struct UpgradeState {/#[serde(tag = "flux")]\n&/'
 CARGO_TARGET_DIR=$folder/target cargo build --quiet >&2
 echo "$folder"/target/*/debug/raptor

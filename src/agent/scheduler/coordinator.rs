@@ -242,7 +242,7 @@ impl Coordinator {
             self.decide(term, view, plan, &reports, &mut decisions);
         }
 
-        // The views must come first, because a current report tells `recent_views` that they are current too.
+        // The views must come first, because a current report tells `last_plan_input` that they are current too.
         let planned = Arc::new((views, members));
         self.scheduler.views.send_replace(Arc::clone(&planned));
         self.report(term, seen, &plans, &reports);
