@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Packs a program into a .tar.gz archive and a Debian package.
+# Packs a binary into a .tar.gz archive and a Debian package.
 #
-#   packaging/archive.sh PROGRAM ARCHITECTURE VERSION MANUAL FOLDER [SYSTEM]
+#   packaging/archive.sh BINARY ARCHITECTURE VERSION MANUAL DIRECTORY [SYSTEM]
 #
-# ARCHITECTURE is x86_64, aarch64 or armv7. MANUAL is the folder that packaging/manual.rs wrote. The results
-# go to FOLDER. SYSTEM is linux, or macos, which gets only the archive.
+# ARCHITECTURE is x86_64, aarch64 or armv7. MANUAL is the output directory of packaging/manual.rs. The results are
+# written to DIRECTORY. SYSTEM is linux or macos. For macos, only the archive is built.
 set -euo pipefail
 umask 022
 
-program=$1 architecture=$2 version=$3 manual=$4 folder=$5 system=${6:-linux}
+binary=$1 architecture=$2 version=$3 manual=$4 directory=$5 system=${6:-linux}
 source=$(dirname "$0")/..
 name=raptor-$architecture-$system
 case $architecture in
@@ -19,12 +19,12 @@ case $architecture in
 esac
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-mkdir -p "$folder"
+mkdir -p "$directory"
 
 tree=$work/$name
-# Up to the archive, only what the tools of macOS can do as well.
+# The commands that build the archive must also work with the tools of macOS.
 mkdir -p "$tree/man" "$tree/completions"
-install -m 755 "$program" "$tree/raptor"
+install -m 755 "$binary" "$tree/raptor"
 install -m 644 "$manual"/*.1 "$tree/man"
 install -m 644 "$manual"/{raptor.bash,_raptor,raptor.fish} "$tree/completions"
 install -m 644 "$source"/{LICENSE-APACHE,LICENSE-MIT,README.md,CHANGELOG.md} "$tree"
@@ -32,18 +32,18 @@ case $(tar --version) in
     *GNU*) options=(--owner=0 --group=0 --sort=name) ;;
     *) options=(--uid 0 --gid 0 --no-xattrs) ;;
 esac
-COPYFILE_DISABLE=1 tar -czf "$folder/$name.tar.gz" --numeric-owner "${options[@]}" -C "$work" "$name"
-echo "$folder/$name.tar.gz"
+COPYFILE_DISABLE=1 tar -czf "$directory/$name.tar.gz" --numeric-owner "${options[@]}" -C "$work" "$name"
+echo "$directory/$name.tar.gz"
 
 [ "$system" = linux ] || exit 0
-rm -f "$folder"/raptor_*_"$debian".deb # of an earlier version
+rm -f "$directory"/raptor_*_"$debian".deb # Remove packages of earlier versions.
 if ! command -v dpkg-deb >/dev/null; then
     echo "archive.sh: dpkg-deb is not installed, so there is no Debian package" >&2
     exit
 fi
 package=$work/package
 share=$package/usr/share
-install -D -m 755 "$program" "$package/usr/bin/raptor"
+install -D -m 755 "$binary" "$package/usr/bin/raptor"
 install -D -m 644 -t "$share/man/man1" "$manual"/*.1
 gzip -9n "$share"/man/man1/*.1
 install -D -m 644 "$manual/raptor.bash" "$share/bash-completion/completions/raptor"
@@ -51,7 +51,7 @@ install -D -m 644 "$manual/_raptor" "$share/zsh/vendor-completions/_raptor"
 install -D -m 644 "$manual/raptor.fish" "$share/fish/vendor_completions.d/raptor.fish"
 install -D -m 644 "$source/LICENSE-MIT" "$share/doc/raptor/copyright"
 mkdir "$package/DEBIAN"
-# Everything is static. OpenSSH is needed only for machines that are reached over SSH.
+# The binary is statically linked. OpenSSH is needed only for machines that are reached over SSH.
 cat >"$package/DEBIAN/control" <<EOF
 Package: raptor
 Version: $version
@@ -66,5 +66,5 @@ Description: joins Linux machines into one cluster without a master
  one shared configuration. When a machine dies, the others can create a new one.
 EOF
 # Older releases of Debian cannot read the newer default compression.
-dpkg-deb --root-owner-group -Zxz --build "$package" "$folder/raptor_${version}_$debian.deb" >/dev/null
-echo "$folder/raptor_${version}_$debian.deb"
+dpkg-deb --root-owner-group -Zxz --build "$package" "$directory/raptor_${version}_$debian.deb" >/dev/null
+echo "$directory/raptor_${version}_$debian.deb"

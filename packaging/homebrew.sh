@@ -1,17 +1,17 @@
 #!/bin/sh
-# Writes FOLDER/raptor.rb, the Homebrew formula for the Mac's archive in FOLDER.
+# Writes DIRECTORY/raptor.rb, the Homebrew formula for the macOS archive in DIRECTORY.
 #
-#   packaging/homebrew.sh FOLDER VERSION REPOSITORY-URL
+#   packaging/homebrew.sh DIRECTORY VERSION REPOSITORY-URL
 set -eu
 
-folder=$1 version=$2 repository=$3
+directory=$1 version=$2 repository=$3
 archive=raptor-aarch64-macos.tar.gz
-# They become a part of the formula.
+# These values are inserted into the formula without escaping.
 case $version$repository in
     *[!A-Za-z0-9:/._~%+-]*) echo "homebrew.sh: $version or $repository has characters that are not allowed" >&2; exit 1 ;;
 esac
-sum=$(shasum -a 256 <"$folder/$archive")
-cat >"$folder/raptor.rb" <<END
+sum=$(shasum -a 256 <"$directory/$archive")
+cat >"$directory/raptor.rb" <<END
 class Raptor < Formula
   desc "Turns machines that you reach over SSH into one self-healing cluster"
   homepage "$repository"
@@ -36,4 +36,4 @@ class Raptor < Formula
   end
 end
 END
-echo "$folder/raptor.rb"
+echo "$directory/raptor.rb"

@@ -2,8 +2,8 @@
 # Installs a released raptor. `sh install.sh --help` lists the options.
 set -eu
 
-# packaging/index.sh writes these into the released copy: the folder with the files of this release, its
-# version, and the public key that signs it.
+# packaging/index.sh fills these in for the released copy: the base URL of the release's files, the version, and the
+# public key that verifies the release's signature.
 RELEASE_URL=
 RELEASE_VERSION=
 RELEASE_KEY=
@@ -29,7 +29,7 @@ say() { printf '%s\n' "$*"; }
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
 have() { command -v "$1" >/dev/null 2>&1; }
 
-# download NAME: copies a file of the release to the work folder.
+# download NAME: downloads a file of the release to the work directory.
 download() {
     if have curl; then
         curl -fsSL -o "$work/$1" "$url/$1" || fail "cannot download $url/$1"
@@ -40,7 +40,7 @@ download() {
     fi
 }
 
-# platform SYSTEM PROCESSOR: prints them as the release names them.
+# platform SYSTEM ARCHITECTURE: prints the platform's name as it appears in the names of the archives.
 platform() {
     case $1-$2 in
         Linux-x86_64 | Linux-amd64) echo x86_64-linux ;;
@@ -52,7 +52,7 @@ platform() {
     esac
 }
 
-# Fails unless the release's key has signed SHA256SUMS, or that cannot be checked here.
+# Verifies the signature of SHA256SUMS. Only warns if the public key or a recent ssh-keygen is missing.
 verify_list() {
     if [ -z "$RELEASE_KEY" ]; then
         say "warning: the signature is not checked: this copy of install.sh has no public key" >&2
@@ -71,7 +71,7 @@ verify_list() {
         <"$work/SHA256SUMS" >/dev/null 2>&1 ||
         fail "$url/SHA256SUMS is not signed with the release's key; nothing was installed"
     signed=$(sed -n 's/^# raptor //p' "$work/SHA256SUMS")
-    # Whoever names another address may want another version.
+    # A user who passes another URL may want another version, so only the default URL must match.
     [ "$signed" = "$RELEASE_VERSION" ] || [ "$url" != "${RELEASE_URL%/}" ] ||
         fail "$url has raptor $signed instead of $RELEASE_VERSION; nothing was installed"
     say "the signature of raptor $signed is correct"
@@ -97,7 +97,7 @@ install_program() {
         name=raptor-$(platform "$(uname -s)" "$(uname -m)")
     fi
     work=$(mktemp -d)
-    trap 'rm -rf "$work" "$program.new"' EXIT
+    trap 'rm -rf "$work" "$binary.new"' EXIT
     trap 'exit 1' HUP INT TERM
 
     say "downloading $url/$name.tar.gz"
@@ -108,46 +108,46 @@ install_program() {
     say "its SHA-256 is correct"
 
     tar -xzf "$work/$name.tar.gz" -C "$work" || fail "cannot unpack $name.tar.gz"
-    mkdir -p "$folder"
-    # A rename replaces the program even while it is running.
-    cp "$work/$name/raptor" "$program.new"
-    chmod 755 "$program.new"
+    mkdir -p "$directory"
+    # A rename can replace the binary even while it is running.
+    cp "$work/$name/raptor" "$binary.new"
+    chmod 755 "$binary.new"
     if [ -n "$processor" ]; then
-        mv -f "$program.new" "$program"
-        say "saved $program; \`raptor artefact add $program\` gives it to a cluster"
+        mv -f "$binary.new" "$binary"
+        say "saved $binary; \`raptor artefact add $binary\` gives it to a cluster"
         return
     fi
-    version=$("$program.new" version) || fail "the program does not run on this machine"
-    mv -f "$program.new" "$program"
-    say "installed $version as $program"
+    version=$("$binary.new" version) || fail "the program does not run on this machine"
+    mv -f "$binary.new" "$binary"
+    say "installed $version as $binary"
     say "to remove it, run this script with --uninstall"
     case $(command -v raptor || true) in
-        "$program") ;;
-        '') say "$folder is not in your PATH. Add this line to ~/.profile: PATH=\"$folder:\$PATH\"" ;;
+        "$binary") ;;
+        '') say "$directory is not in your PATH. Add this line to ~/.profile: PATH=\"$directory:\$PATH\"" ;;
         *) say "your shell runs another raptor first: $(command -v raptor)" ;;
     esac
 }
 
 uninstall_program() {
-    if [ ! -e "$program" ]; then
-        say "there is no $program"
+    if [ ! -e "$binary" ]; then
+        say "there is no $binary"
         return
     fi
-    rm -f "$program"
-    say "removed $program"
+    rm -f "$binary"
+    say "removed $binary"
     say "Clusters and recovery keys are still there. To delete a cluster, install raptor again and run"
     say "\`raptor destroy --all\`, then \`raptor clean\`."
 }
 
 main() {
     url=${RAPTOR_INSTALL_URL:-$RELEASE_URL}
-    folder='' processor=''
+    directory='' processor=''
     action=install_program
     while [ $# -gt 0 ]; do
         case $1 in
             --dir | --url | --arch)
                 [ -n "${2:-}" ] || fail "$1 needs a value"
-                case $1 in --dir) folder=$2 ;; --url) url=$2 ;; *) processor=$2 ;; esac
+                case $1 in --dir) directory=$2 ;; --url) url=$2 ;; *) processor=$2 ;; esac
                 shift
                 ;;
             --uninstall) action=uninstall_program ;;
@@ -158,18 +158,18 @@ main() {
     done
     url=${url%/}
     if [ -n "$processor" ]; then
-        folder=${folder:-.}
-    elif [ -z "$folder" ] && [ "$(id -u)" = 0 ]; then
-        folder=/usr/local/bin
-    elif [ -z "$folder" ]; then
-        folder=${HOME:?is not set: use --dir FOLDER}/.local/bin
+        directory=${directory:-.}
+    elif [ -z "$directory" ] && [ "$(id -u)" = 0 ]; then
+        directory=/usr/local/bin
+    elif [ -z "$directory" ]; then
+        directory=${HOME:?is not set: use --dir FOLDER}/.local/bin
     fi
-    program=$folder/raptor${processor:+-$processor}
-    # On a member this is a link to the program of the agent.
-    [ ! -L "$program" ] || fail "$program is a link, which this script does not change." \
+    binary=$directory/raptor${processor:+-$processor}
+    # On a member, this path is a symbolic link to the agent's binary.
+    [ ! -L "$binary" ] || fail "$binary is a link, which this script does not change." \
         "On a member, \`raptor slave\` upgrades raptor and \`raptor destroy\` removes it"
     "$action"
 }
 
-# The last line starts everything, so that a half downloaded script does nothing.
+# Nothing runs before this last line, so a partially downloaded script does nothing.
 main "$@"

@@ -1,6 +1,6 @@
 //! Writes raptor's man pages and shell completions: `cargo run --example manual -- FOLDER`.
 //!
-//! This is an example and not a command, so that the program does not contain `clap_mangen`.
+//! This is an example instead of a subcommand, so that the binary does not contain `clap_mangen`.
 
 use std::error::Error;
 use std::fs;

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Bundles the web page's libraries from npm. Only an update of them needs Node.js; a build does not.
+# Bundles the web page's libraries from npm. Node.js is needed only to update them, not to build raptor.
 set -euo pipefail
 
-# Never below Preact 10.28.2, which took JSON objects for elements (CVE-2026-22028).
+# Keep Preact at 10.28.2 or later. Earlier versions treated JSON objects as elements (CVE-2026-22028).
 LIBRARIES=(preact@11.3.0 @preact/signals@2.12.0 @preact/signals-core@1.15.0 htm@3.1.1)
 CHARTS=uplot@1.6.32
 BUNDLER=esbuild@0.28.2
@@ -24,7 +24,7 @@ END
 {
     echo "// ${LIBRARIES[*]}"
     echo "// Made by packaging/vendor-page.sh. MIT and Apache-2.0: see LICENSES."
-    # The repository has no tabs. The only one here is in a string.
+    # The repository contains no tabs. The only tab in the bundle is inside a string, so it can be escaped.
     node_modules/.bin/esbuild entry.js --bundle --minify --format=esm | sed 's/\t/\\t/g'
 } >"$vendor/preact.js"
 

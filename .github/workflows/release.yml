@@ -1,4 +1,4 @@
-# A tag such as v0.1.0 publishes a release with the programs for Linux (x86_64, aarch64, armv7) and macOS.
+# A tag such as v0.1.0 publishes a release with the binaries for Linux (x86_64, aarch64, armv7) and macOS.
 name: release
 
 on:
@@ -8,7 +8,8 @@ on:
 permissions:
   contents: read
 
-# Built into the programs, which download their own version for other processors. See docs/internals/releases.md.
+# These values are compiled into the binaries, which use them to download the same version for other architectures.
+# See docs/internals/releases.md.
 env:
   RAPTOR_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/v{version}
   RAPTOR_RELEASE_KEY: ${{ vars.RAPTOR_RELEASE_KEY }}

@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     env:
-      # The version whose lints count: see LINT_RUST in .ci/lint.
+      # Lints are enforced only with this version. See LINT_RUST in .ci/lint.
       RUSTUP_TOOLCHAIN: "1.95"
     steps:
       - uses: actions/checkout@v6

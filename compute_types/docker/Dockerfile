@@ -1,4 +1,4 @@
-# The image of docker machines when no ready `image` is set. Built without a context.
+# The image for docker machines if `image` is not set. It is built without a build context.
 ARG BASE=debian:trixie
 FROM ${BASE}
 # Remove the package's host keys: they would be the same on every machine. Each machine creates its own.

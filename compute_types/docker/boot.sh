@@ -31,7 +31,7 @@ fi
 mkdir -p /run/sshd
 rm -f /run/sshd.pid
 
-# Write the host keys to the container's log as soon as sshd answers.
+# Write the host keys to the container's log as soon as sshd responds.
 (
     tries=0
     until [ -s /run/sshd.pid ]; do
@@ -47,8 +47,8 @@ rm -f /run/sshd.pid
     -o PasswordAuthentication=no -o KbdInteractiveAuthentication=no &
 sshd_pid=$!
 
-# `docker stop` signals the first process only. The agent has to tell the other members, so that they wait
-# for this machine as for one that reboots.
+# `docker stop` signals only the first process. The agent needs the signal too, so that it can tell the other
+# members to wait for this machine as they would during a reboot.
 stop() {
     trap '' TERM INT
     raptor=/usr/local/lib/raptor/current/raptor
@@ -59,8 +59,8 @@ stop() {
 }
 trap stop TERM INT
 
-# The argument is the end of the machine's lifetime, in seconds since 1970. The engine removes it then. A pause
-# can fail on a machine that has too many processes.
+# The argument is the time at which the machine expires, in seconds since 1970. The engine then removes the machine.
+# Sleeping can fail on a machine that has too many processes.
 if [ -n "${1:-}" ]; then
     (
         until [ "$(date +%s)" -ge "$1" ]; do sleep 1 || true; done
@@ -68,7 +68,7 @@ if [ -n "${1:-}" ]; then
     ) </dev/null &
 fi
 
-# A signal ends `wait`, and not sshd.
+# A signal interrupts `wait`, but does not terminate sshd.
 status=0
 while kill -0 "$sshd_pid" 2>/dev/null; do
     status=0

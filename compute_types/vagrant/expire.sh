@@ -5,7 +5,7 @@ set -eu
 
 [ "$(id -u)" = 0 ] || exec sudo -n sh "$0" "$@"
 
-# A container has no power switch: its first process is ended.
+# A container cannot power off, so terminate its first process instead.
 cat >/etc/raptor-expire <<END
 until [ "\$(date +%s)" -ge $1 ]; do sleep 1; done
 poweroff || kill 1

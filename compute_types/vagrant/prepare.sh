@@ -1,6 +1,6 @@
 #!/bin/sh
-# Vagrant runs this on a new machine as its login user. It installs the authorized keys (in base64) and
-# creates a new host key, since all machines from one box have the same.
+# Vagrant runs this on a new machine as its login user. It installs the authorized keys (in base64) and creates a
+# new host key, because all machines from one box start with the same host key.
 set -eu
 
 umask 077

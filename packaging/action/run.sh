@@ -1,5 +1,5 @@
 #!/bin/sh
-# The two steps of action.yml: `start` where the workflow names the action, and `stop` at the end of the job.
+# Implements action.yml. `start` runs at the step that uses the action, and `stop` runs at the end of the job.
 set -eu
 
 fail() { printf '::error::%s\n' "$*"; exit 1; }
@@ -18,7 +18,7 @@ start() {
         fail "set the input url (the address of a release) or program (the path of a raptor)"
     fi
     export RAPTOR_HOME="$folder/home" RAPTOR_CLUSTER=ci
-    # Before anything is created, so that `stop` also finds what a cancelled `spawn` left.
+    # Save the directory before creating machines, so that `stop` can clean up after a cancelled `spawn`.
     echo "folder=$folder" >>"$GITHUB_STATE"
     echo "$folder/bin" >>"$GITHUB_PATH"
     printf 'RAPTOR_HOME=%s\nRAPTOR_CLUSTER=%s\n' "$RAPTOR_HOME" "$RAPTOR_CLUSTER" >>"$GITHUB_ENV"
@@ -29,7 +29,7 @@ start() {
 
 stop() {
     [ -n "${STATE_folder:-}" ] || return 0
-    # A step may have changed the variables, to work with another cluster.
+    # Name the home and the cluster explicitly. A step may have pointed the environment at another cluster.
     exec "$STATE_folder/bin/raptor" --home "$STATE_folder/home" --cluster ci destroy --all --yes
 }
 

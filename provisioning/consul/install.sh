@@ -1,8 +1,8 @@
 set -eu
 manager=$(package_manager)
 
-# Debian 11 is the last release with a consul package (1.8.7). Its archive is signed with keys that later
-# releases have, too, and only this package is installed from it.
+# Debian 11 is the last release with a consul package (1.8.7). Later releases also have the keys that sign its
+# archive. No other package is installed from that archive.
 add_bullseye() {
     . /etc/os-release
     key=/usr/share/keyrings/debian-archive-keyring.gpg

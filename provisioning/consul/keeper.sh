@@ -1,7 +1,8 @@
 #!/bin/sh
-# Runs a Consul server on this machine's mesh address and maintains the Consul cluster. New servers join it,
-# and lost ones are removed. If most are lost, the others continue without them. If all are lost, new servers
-# restore the latest snapshot from raptor's members. raptor's member list says which machines are running.
+# Runs a Consul server on this machine's mesh address and maintains the Consul cluster. New servers join the
+# cluster, and lost servers are removed. If a majority is lost, the remaining servers continue alone. If all are
+# lost, new servers restore the latest snapshot from raptor's members. raptor's member list says which machines are
+# running.
 set -eu
 module=consul
 . /usr/local/lib/raptor-keeper/keeper.sh
@@ -10,7 +11,7 @@ registered=-999
 kept=-99999
 kept_index=
 
-# Its servers find each other, so the document has no record of them.
+# Consul servers find each other, so the document has no record of them.
 prepare() { :; }
 is_ours() { :; }
 has_ended() { false; }
@@ -18,8 +19,8 @@ has_ended() { false; }
 # Removes brackets and port from `[ADDRESS]:PORT`.
 bare() { printf %s "$1" | sed 's/^\[//; s/\]:[0-9]*$//'; }
 
-# Consul asks nobody who they are, neither on its API nor between servers. So only trusted users may connect,
-# and only from servers.
+# Consul authenticates nobody, neither on its API nor between servers. These rules therefore allow connections only
+# from trusted users on the servers.
 rules() {
     list=$(awk -v type="$server_type" '$4 == type { printf ", %s", $2 }' "$members")
     cat <<RULES
@@ -78,7 +79,7 @@ CONFIG
     fi
 }
 
-# Connects this server to those that it does not know yet.
+# Connects this server to the servers that it does not know yet.
 join() {
     while read -r _ other status type _; do
         if [ "$status" = alive ] && [ "$type" = "$server_type" ] && [ "$other" != "$address" ] &&
@@ -117,13 +118,13 @@ register() {
 
 # Names of secrets and artefacts may contain only lower-case letters, digits and -.
 snapshot=consul-$(printf %s "$datacenter" | tr 'A-Z_' 'a-z-' | sed 's/-*$//')
-# A Consul cluster with this key has restored its old values, or never had any.
+# This key marks a Consul cluster that has restored its old values, or never had any.
 mark=raptor/consul/begun
 
-# The leader of a new Consul cluster restores the snapshot of an earlier one, if there is one.
+# On the leader of a new Consul cluster, restores the snapshot of an earlier cluster if there is one.
 begin() {
     [ "$(consul kv get "$mark" 2>/dev/null)" = yes ] && return
-    # Find out first whether there is a snapshot: otherwise a new one could replace it.
+    # Do not continue until it is known whether a snapshot exists. Otherwise, a new snapshot could replace it.
     list=$(raptor artefact ls -o json 2>/dev/null) || return 1
     case $list in
         *"\"name\": \"$snapshot\""* | *"\"name\":\"$snapshot\""*)
@@ -153,8 +154,8 @@ save() {
     rm -f "$data/snapshot"
 }
 
-# There is no leader, and most of the voting servers are lost: the others continue without them. Each of them
-# gets the same list, since all know the same members.
+# Continues without the lost servers when there is no leader and most voting servers are lost. Every remaining
+# server computes the same list, because they all know the same members.
 recover() {
     list= total=0 left=0 own=no
     while read -r id place _; do

@@ -19,7 +19,7 @@ has_ended() {
     case $system in
         systemd) systemctl -q is-failed docker.service ;;
         openrc) ! rc-service -q docker status ;;
-        # It is started again whenever it ends.
+        # The engine is restarted whenever it exits.
         *) [ "$(wc -l <$starts)" -gt 1 ] ;;
     esac
 }

@@ -5,16 +5,17 @@ old=$RAPTOR_STATE/firewall.old
 mark=$RAPTOR_STATE/unconfirmed.firewall
 sh "$RAPTOR_MODULE/rules.sh" >"$new"
 nft -c -f "$new"
-# Rules whose guard still waits are nothing to return to. A reboot ends the guard, but leaves its mark.
+# If an earlier guard is still waiting, the current rules are unconfirmed and must not become the rollback target.
+# Look for the guard's process, because a reboot terminates the guard but leaves its marker file.
 if ! grep -qFf "$mark" /proc/[0-9]*/cmdline 2>/dev/null; then
     rm -f "$old"
     [ ! -e "$file" ] || cp -p "$file" "$old"
 fi
-# Rules that lock everybody out must not stay: if no new connection removes this mark in time, the old rules
-# are restored. The mark names this run, because the guard of an earlier run may still be waiting.
+# Guard against rules that lock everybody out. If no new connection removes this marker file in time, the old rules
+# are restored. The marker names this run, because the guard of an earlier run may still be waiting.
 run=firewall-$$-$(date +%s)
 echo "$run" >"$mark"
-# An earlier guard keeps its own file: bash reads a script while it runs.
+# Create a new file instead of overwriting it. An earlier guard may be running, and bash reads a script as it runs.
 rm -f "$RAPTOR_STATE/firewall.guard"
 cat >"$RAPTOR_STATE/firewall.guard" <<GUARD
 sleep $rollback_s

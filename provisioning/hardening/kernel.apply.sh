@@ -1,6 +1,6 @@
 set -eu
-# A container with all rights could change its host's kernel; only the settings of the network are its own.
-# Those that a kernel lacks are skipped. The file also applies at every boot.
+# A privileged container could change its host's kernel, because only the network settings belong to the container.
+# Settings that the kernel lacks are skipped. The file is also applied at every boot.
 own='^[^#]'
 if [ -e /.dockerenv ] || [ -e /run/.containerenv ] || [ -e /run/systemd/container ]; then own='^net\.'; fi
 grep "$own" "$RAPTOR_ROOT/etc/sysctl.d/60-raptor-hardening.conf" | while IFS=' =' read -r key value; do

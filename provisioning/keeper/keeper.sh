@@ -1,18 +1,18 @@
-# Keeps a cluster of Consul, Swarm or Nomad on the members of one server type (decision 38). A module's script
-# sets `module`, reads this file, defines the functions that are listed below, and calls `main`.
+# Maintains a Consul, Swarm or Nomad cluster on the members of one server type (decision 38). A module's script sets
+# `module`, sources this file, defines the functions listed below, and calls `main`.
 #
 # Every module defines:
-#   rules      prints the content of its table of nftables
-#   run        starts its program, if that does not run
+#   rules      prints the content of the module's nftables table
+#   run        starts the module's daemon, unless it is already running
 set -eu
-# After an error, the next round tries again.
+# Do not exit on errors. The next round tries again.
 set +e
 PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 library=/usr/local/lib/raptor-keeper/keeper.sh
 home=/var/lib/raptor
 data=/var/lib/raptor-$module
 private=$data/private
-# Name, address, status, type and role of each member; the oldest first.
+# Lists the name, address, status, type and role of each member, oldest first.
 members=$data/members
 readonly library home data private members
 # The key of the address in `raptor members -o json`.
@@ -25,19 +25,19 @@ say() { echo "$(date -u +%Y-%m-%dT%H:%M:%SZ) $*"; }
 fail() { echo "$*" >&2; exit 1; }
 raptor() { timeout 100 /usr/local/lib/raptor/current/raptor --home $home "$@" 9>&-; }
 has_word() { case " $1 " in *" $2 "*) ;; *) return 1 ;; esac; }
-# The text of another program, fit for a report.
+# Shortens another command's output to one line that can be included in a report.
 one_line() { printf %s "$1" | tr ';' , | tr -cs '[:print:]' ' ' | cut -c 1-200 | sed 's/ $//'; }
 
-# ok|problem|warning TEXT: a line for `raptor status`. What to do follows the first semicolon.
+# note ok|problem|warning TEXT: adds a line for `raptor status`. In TEXT, advice follows the first semicolon.
 note() { report="$report$1: $2
 "; }
 publish() {
-    # The home must not return after `raptor clean`.
+    # Do not recreate raptor's home directory after `raptor clean`.
     [ -d $home/agent ] && mkdir -p $home/health || return
     printf %s "$report" >"$home/health/$module.new" && mv -f "$home/health/$module.new" "$home/health/$module"
 }
 
-# lasts KEY SECONDS: true if every round of that time has asked.
+# lasts KEY SECONDS: true if every round in the last SECONDS has called this function with KEY.
 lasts() {
     since=$now
     case $timers in *" $1="*) since=${timers#*" $1="} && since=${since%% *} ;; esac
@@ -45,7 +45,7 @@ lasts() {
     [ $((now - since)) -ge "$2" ]
 }
 
-# Fails if no agent answers.
+# Refreshes the member list, and this member's name, address and role. Fails if the agent is unreachable.
 look() {
     raptor members -o json 2>/dev/null >"$members.json" || return
     if ! { [ -s "$data/id" ] && grep -qFf "$data/id" "$members.json"; }; then
@@ -61,13 +61,13 @@ $own
 OWN
     cut -d ' ' -f 1-5 "$members.new" >"$members"
 }
-# member ADDRESS COLUMN
+# member ADDRESS COLUMN: prints one column of the member's line in the member list.
 member() { awk -v it="$1" -v column="$2" '$2 == it { print $column; exit }' "$members"; }
 is_alive() { [ "$(member "$1" 3)" = alive ]; }
 
-# Loads the rules again when they change, and when anybody else has changed them.
+# Reloads the firewall rules if the wanted rules have changed, or if something else has modified the loaded rules.
 protect() {
-    # The same ports may belong to a cluster of the machine's owner.
+    # The same ports may belong to a cluster that the machine's owner set up.
     is_ours || { release; return 0; }
     table="table inet raptor_$module"
     wanted=$(printf '%s\ndelete %s\n%s {\n%s\n}' "$table" "$table" "$table" "$(rules)")
@@ -86,7 +86,7 @@ release() {
     rm -f "$data/rules"
 }
 
-# The module's program has `$data/config.json` among its arguments.
+# Recognises the module's daemon by `$data/config.json` in its arguments.
 is_running() { grep -qsF "$data/config.json" "/proc/$(cat "$data/pid" 2>/dev/null)/cmdline"; }
 launch() {
     : >"$data/errors"
@@ -106,9 +106,9 @@ stop() {
 
 keep() {
     trap 'stop; exit 0' INT TERM HUP
-    # The agent may come much later than the ports.
+    # Load the saved rules now, because the ports may open long before the agent starts.
     [ ! -e "$data/rules" ] || nft -f "$data/rules"
-    # What it said before a boot does not hold any more.
+    # Replace any report from before the boot, which is out of date.
     note problem "it is starting; wait"
     publish
     version=$(cksum <$library)
@@ -123,7 +123,7 @@ keep() {
             fi
             publish
         elif [ ! -d $home/agent ] && has_ended; then
-            # raptor was removed. The ports stay closed for as long as its cluster is behind them.
+            # raptor was removed. The ports stayed closed for as long as the module's cluster was running here.
             release
             pause=10
         elif [ -n "$name" ]; then
@@ -152,28 +152,29 @@ main() {
     esac
 }
 
-# The rest is for a cluster that does not form by itself. Its oldest full member founds it, and from then on
-# its own leader invites the other members and chooses the servers. Consul replaces `prepare`, `tend`,
-# `is_ours` and `has_ended`.
+# The rest of this file is for clusters that do not form by themselves. The oldest full member bootstraps the
+# cluster. From then on, the cluster's own leader invites the other members and chooses the servers. Consul
+# overrides `prepare`, `tend`, `is_ours` and `has_ended`.
 #
 # The module sets `server` and `servers_wanted`, and defines:
-#   observe           sets `role` to none, client or server; fails with `why` if it cannot tell
+#   observe           sets `role` to none, client or server; sets `why` and fails if the role is unknown
 #   list_nodes        on a server: sets `leader` to an address, and prints ADDRESS client|server HEALTH ID for
 #                     each node, where HEALTH is ready, joining or down; fails without a quorum
-#   identity          on a server with a leader: prints what tells its cluster from one that is founded later
-#   has_ended         true if nothing runs here of the cluster that this machine has joined
+#   identity          on a server with a leader: prints an id that distinguishes this cluster from later ones
+#   has_ended         true if no part of the cluster that this machine joined still runs here
 #   contents          prints what users have stored
 #   local_data        prints the names of data on this machine that Docker does not know
-#   found             begins an empty cluster
+#   found             bootstraps an empty cluster
 #   force             makes this server the only one
-#   leave [FOLDER]    leaves the cluster, and keeps a server's data in the folder
-#   invitation ROLE   on the leader: prints what a member with that role in raptor needs to join
+#   leave [DIRECTORY] leaves the cluster, and saves a server's data in DIRECTORY
+#   invitation ROLE   on the leader: prints what a member with that raptor role needs in order to join
 #   join              joins with the file `$private/invitation`
 #   serve             prepares this client to be a server, and prints its id
 #   promote ID, demote ID ADDRESS, maintain     on the leader
 #
-# A founding or a recovery begins an epoch. The document has the current one, and for each its servers and the
-# fenced members: those that may have gone on without it, and are shut out until they have left their cluster.
+# Each bootstrap or recovery starts an epoch. The document names the current epoch, and lists the servers and the
+# fenced members of each epoch. A member is fenced if it may have continued in an older epoch. The firewall blocks a
+# fenced member until it has left its old cluster.
 cluster=$module
 [ "$server_type" = "$module" ] || cluster=$module-$(printf %s "$server_type" | tr 'A-Z_.' 'a-z--')
 nodes=$data/nodes
@@ -184,7 +185,7 @@ due=-999 promoted=-999 count_before= unwilling= promotion_error=
 prepare() {
     epoch= joined_as=
     [ ! -s "$data/epoch" ] || read -r epoch joined_as <"$data/epoch"
-    # A record that cannot be read must not pass for a missing one.
+    # An unreadable record must not be mistaken for a missing record.
     fields=$(raptor config get user -o json 2>/dev/null | jq -re --arg cluster "$cluster" '
         (.[$cluster] // {}) as $it | ($it.current // "" | split(" ")) as [$current, $base]
         | [$current, $base, ($it[$current // ""] | .servers, .fenced, .id)] | map(. // "") | join("|")') &&
@@ -192,20 +193,22 @@ prepare() {
     IFS='|' read -r current base servers fenced cluster_id <<FIELDS
 $fields
 FIELDS
-    # A superseded cluster goes on among its own servers, until they are invited.
+    # The servers of a superseded cluster keep talking to each other until they are invited.
     shut_out=$fenced
     if has_word "$fenced" "$address"; then shut_out=; fi
 }
 record() { raptor config set "user.$cluster.$1" "\"$2\"" >/dev/null 2>&1 </dev/null; }
 enter() { epoch=$1 joined_as=$address && echo "$1 $address" >"$data/epoch" && sync "$data/epoch"; }
 is_ours() { [ -s "$data/epoch" ]; }
-# Somebody has left the cluster here and founded another. That one must neither invite nor be given up.
+# True if somebody has left the cluster on this machine and bootstrapped another. The keeper must neither invite
+# members to that new cluster nor discard it.
 is_replaced() { [ -n "$cluster_id" ] && own_id=$(identity) && [ "$own_id" != "$cluster_id" ]; }
 is_current() { [ "$epoch" = "$current" ] && [ "$joined_as" = "$address" ]; }
 digest() { stored=$(contents) && printf %s "$stored" | sha256sum | cut -c 1-16; }
 recovery() { printf '`raptor exec %s raptor-%s recover%s`' "$name" "$module" "${1:+ $1}"; }
 
-# closed_ports TCP UDP: rules that leave the ports to this cluster's nodes and to full members, on the mesh.
+# closed_ports TCP UDP: prints rules that open the ports only to this cluster's nodes and to full members, and only
+# on the mesh.
 closed_ports() {
     peers=$(awk -v type="$server_type" -v out=" $shut_out " '$2 != "-" && ($4 == type || $5 == "full") &&
         !index(out, " " $2 " ") { printf ", %s", $2 }' "$members")
@@ -266,7 +269,8 @@ tend() {
     done
 }
 
-# Rules do not destroy a machine with data. raptor knows the volumes of its own services anyway.
+# Reports local data, because raptor's rules do not destroy a machine that has data. The volumes of raptor's own
+# services are skipped, because raptor already knows them.
 report_data() {
     if is_due && found=$(curl --silent --fail --max-time 10 --unix-socket /var/run/docker.sock \
         http://docker/volumes); then
@@ -282,7 +286,8 @@ has_majority() {
     [ $((left * 2)) -gt "$total" ]
 }
 
-# The claim comes a round before the founding: of two members that each saw itself as the oldest, one stops.
+# Bootstraps the cluster. A member records its claim one round before it bootstraps. If two members both consider
+# themselves the oldest, one of them therefore backs off.
 begin() {
     oldest=$(awk -v type="$server_type" '$4 == type && $5 == "full" { print $1; exit }' "$members")
     if [ -z "$oldest" ] && [ "$own_role" = full ] && ! lasts untyped 30; then
@@ -310,7 +315,7 @@ tend_server() {
     [ ! -e "$data/claim" ] || rm "$data/claim"
     leader=
     list_nodes >"$nodes.new" || leader=
-    # raptor knows of a death sooner, above all after an election.
+    # raptor detects a dead member sooner than the orchestrator does, especially after an election.
     awk -v out=" $fenced " 'NR == FNR { up[$2] = $3 == "alive" || $3 == "suspect"; next }
         { print $1, $2, (up[$1] && !index(out, " " $1 " ") ? $3 : "down"), $4 }
     ' "$members" "$nodes.new" >"$nodes"
@@ -355,7 +360,7 @@ without_leader() {
     fi
 }
 
-# take_over BASE force|found|true: begins an epoch with this member as the only server. The fence comes first.
+# take_over BASE force|found|true: starts an epoch with this member as the only server. Fences the others first.
 take_over() {
     new=$name-$(date +%s)
     rm -rf "$invited"
@@ -407,17 +412,18 @@ set_aside() {
     if [ "$role" = server ]; then leave "$private/superseded-$(date -u +%Y%m%dT%H%M%S)"; else leave; fi
 }
 
-# EPOCH LEADER: the leader does not find this member in its cluster, or not as a server any more.
+# command_accept EPOCH LEADER: accepts an invitation. The leader sends one if this member is missing from its
+# cluster, or is no longer a server there.
 command_accept() {
     [ "$1" = "$current" ] || fail "it knows of another recovery"
-    # After a boot, the agent is there before Docker.
+    # After a boot, the agent starts before Docker.
     deadline=$(($(date +%s) + 30))
     until observe || [ -n "$role" ]; do
         [ "$(date +%s)" -lt $deadline ] || fail "$why"
         sleep 1
     done
     [ "$role" = none ] || [ -n "$epoch" ] || fail "it is in a cluster that raptor did not set up"
-    # The leader may not have seen that yet.
+    # If this member has just joined, the leader may not have noticed yet.
     if [ "$role" = client ] && is_current && [ -n "$(find "$data/joined" -mmin -1 2>/dev/null)" ]; then
         return
     elif [ "$role" = server ] && ! is_current; then
@@ -439,7 +445,8 @@ command_serve() {
     enter "$1" && serve
 }
 
-# ask NAME accept|serve: runs that on a member, with standard input. Prints its output, or why it failed.
+# ask NAME accept|serve: runs the command on a member, and passes standard input on. Prints the command's output, or
+# the reason why it failed.
 ask() {
     raptor exec --on "$1" --timeout 90s -i -o json -- "/usr/local/bin/raptor-$module" "$2" "$epoch" \
         "$address" 2>/dev/null | jq -rs 'first | if .exit_status == 0 then .stdout else
@@ -447,7 +454,8 @@ ask() {
 }
 
 lead() {
-    # What a superseded cluster may have stored without a loss when it is given up.
+    # `base` is a digest of the stored contents. A superseded cluster with the same digest can be discarded without
+    # losing data.
     if [ "$base" = unknown ]; then
         base=$(digest) && record current "$epoch $base"
         pause=1
@@ -455,8 +463,8 @@ lead() {
     fi
     if [ -z "$cluster_id" ]; then own_id=$(identity) && record "$epoch.id" "$own_id" || return; fi
     actual=$(awk '$2 == "server" { print $1 }' "$nodes" | sort -u | xargs)
-    # The keeper removes one at a time. So somebody has recovered this server by hand, and the others may
-    # have gone on: that needs an epoch, like any recovery.
+    # The keeper removes servers one at a time. If most are gone at once, somebody has recovered this server
+    # manually, and the others may have continued without it. Like any recovery, that needs a new epoch.
     kept=$(for it in $servers; do if has_word "$actual" "$it"; then echo "$it"; fi; done | wc -l)
     if [ $((kept * 2)) -lt "$(echo "$servers" | wc -w)" ]; then
         pause=1
@@ -473,8 +481,8 @@ lead() {
     done <"$members"
 }
 
-# One change in a round, and a dead server leaves before its successor comes: so the quorum never grows
-# beyond the living servers.
+# Makes at most one change per round, and removes a dead server before adding its successor. The quorum therefore
+# never exceeds the number of live servers.
 choose_servers() {
     spare= count=0 extra= is_sound=yes
     while read -r other place status type its_role; do
@@ -499,7 +507,7 @@ choose_servers() {
             [ "$health" = joining ] || is_sound= advice="start it"
             note problem "the $server $other is $health; $advice. After $replace_after_s s another full\
  member with the server type $server_type takes its place"
-            # One whose machine runs may only be slow. It can join again, and so needs no successor.
+            # A server whose machine is alive may only be slow. It can rejoin, so demoting it needs no successor.
             lasts "server-$place" "$replace_after_s" || continue
             if is_alive "$place"; then [ $((now - since)) -ge 60 ]; else [ -n "$spare" ]; fi || continue
         fi
@@ -514,7 +522,7 @@ choose_servers() {
     elif [ "$count" -lt "$servers_wanted" ] && [ -n "$spare" ]; then
         note problem "it has $count of $servers_wanted ${server}s$promotion_error; wait for $spare"
         pause=1
-        # The last one may not be in the list yet.
+        # The most recently promoted server may not be in the list yet.
         if [ -n "$is_sound" ] && { [ "$count" != "$count_before" ] || [ $((now - promoted)) -ge 30 ]; }; then
             promoted=$now count_before=$count unwilling=$spare promotion_error=
             say "$spare becomes a $server"
@@ -529,7 +537,8 @@ choose_servers() {
     fi
 }
 
-# Invites a member that is missing in the cluster. That runs in the background: a worker may take its time.
+# Invites a member that is missing from the cluster. The invitation runs in the background, because a worker may be
+# slow to respond.
 tend_member() {
     answer=$invited/$other
     state=$(awk -v it="$place" '$1 == it { print $2, $3 }' "$nodes" | xargs)
@@ -552,9 +561,9 @@ tend_member() {
  raptor-$module there"
     lasts "member-$place" 10 || pause=1
     [ -z "$asks" ] || return
-    # A node that is down gets the time to connect again: joining anew stops its tasks.
+    # Give a node that is down time to reconnect, because rejoining stops its tasks.
     [ -z "$state" ] || [ $((now - since)) -ge 60 ] || return
-    # Each attempt is an event in the journal, so they become rare.
+    # Back off, because each attempt adds an event to the journal.
     last=0 delay=0
     [ ! -e "$answer" ] || read -r last delay <"$answer"
     [ "$now" -ge $((last + delay)) ] || [ "$last" -gt "$now" ] || return
@@ -570,11 +579,11 @@ tend_member() {
     fi 9>&- &
 }
 
-# The names of raptor's secrets, each with the time of its value.
+# Prints the name of each raptor secret, and the time at which its value was set.
 list_secrets() { raptor secret ls -o json 2>/dev/null | jq -re '"", (.[] | "\(.name) \(.set_at)")'; }
-# True in the first round, and then every ten seconds: for what is seldom needed.
+# True in the first round, and then every ten seconds. Use this for work that is rarely needed.
 is_due() { [ "$now" = "$due" ] || { [ $((now - due)) -ge 10 ] && due=$now; }; }
-# store_secret NAME NOTE: its value comes from standard input.
+# store_secret NAME NOTE: stores standard input as the value of a secret.
 store_secret() {
     raptor secret set "$cluster-$1" --note "$2; run \`secret rm\` to generate a new one" >/dev/null 2>&1
 }

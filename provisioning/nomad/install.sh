@@ -2,7 +2,7 @@ set -eu
 manager=$(package_manager)
 case $manager in dnf | yum) package=iproute ;; *) package=iproute2 ;; esac
 has ip || packages_add "$manager" $package
-# A change of the variables replaces the program that an earlier run has downloaded.
+# Changing the variables replaces the binary that an earlier run downloaded.
 source=/usr/local/lib/raptor-nomad/source
 is_needed() { ! has nomad || { [ -e $source ] && [ "$(cat $source)" != "$url" ]; }; }
 if [ -z "$url" ]; then

@@ -1,22 +1,22 @@
 #!/bin/sh
-# What the keeper needs to know about Nomad.
+# Implements the Nomad-specific functions for provisioning/keeper/keeper.sh.
 set -eu
 module=nomad
 server=server
 . /usr/local/lib/raptor-keeper/keeper.sh
 readonly storage=$data/state
-# Nomad's own default, a year, would end the cluster one day.
+# The lifetime of certificates. With Nomad's default of one year, their expiry would break the cluster.
 days=36500
 
-# api PATH [ARGUMENT OF CURL]...: the token is in a file, so that `ps` does not show it.
+# api PATH [CURL ARGUMENT]...: calls Nomad's API. The token is in a file, so that `ps` does not show it.
 api() {
     path=$1
     shift
     curl --silent --max-time 10 --noproxy '*' --header "@$private/header" "$@" "http://127.0.0.1:4646/v1$path"
 }
 
-# Until the ACLs have their first token, whoever asks first gets it. And while Nomad restarts, any user could
-# listen on its port and be sent the token.
+# Restricts access for two reasons. Until the ACLs are bootstrapped, the first caller gets the first token. And
+# while Nomad restarts, any user could listen on its port and receive the token.
 rules() {
     first='ip daddr 127.0.0.1 tcp dport 4646 meta skuid != 0 reject with tcp reset'
     [ ! -e "$data/has-acl" ] || first=
@@ -28,8 +28,8 @@ rules() {
 
 set_role() { echo "$1" >"$data/role" && sync "$data/role"; }
 
-# certificate client|server: prints it with its key and the authority's. Without TLS, Nomad would take every
-# client's word that it is a server.
+# certificate client|server: prints a new certificate, its key and the CA certificate. Without TLS, any client could
+# claim to be a server.
 certificate() (
     folder=$(TMPDIR=$private mktemp -d) && cd "$folder" || exit
     trap 'rm -rf "$folder"' EXIT
@@ -56,7 +56,7 @@ create_secrets() (
     fi
 )
 
-# A full member follows the secrets, and restarts Nomad when they or its role have changed.
+# On a full member, watches the secrets, and restarts Nomad if the secrets or the member's role have changed.
 renew_credentials() {
     stamp=$(list_secrets | grep -E "^$cluster-(ca|gossip-key|token) ")
     [ "$(echo "$stamp" | wc -l)" = 3 ] || return
@@ -64,7 +64,7 @@ renew_credentials() {
     if ! certificate "$role" >"$private/certificate"; then
         note problem "it cannot create a certificate from the secret $cluster-ca, so it keeps its old secrets;\
  run \`raptor secret rm $cluster-ca\` to generate a new one"
-        # The next round must say so, too.
+        # Check again in the next round, so that it also reports the problem.
         due=-999
         return 1
     fi
@@ -84,7 +84,7 @@ run() {
     [ -n "$role" ] || return
     if [ "$own_role" = full ]; then
         if is_due || ! grep -qs "^$role " "$private/stamp"; then renew_credentials; fi
-        # Without its certificate it would only fail.
+        # Nomad would fail to start without a certificate for its role.
         grep -qs "^$role " "$private/stamp" || return
     fi
     curl --silent --fail --max-time 10 --unix-socket /var/run/docker.sock http://docker/_ping >/dev/null ||
@@ -93,7 +93,7 @@ run() {
 }
 
 start() {
-    # Only a founder may elect itself. Any other server without data would begin a second cluster.
+    # Only the founder may elect itself. Any other server without data would start a second cluster.
     expect=0
     [ ! -e "$data/founder" ] || expect=1
     jq -n --arg name "$name" --arg address "$address" --arg storage "$storage" --arg private "$private" \
@@ -134,7 +134,7 @@ observe() {
     pause=2
 }
 
-# Makes raptor's secret the first token, also in place of an earlier one.
+# Installs raptor's secret as the bootstrap token, and replaces any earlier bootstrap token.
 bootstrap() {
     for _ in first again; do
         said=$(jq -R '{BootstrapSecret: .}' "$private/token" | api /acl/bootstrap --data-binary @-)
@@ -176,7 +176,7 @@ list_nodes() {
             "\(.) client \(if IN($ready[]) then "ready" else "down" end) -")' 2>/dev/null
 }
 
-# Only a founder may elect itself.
+# The identity is a constant, because only the founder may elect itself.
 identity() { echo nomad; }
 has_ended() { ! is_running; }
 
@@ -208,7 +208,7 @@ leave() {
     rm -f "$private/token" "$private/header" "$private/gossip.json" "$private/stamp"
 }
 
-# A full member reads the secrets itself.
+# Only a worker gets a certificate. A full member reads the secrets itself.
 invitation() { [ "$1" = full ] || certificate client; }
 join() {
     [ "$own_role" = full ] || unpack "$private/invitation" || return
@@ -226,7 +226,7 @@ demote() {
 } >/dev/null
 
 maintain() {
-    # A server passes a request about a client on to it, with the token.
+    # A server forwards requests about a client to that client, including the token.
     workers=$(awk 'NR == FNR { if ($5 == "worker") name[$2] = $1; next } $1 in name { print name[$1] }' \
         "$members" "$nodes" | xargs)
     [ -z "$workers" ] || note warning "a raptor worker is a client ($workers), and Nomad gives it your token\

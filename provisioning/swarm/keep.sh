@@ -3,7 +3,7 @@ if [ "$managers" = 4 ]; then
     echo "the variable managers must be 3 or 5: four tolerate no more failures than three" >&2
     exit 1
 fi
-# At a boot, Docker opens its ports before the keeper runs.
+# At boot, Docker opens its ports before the keeper runs.
 if [ -d /run/systemd/system ]; then
     mkdir -p /etc/systemd/system/docker.service.d
     printf '[Service]\nExecStartPre=-%s -f /var/lib/raptor-swarm/rules\n' "$(command -v nft)" \

@@ -1,11 +1,11 @@
 #!/bin/sh
-# What the keeper needs to know about Docker Swarm.
+# Implements the Swarm-specific functions for provisioning/keeper/keeper.sh.
 set -eu
 module=swarm
 server=manager
 . /usr/local/lib/raptor-keeper/keeper.sh
 
-# api PATH [ARGUMENT OF CURL]...: not `docker`, which takes tokens only on its command line.
+# api PATH [CURL ARGUMENT]...: calls the engine's API. `docker` would accept tokens only on its command line.
 api() {
     path=$1
     shift
@@ -18,12 +18,12 @@ api() {
 }
 post() { timeout=60 api "$1" --header 'Content-Type: application/json' --data-binary @- >/dev/null; }
 
-# Docker does not start a swarm again whose address was missing at the boot. So it listens on all.
+# Listen on all addresses. Docker does not restart a swarm whose listen address was missing at boot.
 addresses() { printf '"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": "%s:2377"' "$address"; }
 rules() { closed_ports '2377, 7946' '4789, 7946'; }
 
-# A node that has joined looks for its own address at each start of Docker, by the route to the manager that
-# invited it. Without that route, as before the agent runs, Docker would not start at all.
+# Each time Docker starts on a node that has joined, it finds its own address from the route to the manager that
+# invited it. That route is missing until the agent runs, and Docker would then fail to start.
 pin_address() {
     [ -n "${root:-}" ] || root=$(api /info 2>/dev/null | jq -r '.DockerRootDir // empty')
     file=$root/swarm/docker-state.json
@@ -43,7 +43,7 @@ observe() {
     role= why="Docker does not answer; wait a minute, and then restart it"
     state=$(api /_ping --head 2>/dev/null) || return
     state=$(printf %s "$state" | tr -d '\r' | sed -n 's/^Swarm: //p')
-    # Docker 20 has no such header, and none tells a manager that waits for its peers.
+    # Docker 20 does not send this header, and no header identifies a manager that is waiting for its peers.
     case $state in '' | pending | error)
         state=$(timeout=30 api /info 2>/dev/null | jq -re '.Swarm |
             .LocalNodeState + (if .ControlAvailable then "/manager" else "" end) + " " + .Error') || return ;;
@@ -65,7 +65,7 @@ list_nodes() {
     why=
     timeout=5 api /nodes >"$nodes.json" 2>/dev/null || return
     leader=$(jq -r '.[].ManagerStatus | select(.Leader) | .Addr | sub(":.*"; "")' "$nodes.json")
-    # After a recovery the lost managers keep their role, but have no status as one.
+    # After a recovery, the lost managers keep their role but have no manager status.
     jq -r '.[] | (.Spec.Role == "manager") as $wanted |
         (.ManagerStatus != null or $wanted and .Status.State == "ready") as $is_server | [
         (.ManagerStatus.Addr // .Status.Addr // "-" | sub(":.*"; "")),
@@ -78,7 +78,7 @@ list_nodes() {
 
 identity() { api /swarm 2>/dev/null | jq -re .ID; }
 
-# The epoch goes too: a later swarm on this machine is its owner's.
+# Also forgets the epoch, because any later swarm on this machine belongs to the machine's owner.
 has_ended() {
     is_ours || return 0
     place=$(api /info 2>/dev/null | jq -re '.Swarm | select(.LocalNodeState | IN("active", "inactive"))
@@ -104,13 +104,13 @@ leave() {
     post '/swarm/leave?force=true' </dev/null
 }
 
-# Everybody joins as a worker, so the token of managers is never handed out.
+# Every node joins as a worker, so the manager token is never handed out.
 invitation() {
     token=$(read_secret join-token) &&
         printf '"JoinToken": "%s", "RemoteAddrs": ["%s:2377"]' "$token" "$address"
 }
 join() {
-    # Docker keeps the port of its gossip if its goodbye took too long. It would join without a network.
+    # If leaving took too long, Docker still holds its gossip port. The node would then join without a network.
     if [ "$role" = none ] && grep -qsE '^ *[0-9]+: [0-9A-F]+:1F0A [0-9A-F:]+ 0A ' /proc/net/tcp*; then
         echo "port 7946 is still in use, until you restart Docker there"
         return 1
@@ -118,12 +118,12 @@ join() {
     [ "$role" != none ] || printf '{%s, %s}' "$(addresses)" "$(cat "$private/invitation")" | post /swarm/join
 }
 
-# The member itself says which node it is: any node can give itself its name.
+# The member reports its own node id. Node names cannot be trusted, because any node can claim any name.
 serve() { api /info | jq -re .Swarm.NodeID; }
 promote() { docker node promote "$1" >/dev/null; }
 demote() { timeout 30 docker node demote "$1" >/dev/null; }
 
-# If the secret was deleted or rotated, both of the swarm's tokens are replaced, and it gets the new one.
+# If the secret was deleted or rotated, replaces both of the swarm's tokens and stores the new token in the secret.
 share_token() {
     [ -z "${shared:-}" ] || is_due || return 0
     secrets=$(list_secrets) && swarm=$(api /swarm) || return
@@ -162,7 +162,7 @@ maintain() {
             [ -z "$its_role" ] || has_word "$labelled" "$id=$its_role" ||
                 change "$id" ".Labels[\"raptor.role\"] = \"$its_role\""
         elif [ "$kind" = client ] && lasts "node-$id" 5; then
-            # A member that has joined again keeps its labels: they may tie services to their data.
+            # A member that has rejoined keeps its labels, because they may tie services to their data.
             new=$(awk -v it="$place" '$1 == it && $3 == "ready" { print $4; exit }' "$nodes")
             inherit='.Labels = $old.Labels + .Labels | .Availability = $old.Availability'
             if [ -z "$its_role" ] || { [ -n "$new" ] && change "$new" "$inherit" "$id"; }; then

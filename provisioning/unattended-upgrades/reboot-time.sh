@@ -1,6 +1,6 @@
 set -eu
-# Prints the time at which this machine may reboot. Machines get different minutes, so that they do not all
-# reboot at once. The name also counts, since copies of one image have the same machine id.
+# Prints the time at which this machine may reboot. Machines get different minutes, so that they do not all reboot
+# at once. The minute also depends on the host name, because copies of one image share a machine id.
 at=$reboot_time
 case $reboot_time in
 [0-2][0-9]:[0-5][0-9])

@@ -1,15 +1,15 @@
 #!/bin/sh
-# Runs cases by hand, one after the other; without a CASE, all.
+# Runs cases manually, one after the other. Without a CASE, runs all cases.
 #
-#   check.sh record PROGRAM [CASE...]    writes what this Compose program does to answers.txt
-#   check.sh verify PROGRAM [CASE...]    shows where it differs from answers.txt
-#   check.sh raptor PROGRAM [CASE...]    the same for raptor, in a cluster of its own; this shows the
-#                                        intended differences, too
+#   check.sh record BINARY [CASE...]    records the behaviour of this Compose binary in answers.txt
+#   check.sh verify BINARY [CASE...]    shows where the behaviour differs from answers.txt
+#   check.sh raptor BINARY [CASE...]    like verify, but for raptor in its own cluster; the output includes
+#                                       the intended differences
 set -eu
 
 HERE=$(cd "$(dirname "$0")" && pwd)
 MODE=${1:?record, verify or raptor}
-# The steps run in another folder.
+# The path must be absolute, because the steps run in another directory.
 PROGRAM=$(realpath -s "$(command -v "${2:?the program}")")
 shift 2
 # shellcheck disable=SC2046

@@ -1,10 +1,10 @@
 #!/bin/sh
-# Runs the steps of one case, and prints what they see as `name: value` lines.
+# Runs the steps of one case, and prints their observations as `name: value` lines.
 #
 #   driver.sh compose|raptor PROGRAM CASE
 #
-# raptor needs a cluster, which check.sh provides. All that PROGRAM prints goes to standard error. After a
-# step that fails the others still run, and the exit status is 1.
+# raptor needs a cluster, which check.sh provides. All output of PROGRAM goes to standard error. If a step fails,
+# the remaining steps still run, and the exit status is 1.
 set -eu
 
 TOOL=$1 PROGRAM=$2 CASE=$3
@@ -17,7 +17,7 @@ umask 022
 CASE_ID=$CASE-$$
 APP=$CASE_ID
 WORK=$(mktemp -d)
-# A folder of the machine, outside the project.
+# A directory on the machine, outside the project.
 MACHINE=$WORK/machine
 read -r PORT_1 PORT_2 PORT_3 PORT_4 <<END
 ${PORTS:-$(perl "$HERE/net.pl" free)}
@@ -36,14 +36,14 @@ tool() {
     timeout --foreground 150 "$PROGRAM" "$@"
 }
 
-# step COMMAND...: something that must succeed, unless `outcome` asks.
+# step COMMAND...: runs a command and records a failure, unless `outcome` is the caller.
 step() {
     "$@" >&2 && return
     [ -z "${IS_ASKED:-}" ] || return 1
     echo "this step failed: $*" >>"$WORK/failures"
 }
 
-# outcome VERB...: prints whether it succeeds.
+# outcome VERB...: runs the command, and prints `succeeds` or `fails`.
 outcome() (
     IS_ASKED=yes
     either succeeds fails "$@"
@@ -52,7 +52,7 @@ outcome() (
 status() { if "$@" >&2; then echo 0; else echo $?; fi; }
 wait_for() { step poll "$@"; }
 
-# app NAME: goes on in a new copy of the case's folder, which is another app.
+# app NAME: switches to another app, which has its own copy of the case's directory.
 app() {
     APP=$CASE_ID${1:+-$1}
     if [ ! -d "$WORK/$APP" ]; then
@@ -70,9 +70,9 @@ image() {
         docker build --quiet --force-rm --tag "$CASE_ID-$1" - >>"$WORK/images"
 }
 
-# Once its container is gone, nothing tells whose an unnamed volume was.
+# Records the volumes now, because an anonymous volume cannot be traced to its container once that is removed.
 note_volumes() {
-    # A container may go meanwhile.
+    # A container may be removed between the listing and the inspection.
     containers "" --all |
         xargs -r docker inspect --format '{{range .Mounts}}{{println .Name}}{{end}}' >>"$WORK/volumes" || true
 }
@@ -111,7 +111,7 @@ restart() { on_service restart "$1"; }
 stop() { on_service stop "$1"; }
 start() { on_service start "$1"; }
 
-# execute [-u USER] SERVICE COMMAND...; a function cannot be called `exec`.
+# execute [-u USER] SERVICE COMMAND...: runs `exec`, which cannot be the name of a shell function.
 execute() (
     user=
     if [ "$1" = -u ]; then user=$2 && shift 2; fi
@@ -124,7 +124,8 @@ execute() (
     timeout --foreground 150 "$PROGRAM" "$@"
 )
 
-# inside SERVICE: runs the script on standard input in its container. One exec can record many behaviours.
+# inside SERVICE: runs the script from standard input in the service's container. One exec can record many
+# behaviours.
 inside() {
     execute "$1" sh -c "$(cat "$HERE/see.sh" -)" || echo "this step failed: inside $1" >>"$WORK/failures"
 }
@@ -155,19 +156,20 @@ config() {
 
 ps() { tool ps; }
 
-# mentions TEXT COMMAND...: whether its output contains the text.
+# mentions TEXT COMMAND...: succeeds if the command's output contains TEXT.
 mentions() (
     text=$1
     shift
     "$@" | grep -F -- "$text" >/dev/null
 )
 
-# containers SERVICE [--all]: the ids of those that run; with an empty name, of the whole app.
+# containers SERVICE [--all]: prints the ids of the running containers. An empty SERVICE means the whole app.
 containers() {
     docker ps --quiet ${2:+"$2"} --filter "label=$APP_LABEL=$APP" --filter "label=$SERVICE_LABEL${1:+=$1}"
 }
 running() { containers "$1" | wc -l; }
-# has_finished JOB: raptor learns that later than Docker, and takes the service for a server until then.
+# has_finished JOB: succeeds once the job has finished. raptor learns this later than Docker, and treats the service
+# as long-running until then.
 has_finished() {
     case $TOOL in
     compose) prints 0 running "$1" ;;
@@ -175,7 +177,7 @@ has_finished() {
     esac
 }
 inspect() { docker inspect --format "$2" "$(containers "$1")"; }
-# replaced SERVICE ID: whether this container has gone, or has a successor.
+# replaced SERVICE ID: succeeds if container ID is gone or has a successor.
 replaced() { ! prints "$2" containers "$1"; }
 has_volume() { docker volume inspect "$1" >/dev/null; }
 volume_kept() { either kept gone has_volume "$1"; }

@@ -1,4 +1,4 @@
-# What the steps can use on the machine and, with `inside`, in a container.
+# Helper functions for the steps. They work on the machine and, through `inside`, in a container.
 set -eu
 
 # see NAME COMMAND...: records one behaviour. Its value is the command's output, as words on one line.
@@ -21,21 +21,21 @@ either() (
 
 works() { either yes no "$@"; }
 kept() { either kept gone test -e "$1"; }
-# A missing file has none.
+# lines FILE: prints the number of lines, or 0 if the file is missing.
 lines() { if [ -e "$1" ]; then wc -l <"$1"; else echo 0; fi; }
 has_lines() { [ "$(lines "$2")" -ge "$1" ]; }
 content() { cat "$1" || echo "not readable"; }
 ask() { perl net.pl ask "$@"; }
 answers() { [ "$(ask "$@")" != "no answer" ]; }
 
-# prints TEXT COMMAND...: whether that is the command's output.
+# prints TEXT COMMAND...: succeeds if the command's output is TEXT.
 prints() (
     text=$1
     shift
     [ "$("$@")" = "$text" ]
 )
 
-# poll COMMAND...: repeats it every $PAUSE seconds until it succeeds, for at most $PATIENCE seconds.
+# poll COMMAND...: repeats the command every $PAUSE seconds until it succeeds, for at most $PATIENCE seconds.
 poll() (
     deadline=$(($(date +%s) + ${PATIENCE:-30})) pause=0.1
     until "$@" >&2; do
@@ -45,7 +45,7 @@ poll() (
     done
 )
 
-# soon COMMAND...: the first answer of `ask`, for a server that may not listen yet.
+# soon COMMAND...: like `ask`, but first waits for a server that may not be listening yet.
 soon() {
     poll answers "$@" || true
     ask "$@"

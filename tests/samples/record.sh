@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# record.sh PROGRAM: saves what this version of raptor writes and answers in tests/samples/VERSION. Every later
-# version must read it (tests/it/e2e/samples.rs). Needs root, curl and jq. The keys protect nothing.
+# record.sh BINARY: saves the files and responses of this version of raptor in tests/samples/VERSION. Every later
+# version must be able to read them (tests/it/e2e/samples.rs). Needs root, curl and jq. The keys in the samples
+# protect nothing.
 set -euo pipefail
 program=$(realpath "$1")
 samples=$(dirname "$(realpath "$0")")
-# Namespaces keep this computer's name and addresses out of the samples, and end all processes.
+# Namespaces keep this host's name and addresses out of the samples, and terminate all processes on exit.
 if [ $$ != 1 ]; then exec unshare --uts --net --pid --fork --mount-proc "$0" "$program"; fi
 hostname sample
 ip link set lo up

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Prints the path of axe-core, which checks the accessibility of the web page. Unless it is there, npm fetches
-# it from the registry that it is set up for; none of the package's scripts is run.
+# Prints the path of axe-core, which checks the accessibility of the web page. If axe-core is missing, npm fetches
+# it from the configured registry, without running any of the package's scripts.
 set -eu
 
 VERSION=4.14.1

@@ -1,11 +1,11 @@
 #!/bin/sh
-# Three banks for the tests and the benchmark of snapshots. Each has its files in /data.
+# Simulates a bank on one of three databases, for the snapshot tests and benchmark. The files are in /data.
 #
-#   databases.sh run NAME     moves money between accounts for ever; creates /tmp/busy when it has begun
-#   databases.sh check NAME   ends with 0 if the database passes its own check and no money is missing
+#   databases.sh run NAME     transfers money between accounts forever; creates /tmp/busy once it has started
+#   databases.sh check NAME   exits with 0 if the database passes its own check and no money is missing
 #
-# NAME is postgres, mariadb or sqlite. SCALE sets the size of the first: 15 MB each. RATE sets its commits
-# per second; with 0 it only listens.
+# NAME is postgres, mariadb or sqlite. Two variables apply to postgres: SCALE sets its size in units of 15 MB, and
+# RATE sets its commits per second. With RATE=0, postgres only listens.
 set -eu
 
 as_postgres() { runuser -u postgres -- "$@"; }
@@ -37,7 +37,7 @@ check_postgres() {
     [ "$sums" = '1|4' ]
 }
 
-# transfers BEGIN: statements that never change the sum of all balances.
+# transfers BEGIN: prints SQL statements that never change the sum of all balances.
 transfers() {
     BEGIN=$1 perl -e '$| = 1; while (1) {
         printf "$ENV{BEGIN}; update account set balance = balance - 7 where id = %d; " .

@@ -1,13 +1,13 @@
 #!/bin/sh
-# The Docker engine that the tests need.
+# Manages the Docker engine that the tests need.
 #
-#   docker.sh start    uses the engine that answers; else, as root, installs what is missing and
-#                      starts one. Prints the state file: `started=yes|no`, `pid=`, `start_ticks=`.
-#   docker.sh stop     stops the engine that `start` started, and no other. Its images stay.
-#   docker.sh status   exit status 0 when an engine answers.
+#   docker.sh start    uses a reachable engine. If there is none, installs what is missing and starts an engine,
+#                      which needs root. Prints the state file: `started=yes|no`, `pid=`, `start_ticks=`.
+#   docker.sh stop     stops the engine only if `start` started it. Its images are kept.
+#   docker.sh status   exits with 0 if an engine is reachable.
 #
-# An engine of ours keeps its images in a folder of its own, so that a user's containers are never
-# woken, and answers at the default socket, so that a plain `docker` finds it.
+# An engine that this script starts has its own data directory, so it never starts a user's containers. It listens
+# on the default socket, so a plain `docker` finds it.
 set -eu
 PATH=$PATH:/usr/sbin:/sbin
 umask 022
@@ -16,15 +16,15 @@ STATE_FOLDER=${RAPTOR_TEST_RUN_FOLDER:-/run/raptor-tests}
 DATA_FOLDER=${RAPTOR_TEST_DATA_FOLDER:-/var/lib/raptor-tests}
 STATE_FILE=$STATE_FOLDER/docker.state
 LOG_FILE=$STATE_FOLDER/docker.log
-READY_TRIES=300 # of 0.1 s each
+READY_TRIES=300 # Each try waits 0.1 s.
 
 say() { echo "docker.sh: $*" >&2; }
 fail() { say "$@"; exit 1; }
 
 answers() { timeout 20 docker version --format '{{.Server.Version}}' >/dev/null 2>&1; }
 
-# Field 22 of /proc/PID/stat: with it a pid that was given to another process is told apart. The
-# second field may hold blanks, so everything up to its closing bracket is cut off first.
+# Prints a process's start time (field 22 of /proc/PID/stat), which detects a reused pid. The second field may
+# contain spaces, so everything up to its closing parenthesis is removed first.
 start_ticks() { sed 's/^.*) //' "/proc/$1/stat" 2>/dev/null | cut -d ' ' -f 20; }
 
 write_state() {
@@ -36,7 +36,7 @@ write_state() {
 
 state() { sed -n "s/^$1=//p" "$STATE_FILE" 2>/dev/null || true; }
 
-# Whether the engine named in the state file is ours and lives.
+# Succeeds if this script started the engine in the state file, and that engine is still running.
 ours_lives() {
     pid=$(state pid)
     [ "$(state started)" = yes ] && [ -n "$pid" ] &&
@@ -54,13 +54,14 @@ install_engine() {
 start_by_hand() {
     mkdir -p "$STATE_FOLDER" "$DATA_FOLDER/docker"
     chmod 0700 "$STATE_FOLDER"
-    # No engine of ours lives, so what lies here is a killed one's: its process ids may have been
-    # given to others by now, and a new engine would take those for the old one.
-    # It also leaves its containers' network namespaces mounted.
+    # Our engine is not running, so any state here was left by an engine that was killed. Its pids may have been
+    # reused, and a new engine would mistake those processes for the old engine. A killed engine also leaves its
+    # containers' network namespaces mounted.
     awk -v folder="$STATE_FOLDER/docker/" 'index($2, folder) == 1 { print $2 }' /proc/mounts |
         while read -r mount; do umount "$mount"; done
     rm -rf "$STATE_FOLDER/docker.pid" "$STATE_FOLDER/docker"
-    # Its own session, no descriptor of ours: it outlives this shell and holds no lock of it.
+    # The engine gets its own session and none of our file descriptors, so it outlives this shell and does not hold
+    # this shell's lock.
     setsid dockerd --host unix:///var/run/docker.sock --data-root "$DATA_FOLDER/docker" \
         --exec-root "$STATE_FOLDER/docker" --pidfile "$STATE_FOLDER/docker.pid" \
         </dev/null >"$LOG_FILE" 2>&1 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&- &
@@ -77,7 +78,7 @@ $(tail -n 15 "$LOG_FILE")"
         fi
         sleep 0.1
     done
-    # `setsid` forks when it leads a group, so the engine's own word for its pid is the one to keep.
+    # `setsid` forks if it is a process group leader, so take the pid from the engine's own pid file.
     pid=$(cat "$STATE_FOLDER/docker.pid")
     write_state started=yes "pid=$pid" "start_ticks=$(start_ticks "$pid")" "log=$LOG_FILE"
 }

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What a shell inside the new image does: `hypervisors-image.sh` says what comes of it.
+# Runs inside the new image to set it up. `hypervisors-image.sh` describes the result.
 set -eu
 PATH=$PATH:/usr/sbin:/sbin
 cd /opt/machine
@@ -34,7 +34,7 @@ lxc.include = /usr/share/lxc/config/common.conf
 lxc.mount.auto = proc:rw sys:ro cgroup:rw:force
 lxc.apparmor.profile = unconfined
 lxc.tty.max = 0
-# Which devices it may use is what the container around it says.
+# The enclosing container decides which devices the guest may use.
 lxc.cgroup.devices.deny =
 lxc.cgroup.devices.allow =
 lxc.cgroup2.devices.deny =
@@ -43,7 +43,7 @@ END
 tar -C box -cf lxc.box metadata.json lxc-config rootfs.tar.gz
 rm -r box
 
-# A container has neither the right nor the need to confine what it runs any further.
+# Inside a container, libvirt has neither the privileges nor the need to confine its guests further.
 cat >>/etc/libvirt/qemu.conf <<'END'
 user = "root"
 group = "root"
@@ -53,7 +53,7 @@ namespaces = []
 remember_owner = 0
 stdio_handler = "file"
 END
-# Nobody else has its addresses: three seconds of asking around before each lease find nobody.
+# Nothing else uses these addresses, so skip the three-second conflict check before each DHCP lease.
 sed -i -e "s|^<network>|<network xmlns:dnsmasq='http://libvirt.org/schemas/network/dnsmasq/1.0'>|" \
     -e "s|^</network>|  <dnsmasq:options><dnsmasq:option value='no-ping'/></dnsmasq:options>\n&|" \
     /etc/libvirt/qemu/networks/default.xml

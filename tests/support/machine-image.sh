@@ -1,9 +1,10 @@
 #!/bin/sh
-# machine-image.sh ROOT: makes of a new Debian what libvirt and LXC boot. `hypervisors-image.sh` calls it.
+# machine-image.sh ROOT: turns a fresh Debian system into the guest that libvirt and LXC boot.
+# `hypervisors-image.sh` calls this script.
 set -eu
 root=$1
 
-# Vagrant enters with its well-known key, and changes it.
+# Vagrant logs in with its well-known key, and then replaces that key.
 chroot "$root" useradd --create-home --shell /bin/bash vagrant
 install -d -m 0700 "$root/home/vagrant/.ssh"
 echo 'ssh-rsa AAAAB3NzaC1yc2EAAAABIwAAAQEA6NF8iallvQVp22WDkTkyrtvp9eWW6A8YVr+kz4TjGYe7gHzIw+niNltGEFHzD8+v1I2YJ6oXevct1YeS0o9HZyN1Q9qgCgzUFtdOKLv6IedplqoPkcmF0aYet2PkEDo3MlTBckFXPITAMzF8dJSIFo9D8HfdOV0IAdx4O7PtixWKn5y2hMNG0zQPyUecp4pzC6kivAIhyfHilFR61RGL+GPXQ2MWZWFYbAGjyiYJnAmCP3NOTd0jMZEnDkbUvxhMmBYSdETk1rRgm+R4LOzFUGaHqHDLKLX+FIPKcF96hrucXzcWyLbIbEgE98OHlnVYCzRdK8jlqm8tehUc9c9WhQ== vagrant insecure public key' \
@@ -12,7 +13,7 @@ chmod 0600 "$root/home/vagrant/.ssh/authorized_keys"
 chroot "$root" chown -R vagrant: /home/vagrant/.ssh
 echo 'vagrant ALL=(ALL) NOPASSWD: ALL' >"$root/etc/sudoers.d/vagrant"
 
-# The lease that the initrd got is the one that the system gets: both ask by the same name.
+# The initrd and the system identify themselves to DHCP in the same way, so they get the same lease.
 mkdir -p "$root/etc/systemd/network"
 cat >"$root/etc/systemd/network/lan.network" <<'END'
 [Match]
@@ -23,7 +24,7 @@ DHCP=ipv4
 ClientIdentifier=mac
 END
 echo '/dev/vda / ext4 rw,noatime 0 0' >"$root/etc/fstab"
-# Where it boots without a seed, cloud-init keeps out of the way.
+# cloud-init does nothing if the guest boots without a seed.
 cat >"$root/etc/cloud/cloud.cfg.d/90-tests.cfg" <<'END'
 datasource_list: [NoCloud, ConfigDrive]
 network: {config: disabled}
@@ -34,12 +35,12 @@ chroot "$root" systemctl --quiet enable systemd-networkd.service ssh.service
 chroot "$root" systemctl --quiet mask systemd-networkd-wait-online.service apt-daily.timer \
     apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap.service fstrim.timer getty.target \
     systemd-timesyncd.service
-# The host keys of a box are those of all: raptor gives each machine its own.
+# All machines from one box share its host keys, until raptor gives each machine its own.
 : >"$root/etc/machine-id"
 rm -rf "$root/etc/resolv.conf" "$root/etc/hostname" "$root"/var/lib/apt/lists/*
 
-# What boots it: the modules that its disk and its network need, a lease, and over to the disk. An emulated
-# processor needs seconds for what a distribution's initrd does besides.
+# A minimal initrd loads the disk and network modules, gets a DHCP lease, and switches to the disk. The extra work
+# of a distribution's initrd takes seconds on an emulated CPU.
 initrd=$root/tmp/initrd
 kernel=$(ls "$root/lib/modules")
 mkdir -p "$initrd/bin" "$initrd/modules" "$initrd/dev" "$initrd/proc" "$initrd/sys" "$initrd/root"

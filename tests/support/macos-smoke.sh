@@ -1,7 +1,7 @@
 #!/bin/sh
-# Tries the command line on a Mac that has neither Docker nor a Linux machine.
+# Smoke-tests the CLI on a Mac that has neither Docker nor a Linux machine.
 #
-#   tests/support/macos-smoke.sh PROGRAM
+#   tests/support/macos-smoke.sh BINARY
 set -eu
 
 program=$1

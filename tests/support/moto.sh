@@ -1,6 +1,6 @@
 #!/bin/sh
-# Prints the folder that holds `moto_server`, an EC2 that others wrote; installs it into a folder of its
-# own unless it is there: it needs python3 with venv, and a package index of Python.
+# Prints the directory that contains `moto_server`, a third-party EC2 emulator. If moto is missing, this installs it
+# into its own directory, which needs python3 with venv and a Python package index.
 set -eu
 
 if found=$(command -v moto_server); then

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds the next release as it could be, and prints the path of its binary: another version, another
-# protocol, and additions to the facts, the API, the gateway's table, a file and the document.
+# Builds a plausible next release, and prints the path of its binary. That release has another version and another
+# protocol. It also adds to the facts, the API, the gateway's table, a file and the document.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 folder=${CARGO_TARGET_DIR:-$PWD/target}/second-build
@@ -8,7 +8,7 @@ mkdir -p "$folder"
 git ls-files -z --cached --others --exclude-standard | tar --null -T - -c | tar -x -C "$folder"
 cd "$folder"
 
-# change FILE SED_SCRIPT: fails if the source has moved on and nothing matches.
+# change FILE SED_SCRIPT: edits a source file. Fails if the script no longer matches anything.
 change() {
     cp "$1" before
     sed -i -e "$2" "$1"
