@@ -1,4 +1,5 @@
-# Shortcuts for common development tasks. Run `just` to list them. Every recipe consists of plain commands that you can also type yourself.
+# Shortcuts for common development tasks. Run `just` to list them.
+# Every recipe consists of plain commands that you can also type yourself.
 
 # list the recipes
 default:
